@@ -171,12 +171,12 @@ def _check_leniently(path: Path, terms: "TableTerms", options: "ReadOptions", co
     """
     from p2pfl.node.disk.home import open_home
     from p2pfl.node.disk.kept_answers import kept_answers
-    from p2pfl.tables.translate import translate_table
+    from p2pfl.tables.translate import encode_rows
 
     if config is not None:
         folder = open_home(config).path
         options = options.model_copy(update={"kept": {str(path): kept_answers(folder, path, options)}})
-    table = translate_table(path, terms, options, with_inputs=False)
+    table = encode_rows(path, terms, options, with_inputs=False)
     warnings = [note for note in table.notes if note.is_warning]
     notes = [note for note in table.notes if not note.is_warning]
     _print_findings(table.profiles, notes, warnings, faults=(), unread=table.unread)

@@ -16,7 +16,7 @@ from p2pfl.models.deadline import Deadline
 from p2pfl.models.reasons import reason_columns
 from p2pfl.models.table_model import Array, Inputs, TableModel
 from p2pfl.node.disk.table_files import Column
-from p2pfl.tables.given_rows import Records
+from p2pfl.tables.files.given_rows import Records
 from p2pfl.tables.read_options import with_answers
 from p2pfl.tables.table import read_table
 

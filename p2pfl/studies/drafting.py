@@ -27,9 +27,9 @@ from p2pfl.studies.levels import Schema, listing, united
 from p2pfl.studies.models.fitted import Fitted
 from p2pfl.studies.rows import NUMBER, OTHER, first_few, numeral
 from p2pfl.studies.study import Study
+from p2pfl.tables.cells.limits import are_limits
 from p2pfl.tables.columns import Columns
 from p2pfl.tables.draft import draft_terms
-from p2pfl.tables.limits import are_limits
 from p2pfl.tables.matching import folded, plain_text
 from p2pfl.tables.missing import ALL_MISSING
 from p2pfl.tables.notes import Note

@@ -4,7 +4,7 @@ A file leaves questions open: is 1,234 one thousand or about one, and is 01/02/2
 guessed once from the whole file (`guess.py`), and the member's folder keeps them. From then on, each row is read with
 these answers alone, so that one person's row cannot change how the other rows are read.
 
-`FileAnswers` holds all answers for one file, and `described` puts them into words for the member.
+`FileDialect` holds all answers for one file, and `described` puts them into words for the member.
 """
 
 from typing import Annotated, Literal
@@ -69,7 +69,7 @@ class SheetAnswers(Settings):
     uncalculated: bool = False
 
 
-class ColumnAnswers(Settings):
+class ColumnFormat(Settings):
     """How the numbers of a column are written.
 
     Attributes:
@@ -87,7 +87,7 @@ class ColumnAnswers(Settings):
     yes_no: bool = False
 
 
-class FileAnswers(Settings):
+class FileDialect(Settings):
     """How a file is read.
 
     Attributes:
@@ -109,12 +109,12 @@ class FileAnswers(Settings):
     text: TextAnswers | None = None
     sheet: SheetAnswers | None = None
     decimal: Decimal | None = None
-    columns: dict[str, ColumnAnswers] = Field(default_factory=dict)
+    columns: dict[str, ColumnFormat] = Field(default_factory=dict)
     no_rows: Annotated[tuple[dict[str, str], ...], Field(strict=False)] = ()
     stamp: str | None = None
 
 
-def described(answers: FileAnswers) -> list[str]:
+def described(answers: FileDialect) -> list[str]:
     """Return the answers in words: one line for each, in an order that is the same for all files."""
     lines = [f"format: {answers.format}"]
     if answers.encoding is not None:
@@ -155,7 +155,7 @@ def _text_lines(text: TextAnswers) -> list[str]:
     return lines
 
 
-def _phrases(column: ColumnAnswers) -> list[str]:
+def _phrases(column: ColumnFormat) -> list[str]:
     """Return a phrase for each way in which a column's numbers are not written plainly."""
     phrases = []
     if column.decimal:

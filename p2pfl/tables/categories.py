@@ -19,12 +19,12 @@ from numpy.typing import NDArray
 
 from p2pfl.core.table_terms import ColumnTerms
 from p2pfl.core.text import counted
+from p2pfl.tables.cells.numerals import NO, YES
 from p2pfl.tables.columns import Columns, NoText, TextColumn
 from p2pfl.tables.faults import QUOTED_VALUES, Fault, listed, missing_advice, quoted, subject
 from p2pfl.tables.matching import exact_pattern, folded, folded_pattern, same_texts
 from p2pfl.tables.missing import ALL_MISSING, MARKS
 from p2pfl.tables.notes import Note
-from p2pfl.tables.numerals import NO, YES
 
 MISSING_CODE, UNKNOWN_CODE = -1, -2
 """The codes of a missing value, and of one that the terms refuse."""

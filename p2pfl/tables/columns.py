@@ -19,17 +19,17 @@ from numpy.typing import NDArray
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.table_terms import ColumnTerms
 from p2pfl.tables.arrow import as_text, distinct, is_text, replaced, undictionary
+from p2pfl.tables.cells.labels import Labels, category_labels
+from p2pfl.tables.cells.number_reader import NumberColumn, NumberReader
+from p2pfl.tables.cells.parsed_column import FileHints
+from p2pfl.tables.cells.units import Doubt, Span
 from p2pfl.tables.compact_list import CompactList
 from p2pfl.tables.faults import rows_text
-from p2pfl.tables.header import name_of
-from p2pfl.tables.labels import Labels, category_labels
+from p2pfl.tables.files.header import name_of
+from p2pfl.tables.files.no_rows import scalar_text
 from p2pfl.tables.matching import same_texts
-from p2pfl.tables.no_rows import scalar_text
 from p2pfl.tables.notes import Note
-from p2pfl.tables.number_reader import NumberColumn, NumberReader
-from p2pfl.tables.parsed_column import FileHints
 from p2pfl.tables.read_options import NO_OPTIONS, ReadOptions
-from p2pfl.tables.units import Doubt, Span
 from p2pfl.tables.values import STORED, cell_text
 
 

@@ -1,43 +1,67 @@
-"""Computes derived columns: those that a member defines by an expression, in its settings `reading.derive`.
+"""Evaluates the expressions of `reading.derive` on whole columns, with R's results and its rules for missing values.
 
-An example is `ifelse(weight / height^2 > 30, "obese", "not obese")`. The syntax, the results and the treatment of
-missing values are those of the language R. `expressions.py` parses an expression into a tree of `Call`, `Constant` and
-`Reference` (the name of a column), and this file evaluates the tree on all rows at once.
-
-A value is either `Numbers` (`derived_numbers.py`) or `Texts` (`derived_texts.py`). True and false are the numbers 1 and
-0. A missing number is nan, and a missing text has a negative code. A column of the file is read as text where it is
-compared with or chosen beside a text, and else as numbers (`derived_sources.py`).
+True and false are 1 and 0; a missing number is nan, and a missing text has a negative code. A source column is read as
+text where it is compared with or chosen beside a text, and else as numbers. The messages of errors here continue the
+words "the derived column 'name'".
 """
 
 import math
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from functools import reduce
-from typing import Any
+from typing import Any, NamedTuple, Protocol
 
 import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.tables.derived_numbers import ARITHMETIC, COMPARE, Numbers, chosen, truth
-from p2pfl.tables.derived_sources import File, SingleCells, WholeColumns, source_texts
-from p2pfl.tables.derived_texts import (
-    NO_CODE,
-    Texts,
-    as_texts,
-    constants_in,
-    cut,
-    folded_texts,
-    for_each_row,
-    text_of,
-    verify_no_marks,
-    with_common_codes,
-)
+from p2pfl.tables.cells.units import Doubt
 from p2pfl.tables.expressions import COMPARISONS, Call, Constant, Expression, Reference, declarations_for
 from p2pfl.tables.matching import folded
+from p2pfl.tables.missing import ALL_MISSING
 from p2pfl.tables.notes import Note
+from p2pfl.tables.read_options import ReadOptions
+
+Numbers = NDArray[np.float64]
+COMPARE = dict(
+    zip(COMPARISONS, (np.equal, np.not_equal, np.less, np.less_equal, np.greater, np.greater_equal), strict=True)
+)
+
+NO_CODE = -1
+"""The code of a missing text in `_Texts`."""
+_FALSE, _TRUE = Constant(0.0), Constant(1.0)
+
+_MISSING_AMONG_NUMBERS = frozenset({"none", "nil", "无"})
+"""Words that mark a missing value among numbers, but are real values in a column of text, as in pain = "none"."""
 
 _CHOICES = ("ifelse", "coalesce")
 """The functions that return one of their arguments, and so give text if one of these does."""
+
+
+class File(Protocol):
+    """The table on which expressions are evaluated. `Columns` in `columns.py` implements this."""
+
+    @property
+    def names(self) -> tuple[str, ...]:
+        """The names of all its columns."""
+
+    @property
+    def options(self) -> ReadOptions:
+        """The member's settings for reading the file, which include the expressions."""
+
+    def __len__(self) -> int:
+        """Return the number of rows."""
+
+    def text(self, name: str) -> Any:
+        """Return a column as a `TextColumn`: its different `values`, and each row's index into them, `codes`."""
+
+    def numbers(self, name: str) -> Any:
+        """Return a column as a `NumberColumn`. Its `values` are nan where a cell is `empty` or holds text."""
+
+    def where(self, rows: NDArray[np.bool_]) -> str:
+        """Return the numbers of the rows that a mask selects, as text for a message."""
+
+    def problem_of(self, doubt: Doubt) -> str:
+        """Return, for a message, why the numbers of a column cannot be read with certainty."""
 
 
 def derived_cells(file: File, names: Collection[str]) -> tuple[dict[str, Any], list[Note]]:
@@ -47,7 +71,7 @@ def derived_cells(file: File, names: Collection[str]) -> tuple[dict[str, Any], l
         InvalidConfig: the file lacks a source, or its cells do not fit the expression.
     """
     notes: list[Note] = []
-    cells = _Evaluation(file, WholeColumns(file, notes), notes).cells(names)
+    cells = _Evaluation(file, _WholeColumns(file, notes), notes).cells(names)
     return cells, list(dict.fromkeys(notes))
 
 
@@ -59,7 +83,71 @@ def derived_by_row(table: Any, names: Collection[str]) -> dict[str, Any]:
     Raises:
         InvalidConfig: an expression does not fit the header. The content of a cell never causes an error.
     """
-    return _Evaluation(table, SingleCells(table), notes=[]).cells(names)
+    return _Evaluation(table, _SingleCells(table), notes=[]).cells(names)
+
+
+class _Texts(NamedTuple):
+    """A column of text. Row i holds `values[codes[i]]`, or is missing if its code is `NO_CODE`."""
+
+    values: tuple[str, ...]
+    codes: NDArray[np.int64]
+
+
+class _WholeColumns:
+    """Judges each column by all its cells, refuses one that does not fit its use, and notes how it was read."""
+
+    def __init__(self, file: File, notes: list[Note]) -> None:
+        self._file = file
+        self._notes = notes
+        self._numbers_read: dict[str, Numbers] = {}
+
+    def holds_text(self, name: str) -> bool:
+        """Return whether some cell of a column holds text."""
+        column = self._file.numbers(_verified(self._file, name))
+        return bool((np.isnan(column.values) & ~column.empty).any())
+
+    def numbers(self, name: str) -> Numbers:
+        """Return a column as numbers. It is refused if it has text, or numbers that can be read in two ways."""
+        if name in self._numbers_read:
+            return self._numbers_read[name]
+        column = self._file.numbers(_verified(self._file, name))
+        if column.doubt is not None:
+            raise InvalidConfig(f"needs {name!r}: {self._file.problem_of(column.doubt)}; {column.doubt.advice}")
+        has_text = np.isnan(column.values) & ~column.empty
+        if has_text.any():
+            raise InvalidConfig(
+                f"needs numbers in {name!r}, which has text in {self._file.where(has_text)}; "
+                f"correct that, or write as.character({name}) for a column of text"
+            )
+        self._notes += [note.about(name) for note in column.notes]
+        self._numbers_read[name] = column.values
+        return self._numbers_read[name]
+
+    def finite(self, derived: Numbers) -> Numbers:
+        """Return the numbers of a derived column, after checking that none is infinite."""
+        if np.isinf(derived).any():
+            rows = self._file.where(np.isinf(derived))
+            raise InvalidConfig(f"is infinite in {rows}; give these rows another value, as ifelse(x > 0, log(x), NA)")
+        return derived
+
+
+class _SingleCells:
+    """Reads from a `StrictTable`. Under DP, a cell must neither cause an error nor change how other rows are read."""
+
+    def __init__(self, table: Any) -> None:
+        self._table = table
+
+    def holds_text(self, name: str) -> bool:  # noqa: ARG002
+        """Return true: without a look at the other rows, any column may hold text."""
+        return True
+
+    def numbers(self, name: str) -> Numbers:
+        """Return a column as numbers. A cell with text becomes missing."""
+        return np.asarray(self._table.numbers(_verified(self._table, name)))
+
+    def finite(self, derived: Numbers) -> Numbers:
+        """Return the numbers of a derived column. An infinite one becomes missing."""
+        return np.where(np.isinf(derived), np.nan, derived)
 
 
 class _Evaluation:
@@ -74,11 +162,11 @@ class _Evaluation:
         notes: gets a note for each text in an expression that may be misspelled.
     """
 
-    def __init__(self, file: File, sources: WholeColumns | SingleCells, notes: list[Note]) -> None:
+    def __init__(self, file: File, sources: _WholeColumns | _SingleCells, notes: list[Note]) -> None:
         self._file = file
         self._sources = sources
         self._notes = notes
-        self._derived: dict[str, Numbers | Texts] = {}
+        self._derived: dict[str, Numbers | _Texts] = {}
         """The columns computed so far, by name. Later expressions may refer to them."""
 
     def cells(self, names: Collection[str]) -> dict[str, Any]:
@@ -91,7 +179,7 @@ class _Evaluation:
                 raise InvalidConfig(f"the derived column {name!r} {error}") from error
         return {name: _arrow(column) for name, column in self._derived.items() if name in names}
 
-    def _column(self, name: str, expression: Expression) -> Numbers | Texts:
+    def _column(self, name: str, expression: Expression) -> Numbers | _Texts:
         if name in self._file.names:
             raise InvalidConfig("has the name of a column of the table; give it a new name")
         if self._is_text(expression) or self._is_text_in_file(expression):
@@ -103,7 +191,7 @@ class _Evaluation:
         if isinstance(expression, Constant):
             return isinstance(expression.value, str)
         if isinstance(expression, Reference):
-            return isinstance(self._derived.get(expression.name), Texts)
+            return isinstance(self._derived.get(expression.name), _Texts)
         if expression.function in _CHOICES:
             return any(self._is_text(each) for each in _alternatives(expression))
         return expression.function in ("cut", "as.character")
@@ -133,40 +221,40 @@ class _Evaluation:
             return self._is_missing(*arguments).astype(float)
         if function == "ifelse":
             test, yes, no = map(self._numbers, arguments)
-            return chosen(test, yes, no, math.nan)
+            return _chosen(test, yes, no, math.nan)
         if function == "coalesce":
             return reduce(lambda first, then: np.where(np.isnan(first), then, first), map(self._numbers, arguments))
         if function == "c":
             raise InvalidConfig("can have c() only after %in%, and in cut()")
         return np.asarray(ARITHMETIC[function](*map(self._numbers, arguments)), float)
 
-    def _texts(self, expression: Expression) -> Texts:
+    def _texts(self, expression: Expression) -> _Texts:
         """Evaluate an expression as texts. One that gives numbers is written out, as by R's `as.character`."""
         if isinstance(expression, Reference) and expression.name not in self._derived:
-            return source_texts(self._file, expression.name)
+            return _source_texts(self._file, expression.name)
         if not self._is_text(expression):
-            return as_texts(self._numbers(expression))
+            return _as_texts(self._numbers(expression))
         if isinstance(expression, Constant):
-            return Texts((str(expression.value),), np.zeros(len(self._file), np.int64))
+            return _Texts((str(expression.value),), np.zeros(len(self._file), np.int64))
         if isinstance(expression, Reference):
-            return Texts(*self._derived[expression.name])  # a derived column of text
+            return _Texts(*self._derived[expression.name])  # a derived column of text
         if expression.function == "as.character":
             return self._texts(*expression.arguments)
         if expression.function == "cut":
             column, *settings = expression.arguments
-            return cut(self._numbers(column), *settings)
+            return _cut(self._numbers(column), *settings)
         return self._chosen_texts(expression)
 
-    def _chosen_texts(self, choice: Call) -> Texts:
+    def _chosen_texts(self, choice: Call) -> _Texts:
         """Evaluate `ifelse` or `coalesce` with texts. The alternatives get common codes, and a code is chosen."""
         alternatives = _alternatives(choice)
-        verify_no_marks(each.value for each in alternatives if isinstance(each, Constant))
-        values, codes = with_common_codes([self._texts(each) for each in alternatives])
+        _verify_no_marks(each.value for each in alternatives if isinstance(each, Constant))
+        values, codes = _with_common_codes([self._texts(each) for each in alternatives])
         if choice.function == "ifelse":
             test, _, _ = choice.arguments
             yes, no = codes
-            return Texts(values, chosen(self._numbers(test), yes, no, NO_CODE))
-        return Texts(values, reduce(lambda first, then: np.where(first < 0, then, first), codes))
+            return _Texts(values, _chosen(self._numbers(test), yes, no, NO_CODE))
+        return _Texts(values, reduce(lambda first, then: np.where(first < 0, then, first), codes))
 
     def _is_missing(self, expression: Expression) -> NDArray[np.bool_]:
         if self._is_text(expression) or self._is_text_in_file(expression):
@@ -177,34 +265,34 @@ class _Evaluation:
         if not self._is_text(left) and not self._is_text(right):
             x = self._numbers(left)
             y = self._numbers(right)
-            return truth(COMPARE[sign](x, y), np.isnan(x) | np.isnan(y))
+            return _truth(COMPARE[sign](x, y), np.isnan(x) | np.isnan(y))
         if sign not in ("==", "!="):
             raise InvalidConfig(f"cannot compare texts by {sign}; use ==, != or %in%")
         left_texts = self._texts(left)
         right_texts = self._texts(right)
         self._note_absent(left, left_texts, [right])
-        _, (left_codes, right_codes) = with_common_codes([folded_texts(left_texts), folded_texts(right_texts)])
-        return truth(COMPARE[sign](left_codes, right_codes), (left_codes < 0) | (right_codes < 0))
+        _, (left_codes, right_codes) = _with_common_codes([_folded_texts(left_texts), _folded_texts(right_texts)])
+        return _truth(COMPARE[sign](left_codes, right_codes), (left_codes < 0) | (right_codes < 0))
 
     def _is_among(self, left: Expression, right: Expression) -> Numbers:
         """Return `left %in% right`. As in R it is never missing: for a missing value, it is whether NA is listed."""
-        items = constants_in(right, "constants after %in%, such as c('a', 'b')")
+        items = _constants_in(right, "constants after %in%, such as c('a', 'b')")
         has_na = None in items
         listed = [item for item in items if item is not None]
         if self._is_text(left) or any(isinstance(item, str) for item in listed):
             texts = self._texts(left)
             self._note_absent(left, texts, [Constant(item) for item in listed])
-            wanted = {folded(text_of(item)) for item in listed}
+            wanted = {folded(_text_of(item)) for item in listed}
             is_wanted = [folded(value) in wanted for value in texts.values]
-            return for_each_row(texts.codes, is_wanted, if_missing=has_na, dtype=float)
+            return _for_each_row(texts.codes, is_wanted, if_missing=has_na, dtype=float)
         numbers = self._numbers(left)
         return np.where(np.isnan(numbers), has_na, np.isin(numbers, listed)).astype(float)
 
-    def _note_absent(self, column: Expression, texts: Texts, others: Sequence[Expression]) -> None:
+    def _note_absent(self, column: Expression, texts: _Texts, others: Sequence[Expression]) -> None:
         """Add a note if a column is compared with a constant text that it never holds. That may be misspelled."""
         if not isinstance(column, Reference):
             return
-        present = set(folded_texts(texts).values)
+        present = set(_folded_texts(texts).values)
         for other in others:
             if isinstance(other, Constant) and isinstance(other.value, str) and folded(other.value) not in present:
                 text = f"no row has the value {other.value!r}, which a derived column asks for"
@@ -216,10 +304,207 @@ def _alternatives(choice: Call) -> tuple[Expression, ...]:
     return choice.arguments[1:] if choice.function == "ifelse" else choice.arguments
 
 
-def _arrow(column: Numbers | Texts) -> Any:
+def _arrow(column: Numbers | _Texts) -> Any:
     import pyarrow as pa  # noqa: PLC0415 - takes a while to load, and few commands read tables
 
-    if not isinstance(column, Texts):
+    if not isinstance(column, _Texts):
         return pa.chunked_array([pa.array(column + 0.0, from_pandas=True)])  # Adding 0 turns -0 into 0.
     codes = pa.array(column.codes, mask=column.codes < 0)
     return pa.chunked_array([pa.array(column.values, pa.string()).take(codes)])
+
+
+def _source_texts(file: File, name: str) -> _Texts:
+    """Return a column as texts, for either way of reading. Marks such as "n/a" and the member's codes are missing."""
+    text = file.text(_verified(file, name))
+    options = file.options.of(name)
+    usual_marks = {mark for mark in ALL_MISSING if mark.casefold() not in _MISSING_AMONG_NUMBERS}
+    marks = usual_marks - set(options.values)  # The member may declare that a mark is a real value.
+    missing_codes = {folded(code) for code in options.missing}
+    means_missing = [value in marks or folded(value) in missing_codes for value in text.values]
+    is_missing = _for_each_row(text.codes, means_missing, if_missing=True, dtype=bool)
+    return _Texts(text.values, np.where(is_missing, NO_CODE, text.codes))
+
+
+def _verified(file: File, name: str) -> str:
+    """Return the name, after checking that the file has exactly one such column."""
+    if name not in file.names:
+        raise InvalidConfig(f"needs a column {name!r}, which the table lacks; correct it, or put a text in quotes")
+    if file.names.count(name) > 1:
+        raise InvalidConfig(f"needs the column {name!r}, which occurs twice; rename one")
+    return name
+
+
+# Texts. Work is done once for each distinct value, and not for each row.
+
+
+def _for_each_row(codes: NDArray[Any], by_value: Iterable[Any], if_missing: Any, dtype: type) -> NDArray[Any]:
+    """Spread one result for each different text over the rows with that text. Missing rows get `if_missing`."""
+    table: NDArray[Any] = np.array([*by_value, if_missing], dtype)
+    return np.asarray(table[codes])  # `NO_CODE` is -1, and so selects the last entry.
+
+
+def _text_of(value: float | str) -> str:
+    """Return a constant as text; a number with up to 15 digits, as in R."""
+    return value if isinstance(value, str) else f"{value:.15g}".replace("inf", "Inf")
+
+
+def _as_texts(numbers: Numbers) -> _Texts:
+    """Return numbers as texts, as R's `as.character` does."""
+    distinct, codes = np.unique(numbers + 0.0, return_inverse=True)  # Adding 0 turns -0 into 0.
+    return _Texts(tuple(map(_text_of, distinct.tolist())), np.where(np.isnan(numbers), NO_CODE, codes))
+
+
+def _folded_texts(texts: _Texts) -> _Texts:
+    """Return texts in the normal form in which they are compared."""
+    return _Texts(tuple(map(folded, texts.values)), texts.codes)
+
+
+def _with_common_codes(columns: Sequence[_Texts]) -> tuple[tuple[str, ...], list[NDArray[np.int64]]]:
+    """Return the values of all columns, each once, and each column's codes into that list.
+
+    Equal texts then have equal codes in all columns.
+    """
+    values = tuple(dict.fromkeys(value for column in columns for value in column.values))
+    common_code = {value: code for code, value in enumerate(values)}
+    recoded = []
+    for column in columns:
+        new_codes = [common_code[value] for value in column.values]
+        recoded.append(_for_each_row(column.codes, new_codes, if_missing=NO_CODE, dtype=np.int64))
+    return values, recoded
+
+
+def _constants_in(expression: Expression, description: str) -> list[float | str | None]:
+    """Return the values in `c(...)`, or that of a single constant. Else the error says "needs `description`"."""
+    items = expression.arguments if isinstance(expression, Call) and expression.function == "c" else (expression,)
+    constants = [item.value for item in items if isinstance(item, Constant)]
+    if len(constants) < len(items):
+        raise InvalidConfig(f"needs {description}")
+    return constants
+
+
+def _verify_no_marks(results: Iterable[float | str | None]) -> None:
+    """Refuse a resulting text such as "n/a", which would later be read as a missing value."""
+    if marks := [result for result in results if result in ALL_MISSING]:
+        raise InvalidConfig(f"gives {marks[0]!r}, which tables have for a missing value; write NA, or another word")
+
+
+def _cut(numbers: Numbers, breaks: Expression, labels: Expression, lowest: Expression, right: Expression) -> _Texts:
+    """Return the interval of each number, as R's `cut` does. A number outside all intervals becomes missing.
+
+    With `right`, intervals are (a,b], and else [a,b). With `lowest`, the one open outer end is closed, too.
+    """
+    ends = _ends_of(breaks)
+    if not {lowest, right} <= {_FALSE, _TRUE}:
+        raise InvalidConfig("needs TRUE or FALSE for right and include.lowest in cut()")
+    is_right_closed = right == _TRUE
+    intervals = len(ends) - 1
+    codes = np.searchsorted(ends, numbers, "left" if is_right_closed else "right") - 1
+    openings = ["(" if is_right_closed else "["] * intervals
+    closings = ["]" if is_right_closed else ")"] * intervals
+    if lowest == _TRUE and is_right_closed:
+        codes[numbers == ends[0]] = 0
+        openings[0] = "["
+    elif lowest == _TRUE:
+        codes[numbers == ends[-1]] = intervals - 1
+        closings[-1] = "]"
+    codes[codes >= intervals] = NO_CODE  # Above the last break, or nan. Below the first, it is -1 already.
+
+    if labels != Constant(None):
+        return _Texts(_names_of(labels, intervals), codes)
+    spans = [f"{openings[at]}{_text_of(ends[at])},{_text_of(ends[at + 1])}{closings[at]}" for at in range(intervals)]
+    return _Texts(tuple(spans), codes)
+
+
+def _ends_of(breaks: Expression) -> list[float]:
+    description = "two or more ascending breaks in cut(), such as cut(age, c(0, 40, 60, Inf))"
+    given = _constants_in(breaks, description)
+    ends = [end for end in given if isinstance(end, float)]
+    are_ascending_numbers = given == sorted(set(ends))  # false also with a text, NA or a repeated number
+    if len(ends) < 2 or not are_ascending_numbers:
+        raise InvalidConfig(f"needs {description}")
+    return ends
+
+
+def _names_of(labels: Expression, intervals: int) -> tuple[str, ...]:
+    description = f"{intervals} labels in cut(), one for each interval"
+    names = tuple(_text_of(label) for label in _constants_in(labels, description) if label is not None)
+    if len(names) != intervals:
+        raise InvalidConfig(f"needs {description}")
+    _verify_no_marks(names)
+    return names
+
+
+# Numbers
+
+
+def _truth(is_true: Any, is_missing: NDArray[np.bool_]) -> Numbers:
+    """Return truth values as numbers: 1, 0, or nan where missing."""
+    return np.where(is_missing, math.nan, is_true)
+
+
+def _chosen(test: Numbers, yes: NDArray[Any], no: NDArray[Any], missing: float) -> NDArray[Any]:
+    """Return `ifelse(test, yes, no)`, with the value `missing` where the test is missing."""
+    return np.where(np.isnan(test), missing, np.where(test != 0, yes, no))
+
+
+def _not(x: Numbers) -> Numbers:
+    return _truth(x == 0, np.isnan(x))
+
+
+def _and(x: Numbers, y: Numbers) -> Numbers:
+    """Return `x & y`. It is false if one side is false, even if the other is missing."""
+    one_is_false = (x == 0) | (y == 0)
+    return np.where(one_is_false, 0.0, _truth(True, np.isnan(x) | np.isnan(y)))
+
+
+def _or(x: Numbers, y: Numbers) -> Numbers:
+    """Return `x | y`. It is true if one side is true, even if the other is missing."""
+    one_is_true = (np.abs(x) > 0) | (np.abs(y) > 0)  # `!= 0` would hold for nan, too
+    return np.where(one_is_true, 1.0, _truth(False, np.isnan(x) | np.isnan(y)))
+
+
+def _log(x: Numbers, base: Numbers) -> Numbers:
+    """Return `log(x, base)`. It is exact for powers of 10 and 2, where log(1000) / log(10) is just below 3."""
+    return np.select([base == 10, base == 2], [np.log10(x), np.log2(x)], np.log(x) / np.log(base))
+
+
+def _round(x: Numbers, digits: Numbers) -> Numbers:
+    """Return the nearer of the two neighbors of `x` that have so many decimals, and at a tie the even one.
+
+    Distances are measured from `x` itself: the float 0.15 is nearer to 0.1, although ten times it gives exactly 1.5.
+    """
+    scale = 10 ** np.floor(digits + 0.5)
+    scaled = x * scale
+    lower, upper = np.floor(scaled) / scale, np.ceil(scaled) / scale
+    to_lower, to_upper = x - lower, upper - x
+    even = np.where(np.floor(scaled) % 2 == 0, lower, upper)
+    nearest = np.select([to_lower < to_upper, to_upper < to_lower], [lower, upper], even)
+    return np.where(np.abs(scaled) >= 2**52, x, nearest)  # So large a float has no fraction to round off.
+
+
+ARITHMETIC: dict[str, Callable[..., Any]] = {
+    "+": np.add,
+    "-": np.subtract,
+    "*": np.multiply,
+    "/": np.divide,
+    "^": np.power,
+    "%%": np.mod,
+    "%/%": np.floor_divide,
+    "abs": np.abs,
+    "sqrt": np.sqrt,
+    "exp": np.exp,
+    "log": _log,
+    "log1p": np.log1p,
+    "log2": np.log2,
+    "log10": np.log10,
+    "floor": np.floor,
+    "ceiling": np.ceil,
+    "round": _round,
+    "as.numeric": np.positive,
+    "as.integer": np.trunc,
+    "pmin": lambda *columns: reduce(np.minimum, columns),
+    "pmax": lambda *columns: reduce(np.maximum, columns),
+    "!": _not,
+    "&": _and,
+    "|": _or,
+}

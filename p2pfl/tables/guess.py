@@ -17,24 +17,24 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.tables.answers import ColumnAnswers, DateOrder, Decimal, FileAnswers, described
+from p2pfl.tables.answers import ColumnFormat, DateOrder, Decimal, FileDialect, described
 from p2pfl.tables.arrow import is_numeric, matches
+from p2pfl.tables.cells.dates import read_dates
+from p2pfl.tables.cells.numerals import ANSWERS as YES_NO_WORDS
+from p2pfl.tables.cells.numerals import NO, YES, Numerals, read_numerals
 from p2pfl.tables.columns import Columns, columns_of, columns_of_named
-from p2pfl.tables.database import QUERY
-from p2pfl.tables.dates import read_dates
-from p2pfl.tables.encoding import usual_encoding
-from p2pfl.tables.formats import Source, opened, verify_width
+from p2pfl.tables.files.database import QUERY
+from p2pfl.tables.files.encoding import usual_encoding
+from p2pfl.tables.files.formats import Source, opened, verify_width
+from p2pfl.tables.files.lines import read_lines
+from p2pfl.tables.files.no_rows import as_word, units_and_totals
+from p2pfl.tables.files.spreadsheet import read_sheet
+from p2pfl.tables.files.statistics_files import READERS, read_statistics
+from p2pfl.tables.files.text_layout import layout_of, read_head
 from p2pfl.tables.kept_reading import GUESS_AGAIN, cell_texts, columns_of_lines, json_rows, read_source, shown_texts
-from p2pfl.tables.lines import read_lines
 from p2pfl.tables.missing import ALL_MISSING, FIGURES, TOTALS
-from p2pfl.tables.no_rows import as_word, units_and_totals
 from p2pfl.tables.notes import Note
-from p2pfl.tables.numerals import ANSWERS as YES_NO_WORDS
-from p2pfl.tables.numerals import NO, YES, Numerals, read_numerals
 from p2pfl.tables.read_options import ReadOptions
-from p2pfl.tables.spreadsheet import read_sheet
-from p2pfl.tables.statistics_files import READERS, read_statistics
-from p2pfl.tables.text_layout import layout_of, read_head
 from p2pfl.tables.values import STORED
 
 SAMPLE_ROWS = 20_000
@@ -44,7 +44,7 @@ MIN_YES_NO_SHARE = 0.9
 Choice = TypeVar("Choice")
 
 
-def guess_answers(path: Path, options: ReadOptions) -> FileAnswers:
+def guess_answers(path: Path, options: ReadOptions) -> FileDialect:
     """Return how a file is written. What `options` say about its encoding and layout is taken as given.
 
     Raises:
@@ -64,7 +64,7 @@ def guess_answers(path: Path, options: ReadOptions) -> FileAnswers:
         update={
             "names": columns.names,
             "decimal": decimal,
-            "columns": {name: column for name, column in by_column.items() if column != ColumnAnswers()},
+            "columns": {name: column for name, column in by_column.items() if column != ColumnFormat()},
             "no_rows": _no_rows(columns, options.skip),
         }
     )
@@ -78,7 +78,7 @@ def stamp_of(path: Path) -> str:
     return f"{status.st_size} {status.st_mtime_ns}"
 
 
-def misfit_warnings(path: Path, kept: FileAnswers, options: ReadOptions) -> list[Note]:
+def misfit_warnings(path: Path, kept: FileDialect, options: ReadOptions) -> list[Note]:
     """Return a warning if the file has changed so that a new guess would differ from the kept answers."""
     if kept.stamp is None:  # These answers were never stored, so they cannot be stale.
         return []
@@ -100,27 +100,27 @@ def misfit_warnings(path: Path, kept: FileAnswers, options: ReadOptions) -> list
     return [Note("misfit", f"{problem}; {GUESS_AGAIN}")]
 
 
-def _layout(path: Path, source: Source, options: ReadOptions) -> tuple[FileAnswers, Columns]:
+def _layout(path: Path, source: Source, options: ReadOptions) -> tuple[FileDialect, Columns]:
     """Return the answers that say where the table is in a file, and all its columns."""
     file, kind = source.file, source.format
     if kind == "text":
         return _text_layout(path, file, options)
     if kind == "workbook":
         sheet = read_sheet(file, options)
-        return FileAnswers(format=kind, names=(), sheet=sheet.answers), columns_of(sheet.names, sheet.table)
+        return FileDialect(format=kind, names=(), sheet=sheet.answers), columns_of(sheet.names, sheet.table)
     if kind in READERS:  # the files of statistics programs
         content = read_statistics(file, kind, options.encoding)
-        return FileAnswers(format=kind, names=(), encoding=content.encoding), columns_of_named(content.table, {})
-    answers = FileAnswers(format=kind, names=())
+        return FileDialect(format=kind, names=(), encoding=content.encoding), columns_of_named(content.table, {})
+    answers = FileDialect(format=kind, names=())
     if kind == "JSON":
         encoding = usual_encoding(file, options.encoding)
         objects = filter(None, json_rows(file, encoding))
         names = dict.fromkeys(name for row in objects for name in row if name.isprintable())
-        answers = FileAnswers(format=kind, names=tuple(names), encoding=encoding)
+        answers = FileDialect(format=kind, names=tuple(names), encoding=encoding)
     return answers, read_source(source, answers, partial(_all_columns, path), options)
 
 
-def _text_layout(path: Path, file: Path, options: ReadOptions) -> tuple[FileAnswers, Columns]:
+def _text_layout(path: Path, file: Path, options: ReadOptions) -> tuple[FileDialect, Columns]:
     """Do `_layout` for delimited text, such as CSV. `file` has the content, and `path` is what errors call it."""
     encoding = usual_encoding(file, options.encoding)
     head = codecs.getincrementaldecoder(encoding)("replace").decode(read_head(file))
@@ -133,7 +133,7 @@ def _text_layout(path: Path, file: Path, options: ReadOptions) -> tuple[FileAnsw
     lines = read_lines(file, encoding, text, partial(_all_columns, path), trusts_pairs=bool(options.quotes))
     if options.line_breaks is None:
         text = text.model_copy(update={"line_breaks": lines.has_line_breaks})
-    return FileAnswers(format="text", names=(), encoding=encoding, text=text), columns_of_lines(lines)
+    return FileDialect(format="text", names=(), encoding=encoding, text=text), columns_of_lines(lines)
 
 
 def _all_columns(path: Path, names: Sequence[str]) -> list[int]:
@@ -142,7 +142,7 @@ def _all_columns(path: Path, names: Sequence[str]) -> list[int]:
     return list(range(len(names)))
 
 
-def _column_answers(cells: Any) -> ColumnAnswers:
+def _column_answers(cells: Any) -> ColumnFormat:
     """Return how most of a column's numbers are written. Each different text votes with the rows that have it."""
     sample = cells.take(np.arange(0, len(cells), 1 + len(cells) // SAMPLE_ROWS))
     texts, codes = cell_texts(sample)  # the distinct texts, and each row's index among them; -1 for a null
@@ -152,7 +152,7 @@ def _column_answers(cells: Any) -> ColumnAnswers:
     numerals = read_numerals(texts)
     is_number = ~np.isnan(numerals.values["."])  # `values` has the parsed numbers for each decimal mark.
     percent_votes = votes[numerals.has_percent & is_number].sum()
-    return ColumnAnswers(
+    return ColumnFormat(
         decimal=_decimal_mark(words, numerals, votes),
         dates=_date_order(numerals, votes),
         percent=bool(2 * percent_votes > votes[is_number].sum()),

@@ -16,18 +16,18 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.tables.answers import FileAnswers
+from p2pfl.tables.answers import FileDialect
 from p2pfl.tables.arrow import as_text, distinct, text_array, undictionary
 from p2pfl.tables.columns import Columns, columns_of, columns_of_named, matched_names
-from p2pfl.tables.database import read_query
-from p2pfl.tables.delimited import row_numbers
-from p2pfl.tables.formats import MAX_BYTES, Source, opened
-from p2pfl.tables.header import name_of
-from p2pfl.tables.lines import Lines, lines_of, read_lines, read_names
+from p2pfl.tables.files.database import read_query
+from p2pfl.tables.files.delimited import row_numbers
+from p2pfl.tables.files.formats import MAX_BYTES, Source, opened
+from p2pfl.tables.files.header import name_of
+from p2pfl.tables.files.lines import Lines, lines_of, read_lines, read_names
+from p2pfl.tables.files.spreadsheet import read_sheet
+from p2pfl.tables.files.statistics_files import READERS, read_statistics
+from p2pfl.tables.files.typed_files import read_typed
 from p2pfl.tables.read_options import ReadOptions
-from p2pfl.tables.spreadsheet import read_sheet
-from p2pfl.tables.statistics_files import READERS, read_statistics
-from p2pfl.tables.typed_files import read_typed
 from p2pfl.tables.values import STORED, cell_text, column_part
 
 GUESS_AGAIN = "if the file is written otherwise now, run p2pfl data reading FOLDER --again"
@@ -35,7 +35,7 @@ NO_TEXT = "\ufffd"
 """Stands for a cell that cannot be written as text."""
 
 
-def header_names(path: Path, answers: FileAnswers) -> tuple[str, ...]:
+def header_names(path: Path, answers: FileDialect) -> tuple[str, ...]:
     """Return the names of a file's columns without a look at any row.
 
     Text and Parquet have a header that can be read alone. For other formats, the names are the kept ones.
@@ -54,7 +54,7 @@ def header_names(path: Path, answers: FileAnswers) -> tuple[str, ...]:
     return answers.names
 
 
-def read_kept(path: Path, answers: FileAnswers, wanted: Collection[str], options: ReadOptions) -> Columns:
+def read_kept(path: Path, answers: FileDialect, wanted: Collection[str], options: ReadOptions) -> Columns:
     """Read the wanted columns of a file, without lines that hold no data, such as totals or units.
 
     Raises:
@@ -80,7 +80,7 @@ def read_kept(path: Path, answers: FileAnswers, wanted: Collection[str], options
 
 
 def read_source(
-    source: Source, answers: FileAnswers, choose: Callable[[Sequence[str]], list[int]], options: ReadOptions
+    source: Source, answers: FileDialect, choose: Callable[[Sequence[str]], list[int]], options: ReadOptions
 ) -> Columns:
     """Read an open file with the reader of its format. `choose` picks columns; some readers return all of them."""
     file = source.file
@@ -161,7 +161,7 @@ def _texts(values: Any) -> Any:
     return texts
 
 
-def _fixed_format(answers: FileAnswers) -> str | None:
+def _fixed_format(answers: FileDialect) -> str | None:
     """Return the format in which to open the file; None to detect it from the file's beginning.
 
     JSON has no header, so its beginning is a row, on which the format must not depend.
@@ -169,7 +169,7 @@ def _fixed_format(answers: FileAnswers) -> str | None:
     return "JSON" if answers.format == "JSON" else None
 
 
-def _verify_format(path: Path, source: Source, answers: FileAnswers) -> None:
+def _verify_format(path: Path, source: Source, answers: FileDialect) -> None:
     if source.format != answers.format:
         raise InvalidConfig(f"{path}: its format was {answers.format}, and is {source.format} now", advice=GUESS_AGAIN)
 

@@ -17,7 +17,7 @@ from pydantic import Field, field_validator
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.settings import Settings, validate
 from p2pfl.core.table_terms import Codes, Notation
-from p2pfl.tables.answers import DateOrder, Decimal, FileAnswers
+from p2pfl.tables.answers import DateOrder, Decimal, FileDialect
 from p2pfl.tables.expressions import MAX_DERIVED, declarations_for
 from p2pfl.tables.matching import same_texts
 
@@ -83,7 +83,7 @@ class ReadOptions(Settings):
     line_breaks: bool | None = None
     columns: dict[str, ColumnOptions] = Field(default_factory=dict)
     derive: dict[str, str] = Field(default_factory=dict, max_length=MAX_DERIVED)
-    kept: dict[str, FileAnswers] = Field(default_factory=dict)
+    kept: dict[str, FileDialect] = Field(default_factory=dict)
 
     @field_validator("derive")
     @classmethod

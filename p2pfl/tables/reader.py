@@ -14,21 +14,21 @@ from typing import Any
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.tables.arrow import is_text
+from p2pfl.tables.cells.numerals import PROBE, decimal_mark
 from p2pfl.tables.columns import Columns, columns_of, columns_of_named, matched_names
-from p2pfl.tables.database import read_query
-from p2pfl.tables.delimited import read_cells, row_numbers
 from p2pfl.tables.derived import derived_cells
 from p2pfl.tables.expressions import sources_of
 from p2pfl.tables.faults import UnclearReading
-from p2pfl.tables.formats import MAX_BYTES, opened, verify_width
-from p2pfl.tables.header import name_of
-from p2pfl.tables.no_rows import empty_rows_and_headers, units_and_totals
-from p2pfl.tables.numerals import PROBE, decimal_mark
+from p2pfl.tables.files.database import read_query
+from p2pfl.tables.files.delimited import read_cells, row_numbers
+from p2pfl.tables.files.formats import MAX_BYTES, opened, verify_width
+from p2pfl.tables.files.header import name_of
+from p2pfl.tables.files.no_rows import empty_rows_and_headers, units_and_totals
+from p2pfl.tables.files.spreadsheet import read_sheet
+from p2pfl.tables.files.statistics_files import READERS, read_statistics
+from p2pfl.tables.files.text_layout import read_layout
+from p2pfl.tables.files.typed_files import read_typed
 from p2pfl.tables.read_options import NO_OPTIONS, ReadOptions
-from p2pfl.tables.spreadsheet import read_sheet
-from p2pfl.tables.statistics_files import READERS, read_statistics
-from p2pfl.tables.text_layout import read_layout
-from p2pfl.tables.typed_files import read_typed
 from p2pfl.tables.values import STORED
 
 ColumnChoice = Callable[[Sequence[str]], list[int]]

@@ -27,14 +27,14 @@ from p2pfl.tables.arrow import text_array
 from p2pfl.tables.columns import TextColumn, matched_names
 from p2pfl.tables.derived import derived_by_row
 from p2pfl.tables.expressions import sources_of
-from p2pfl.tables.formats import Source, opened
-from p2pfl.tables.header import name_of
+from p2pfl.tables.files.formats import Source, opened
+from p2pfl.tables.files.header import name_of
+from p2pfl.tables.files.lines import lines_of
+from p2pfl.tables.files.row_collector import RowCollector
+from p2pfl.tables.files.typed_files import read_typed
 from p2pfl.tables.kept_reading import shown_texts
-from p2pfl.tables.lines import lines_of
 from p2pfl.tables.read_options import ReadOptions
-from p2pfl.tables.row_collector import RowCollector
 from p2pfl.tables.strict_cells import LONGEST_CELL, numbers_in
-from p2pfl.tables.typed_files import read_typed
 
 _DELIMITERS = ",;\t|"
 

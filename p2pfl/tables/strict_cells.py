@@ -17,13 +17,13 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.tables.arrow import floats, is_numeric, undictionary
+from p2pfl.tables.cells.dates import as_years, read_dates
+from p2pfl.tables.cells.limits import limit_factors, without_signs
+from p2pfl.tables.cells.numerals import NO, YES, is_coded
 from p2pfl.tables.columns import TextColumn
-from p2pfl.tables.dates import as_years, read_dates
 from p2pfl.tables.kept_reading import NO_TEXT, cell_texts
-from p2pfl.tables.limits import limit_factors, without_signs
 from p2pfl.tables.matching import folded, same_texts
 from p2pfl.tables.missing import ALL_MISSING, MISSING
-from p2pfl.tables.numerals import NO, YES, is_coded
 from p2pfl.tables.read_options import ColumnOptions
 
 NO_KEY = -1

@@ -12,9 +12,9 @@ import numpy as np
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.text import counted
+from p2pfl.tables.cells.numerals import is_number
 from p2pfl.tables.kept_reading import NO_TEXT
 from p2pfl.tables.missing import ALL_MISSING
-from p2pfl.tables.numerals import is_number
 from p2pfl.tables.read_options import ReadOptions
 from p2pfl.tables.strict import StrictTable, read_strict_table
 from p2pfl.tables.summary import ColumnSummary

@@ -15,24 +15,30 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import TypeVar
+from typing import Any, TypeVar
 
 import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.table_terms import ColumnTerms, TargetTerms
-from p2pfl.tables.absent_rows import AbsentRows
 from p2pfl.tables.categories import read_codes
+from p2pfl.tables.cells.number_reader import NumberColumn
+from p2pfl.tables.cells.units import other_unit
 from p2pfl.tables.columns import Columns
-from p2pfl.tables.compact_list import CompactList
-from p2pfl.tables.faults import Fault
-from p2pfl.tables.given_rows import Records, arrow_table_of
+from p2pfl.tables.compact_list import CompactList, compact_texts
+from p2pfl.tables.faults import Fault, missing_advice, subject
+from p2pfl.tables.files.given_rows import Records, arrow_table_of
 from p2pfl.tables.notes import Note, merged
-from p2pfl.tables.ranges import number_faults
 from p2pfl.tables.read_options import NO_OPTIONS, ReadOptions
 from p2pfl.tables.reader import given_columns, read_columns, with_derived_columns
 from p2pfl.tables.shape_faults import shape_faults
+from p2pfl.tables.summary import MIN_COUNT
+
+WIDEN = "widen the charter's range"
+MAX_CLIPPED = 0.01
+"""The share of a column that may be clipped. A guess: more outliers than that suggest an error, such as another unit.
+In a small table, `MIN_COUNT` numbers for each end of the range may be clipped, but never half of all."""
 
 THREADS = 2
 """Columns that are read at once. Each takes memory for a few copies of itself."""
@@ -146,7 +152,7 @@ def read_table(
     if texts is None:
         texts = [name for name in file.names if name not in terms and name not in file.twice]
 
-    absent = AbsentRows(file, are_put_back=every_row)
+    absent = _AbsentRows(file, are_put_back=every_row)
     cells = {name: absent.with_texts(_texts(path, file, name)) for name in texts}
     return Table(
         rows=len(file) + len(absent),
@@ -195,7 +201,56 @@ def _texts(path: Path, file: Columns, name: str) -> CompactList[str]:
     return columns.cell_texts(name)
 
 
-def _with_absent(column: Column, absent: AbsentRows) -> Column:
+class _AbsentRows:
+    """The rows that reading has left out, such as empty or ragged ones, and where scoring puts them back.
+
+    Args:
+        file: the rows that were read.
+        are_put_back: if false, no row counts as absent.
+    """
+
+    def __init__(self, file: Columns, *, are_put_back: bool) -> None:
+        reasons: dict[int, str] = {}
+        if are_put_back:
+            reasons = dict.fromkeys(file.ragged, "more or fewer cells than the header; quotes may be missing")
+            reasons |= file.left_out
+        self._reasons = {row: f"the row has {reasons[row]}" for row in sorted(reasons)}
+        """By the row's number in the file, in ascending order."""
+        self._numbers_of_read_rows = file.numbers_of_rows
+        self._gaps = np.searchsorted(file.numbers_of_rows, list(self._reasons))
+        """For each absent row, how many read rows are above it. If rows 2, 3 and 5 were read, that is 2 for row 4."""
+
+    def __len__(self) -> int:
+        """Return the number of absent rows."""
+        return len(self._gaps)
+
+    def with_values(self, values: NDArray[Any], filler: float) -> NDArray[Any]:
+        """Return the values of the read rows, with `filler` for each absent row."""
+        return np.insert(values, self._gaps, filler) if len(self) else values
+
+    def with_texts(self, cells: CompactList[str]) -> CompactList[str]:
+        """Return the texts of the read rows, with an empty one for each absent row."""
+        if not len(self):
+            return cells
+        if not len(cells):
+            return compact_texts([""] * len(self))
+        rows = self.with_values(np.arange(len(cells)), -1)  # A gap gets the first row's text, and is then emptied.
+        return cells.take(np.maximum(rows, 0)).emptied(rows < 0)
+
+    def problems(self, faults: Iterable[Fault]) -> dict[int, str]:
+        """Return what is wrong with each row, by its position among all rows. `faults` are those of the read rows."""
+        # This merges two sorted lists: a row moves down by the number of rows of the other list that are above it.
+        absent_above = np.searchsorted(list(self._reasons), self._numbers_of_read_rows)
+        places_of_read = np.arange(len(absent_above)) + absent_above
+        places_of_absent = np.arange(len(self)) + self._gaps
+        problems = dict(zip(places_of_absent.tolist(), self._reasons.values(), strict=True))
+        for fault in faults:
+            for row in places_of_read[fault.rows].tolist():
+                problems[row] = f"{problems[row]}; {fault.reason}" if row in problems else fault.reason
+        return problems
+
+
+def _with_absent(column: Column, absent: _AbsentRows) -> Column:
     """Return a column with a missing value for each absent row."""
     missing_value = np.nan if column.terms.kind == "number" else -1
     values = absent.with_values(column.values, missing_value)
@@ -242,7 +297,7 @@ def read_column(columns: Columns, name: str, terms: ColumnTerms, *, is_target: b
         return ReadColumn(name, Column(terms, codes, missing), faults, notes)
     agreed_range = (terms.low or 0.0, terms.high or 0.0)
     number = columns.numbers(name, agreed_range, declared)
-    faults, notes = number_faults(columns, name, number, terms, is_target=is_target)
+    faults, notes = _number_faults(columns, name, number, terms, is_target=is_target)
     return ReadColumn(name, Column(terms, number.values, number.empty), faults, (*number.notes, *notes))
 
 
@@ -269,3 +324,76 @@ def read_each(
 def notes_of(columns: Columns, read: Iterable[ReadColumn]) -> tuple[Note, ...]:
     """Return how a file was read; columns that were read alike share a line."""
     return (*columns.notes, *merged(note.about(column.name) for column in read for note in column.notes))
+
+
+def _number_faults(
+    columns: Columns, name: str, column: NumberColumn, terms: ColumnTerms, *, is_target: bool
+) -> tuple[tuple[Fault, ...], tuple[Note, ...]]:
+    """Return what is wrong with a column of numbers, and what its owner should know."""
+    what = subject(name, is_target=is_target)
+    low, high = _range_of(terms)
+    values = column.values
+    faults: list[Fault] = []
+    if (doubt := column.doubt) is not None:
+        reason = f"{what}: {doubt.problem}; {doubt.advice}"
+        # Some cells can be read in two ways. If the unit of every number is unclear, the whole file is at fault.
+        needs_no_unit = np.isnan(values) | (values == 0)  # 0 is the same in all units.
+        is_file_at_fault = doubt.is_of_unit and (doubt.cells | needs_no_unit).all()
+        rows = None if is_file_at_fault else doubt.cells
+        faults.append(Fault(f"{what}: {columns.problem_of(doubt)}", doubt.advice, rows, reason, doubt.setting))
+        values = np.where(doubt.cells, low, values)  # so that they have no other fault
+
+    is_no_number = np.isnan(values)
+    if terms.outside == "clip":  # Infinity must not be clipped. Without clipping, it fails as outside the range.
+        is_no_number |= np.isinf(values)
+    is_no_number &= ~column.empty
+    if is_no_number.any():
+        faults.append(_no_number_fault(columns, what, is_no_number))
+    if terms.missing == "refuse" and column.empty.any():
+        missing = f"{what}: missing"
+        advice = missing_advice(is_target=is_target)
+        faults.append(Fault(f"{missing} in {columns.where(column.empty)}", advice, column.empty, missing))
+
+    outside = ((values < low) | (values > high)) & ~is_no_number
+    if not outside.any():
+        return tuple(faults), ()
+    outcome = _judge_outside(columns, what, values, outside, terms)
+    if isinstance(outcome, Note):
+        return tuple(faults), (outcome,)
+    return (*faults, outcome), ()
+
+
+def _no_number_fault(columns: Columns, what: str, rows: NDArray[np.bool_]) -> Fault:
+    """Return the fault of cells that are no numbers. If that is only the first row of many, it may hold the units."""
+    reason = f"{what}: not a number"
+    advice = "write numbers with a decimal point, or leave the cell empty"
+    fault = Fault(f"{reason} in {columns.where(rows)}", advice, rows, reason)
+    is_only_first_row = rows[0] and not rows[1:].any()
+    is_for_scoring = columns.every_row
+    if is_only_first_row and not is_for_scoring and len(rows) > MIN_COUNT:
+        return replace(fault, advice=f"{fault.advice}; if that row has units, set reading.skip = [1]", setting="skip")
+    return fault
+
+
+def _judge_outside(
+    columns: Columns, what: str, values: NDArray[np.float64], outside: NDArray[np.bool_], terms: ColumnTerms
+) -> Note | Fault:
+    """Return a note if the values `outside` the range are clipped, and else their fault."""
+    low, high = _range_of(terms)
+    present = values[~np.isnan(values)]
+    are_most = 2 * outside.sum() >= len(present)
+    are_few = outside.sum() <= max(2 * MIN_COUNT, MAX_CLIPPED * len(outside)) and not are_most
+    problem = f"outside {low:.15g} to {high:.15g}"
+    is_for_scoring = columns.every_row  # Rows that only get predictions are clipped however many they are.
+    if terms.outside == "clip" and (are_few or is_for_scoring):
+        text = f"{problem} in {columns.where(outside)}, read as the nearer end"
+        return Note("clipped", text) if are_few else Note("unit", f"{text}; is the unit the same?")
+    reason = f"{what}: {problem}"
+    in_rows = f"{reason} in {columns.where(outside)}"
+    if are_most and (factor := other_unit(present, (low, high))):
+        return Fault(in_rows, f"they would fit if they were {factor}; is the unit the same?", outside, reason)
+    return Fault(in_rows, f"correct them, or {WIDEN}", outside, reason, needs_wider_range=True)
+
+
+def _range_of(terms: ColumnTerms) -> tuple[float, float]:
+    return terms.low or 0.0, terms.high or 0.0

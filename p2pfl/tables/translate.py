@@ -22,15 +22,15 @@ from numpy.typing import NDArray
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.table_terms import ColumnTerms, TableTerms
 from p2pfl.core.text import counted
-from p2pfl.tables.answers import ColumnAnswers, FileAnswers
+from p2pfl.tables.answers import ColumnFormat, FileDialect
 from p2pfl.tables.categories import MISSING_CODE, UNKNOWN_CODE, codes_of_rows, unknown_text
+from p2pfl.tables.cells.labels import category_labels
 from p2pfl.tables.check import targets_of
 from p2pfl.tables.columns import Columns, TextColumn, matched_names
 from p2pfl.tables.faults import listed, rows_text
 from p2pfl.tables.guess import guess_answers, misfit_warnings
 from p2pfl.tables.input_layout import InputLayout, encode, places_of
 from p2pfl.tables.kept_reading import GUESS_AGAIN, header_names, read_kept, shown_texts
-from p2pfl.tables.labels import category_labels
 from p2pfl.tables.notes import Note, merged
 from p2pfl.tables.profile import ColumnProfile, profile_of
 from p2pfl.tables.read_options import ReadOptions
@@ -59,7 +59,7 @@ class TranslatedTable:
     unread: tuple[str, ...]
 
 
-def translate_table(
+def encode_rows(
     path: Path,
     terms: TableTerms,
     options: ReadOptions | None = None,
@@ -126,8 +126,12 @@ def translate_table(
     return TranslatedTable(np.ascontiguousarray(inputs), targets, tuple(notes), tuple(profiles), unread)
 
 
+translate_table = encode_rows
+"""The name that the task `tabular` imports, so that users' copies of that file load under older releases too."""
+
+
 def _read_columns(
-    path: Path, wanted: list[str], answers: FileAnswers, options: ReadOptions
+    path: Path, wanted: list[str], answers: FileDialect, options: ReadOptions
 ) -> tuple[Columns, list[Note]]:
     """Return the cells of the wanted columns, and notes about the file as a whole."""
     columns = read_kept(path, answers, frozenset(wanted), options)
@@ -153,11 +157,11 @@ def absent_columns(path: Path, wanted: Collection[str], options: ReadOptions | N
     return tuple(name for name in wanted if counts[name] != 1)
 
 
-def _answers_about(path: Path, options: ReadOptions) -> FileAnswers:
+def _answers_about(path: Path, options: ReadOptions) -> FileDialect:
     return options.kept.get(str(path)) or guess_answers(path, options)
 
 
-def _column_answers(columns: Columns, name: str, answers: FileAnswers) -> ColumnAnswers:
+def _column_answers(columns: Columns, name: str, answers: FileDialect) -> ColumnFormat:
     """Return a column's decimal mark and order of dates. What the member has declared overrides the kept answers."""
     options = columns.options
     column = _kept_answers(name, answers)
@@ -166,17 +170,17 @@ def _column_answers(columns: Columns, name: str, answers: FileAnswers) -> Column
     return column.model_copy(update={"decimal": decimal, "dates": declared.dates or options.dates or column.dates})
 
 
-def _kept_answers(name: str, answers: FileAnswers) -> ColumnAnswers:
+def _kept_answers(name: str, answers: FileDialect) -> ColumnFormat:
     """Return the kept answers about a column, whose name the file may write in another letter case; or empty ones."""
     spellings = matched_names(list(answers.columns), [name])  # the file's names, with "AGE" respelled as "age"
     for spelling, column_answers in zip(spellings, answers.columns.values(), strict=True):
         if spelling == name:
             return column_answers
-    return ColumnAnswers()
+    return ColumnFormat()
 
 
 def _translated(
-    columns: Columns, name: str, terms: ColumnTerms, answers: FileAnswers, *, is_target: bool
+    columns: Columns, name: str, terms: ColumnTerms, answers: FileDialect, *, is_target: bool
 ) -> tuple[Column, list[Note]]:
     """Return the values of a column, and notes about it. A cell that does not fit the terms is missing."""
     member_terms = own_terms(name, terms, columns.options)  # with this member's notation and codes for missing values

@@ -19,20 +19,20 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.core.table_terms import ColumnTerms
-from p2pfl.tables.answers import ColumnAnswers
+from p2pfl.tables.answers import ColumnFormat
 from p2pfl.tables.arrow import flags, floats, is_numeric, matches, replaced, text_array
+from p2pfl.tables.cells.dates import as_years, is_of_years, may_hold_years, read_dates
+from p2pfl.tables.cells.decimal_marks import COMMAS_NOTE, NO_MARK, mark_notes, mark_that_fits
+from p2pfl.tables.cells.labels import number_labels
+from p2pfl.tables.cells.limits import limit_factors, without_signs
+from p2pfl.tables.cells.number_column import DATES_NOTE, PERCENT_NOTES, YES_NO_NOTE, currency_notes
+from p2pfl.tables.cells.numerals import AMBIGUOUS, NO, YES, Numerals, is_coded, read_numerals
+from p2pfl.tables.cells.units import MAX_PERCENT, PERCENT_POINTS, Span, other_unit
 from p2pfl.tables.columns import Columns
-from p2pfl.tables.dates import as_years, is_of_years, may_hold_years, read_dates
-from p2pfl.tables.decimal_marks import COMMAS_NOTE, NO_MARK, mark_notes, mark_that_fits
 from p2pfl.tables.kept_reading import GUESS_AGAIN, cell_texts
-from p2pfl.tables.labels import number_labels
-from p2pfl.tables.limits import limit_factors, without_signs
 from p2pfl.tables.missing import ALL_MISSING
 from p2pfl.tables.notes import Note, NoteKind
-from p2pfl.tables.number_column import DATES_NOTE, PERCENT_NOTES, YES_NO_NOTE, currency_notes
-from p2pfl.tables.numerals import AMBIGUOUS, NO, YES, Numerals, is_coded, read_numerals
 from p2pfl.tables.read_options import setting
-from p2pfl.tables.units import MAX_PERCENT, PERCENT_POINTS, Span, other_unit
 
 LARGEST = 1e30
 """Larger numbers are read as this one, which is beyond any range and still a float32."""
@@ -93,7 +93,7 @@ class _Cells:
 
 
 def translate_numbers(
-    columns: Columns, name: str, terms: ColumnTerms, answers: ColumnAnswers
+    columns: Columns, name: str, terms: ColumnTerms, answers: ColumnFormat
 ) -> tuple[Floats, list[Note]]:
     """Return a column's numbers, float64 [rows], not clipped and nan where missing; and notes for its owner.
 
@@ -127,7 +127,7 @@ def _span_of(terms: ColumnTerms) -> Span:
     return terms.low or 0.0, terms.high or 0.0
 
 
-def _read_cells(columns: Columns, name: str, terms: ColumnTerms, answers: ColumnAnswers) -> tuple[_Cells, Any]:
+def _read_cells(columns: Columns, name: str, terms: ColumnTerms, answers: ColumnFormat) -> tuple[_Cells, Any]:
     """Return the column's cells as numbers, and for each row the position of its cell, int [rows]."""
     column = columns.cells(name)
     # Files of statistics programs may store codes, with labels that say which number each code stands for.
@@ -143,7 +143,7 @@ def _read_cells(columns: Columns, name: str, terms: ColumnTerms, answers: Column
     return cells, cell_of_row
 
 
-def _read_texts(name: str, texts: Any, terms: ColumnTerms, answers: ColumnAnswers) -> _Cells:
+def _read_texts(name: str, texts: Any, terms: ColumnTerms, answers: ColumnFormat) -> _Cells:
     """Read an Arrow array of texts: the plain numbers at once, and the rest by `_read_spelled`."""
     import pyarrow.compute as pc  # noqa: PLC0415 - takes a while to load, and few commands read tables
 
@@ -171,7 +171,7 @@ def _read_texts(name: str, texts: Any, terms: ColumnTerms, answers: ColumnAnswer
     return cells
 
 
-def _read_spelled(name: str, numerals: Numerals, terms: ColumnTerms, answers: ColumnAnswers) -> _Cells:
+def _read_spelled(name: str, numerals: Numerals, terms: ColumnTerms, answers: ColumnFormat) -> _Cells:
     """Read numbers with separators or signs, dates, and yes and no.
 
     `numerals` has each text read twice, with a decimal point and with a decimal comma. A text is ambiguous if the two
@@ -204,7 +204,7 @@ def _read_spelled(name: str, numerals: Numerals, terms: ColumnTerms, answers: Co
     return cells
 
 
-def _decimal_marks(numerals: Numerals, low: float, high: float, answers: ColumnAnswers) -> Any:
+def _decimal_marks(numerals: Numerals, low: float, high: float, answers: ColumnFormat) -> Any:
     """Return each text's decimal mark: that of the answers, or the only one that puts it in range, or `NO_MARK`."""
     if answers.decimal is not None:
         return np.full(len(numerals.is_ambiguous), answers.decimal)
@@ -223,7 +223,7 @@ def _read_yes_and_no(cells: _Cells, where: Flags, words: Sequence[str], *, with_
 
 
 def _read_dates(
-    name: str, cells: _Cells, where: Flags, words: Sequence[str], terms: ColumnTerms, answers: ColumnAnswers
+    name: str, cells: _Cells, where: Flags, words: Sequence[str], terms: ColumnTerms, answers: ColumnFormat
 ) -> None:
     """Read dates as years in the cells `where`, whose texts are `words`."""
     dates = read_dates(words)
@@ -248,7 +248,7 @@ def _read_dates(
         cells.leave_out(_Misfit(has_no_year, "misfit", f"a date that is not {answers.dates}", GUESS_AGAIN))
 
 
-def _read_percent(name: str, cells: _Cells, terms: ColumnTerms, answers: ColumnAnswers) -> None:
+def _read_percent(name: str, cells: _Cells, terms: ColumnTerms, answers: ColumnFormat) -> None:
     """Read 12% as 12 or as 0.12, as the column's notation says; as missing if that is unknown."""
     is_number = ~np.isnan(cells.values)
     in_percent = cells.has_percent & is_number

@@ -14,7 +14,7 @@ from p2pfl.node.disk.config_text import render_config
 from p2pfl.node.disk.home import open_home
 from p2pfl.node.disk.kept_answers import FOLDER, notes_on_answers, with_kept_answers
 from p2pfl.tables.read_options import options_of
-from p2pfl.tables.translate import translate_table
+from p2pfl.tables.translate import encode_rows
 
 COMMAS, POINTS = "x;y\n1,5;a\n1.234;b\nTotal;\n", "x;y\n1.5;a\n1.234;b\nTotal;\n"
 
@@ -37,7 +37,7 @@ def misfits_in(folder):
     column = {"kind": "number", "low": 0.0, "high": 2000.0}
     terms = TableTerms.model_validate({"target": {"column": "y", "classes": ["a", "b"]}, "columns": {"x": column}})
     options = options_of(with_kept_answers(folder, open_home(folder).data))
-    return [note for note in translate_table(folder / "a.csv", terms, options).notes if note.kind == "misfit"]
+    return [note for note in encode_rows(folder / "a.csv", terms, options).notes if note.kind == "misfit"]
 
 
 def test_the_answers_stay_until_the_operator_guesses_again(folder):

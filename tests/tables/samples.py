@@ -5,13 +5,13 @@ from pathlib import Path
 import numpy as np
 
 from p2pfl.core.table_terms import ColumnTerms, TableTerms, TargetTerms
+from p2pfl.tables.cells.number_reader import NumberColumn
 from p2pfl.tables.check import CheckedTable, check_table
 from p2pfl.tables.draft import TableDraft, draft_table
 from p2pfl.tables.guess import guess_answers
-from p2pfl.tables.number_reader import NumberColumn
 from p2pfl.tables.read_options import NO_OPTIONS, ReadOptions, with_answers
 from p2pfl.tables.reader import read_columns
-from p2pfl.tables.translate import translate_table
+from p2pfl.tables.translate import encode_rows
 
 TERMS = TableTerms(
     target=TargetTerms(column="lapsed", classes=("no", "yes")),
@@ -61,7 +61,7 @@ def values_of(tmp_path, cells, column, answers=(), first=None):
     path.write_text("x;y\n" + "".join(f"{cell};a\n" for cell in first or cells))
     options = kept_for(path, with_answers(NO_OPTIONS, answers))
     path.write_text("x;y\n" + "".join(f"{cell};a\n" for cell in cells))
-    table = translate_table(path, table_terms, options)
+    table = encode_rows(path, table_terms, options)
     values = (table.inputs[:, 0].astype(float) + 1) / 2 * (column["high"] - column["low"]) + column["low"]
     kinds = {note.kind for note in table.notes if note.is_warning} - {"suspect"}
     return [

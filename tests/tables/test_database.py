@@ -9,9 +9,9 @@ import pytest
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.table_terms import ColumnTerms, TableTerms, TargetTerms
 from p2pfl.tables.check import check_table
-from p2pfl.tables.database import VARIABLE
+from p2pfl.tables.files.database import VARIABLE
 from p2pfl.tables.reader import read_columns
-from p2pfl.tables.translate import translate_table
+from p2pfl.tables.translate import encode_rows
 
 TERMS = TableTerms(
     target=TargetTerms(column="lapsed", classes=("no", "yes")),
@@ -106,6 +106,6 @@ def test_text_that_is_not_utf_8_changes_no_other_row_that_is_translated(query: P
     query.write_text("SELECT 'Köln' AS city, 1 AS y UNION ALL SELECT CAST(x'4bf66c6e' AS TEXT), 0")
     city = ColumnTerms(kind="category", values=("Köln",), other=True)
     terms = TableTerms(target=TargetTerms(column="y", classes=("0", "1")), columns={"city": city})
-    assert translate_table(query, terms).inputs.tolist() == [[1, 0], [0, 1]]
+    assert encode_rows(query, terms).inputs.tolist() == [[1, 0], [0, 1]]
     with pytest.raises(InvalidConfig, match="the database refuses the query"):
         read_columns(query)

@@ -6,8 +6,8 @@ import pytest
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.table_terms import ColumnTerms
+from p2pfl.tables.cells.dates import as_years
 from p2pfl.tables.check import check_table
-from p2pfl.tables.dates import as_years
 from p2pfl.tables.draft import draft_columns, draft_table
 from p2pfl.tables.read_options import NO_OPTIONS, with_answers
 from p2pfl.tables.summary import describe_table

@@ -12,9 +12,9 @@ import pytest
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.table_terms import ColumnTerms
+from p2pfl.tables.cells.decimal_marks import COMMAS_NOTE
 from p2pfl.tables.check import check_table
 from p2pfl.tables.columns import Columns
-from p2pfl.tables.decimal_marks import COMMAS_NOTE
 from p2pfl.tables.draft import TableDraft, draft_table
 from p2pfl.tables.input_layout import to_inputs
 from p2pfl.tables.read_options import ReadOptions

@@ -18,9 +18,9 @@ import pytest
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.table_terms import ColumnTerms
-from p2pfl.tables import formats
 from p2pfl.tables.categories import code_patterns
 from p2pfl.tables.check import check_table
+from p2pfl.tables.files import formats
 from p2pfl.tables.read_options import ReadOptions
 from p2pfl.tables.reader import read_columns
 from p2pfl.tables.summary import describe_table

@@ -14,8 +14,8 @@ import numpy as np
 import pytest
 
 from p2pfl.tables.check import check_table
-from p2pfl.tables.database import VARIABLE
 from p2pfl.tables.draft import draft_table
+from p2pfl.tables.files.database import VARIABLE
 from tests.docs.handbook import free_ports
 
 DRIVER = next((name for name in ("psycopg", "pg8000") if find_spec(name)), None)

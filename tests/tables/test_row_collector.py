@@ -2,8 +2,8 @@
 
 import pytest
 
-from p2pfl.tables import row_collector
-from p2pfl.tables.row_collector import CHUNK_ROWS, RowCollector
+from p2pfl.tables.files import row_collector
+from p2pfl.tables.files.row_collector import CHUNK_ROWS, RowCollector
 
 
 def collected(rows):

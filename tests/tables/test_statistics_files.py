@@ -14,7 +14,7 @@ from p2pfl.tables.read_options import NO_OPTIONS, ReadOptions
 from p2pfl.tables.reader import read_columns
 from p2pfl.tables.summary import describe_table
 from p2pfl.tables.table import read_table
-from p2pfl.tables.translate import translate_table
+from p2pfl.tables.translate import encode_rows
 
 DAY = datetime.date(2020, 7, 1)
 YEAR = 2020 + 182 / 366
@@ -138,7 +138,7 @@ def test_with_kept_answers_no_cell_changes_another(tmp_path):
     columns = {"job": [1, 2, 9, 1], "town": ["Köln", "Köln", "Köln", "QQQ"]}
     written(tmp_path, "dta", columns, variable_value_labels={"job": JOBS})
     path.write_bytes(path.read_bytes().replace(b"QQQ", b"\xffQQ"))
-    table = translate_table(path, terms, options)
+    table = encode_rows(path, terms, options)
     assert (table.inputs.tolist(), table.targets.tolist()) == ([[1, 0], [1, 0], [0, 1]], [0, 1, 0])
     with pytest.raises(InvalidConfig, match=r"not utf-8; set reading\.encoding"):
         read_columns(path)

@@ -18,7 +18,7 @@ from p2pfl.tables.check import check_table
 from p2pfl.tables.guess import guess_answers
 from p2pfl.tables.read_options import NO_OPTIONS, ReadOptions
 from p2pfl.tables.reading_context import files_read
-from p2pfl.tables.translate import absent_columns, translate_table
+from p2pfl.tables.translate import absent_columns, encode_rows
 from tests.tables.samples import kept_for, values_of
 
 COLUMNS = {
@@ -62,7 +62,7 @@ CELLS = st.one_of(
 
 
 def rows_of(path, options, terms=TERMS):
-    table = translate_table(path, terms, options)
+    table = encode_rows(path, terms, options)
     assert np.isfinite(table.inputs).all()
     return Counter(
         (inputs.tobytes(), target.item()) for inputs, target in zip(table.inputs, table.targets, strict=True)
@@ -159,7 +159,7 @@ def test_a_duration_that_python_cannot_hold_costs_a_workbook_only_its_row(tmp_pa
             sheet.write_row(place, 0, row)
         sheet.write(1, 0, days, book.add_format({"num_format": "[h]:mm:ss"}))
     assert rows_of(path, options) == expected
-    assert any(note.kind == "row_left_out" for note in translate_table(path, TERMS, options).notes)
+    assert any(note.kind == "row_left_out" for note in encode_rows(path, TERMS, options).notes)
 
 
 def test_a_merged_cell_counts_for_other_rows_only_if_the_answers_say_so(tmp_path):
@@ -208,7 +208,7 @@ def test_a_tidy_file_gives_the_inputs_of_the_check(tmp_path, encoding, end):
     lines = ["Loans", "", HEADER, *(line.replace("20240702", "2024-07-02") for line in LINES), "Total;;;;;", ""]
     path.write_bytes(end.join(lines).encode(encoding))
     options = ReadOptions(encoding="gb18030") if encoding == "gb18030" else NO_OPTIONS
-    table, checked = translate_table(path, TERMS, options), check_table(path, TERMS, options)
+    table, checked = encode_rows(path, TERMS, options), check_table(path, TERMS, options)
     np.testing.assert_array_equal(table.inputs, checked.inputs)
     np.testing.assert_array_equal(table.targets, checked.targets)
 
@@ -255,11 +255,11 @@ def test_terms_that_refuse_only_translate(tmp_path):
     path = tmp_path / "a.csv"
     path.write_text("x,c,y\n,z,9\n20,b,1\n5,a,\n5,a,much\n5,a\n")
     with files_read() as files:
-        table = translate_table(path, terms)
+        table = encode_rows(path, terms)
     assert (table.inputs.tolist(), table.targets.tolist()) == ([[-0.5, 0, 0], [1, 0, 1]], [5, 1])
     told = [note for note in files["a.csv"] if note.kind == "row_left_out"]
     assert ["in row 5" in told[0], "2 rows, the first row 3" in told[1]] == [True, True]
-    assert translate_table(path, terms, clips_target=False).targets.tolist() == [9, 1]
+    assert encode_rows(path, terms, clips_target=False).targets.tolist() == [9, 1]
 
 
 def test_totals_and_skipped_rows_are_known_by_their_cells(tmp_path):
@@ -270,7 +270,7 @@ def test_totals_and_skipped_rows_are_known_by_their_cells(tmp_path):
     path.write_text("town,remark,amount\nBonn,a,1\nBonn,b,2\nKöln,c,3\nTotal,,6\n")
     options = kept_for(path, ReadOptions(skip=[2]))
     path.write_text("town,remark,amount\nBonn,new,4\nBonn,a,1\nBonn,b,2\nTotal,,10\nKöln,c,3\n")
-    assert translate_table(path, terms, options).targets.tolist() == [4, 1, 3]
+    assert encode_rows(path, terms, options).targets.tolist() == [4, 1, 3]
 
 
 def test_line_breaks_in_cells_need_the_answers(tmp_path):
@@ -291,7 +291,7 @@ def test_row_names_and_spare_separators_are_kept(tmp_path, text):
         {"target": {"column": "y", "classes": ["a", "b"]}, "columns": {"X": COLUMNS["amount"]}}
     )
     (tmp_path / "a.csv").write_text(text)
-    table = translate_table(tmp_path / "a.csv", terms)
+    table = encode_rows(tmp_path / "a.csv", terms)
     np.testing.assert_array_equal(table.inputs, check_table(tmp_path / "a.csv", terms).inputs)
 
 
@@ -305,4 +305,4 @@ def test_the_header_is_read_anew_and_alone(tmp_path):
     path.write_bytes(b"amount;flag;flag;since;town;y\n" + b"\n".join(MISLEADING))
     assert absent_columns(path, [*TERMS.columns, TERMS.target.column], options) == ("flag", "rate")
     with pytest.raises(InvalidConfig, match="'flag' occurs twice"):
-        translate_table(path, TERMS, options)
+        encode_rows(path, TERMS, options)

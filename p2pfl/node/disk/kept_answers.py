@@ -20,7 +20,7 @@ from pydantic import ValidationError
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.settings import Settings
 from p2pfl.node.disk.store import KEY_MODE, read_text, write_atomic
-from p2pfl.tables.answers import FileAnswers, described
+from p2pfl.tables.answers import FileDialect, described
 from p2pfl.tables.notes import Note
 from p2pfl.tables.read_options import KEPT, KEY, ReadOptions, options_of
 
@@ -31,7 +31,7 @@ class _Record(Settings):
     """A file of kept answers."""
 
     version: Literal[1]
-    answers: FileAnswers
+    answers: FileDialect
 
 
 def with_kept_answers(folder: Path, data: Mapping[str, Any]) -> dict[str, Any]:
@@ -66,7 +66,7 @@ def notes_on_answers(folder: Path, data: Mapping[str, Any]) -> tuple[Note, ...]:
     return tuple(Note("layout", f"{Path(table).name}: {'; '.join(described(each))}") for table, each in kept.items())
 
 
-def kept_answers(folder: Path, table: Path, options: ReadOptions) -> FileAnswers:
+def kept_answers(folder: Path, table: Path, options: ReadOptions) -> FileDialect:
     """Return the kept answers about a table; guess and keep them if there are none.
 
     Raises:
@@ -82,7 +82,7 @@ def kept_answers(folder: Path, table: Path, options: ReadOptions) -> FileAnswers
         raise InvalidConfig(f"{file}: is no record of how {table.name} is read", advice=advice) from error
 
 
-def guess_again(folder: Path, table: Path, options: ReadOptions) -> FileAnswers:
+def guess_again(folder: Path, table: Path, options: ReadOptions) -> FileDialect:
     """Guess the answers about a table as it is now, and keep them in place of the former ones.
 
     Raises:

@@ -11,7 +11,7 @@ from numpy.typing import NDArray
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.node.disk.store import write_atomic
-from p2pfl.tables.numerals import is_number
+from p2pfl.tables.cells.numerals import is_number
 
 Column = Sequence[str] | NDArray[np.float64]
 """Texts, or numbers. An empty text and nan are empty cells."""

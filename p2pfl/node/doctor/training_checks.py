@@ -33,7 +33,7 @@ from p2pfl.tables.check import check_table
 from p2pfl.tables.notes import Note
 from p2pfl.tables.read_options import options_of
 from p2pfl.tables.reading_context import reading_of
-from p2pfl.tables.translate import translate_table
+from p2pfl.tables.translate import encode_rows
 
 SPARE_BYTES = 64 << 20
 """Disk space for the trace and the logs; a trace grows by about 500 bytes per round. A guess."""
@@ -161,7 +161,7 @@ def _cell_findings(home: Home, file: Path, table: TableTerms) -> Iterator[Findin
 def _translation_findings(home: Home, file: Path, table: TableTerms) -> Iterator[Finding]:
     """Warn of what version 3 of `tabular` translates or leaves out. It refuses no cell."""
     try:
-        translated = translate_table(file, table, options_of(with_kept_answers(home.path, home.data)))
+        translated = encode_rows(file, table, options_of(with_kept_answers(home.path, home.data)))
     except InvalidConfig as error:
         yield failed("data", error)
         return

@@ -18,7 +18,7 @@ import numpy as np
 
 from p2pfl.core.table_terms import ColumnTerms
 from p2pfl.crypto.draws import Array
-from p2pfl.tables.dates import iso_date
+from p2pfl.tables.cells.dates import iso_date
 from p2pfl.vertical.inputs import Linear
 from p2pfl.vertical.models import Model, Part
 from p2pfl.vertical.scale import Scale

@@ -19,7 +19,7 @@ from functools import cache
 import numpy as np
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.tables.dates import iso_date, read_dates
+from p2pfl.tables.cells.dates import iso_date, read_dates
 from p2pfl.tables.missing import ALL_MISSING
 from p2pfl.vertical.id_hashes import HASHES
 from p2pfl.vertical.terms import VerticalTerms

@@ -18,11 +18,11 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.table_terms import ColumnTerms
 from p2pfl.core.text import counted
 from p2pfl.crypto.draws import Array
-from p2pfl.tables.dates import FIRST_YEAR, LAST_YEAR, read_dates
+from p2pfl.tables.cells.dates import FIRST_YEAR, LAST_YEAR, read_dates
+from p2pfl.tables.cells.numerals import YES
 from p2pfl.tables.faults import listed
 from p2pfl.tables.matching import folded
 from p2pfl.tables.notes import Note
-from p2pfl.tables.numerals import YES
 from p2pfl.tables.read_options import ReadOptions, setting
 from p2pfl.tables.reader import read_columns
 from p2pfl.tables.summary import MAX_CLASSES

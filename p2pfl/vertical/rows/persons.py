@@ -14,7 +14,7 @@ import numpy as np
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.crypto.draws import Array
-from p2pfl.tables.dates import is_date
+from p2pfl.tables.cells.dates import is_date
 from p2pfl.tables.matching import folded
 from p2pfl.vertical.rows.ids import joined
 from p2pfl.vertical.rows.people import People

@@ -24,7 +24,7 @@ from p2pfl.models.predictions import Predictions, PredictOptions, predict_file
 from p2pfl.models.table_model import TableModel
 from p2pfl.node.disk.table_files import Column
 from p2pfl.tables.expressions import sources_of
-from p2pfl.tables.given_rows import GIVEN_ROWS, Records, decimal_points
+from p2pfl.tables.files.given_rows import GIVEN_ROWS, Records, decimal_points
 from p2pfl.tables.read_options import ReadOptions
 from p2pfl.vertical.job.model import VerticalModel
 from p2pfl.vertical.job.scorer import Scorer

@@ -96,7 +96,7 @@ def _translated_report(job: OwnJob[Charter], table: TableTerms) -> DataReport:
     """Read a table as version 3 of `tabular` does: a cell that does not fit gives a note, and is no error."""
     from p2pfl.node.disk.kept_answers import notes_on_answers, with_kept_answers  # noqa: PLC0415
     from p2pfl.tables.read_options import options_of  # noqa: PLC0415
-    from p2pfl.tables.translate import translate_table  # noqa: PLC0415
+    from p2pfl.tables.translate import encode_rows  # noqa: PLC0415
 
     dataset = job.dataset
     # The "kept answers" are stored decisions on how to read the file, such as which line is its header.
@@ -105,11 +105,11 @@ def _translated_report(job: OwnJob[Charter], table: TableTerms) -> DataReport:
     training_path = dataset.table_path()
     test_path = _test_path(job)
     try:
-        translated = translate_table(training_path, table, options)
+        translated = encode_rows(training_path, table, options)
         rows = len(translated.targets)
         notes += translated.notes
         if test_path is not None:
-            notes += [note.after(test_path.name) for note in translate_table(test_path, table, options).notes]
+            notes += [note.after(test_path.name) for note in encode_rows(test_path, table, options).notes]
     except InvalidConfig as error:
         raise InvalidConfig(f"the data set {dataset.name} does not fit the job: {error}") from error
     warnings = [str(note) for note in notes if note.is_warning]

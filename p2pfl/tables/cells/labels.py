@@ -9,9 +9,9 @@ from collections.abc import Collection, Mapping
 import numpy as np
 from numpy.typing import NDArray
 
+from p2pfl.tables.cells.numerals import NO, YES, is_number
 from p2pfl.tables.matching import folded
 from p2pfl.tables.missing import ALL_MISSING
-from p2pfl.tables.numerals import NO, YES, is_number
 
 Labels = Mapping[str, str]
 """The label of each code that has one."""

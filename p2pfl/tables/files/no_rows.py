@@ -21,9 +21,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.tables.arrow import as_text, flags, is_text, undictionary
-from p2pfl.tables.header import is_remark
+from p2pfl.tables.cells.numerals import is_number
+from p2pfl.tables.files.header import is_remark
 from p2pfl.tables.missing import ALL_MISSING, FIGURES, MISSING, TOTALS
-from p2pfl.tables.numerals import is_number
 from p2pfl.tables.values import cell_text
 
 MAX_FOOT = 10

@@ -15,8 +15,8 @@ from urllib.parse import unquote
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.tables.arrow import undictionary
-from p2pfl.tables.encoding import encoding_of, open_bytes
-from p2pfl.tables.formats import is_hidden, verify_size, verify_width
+from p2pfl.tables.files.encoding import encoding_of, open_bytes
+from p2pfl.tables.files.formats import is_hidden, verify_size, verify_width
 from p2pfl.tables.values import column_part, joined
 
 MAX_PARTS = 100_000

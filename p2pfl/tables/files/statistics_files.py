@@ -19,8 +19,8 @@ from pathlib import Path
 from typing import Any
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.tables.encoding import encoding_of_texts, is_like_ascii
-from p2pfl.tables.labels import Labels
+from p2pfl.tables.cells.labels import Labels
+from p2pfl.tables.files.encoding import encoding_of_texts, is_like_ascii
 from p2pfl.tables.notes import Note
 from p2pfl.tables.values import cell_text, column_part
 

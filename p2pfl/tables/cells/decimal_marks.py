@@ -15,11 +15,11 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.tables.arrow import matches
+from p2pfl.tables.cells.numerals import Numerals
+from p2pfl.tables.cells.parsed_column import Flags, ParsedColumn, decided_by_others
+from p2pfl.tables.cells.units import Doubt
 from p2pfl.tables.notes import Note
-from p2pfl.tables.numerals import Numerals
-from p2pfl.tables.parsed_column import Flags, ParsedColumn, decided_by_others
 from p2pfl.tables.read_options import key_of
-from p2pfl.tables.units import Doubt
 
 NO_MARK = ""
 """In place of a decimal mark: nothing decides, or the text needs none."""

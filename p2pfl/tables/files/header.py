@@ -11,8 +11,8 @@ import re
 from collections import Counter
 from collections.abc import Sequence
 
-from p2pfl.tables.dates import is_date
-from p2pfl.tables.numerals import is_number
+from p2pfl.tables.cells.dates import is_date
+from p2pfl.tables.cells.numerals import is_number
 
 MAX_TITLES = 30
 """Rows above the header. A guess: reports have a few lines with a title, a date and an author."""

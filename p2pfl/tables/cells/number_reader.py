@@ -15,18 +15,18 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.tables.arrow import as_text, distinct, flags, floats, is_numeric, matches, replaced
-from p2pfl.tables.dates import are_dates, as_years
-from p2pfl.tables.decimal_marks import COMMAS_NOTE
+from p2pfl.tables.cells.dates import are_dates, as_years
+from p2pfl.tables.cells.decimal_marks import COMMAS_NOTE
+from p2pfl.tables.cells.labels import Labels, is_category, number_labels
+from p2pfl.tables.cells.limits import doubt_about_limits, limit_factors, without_signs
+from p2pfl.tables.cells.number_column import DATES_NOTE, read_numbers
+from p2pfl.tables.cells.numerals import AMBIGUOUS, PROOFS, has_proof, is_coded, read_decimal_commas
+from p2pfl.tables.cells.parsed_column import FileHints
+from p2pfl.tables.cells.units import MAX_FRACTION, Doubt, Span, doubt_about_fractions, percent_doubt
 from p2pfl.tables.faults import rows_text
-from p2pfl.tables.labels import Labels, is_category, number_labels
-from p2pfl.tables.limits import doubt_about_limits, limit_factors, without_signs
 from p2pfl.tables.missing import ALL_MISSING, MARKS
 from p2pfl.tables.notes import Note
-from p2pfl.tables.number_column import DATES_NOTE, read_numbers
-from p2pfl.tables.numerals import AMBIGUOUS, PROOFS, has_proof, is_coded, read_decimal_commas
-from p2pfl.tables.parsed_column import FileHints
 from p2pfl.tables.read_options import ColumnOptions
-from p2pfl.tables.units import MAX_FRACTION, Doubt, Span, doubt_about_fractions, percent_doubt
 
 
 @dataclass(frozen=True)

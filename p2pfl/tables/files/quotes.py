@@ -18,8 +18,8 @@ from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice
 from pathlib import Path
 
-from p2pfl.tables.encoding import chunks_of, open_bytes
 from p2pfl.tables.faults import UnclearReading
+from p2pfl.tables.files.encoding import chunks_of, open_bytes
 
 _ADVICE = "correct it, or set reading.quotes = false if quotes are plain text in this file"
 

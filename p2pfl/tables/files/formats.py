@@ -13,8 +13,8 @@ from tempfile import TemporaryDirectory
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.table_terms import MAX_COLUMNS
 from p2pfl.core.text import size_text
-from p2pfl.tables.database import QUERY
-from p2pfl.tables.encoding import compression_of, open_bytes
+from p2pfl.tables.files.database import QUERY
+from p2pfl.tables.files.encoding import compression_of, open_bytes
 
 MAX_BYTES = 64 << 30
 """The largest file, also when it is unpacked. A guess far above what members have: 300 million rows of 30 columns."""

@@ -9,8 +9,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.tables.arrow import is_text, matches
+from p2pfl.tables.cells.units import Doubt
 from p2pfl.tables.read_options import setting
-from p2pfl.tables.units import Doubt
 
 _BELOW = r"^\s*(?:<=?|[≤\x{FF1C}])\s*[.,]?\d"
 _LIMIT = r"^\s*(?:[<>]=?|[≤≥\x{FF1C}\x{FF1E}])\s*([.,]?\d[\d.,]*)\s*$"

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 import numpy as np
 from numpy.typing import NDArray
 
-from p2pfl.tables.dates import may_hold_years
+from p2pfl.tables.cells.dates import may_hold_years
 from p2pfl.tables.read_options import key_of
 
 Span = tuple[float, float]

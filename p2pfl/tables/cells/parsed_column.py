@@ -9,10 +9,10 @@ from dataclasses import dataclass
 import numpy as np
 from numpy.typing import NDArray
 
+from p2pfl.tables.cells.numerals import Numerals
+from p2pfl.tables.cells.units import Doubt, Span
 from p2pfl.tables.notes import Note
-from p2pfl.tables.numerals import Numerals
 from p2pfl.tables.read_options import ColumnOptions
-from p2pfl.tables.units import Doubt, Span
 
 Flags = NDArray[np.bool_]
 """One truth value for each text."""

@@ -18,13 +18,13 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from p2pfl.tables.dates import read_dates
-from p2pfl.tables.decimal_marks import NO_MARK, decimal_marks, doubt_about_mark
+from p2pfl.tables.cells.dates import read_dates
+from p2pfl.tables.cells.decimal_marks import NO_MARK, decimal_marks, doubt_about_mark
+from p2pfl.tables.cells.numerals import ANSWERS, NO, YES, Numerals, read_numerals
+from p2pfl.tables.cells.parsed_column import FileHints, Flags, Numbers, ParsedColumn, decided_by_others
+from p2pfl.tables.cells.units import Doubt, Span, doubt_about_dates, doubt_about_percent, notation_by_range
 from p2pfl.tables.notes import Note
-from p2pfl.tables.numerals import ANSWERS, NO, YES, Numerals, read_numerals
-from p2pfl.tables.parsed_column import FileHints, Flags, Numbers, ParsedColumn, decided_by_others
 from p2pfl.tables.read_options import ColumnOptions
-from p2pfl.tables.units import Doubt, Span, doubt_about_dates, doubt_about_percent, notation_by_range
 
 DATES_NOTE = Note("dates", "dates are read as years, 2024-07-02 as 2024.5")
 PERCENT_NOTES = {

@@ -6,20 +6,25 @@ one or the other with a *spare* separator ("a,b,"), and R begins each row with a
 """
 
 import codecs
+import csv
+import io
 import re
 from collections import Counter
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import NamedTuple
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.tables.answers import NO_SPARE, ONLY_HEADER, ONLY_ROWS, TextAnswers
-from p2pfl.tables.encoding import encoding_of, open_bytes
-from p2pfl.tables.header import header_of, name_of
+from p2pfl.tables.cells.numerals import decimal_mark
+from p2pfl.tables.files.encoding import encoding_of, open_bytes
+from p2pfl.tables.files.header import header_of, name_of
 from p2pfl.tables.notes import Note
-from p2pfl.tables.numerals import decimal_mark
 from p2pfl.tables.read_options import ReadOptions
-from p2pfl.tables.separator import Row, first_rows, guessed_delimiter
+
+DELIMITERS = ",;\t|"
+SAMPLE_ROWS = 200
 
 SAMPLE_BYTES = 1 << 22
 """What is looked at to find the header: enough for the longest header that a charter allows, 10,000 names."""
@@ -102,8 +107,8 @@ def layout_of(path: Path, head: str, encoding: str, options: ReadOptions) -> Lay
     text, skipped_lines, named_delimiter = _cut_above_header(head.removeprefix("\ufeff"), options)
     quotes = options.quotes is not False
     without_comments = _COMMENTS.sub("", text, 1) or text
-    delimiter = options.delimiter or named_delimiter or guessed_delimiter(without_comments)
-    rows = first_rows(text, delimiter, quotes)
+    delimiter = options.delimiter or named_delimiter or _guessed_delimiter(without_comments)
+    rows = _first_rows(text, delimiter, quotes)
     if not rows:
         raise InvalidConfig(f"{path}: is empty; it needs a header and rows")
 
@@ -147,7 +152,14 @@ def _cut_above_header(text: str, options: ReadOptions) -> tuple[str, int, str | 
     return text, skipped, delimiter
 
 
-def _match_header_to_rows(header: Row, below: list[list[str]], text: str, delimiter: str) -> _Columns:
+class _Row(NamedTuple):
+    """A row at the start of a file. `last_line` counts from 1; quotes can spread a row over several lines."""
+
+    cells: list[str]
+    last_line: int
+
+
+def _match_header_to_rows(header: _Row, below: list[list[str]], text: str, delimiter: str) -> _Columns:
     """Return the columns of a table, and explain it if the rows `below` the header have one cell more or less."""
     names = tuple(map(name_of, header.cells))
     if not below:
@@ -172,3 +184,54 @@ def _has_row_names(text: str, header_lines: int, delimiter: str, rows: list[list
     rules_out_decimal_commas = delimiter != "," or all(line.startswith('"') for line in header_and_first_row)
     first_cells = {row[0] for row in rows}
     return rules_out_decimal_commas and len(first_cells) == len(rows)
+
+
+class _Fit(NamedTuple):
+    """How well a separator fits a text: the share of rows that have the most usual number of cells, and that number."""
+
+    share: float
+    width: int
+
+
+def _first_rows(text: str, delimiter: str, quotes: bool = True) -> list[_Row]:
+    """Return the first rows that are not empty."""
+    reader = csv.reader(
+        io.StringIO(text, newline=""), delimiter=delimiter, quoting=csv.QUOTE_MINIMAL if quotes else csv.QUOTE_NONE
+    )
+    rows: list[_Row] = []
+    with suppress(csv.Error):  # a quote without its partner; Arrow finds the row
+        for row in reader:
+            if any(cell.strip() for cell in row):
+                rows.append(_Row(row, reader.line_num))
+            if len(rows) == SAMPLE_ROWS:
+                break
+    return rows
+
+
+def _guessed_delimiter(text: str) -> str:
+    """Guess the separator of a text, by three rules from the most to the least reliable."""
+    first_line = next((line for line in text.splitlines() if line.strip()), "")
+
+    # 1. A separator that gives most rows as many cells as the first line. The comma comes last here, and so loses a
+    # tie: commas are also in names and numbers.
+    fits = {each: _fit(text, each) for each in reversed(DELIMITERS) if each in first_line}
+    like_first_line = [
+        each for each, fit in fits.items() if fit.share > 0.5 and fit.width == first_line.count(each) + 1
+    ]
+    if like_first_line and '"' not in first_line:
+        return max(like_first_line, key=lambda each: fits[each])
+
+    # 2. The most frequent separator of the first line, if it gives most rows one length.
+    most_frequent = max(DELIMITERS, key=first_line.count)
+    if most_frequent in fits and fits[most_frequent].share > 0.5:
+        return most_frequent
+
+    # 3. The first line may be a title, so take any separator that gives most rows one length.
+    best = max(DELIMITERS, key=lambda each: _fit(text, each))
+    return best if _fit(text, best).share > 0.5 else most_frequent
+
+
+def _fit(text: str, delimiter: str) -> _Fit:
+    widths = Counter(len(row.cells) for row in _first_rows(text, delimiter)) or Counter([1])
+    width, rows = widths.most_common(1)[0]
+    return _Fit(rows / widths.total() if width > 1 else 0.0, width)

@@ -20,11 +20,11 @@ from numpy.typing import NDArray
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.text import size_text
 from p2pfl.tables.answers import ONLY_ROWS
-from p2pfl.tables.encoding import encoding_of, open_bytes
-from p2pfl.tables.header import is_remark
-from p2pfl.tables.quotes import may_span_lines, verify_quotes
+from p2pfl.tables.files.encoding import encoding_of, open_bytes
+from p2pfl.tables.files.header import is_remark
+from p2pfl.tables.files.quotes import may_span_lines, verify_quotes
+from p2pfl.tables.files.text_layout import Layout, read_layout
 from p2pfl.tables.read_options import ReadOptions
-from p2pfl.tables.text_layout import Layout, read_layout
 
 BLOCK_BYTES = 1 << 20
 """How much Arrow parses at once, and so the longest row, unless the header is long. Larger blocks are slower."""

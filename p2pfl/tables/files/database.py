@@ -11,8 +11,8 @@ from typing import Any
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.text import size_text
-from p2pfl.tables.encoding import encoding_of
-from p2pfl.tables.header import name_of
+from p2pfl.tables.files.encoding import encoding_of
+from p2pfl.tables.files.header import name_of
 from p2pfl.tables.values import column_part, joined
 
 QUERY = ".sql"

@@ -16,11 +16,11 @@ from pathlib import Path
 from typing import Any
 
 from p2pfl.tables.answers import ONLY_HEADER, TextAnswers
-from p2pfl.tables.delimited import BLOCK_BYTES, is_remark_line, other_line
-from p2pfl.tables.encoding import is_like_ascii, open_bytes
-from p2pfl.tables.header import name_of
-from p2pfl.tables.quotes import holds_rows, pair_up
-from p2pfl.tables.row_collector import RowCollector
+from p2pfl.tables.files.delimited import BLOCK_BYTES, is_remark_line, other_line
+from p2pfl.tables.files.encoding import is_like_ascii, open_bytes
+from p2pfl.tables.files.header import name_of
+from p2pfl.tables.files.quotes import holds_rows, pair_up
+from p2pfl.tables.files.row_collector import RowCollector
 
 MAX_CELL_LINES = 500
 """The most lines of a row, where cells may have line breaks. A guess."""
