@@ -221,6 +221,14 @@ class Note:
     text: str
 
 
+class ScriptLost(Note):
+    """The peer needs its script, and none is connected. The trace shows a plain note."""
+
+
+class ScriptBack(Note):
+    """A script has connected after a `ScriptLost`."""
+
+
 @dataclass(frozen=True, slots=True)
 class PeerFinished:
     """The last line of a trace.
@@ -340,10 +348,7 @@ def waiting_text(waiting: Waiting) -> str:
         )
     is_at_start = not waiting.needed
     if is_at_start:
-        return (
-            f"waits for {missing}. In {elapsed_text(waiting.seconds)} it begins without those who are missing then, or "
-            "ends if nobody is there"
-        )
+        return f"waits for {missing} to start, for up to {elapsed_text(waiting.seconds)}"
     end = "" if not waiting.seconds else f"; if not, this peer ends in {elapsed_text(waiting.seconds)}"
     return (
         f"round {waiting.round} waits for {missing}: a sum needs {waiting.needed} members. It goes on when enough are "

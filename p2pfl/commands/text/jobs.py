@@ -6,14 +6,13 @@ the job's *summary*, which is six lines under `HEADINGS`, and its *verdict*: wha
 Titles, notes and reasons come from other members, so callers must pass each line through `printable`.
 """
 
-from datetime import UTC, datetime
 from typing import Any
 
 from p2pfl.commands.text.change import change_line
 from p2pfl.commands.text.verdict import verdict_lines
 from p2pfl.core.causes import Cause
 from p2pfl.core.errors import P2pflError
-from p2pfl.core.text import datasets_text, quoted
+from p2pfl.core.text import datasets_text, quoted, time_text
 from p2pfl.gossip.consortium.status import State
 from p2pfl.node.charter.change_record import Change
 from p2pfl.node.consortium.client import Consortium, JobHandle
@@ -21,6 +20,7 @@ from p2pfl.node.consortium.job_folder import JobFolder
 from p2pfl.node.consortium.views import SHORT, JobView, first_job_views, job_views
 from p2pfl.node.disk.data_digests import notes_on_change, warnings_on_starts
 from p2pfl.node.jobs.kind_outputs import Summary
+from p2pfl.node.monitoring.advice import script_step
 
 HEADINGS = ("it reads", "it sends", "others learn", "noise", "code", "who takes part")
 """The headings of a job's summary, in the order of the fields of `Summary`."""
@@ -28,11 +28,6 @@ ENDED_SHOWN = 20
 """How many of the jobs that have ended are listed without `--all`."""
 TITLE_SHOWN = 40
 """The most characters of a title in the list."""
-
-
-def time_text(seconds: float) -> str:
-    """Return a time since 1970 for people to read."""
-    return datetime.fromtimestamp(seconds, UTC).strftime("%Y-%m-%d %H:%M UTC")
 
 
 def summary_lines(summary: Summary) -> list[str]:
@@ -162,6 +157,8 @@ def _next_step(job: JobHandle, view: JobView) -> str | None:
         )
     if view.waits_for_you:
         return f"p2pfl approve {folder} {short_id}, or p2pfl refuse {folder} {short_id}"
+    if view.step is not None and view.step.lacks_script:
+        return script_step(str(job.consortium.file.home.path), short_id)
     has_enough_approvals = len(view.approved) >= view.min_members
     if view.state is State.WAITING and view.proposer == own_name and has_enough_approvals:
         return f"wait, or go on without those who are silent: p2pfl start {folder} {short_id}"

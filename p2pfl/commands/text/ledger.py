@@ -8,10 +8,10 @@ The lines hold other members' texts, so print them through `printable`.
 
 from collections.abc import Sequence
 
-from p2pfl.commands.text.jobs import in_quotes, summary_lines, time_text
+from p2pfl.commands.text.jobs import in_quotes, summary_lines
 from p2pfl.commands.text.verdict import verdict_lines
 from p2pfl.core.ledger import Approve, Content, End, Entry, Propose, Refuse, Sign, Start, Withdraw
-from p2pfl.core.text import counted, datasets_text, rounded_up
+from p2pfl.core.text import counted, datasets_text, rounded_up, time_text
 from p2pfl.crypto.charter.comparison_code import comparison_code
 from p2pfl.gossip.consortium.costs import is_noisy_study
 from p2pfl.gossip.consortium.endings import named_cause

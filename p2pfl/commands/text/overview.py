@@ -4,6 +4,7 @@ from collections.abc import Iterator
 
 from p2pfl.core.text import counted, quoted, rounded_up, size_text
 from p2pfl.node.consortium.views import SHORT
+from p2pfl.node.monitoring.advice import script_step
 from p2pfl.node.upkeep.overview import DatasetStatus, Overview
 
 
@@ -11,6 +12,8 @@ def describe_overview(overview: Overview) -> Iterator[str]:
     """Yield the lines on jobs, data sets, policies, notices and the retention time."""
     states = ", ".join(f"{count} {state}" for state, count in overview.jobs.items())
     yield f"jobs      {states}; {size_text(overview.jobs_bytes)} on the disk" if states else "jobs      none yet"
+    for job, status in overview.running.items():
+        yield f"running   {job[:SHORT]}: {status}"
     if overview.waiting:
         yield f"for you   {_short(overview.waiting)}"
     for dataset in overview.datasets:
@@ -50,6 +53,8 @@ def step_for(overview: Overview, member_folder: str) -> str:
     for dataset in overview.datasets:
         if dataset.unreadable:
             return f"put the table of the data set {dataset.name} in place, or correct its path in peer.toml"
+    if overview.without_script:
+        return script_step(member_folder, overview.without_script[0][:SHORT])
     if overview.waiting:
         job = overview.waiting[0][:SHORT]
         return f"job {job} waits for you: p2pfl jobs {folder} {job}"

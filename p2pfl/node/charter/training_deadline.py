@@ -1,6 +1,7 @@
 """The default of `deadlines.training`, which drafts get. In the charter the key is optional, so stored hashes stay."""
 
 from p2pfl.core.charter import Charter
+from p2pfl.core.terms import Deadlines
 from p2pfl.learning.loading.built_in import BUILT_IN
 
 OWN_CODE_SECONDS = 7200.0
@@ -19,6 +20,14 @@ def with_training_deadline(draft: Charter) -> Charter:
     # The default must not shorten a wait that the author has lengthened by another setting.
     seconds = max(default, deadlines.start, deadlines.round, draft.training.window)
     return draft.model_copy(update={"deadlines": deadlines.model_copy(update={"training": seconds})})
+
+
+def with_start_for_scripts(draft: Charter) -> Charter:
+    """Return a draft that gives scripts as long to start without `deadlines.training` as with it."""
+    deadlines = draft.deadlines
+    if draft.task.source != "script" or deadlines.training is not None or deadlines.start != Deadlines().start:
+        return draft
+    return draft.model_copy(update={"deadlines": deadlines.model_copy(update={"start": OWN_CODE_SECONDS})})
 
 
 def pace_advice(draft: Charter) -> str:

@@ -35,8 +35,10 @@ from p2pfl.core.ledger import TERMS_FILE, Propose
 from p2pfl.core.text import printable
 from p2pfl.node.consortium.time_left import TimeLeft
 from p2pfl.node.disk.home import Home
+from p2pfl.node.disk.run_files import RUN_FOLDER
 from p2pfl.node.disk.store import KEY_MODE, make_folder, read_bytes, write_atomic, write_quickly
 from p2pfl.node.jobs.kind_outputs import Result
+from p2pfl.node.monitoring.status_file import WAITS_FOR_SCRIPT, Progress, progress_in
 
 JOBS_FOLDER = "jobs"
 KEPT_BYTES = 64 * 1024
@@ -56,6 +58,11 @@ class Step(NamedTuple):
     done: int
     total: int
     seconds_left: int | None = None
+
+    @property
+    def lacks_script(self) -> bool:
+        """Whether the job waits for somebody at this member to start its script."""
+        return self.text == WAITS_FOR_SCRIPT
 
     def time_left(self) -> str:
         """Return the estimate in words; empty if there is none."""
@@ -169,6 +176,11 @@ class JobFolder:
             values = self._read("progress.json")
             return Step(**values) if values else None
         return None
+
+    @property
+    def training_status(self) -> Progress | None:
+        """What a training's process has last said of itself; None for other jobs."""
+        return progress_in(self.path / RUN_FOLDER)
 
     def progress(self, text: str, done: int = 0, total: int = 0) -> None:
         """Record that the job is at the step `text`, with `done` of `total` parts finished. Writes are throttled."""

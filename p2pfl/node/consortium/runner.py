@@ -51,6 +51,8 @@ SHORT_GRACE = 5.0
 """How long a process may go on after too many members have failed. It may be about to find the same fault."""
 FULL_DISK_BYTES = 1 << 20
 """If a process has died without noting a cause, and fewer bytes than this are free, the cause is a full disk."""
+CLOCK_SLACK = 10.0
+"""Seconds by which the wall clock may drift from a process's timers during a wait. A guess."""
 LOOK = 0.25
 """Seconds between two looks at the ledger and at the other members."""
 _ERROR_CODES = (FAILED, FINAL)
@@ -142,9 +144,15 @@ class Runner:
 
     async def _attempt(self) -> End | None:
         """Run the job's process once. Return the job's end if it has failed for good; else None, and `run` goes on."""
+        began = time.time()
         code = await self._run_process(Work.RUN)
         if code is None or code == 0:  # it was stopped, or has written its result
             return None
+        if code == FAILED and self._has_waited_in_vain(since=began):
+            # That is no crash. A member that was itself cut off goes on, since the others may have a result for it.
+            if self._fetchable_result is not None or not self._members.linked & self._others:
+                return None
+            return failed_end(self._job.id, "failed", Cause.MEMBERS)
         self._deaths += 1
         is_restart_useless = code == FINAL
         has_no_restart_left = self._deaths > RESTARTS
@@ -157,6 +165,17 @@ class Runner:
         self._tell(f"its process has failed: {how}; it is started again")
         await trio.sleep(self._deaths - 1)
         return None
+
+    def _has_waited_in_vain(self, since: float) -> bool:
+        """Return whether a training that began after `since` has failed because `deadlines.absent` ran out."""
+        status = self._folder.training_status
+        if status is None or status.started_at < since or not status.waiting or status.waits_for_training:
+            return False
+        if status.waits_until is None:
+            return False
+        charter = self._job.charter
+        has_long_waits = charter.deadlines.training is not None or charter.task.source == "script"
+        return has_long_waits and status.written_at >= status.waits_until - CLOCK_SLACK
 
     def _end(self, outcome: str, result: Result | None = None) -> End:
         values: dict[str, Any] = {"job": self._job.id, "outcome": outcome}
@@ -268,6 +287,8 @@ class Runner:
             if work is Work.RUN and self._is_hopeless:
                 deadline = min(deadline, trio.current_time() + SHORT_GRACE)
             elif work is Work.RUN and (self._fetchable_result is not None or self._is_deserted):
-                deadline = min(deadline, trio.current_time() + GRACE)
+                step = self._folder.step
+                grace = SHORT_GRACE if step is not None and step.lacks_script else GRACE
+                deadline = min(deadline, trio.current_time() + grace)
             await trio.sleep(LOOK)
         stop.set()

@@ -33,6 +33,8 @@ def next_step(status: Status, terms: BaseCharter | None) -> str:
     if next_charter is not None and (status.finished or status.member in next_charter.unsigned):
         return f"p2pfl sign {folder}" if next_charter.unsigned else start
     if status.running:
+        if isinstance(terms, Charter) and terms.deadlines.training and (wait := _patient_wait(status.peer)):
+            return f"the peer {wait}"
         absence_limit = terms.deadlines.absent if isinstance(terms, Charter) else None
         return _while_running(status.peer, absence_limit)
     if status.finished:
@@ -51,6 +53,12 @@ def start_step(charter: BaseCharter | None, folder: str) -> str:
     return f"p2pfl peer --config {folder}"
 
 
+def script_step(folder: str, job: str | None = None) -> str:
+    """Return how to start the script that a job waits for, or else the charter's own training."""
+    for_job = "" if job is None else f", job={job!r}"
+    return f"start the script that calls p2pfl.join({folder!r}, model{for_job})"
+
+
 def result_step(charter: BaseCharter | None, folder: str) -> str:
     """Return the first command to run on a trained model.
 
@@ -64,6 +72,13 @@ def result_step(charter: BaseCharter | None, folder: str) -> str:
 def _is_for_scripts(charter: BaseCharter | None) -> bool:
     """Return whether each member trains in a Python script of its own, which calls `p2pfl.join`."""
     return isinstance(charter, Charter) and charter.task.source == "script"
+
+
+def _patient_wait(peer: Progress | None) -> str:
+    """Return the text of a wait after which the peer goes on; empty if it is in no such wait."""
+    if peer is not None and (peer.waits_for_training or peer.state == State.LINKING):
+        return peer.wait_text()
+    return ""
 
 
 def _while_running(peer: Progress | None, absence_limit: float | None) -> str:

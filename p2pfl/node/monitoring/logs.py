@@ -27,6 +27,7 @@ from p2pfl.core.trace import (
     PeerStarted,
     Refused,
     RoundEnded,
+    ScriptLost,
     StateChanged,
     Waiting,
     waiting_text,
@@ -76,11 +77,12 @@ def describe(event: Event) -> tuple[int, str, dict[str, Any]] | None:
             return _describe_round(ended)
         case Refused(who, reason):
             return logging.WARNING, f"refused {who}: {reason}", {"who": who, "reason": reason}
-        case Waiting(round, missing, needed, seconds):
+        case Waiting(round, missing, needed, seconds, training):
             fields = {"round": round, "missing": list(missing), "needed": needed, "seconds": seconds}
-            return logging.WARNING, waiting_text(event), fields
+            level = logging.INFO if training or not missing else logging.WARNING
+            return level, waiting_text(event), fields
         case Note(text):
-            return logging.INFO, text, {}
+            return logging.WARNING if isinstance(event, ScriptLost) else logging.INFO, text, {}
         case PeerFinished(outcome, round, agreed, reason):
             level = logging.WARNING if reason else logging.INFO
             if outcome == "failed":

@@ -25,13 +25,13 @@ from p2pfl.node.disk.charter_file import load_any_charter
 from p2pfl.node.disk.home import Home
 from p2pfl.node.disk.next_charter import is_binding, upcoming
 from p2pfl.node.disk.port_lock import has_peer, has_served
-from p2pfl.node.disk.run_files import FINISHED_FILE, MODEL_FILE, STATE_FOLDER
+from p2pfl.node.disk.run_files import FINISHED_FILE, MODEL_FILE, SOCKET_FILE, STATE_FOLDER
 from p2pfl.node.disk.spending import spendings
 from p2pfl.node.disk.store import is_held
 from p2pfl.node.disk.tracefile import TRACE_FILE, trace_begins
-from p2pfl.node.monitoring.advice import invitation_again, next_step
+from p2pfl.node.monitoring.advice import invitation_again, next_step, script_step
 from p2pfl.node.monitoring.member_status import STARTING, CharterStatus, DiskStatus, ModelStatus, Status
-from p2pfl.node.monitoring.status_file import STATUS_FILE, Progress, read_progress
+from p2pfl.node.monitoring.status_file import STATUS_FILE, WAITS_FOR_SCRIPT, Progress, read_progress
 
 
 def free_bytes(path: Path) -> int:
@@ -52,12 +52,21 @@ def status_of(home: Home, free: Callable[[Path], int] = free_bytes) -> Status:
         # No training runs. So if a newer charter is fully signed, show that one: the next start will use it.
         home = upcoming(home)
     status = _without_advice(home, DiskStatus(free(home.run_path), bytes_in(home.run_path)))
+    if _lacks_script(home, status):
+        return replace(status, next=f"the peer {WAITS_FOR_SCRIPT}: {script_step(status.folder)}")
     is_starting = not status.running and has_peer(home)  # The process exists, but does not train or serve yet.
     if is_starting:
         return replace(status, next=STARTING)
     if not home.identity_path.exists():
         return replace(status, next=f"the private key is missing: {lost_key(home)}")
     return replace(status, next=next_step(status, _readable_charter(home)))
+
+
+def _lacks_script(home: Home, status: Status) -> bool:
+    if is_held(home.run_path):
+        return status.peer is not None and status.peer.lacks_script
+    # The run begins, and takes its lock, when the first script has connected to the socket.
+    return not status.finished and (home.run_path / SOCKET_FILE).exists() and has_peer(home)
 
 
 def _without_advice(home: Home, disk: DiskStatus) -> Status:
@@ -123,7 +132,8 @@ def _with_awaited_members(peer: Progress, charter: Charter) -> Progress:
     if peer.waiting or not is_in_round or not has_masked_groups:
         return peer
     are_too_few = len(charter.members) - len(away) < min_survivors(charter)
-    return peer.model_copy(update={"waiting": away, "waits_until": None}) if are_too_few else peer
+    wait = {"waiting": away, "waits_until": None, "waits_for_training": False}
+    return peer.model_copy(update=wait) if are_too_few else peer
 
 
 def _following(home: Home, changes: tuple[Change, ...]) -> CharterStatus | None:

@@ -14,6 +14,7 @@ from pydantic import Field
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.settings import Settings, validate
+from p2pfl.core.text import time_text
 from p2pfl.core.trace import (
     Evaluated,
     Event,
@@ -23,6 +24,8 @@ from p2pfl.core.trace import (
     PeerFinished,
     PeerStarted,
     RoundEnded,
+    ScriptBack,
+    ScriptLost,
     State,
     StateChanged,
     Waiting,
@@ -38,6 +41,7 @@ PERIOD = 1.0
 """Shortest time between two writes, in seconds. A guess."""
 LONGEST_PERIOD = 10.0
 """Time after which the file is written even without news, in seconds, so that a reader can tell a peer that hangs."""
+WAITS_FOR_SCRIPT = "waits for this member's script"
 PRESENCES = {"here": "reachable", "late": "late", "unreachable": "away", "left": "left"}
 """Translates a member's presence from the word in an event to the word in the status file."""
 
@@ -80,8 +84,11 @@ class Progress(Settings):
         metrics: the own model's metrics on the own held-out data.
         outcome: done, stopped or failed; empty while the peer runs.
         reason: why it failed.
-        waiting: the members that the peer waits for: at its start, or because too few are there for a sum.
-        waits_until: when the peer begins without them or ends, in seconds since 1970; None for no limit.
+        waiting: the members that the peer waits for: at its start, while they train, or because too few are there.
+        waits_until: when the peer goes on without them or ends, in seconds since 1970; None for no limit.
+        waits_since: when that wait was first reported, in seconds since 1970.
+        waits_for_training: whether these members are connected, and still train.
+        lacks_script: whether the peer needs this member's script, which has ended.
     """
 
     written_at: float
@@ -98,16 +105,34 @@ class Progress(Settings):
     reason: str = ""
     waiting: tuple[str, ...] = Field(default=(), strict=False)
     waits_until: float | None = None
+    waits_since: float | None = None
+    waits_for_training: bool = False
+    lacks_script: bool = False
+
+    def wait_text(self) -> str:
+        """Return for whom the peer waits, and until when; empty if it does not wait."""
+        if self.outcome:
+            return ""
+        if self.lacks_script:
+            return WAITS_FOR_SCRIPT
+        if not self.waiting:
+            return ""
+        names = ", ".join(self.waiting)
+        until = "" if self.waits_until is None else f", until {time_text(self.waits_until)}"
+        if self.state == State.LINKING:
+            return f"waits for {names} to start{until}"
+        verb = "train" if self.waits_for_training else "connect"
+        return f"waits for {names} to {verb} in round {self.rounds}{until}"
 
 
-def fold(progress: Progress, event: Event) -> Progress:
-    """Return the progress after an event; the same object if the event changes nothing."""
+def fold(progress: Progress, event: Event, now: float = 0.0) -> Progress:
+    """Return the progress after an event at `now`; the same object if the event changes nothing."""
     match event:
         case PeerStarted(charter=charter, resumed_at=round):
             return progress.model_copy(update={"charter": charter, "rounds": round})
         case StateChanged(state=state):
             # In the state `LINKING`, a new peer waits for its neighbors. That wait is over when it leaves the state.
-            waiting = () if progress.state == State.LINKING else progress.waiting
+            waiting = () if progress.state == State.LINKING and state != State.FAILED else progress.waiting
             return progress.model_copy(update={"state": str(state), "waiting": waiting})
         case MemberChanged(member, presence):
             return _with_member(progress, member, PRESENCES.get(presence, presence))
@@ -127,8 +152,16 @@ def fold(progress: Progress, event: Event) -> Progress:
                 reason=ended.reason,
             )
             return progress.model_copy(update={"last": last, "rounds": ended.round + 1, "waiting": ()})
-        case Waiting(missing=missing):
-            return progress.model_copy(update={"waiting": missing})
+        case Waiting(missing=missing, seconds=seconds, training=training):
+            wait = {
+                "waiting": missing,
+                "waits_until": now + seconds if seconds else None,
+                "waits_since": progress.waits_since if progress.waiting else now,
+                "waits_for_training": training,
+            }
+            return progress.model_copy(update=wait)
+        case ScriptLost() | ScriptBack():
+            return progress.model_copy(update={"lacks_script": isinstance(event, ScriptLost)})
         case Evaluated(metrics=metrics):
             return progress.model_copy(update={"metrics": dict(metrics)})
         case PeerFinished(outcome=outcome, reason=reason):
@@ -163,10 +196,7 @@ class StatusWriter:
 
     def note(self, event: Event) -> None:
         """Update the content after an event; `keep` writes it."""
-        after = fold(self._progress, event)
-        if isinstance(event, Waiting):
-            until = self._now() + event.seconds if event.seconds else None
-            after = after.model_copy(update={"waits_until": until})
+        after = fold(self._progress, event, self._now())
         self._has_news = self._has_news or after is not self._progress
         self._progress = after
 
@@ -189,6 +219,14 @@ class StatusWriter:
             if self._has_news or self._now() - self._progress.written_at >= LONGEST_PERIOD:
                 self.write()
             await trio.sleep(PERIOD)
+
+
+def progress_in(run: Path) -> Progress | None:
+    """Read the status file of a run folder; None if it is missing or damaged."""
+    try:
+        return read_progress(run / STATUS_FILE)
+    except InvalidConfig:
+        return None
 
 
 def read_progress(path: Path) -> Progress | None:

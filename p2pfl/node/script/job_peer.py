@@ -4,12 +4,14 @@ If a job's task is `script`, its process does not train by itself, but waits for
 until it has ended, and *in force* once all its members have signed it.
 """
 
+import sys
 import time
 from pathlib import Path
 
 from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.text import quoted
+from p2pfl.gossip.consortium.status import State
 from p2pfl.node.consortium.client import Consortium
 from p2pfl.node.disk.home import Home
 from p2pfl.node.jobs.training.job import home_of
@@ -36,10 +38,15 @@ class JobPeer:
         charter = handle.terms().charter
         if not isinstance(charter, Charter) or charter.task.source != "script":
             raise InvalidConfig(f'job {job} needs no script; propose a training with task = "script" for p2pfl.join')
+        told = ""
         while handle.state.is_open and not self._is_in_force():
             if self._consortium.file.me not in handle.approved:
                 raise InvalidConfig(f"this member has not approved job {job}; run p2pfl approve {job} first")
             self._verify_serving()
+            view = handle.view()
+            if view.state in (State.WAITING, State.SIGNING) and view.status() != told:
+                told = view.status()
+                sys.stderr.write(f"p2pfl.join: job {job[:8]} has not begun: it {told}\n")
             time.sleep(POLL_SECONDS)
         own_job = handle.in_force() if handle.state.is_open else handle.finished()  # The latter raises if it failed.
         self._home = home_of(own_job)

@@ -22,7 +22,6 @@ from safetensors import SafetensorError, safe_open
 
 from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.core.text import quoted
 from p2pfl.learning.raw_tensor import RawTensor, read_raw_tensors
 from p2pfl.learning.starting_point import KINDS
 from p2pfl.node.disk.charter_file import parse_charter
@@ -30,13 +29,16 @@ from p2pfl.node.disk.run_files import MODEL_FILE
 from p2pfl.node.disk.store import make_folder, read_text
 from p2pfl.node.jobs.training.ending import model_warning
 from p2pfl.node.jobs.training.script_channel import Channel
+from p2pfl.node.monitoring.status_file import progress_in
 from p2pfl.node.script.job_peer import JobPeer
 from p2pfl.node.script.peer_process import PeerProcess
 
 LOCK_FILE = "script.lock"
 """The file in the member's run folder that a script locks, so that no second script trains at the same time."""
+LOOK_SECONDS = 2
+"""How often a waiting script reads its peer's status."""
 SILENT_SECONDS = 60
-"""After waiting so long for its peer, a script says so, once."""
+"""After waiting so long for a peer that names nobody, a script says so, once."""
 
 Load = Callable[[Mapping[str, RawTensor]], None]
 """Copies tensors into the script's model, by their names in the charter. A model may come in several calls."""
@@ -129,6 +131,7 @@ class PeerLink:
 
     def __init__(self, peer: PeerProcess | JobPeer) -> None:
         self._peer = peer
+        self._run = peer.home().run_path
         self._channel: Channel | None = None
         self._has_told_of_waiting = False
 
@@ -153,6 +156,7 @@ class PeerLink:
     def connect(self) -> bool:
         """Connect to the peer. Return False if it has completed all rounds."""
         self._channel = self._peer.connect()
+        self._run = self._peer.home().run_path  # A new charter has another.
         return self._channel is not None
 
     def exchange(self, answer: Mapping[str, Any], load: Load) -> dict[str, Any] | None:
@@ -171,14 +175,19 @@ class PeerLink:
         return request
 
     def _tell_if_waiting(self, channel: Channel) -> None:
-        """Say where to look if the peer is silent for long. A script that waits for others would seem to hang."""
-        if self._has_told_of_waiting or not channel.is_silent_for(SILENT_SECONDS):
-            return
-        self._has_told_of_waiting = True
-        sys.stderr.write(
-            f"p2pfl.join: has waited {SILENT_SECONDS} s for the next round, and waits on; "
-            f"p2pfl status {quoted(self._peer.home().path)} says who is missing\n"
-        )
+        """Until the peer's next request, say whom it waits for. A script that waits in silence would seem to hang."""
+        told = ""
+        waited = 0
+        while channel.is_silent_for(LOOK_SECONDS):
+            waited += LOOK_SECONDS
+            status = progress_in(self._run)
+            wait = "" if status is None or status.lacks_script else status.wait_text()
+            if not wait and waited >= SILENT_SECONDS and not self._has_told_of_waiting:
+                wait = f"has waited {waited} s for the next round, and waits on; p2pfl status says more"
+            if wait and wait != told:
+                told = wait
+                self._has_told_of_waiting = True
+                sys.stderr.write(f"p2pfl.join: {wait}\n")
 
     def load_last_average(self, load: Load) -> Mapping[str, RawTensor]:
         """Load the model with which the peer has ended, show the peer's warning about it, and return it.

@@ -23,6 +23,7 @@ from p2pfl.gossip.consortium.ledger import JobEntries
 from p2pfl.gossip.consortium.limits import APPROVAL_SECONDS, DAY
 from p2pfl.gossip.consortium.status import State
 from p2pfl.node.charter.drafts import Drafts
+from p2pfl.node.consortium.job_folder import JobFolder
 from p2pfl.node.consortium.ledger_file import LedgerFile
 from p2pfl.node.consortium.peer_state import PeerState
 from p2pfl.node.consortium.policies import policy_for
@@ -98,10 +99,12 @@ class Lookout:
         return [job for job in jobs if job is not None and job.proposal is not None]
 
     def _conditions_of(self, home: Home, job: JobEntries, view: JobView, now: float) -> Iterator[Notice]:
-        """Yield notices on an open job: that it waits for this member's decision, and that it will soon lapse."""
+        """Yield notices that an open job waits for this member's decision or for others, or that it will soon lapse."""
         me = self._file.me
         if view.waits_for_you and not self._is_left_to_policy(job, view):
             yield notices.job_waits(home, view)
+        if view.state is State.RUNNING:
+            yield from _awaited_members(home, view.id, now)
         is_concerned = view.waits_for_you or me in view.approved
         if is_concerned and view.state in (State.WAITING, State.SIGNING):
             # The job cannot go on for this member once its own approval has lapsed, or the proposer's.
@@ -155,6 +158,19 @@ def _open_ids(views: list[JobView]) -> list[str]:
 def _lapse_of_approval(job: JobEntries, member: str) -> float:
     """Return when a member's latest approval lapses, in seconds since 1970; infinity if it has given none."""
     return max((entry.body.at + APPROVAL_SECONDS for entry, _ in job.of(Approve, member)), default=float("inf"))
+
+
+def _awaited_members(home: Home, job: str, now: float) -> Iterator[Notice]:
+    """Yield a notice for each member that a training has awaited for `away_hours`, or for half of its deadline."""
+    status = JobFolder.of(home, job).training_status
+    if status is None or status.waits_since is None or status.lacks_script or not (wait := status.wait_text()):
+        return
+    seconds = home.config.notices.away_hours * HOUR
+    if status.waits_until is not None:
+        seconds = min(seconds, (status.waits_until - status.waits_since) / 2)
+    if now - status.waits_since >= seconds:
+        for name in status.waiting:
+            yield notices.member_awaited(home, name, job, wait)
 
 
 def _low_disk(home: Home) -> Iterator[Notice]:

@@ -107,6 +107,13 @@ def member_away(home: Home, name: str, seconds: float) -> Notice:
     return _notice(home, "member_away", name, f"{name} is away", what, f"To see why: p2pfl doctor {_folder(home)}")
 
 
+def member_awaited(home: Home, name: str, job: str, wait: str) -> Notice:
+    """Return the notice of a member for which a training has waited long. `wait` begins with "waits for"."""
+    what = f"Job {job[:8]} {wait}."
+    todo = f"Ask its operator. For the contact: p2pfl jobs {_folder(home)} {job[:8]}"
+    return _notice(home, "member_away", name, f"a job waits for {name}", what, todo)
+
+
 def disk_low(home: Home, free_bytes: int) -> Notice:
     """Return the notice of a disk that is nearly full."""
     what = f"{size_text(free_bytes)} are free. A peer that cannot write stops."

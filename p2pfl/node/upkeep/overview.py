@@ -73,6 +73,8 @@ class Overview:
         jobs_bytes: the size of all jobs' folders.
         waiting: the ids of the jobs that wait for a decision of this member's operator.
         failed_checks: those of them for which the check of this member's data has failed.
+        running: by id, what each running job does, or whom it waits for and until when.
+        without_script: the ids of the jobs that wait for this member's script.
         datasets: each data set.
         policies: each policy.
         unsent_notices: for each recipient of notices to the operator, how many are still queued.
@@ -87,6 +89,8 @@ class Overview:
     jobs_bytes: int
     waiting: list[str]
     failed_checks: list[str]
+    running: dict[str, str]
+    without_script: list[str]
     datasets: list[DatasetStatus]
     policies: list[PolicyStatus]
     unsent_notices: dict[str, int]
@@ -103,6 +107,7 @@ def overview_of(file: LedgerFile, now: float) -> Overview:
     home = file.home
     peer = read_peer_state(file)
     views = job_views(file)
+    running = [view for view in views if view.step is not None and peer.is_serving]
     queues = read_queues(file.folder)
     days = home.config.retention.days
     return Overview(
@@ -113,6 +118,8 @@ def overview_of(file: LedgerFile, now: float) -> Overview:
         jobs_bytes=bytes_under(home.path / JOBS_FOLDER) if views else 0,
         waiting=[view.id for view in views if view.waits_for_you],
         failed_checks=[view.id for view in views if view.check_failed],
+        running={view.id: view.status() for view in running},
+        without_script=[view.id for view in running if view.step is not None and view.step.lacks_script],
         datasets=[_dataset_status(file, home.dataset(name)) for name in home.dataset_names()],
         policies=_policy_statuses(file, now),
         unsent_notices={target.name: len(queues.get(target.id, ())) for target in targets_of(home)},

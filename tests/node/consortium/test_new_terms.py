@@ -51,7 +51,7 @@ def test_the_default_of_a_built_in_task(tmp_path, terms, seconds):
 
 def test_an_own_task_gets_two_hours(tmp_path):
     (tmp_path / "own.py").write_text(TASK.format(inputs=3))
-    assert draft_charter(tmp_path, "x", "own.py:Mine", {}).deadlines.training == 7200
+    assert draft_charter(tmp_path, "x", "own.py:Größe", {}).deadlines.training == 7200
 
 
 def test_the_term_follows_a_change_of_the_topology_and_no_other(tmp_path):
@@ -85,7 +85,7 @@ def test_a_job_that_moves_to_a_fixed_graph_loses_the_term_and_is_advised_a_windo
     job, _, told = propose(banks, **script)
     assert "training.window" not in told
     _, charter, told = propose(banks, like=job.id, averaging=RING)
-    assert charter.deadlines.training is None
+    assert (charter.deadlines.training, charter.deadlines.start) == (None, 7200)
     assert "training.window" in told
 
 

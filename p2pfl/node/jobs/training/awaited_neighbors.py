@@ -1,51 +1,59 @@
-"""Watches the neighbors for which a training peer waits before its first round.
-
-A peer's *neighbors* are the members to which it keeps a connection. It begins when all are there, or when a time limit
-has passed. `driving.py` runs both functions of this file as background tasks.
-"""
+"""The wait of a training peer for its neighbors, before its first round: reports it, and ends it early."""
 
 from collections.abc import Callable
+from dataclasses import dataclass
 
 import trio
 
-from p2pfl.core.ids import Round
-from p2pfl.core.machine import TimerFired
 from p2pfl.core.trace import State, Waiting
-from p2pfl.gossip.group.start import START
-from p2pfl.node.driver import Driver
-from p2pfl.node.jobs.training.recorder import Recorder
-from p2pfl.node.jobs.training.setup import Peer
 from p2pfl.node.monitoring.status_file import StatusWriter
 
-DROPOUT_SECONDS = 1.0
-"""Seconds between two checks of who has dropped out."""
+POLL_SECONDS = 1.0
 
 
-async def report_missing_neighbors(peer: Peer, recorder: Recorder, first_round: Round) -> None:
-    """If the peer has not begun after one heartbeat interval, record for whom it waits, and how much longer."""
-    plan = peer.plan
-    await trio.sleep(plan.deadlines.heartbeat)
-    missing = _missing_neighbors(peer, recorder.status)
-    is_alone = len(missing) == len(peer.started.neighbors)
-    # Once some neighbor is there, the peer waits for the rest only for `gather` seconds.
-    longest_wait = plan.deadlines.start if is_alone else min(plan.deadlines.start, plan.gather)
-    seconds_left = longest_wait - plan.deadlines.heartbeat
-    if recorder.status.progress.state == State.LINKING and missing and seconds_left > 0:
-        recorder.record(Waiting(first_round, missing, needed=0, seconds=seconds_left))
+@dataclass(frozen=True)
+class AwaitedNeighbors:
+    """Whom a peer awaits, and how long. Times are in seconds.
 
+    Attributes:
+        names: its neighbors.
+        round: its first round.
+        alone: how long its machine waits while no neighbor is there.
+        in_company: how long it waits otherwise.
+        after_first: the wait is ended so long after the first neighbor has come; infinite if the machine decides.
+        quiet: a shorter wait is not reported.
+    """
 
-async def begin_without_dropouts(
-    peer: Peer, status: StatusWriter, driver: Driver, dropped_out: Callable[[], set[str]]
-) -> None:
-    """End the wait early once all missing neighbors are in `dropped_out()`, the members that will never come."""
-    await trio.sleep(DROPOUT_SECONDS)
-    while status.progress.state in (State.STARTING, State.LINKING):
-        missing = set(_missing_neighbors(peer, status))
-        if missing and missing <= dropped_out():
-            driver.feed(TimerFired(START))  # as if the time limit for the wait had passed
-        await trio.sleep(DROPOUT_SECONDS)
+    names: tuple[str, ...]
+    round: int
+    alone: float
+    in_company: float
+    after_first: float
+    quiet: float
 
-
-def _missing_neighbors(peer: Peer, status: StatusWriter) -> tuple[str, ...]:
-    members = status.progress.members
-    return tuple(name for name in peer.started.neighbors if members.get(name) != "reachable")
+    async def watch(
+        self,
+        status: StatusWriter,
+        record: Callable[[Waiting], None],
+        begin: Callable[[], None],
+        dropped_out: Callable[[], set[str]],
+    ) -> None:
+        """Record who is missing whenever that changes. Call `begin` if time is up, or none of them will ever come."""
+        began = alone_at = trio.current_time()
+        reported: tuple[str, ...] = ()
+        while True:
+            await trio.sleep(POLL_SECONDS)
+            if status.progress.state not in (State.STARTING, State.LINKING):
+                return
+            now = trio.current_time()
+            missing = tuple(name for name in self.names if status.progress.members.get(name) != "reachable")
+            if missing == self.names:
+                alone_at = now
+                deadline = began + self.alone
+            else:
+                deadline = min(began + self.in_company, alone_at + self.after_first)
+            if now >= alone_at + self.after_first or (missing and set(missing) <= dropped_out()):
+                begin()
+            elif missing != reported and began + self.quiet <= now < deadline:
+                reported = missing
+                record(Waiting(self.round, missing, needed=0, seconds=deadline - now))

@@ -28,7 +28,7 @@ from p2pfl.learning.vector import load_model
 from p2pfl.node.charter.cohorts import with_cohorts
 from p2pfl.node.charter.new_charter import draft_charter, source_and_version
 from p2pfl.node.charter.noise_terms import COST_OF_NOISE, has_least_noise, with_epsilon, with_least_noise, with_noise
-from p2pfl.node.charter.training_deadline import pace_advice, with_training_deadline
+from p2pfl.node.charter.training_deadline import pace_advice, with_start_for_scripts, with_training_deadline
 from p2pfl.node.disk.charter_file import files_of
 from p2pfl.node.disk.run_files import AVERAGE_FILE
 from p2pfl.node.disk.start_file import metadata_in, write_over
@@ -92,7 +92,8 @@ def finished_draft(draft: Charter, request: Request, given: JobFile) -> Charter:
         request.tell(advice)
     # A version, as in `tabular@2`, is how a proposer asks for terms that older releases read.
     _, version = source_and_version(given.task.source or "")
-    return fitted_to_releases(draft, request, expects_old=version is not None)
+    draft = fitted_to_releases(draft, request, expects_old=version is not None)
+    return draft if "start" in (given.deadlines or {}) else with_start_for_scripts(draft)
 
 
 def _new_training(request: Request, given: JobFile) -> Charter:

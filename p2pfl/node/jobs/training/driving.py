@@ -5,6 +5,7 @@ which does the local training. `run.py` prepares these, and calls `drive`. The *
 members have signed; they may sign a next one while they train.
 """
 
+import math
 import time
 from collections.abc import Callable, Collection, Sequence
 from functools import partial
@@ -13,17 +14,18 @@ from typing import NamedTuple
 import trio
 
 from p2pfl.core.ids import PeerId, Round
-from p2pfl.core.machine import WorkFailed
-from p2pfl.gossip.group.plan import GroupPlan
+from p2pfl.core.machine import TimerFired, WorkFailed
+from p2pfl.gossip.group.start import START
 from p2pfl.gossip.overlay.plan import Plan
 from p2pfl.node.attendant import Attendant
 from p2pfl.node.disk.warnings_file import add_warning
 from p2pfl.node.driver import Driver, Hooks
-from p2pfl.node.jobs.training.awaited_neighbors import begin_without_dropouts, report_missing_neighbors
+from p2pfl.node.jobs.training.awaited_neighbors import AwaitedNeighbors
 from p2pfl.node.jobs.training.recorder import Recorder
 from p2pfl.node.jobs.training.run_metrics import metrics_publisher
 from p2pfl.node.jobs.training.same_values import ComparingWorker, SameValues
-from p2pfl.node.jobs.training.script_task import same_of, warn_script
+from p2pfl.node.jobs.training.script_absence import watch_script
+from p2pfl.node.jobs.training.script_task import link_of, same_of, warn_script
 from p2pfl.node.jobs.training.setup import Peer, TrainingMachine
 from p2pfl.node.jobs.training.stop_signals import stop_on_signal
 from p2pfl.node.network.discovery import address_signer
@@ -99,9 +101,12 @@ async def drive(
             """Start the tasks that need the network. `bound` are the addresses at which the peer listens."""
             recorder.status.listens(tuple(bound))
             nursery.start_soon(recorder.status.keep)
-            nursery.start_soon(report_missing_neighbors, peer, recorder, first_round)
-            if isinstance(peer.plan, GroupPlan):
-                nursery.start_soon(begin_without_dropouts, peer, recorder.status, driver, dropped_out)
+            begin = partial(driver.feed, TimerFired(START))  # All machines have this key.
+            awaited = _awaited_neighbors(peer, first_round)
+            nursery.start_soon(awaited.watch, recorder.status, recorder.record, begin, dropped_out)
+            if (link := link_of(peer.federation.task.task)) is not None:
+                watch = partial(watch_script, lambda: link.is_awaited, charter.deadlines, driver)
+                nursery.start_soon(watch, recorder.status, recorder.record, stop_asked)
             if comparison is not None:
                 comparison.serve(end=lambda error: driver.feed(WorkFailed(error)))
             if attendant is not None:
@@ -123,6 +128,20 @@ async def drive(
 def _warn_operator_and_script(peer: Peer, warning: str) -> None:
     add_warning(peer.home.run_path, warning)
     warn_script(peer.federation.task.task, warning)
+
+
+def _awaited_neighbors(peer: Peer, first_round: Round) -> AwaitedNeighbors:
+    agreed = peer.federation.charter.deadlines
+    start = peer.plan.deadlines.start  # `Peer.prepare` lengthens it for a script.
+    alone = agreed.training if agreed.training is not None and first_round == 0 else start
+    return AwaitedNeighbors(
+        names=tuple(peer.started.neighbors),
+        round=first_round,
+        alone=alone,
+        in_company=min(alone, peer.plan.gather),
+        after_first=agreed.start if start > agreed.start else math.inf,
+        quiet=agreed.heartbeat,
+    )
 
 
 def _neighbors_of(peer: Peer) -> Collection[PeerId]:

@@ -19,7 +19,6 @@ from p2pfl.core.errors import InvalidConfig, RoundFailed
 from p2pfl.core.example_privacy import ORDERS
 from p2pfl.core.ledger import RESERVED_FILE
 from p2pfl.core.text import quoted
-from p2pfl.core.trace import Event, PeerStarted, RoundEnded, Waiting
 from p2pfl.core.upkeep_config import NoticesConfig
 from p2pfl.core.verdict import SAFE_DELTA, Judgment, Verdict
 from p2pfl.crypto.keyring import Signer
@@ -41,6 +40,7 @@ from p2pfl.node.jobs.kind_outputs import Checked, Result, Scope, Summary
 from p2pfl.node.jobs.training import ending
 from p2pfl.node.jobs.training.contributions import terms as contributions
 from p2pfl.node.jobs.training.data_check import data_report, table_of
+from p2pfl.node.jobs.training.job_steps import JobSteps
 from p2pfl.node.jobs.training.proposal_checks import (
     continued_run,
     earlier_model_warnings,
@@ -53,7 +53,7 @@ from p2pfl.node.jobs.training.proposal_checks import (
 from p2pfl.node.jobs.training.summary import SCRIPT, summarize
 from p2pfl.node.jobs.training.verdict import judge_training
 from p2pfl.node.monitoring.advice import result_step
-from p2pfl.node.monitoring.status_file import STATUS_FILE, read_progress
+from p2pfl.node.monitoring.status_file import STATUS_FILE, WAITS_FOR_SCRIPT, read_progress
 
 
 class Training(Kind[Charter]):
@@ -195,19 +195,8 @@ class Training(Kind[Charter]):
         """Train, from the checkpoint if there is one."""
         home = home_of(job)
         charter = job.charter
-
-        def watch(event: Event) -> None:
-            if isinstance(event, PeerStarted):
-                runtime.progress("connecting")
-            elif isinstance(event, Waiting):
-                runtime.progress(f"waits for {', '.join(event.missing)}")
-            elif isinstance(event, RoundEnded) and event.round < charter.rounds:
-                runtime.progress("training", event.round + 1, charter.rounds)
-            elif isinstance(event, RoundEnded):
-                runtime.progress("averaging without training")
-
         if not has_finished(home.run_path, charter):
-            runtime.progress("loading the data")
+            runtime.progress(WAITS_FOR_SCRIPT if charter.task.source == SCRIPT else "loading the data")
             from p2pfl.node.jobs.training.run import run_charter  # noqa: PLC0415 - loads torch
             from p2pfl.node.jobs.training.setup import Peer  # noqa: PLC0415 - loads torch
 
@@ -216,6 +205,7 @@ class Training(Kind[Charter]):
 
                 estimate(job, home, runtime, charter.contributions.min_rows)
             _carry_best(job, home)
+            watch = JobSteps(runtime.progress, charter.rounds).note
             run_charter(Peer.prepare(home, runtime.transport, runtime.signer), watch, runtime.dropped_out)
         progress = read_progress(home.run_path / STATUS_FILE)
         if not has_finished(home.run_path, charter):

@@ -23,10 +23,9 @@ from pathlib import Path
 from typing import Any
 
 from p2pfl.core.errors import InvalidConfig
+from p2pfl.node.disk.run_files import SOCKET_FILE
 from p2pfl.node.jobs.training.shared_tensors import SharedTensors, layout_of, new_memory
 
-SOCKET_FILE = "script.sock"
-"""In the run folder."""
 SCRIPT = "P2PFL_SCRIPT"
 """A script that starts its peer passes its own process id in this environment variable."""
 MAX_MESSAGE = 1 << 37

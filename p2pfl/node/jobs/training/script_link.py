@@ -10,7 +10,8 @@ from pathlib import Path
 from typing import Any
 
 from p2pfl.learning.raw_torch import tensor_of
-from p2pfl.node.jobs.training.script_channel import SOCKET_FILE, Channel, listen
+from p2pfl.node.disk.run_files import SOCKET_FILE
+from p2pfl.node.jobs.training.script_channel import Channel, listen
 
 
 class ScriptLink:
@@ -21,6 +22,7 @@ class ScriptLink:
             can evaluate a model, and `own` has its tensors whose shapes differ from those in the charter's model.
         same: by key, the digests of the values that must be equal at all members, as the first script gave them.
         warnings: what the script is to show with its next round.
+        is_awaited: whether `wait` blocks, because no script is connected. Any thread may read it.
         needs_constants: whether this script has not yet been sent the tensors that training never changes.
         needs_kept_state: whether it has not yet been sent the stored states, such as that of the optimizer.
     """
@@ -37,11 +39,13 @@ class ScriptLink:
     def wait(self) -> None:
         """Return when a script is connected."""
         while self._channel is None:
+            self.is_awaited = True
             channel = Channel(self._listener.accept()[0])
             with suppress(OSError):
                 self._greet(channel)
             if self._channel is None:  # The script was refused, or has gone.
                 channel.close()
+        self.is_awaited = False
 
     def _greet(self, channel: Channel) -> None:
         """Read a script's hello, and either accept the script or tell it why not."""

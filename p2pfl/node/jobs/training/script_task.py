@@ -195,18 +195,18 @@ class JoinedScript(ScriptLoop):
 
 def same_of(task: Task) -> Mapping[str, str]:
     """Return the digests of what a task's script gave as `same`, by key; none if it has no script."""
-    link = _link_of(task)
+    link = link_of(task)
     return {} if link is None or link.same is None else link.same
 
 
 def warn_script(task: Task, warning: str) -> None:
     """Let a task's script show a warning when its next round begins. Do nothing if it has no script."""
-    link = _link_of(task)
+    link = link_of(task)
     if link is not None:
         link.warnings.append(warning)
 
 
-def _link_of(task: Task) -> ScriptLink | None:
+def link_of(task: Task) -> ScriptLink | None:
     """Return the link that `JoinedScript.accept_hello` has stored in a task; None for a task without a script."""
     link: ScriptLink | None = vars(task).get("_p2pfl_link")
     return link

@@ -13,6 +13,7 @@ from typing import Protocol
 from p2pfl.core.charter import Charter
 from p2pfl.core.ids import PeerId
 from p2pfl.core.machine import Machine, Vector
+from p2pfl.core.terms import ABSENT
 from p2pfl.core.trace import PeerStarted
 from p2pfl.core.upload_log import Resume
 from p2pfl.crypto.keyring import Keyring, Signer
@@ -37,7 +38,7 @@ from p2pfl.node.disk.seed_file import seed_for
 from p2pfl.node.jobs.training.kept_split import for_training
 from p2pfl.node.jobs.training.member_data import data_of, member_weight, noisy_count, trainer_of
 from p2pfl.node.jobs.training.peer_plan import neighbor_names, plan_for
-from p2pfl.node.jobs.training.script_task import with_script
+from p2pfl.node.jobs.training.script_task import link_of, with_script
 from p2pfl.node.network.site import Site
 from p2pfl.node.network.transport import PeerTransport
 
@@ -156,6 +157,11 @@ class Peer:
             examples=len(data.train),
         )
         is_served = transport is not None
+        deadlines = charter.deadlines
+        if is_served and link_of(task) is not None and deadlines.training is None:
+            # The first script must not fail for lack of others. `driving.py` counts `start` from the second one.
+            alone = max(deadlines.start, deadlines.absent or ABSENT)
+            plan = replace(plan, deadlines=deadlines.model_copy(update={"start": alone}))
         transport = transport or _own_transport(home, charter, signer, model_bytes=_VALUE_BYTES * initial.size)
         return cls(
             home=home,
