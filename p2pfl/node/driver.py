@@ -166,6 +166,13 @@ class Driver:
         """Ask the machine to leave the federation's rounds."""
         self.feed(StopRequested())
 
+    def pause_links(self, reason: str) -> None:
+        """Close all links, and neither open nor accept one until `resume_links`."""
+        self._links.pause(reason)
+
+    def resume_links(self) -> None:
+        self._links.resume()
+
     def hint(self, peer: PeerId, address: str) -> None:
         """Pass on a member's address from the local network."""
         self._links.hint(peer, address)

@@ -115,6 +115,7 @@ class Links:
         self._hello = hello
         self._events = events
         self._leaving = False
+        self._is_paused = False
         self._nursery: trio.Nursery | None = None
         self._links = {peer: Link(peer, peer in sought, versions.lowest, events) for peer in directory.members}
         self._dial_slots = trio.Semaphore(max(2, len(self._links) // LARGE))
@@ -187,6 +188,18 @@ class Links:
         if self._nursery is not None:
             self._nursery.start_soon(self._disconnect_later, peer)
 
+    def pause(self, reason: str) -> None:
+        """Close all links, and neither open nor accept one until `resume`."""
+        if not self._is_paused:
+            self._is_paused = True
+            for peer in self._links:
+                self.drop(peer, reason)
+
+    def resume(self) -> None:
+        self._is_paused = False
+        for link in self._links.values():
+            link.retry_now()
+
     def drop(self, peer: PeerId, reason: str) -> None:
         """Close the link to a silent neighbor, and open it again at once."""
         link = self._links.get(peer)
@@ -207,7 +220,7 @@ class Links:
         pause = FIRST_PAUSE
         while True:
             await trio.sleep_until(link.banned_until)
-            while not _is_wanted(link):
+            while self._is_paused or not _is_wanted(link):
                 await link.changed.wait()
             link.came_up = False
             link.retry = trio.Event()
@@ -233,6 +246,8 @@ class Links:
         is_cancelled = False
         try:
             await self._open_lanes(link, lanes)
+            if self._is_paused:  # since the dial began
+                return
             with trio.CancelScope() as scope:
                 link.outgoing_scope = scope
                 link.lanes = lanes
@@ -449,7 +464,7 @@ class Links:
     async def accept(self, kind: LaneKind, lane: IncomingLane) -> None:
         """Read an incoming lane until it ends. This is the transport's `LaneHandler`."""
         link = self._links.get(lane.peer)
-        if link is None or link.is_banned:
+        if link is None or link.is_banned or self._is_paused:
             await lane.reset()
             return
         reading = trio.CancelScope()

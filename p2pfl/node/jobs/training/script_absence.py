@@ -4,6 +4,7 @@ The peer misses its script only when it needs the next update, so it first finis
 no goodbye: to the others it is a member that is down, and may return.
 """
 
+import math
 from collections.abc import Callable
 
 import trio
@@ -25,13 +26,18 @@ async def watch_script(
     stop_asked: trio.Event,
 ) -> None:
     """Record when the script goes and returns. With `deadlines.training`, drop all links after `deadlines.silence`."""
+    patience = math.inf if deadlines.training is None else deadlines.silence
     while True:
         while not is_missing():
             await trio.sleep(POLL_SECONDS)
         record(ScriptLost("this member's script has ended; the peer waits until it is started again"))
+        absent_at = trio.current_time() + patience
         while is_missing():
             needs_update = status.progress.state == State.TRAINING
             if needs_update and stop_asked.is_set():
                 driver.stop()  # A second request does not wait for the round, which cannot end.
+            elif needs_update and trio.current_time() >= absent_at:
+                driver.pause_links("this member's script does not run")
             await trio.sleep(POLL_SECONDS)
+        driver.resume_links()
         record(ScriptBack("this member's script is back"))
