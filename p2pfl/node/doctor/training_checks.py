@@ -6,8 +6,13 @@ about its format are stored, as a peer would store them (`disk/kept_answers.py`)
 """
 
 import math
+import os
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
+from typing import NamedTuple
+
+import torch
 
 from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig, P2pflError, problem_and_advice
@@ -15,11 +20,14 @@ from p2pfl.core.ids import PeerId
 from p2pfl.core.table_terms import TableTerms
 from p2pfl.core.text import size_text
 from p2pfl.crypto.masking.sum_header import WEIGHT_ONE
+from p2pfl.learning.devices import accelerators, device_of
 from p2pfl.learning.loading.members import task_of_member
 from p2pfl.learning.task import Data, LoopTask, Task, load_agreed_task
 from p2pfl.learning.tasks.script import Script
+from p2pfl.learning.trainers.private_trainer import ExampleNoise, PrivateTrainer
+from p2pfl.learning.trainers.trainer import Trainer
 from p2pfl.learning.training_terms import vectors_of
-from p2pfl.learning.vector import flatten
+from p2pfl.learning.vector import flatten, load_model
 from p2pfl.node.disk.checkpoints import KEEP, verify_state
 from p2pfl.node.disk.home import Home
 from p2pfl.node.disk.kept_answers import with_kept_answers
@@ -27,13 +35,17 @@ from p2pfl.node.disk.run_files import STATE_FOLDER
 from p2pfl.node.disk.store import is_held
 from p2pfl.node.doctor.findings import Environment, Finding, Level, failed
 from p2pfl.node.doctor.start_checks import folder_fault
-from p2pfl.node.doctor.step_timing import step_finding
 from p2pfl.node.jobs.training.member_data import data_of, member_weight, trainer_of
 from p2pfl.tables.check import check_table
 from p2pfl.tables.notes import Note
 from p2pfl.tables.read_options import options_of
 from p2pfl.tables.reading_context import reading_of
 from p2pfl.tables.translate import encode_rows
+
+_TIMED_STEPS = 3
+"""The steps of the timed round. The middle one is measured, because the first and the last include other work."""
+_FASTER = 0.8
+"""Another device is recommended if it takes less than this share of the chosen device's time; a guess."""
 
 SPARE_BYTES = 64 << 20
 """Disk space for the trace and the logs; a trace grows by about 500 bytes per round. A guess."""
@@ -125,7 +137,7 @@ def _trainer_findings(
         yield Finding("training", Level.OK, what)
         return
     try:
-        yield step_finding(home, charter, task, data, environment)
+        yield _step_finding(home, charter, task, data, environment)
     except P2pflError as error:
         yield failed("training", error)
 
@@ -172,3 +184,91 @@ def _translation_findings(home: Home, file: Path, table: TableTerms) -> Iterator
     if not len(translated.targets):
         what = f"{file.name}: target {table.target.column!r} is usable in no row"
         yield Finding("data", Level.FAIL, what, "correct that column")
+
+
+class _Timing(NamedTuple):
+    """How long local steps take on a device, and the loss that they gave."""
+
+    step_seconds: float
+    round_seconds: float
+    loss: float
+
+
+def _step_finding(home: Home, charter: Charter, task: Task, data: Data, environment: Environment) -> Finding:
+    """Time the local steps of a round on the CPU and on each GPU."""
+    threads = home.config.threads
+    chosen = str(device_of(home.config.device))
+    torch.set_num_threads(threads)
+    devices = dict.fromkeys(("cpu", *accelerators(), chosen))
+    timings = {name: _time_steps(home, charter, task, data, environment, torch.device(name)) for name in devices}
+    what = _description(timings, chosen, charter.training.local_steps, f"{threads} of {environment.cores()} cores")
+    key = "round" if charter.deadlines.training is None else "training"
+    limit = charter.deadlines.training or charter.deadlines.round
+    if timings[chosen].round_seconds > limit:
+        todo = (
+            f"deadlines.{key} is {limit:g} s: raise threads in peer.toml, or agree on a longer "
+            "deadline or on training.window"
+        )
+        return Finding("training", Level.WARN, what, todo)
+    return Finding("training", Level.OK, what)
+
+
+def _description(timings: dict[str, _Timing], chosen: str, local_steps: int, cores: str) -> str:
+    """Return the finding's text, given the timings by device, and the device that the member has chosen."""
+    loss = timings[chosen].loss  # NaN under differential privacy, which reports no loss
+    works = "a local step works" if math.isnan(loss) else f"a local step works: loss {loss:.4g}"
+    round_times = [f"{timings['cpu'].round_seconds:.2g} s on {cores}"]
+    round_times += [f"{timing.round_seconds:.2g} s on {name}" for name, timing in timings.items() if name != "cpu"]
+    step_times = [f"{1e3 * timing.step_seconds:,.1f} ms on {name}" for name, timing in timings.items()]
+    clauses = [
+        works,
+        f"the {local_steps} of a round take about {', and '.join(round_times)}",
+        f"a step takes {', '.join(step_times)}",
+    ]
+    fastest = min(timings, key=lambda name: timings[name].round_seconds)
+    if timings[fastest].round_seconds < _FASTER * timings[chosen].round_seconds:
+        clauses.append(f'device = "{fastest}" in peer.toml makes them faster')
+    return "; ".join(clauses)
+
+
+def _time_steps(
+    home: Home, charter: Charter, task: Task, data: Data, environment: Environment, device: torch.device
+) -> _Timing:
+    """Make a few local steps on a device, and estimate the time of a round from them."""
+    # The trainer reads its clock between steps. So this clock, which records each reading, times single steps.
+    readings: list[float] = []
+
+    def clock() -> float:
+        readings.append(environment.stopwatch())
+        return readings[-1]
+
+    terms = charter.training
+    noise = ExampleNoise.of(charter, os.urandom)
+    make = Trainer if noise is None else partial(PrivateTrainer, example_noise=noise)
+    trainer = make(
+        task,
+        data,
+        local_steps=_TIMED_STEPS,
+        batch_size=terms.batch_size,
+        clip_norm=terms.clip_norm,
+        seed=home.config.seed,
+        clock=clock,
+        device=device,
+    )
+    load_model(home.charter_path.parent / charter.model.file, trainer.model)
+
+    # Warm up, because the first step also allocates memory. With no seconds to spend, a round makes just one step.
+    trained = trainer.train(flatten(trainer.model), round=0, seconds=0)
+    if not trained.steps:  # Some tasks use their first rounds to compute statistics of the data, and make no steps.
+        trained = trainer.train(trained.vector, round=1, seconds=0)
+
+    started = environment.stopwatch()
+    trained = trainer.train(trained.vector, round=2)
+    seconds = environment.stopwatch() - started
+    if trained.steps < _TIMED_STEPS:  # This round also computed statistics. Its time is taken as that of one step.
+        return _Timing(seconds, seconds * terms.local_steps, trained.loss)
+    # The trainer reads the clock before each step but the first, and not after the last.
+    before_middle_step, after_middle_step = readings[-2:]
+    step = after_middle_step - before_middle_step
+    once_a_round = max(0.0, seconds - _TIMED_STEPS * step)  # such as copying the model
+    return _Timing(step, once_a_round + terms.local_steps * step, trained.loss)
