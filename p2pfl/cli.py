@@ -11,7 +11,6 @@ from typer.core import TyperGroup, TyperOption
 
 from p2pfl import __version__
 from p2pfl.commands.addons.study import study_app
-from p2pfl.commands.addons.vertical import vertical_app
 from p2pfl.commands.answering import answering_app
 from p2pfl.commands.changing import changing_app
 from p2pfl.commands.charter import charter_app
@@ -38,7 +37,14 @@ from p2pfl.commands.signing import signing_app
 from p2pfl.commands.suites import suites_app
 from p2pfl.commands.topology import topology_app
 from p2pfl.core.errors import P2pflError
-from p2pfl.core.extras import OPTIONAL_PACKAGES, missing_extra
+from p2pfl.core.extras import ADD_ON_PACKAGES, OPTIONAL_PACKAGES, missing_extra
+
+HAS_SIMULATORS = all(find_spec(package) for package in OPTIONAL_PACKAGES)
+HAS_ADD_ONS = all(find_spec(package) for package in ADD_ON_PACKAGES)
+if HAS_ADD_ONS:
+    from p2pfl.commands.addons.vertical import vertical_app  # Its help quotes the add-on.
+else:
+    vertical_app = typer.Typer()
 
 HELP = """Train models and compute statistics with other organizations: without a server, and without pooling data.
 
@@ -84,10 +90,12 @@ ALL_GROUPS: tuple[tuple[typer.Typer, str | None, str], ...] = (
     (replay_app, None, SOFTWARE),
 )
 """Each group, its name on the command line (None: its commands have no common name), and its heading in the help."""
-OPTIONAL = (topology_app, scenario_app, lab_app, demo_app, replay_app)
-"""The groups that need the simulators or the demos, which an installation may leave out."""
-IS_COMPLETE = all(find_spec(package) for package in OPTIONAL_PACKAGES)
-GROUPS = tuple((group, name, heading) for group, name, heading in ALL_GROUPS if IS_COMPLETE or group not in OPTIONAL)
+LEFT_OUT = (
+    *(() if HAS_SIMULATORS else (topology_app, scenario_app, lab_app, demo_app, replay_app)),
+    *(() if HAS_ADD_ONS else (study_app, vertical_app, page_app, scoring_app)),
+)
+"""The groups whose packages this installation leaves out."""
+GROUPS = tuple((group, name, heading) for group, name, heading in ALL_GROUPS if group not in LEFT_OUT)
 
 
 def _unwrapped(text: str | None) -> str:
@@ -114,7 +122,7 @@ class _FirstDayFirst(TyperGroup):
 
 def _root_app() -> typer.Typer:
     """Return the root command, with the commands of all `GROUPS`."""
-    try_it = "Try it on this machine: p2pfl demo\n\n" if IS_COMPLETE else ""
+    try_it = "Try it on this machine: p2pfl demo\n\n" if HAS_SIMULATORS else ""
     help_text = _unwrapped(HELP.format(try_it=try_it))
     root = typer.Typer(cls=_FirstDayFirst, help=help_text, no_args_is_help=True, pretty_exceptions_enable=False)
     for group, name, heading in GROUPS:
@@ -190,6 +198,8 @@ def _explain(error: Exception, arguments: Sequence[str]) -> tuple[str, int]:
     # Only typer's errors about the arguments have this method.
     format_message = getattr(error, "format_message", None)
     if format_message is not None:
+        if arguments and arguments[0] in _left_out_commands():
+            return f"this installation leaves out p2pfl {arguments[0]}: use a complete one, such as pip makes", 2
         message = format_message()
         line = f"{message.rstrip('.')}; see {_command(arguments)} --help" if message else ""
         return line, 2
@@ -212,8 +222,18 @@ def _names() -> Iterator[str]:
     for group, name, _ in GROUPS:
         if name is not None:
             yield name
-        for command in group.registered_commands:
-            yield command.name or (command.callback.__name__ if command.callback else "")
+        yield from _commands_of(group)
+
+
+def _left_out_commands() -> Iterator[str]:
+    for group, name, _ in ALL_GROUPS:
+        if group in LEFT_OUT:
+            yield from _commands_of(group) if name is None else [name]
+
+
+def _commands_of(group: typer.Typer) -> Iterator[str]:
+    for command in group.registered_commands:
+        yield command.name or (command.callback.__name__ if command.callback else "")
 
 
 if __name__ == "__main__":

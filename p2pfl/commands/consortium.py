@@ -53,14 +53,17 @@ def serve(
     from functools import partial
 
     from p2pfl.node.server import serve as run
-    from p2pfl.web.process import keep_page, verify_installed
 
+    tell = (lambda _: None) if quiet else typer.echo
+    services = []
     if page:
+        from p2pfl.web.process import keep_page, verify_installed
+
         verify_installed()
+        services.append(partial(keep_page, page_port, tell))
     elif page_port is not None:
         raise InvalidConfig("--page-port applies only with --page; add that")
-    tell = (lambda _: None) if quiet else typer.echo
-    run(folder, tell, [partial(keep_page, page_port, tell)] if page else [])
+    run(folder, tell, services)
 
 
 @consortium_app.command(epilog="Next: the invited members run p2pfl jobs, then p2pfl approve or p2pfl refuse.")

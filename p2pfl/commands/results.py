@@ -274,9 +274,10 @@ class _Comparison:
 def report(run: RunFolder, job: ChosenJob = None) -> None:
     """Compute a run's tables and plots again. Needs the extra `report`."""
     from p2pfl.node.disk.simulated_run import is_simulated_run
+    from p2pfl.node.jobs.kind import Family
 
     handle = chosen_job(run, job)
-    if handle is not None and handle.kind != "training":
+    if handle is not None and handle.implementation.family is not Family.TRAINING:
         _say_written(handle.implementation.report(handle.finished(), None))
         return
     run = run_folder(run, job)

@@ -96,10 +96,11 @@ def monitor(
     It prints each column's population stability index (PSI). Nothing is sent.
     """
     from p2pfl.node.consortium.client import Consortium
+    from p2pfl.node.jobs.kind import Family, family_of
     from p2pfl.vertical.job.drift import accept_table, drift_of
 
     handle = Consortium(folder).job(job)
-    if handle.kind != "vertical":
+    if family_of(handle.kind) is not Family.VERTICAL:
         raise InvalidConfig(f"job {handle.id[:8]} is of the kind {handle.kind}; this command needs a vertical job")
     if accept and data is not None:
         raise InvalidConfig("--accept is about the table that peer.toml names; leave FILE out")

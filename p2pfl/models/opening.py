@@ -7,8 +7,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.models.arrow_start import start_arrow_without_pandas
 from p2pfl.models.model import Model, TableModelAdapter
+from p2pfl.node.jobs.kind import Family, family_of, kind_of_family
 
 if TYPE_CHECKING:
     from p2pfl.node.consortium.client import JobHandle
@@ -26,25 +26,19 @@ def open_model(run: Path, job: "JobHandle | None", member: str | None = None, *,
     Raises:
         InvalidConfig: there is no such model, or `member` or `finetuned` is given for what is no training.
     """
-    kind = _kind_in(run) if job is None else _kind_of(job)
-    if kind == "training":
+    family = _family(run, job)
+    if family is Family.TRAINING:
         return _open_training(training_folder(run, job), member, finetuned=finetuned)
     if member or finetuned:
         option = "--member" if member else "--finetuned"
-        raise InvalidConfig(f"{option} applies only to a training, and this is a {kind}; leave it out")
-    if job is not None and kind == "vertical job":
-        from p2pfl.vertical.job.model import VerticalModel
-
-        return VerticalModel(job.finished())
-    from p2pfl.studies.job.model import StudyModel
-
-    start_arrow_without_pandas()
-    return TableModelAdapter(StudyModel.load(run) if job is None else StudyModel.of_job(job.finished()))
+        raise InvalidConfig(f"{option} applies only to a training, and this is a {family.value}; leave it out")
+    model: Model = kind_of_family(family).open_model(run if job is None else job.finished())
+    return model
 
 
 def is_study(run: Path, job: "JobHandle | None") -> bool:
     """Return whether a job, or else the folder `run`, is that of a study."""
-    return (_kind_in(run) if job is None else _kind_of(job)) == "study"
+    return _family(run, job) is Family.STUDY
 
 
 def training_folder(run: Path, job: "JobHandle | None") -> Path:
@@ -55,15 +49,25 @@ def training_folder(run: Path, job: "JobHandle | None") -> Path:
     """
     if job is None:
         return run
-    if job.kind != "training":
+    if family_of(job.kind) is not Family.TRAINING:
         raise InvalidConfig(f"job {job.id[:8]} is of the kind {job.kind}; this command needs a training")
     from p2pfl.node.jobs.training.job import home_of
 
     return home_of(job.finished()).path
 
 
-def _kind_in(run: Path) -> str:
-    """Return whether a path holds a `study` or a `training`, and refuse a member's part of a vertical model."""
+def _family(run: Path, job: "JobHandle | None") -> Family:
+    if job is None:
+        return _family_of_files(run)
+    family = family_of(job.kind)
+    if family is None:
+        raise InvalidConfig(
+            f"job {job.id[:8]} is of the kind {job.kind}, and has no model; `p2pfl jobs` shows its result"
+        )
+    return family
+
+
+def _family_of_files(run: Path) -> Family:
     has_answer = (run / "answer.json").is_file() or (run / "model.json").is_file()
     is_member = (run / "peer.toml").exists()  # A member may have exported a model.json into its own folder.
     is_result_folder = has_answer and not is_member
@@ -72,20 +76,7 @@ def _kind_in(run: Path) -> str:
             f"{run}: holds one member's part of a vertical model, which needs the partners' peers; name a member's "
             "folder and --job"
         )
-    return "study" if run.suffix == ".json" or is_result_folder else "training"
-
-
-def _kind_of(job: "JobHandle") -> str:
-    """Return whether a job is a `study`, a `training` or a `vertical job`."""
-    from p2pfl.node.jobs.kind import KINDS
-
-    if job.kind == "training":
-        return "training"
-    if job.kind == "vertical":
-        return "vertical job"
-    if KINDS.get(job.kind) == "study":
-        return "study"
-    raise InvalidConfig(f"job {job.id[:8]} is of the kind {job.kind}, and has no model; `p2pfl jobs` shows its result")
+    return Family.STUDY if run.suffix == ".json" or is_result_folder else Family.TRAINING
 
 
 def _open_training(folder: Path, member: str | None, *, finetuned: bool) -> Model:

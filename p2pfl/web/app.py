@@ -7,6 +7,7 @@
 | `templates/`, `rendering.py` | the HTML of each screen; fill it in |
 | `content.py`, `outcomes.py`, `verdict.py` | read it from the member's folder; say a verdict plainly |
 | `buttons.py` | what is decided; `forms.py` and `approval.py` have the fields |
+| `families.py` | what differs between a training, a study and a vertical job |
 | `language.py`, `advice.py` | Chinese; messages without the command line's words |
 """
 

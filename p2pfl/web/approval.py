@@ -11,20 +11,10 @@ from typing import Any
 from p2pfl.node.consortium.client import Consortium
 from p2pfl.node.consortium.job_folder import JobFolder
 from p2pfl.node.consortium.job_objects import with_own_part
-from p2pfl.node.jobs.kind import KINDS
 from p2pfl.node.jobs.kind_inputs import Job
 from p2pfl.studies.job.history import exposed_members
 from p2pfl.web import forms
 from p2pfl.web.fields import Field, Filled
-
-
-def option_fields(consortium: Consortium, job: Job[Any], dataset: str) -> tuple[Field, ...]:
-    """Return the fields for this member's part in a job, with this data set."""
-    if job.kind == "vertical":
-        return _vertical_fields(job, is_holder=consortium.name == job.charter.vertical.holder)
-    if KINDS[job.kind] == "study" and job.charter.study.epsilon is None:
-        return *_consents_of_study(consortium, job, dataset), forms.OWN_MIN_ROWS
-    return ()
 
 
 def earlier_options(job: Job[Any]) -> Filled:
@@ -36,7 +26,7 @@ def earlier_options(job: Job[Any]) -> Filled:
     return filled
 
 
-def _vertical_fields(job: Job[Any], *, is_holder: bool) -> tuple[Field, ...]:
+def vertical_fields(job: Job[Any], *, is_holder: bool) -> tuple[Field, ...]:
     terms = job.charter.vertical
     # An id may consist of several columns, in the same order at all members. So each is chosen in a list of its own.
     hint = "" if terms.id_parts == 1 else forms.ORDER_OF_IDS
@@ -51,7 +41,7 @@ def _vertical_fields(job: Job[Any], *, is_holder: bool) -> tuple[Field, ...]:
     return tuple(fields)
 
 
-def _consents_of_study(consortium: Consortium, job: Job[Any], dataset: str) -> list[Field]:
+def consents_of_study(consortium: Consortium, job: Job[Any], dataset: str) -> list[Field]:
     """Return the check boxes by which this member consents that a study exposes the sums of single members.
 
     A total over A, B and C, less an earlier study's total over A and B, *exposes* the sum of C. This member is asked

@@ -29,10 +29,10 @@ from p2pfl.node.consortium.job_folder import JobFolder
 from p2pfl.node.jobs.kind_inputs import OwnJob
 from p2pfl.node.jobs.kind_outputs import Checked
 from p2pfl.web import content, mere_proposer
-from p2pfl.web.approval import option_fields
+from p2pfl.web.families import page_of
 from p2pfl.web.fields import values_of
 from p2pfl.web.job_screen import approved_dataset, job_screen
-from p2pfl.web.verdict import PlainVerdict, plain_verdict
+from p2pfl.web.verdict import PlainVerdict
 from p2pfl.web.visit import NotAllowed, Visit
 
 MAX_SENT = 1000
@@ -120,7 +120,7 @@ class Buttons:
 
     def _approve(self, visit: Visit, job: JobHandle) -> None:
         dataset = approved_dataset(visit, job)
-        fields = option_fields(visit.consortium, content.terms_of(job), dataset) if dataset else ()
+        fields = page_of(job.kind).option_fields(visit.consortium, content.terms_of(job), dataset) if dataset else ()
         options = values_of(fields, visit.filled).get("options", {})
         with self._turn_to_check(visit):
             has_approved = visit.consortium.name in job.approved
@@ -211,7 +211,7 @@ def _confirm_proposal(visit: Visit, job: OwnJob[Any], checked: Checked) -> None:
 
 def _verify_read(visit: Visit, job: OwnJob[Any], checked: Checked) -> None:
     """Raise `Unread` unless the form says that this very verdict and these warnings have been read."""
-    verdict = plain_verdict(job)
+    verdict = page_of(job.kind).plain_verdict(job)
     code = hashlib.sha256(ascii((verdict, checked.warnings, job.dataset.name)).encode()).hexdigest()
     if visit.get("read") != code:
         raise Unread(verdict, checked, code)

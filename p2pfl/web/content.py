@@ -22,6 +22,7 @@ from p2pfl.node.consortium.client import Consortium, JobHandle
 from p2pfl.node.consortium.job_objects import open_job
 from p2pfl.node.consortium.views import JobView
 from p2pfl.node.jobs.kind_inputs import Job
+from p2pfl.web.families import scores_after_end
 
 if TYPE_CHECKING:
     pass
@@ -101,7 +102,7 @@ def answer_of(view: JobView, name: str) -> Badge:
         return Badge("withdrawn", "bad")
     if name in view.refused:
         # After a vertical job, partners go on scoring people. A refusal at that time only ends the scoring.
-        is_after_end = view.kind == "vertical" and view.ended.get(name) == "done"
+        is_after_end = scores_after_end(view.kind) and view.ended.get(name) == "done"
         return Badge("has ended scoring", "warn") if is_after_end else Badge("refused", "bad")
     if name in view.ended:
         outcome = view.ended[name]

@@ -5,6 +5,7 @@ members share, and from the job's *terms*, the proposal's settings and files, wh
 """
 
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -17,12 +18,12 @@ from p2pfl.gossip.consortium.status import State
 from p2pfl.node.consortium.client import JobHandle
 from p2pfl.node.consortium.job_folder import JobFolder
 from p2pfl.node.consortium.views import JobView
-from p2pfl.node.jobs.kind_inputs import Job
 from p2pfl.web import content, outcomes
-from p2pfl.web.approval import earlier_options, option_fields
+from p2pfl.web.approval import earlier_options
+from p2pfl.web.families import page_of
 from p2pfl.web.fields import Field
 from p2pfl.web.rendering import download
-from p2pfl.web.verdict import PlainVerdict, plain_verdict
+from p2pfl.web.verdict import PlainVerdict
 from p2pfl.web.visit import NO_SUCH_PAGE, Visit
 
 MAX_LOG = 500
@@ -35,6 +36,7 @@ class Details:
 
     Attributes:
         verdict: what the job can reveal; None if its terms are not here.
+        can_repeat: whether this member's role in the job lets it propose the job again.
         proposed: the proposal's files that people can read, by name.
         code: the lines of the proposer's code, by the file's name; None for a file that is too long.
         helps_to_score: whether the job has trained a vertical model, and this member's peer still answers the label
@@ -45,6 +47,7 @@ class Details:
     """
 
     verdict: PlainVerdict | None = None
+    can_repeat: bool = False
     proposed: dict[str, Path] = field(default_factory=dict)
     code: dict[str, list[str] | None] = field(default_factory=dict)
     helps_to_score: bool = False
@@ -106,27 +109,29 @@ def _read_details(details: Details, visit: Visit, job: JobHandle, dataset: str) 
     """Fill `details` in place, so that the caller keeps what was read before an error."""
     view = job.view()
     terms = content.terms_of(job)
-    details.verdict = plain_verdict(terms)
+    page = page_of(terms.kind)
+    me = visit.consortium.name
+    details.verdict = page.plain_verdict(terms)
+    details.can_repeat = page.can_repeat(terms, me)
     details.proposed = content.proposed_files(terms)
     details.code = content.code_of(terms)
     if view.state is State.DONE and view.result is not None:
-        details.helps_to_score = _helps_to_score(terms, view, visit.consortium.name)
-        details.outcome = outcomes.outcome_of(job, with_ids=visit.person().may_decide, checks_data=True)
+        details.helps_to_score = page.helps_to_score(terms, me) and me not in view.refused
+        details.outcome = _outcome(visit, job, checks_data=True)
     elif view.state is State.RUNNING:
         details.outcome = outcomes.progress_of(visit.consortium, job.id)
     elif view.waits_for_you and dataset:
         # If this member has to approve the job a second time, a fresh form starts with its earlier choices.
         if visit.request.method != "POST":
             visit.filled = {**earlier_options(terms), **visit.filled}
-        details.fields = option_fields(visit.consortium, terms, dataset)
-        if view.kind == "vertical":
+        details.fields = page.option_fields(visit.consortium, terms, dataset)
+        if page.approver_chooses_columns:
             details.columns = content.columns_of(visit.consortium, dataset)
 
 
-def _helps_to_score(terms: Job[Any], view: JobView, me: str) -> bool:
-    if view.kind != "vertical" or me in view.refused:
-        return False
-    return bool(terms.charter.vertical.action == "train" and terms.charter.vertical.holder != me)
+def _outcome(visit: Visit, job: JobHandle, *, checks_data: bool = False) -> outcomes.Outcome:
+    read_result = partial(page_of(job.kind).result, with_ids=visit.person().may_decide)
+    return outcomes.outcome_of(job, read_result, checks_data=checks_data)
 
 
 def _can_change(visit: Visit, view: JobView) -> bool:
@@ -141,7 +146,7 @@ def job_file(visit: Visit) -> Response:
     job = visit.job()
     name = visit.request.path_params["name"]
     offered = content.proposed_files(content.terms_of(job))
-    source = offered.get(name) or outcomes.outcome_of(job, with_ids=visit.person().may_decide).files.get(name)
+    source = offered.get(name) or _outcome(visit, job).files.get(name)
     if source is None:
         raise InvalidConfig(NO_SUCH_PAGE)
     return download(name, source)

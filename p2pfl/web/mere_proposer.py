@@ -13,11 +13,11 @@ from typing import Any
 
 from p2pfl.core.errors import P2pflError
 from p2pfl.core.verdict import Verdict
-from p2pfl.node.consortium.client import JobHandle
-from p2pfl.node.jobs.kind import KINDS, judgment_of
+from p2pfl.node.jobs.kind import judgment_of
 from p2pfl.node.jobs.kind_inputs import OwnJob
 from p2pfl.node.jobs.kind_outputs import Checked
 from p2pfl.web import content
+from p2pfl.web.families import page_of
 from p2pfl.web.visit import NotAllowed
 
 _ABOUT_THE_JOB = {"kind", "title", "note", "members", "min_members"}
@@ -37,23 +37,13 @@ BOTH_ROLES = "it must be proposed by somebody who is also an approver"
 def verify_request(arguments: dict[str, Any]) -> None:
     """Raise `NotAllowed` if checking these arguments of `Consortium.propose` could show a row. Reads no table."""
     if "like" in arguments:  # It proposes an earlier job again.
-        is_allowed = _may_repeat(arguments["like"])
+        earlier = arguments["like"]
+        is_allowed = page_of(earlier.kind).is_harmless_again(content.terms_of(earlier))
     else:
         job = arguments["job"]
-        has_noise = isinstance(job.get("epsilon"), int | float)  # It can also be "none".
-        is_noisy_study = KINDS.get(job["kind"]) == "study" and has_noise  # Its check reads no row.
-        is_allowed = is_noisy_study or (job["kind"] != "vertical" and job.keys() <= ALLOWED_KEYS)
+        is_allowed = page_of(job["kind"]).is_harmless(job, ALLOWED_KEYS)
     if not is_allowed:
         raise NotAllowed(f"This job matches people, or has a setting that can aim at single rows; {BOTH_ROLES}")
-
-
-def _may_repeat(job: JobHandle) -> bool:
-    """Return whether an earlier job is a training, or a study with noise, or a study without filters or cuts."""
-    if KINDS.get(job.kind) != "study":
-        return KINDS.get(job.kind) == "training"
-    study = content.terms_of(job).charter.study
-    # Expressions select or divide rows, as a filter does. Only the column that forms the groups, `by`, is harmless.
-    return study.epsilon is not None or set(study.expressions()) <= {study.by}
 
 
 @contextmanager

@@ -51,6 +51,7 @@ class Outcome:
     Attributes:
         figures: the headline numbers, each as (value, label).
         files: the downloads by name, each as a path, or as a function that returns the content on demand.
+        exported: the files whose hashes go into the passport.
         statement: what each member has contributed to a training, if the job measured that.
     """
 
@@ -61,6 +62,7 @@ class Outcome:
     files: dict[str, Path | Callable[[], bytes]] = field(default_factory=dict)
     statement: Statement | None = None
     warnings: list[str] = field(default_factory=list)
+    exported: list[Path] = field(default_factory=list)
 
 
 class _Curve:
@@ -100,23 +102,14 @@ def progress_of(consortium: Consortium, job: str) -> Outcome:
     return Outcome(figures, plots=[plot])
 
 
-def outcome_of(job: JobHandle, *, with_ids: bool, checks_data: bool = False) -> Outcome:
-    """Return the result of a job that is done. `with_ids` also offers a vertical job's list of common people.
+def outcome_of(job: JobHandle, read_result: Callable[[JobHandle], Outcome], *, checks_data: bool = False) -> Outcome:
+    """Return the result of a job that is done, with its passport. `read_result` depends on the job's family.
 
     `checks_data` hashes the job's tables, for a note if they have changed.
     """
     own_job = job.finished()
-    exported = []  # The files whose hashes go into the passport, the signed record of the job for an auditor.
-    if own_job.kind == "training":
-        outcome = _of_training(job, own_job)
-        model = own_job.folder / RUN_FOLDER / MODEL_FILE
-        if model.exists():
-            exported.append(model)
-            outcome.files[model.name] = model
-    elif own_job.kind == "vertical":
-        outcome = _of_vertical(job, own_job, with_ids=with_ids)
-    else:
-        outcome = _of_study(job.result())
+    outcome = read_result(job)
+    exported = outcome.exported
     outcome.warnings += warnings_on_starts(own_job.folder, own_job.dataset)
     if checks_data:
         outcome.notes += notes_on_change(own_job.folder, own_job.dataset, quickly=True)
@@ -128,8 +121,12 @@ def outcome_of(job: JobHandle, *, with_ids: bool, checks_data: bool = False) -> 
     return outcome
 
 
-def _of_training(job: JobHandle, own_job: OwnJob[Any]) -> Outcome:
+def of_training(job: JobHandle, own_job: OwnJob[Any]) -> Outcome:
     outcome = progress_of(job.consortium, job.id)
+    model = own_job.folder / RUN_FOLDER / MODEL_FILE
+    if model.exists():
+        outcome.exported.append(model)
+        outcome.files[model.name] = model
     outcome.warnings += result_warnings(own_job.folder / RUN_FOLDER)
     if any(label == METRICS["auc"] for _, label in outcome.figures):
         outcome.notes.append("An AUC of 0.5 is guessing, and 1 is perfect.")
@@ -148,7 +145,7 @@ def _of_training(job: JobHandle, own_job: OwnJob[Any]) -> Outcome:
     return outcome
 
 
-def _of_study(answer: Answer) -> Outcome:
+def of_study(answer: Answer) -> Outcome:
     files = {name: partial(bytes, content) for name, content in answer.files(plots=False)}
     tables = [_without_repeated_limits(table) for table in answer.tables if table.is_shown]
     return Outcome(tables=tables, plots=[*answer.plots], notes=[*answer.notes], files={**files})
@@ -164,7 +161,7 @@ def _without_repeated_limits(table: Table) -> Table:
     return replace(table, columns=table.columns[:-1], rows=[row[:-1] for row in table.rows])
 
 
-def _of_vertical(job: JobHandle, own_job: OwnJob[Any], *, with_ids: bool) -> Outcome:
+def of_vertical(job: JobHandle, own_job: OwnJob[Any], *, with_ids: bool) -> Outcome:
     result = job.result()
     report = result.report
     outcome = Outcome(tables=_vertical_tables(report), notes=[*report.notes])

@@ -15,9 +15,9 @@ from typing import Any
 from starlette.responses import Response
 
 from p2pfl.core.errors import InvalidConfig, P2pflError
-from p2pfl.node.jobs.kind import KINDS
 from p2pfl.web import content, forms
-from p2pfl.web.approval import earlier_options, option_fields
+from p2pfl.web.approval import earlier_options
+from p2pfl.web.families import page_of
 from p2pfl.web.fields import Field, values_of
 from p2pfl.web.job_screen import approved_dataset
 from p2pfl.web.language import translate
@@ -85,13 +85,9 @@ def again_arguments(visit: Visit) -> dict[str, Any]:
 
 
 def _again_fields(visit: Visit) -> list[Field]:
-    """Return the fields of "propose again". `forms.FEWEST` asks for the fewest members with which the job may run."""
     job = visit.job()
-    if KINDS.get(job.kind) == "study":
-        return _with_consent_boxes(visit, (forms.INVITE, forms.NOTE, forms.FEWEST, forms.EXPOSED))
-    own_data_fields = option_fields(visit.consortium, content.terms_of(job), approved_dataset(visit, job))
-    fewest = [] if job.kind == "vertical" else [forms.FEWEST]  # A vertical job needs all who are invited.
-    return [*own_data_fields, forms.INVITE, forms.NOTE, *fewest]
+    fields = page_of(job.kind).again_fields(content.terms_of(job), visit.consortium.name)
+    return _with_consent_boxes(visit, fields)
 
 
 def _show(visit: Visit, status: int, kind: str, dataset: str, values: dict[str, Any]) -> Response:
@@ -100,7 +96,7 @@ def _show(visit: Visit, status: int, kind: str, dataset: str, values: dict[str, 
     try:
         if any(field.kind in ("column", "columns", "ordered") for field in values["fields"]):
             columns = content.columns_of(visit.consortium, dataset)
-        if KINDS[kind] == "study":
+        if page_of(kind).offers_derived_columns:
             columns += content.derived_columns_of(visit.consortium, dataset)
     except P2pflError as error:
         values.setdefault("error", str(error))

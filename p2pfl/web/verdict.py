@@ -33,7 +33,6 @@ LEARNED_IN_VERTICAL_JOB = {
     ),
 }
 """The label holder and its partners learn different things. So these say who learns, and are true for every reader."""
-MODEL_STUDIES = ("regression", "cox", "mixed", "meta", "scorecard", "trees")
 
 SENTENCES = {
     Verdict.BOUNDED: "The others will learn {what}; added noise limits what this job can reveal of any single person.",
@@ -74,36 +73,18 @@ class PlainVerdict:
     holder: str = ""
 
 
-def plain_verdict(job: Job[Any]) -> PlainVerdict:
-    """Return the words for a job's terms."""
+def plain_verdict(job: Job[Any], what: str, limits_of_noise: tuple[str, ...] = ()) -> PlainVerdict:
+    """Return a job's verdict in words. `what` is learned; `limits_of_noise` are shown if it is `BOUNDED`."""
     kind = kind_named(job.kind)
     judgment = judgment_of(job)
     # A proposer's own code can read any column. `scope` would list none, and would read the model's file in vain.
-    columns = None if _has_own_code(job) else kind.scope(job).columns
-    limits = _limits(job, judgment.verdict)
-    summary = kind.summary(job)
-    if job.kind == "vertical":
-        terms = job.charter.vertical
-        learned = LEARNED_IN_VERTICAL_JOB[terms.action]
-        return PlainVerdict(VERTICAL_SENTENCE, learned, limits, judgment, summary, columns, terms.holder)
-    return PlainVerdict(SENTENCES[judgment.verdict], _learned(job), limits, judgment, summary, columns)
+    columns = None if has_own_code(job) else kind.scope(job).columns
+    limits = {Verdict.BOUNDED: limits_of_noise, Verdict.TOTALS: (EXCEPTIONS_OF_TOTALS,), Verdict.PEOPLE: ()}
+    verdict = judgment.verdict
+    return PlainVerdict(SENTENCES[verdict], what, limits[verdict], judgment, kind.summary(job), columns)
 
 
-def _learned(job: Job[Any]) -> str:
-    if job.kind == "training":
-        return A_MODEL
-    return A_STATISTICAL_MODEL if job.kind in MODEL_STUDIES else TOTALS
-
-
-def _limits(job: Job[Any], verdict: Verdict) -> tuple[str, ...]:
-    if verdict is Verdict.PEOPLE:
-        return ()
-    if verdict is Verdict.TOTALS:
-        return (EXCEPTIONS_OF_TOTALS,)
-    return _limits_of_noisy_training(job) if job.kind == "training" else _limits_of_noisy_study(job)
-
-
-def _limits_of_noisy_study(job: Job[Any]) -> tuple[str, ...]:
+def limits_of_noisy_study(job: Job[Any]) -> tuple[str, ...]:
     # Each member adds a part of the noise. The parts suffice if at most `colluders` members subtract theirs again.
     other_members = len(job.charter.members) - 1
     if job.charter.study.colluders < other_members:
@@ -111,11 +92,11 @@ def _limits_of_noisy_study(job: Job[Any]) -> tuple[str, ...]:
     return (NOISE_LIMITS_A_PERSON,)
 
 
-def _limits_of_noisy_training(job: Job[Any]) -> tuple[str, ...]:
+def limits_of_noisy_training(job: Job[Any]) -> tuple[str, ...]:
     limits = [NOISE_IS_A_LIMIT]
     if not _is_local_noise_enough(job.charter):
         limits.append(UNLESS_COOPERATING)
-    if _has_own_code(job):
+    if has_own_code(job):
         limits.append(UNLESS_CODE_LIES)
     return tuple(limits)
 
@@ -126,6 +107,6 @@ def _is_local_noise_enough(charter: Charter) -> bool:
     return budget is not None and budget.epsilon <= SAFE_EPSILON and budget.delta <= SAFE_DELTA
 
 
-def _has_own_code(job: Job[Any]) -> bool:
+def has_own_code(job: Job[Any]) -> bool:
     """Return whether the job is a training with the proposer's Python code, in place of a built-in task."""
     return isinstance(job.charter, Charter) and job.charter.task.source not in BUILT_IN

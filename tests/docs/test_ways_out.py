@@ -5,7 +5,7 @@ import re
 from pathlib import Path
 
 from p2pfl.core.wire import Part
-from p2pfl.node.jobs.kind import KINDS
+from p2pfl.node.jobs.kind import kind_names
 
 ROOT = Path(__file__).resolve().parents[2]
 PAGE = (ROOT / "docs/design/ways-out.md").read_text("utf-8")
@@ -29,7 +29,7 @@ def test_every_kind_of_message_request_entry_and_job_is_listed():
     marked = [
         text for text in sources if re.search(r"^    (kind: ClassVar|kind = \d|type: Literal)", text, re.MULTILINE)
     ]
-    kinds = {*(name for text in marked for name in kinds_in(text)), *(part.name for part in Part), *KINDS}
+    kinds = {*(name for text in marked for name in kinds_in(text)), *(part.name for part in Part), *kind_names()}
     assert {"Chunk", "Vote", "DraftOffer", "DialBack", "training"} <= kinds
     assert kinds - LISTED == set(), "enter these in the first column of docs/design/ways-out.md"
 

@@ -12,7 +12,7 @@ from p2pfl.commands.text.charter import describe_charter
 from p2pfl.core.charter import BaseCharter, Charter
 from p2pfl.core.settings import merged, settings_from
 from p2pfl.core.verdict import Verdict
-from p2pfl.node.jobs.kind import KINDS, Kind, kind_named
+from p2pfl.node.jobs.kind import Kind, kind_named, kind_names
 from p2pfl.node.jobs.kind_inputs import Job
 from p2pfl.node.jobs.training.verdict import TABLE_TRAINING, judge_training
 from p2pfl.studies.catalog import STUDIES, study_of
@@ -153,7 +153,7 @@ def test_every_setting_of_a_vertical_job_is_classified():
 
 
 def test_every_kind_of_job_has_a_judge_of_its_own():
-    assert all(type(kind_named(name)).judge is not Kind.judge for name in KINDS)
+    assert all(type(kind_named(name)).judge is not Kind.judge for name in kind_names())
 
 
 @pytest.mark.parametrize("terms", [SAFE, NOISY_SUMS, WEIGHTED, SIXTEEN])
@@ -286,8 +286,9 @@ def test_a_vertical_job_just_outside_a_range_is_weaker(setting):
 @pytest.mark.long
 def test_judging_loads_no_torch():
     code = (
-        "import sys; from p2pfl.core.charter import Charter; from p2pfl.node.jobs.kind import KINDS, kind_named; "
-        f"kinds = [kind_named(name) for name in KINDS]; kind_named('training').judge(Charter(**{PLAIN}), 3); "
+        "import sys; from p2pfl.core.charter import Charter; from p2pfl.node.jobs.kind import *; "
+        "kinds = [kind_named(name) for name in kind_names()]; "
+        f"kind_named('training').judge(Charter(**{PLAIN}), 3); "
         "sys.exit('torch' in sys.modules)"
     )
     subprocess.run([sys.executable, "-c", code], check=True)

@@ -134,9 +134,9 @@ def test_hidden_numbers_are_nan_in_pandas():
 
 
 def test_every_study_is_a_kind_of_job_and_a_name_in_python():
-    from p2pfl.node.jobs.kind import KINDS
+    from p2pfl.node.jobs.kind import Family, family_of, kind_names
 
-    assert {name for name, file in KINDS.items() if file == "study"} == set(STUDIES)
+    assert {name for name in kind_names() if family_of(name) is Family.STUDY} == set(STUDIES)
     assert all(getattr(studies, each.__name__) is each for each in STUDIES.values())
 
 

@@ -283,7 +283,7 @@ def test_the_page_shows_the_values_as_a_table():
     report = Report(action="value", member="bank", common=4000, values=values)
     job = SimpleNamespace(result=lambda: SimpleNamespace(report=report, common_file=None))
     own_job = SimpleNamespace(charter=SimpleNamespace(vertical=TERMS))
-    (table,) = pytest.importorskip("p2pfl.web.outcomes")._of_vertical(job, own_job, with_ids=False).tables
+    (table,) = pytest.importorskip("p2pfl.web.outcomes").of_vertical(job, own_job, with_ids=False).tables
     assert [list(row) for row in table.rows] == [["shop", "returns", 0.241, 0.02, 8]]
 
 

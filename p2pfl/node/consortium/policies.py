@@ -27,7 +27,7 @@ from p2pfl.node.consortium.ledger_file import LedgerFile
 from p2pfl.node.consortium.policy_history import beyond_daily_limit, beyond_total, count_failed_check, failure_on_rows
 from p2pfl.node.consortium.policy_terms import against_job, against_proposal, other_dataset
 from p2pfl.node.disk.home import Home
-from p2pfl.node.jobs.kind import KINDS, kind_named
+from p2pfl.node.jobs.kind import kind_named, kind_names
 from p2pfl.node.jobs.kind_inputs import OwnJob
 from p2pfl.node.jobs.kind_outputs import Checked, Scope
 
@@ -45,10 +45,10 @@ def verify_policies(home: Home) -> None:
     # it may just be the settings of a user's task, whose keys can mean anything.
     for name in (*home.config.datasets, *(policy.dataset for policy in home.config.approve)):
         home.dataset(name)
-    if unknown := {kind for policy in home.config.approve for kind in policy.kinds} - KINDS.keys():
+    if unknown := {kind for policy in home.config.approve for kind in policy.kinds} - {*kind_names()}:
         raise InvalidConfig(
             f"{home.path / home.file}: approve.kinds: {min(unknown)!r} is no kind of job; the kinds are "
-            f"{', '.join(KINDS)}"
+            f"{', '.join(kind_names())}"
         )
 
 

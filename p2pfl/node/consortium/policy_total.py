@@ -15,6 +15,7 @@ from p2pfl.gossip.consortium.ledger import Ledger
 from p2pfl.gossip.consortium.participants import proposal_of
 from p2pfl.node.consortium.dataset_names import names_of
 from p2pfl.node.consortium.ledger_file import LedgerFile
+from p2pfl.node.jobs.kind import Family, family_of
 
 CHARGE = "divergences"
 """The key in the conditions of a policy's approval that has the job's Renyi divergences, by order."""
@@ -77,6 +78,6 @@ def _policy_charges(ledger: Ledger, me: str, names: frozenset[str]) -> tuple[tup
             continue
         if isinstance(charge := approval.conditions.get(CHARGE), dict):
             charges.append({int(order): float(str(divergence)) for order, divergence in charge.items()})
-        elif proposal_of(job).kind == "training":
+        elif family_of(proposal_of(job).kind) is Family.TRAINING:
             unbounded += 1
     return tuple(charges), unbounded

@@ -22,6 +22,7 @@ from p2pfl.node.charter.membership import own_membership
 from p2pfl.node.disk.charter_check import terms_faults
 from p2pfl.node.disk.home import Home
 from p2pfl.node.doctor.findings import Environment, Finding, Level, failed
+from p2pfl.node.jobs.kind import Family, family_of
 from p2pfl.node.libp2p import guard
 from p2pfl.node.monitoring.advice import invitation_again
 from p2pfl.node.monitoring.status import lost_key, shortest, what_others_see
@@ -55,7 +56,7 @@ def extras_findings(home: Home, charter: BaseCharter | None, environment: Enviro
         needed |= dict.fromkeys(("fastecdsa", "gmssl_pyx"), (f"the suite {charter.security.suite}", how))
     if isinstance(charter, Charter):
         needed["torch"] = ("the charter's training", TORCH)
-    elif any("training" in policy.kinds for policy in home.config.approve):
+    elif any(Family.TRAINING in map(family_of, policy.kinds) for policy in home.config.approve):
         needed["torch"] = ("the trainings that a policy approves", TORCH)
     tables = [home.data, *home.config.datasets.values()]
     files = [str(table[key]) for table in tables for key in ("path", "test_path") if key in table]

@@ -14,6 +14,7 @@ from p2pfl.node.consortium.policies import verify_policies
 from p2pfl.node.disk.charter_file import load_any_charter
 from p2pfl.node.disk.home import Home
 from p2pfl.node.doctor.findings import Finding, Level, failed
+from p2pfl.node.jobs.kind import Family, family_of
 
 
 def policy_findings(home: Home) -> Iterator[Finding]:
@@ -53,7 +54,7 @@ def _scope_findings(home: Home) -> Iterator[Finding]:
 def _policy_warnings(home: Home) -> Iterator[str]:
     """Warn of policies that approve trainings without noise. Listing code under `tasks` does that, too."""
     for number, policy in enumerate(home.config.approve, 1):
-        if "training" not in policy.kinds:
+        if Family.TRAINING not in map(family_of, policy.kinds):
             continue
         risk = "from which other members can rebuild rows"
         if policy.without_noise:

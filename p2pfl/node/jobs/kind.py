@@ -1,4 +1,4 @@
-"""The contract for a kind of job. A new kind is one file with a subclass of `Kind`, and a line in `KINDS`.
+"""The contract for a kind of job. A new kind is one file with a subclass of `Kind`, and a line in `_KINDS`.
 
 A *job* is one training, study or vertical job in a consortium. A member proposes it, and each invited member approves
 it: a person does that, or a *policy*, the member's rule for approving without a person. The *start* then fixes who
@@ -18,7 +18,7 @@ What the methods are given is in `kind_inputs.py`, and what they return in `kind
 | the standing peer, under the ledger's lock, before it signs | `verify_members` |
 | the standing peer, when a member is out of a job that runs | `can_finish` |
 | the job's process | `verify_rows` if a policy has approved; `run` or `fetched`; after the end, `answerer` |
-| commands and notebooks, after the end | `result`, `report` |
+| commands and notebooks, after the end | `result`, `report`, `open_model` |
 
 The standing peer imports the kind's file, and must stay small. So import torch, pandas, scipy and Arrow only inside the
 methods that other processes call. Terms come from another member: the charter's class must bound and check them.
@@ -26,15 +26,18 @@ methods that other processes call. Terms come from another member: the charter's
 
 from abc import ABC, abstractmethod
 from collections.abc import Collection, Mapping, Sequence
+from enum import Enum
 from importlib import import_module
 from pathlib import Path
-from typing import Any, ClassVar, Generic
+from typing import Any, ClassVar, Generic, NamedTuple, Protocol
 
-from p2pfl.core.charter import AnyCharter
+from p2pfl.core.charter import AnyCharter, Charter
 from p2pfl.core.errors import InvalidConfig, P2pflError
+from p2pfl.core.extras import missing_extra
 from p2pfl.core.settings import Settings, validate
 from p2pfl.core.verdict import Judgment, Verdict
 from p2pfl.crypto.keyring import Signer
+from p2pfl.node.disk.home import Home
 from p2pfl.node.jobs.kind_inputs import Job, OwnJob, Request, Runtime, Values
 from p2pfl.node.jobs.kind_outputs import Checked, Result, Scope, Summary
 from p2pfl.node.network.transport import StreamHandler
@@ -55,10 +58,19 @@ class NoOptions(Settings):
     """The options of a kind whose approvers choose only a data set."""
 
 
+class Family(Enum):
+    """The kinds of job that share a protocol. The value is the noun for messages."""
+
+    TRAINING = "training"
+    STUDY = "study"
+    VERTICAL = "vertical job"
+
+
 class Kind(ABC, Generic[AnyCharter]):
     """A kind of job. Every method reports a fault as a `P2pflError` of one line.
 
     Attributes:
+        family: the same as `family_of` gives for its names.
         charter_type: its subclass of `BaseCharter`.
         options: what an approver may give. `approve --id a --id b --consent trees --min-rows 10 --option k=v` gives
             `{"id": ["a", "b"], "consent": ["trees"], "min_rows": 10, "k": "v"}`.
@@ -67,6 +79,7 @@ class Kind(ABC, Generic[AnyCharter]):
             it; `digest_of` checks it. None for none.
     """
 
+    family: ClassVar[Family]
     charter_type: type[AnyCharter]
     options: ClassVar[type[Settings]] = NoOptions
     can_continue: ClassVar[bool] = False
@@ -93,7 +106,7 @@ class Kind(ABC, Generic[AnyCharter]):
 
     @abstractmethod
     def name_of(self, charter: AnyCharter) -> str:
-        """Return the name in `KINDS` that these terms have. A proposal under another name is not valid."""
+        """Return the name in `kind_names()` that these terms have. A proposal under another name is not valid."""
 
     def judge(self, charter: AnyCharter, min_members: int) -> Judgment:  # noqa: ARG002
         """Return how much such a job can reveal about one person. Reads no file, and never runs a proposer's code."""
@@ -220,6 +233,13 @@ class Kind(ABC, Generic[AnyCharter]):
     def describe(self, job: OwnJob[AnyCharter]) -> list[str]:
         """Return the lines that `p2pfl jobs` prints about the result of a job that is done."""
 
+    def open_model(self, source: OwnJob[AnyCharter] | Path) -> Any:  # noqa: ARG002
+        """Return the `p2pfl.models.model.Model` of a job that is done, or of a result that was saved at a path.
+
+        Only add-ons implement this. `p2pfl.models` lies above the training job, and opens its models itself.
+        """
+        raise InvalidConfig("this kind of job has no model; `p2pfl jobs` shows its result")
+
     def report(self, job: OwnJob[AnyCharter], out: Path | None) -> list[Path]:  # noqa: ARG002
         """Write a report into the folder `out`, and return the files."""
         raise InvalidConfig(
@@ -227,26 +247,76 @@ class Kind(ABC, Generic[AnyCharter]):
         )
 
 
+class DataValuation(Protocol):
+    """What a training with `[contributions]` needs from the add-on `studies`."""
+
+    def verify_members(self, job: OwnJob[Charter]) -> None:
+        """Raise `InvalidConfig` if this job's sums, less those of earlier jobs, would expose a member's."""
+
+    def estimate(self, job: OwnJob[Charter], home: Home, runtime: Runtime, min_rows: int) -> None:
+        """Note this member's value in the job's folder, or else why it has none."""
+
+
+# The registry. It is the peer's only way to an add-on, and imports a module only when a job needs it.
+
+
+class _Entry(NamedTuple):
+    family: Family
+    module: str  # defines `KIND`
+
+
 _STUDIES = (
     "describe", "crosstab", "compare", "correlation", "regression", "survival", "cox",
     "mixed", "meta", "iv", "scorecard", "balance", "evaluate", "trees",
 )  # fmt: skip
-KINDS = {"training": "training.job", "vertical": "vertical.job", **dict.fromkeys(_STUDIES, "study")}
-"""The names in proposals and policies, each with the file whose `KIND` implements it.
-That file is imported only when a job needs it."""
-_ADD_ONS = {"vertical.job": "p2pfl.vertical.job.kind", "study": "p2pfl.studies.job.kind"}
+_KINDS = {
+    "training": _Entry(Family.TRAINING, "p2pfl.node.jobs.training.job"),
+    "vertical": _Entry(Family.VERTICAL, "p2pfl.vertical.job.kind"),
+    **dict.fromkeys(_STUDIES, _Entry(Family.STUDY, "p2pfl.studies.job.kind")),
+}
+
+
+def kind_names() -> tuple[str, ...]:
+    """Return the names that proposals and policies may use."""
+    return tuple(_KINDS)
+
+
+def family_of(name: str) -> Family | None:
+    """Return a kind's family, also if its add-on is not installed; None for a kind that this release does not know."""
+    return _KINDS[name].family if name in _KINDS else None
 
 
 def kind_named(name: str) -> Kind[Any]:
     """Return a kind of job.
 
     Raises:
-        InvalidConfig: this release does not know the kind.
+        InvalidConfig: this release does not know the kind, or its add-on is not installed.
     """
-    if name not in KINDS:
-        raise InvalidConfig(f"kind: {name!r} is not known to this release; the kinds are {', '.join(KINDS)}")
-    kind: Kind[Any] = import_module(_ADD_ONS.get(KINDS[name], f"p2pfl.node.jobs.{KINDS[name]}")).KIND
+    if name not in _KINDS:
+        raise InvalidConfig(f"kind: {name!r} is not known to this release; the kinds are {', '.join(_KINDS)}")
+    family, module = _KINDS[name]
+    kind: Kind[Any] = _load(module, f"a {family.value}").KIND
     return kind
+
+
+def kind_of_family(family: Family) -> Kind[Any]:
+    """Return the `Kind` that the names of a family share. Raises as `kind_named` does."""
+    return kind_named(next(name for name in _KINDS if family_of(name) is family))
+
+
+def data_valuation() -> DataValuation:
+    """Return what estimates contributions, or raise `InvalidConfig` if its add-on is not installed."""
+    valuation: DataValuation = _load("p2pfl.studies.job.contributions", "contributions")
+    return valuation
+
+
+def _load(module: str, purpose: str) -> Any:
+    try:
+        return import_module(module)
+    except ModuleNotFoundError as error:
+        if (advice := missing_extra(error)) is None:
+            raise
+        raise InvalidConfig(f"{purpose}: {advice}") from error
 
 
 def judgment_of(job: Job[Any]) -> Judgment:

@@ -28,6 +28,7 @@ from p2pfl.gossip.consortium.status import JobStatus, State, job_status
 from p2pfl.node.consortium.job_folder import JobFolder
 from p2pfl.node.consortium.ledger_file import LedgerFile
 from p2pfl.node.disk.store import LOCK_FILE, exclusive, is_held, write_quickly
+from p2pfl.node.jobs.kind import Family, family_of
 
 MARK_FILE = "expires"
 """`retention.py` puts this file into a job's folder when it warns the operator that the job will soon be cleaned."""
@@ -116,7 +117,7 @@ def _still_scores(job: JobEntries, me: str, folder: JobFolder) -> bool:
     A vertical model is split among the members, and the proposer needs all parts for its predictions. So a part is kept
     until this member or the proposer ends the model's use with a `Refuse` entry.
     """
-    has_model = proposal_of(job).kind == "vertical" and (folder.path / "model.json").exists()
+    has_model = family_of(proposal_of(job).kind) is Family.VERTICAL and (folder.path / "model.json").exists()
     return has_model and not job.firsts(Refuse).keys() & {me, job.proposer}
 
 

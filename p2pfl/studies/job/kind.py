@@ -15,13 +15,14 @@ on that answer, the member writes the digest into `CHAIN_FILE`, which thus marks
 from collections.abc import Collection, Mapping
 from dataclasses import replace
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from p2pfl.core.causes import Cause, caused_by
 from p2pfl.core.errors import InvalidConfig, RoundFailed
 from p2pfl.core.settings import Settings, merged
 from p2pfl.core.verdict import Judgment
 from p2pfl.node.disk.store import read_bytes, write_atomic
-from p2pfl.node.jobs.kind import JobFailed, Kind
+from p2pfl.node.jobs.kind import Family, JobFailed, Kind
 from p2pfl.node.jobs.kind_inputs import Job, OwnJob, Request, Runtime, Values
 from p2pfl.node.jobs.kind_outputs import Checked, Result, Scope, Summary
 from p2pfl.studies.answer import ANSWER_FILE, Answer
@@ -34,6 +35,9 @@ from p2pfl.studies.job.exact import MinRows
 from p2pfl.studies.job.run import CHAIN_FILE, ENDINGS_FOLDER, agreed_answer, keep_agreed, keep_ending, study_machine
 from p2pfl.studies.job.summary import study_summary
 from p2pfl.studies.verdict import judge_study
+
+if TYPE_CHECKING:
+    from p2pfl.models.model import Model
 
 
 class StudyOptions(Settings):
@@ -61,6 +65,7 @@ def save_answer(answer: Answer, folder: Path, *, plots: bool = True) -> list[Pat
 class StudyKind(Kind[StudyCharter]):
     """All studies, as a kind of job. `Kind` says who calls each method, and when."""
 
+    family = Family.STUDY
     charter_type = StudyCharter
     options = StudyOptions
     shared_result = CHAIN_FILE
@@ -186,6 +191,15 @@ class StudyKind(Kind[StudyCharter]):
             "",
             f"{ANSWER_FILE} and the other files are in {job.folder / ANSWER_FOLDER}",
         ]
+
+    def open_model(self, source: OwnJob[StudyCharter] | Path) -> "Model":
+        """Return the fitted model of a job, of an answer's folder, or of a `.json` file."""
+        from p2pfl.models.arrow_start import start_arrow_without_pandas  # noqa: PLC0415
+        from p2pfl.models.model import TableModelAdapter  # noqa: PLC0415
+        from p2pfl.studies.job.model import StudyModel  # noqa: PLC0415
+
+        start_arrow_without_pandas()
+        return TableModelAdapter(StudyModel.load(source) if isinstance(source, Path) else StudyModel.of_job(source))
 
     def report(self, job: OwnJob[StudyCharter], out: Path | None) -> list[Path]:
         """Write the answer's files into `out`, or else into the job's folder, and return them."""

@@ -15,6 +15,7 @@ import os
 from collections.abc import Collection
 from dataclasses import replace
 from functools import cache, partial
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from p2pfl.core.errors import InvalidConfig, P2pflError, Unreachable
@@ -22,7 +23,7 @@ from p2pfl.core.ids import PeerId
 from p2pfl.core.settings import merged
 from p2pfl.core.verdict import Judgment
 from p2pfl.node.disk.store import replace_durably
-from p2pfl.node.jobs.kind import JobFailed, Kind
+from p2pfl.node.jobs.kind import Family, JobFailed, Kind
 from p2pfl.node.jobs.kind_inputs import Job, OwnJob, Request, Runtime, Values
 from p2pfl.node.jobs.kind_outputs import Checked, Result, Summary
 from p2pfl.node.network.transport import StreamHandler
@@ -35,6 +36,7 @@ from p2pfl.vertical.terms import Choices, VerticalCharter, VerticalTerms, too_fe
 from p2pfl.vertical.verdict import judge_vertical
 
 if TYPE_CHECKING:
+    from p2pfl.models.model import Model
     from p2pfl.vertical.job.result import VerticalResult
     from p2pfl.vertical.protocol import Outcome
     from p2pfl.vertical.rows.people import People
@@ -43,6 +45,7 @@ if TYPE_CHECKING:
 class VerticalKind(Kind[VerticalCharter]):
     """How a vertical job is proposed, checked, run and shown. `Kind` says who calls each method."""
 
+    family = Family.VERTICAL
     charter_type = VerticalCharter
     options = Choices
 
@@ -185,6 +188,14 @@ class VerticalKind(Kind[VerticalCharter]):
         from p2pfl.vertical.job.result import VerticalResult
 
         return VerticalResult(job)
+
+    def open_model(self, source: OwnJob[VerticalCharter] | Path) -> "Model":
+        """Return this member's side of a job's model. A saved part alone cannot predict."""
+        from p2pfl.vertical.job.model import VerticalModel
+
+        if isinstance(source, Path):
+            raise InvalidConfig(f"{source}: a vertical model needs the partners' peers; name its job")
+        return VerticalModel(source)
 
     def describe(self, job: OwnJob[VerticalCharter]) -> list[str]:
         """Return the report, and where the files are."""

@@ -35,7 +35,7 @@ MAX_SUMMARY_LINES = 10
 
 @dataclass(frozen=True)
 class VerticalModel:
-    """What this member has of the model of a vertical job that is done. `model.py` describes the methods."""
+    """What this member has of the model of a vertical job that is done. It implements `models/model.py`."""
 
     job: OwnJob[VerticalCharter]
 

@@ -1,11 +1,9 @@
 """What the tests of a member's side share."""
 
-import sys
-
 import pytest
 
 from p2pfl import cli
-from p2pfl.node.jobs.kind import KINDS
+from p2pfl.node.jobs.kind import _KINDS, _Entry
 from tests.living import BANKS, make_consortium
 from tests.node.consortium import offline
 
@@ -13,8 +11,7 @@ from tests.node.consortium import offline
 @pytest.fixture
 def banks(tmp_path, monkeypatch):
     """Three members without peers, which know the kind `toy`."""
-    monkeypatch.setitem(KINDS, "toy", "toy")
-    monkeypatch.setitem(sys.modules, "p2pfl.node.jobs.toy", offline)
+    monkeypatch.setitem(_KINDS, "toy", _Entry(offline.Toy.family, offline.__name__))
     return offline.Offline(make_consortium(tmp_path, BANKS[:3]))
 
 

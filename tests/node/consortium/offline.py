@@ -11,7 +11,7 @@ from p2pfl.core.verdict import Judgment, Verdict
 from p2pfl.gossip.consortium.duties import Duty, next_duty
 from p2pfl.node.consortium import decisions
 from p2pfl.node.consortium.job_folder import JobFolder
-from p2pfl.node.jobs.kind import Kind
+from p2pfl.node.jobs.kind import Family, Kind
 from p2pfl.node.jobs.kind_outputs import Checked, Scope, Summary
 from tests.living import Living
 
@@ -26,6 +26,7 @@ class ToyCharter(BaseCharter):
 
 
 class Toy(Kind):
+    family = Family.STUDY
     charter_type = ToyCharter
 
     def draft(self, request):

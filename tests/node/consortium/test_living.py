@@ -75,7 +75,7 @@ def test_the_commands_show_the_job_and_use_its_model(living, trained, p2pfl, tmp
 
 def test_the_standing_peer_imports_no_large_library():
     modules = "p2pfl.cli, p2pfl.node.server, p2pfl.node.charter.change_watcher, sys"
-    kinds = "from p2pfl.node.jobs.kind import *; [*map(kind_named, KINDS)]"
+    kinds = "from p2pfl.node.jobs.kind import *; [*map(kind_named, kind_names())]"
     code = f"import {modules}; {kinds}; print(*sys.modules)"
     loaded = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True).stdout.split()
     assert not {"torch", "pandas", "pyarrow", "scipy", "networkx"} & {*loaded}

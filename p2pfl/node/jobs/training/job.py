@@ -34,7 +34,7 @@ from p2pfl.node.disk.run_owner import has_finished
 from p2pfl.node.disk.store import KEY_MODE, write_atomic
 from p2pfl.node.disk.tensor_file import tensors_digest
 from p2pfl.node.disk.tracefile import TRACE_FILE
-from p2pfl.node.jobs.kind import Kind
+from p2pfl.node.jobs.kind import Family, Kind, data_valuation
 from p2pfl.node.jobs.kind_inputs import Job, OwnJob, Request, Runtime, Values
 from p2pfl.node.jobs.kind_outputs import Checked, Result, Scope, Summary
 from p2pfl.node.jobs.training import ending
@@ -59,6 +59,7 @@ from p2pfl.node.monitoring.status_file import STATUS_FILE, WAITS_FOR_SCRIPT, rea
 class Training(Kind[Charter]):
     """The kind of job in which members train one model together. `Kind` says when each method is called."""
 
+    family = Family.TRAINING
     charter_type = Charter
     can_continue = True
     # Never the model's own file, which can have a member's unsent update and its personal tensors.
@@ -183,7 +184,7 @@ class Training(Kind[Charter]):
     def verify_members(self, job: OwnJob[Charter]) -> None:
         """With `contributions`, check that subtracting an earlier job's sums from this job's exposes no member."""
         if job.charter.contributions is not None:
-            contributions.verify_members(job)
+            data_valuation().verify_members(job)
 
     def can_finish(self, job: OwnJob[Charter], remaining: Collection[str]) -> bool:
         """Return whether enough members remain for a sum, or this one has made all rounds."""
@@ -201,9 +202,7 @@ class Training(Kind[Charter]):
             from p2pfl.node.jobs.training.setup import Peer  # noqa: PLC0415 - loads torch
 
             if charter.contributions is not None:
-                from p2pfl.studies.job.contribution_estimate import estimate  # noqa: PLC0415 - loads torch
-
-                estimate(job, home, runtime, charter.contributions.min_rows)
+                data_valuation().estimate(job, home, runtime, charter.contributions.min_rows)
             _carry_best(job, home)
             watch = JobSteps(runtime.progress, charter.rounds).note
             run_charter(Peer.prepare(home, runtime.transport, runtime.signer), watch, runtime.dropped_out)

@@ -9,9 +9,7 @@ rows. These sums are part of the *basis* (`studies/job/contribution_estimate.py`
 hence the checks here.
 """
 
-import json
 from collections import Counter
-from contextlib import suppress
 from dataclasses import replace
 from itertools import accumulate
 from pathlib import Path
@@ -19,10 +17,10 @@ from pathlib import Path
 from p2pfl.core.charter import Charter
 from p2pfl.core.contribution_terms import ContributionTerms, cost_of_rounds, hundredths
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.core.ledger import TERMS_FILE
 from p2pfl.core.trace import RoundEnded
 from p2pfl.node.disk.store import sha256_of
 from p2pfl.node.disk.tracefile import TraceReader
+from p2pfl.node.jobs.kind import data_valuation
 from p2pfl.node.jobs.kind_inputs import Job, OwnJob
 from p2pfl.node.jobs.kind_outputs import Result, Summary
 from p2pfl.node.jobs.training.contributions.record import BASIS_FILE, FOLDER, note, read_record
@@ -58,6 +56,7 @@ def verify(job: OwnJob[Charter], terms: ContributionTerms) -> None:
     Raises:
         InvalidConfig: contributions cannot be computed for these terms, or the fees may not cover the costs.
     """
+    data_valuation()  # Without the add-on, refuse now and not after all have signed.
     charter = job.charter
     names = charter.names()
     colluders = max(1, charter.averaging.colluders)
@@ -111,24 +110,6 @@ def _verify_fees_cover_costs(job: OwnJob[Charter], terms: ContributionTerms) -> 
             f"the fees may not cover the costs of {largest_cost / 100:,.2f} for each member; "
             "raise the fees, or lower the price"
         )
-
-
-def verify_members(job: OwnJob[Charter]) -> None:
-    """Raise `InvalidConfig` if subtracting the basis of earlier jobs from this job's would expose a member's sums."""
-    from p2pfl.studies.job.history import exposed_members  # noqa: PLC0415 - loads all studies
-
-    colluders = max(1, job.charter.averaging.colluders)
-    if names := exposed_members(job, colluders, lambda earlier: _has_contributions(earlier.folder)):
-        raise InvalidConfig(
-            f"an earlier training with contributions had other members, so the difference would expose the sums of "
-            f"{' and '.join(names)}; propose it with the same members, or without contributions"
-        )
-
-
-def _has_contributions(job_folder: Path) -> bool:
-    with suppress(OSError, ValueError, KeyError, TypeError, RecursionError):  # only the invited have a job's terms
-        return "contributions" in json.loads((job_folder / "files" / TERMS_FILE).read_bytes())["terms"]
-    return False
 
 
 def published(job: OwnJob[Charter], trace: Path, result: Result, **costs: float) -> Result:
