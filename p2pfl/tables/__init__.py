@@ -1,12 +1,28 @@
-"""Tables of members: `table` reads one, `draft` proposes its terms, `check` gives a network's inputs. No torch.
+"""Tabular data: reads a member's file, drafts a common schema, and encodes rows as model inputs. No torch.
 
-A file is read in one of two ways:
+Read `table.py` first. `files/` has the file formats, and `cells/` parses numbers and dates. Rows are numbered from 1,
+below the header. There are three readers, because under differential privacy (DP) no row may change how another is
+read, or cause an error:
 
-* As a whole (`reader.py`, `table.py`, `check.py`): all its cells together decide how it is written, and what does not
-  fit the terms is a fault.
-* Each row by itself (`translate.py`), as noise for each row needs it: how the file is written is guessed once
-  (`guess.py`), and the member keeps these *answers* (`answers.py`).
+    table.py       infers the dialect from the whole file, and refuses what does not fit the terms
+    translate.py   for DP training: reads each row by itself, with a dialect that was guessed once and stored
+    strict.py      for DP studies: reads each row by itself, with only what the member has declared
 
-*Terms* are what the members agreed on about a column, such as its range. *Options* are what a member says of its own
-files (`read_options.py`). A *note* tells the owner how cells were read. A *doubt* marks cells with two readings.
+The package's words:
+
+    terms      the agreed schema: each column's type, and its range (*span*) or its values
+    notation   what a column's numbers mean: plain, percent, fraction or date
+    options    a member's own settings for its files, `reading` in `peer.toml`; what they set is *declared*
+    answers    a file's dialect, such as its encoding, delimiter and decimal mark; *kept* once it is stored
+    summary    what other members learn of a table, from which its terms are drafted
+    derived    a column that an expression computes from others, its *sources*
+    code       a cell's index into a list of distinct values; negative if the cell is missing
+    mark       a text that usually means a missing value, such as "n/a"
+    folded     a text normalized for comparison
+    ragged     a row with more or fewer cells than the header
+    doubt      cells that have two possible readings
+    fault      a problem that makes rows unusable, with advice
+    note       a remark on how cells were read. Notes and faults may quote cells, so only the file's owner gets them
+    scoring    reading rows for prediction. A row's result should not depend on other rows, so these settle a doubt only
+               as a last resort
 """

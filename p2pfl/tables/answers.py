@@ -1,11 +1,4 @@
-"""The stored decisions on how to read a member's data file, such as its delimiter and its decimal mark.
-
-A file leaves questions open: is 1,234 one thousand or about one, and is 01/02/2024 in January? Their *answers* are
-guessed once from the whole file (`guess.py`), and the member's folder keeps them. From then on, each row is read with
-these answers alone, so that one person's row cannot change how the other rows are read.
-
-`FileDialect` holds all answers for one file, and `described` puts them into words for the member.
-"""
+"""A file's dialect, as it is stored and as it is shown to the member."""
 
 from typing import Annotated, Literal
 
@@ -17,7 +10,7 @@ from p2pfl.tables.faults import listed
 Decimal = Literal[".", ","]
 DateOrder = Literal["day-first", "month-first"]
 
-# The values of `TextAnswers.spare`. A *spare* separator is one at the end of a line, as in "a,b,".
+# The values of `TextAnswers.spare`.
 ONLY_HEADER = -1
 """The header ends with a spare separator, and the rows do not."""
 NO_SPARE = 0

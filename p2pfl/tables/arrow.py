@@ -1,4 +1,4 @@
-"""Small steps on Arrow's columns. Each function imports Arrow itself: it takes a while, and few commands need it."""
+"""Helpers for Arrow columns. Each imports Arrow itself, which is slow to load and which few commands need."""
 
 from collections.abc import Mapping, Sequence
 from typing import Any

@@ -1,14 +1,7 @@
-"""Encodes a categorical column, or a target with classes, by the list of values that the members have agreed on.
+"""Encodes a categorical column, or a target with classes, by the values in its terms.
 
-That list is in the column's *terms*, a part of the members' agreement, the charter. A cell's *code* is the position of
-its value in the list. With the values ("north", "south"), the cells "south", "North" and "" get the codes 1, 0 and
-`MISSING_CODE`. A text counts as a value also if it differs only in letter case or the like (`folded`), or says yes or
-no in other words. If the terms allow *other* values, these share the code after that of the last value.
-
-A *mark* is a text such as "-", which mostly stands for a missing value. The terms may declare more texts to be missing,
-such as "999", in their setting `missing_codes`.
-
-A `TextColumn` stores each distinct text once. So codes are found for these texts, and then looked up for the rows.
+With ("north", "south"), the cells "south", "North" and "" become 1, 0 and `MISSING_CODE`. Texts match when folded, or
+as other words for yes and no. If the terms allow other values, these share the code after the last value's.
 """
 
 from collections import Counter

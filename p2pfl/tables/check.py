@@ -1,4 +1,4 @@
-"""Compares a member's table with a training's charter: lists all that is wrong, or returns a network's inputs."""
+"""Validates a table against a training's terms: lists all faults, or returns the model's inputs."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, replace

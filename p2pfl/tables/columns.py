@@ -1,10 +1,4 @@
-"""The columns of a member's file, as `reader.py` has read them from any format.
-
-The methods `text` and `numbers` of `Columns` give one column. Cells are numbers, or text without surrounding spaces.
-Rows are numbered from 1, the first one below the header. A `Note` tells the user of anything unusual.
-
-The *charter* is the settings that all members have agreed on, with each column's name, range and values.
-"""
+"""The columns of a file, whatever its format. Cells are numbers, or text without surrounding spaces."""
 
 import re
 from collections import Counter

@@ -1,14 +1,6 @@
-"""Proposes the *terms* of a table: the columns that all members must have, with their types, ranges and categories.
+"""Drafts terms that fit the tables of all members, with notes for a person to review.
 
-The terms become part of the charter, the agreement that all members see. So they are drafted from a *summary* of each
-table (`summary.py`), which leaves out rare values, and come with notes that a person should review first.
-
-    draft_columns   the terms of a training, from the summaries of several members
-    draft_table     the same from one file
-    draft_terms     only the terms of single columns, from files, for studies and other jobs
-    with_scales     adds the means and deviations by which a training standardizes numbers
-
-`common_terms.py` finds the terms of each column. This file puts them together.
+All members see the terms, so their ranges and values come from summaries, which leave out rare values.
 """
 
 from collections.abc import Iterable, Mapping, Sequence

@@ -1,7 +1,4 @@
-"""Describes what is wrong with a member's table, and has the small pieces of which such messages are made.
-
-Advice often names a key of `reading`, the section of a member's settings that says how its files are to be read.
-"""
+"""The faults of a table, and the phrases of which their messages are made."""
 
 from __future__ import annotations
 

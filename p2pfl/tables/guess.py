@@ -1,10 +1,4 @@
-"""Guesses from a table's file how it is written: its encoding, decimal mark, order of day and month, and so on.
-
-The result is called *answers* (`answers.py`). The member stores them, and all later jobs read the file by these *kept*
-answers, so that how one row is read never depends on the other rows.
-
-Where cells disagree, the majority decides, so no content is a reason to refuse the file.
-"""
+"""Guesses a file's dialect. Where cells disagree, the majority decides, so no content makes it refuse a file."""
 
 import codecs
 from collections import Counter

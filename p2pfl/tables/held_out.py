@@ -1,4 +1,4 @@
-"""Which rows of a table are held out from training, so that one row more or less moves no other."""
+"""Chooses the held-out rows by hash, so that adding or removing a row moves no other."""
 
 import hashlib
 

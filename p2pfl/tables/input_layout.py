@@ -1,8 +1,7 @@
-"""Encodes a table as the inputs of a neural network, and says which inputs belong to which column.
+"""Encodes a table as a model's inputs, and says which inputs belong to which column.
 
-All members must encode alike, so the layout follows only from the `ColumnTerms` in their signed contract, the charter.
-For example, a number `age` that may be missing and a category `sex` give the inputs [age, age is missing, sex = f, sex
-= m].
+All members must encode alike, so the layout follows from the terms alone. A number `age` that may be missing and a
+category `sex` give [age, age is missing, sex = f, sex = m].
 """
 
 from collections.abc import Mapping

@@ -1,10 +1,4 @@
-"""Reads a table's file in a fixed way, so that no row can affect how another one is read.
-
-Usually p2pfl guesses from a file's rows how it is written: its format, encoding, separator and header. A training with
-differential privacy must not do that, since one row could then change what becomes of all others. So the guess is made
-once, and the member stores it as the *kept answers* (`answers.py`). `translate.py` reads the file with them through
-this module. For the same reason, a row or cell that cannot be read never raises an error here.
-"""
+"""Reads a file by its stored dialect. No row affects how another is read, and no row or cell raises an error."""
 
 import json
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence

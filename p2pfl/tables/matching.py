@@ -1,10 +1,6 @@
 """Matches texts that a person would read as the same, such as "Köln", "KÖLN" and "köln.".
 
-Members agree on the names of columns and the values of categories, but their files spell them in slightly different
-ways. `folded` reduces a text to a normal form, and two texts match if their normal forms are equal.
-
-There are two ways to use this. `same_texts` compares texts in Python. `exact_pattern` and `folded_pattern` return
-regular expressions, with which Arrow matches a whole column at once. They are in the syntax of RE2, Arrow's engine.
+The patterns are in the syntax of RE2, with which Arrow matches a whole column at once.
 """
 
 import re

@@ -1,8 +1,4 @@
-"""`Note`: a line that tells the owner of a table how it was read, or what looks wrong in it.
-
-The readers of this package return notes beside their results, and commands print them. Notes may quote cells, so they
-never leave the owner's machine.
-"""
+"""Notes on how a table was read. They may quote cells, so they never leave the owner's machine."""
 
 from collections.abc import Iterable
 from typing import Any, Literal

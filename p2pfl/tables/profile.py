@@ -1,9 +1,6 @@
-"""Profiles the columns of a table for `p2pfl data`: what the model will learn from each, and what looks wrong there.
+"""Profiles columns for `p2pfl data`: what the model will learn from each, and what looks wrong there.
 
-The charter has *terms* for each column: the range of a number, or the list of a category's values. If the terms allow
-it, all values that are not in the list are read as one further value, *other*.
-
-Profiles quote the table. They are for the terminal of its owner, and never leave the machine.
+Profiles quote the table, so they never leave the owner's machine.
 """
 
 from collections.abc import Sequence

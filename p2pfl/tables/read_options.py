@@ -1,9 +1,4 @@
-"""The options with which a member says how to read its data files, where a file alone is ambiguous.
-
-Each option answers a question such as "is 1,234 one thousand?", so they are also called *answers*. A member gives them
-in `peer.toml` under `[data.reading]`, or on the command line with `--read`. They stay with the member. In contrast, the
-*charter* holds what all members have agreed on about a table's columns, and a *draft* is a proposed charter.
-"""
+"""A member's options for its files, from `[data.reading]` or `--read`. They stay with the member."""
 
 import json
 import re

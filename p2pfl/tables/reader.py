@@ -1,10 +1,4 @@
-"""Reads a member's table from a file of any format, such as CSV, Excel or Parquet, and hides the differences.
-
-`read_columns` chooses the reader for the file's format, and returns `Columns`. Rows are numbered from 1, the first one
-below the header. Empty rows, repeated headers and totals at the end are left out, and a `Note` tells the user so.
-
-A *derived* column is not in the file, but computed from others by an expression in the member's `ReadOptions`.
-"""
+"""Reads a file of any format into `Columns`. Empty rows, repeated headers and totals are left out, with a note."""
 
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace

@@ -1,10 +1,7 @@
-"""Passes a member's read options into a task, and notes on the files that it reads back out, by context variables.
+"""Passes a member's read options into a task, and notes on its files back out, by context variables.
 
-A *task* is a user's class that loads training data. It calls `check_table` with nothing but a path, so the options
-cannot be an argument. Instead, the code that calls the task does so within `reading_of` and `files_read`. The functions
-that read a table then call `current_options` before, and `remember_file` after.
-
-`data` is the section `[data]` of the member's `peer.toml`. A `Note` is a line that tells it how cells were read.
+A user's task calls `check_table` without the options, so they cannot be an argument. `data` is the section `[data]` of
+`peer.toml`.
 """
 
 from collections.abc import Iterator, Mapping, Sequence

@@ -1,7 +1,4 @@
-"""Finds what is wrong with a table's header or the lengths of its rows, before its cells are looked at.
-
-A `Fault` is a problem with advice, for the owner of the file. A *ragged* row has more or fewer cells than the header.
-"""
+"""Finds the faults of a table's header and its ragged rows, before any cell is parsed."""
 
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence

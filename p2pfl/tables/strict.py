@@ -1,11 +1,7 @@
-"""The strict reader: the table of a study with noise, in which no line changes how another is read.
+"""The strict reader, for DP studies: all choices come from the header and the options, and no row is an error.
 
-A *study with noise* is a statistic with differential privacy. `reading` is the section of a member's settings that says
-how its file is written; here it is `ReadOptions`. A *derived* column is computed from others, its *sources*.
-
-The usual reader looks at the whole file. There, one Latin-1 letter changes all other letters, and one `7,5` turns
-`1.250` into 1250. Noise hides what a person's row adds, and not what it does to other rows. So here all choices come
-from the header and the member's `reading`, and no line or cell is an error. `strict_cells.py` reads the cells.
+In the usual reader one Latin-1 letter changes all other letters, and one `7,5` turns `1.250` into 1250. DP noise hides
+what a row adds to a result, but not what it does to other rows.
 """
 
 import codecs

@@ -1,11 +1,7 @@
-"""Converts the cells of a table to numbers, levels and keys, for a study with differential privacy.
+"""Converts cells to numbers, levels and keys for the strict reader.
 
-Such a study's noise hides one row only if that row cannot change how other rows are read (see `strict.py`). So nothing
-is guessed from a column as a whole. A cell's value follows from its own text and from `reading`, the options that the
-member has declared for the column. A cell that could be read in two ways counts as missing, unless `reading` decides.
-
-Columns of text are dictionary-encoded: a list of the distinct texts, and for each row a *code*, its index in that list.
-A null has the code -1. So the functions convert each distinct text once, and append one entry for the nulls.
+A cell's value follows from its own text and the declared options alone; a cell that stays ambiguous is missing. Each
+distinct text is converted once, and one entry is appended for the nulls, whose code is -1.
 """
 
 import math

@@ -1,8 +1,7 @@
-"""Lists the lines and cells of a file that the strict reader (`strict.py`) would skip or garble.
+"""Lists the lines and cells that the strict reader would skip or garble, for `p2pfl data`.
 
-Studies with differential privacy use that reader. They do not warn about bad rows: if a member refused a study after
-such a warning, the others would learn that it has those rows. So the member gets this list in advance, when it has its
-table described (`commands/data.py`).
+A DP study cannot warn of them: if the member refused the study after a warning, the others would learn that it has such
+rows. So the member gets this list in advance.
 """
 
 from collections.abc import Iterator, Mapping

@@ -1,13 +1,10 @@
-"""Describes a member's table to the other members, so that all can agree on columns before anybody joins.
+"""Summarizes a table for the other members: each column's type, and its range or its values.
 
-A summary is sent to the others, so it must not show single rows. Each range, value, size and share in it comes from at
-least `MIN_COUNT` rows. Where there are fewer rows, it only says that they exist, and never what they hold.
+A summary must not show single rows. Each range, value, size and share in it comes from at least `MIN_COUNT` rows; of
+fewer, it only says that they exist. Exceptions are the values that the member has declared, and some classes of the
+target, since a model needs them all (`_disclosable_classes`).
 
-This file decides whether a column holds numbers or a category; `number_summary.py` and `category_summary.py` go on from
-there. The member can make that decision itself, in the settings `reading` (`ReadOptions`). Two terms are used:
-
-* A *foreign* cell is one that is not empty and has no usable number: a text, or an absurdly large number.
-* A *limit* is a foreign cell such as `<0.2`, by which a laboratory says that a value is beyond what it can measure.
+A value is *common* if `MIN_COUNT` rows have it. A *foreign* cell is neither empty nor a usable number.
 """
 
 import math
@@ -71,7 +68,7 @@ MAX_FOREIGN = 0.1
 HEAD = 100
 """How many rows and columns are looked at to decide whether a file has a header."""
 LARGEST = 1e27
-"""Larger numbers count as errors: a range around them would not fit into the members' agreement, the charter."""
+"""Larger numbers count as errors: a range around them would not fit into the charter."""
 
 
 class ColumnSummary(Settings):

@@ -1,14 +1,7 @@
-"""A member's table as numbers and category codes, checked against the terms that all members share.
+"""Reads a table as numbers and category codes, and validates it against the terms.
 
-A column's *terms* say whether it holds numbers or a category, and give its range or its values. `reader.py` reads a
-file's raw cells (`Columns`), and `read_table` converts them by the terms. It has two modes:
-
-- Ordinarily, any row that does not fit is an error.
-- For scoring (`every_row`), the table has a row for each row of the file, and `Table.problems` says which are unusable.
-  `Columns` lacks some rows, such as *ragged* ones, which have more or fewer cells than the header. These *absent* rows
-  are put back, with missing values.
-
-Messages quote values of categories and targets, never numbers. They are shown only to the owner of the file.
+A row that does not fit is an error, except in scoring (`every_row`): then the result has a row for each row of the
+file, and `Table.problems` names the unusable ones. Messages quote values of categories and targets, never numbers.
 """
 
 from collections.abc import Callable, Iterable, Mapping, Sequence

@@ -1,14 +1,9 @@
-"""Translates a member's table into the inputs and targets of a neural network, each row by itself.
+"""Encodes each row by itself as a model's inputs and target, from the terms and the stored dialect.
 
-Two things decide how a row is read. The *terms* are what all members have agreed on: the columns, with the range of
-each number and the values of each category. The *answers* describe this member's file: its delimiter, decimal mark,
-order of dates and so on. They were guessed once, and the member has *kept* them since (see `answers.py`).
+DP noise hides what a row adds to a result, but not what it does to the reading of others. So a bad line or cell is
+never an error: it is left out or read as missing, with a note. Notes depend on all rows, and stay with the member.
 
-No row depends on any other row. Differential privacy needs this: its noise hides what one row adds to a result, but not
-what one row does to the reading of the others. For the same reason, a bad line or cell is never an error. It is left
-out or read as missing, and gets a *note*. Notes depend on all rows, and so they stay with the member.
-
-The released task `tabular`, which must never change, imports this module. So it must not be moved.
+Users' copies of the released task `tabular` import this module, so it must not move.
 """
 
 from collections import Counter

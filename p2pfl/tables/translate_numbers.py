@@ -1,14 +1,7 @@
-"""Translates the cells of a table's column into numbers. Each cell is read by itself, whatever the other rows have.
+"""Parses each cell by itself as a number, from the column's terms and its stored format.
 
-Two things say how to read a cell:
-
-    terms     what all members have agreed on for the column: its range, its notation, its codes for missing values
-    answers   how this member's file writes it, such as with a decimal comma. They were guessed once and stored, or the
-              member has set them (`answers.py`)
-
-Each different cell is read once, in steps that change one `_Cells`: its text, codes for missing values, percent signs,
-and numbers that count days. A date becomes a year with a fraction. No cell is an error: one that does not fit becomes
-missing, and a note tells the file's owner.
+Each distinct cell is read once, in steps: its text, codes for missing values, percent signs, and day counts. No cell is
+an error: one that does not fit becomes missing, with a note.
 """
 
 from collections.abc import Sequence

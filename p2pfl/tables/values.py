@@ -1,7 +1,6 @@
-"""Turns cells that are Python objects, from workbooks and databases, into columns of Arrow.
+"""Converts Python objects from workbooks and databases to Arrow columns, batch by batch.
 
-A reader converts a column batch by batch with `column_part`, and puts these *parts* together with `joined`. A column
-holds floats if all its cells are numbers, and else texts, which are later parsed like those of a CSV file.
+A column holds floats if all its cells are numbers, and else texts, which are parsed like those of a CSV file.
 """
 
 import datetime

@@ -1,13 +1,7 @@
-"""Reads dates as years with a fraction: 2 July 2024 is 2024.5. So a date and a plain year are on the same scale.
+"""Reads dates as fractional years, so that they share a scale with plain years: 2 July 2024 is 2024.5.
 
-A table can hold a date in three ways:
-
-- as a text in any usual notation, which `read_dates` reads;
-- as digits, 20240702, as databases write it;
-- as a count of days, 45475, as spreadsheets do. `are_dates` recognizes both kinds of numbers, and `as_years` converts.
-
-A `span` is the range (low, high) that all members have agreed on for a column, in their charter. A span such as
-(1950, 2025) is a sign that the column holds dates.
+A date may be text, digits (20240702) or a spreadsheet's day count (45475). A span such as (1950, 2025) is a sign that a
+column holds dates.
 """
 
 import calendar

@@ -1,11 +1,4 @@
-"""Decides whether a text like "1.234" is 1234 or 1.234, for `number_column.py`. Such a text is called *ambiguous*.
-
-Other cells may decide: a "2,5" in the same column *proves* that the comma is the decimal mark. So may the member's
-reading options, and the column's *span*, which is its range in the members' charter.
-
-Rows that are read *for scoring*, that is, for the predictions of a finished model, are treated more strictly than those
-for training. One row's prediction should not depend on the other rows, so these decide only as a last resort.
-"""
+"""Decides whether "1.234" is 1234 or 1.234, from the options, the column's span and its other cells."""
 
 import math
 from collections.abc import Mapping

@@ -1,14 +1,7 @@
-"""Reads a column of texts as numbers, and uses the whole column to decide what a single text leaves ambiguous.
+"""Parses a column of texts as numbers, and settles what single cells leave ambiguous.
 
-For example, "1.234" may be 1234 or 1.234, but a "2,5" in the same column shows that the point groups thousands.
-`numerals.py` parses each text by itself. `read_numbers` then decides, in this order: the decimal mark, percent signs,
-currencies, yes and no, and dates. If nothing decides, the result has a `Doubt`, which marks the cells not to be used.
-
-Besides the other cells, two sources can decide: the member's reading options, and the federation's charter. The charter
-may give a column a range, its *span*, and a *notation*: "plain", "percent", "fraction" or "date".
-
-Rows that are read *for scoring*, that is, for the predictions of a finished model, are treated more strictly. One row's
-prediction should not depend on the other rows, so these decide only as a last resort, and a note says so.
+The options, the terms and the other cells decide the decimal mark, percent signs, currencies, yes and no, and dates, in
+this order. If nothing decides, the result has a `Doubt`, and its cells must not be used.
 """
 
 import math

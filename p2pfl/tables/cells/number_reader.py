@@ -1,10 +1,6 @@
-"""Reads one column of a file as numbers, for `Columns.numbers` in `columns.py`.
+"""Reads one column of a file as numbers: for a draft, for a job, or for scoring.
 
-Most columns are stored as numbers, or as plain texts that Arrow converts at once. Only the others go to `read_numbers`,
-which tries each notation. A *doubt* marks cells with two readings, such as 1.234, which may be 1234.
-
-A column is read in three situations: to *draft* a charter, the members' agreement that gives each column a range; to
-run a job under a charter; and to *score* new rows with a finished model.
+Typed columns and plain numerals take Arrow's fast path. Only the others go to `read_numbers`.
 """
 
 from contextlib import suppress

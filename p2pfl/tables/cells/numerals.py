@@ -10,11 +10,7 @@ These forms are read:
     accounting              (5) and 5- are -5;   5,- is 5;   $ - is 0
     lookalikes              the wide digits and signs of Chinese keyboards; typeset minus signs, apostrophes and spaces
 
-The *decimal mark* is a point or a comma. A text *proves* a mark if it is a number only with that one: 1,5 proves the
-comma, and 1,234 proves nothing. Here each text is read by itself, and an ambiguous one gets both values. The callers
-choose: `number_column.py` from the rest of the column, and `translate_numbers.py` from what the user has said before.
-
-Texts come as Arrow arrays, and the patterns are mostly run by Arrow, on a whole column at once.
+Each text is read by itself, and an ambiguous one gets both values. Arrow runs most patterns, on a whole column at once.
 """
 
 import math

@@ -1,8 +1,4 @@
-"""The input (`ParsedColumn`) and the result (`Numbers`) of `number_column.py`, which reads a column as numbers.
-
-The members' charter may give a column a range, its *span*, and a *notation*: "plain", "percent", "fraction" or "date".
-Rows that are read *for scoring*, that is, for the predictions of a finished model, should not depend on each other.
-"""
+"""The input (`ParsedColumn`) and the result (`Numbers`) of parsing a column as numbers."""
 
 from dataclasses import dataclass
 

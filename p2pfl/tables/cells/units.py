@@ -1,9 +1,6 @@
-"""Finds cells that may be in another unit than the one that a model learns, or has learned, from.
+"""Finds cells that may be in another unit than the model's, such as 12% as 12 or as 0.12.
 
-For example, a model may have learned 12% as 12 or as 0.12, and a table to score may write it as "12%", "12" or "0.12".
-A column's *notation* (`percent`, `fraction`, `date` or `plain`) says which is meant, if the charter or the member has
-set one. Otherwise the only hint is the column's range in the charter, its *span*. Where that does not decide either,
-the readers of numbers get a `Doubt` from this file, which tells the user how to settle it.
+The column's notation decides, or else its span. If neither does, the result is a `Doubt`, with advice.
 """
 
 from dataclasses import dataclass

@@ -1,11 +1,7 @@
 """Reads the rows of a CSV file as text cells, with Arrow's parser.
 
-`read_cells` gets the file's `Layout` (`text_layout.py`): its encoding, its separator and its header. Rows are numbered
-from 1, beginning below the header.
-
-Real files are untidy. A line with more or fewer cells than the header is left out of the table, and reported in one of
-two ways. If it is plainly no data, such as a comment or a footnote, it is listed in `Cells.others`. Otherwise it is a
-damaged row, and is called *ragged*. Some programs also end the header or the rows with a *spare* separator: "a,b,".
+A line with the wrong number of cells is left out. It is listed in `Cells.others` if it is plainly not data, such as a
+comment or a footnote, and else as ragged.
 """
 
 import re

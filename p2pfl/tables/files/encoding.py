@@ -4,11 +4,8 @@ The first of these that applies decides:
 
 1. a byte-order mark, or the zero bytes of UTF-16;
 2. UTF-8, if the text is valid in it;
-3. the *declared* encoding, which the member has set as `reading.encoding` in `peer.toml`;
-4. a guess between two code pages, GBK (Chinese) and Windows-1252 (Western European).
-
-`encoding_of` demands that a whole file fits, and `usual_encoding` only most of its lines. `encoding_of_texts` is for
-strings that were taken out of a binary file. A guess comes with a `Note` that tells the owner of the table about it.
+3. the declared `reading.encoding`;
+4. a guess between two code pages, GBK (Chinese) and Windows-1252 (Western European), which comes with a note.
 """
 
 import codecs

@@ -1,8 +1,4 @@
-"""Reads a CSV-like text file line by line, so that a damaged line, such as one with a stray quote, spoils no other.
-
-Nothing is guessed here. The caller gives the file's layout as `answers` (`answers.py`): the separator, whether there
-are quotes, and where the header is. A *record* is the lines of one row: one, unless a quoted cell has line breaks.
-"""
+"""Reads a CSV file line by line with a given dialect, so that a stray quote or other damage spoils no other line."""
 
 import codecs
 import csv

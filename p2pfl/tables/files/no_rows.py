@@ -1,16 +1,7 @@
 """Finds the lines of a table that hold no data: empty ones, repeated headers, units, totals and remarks.
 
-Exports of spreadsheets often have such lines, and the reader (`reader.py`) leaves them out. For example:
-
-    name    town    weight  income
-                    kg      EUR       <- units
-    Ann     Bonn    61      900
-    ...
-    Total           5310    81200     <- totals; this line and all below it are the table's *foot*
-    Source: survey                    <- a remark
-
-A `table` here is an Arrow table whose columns are named "0", "1" and so on, by their index in the header's `names`.
-The two main functions return the positions of such lines by a description, such as "totals", which the user is shown.
+The line of totals and all below it are the table's *foot*. Arrow columns are named by their index here: "0", "1" and so
+on. Results map a description for the user, such as "totals", to the positions of the lines.
 """
 
 from collections.abc import Sequence

@@ -1,14 +1,10 @@
 """Finds stray quotes in a CSV file, which would silently swallow rows.
 
-A parser reads everything from an opening quote to the next quote as one cell, including line breaks. So these three
-lines become a single *record*, the parser's row, and two people are lost:
+A quoted cell may contain line breaks, so a parser reads these three lines as one record:
 
     1,"Ann,30
     2,Bob,41
     3,Eve",52
-
-A cell may rightly have several lines, though. `may_span_lines` is a cheap test for whether any record does, and
-`verify_quotes` then looks at each such record.
 """
 
 import csv

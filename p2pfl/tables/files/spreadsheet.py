@@ -1,11 +1,12 @@
-"""Reads the cells of a sheet in a workbook of Excel or LibreOffice, as its owner sees them.
+"""Reads a sheet of an Excel or LibreOffice workbook as its owner sees it.
 
-The library calamine reads the cells. A `_Scan` (`sheet_scan.py`) adds what it does not tell: formulas without a result,
-percent formats, and stray cells so *far* from the table that the sheet would not fit the memory.
+calamine reads the cells. The XML of an .xlsx file is first scanned for what calamine does not report:
 
-A sheet is read in one of two ways. The first time, this module finds the sheet and its header, and returns what it has
-decided as `SheetAnswers`. A training with differential privacy passes these back as the *kept* answers. Then nothing is
-decided again, so that no single row can change how the others are read, or make the file unreadable.
+* Stray cells far from the table. It keeps a sheet as one rectangle, and aborts the process if that is too large.
+* Formulas that were never calculated, which it returns as empty or as 0.
+* Percent formats: it returns 0.12 for a cell that shows 12%.
+
+With kept `SheetAnswers` nothing is guessed, so no row can change how others are read, or make the file unreadable.
 """
 
 import io

@@ -1,8 +1,7 @@
-"""Finds where the table is in a CSV file: its encoding, its separator and its header. It reads only the file's start.
+"""Guesses the encoding, delimiter and header of a CSV file from its start.
 
-`delimited.py` then reads the cells by this `Layout`. Real files are untidy in two ways that matter here. Titles or
-comments may stand above the header. And the header may have one cell more or less than the rows: some programs end
-one or the other with a *spare* separator ("a,b,"), and R begins each row with a name that has no column.
+Titles or comments may stand above the header. The header may have one cell more or less than the rows, because of a
+spare separator or R's row names.
 """
 
 import codecs

@@ -1,7 +1,6 @@
-"""Reads the formats whose columns have types: Parquet, a folder of Parquet parts, Feather, Arrow and JSON.
+"""Reads the typed formats: Parquet, a folder of Parquet parts, Feather, Arrow and JSON.
 
-`read_typed` is the entry. It returns a table of pyarrow, whose columns are converted to a few common types, so that the
-rest of this package need not handle the rare ones.
+Columns are cast to a few common types, so that the rest of the package need not handle the rare ones.
 """
 
 import json
