@@ -1,6 +1,4 @@
-"""The elliptic curve of each suite, secp256k1, or SM2 under the Chinese cipher suite `gm`.
-
-It serves private matching of ids, and the oblivious transfers from which all further ones are extended.
+"""The elliptic curve for private set intersection and base oblivious transfers: secp256k1, or SM2 under `gm`.
 
 Both curves have prime order, so every point of the curve is in the group. The libraries multiply in variable time.
 """

@@ -2,8 +2,6 @@
 
 The key is Ed25519 (RFC 8032), as in libp2p. The peer id is the identity multihash of the public key's protobuf encoding
 (libp2p specs, peer-ids): it contains the public key, so a signature can be checked with the peer id alone.
-
-Every signature covers a domain, so a signature made for one purpose is not valid for another.
 """
 
 from contextlib import suppress

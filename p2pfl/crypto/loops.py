@@ -1,9 +1,7 @@
-"""The compiled inner loops of a masked sum, `_loops.c`, if they were built when p2pfl was installed.
+"""The optional compiled inner loops of secure aggregation, `_loops.c`.
 
-numpy passes over memory once for each operation, and has no fast product of integer matrices. These loops pass once.
-A *word* is an unsigned integer that stands for one value of a vector; see `masking/ring.py`.
-
-The loops are optional: each caller computes the same words and values with numpy where they are missing.
+They pass over memory once, where numpy does so for each operation and has no fast product of integer matrices. If they
+were not built, each caller computes the same result with numpy.
 """
 
 from importlib import import_module

@@ -1,8 +1,7 @@
 """The SM2 curve of the suite `gm`: keys, points, and the SM3 hash of a user and its key.
 
-`sm2_exchange.py` and `sm2_signatures.py` build on it. Point arithmetic comes from `fastecdsa`, which computes on GMP
-integers, and is not constant time. GmSSL signs. Both libraries belong to the extra `gm` and are imported when they are
-first needed. Neither is a certified module.
+Point arithmetic comes from `fastecdsa`, which computes on GMP integers, and is not constant time. GmSSL signs. Both
+belong to the extra `gm` and are imported lazily. Neither is a certified module.
 """
 
 from functools import cache

@@ -6,9 +6,8 @@
 | `sm4` | X25519 | SM3 | SM4-GCM | SM4-CTR | Ed25519 |
 | `gm` | SM2 | SM3 | SM4-GCM | SM4-CTR | Ed25519 and SM2 |
 
-The suites `sm4` and `gm` use GM/T algorithms, but none of the libraries is a certified module. Several libraries can
-serve each cipher; a `Provider` wraps one of them. A suite uses only libraries that pass the known-answer tests, and of
-these the fastest. All give the same bytes. Whether a cipher runs in constant time depends on its library.
+The suites `sm4` and `gm` use GM/T algorithms, but none of the libraries is a certified module. A suite uses the
+fastest provider that passes the known-answer tests. Whether a cipher runs in constant time depends on its provider.
 """
 
 import hashlib

@@ -1,7 +1,6 @@
-"""The beacon: the common random value from which groups and stars are drawn, and which no member can choose.
+"""The beacon from which groups and stars are drawn, by commit and reveal.
 
-Each member draws a salt and puts its hash, the commitment, into its entry of the charter. When it signs, it reveals
-the salt. So the last member to join does not know the others' salts, and the last one to sign can only refuse.
+No member can choose it: the last to join does not know the others' salts, and the last to sign can only refuse.
 """
 
 import hashlib

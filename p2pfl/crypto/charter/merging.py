@@ -1,11 +1,6 @@
-"""Merges copies of a draft charter, which members have joined and signed separately, in any order.
+"""Merges copies of a draft that members have joined and signed separately, in any order.
 
-A charter is the contract of a federation, and a *draft* is one that not all members have signed yet. It has an *entry*
-for each member, with its name and keys.
-
-Members are later put into random groups. The randomness comes from one secret *salt* of each member, by commit and
-reveal: a member *joins* by adding its salt's hash to its entry, and reveals the salt when it signs. Nobody may join
-after a salt is revealed. It could otherwise try salts of its own until it likes the groups.
+Nobody may join after a salt is revealed: it could try salts of its own until it likes the groups.
 """
 
 import hashlib

@@ -1,8 +1,4 @@
-"""How members sign a charter, and what keeps a charter from being in force.
-
-A signature covers the charter's hash. Beside it, each member reveals its salt: the random bytes to which it committed
-when it joined. `beacon.py` says what the salts are for.
-"""
+"""Signs a charter's hash and reveals the signer's salt; finds what keeps a charter from being in force."""
 
 import base64
 

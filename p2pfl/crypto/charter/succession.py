@@ -1,8 +1,7 @@
-"""Which draft may follow the charter in force, and what members say about such a draft.
+"""Which draft may follow the charter in force, and members' responses to such a draft.
 
-The *charter* is the contract that all members have signed, and a *draft* is a proposed next version of it. A draft has
-no field for who proposed it, and peers of release 0.1 refuse unknown fields. So members sign their `DraftResponse`
-apart from the draft, and pass it on beside it.
+A draft has no field for its proposer, and peers of release 0.1 refuse unknown fields. So a `DraftResponse` is signed
+separately, and passed on beside the draft.
 """
 
 import hashlib

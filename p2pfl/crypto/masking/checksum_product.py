@@ -1,7 +1,7 @@
 """The matrix product Y = A X modulo a power of two, which takes most of the time of `checksums.py`.
 
-A is a small random matrix of bytes, [checksums, rows]. X is a long vector of integers, its *words*, arranged as a
-matrix [rows, width]. Only as many low bits of Y are valid as a word has.
+A is a small random matrix of bytes, [checksums, rows]. X is a vector of words, arranged as [rows, width]. Only as many
+low bits of Y are valid as a word has.
 
 The compiled loops of `p2pfl.crypto.loops` compute the product. If they are not built, numpy does so in float64. That is
 exact: A has entries of 8 bits, a signed word is at most 2^31, and so a sum over 2^13 rows stays below 2^53.

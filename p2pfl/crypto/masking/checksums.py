@@ -1,9 +1,7 @@
 """Random linear checks of a sum: they detect a wrong sum of vectors without revealing the vectors.
 
-Members sum masked vectors of b-bit integers, the *words*. A vector is cut into *chunks*, and each chunk begins with a
-*header* of four 32-bit words, such as the member's weight. One member sums a chunk for all, and could lie about the
-result. So each member computes the `checksums` of its chunk and hides them under `pads`, which cancel in the sum. All
-then compare the total (`add_up`) with the checksums of the claimed result.
+The member that sums a chunk could lie about the result. So each member computes the `checksums` of its chunk and hides
+them under `pads`, which cancel in the sum. All compare the total (`add_up`) with the checksums of the claimed result.
 
 **Method.** The words x of a chunk, modulo 2^b, are padded with zeros and arranged as a matrix X with rows of W words.
 They are multiplied by two random matrices, modulo 2^b:

@@ -1,8 +1,4 @@
-"""How a vector is cut into chunks for a masked sum, in which each member adds up one chunk of everybody's vector.
-
-A chunk is sent as a header (`sum_header.py`) followed by its values, each an integer *word*. It is hidden by adding
-*mask streams*, which are keystreams of a block cipher. Each chunk uses a range of these streams of its own.
-"""
+"""Cuts a vector into chunks. Each chunk has its own range of each mask's keystream."""
 
 from dataclasses import dataclass
 

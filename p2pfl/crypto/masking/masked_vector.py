@@ -1,11 +1,8 @@
-"""Adding masks to a vector's chunks, and removing them from a sum.
+"""Adds masks to a vector's chunks, and removes them from a sum.
 
-A vector is cut into one *chunk* for each member (`layout.py`). A chunk has a header (`sum_header.py`), and then the
-values as integer words (`ring.py`). Callers ask for a *block* of a chunk: any range of its bytes. A masked vector is a
-function of the position, so any block can be computed again, and none is stored.
-
-This module starts no threads. Callers may have a block divided into *parts*, and pass a function that runs those in
-threads. Each part is computed in *pieces* that fit the second-level cache.
+A masked vector is a function of the position, so any *block*, a byte range of a chunk, can be recomputed, and none is
+stored. This module starts no threads: callers may pass a function that runs the *parts* of a block in parallel. Each
+part is computed in *pieces* that fit the L2 cache.
 """
 
 from collections.abc import Callable, Sequence

@@ -1,10 +1,7 @@
-"""Adds masks to an array of *words*, in place. Words are the wrapping integers that encode a member's vector.
+"""Adds masks to an array of words, in place. A mask may have a separate key for the header.
 
-A `Mask` is a key and a sign. The key's keystream is read as words, and added or subtracted. A vector is sent in chunks.
-Each chunk begins with a *header*, for which a mask may have a separate key.
-
-There are two ways to add masks, which give the same words. The fast one is a loop in our compiled extension, if that
-was built and supports the cipher. The fallback expands the keystreams piece by piece into a buffer, and adds them.
+The compiled loop is used if it was built and supports the cipher. The fallback expands the keystreams piece by piece
+into a buffer, and gives the same words.
 """
 
 from collections.abc import Sequence

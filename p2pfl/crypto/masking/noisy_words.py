@@ -1,8 +1,6 @@
-"""Encodes a member's update as integers with noise, for differential privacy of the member's whole data.
+"""Encodes an update as words with noise, for member-level differential privacy.
 
-A masked sum adds *words*: fixed-point integers, in which one unit has the value `step` (`ring.py`). The *update* is the
-member's model less the *base*, the model from which all began. `clip` is the largest L2 norm of an update. A member
-calls `private_words` before it masks its vector, and gets w:
+With `clip` as the largest L2 norm of an update, the words w that a member then masks are:
 
     q = round(f * update / step)                        with f <= 1 such that the L2 norm of q is at most clip / step
     w = clip_to_ring(round(base / step) + q) + noise

@@ -1,7 +1,4 @@
-"""Random projections of a vector: a few numbers that show how long the vector is, and little else.
-
-Members use them to prove that their masked updates are not too long (`gossip/round/checks/projector.py`). A vector is
-encoded as *words*, which are integers modulo 2^32, and cut into *chunks*, which are projected one at a time.
+"""Random projections: a few numbers that show the L2 norm of a masked update, and little else.
 
 **Method.** The words x of a chunk are arranged as a matrix X with rows of `WIDTH` words, and multiplied by two random
 matrices with entries of -1, 0, 0 and 1, each with the same probability:

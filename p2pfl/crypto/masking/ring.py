@@ -1,9 +1,6 @@
 """Fixed-point numbers: float32 values as words modulo 2^32, 2^16 or 2^8 whose sum cannot overflow.
 
-Peers hide their vectors with random masks that cancel in the sum, and that works only on integers. A `Ring` turns the
-values into such integers, the *words*, and `decode_into` turns their sum back into values.
-
-**Encoding.** The *step* is the resolution. A value x of a peer with a weight alpha of at most 1 becomes the integer
+**Encoding.** A value x of a peer with a weight alpha of at most 1 becomes the integer
 
     q = clip(round(alpha * x / step), -largest, largest)    with  largest = floor((2^(b - 1) - 1) / members)
 

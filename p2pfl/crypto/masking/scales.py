@@ -8,8 +8,8 @@ represented there. The ranges are appended to the model, and 2^x is stored as x 
 
     vector = | the model's values | `range_count` stored ranges |
 
-So the ranges are masked and averaged like all other values. A *change* is the difference from the *base*, the last
-common average, and is scaled by the base's ranges, which all members have. In a round, each member
+So the ranges are masked and averaged like all other values. A change is scaled by the base's ranges, which all members
+have. In a round, each member
 
 1. overwrites the ranges of its trained vector with those that its own change needs (`write_ranges`);
 2. divides each value of its change by that value's *unit*, which is its range in the base (`to_units`);

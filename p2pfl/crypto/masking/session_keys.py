@@ -1,17 +1,9 @@
-"""The cipher keys of one masked sum, derived with HKDF (RFC 5869).
+"""Derives the keys of a session's masks and envelopes with HKDF (RFC 5869).
 
-In a masked sum, each member adds pseudorandom *masks* to its vector before it sends it. Each mask is the stream of a
-cipher under one of these keys:
+Each member has two Diffie-Hellman keys: a *mask key* for pair masks, and a *wrap key* for envelopes.
 
-- A *pair mask* is shared by two members. One adds it and the other subtracts it, so it cancels in the sum.
-- A *self mask* belongs to one member. It is removed from the sum once it is certain that the member is in it.
-
-Members also send each other secret shares, with which masks can be removed later. These travel in encrypted
-*envelopes*. Each member has two Diffie-Hellman keys: a *mask key* for pair masks, and a *wrap key* for envelopes.
-
-A *session* is one attempt at a sum. Its id is HKDF's salt, so no key outlives its session. HKDF's info holds the
-purpose, the peers, and the name of the *suite*, the charter's choice of algorithms. The suites `sm4` and `gm` have the
-same hash, so only the name separates their keys.
+The session's id is the salt, so no key outlives its session. The info holds the purpose, the peers and the suite's
+name: `sm4` and `gm` have the same hash, so only the name separates their keys.
 """
 
 from p2pfl.core.canonical import canonical
@@ -58,9 +50,8 @@ def pair_mask_key(suite: Suite, shared: bytes, session: bytes, one: PeerId, othe
 def header_mask_key(suite: Suite, pair_key: bytes, session: bytes) -> bytes:
     """Return the key of a separate pair mask for headers.
 
-    Each chunk of a vector begins with a *header* of a few numbers, such as the member's weight. If the headers' sum is
-    wrong, members may have to reveal this key, to find out who lied. It reveals nothing of the pair key from which it
-    is derived, so the vector itself stays hidden.
+    If the headers' sum is wrong, members may have to reveal this key, to find out who lied. It reveals nothing of the
+    pair key from which it is derived, so the vector itself stays hidden.
 
     Args:
         suite: the charter's suite.

@@ -1,6 +1,6 @@
 """The interface of a cipher library, so that a suite can use the fastest library for each cipher.
 
-The module `openssl` is always available, `libgcrypt` only if the system has the library.
+`openssl` is always available, `libgcrypt` only if the system has the library. Read `openssl.py` first.
 """
 
 from enum import StrEnum

@@ -1,8 +1,6 @@
-"""Chooses the fastest cipher library on this machine, by measuring for a few milliseconds. `Suite` calls this.
+"""Chooses the fastest provider for AEAD and for keystreams, by measuring for a few milliseconds.
 
-A `Provider` wraps one library. It is chosen separately for two uses: authenticated encryption of messages (AEAD), and
-the keystreams that are added to a vector to mask it. All libraries give the same bytes, so the choice affects only the
-speed. The caller provides the clock.
+All providers give the same bytes, so the choice affects only speed. The caller provides the clock.
 """
 
 from collections.abc import Callable, Mapping, Sequence
