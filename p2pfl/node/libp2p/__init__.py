@@ -1,4 +1,13 @@
-"""The network over libp2p. No other package imports libp2p.
+"""The transport over libp2p. No other package imports libp2p, and its exceptions become ours here.
 
-`p2pfl.node.libp2p.host.Libp2pTransport` is what other packages use. Exceptions of libp2p are translated into ours.
+Read `host.py` first. It implements the interfaces of `p2pfl.node.network`, whose words apply. A connection stacks TCP
+or WebSocket, the channel, and the multiplexer yamux. docs/design/networking.md says why we replace libp2p's own.
+
+    channel       the encrypted connection: ours, which also checks the charter, or libp2p's standard Noise
+    record        the unit that our channel encrypts; its plaintext is yamux frames
+    window        how many bytes the sender may still send on a stream (flow control)
+    roster        the peer ids that may connect
+    stranger      an accepted connection that is not authenticated yet; after that it is admitted
+    circuit       a connection that a relay forwards to a peer that cannot be dialed (circuit relay v2)
+    reservation   that peer's registration at the relay
 """

@@ -1,7 +1,6 @@
-"""The buffers of an encrypted connection (`records.py`), whose data travels in *records*: header, ciphertext and tag.
+"""The buffers of the channel.
 
-A record is *small* if it fits into `IDLE_BUFFER`, and else *large*. Buffers grow for large records, and shrink again
-when none has come for `IDLE_AFTER` seconds.
+They grow for records larger than `IDLE_BUFFER`, and shrink when none has come for `IDLE_AFTER` seconds.
 """
 
 import trio

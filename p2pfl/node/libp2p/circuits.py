@@ -1,8 +1,6 @@
-"""Connections through a relay (libp2p specs, relay/circuit-v2.md), from the side of the peers at their ends.
+"""The client side of circuit relay v2 (libp2p specs, relay/circuit-v2.md).
 
-A member that cannot be dialed keeps a connection to the relay, and a reservation there. To reach it, another member
-opens a stream to the relay, and the relay opens one to the target. The encrypted channel runs end to end through these
-streams, so the relay sees only who communicates, when, and how much.
+The channel runs end to end through the circuit, so the relay sees only who communicates, when, and how much.
 """
 
 from collections.abc import Callable

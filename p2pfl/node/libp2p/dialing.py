@@ -1,12 +1,6 @@
-"""Connects to other members at their addresses, directly or through a relay. The transport in `host.py` uses it.
+"""Dials members, directly or through a relay, by racing their addresses.
 
-A member may have several addresses. A `Race` (`p2pfl.node.network.racing`) tries them at nearly the same time, and
-keeps the first that works. For each address it calls back `Dialer.open`, and then `Dialer.shake_hands`.
-
-A *relay* is a peer that forwards connections to a member that cannot be dialed, such as one behind a firewall. That
-member keeps a *reservation* at the relay, and a forwarded connection is called a *circuit*.
-
-This replaces libp2p's own way to dial, which remembers failed addresses and waits before it tries them again.
+This replaces libp2p's dialer, which remembers failed addresses and backs off before it tries them again.
 """
 
 import errno

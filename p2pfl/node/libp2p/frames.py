@@ -1,8 +1,6 @@
-"""The protocol of yamux without I/O: frames, flow-control windows and stream numbers. `yamux` and `streams` use it.
+"""yamux without I/O: frames, flow-control windows and stream numbers.
 
-Yamux carries many *streams* on one connection, in *frames*: a header of 12 bytes, which data may follow. A stream's
-*window* is how many bytes the sender may still send; the receiver enlarges it as it reads. The format is specified in
-hashicorp/yamux `spec.md`, which libp2p/specs `yamux/README.md` adopts as `/yamux/1.0.0`.
+The format is that of hashicorp/yamux `spec.md`, which libp2p/specs `yamux/README.md` adopts as `/yamux/1.0.0`.
 """
 
 import struct

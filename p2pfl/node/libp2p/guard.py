@@ -1,4 +1,4 @@
-"""Works around faults of libp2p. Only this file and `guarded_yamux` use libp2p's private attributes.
+"""Works around faults of libp2p. Only this file uses libp2p's private attributes.
 
 Each workaround was written for one version of libp2p. `tests/node/libp2p/test_libp2p_contract.py` has a test for each
 of them; run and read these tests before you allow another version.

@@ -1,10 +1,4 @@
-"""The transport of a peer over a libp2p host: it starts and stops the host, and accepts and opens streams.
-
-A connection has three layers: TCP (`tcp`), encryption (`channel`), and the stream multiplexer (`yamux`). On it run
-*lanes*, the one-way streams of the rounds, and two-way streams for requests; `incoming` serves those that other peers
-open. The *roster* is the ids of the members, and `dialing` connects to them. `host_factory` builds the host,
-`listening` binds its addresses, and `guard` changes what libp2p gets wrong.
-"""
+"""A peer's transport: starts and stops the libp2p host, listens, and accepts and opens streams."""
 
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Sequence

@@ -1,9 +1,4 @@
-"""Builds a libp2p host with this project's encryption, stream multiplexer and limits. `host.py` runs it.
-
-Members' connections are encrypted either by our own *channel*, which also checks that both ends have the same charter,
-or by libp2p's standard *Noise*, which other implementations support. A *relay* forwards connections to members that
-cannot be dialed. One that is no member is always dialed with Noise.
-"""
+"""Builds a libp2p host with our channel, multiplexer and limits. Relays that are not members get standard Noise."""
 
 import time
 from collections.abc import Callable, Collection

@@ -1,7 +1,6 @@
-"""Implements the lanes and streams of `p2pfl.node.network.transport` over the streams of a multiplexer.
+"""Lanes and two-way streams over the streams of a multiplexer, whose errors all become `StreamReset`.
 
-A *lane* is a one-way stream to a peer. The multiplexer is ours (`yamux`) or libp2p's (`guarded_yamux`); the shortcuts
-`write_now`, `divert`, `read_some` and `widen` exist only in ours. Any error of it becomes `StreamReset`.
+The fast paths `write_now`, `divert`, `read_some` and `widen` exist only over our own yamux.
 """
 
 import contextlib

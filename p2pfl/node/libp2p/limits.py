@@ -1,11 +1,7 @@
-"""The limits of a multiplexed connection (see `yamux`), each with the reason for its value.
+"""The limits of a yamux connection, each with the reason for its value.
 
-A stream's *window* is how many bytes the other end may send before this peer has read them. Large windows make long
-distances fast, and bound the memory that a peer can fill. Data travels in *frames*: large ones take less processor
-time, but delay the other streams.
-
-Two members that run a job have a *link* of two streams: one for small messages, and the *bulk lane* for models. A
-*circuit* is a stream that carries a whole other connection through a relay.
+Large windows make long distances fast, but let a peer fill more memory. Large frames take less CPU time, but delay the
+other streams.
 """
 
 from dataclasses import dataclass
@@ -43,7 +39,7 @@ class Limits:
     frame: int = 256 * 1024
     """Largest payload of a frame. Larger ones delay other streams."""
     fast_frame: int = 1020 * 1024
-    """The same while the connection is fast (see `pace`): a little less than the largest encrypted record."""
+    """The same while the connection is fast (see `yamux.Pace`): a little less than the largest encrypted record."""
     fastest_frame: int = 4 * 1024 * 1024
     """The same while it is four times as fast, so that a frame takes no longer to send."""
     plain_frame: int = 4 * 65519 - HEADER.size

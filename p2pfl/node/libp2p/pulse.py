@@ -1,7 +1,4 @@
-"""The keep-alive of a connection, without I/O. `yamux` asks it, and sends the pings.
-
-A peer that is silent for a while is pinged. If it stays silent after that, it is dead.
-"""
+"""The keep-alive of a connection, without I/O."""
 
 from dataclasses import dataclass
 

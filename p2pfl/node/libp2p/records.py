@@ -7,8 +7,6 @@ The header is authenticated with its record. A record with the rekey bit is the 
 replace the key of that direction after it. If a record cannot be decrypted, the connection ends, and nothing of the
 record is delivered.
 
-`channel` makes the handshake, decides who may connect, and then creates a `Channel`. Above it runs the stream
-multiplexer (`yamux`), which cuts the data of its streams into *frames* and sends these as the plaintext of records.
 All models pass through here, so the code avoids copies, system calls and switches between tasks where it can.
 """
 
@@ -147,7 +145,7 @@ class Channel(BaseSession):
         self._max_plaintext = MAX_PLAINTEXT
 
     def set_fast(self, is_fast: bool) -> None:
-        """Let the kernel queue more unsent data on a fast connection, and less on a slow one; see `pace`."""
+        """Let the kernel queue more unsent data on a fast connection, and less on a slow one; see `yamux.Pace`."""
         if self._socket is not None:
             self._socket.set_fast(is_fast)
 

@@ -1,11 +1,7 @@
-"""A relay, through which members reach peers that cannot be dialed (libp2p specs, relay/circuit-v2.md).
+"""The relay side of circuit relay v2 (libp2p specs, relay/circuit-v2.md).
 
-Such a peer connects to the relay and makes a *reservation*. Another peer, the *source*, then asks the relay for it on a
-stream of the protocol `HOP`. The relay opens a stream of the protocol `STOP` to that *target*, and copies bytes between
-the two streams. Together they are a *circuit*. `circuits.py` has the peers' side.
-
-libp2p's own relay is not used. It stores one circuit per peer, so the end of one circuit closes another, and it ends a
-circuit when a reader pauses for 15 s.
+libp2p's own relay stores one circuit per peer, so the end of one circuit closes another. It also ends a circuit when a
+reader pauses for 15 s.
 """
 
 import contextlib

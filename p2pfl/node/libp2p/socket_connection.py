@@ -1,8 +1,7 @@
-"""One TCP connection: reads and writes its socket, and counts the bytes. `tcp` opens and keeps these connections.
+"""One TCP connection: reads and writes its socket, and counts the bytes.
 
-There are two sets of methods. `read` and `write` are what libp2p expects, and copy their data. `receive_into`,
-`receive_now`, `send_now` and `send_rest` are for our encrypted channel (`records`): they use the caller's memory, and
-those with `now` in their name never wait, and let no other task run.
+`read` and `write` are libp2p's interface, and copy their data. The methods for our channel use the caller's memory;
+those named `*_now` never wait, and let no other task run.
 """
 
 import os

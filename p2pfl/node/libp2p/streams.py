@@ -1,22 +1,11 @@
-"""One stream of a yamux connection: its received data, its two flow-control windows, and how it ends.
+"""One yamux stream: its received data, its two windows, and how it ends.
 
-A stream has two users. The application reads and writes it. The connection (`yamux.py`) reports the frames that arrive
-for it, and sends its data. A *window* is how many bytes may still be sent in one direction (see `frames.py`).
+To save copies and task switches, data goes to the first that is ready: the `taker` callback, the buffer of a task that
+waits in `receive_into`, or a queue.
 
-To save copies and task switches, received data goes to the first of these that is ready for it:
-
-1. the `taker`, a callback that handles small messages without waking the task that reads;
-2. the buffer of a task that waits in `receive_into`;
-3. a queue, for a later read.
-
-A stream ends in one of three ways:
-
-* Both ends close their side. This is a clean end.
-* Either end resets it (`discard`). Unread data is gone.
-* The connection ends (`break_off`). Unread data can still be read. If the peer had closed its side before, the reader
-  sees a clean end.
-
-In the last two cases the stream is *broken*.
+A stream ends cleanly when both ends close their side, and is otherwise *broken*. A reset (`discard`) drops unread data.
+The end of the connection (`break_off`) keeps it, and the reader sees a clean end if the peer had closed its side
+before.
 """
 
 from collections import deque

@@ -1,8 +1,7 @@
 """The TCP sockets below libp2p: connects, listens, and closes all sockets at the end.
 
-`TcpTransport` has all sockets of a host, and a `TcpListener` for each address. Reading and writing is in
-`socket_connection`. An accepted connection is a *stranger* until its handshake has proved who is there; then it is
-*admitted*. The number of strangers is limited in `strangers`, that of admitted connections for each member.
+Anybody can connect, so strangers must neither exhaust this machine nor keep members out. They are limited by source
+address, and admitted connections by member.
 """
 
 import errno

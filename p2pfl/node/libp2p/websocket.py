@@ -1,10 +1,7 @@
-"""Connections that look like web traffic to a firewall: WebSocket (RFC 6455), and TLS below it.
+"""Connections that pass a firewall as web traffic: WebSocket (RFC 6455, by wsproto), optionally over TLS.
 
-Our own encrypted channel runs inside, so it does not matter who ends the TLS connection: the peer itself, or a load
-balancer before it.
-
-`connect` and `accept` stack the layers that an address needs, from the bottom: `SocketStream` (TCP), a proxy's tunnel,
-TLS, `WebSocketStream`. On top, `WebConnection` gives the stack the methods that libp2p expects.
+The layers from the bottom: `SocketStream`, a proxy's tunnel, TLS, `WebSocketStream`, `WebConnection`. The channel runs
+inside, so it does not matter whether the peer or a load balancer terminates TLS.
 """
 
 import ssl

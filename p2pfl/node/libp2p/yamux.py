@@ -1,14 +1,10 @@
-"""Our implementation of the stream multiplexer yamux (`/yamux/1.0.0`): one connection, from its start to its end.
+"""One connection of our stream multiplexer (`/yamux/1.0.0`).
 
-In contrast to libp2p's implementation it enforces flow control, never polls, uses large frames, and detects dead peers.
-The format is in `frames`, and the state of a stream in `streams`. This file opens and removes the streams.
+Unlike libp2p's, it enforces flow control, never polls, uses large frames, and detects dead peers. To bound memory, all
+that a window has beyond its initial size comes from a budget, and returns there when the stream ends. Circuits have a
+budget of their own.
 
-It also sizes their *windows*: how many bytes the other end may send before they are read. Every stream has the small
-initial window of yamux. To bound the memory, anything beyond that is taken from one of two budgets, and returned when
-the stream ends. One budget is for *circuits*, the streams that carry a whole connection through a relay (`widen`). The
-other is for all other streams (`_add_stream` and `share`).
-
-A running connection has three tasks: the `reader`, the `writer`, and the keep-alive. It ends in three steps:
+A connection runs three tasks: reading, writing and the keep-alive. It ends in three steps:
 
 1. `_end_streams` breaks all streams, after a GO_AWAY frame (`_say_goodbye`) or without one (`_fail`).
 2. The reading ends, because the peer closes its end or because `_reading` is cancelled.
