@@ -1,8 +1,8 @@
 """Limits what a neighbor can cost this peer in CPU time and memory.
 
-CPU time is counted as *cost*, in units of one small message, and limited by an `Allowance`. A neighbor over its limit
-is slowed down, not disconnected: this peer stops reading for a while, the flow-control windows fill, and the neighbor
-has to wait before it can send more. Memory is limited by the `ReceiveCredit`, and by deadlines for payloads.
+CPU time is counted as *cost*, in units of one small message, and limited by a token bucket, the `Allowance`. A
+neighbor over its limit is throttled, not disconnected: this peer stops reading, and flow control makes the neighbor
+wait. Memory is limited by the `ReceiveCredit`, and by deadlines for payloads.
 """
 
 from collections.abc import AsyncIterator

@@ -1,14 +1,9 @@
-"""Reads and writes the messages of `p2pfl.core.wire` on *lanes*, the one-way streams between two peers.
+"""Reads and writes the messages of `p2pfl.core.wire` on lanes, and charges the reading to the sender's allowance.
 
     frame = length of the header | header | payload | trailer
 
-The header is the encoded message. Only *bulk* messages, such as a chunk of a model, have a payload. The trailer is the
-payload's digest; newer protocol versions leave it out for some messages (`has_digest`).
-
-Ordinarily each lane has a task that calls the async functions here. Small frames have a fast path without that task:
-`whole_frame` and `first_frame` convert between frames and bytes, and never wait.
-
-Reading costs processor time, which is charged to the sender's `Allowance`. A sender that exceeds it is read slowly.
+The header is the encoded message. The trailer is the payload's digest, which newer protocol versions omit for some
+messages (`has_digest`). `whole_frame` and `first_frame` are the fast path for small frames, and never wait.
 """
 
 import hmac

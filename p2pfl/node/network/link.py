@@ -1,9 +1,4 @@
-"""The state of the link to one neighbor, which `links`, `link_writer` and `link_reader` share.
-
-A link has two *lanes*, one-way streams, in each direction: the control lane carries messages without a payload, the
-bulk lane those with one. The link is *up* while this peer's two outgoing lanes are open and the neighbor's `Hello` has
-arrived. `LinkEvents` is how the protocol hears of all this.
-"""
+"""The state of the link to one neighbor, and the events by which the protocol hears of it."""
 
 from collections import deque
 from typing import NamedTuple, Protocol

@@ -1,13 +1,10 @@
-"""Opens the links to a peer's neighbors, and opens them again when they break. `p2pfl.node.driver` runs this.
+"""Keeps the links to a peer's neighbors up, with exponential backoff, and sends and receives on them.
 
-A *link* is two one-way streams in each direction, called *lanes* (see `transport`). Its state is in `link`;
-`link_writer` sends on it, and `link_reader` receives. This file has one task for each member, which repeats:
+Incoming lanes are always read, so a slow round never blocks a sender. Address records (`Whereabouts`) are stored and
+forwarded here, and do not reach the protocol.
 
-1. Wait until the protocol *seeks* the member, or the member has opened a link by itself.
-2. Connect. The peer with the smaller id dials; the other waits a little, and then dials too.
-3. Open both outgoing lanes, send `Hello`, and wait for the neighbor's `Hello`. Now the link is *up*.
-4. Write queued messages until the link is taken down.
-5. Pause, twice as long after each attempt that did not get the link up.
+Each lane has a task that can handle any message. Waking it costs more than a small message does, so small ones bypass
+it: outgoing between `hold` and `flush`, incoming through `_take_small_messages`.
 """
 
 import random

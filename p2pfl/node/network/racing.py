@@ -1,10 +1,8 @@
 """Connects to a member at the first of its addresses that answers, as in RFC 8305 ("Happy Eyeballs").
 
-Each address has a `Lookup`, which resolves its name, and queues the resulting IP addresses as they arrive. All lookups
-run at once. Each result gets an *attempt*: a connection is opened, and a handshake proves who answers. An attempt
-begins 250 ms after the one before, or as soon as that one fails. So an address that does not react costs a quarter of a
-second, and not the whole time-out. Handshakes wait for each other a little longer, so that usually only one connection
-is made. The first attempt that succeeds cancels the others.
+All names are resolved at once. An attempt begins 250 ms after the one before, or as soon as that one fails, so a dead
+address does not cost the whole timeout. Handshakes are staggered a little more, so that usually only one connection is
+made. The first success cancels the rest.
 """
 
 from collections.abc import Callable, Sequence

@@ -1,7 +1,6 @@
-"""Resolves the name in one address of a member, and hands out the results in the order in which they are best dialed.
+"""Resolves one address of a member, and hands out the results while the lookup still runs.
 
-`racing` runs a `Lookup` for each address, and takes results while the lookup still runs. The order is that of RFC 8305:
-IPv6 and IPv4 in turns, and last the ways through the site's proxy.
+IPv6 and IPv4 alternate, as in RFC 8305. Routes through the site's proxy come last.
 """
 
 import socket

@@ -1,10 +1,6 @@
-"""The network as a running peer needs it, as interfaces.
+"""The interfaces of the network, implemented by `p2pfl.node.libp2p` and, for tests, in memory.
 
-A *lane* is a one-way, ordered byte stream to one authenticated peer. Each peer opens two lanes to each neighbor and
-keeps them: one for control messages and one for bulk data, so that a heartbeat never waits behind a model. If two peers
-dial each other at the same time, both connections can stay.
-
-`p2pfl.node.libp2p` implements these interfaces over libp2p, the tests in memory.
+If two peers dial each other at the same time, both connections can stay.
 """
 
 from collections.abc import Awaitable, Callable, Sequence
