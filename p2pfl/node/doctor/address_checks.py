@@ -1,9 +1,4 @@
-"""The checks that `p2pfl doctor` makes of this member's own addresses.
-
-`peer.toml`, in the member's folder (`Home`), has two lists of multiaddresses such as `/ip4/0.0.0.0/tcp/4001`. The peer
-binds those in `listen`, and other members dial those in `announce`. Each check gives a `Finding`: a topic, a level,
-what was found, and what to do about it.
-"""
+"""Checks this member's own addresses: `listen` and `announce` in `peer.toml`."""
 
 import errno
 import ipaddress

@@ -1,4 +1,4 @@
-"""The doctor's checks of each data set: whether its table opens, and has the columns that its policies list."""
+"""Checks that each dataset opens, and has the columns that its policies list."""
 
 from collections.abc import Iterator, Sequence
 

@@ -1,12 +1,4 @@
-"""`p2pfl doctor`: checks everything that a member needs to take part, and reports one line for each check.
-
-It changes nothing, and sends no data. It first checks this member's folder, its `Home`. Then it *visits* the other
-members: it connects to each, and asks to be dialed back (`probes`, `member_checks`).
-
-The members are listed in the *charter*, their agreement, which is a draft until all have signed. A `Charter` describes
-a single training, which `p2pfl peer` runs. Under any other `BaseCharter`, a member runs `p2pfl serve`: a *standing*
-peer, which stays up and takes jobs.
-"""
+"""Runs all checks: first of this member's folder, then of the other members. It sends none of the member's data."""
 
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -1,11 +1,4 @@
-"""The findings of `p2pfl doctor` about the other members: connections, charters, releases, firewalls and clocks.
-
-The doctor has dialed each member at its addresses (`probes.py`). The `Visit` has an error for each address that failed
-(`failures`), and ends in one of three ways: the member gave its `answers`; it accepted the connection, but then a
-`fault` happened; or there was no connection, and both are None. This file turns visits into lines with advice.
-
-The *charter* is the document with the members' addresses and settings, which all of them sign.
-"""
+"""Turns visits into findings about the other members: connections, charters, releases, firewalls and clocks."""
 
 import statistics
 from collections.abc import Mapping, Sequence

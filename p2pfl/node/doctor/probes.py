@@ -1,7 +1,7 @@
-"""`p2pfl doctor` visits the other members: dials each of them as a peer does, and asks it the doctor's questions.
+"""Visits the other members, dialing them as a peer would.
 
-If no peer of this member runs, the doctor also listens at the peer's addresses. So other members can dial back, and
-their doctors get answers.
+If this member's peer is not running, the doctor also listens at its addresses, so that others can dial back and their
+doctors get answers.
 """
 
 from collections.abc import Callable, Mapping

@@ -1,4 +1,4 @@
-"""The doctor's checks of a member that takes jobs with `p2pfl serve`: its peer, disk, retention time and notices."""
+"""Checks a standing peer: its process, disk space, retention and notifications."""
 
 import stat
 from collections.abc import Iterator

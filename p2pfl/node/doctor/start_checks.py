@@ -1,4 +1,4 @@
-"""The doctor's checks of what a peer opens when it starts: its log, and its endpoint for monitoring."""
+"""Checks what a peer opens when it starts: its log and its monitoring endpoint."""
 
 import os
 from collections.abc import Iterator

@@ -1,8 +1,6 @@
-"""The checks of `p2pfl doctor` for a charter that describes a training: disk space, data, and the trainer.
+"""Checks a charter's training: disk space, data, and a few timed local steps on each device.
 
-The *charter* is the members' signed agreement, `Home` is this member's folder, and each `Finding` is a line of the
-doctor's report. These checks load torch. They write only one thing: if a table is read for the first time, the guesses
-about its format are stored, as a peer would store them (`disk/kept_answers.py`).
+These checks load torch. They write one thing, as a peer would: the dialect of a table that is read for the first time.
 """
 
 import math
