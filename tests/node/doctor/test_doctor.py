@@ -29,7 +29,7 @@ from p2pfl.node.charter.membership import join_charter
 from p2pfl.node.charter.new_charter import draft_charter
 from p2pfl.node.disk.charter_file import CHARTER_FILE, load_charter, save_charter
 from p2pfl.node.disk.home import Home, create_home, open_home
-from p2pfl.node.doctor import step_timing
+from p2pfl.node.doctor import training_checks
 from p2pfl.node.doctor.examine import Report, examine
 from p2pfl.node.doctor.findings import Environment, Finding, Level
 from p2pfl.node.doctor.member_checks import ROUND_BYTES, link_finding, member_findings
@@ -330,7 +330,7 @@ def test_a_step_is_timed_on_each_device_and_copies_count_once(banks: Banks, monk
     monkeypatch.setattr(task_steps, "send", send)
     monkeypatch.setattr(trainer, "assign", assign)
     monkeypatch.setattr(statistics_round, "assign", assign)
-    monkeypatch.setattr(step_timing, "accelerators", lambda: ("meta",))
+    monkeypatch.setattr(training_checks, "accelerators", lambda: ("meta",))
     with OtherDevice():
         findings = banks.findings(replace(Environment(), stopwatch=lambda: sum(spent)), present=False).findings
     (found,) = (finding.what for finding in findings if finding.check == "training")
