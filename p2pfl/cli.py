@@ -12,8 +12,6 @@ from typer.core import TyperGroup, TyperOption
 from p2pfl import __version__
 from p2pfl.commands.addons.study import study_app
 from p2pfl.commands.answering import answering_app
-from p2pfl.commands.changing import changing_app
-from p2pfl.commands.charter import charter_app
 from p2pfl.commands.clean import clean_app
 from p2pfl.commands.common import say
 from p2pfl.commands.consortium import consortium_app
@@ -22,18 +20,20 @@ from p2pfl.commands.curves import curves_app
 from p2pfl.commands.data import data_app
 from p2pfl.commands.demo import EACH, demo_app
 from p2pfl.commands.fetching import fetching_app
-from p2pfl.commands.inviting import inviting_app
-from p2pfl.commands.joining import joining_app
 from p2pfl.commands.lab import lab_app, scenario_app
 from p2pfl.commands.ledger import ledger_app
 from p2pfl.commands.member import member_app
+from p2pfl.commands.membership.changing import changing_app
+from p2pfl.commands.membership.charter import charter_app
+from p2pfl.commands.membership.inviting import inviting_app
+from p2pfl.commands.membership.joining import joining_app
+from p2pfl.commands.membership.signing import signing_app
 from p2pfl.commands.page import page_app
 from p2pfl.commands.privacy import privacy_app
 from p2pfl.commands.replay import replay_app
 from p2pfl.commands.results import results_app
 from p2pfl.commands.scoring import scoring_app
 from p2pfl.commands.service import service_app
-from p2pfl.commands.signing import signing_app
 from p2pfl.commands.suites import suites_app
 from p2pfl.commands.topology import topology_app
 from p2pfl.core.errors import P2pflError

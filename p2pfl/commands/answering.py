@@ -125,7 +125,7 @@ def _job(folder: Path, prefix: str) -> "JobHandle":
 
 def _try_to_close_change(folder: Path, prefix: str, verb: Literal["withdraw", "refuse"], reason: str) -> bool:
     """If `prefix` is the id of a change, withdraw or refuse that change and return True. Else return False."""
-    from p2pfl.commands.proposing_changes import close_change
+    from p2pfl.commands.membership.proposing_changes import close_change
     from p2pfl.node.consortium.client import Consortium
 
     consortium = Consortium(folder)

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from p2pfl.commands.common import MemberFolder, say
-from p2pfl.commands.own_charter import under_present_charter, verify_key
+from p2pfl.commands.membership.own_charter import under_present_charter, verify_key
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.text import counted, quoted
 

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from p2pfl.commands.common import AsJson, CharterFile, ConfigFile, MemberFolder, emit, say
-from p2pfl.commands.new_member import MemberOptions, create_member, with_member_options
+from p2pfl.commands.membership.new_member import MemberOptions, create_member, with_member_options
 from p2pfl.core.errors import InvalidConfig, P2pflError
 from p2pfl.core.text import quoted
 

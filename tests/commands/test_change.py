@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from p2pfl import cli
-from p2pfl.commands.agreeing import join_draft
+from p2pfl.commands.membership.agreeing import join_draft
 from p2pfl.demo.local_federation import free_ports
 from p2pfl.node.charter.change import pending
 from p2pfl.node.charter.drafts import Drafts

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from p2pfl.commands import joining
-from p2pfl.commands.agreeing import join_draft
+from p2pfl.commands.membership import joining
+from p2pfl.commands.membership.agreeing import join_draft
 from p2pfl.core.charter import Charter
 from p2pfl.core.config import PeerConfig
 from p2pfl.demo.credit_tables import write_credits

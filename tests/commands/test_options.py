@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from p2pfl.commands.agreeing import join_draft
+from p2pfl.commands.membership.agreeing import join_draft
 from p2pfl.core.config import PeerConfig
 from p2pfl.core.invitation import Invitation, read_invitation, text_of_mail
 from p2pfl.demo.run import prepare_demo

@@ -5,9 +5,9 @@ from contextlib import suppress
 
 import pytest
 
-from p2pfl.commands.agreeing import join_draft
-from p2pfl.commands.inviting import _invitation
-from p2pfl.commands.proposing_changes import close_change
+from p2pfl.commands.membership.agreeing import join_draft
+from p2pfl.commands.membership.inviting import _invitation
+from p2pfl.commands.membership.proposing_changes import close_change
 from p2pfl.core.charter import ConsortiumCharter
 from p2pfl.core.errors import InvalidConfig, Unreachable
 from p2pfl.crypto.charter.guest_keys import guest_key

@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 from safetensors.numpy import load_file, save_file
 
-from p2pfl.commands.agreeing import join_draft
-from p2pfl.commands.inviting import _invitation
+from p2pfl.commands.membership.agreeing import join_draft
+from p2pfl.commands.membership.inviting import _invitation
 from p2pfl.core.errors import InvalidConfig, TransportError
 from p2pfl.core.machine import StopRequested
 from p2pfl.crypto.charter.guest_keys import guest_key

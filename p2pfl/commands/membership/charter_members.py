@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from p2pfl.commands.agreeing import differences
 from p2pfl.commands.common import AsJson, CharterFile, ConfigFile, charter_file, emit, say
+from p2pfl.commands.membership.agreeing import differences
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.text import quoted
 

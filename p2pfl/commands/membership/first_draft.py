@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import typer
 
 from p2pfl.commands.common import charter_file, say
-from p2pfl.commands.new_member import verify_table, with_table
+from p2pfl.commands.membership.new_member import verify_table, with_table
 from p2pfl.core.errors import InvalidConfig
 
 if TYPE_CHECKING:

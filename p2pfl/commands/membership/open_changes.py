@@ -4,7 +4,7 @@ import time
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from p2pfl.commands.proposing_changes import visit_members
+from p2pfl.commands.membership.proposing_changes import visit_members
 from p2pfl.core.errors import InvalidConfig
 
 if TYPE_CHECKING:

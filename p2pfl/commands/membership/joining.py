@@ -12,16 +12,16 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from p2pfl.commands.agreeing import DAY, Code, Wait, agree, join_draft, say_cautions
 from p2pfl.commands.common import say
-from p2pfl.commands.new_member import (
+from p2pfl.commands.membership.agreeing import DAY, Code, Wait, agree, join_draft, say_cautions
+from p2pfl.commands.membership.new_member import (
     MemberOptions,
     answered,
     open_member,
     verify_table,
     with_member_options,
 )
-from p2pfl.commands.own_charter import is_signed
+from p2pfl.commands.membership.own_charter import is_signed
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.text import counted
 

@@ -13,14 +13,14 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from p2pfl.commands.charter_drafts import drafts_app
-from p2pfl.commands.charter_members import charter_keys, members_app
 from p2pfl.commands.common import (
     AsJson,
     CharterFile,
     emit,
     say,
 )
+from p2pfl.commands.membership.charter_drafts import drafts_app
+from p2pfl.commands.membership.charter_members import charter_keys, members_app
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.text import counted, quoted
 

@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from p2pfl.commands.common import say
-from p2pfl.commands.own_charter import is_in_force
+from p2pfl.commands.membership.own_charter import is_in_force
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.text import quoted
 

@@ -11,16 +11,16 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from p2pfl.commands.agreeing import DAY, Code, Wait, agree, change_at, differences, join_draft, meet
 from p2pfl.commands.common import Changes, MemberFolder, say
-from p2pfl.commands.new_member import (
+from p2pfl.commands.membership.agreeing import DAY, Code, Wait, agree, change_at, differences, join_draft, meet
+from p2pfl.commands.membership.new_member import (
     Announce,
     Listen,
     address_settings,
 )
-from p2pfl.commands.open_changes import change_named, open_changes
-from p2pfl.commands.own_charter import is_in_force, under_present_charter, verify_key
-from p2pfl.commands.proposing_changes import close_change, propose
+from p2pfl.commands.membership.open_changes import change_named, open_changes
+from p2pfl.commands.membership.own_charter import is_in_force, under_present_charter, verify_key
+from p2pfl.commands.membership.proposing_changes import close_change, propose
 from p2pfl.core.errors import InvalidConfig
 
 if TYPE_CHECKING:

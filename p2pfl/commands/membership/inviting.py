@@ -15,12 +15,12 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from p2pfl.commands.agreeing import DAY, Code, Wait, agree, join_draft, say_cautions
 from p2pfl.commands.common import Changes, EpsilonOption, say
-from p2pfl.commands.first_draft import JOIN_AGAIN, DraftOptions, first_draft
-from p2pfl.commands.new_member import MemberOptions, open_member, with_member_options
-from p2pfl.commands.own_charter import is_in_force, under_present_charter, verify_key
-from p2pfl.commands.proposing_changes import propose
+from p2pfl.commands.membership.agreeing import DAY, Code, Wait, agree, join_draft, say_cautions
+from p2pfl.commands.membership.first_draft import JOIN_AGAIN, DraftOptions, first_draft
+from p2pfl.commands.membership.new_member import MemberOptions, open_member, with_member_options
+from p2pfl.commands.membership.own_charter import is_in_force, under_present_charter, verify_key
+from p2pfl.commands.membership.proposing_changes import propose
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.text import quoted
 

@@ -11,10 +11,10 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from p2pfl.commands.agreeing import DAY, Code, Wait, change_at, compare_and_sign, join_draft, meet
 from p2pfl.commands.common import MemberFolder, say
-from p2pfl.commands.open_changes import change_named, open_changes
-from p2pfl.commands.own_charter import is_in_force, under_present_charter, verify_key
+from p2pfl.commands.membership.agreeing import DAY, Code, Wait, change_at, compare_and_sign, join_draft, meet
+from p2pfl.commands.membership.open_changes import change_named, open_changes
+from p2pfl.commands.membership.own_charter import is_in_force, under_present_charter, verify_key
 from p2pfl.core.errors import InvalidConfig
 
 if TYPE_CHECKING:

@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from p2pfl.commands.charter_members import say_removed
 from p2pfl.commands.common import (
     MASKS_HELP,
     SUITES_HELP,
@@ -26,6 +25,7 @@ from p2pfl.commands.common import (
     data_of,
     say,
 )
+from p2pfl.commands.membership.charter_members import say_removed
 from p2pfl.commands.reading import READ_HINT, ReadAnswers, answers_of
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.text import quoted
