@@ -30,7 +30,7 @@ class Request:
     """What a proposer asks for.
 
     Attributes:
-        kind: its name in `KINDS`.
+        kind: its name in `kind_names()`.
         values: the job's file, or the command's options, without the keys that all kinds have.
         beside: the folder in which to look for files that `values` names.
         files: an empty folder. All plain files that `Kind.draft` writes there go to the invited members.
@@ -67,7 +67,7 @@ class Job(Generic[AnyCharter]):
 
     Attributes:
         id: the hash of its proposal, in hexadecimal.
-        kind: its name in `KINDS`.
+        kind: its name in `kind_names()`.
         charter: before the start, a draft with all who are invited; after it, with those who take part.
         proposer: the name of the member that proposed it. It always takes part.
         min_members: the fewest members with which it can run; after the start, their number.
@@ -104,7 +104,7 @@ class EarlierJob:
 
     Attributes:
         id: the hash of its proposal.
-        kind: its name in `KINDS`.
+        kind: its name in `kind_names()`.
         datasets: its members, each with its own name for the data set that it gave.
         is_own: whether this member has signed it. If not, its folder may not exist.
         folder: its folder at this member.
