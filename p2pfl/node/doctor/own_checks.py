@@ -1,8 +1,4 @@
-"""The doctor's checks of this member's installation, its keys and its charter. They need no other member.
-
-The *charter* is the file with the federation's terms and members. It is a *draft* until all members have joined and
-signed it, and is then *in force*. Each check gives `Finding`s, which are the lines that `p2pfl doctor` prints.
-"""
+"""Checks this member's installation, keys and charter, without the network."""
 
 import platform
 import stat

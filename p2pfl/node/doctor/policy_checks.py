@@ -1,8 +1,4 @@
-"""The checks of `p2pfl doctor` for data sets and policies: whether they protect what their operator expects.
-
-Both are set in a member's `peer.toml`. A *data set* is data that jobs may use, with limits such as the privacy budget
-`epsilon`. A *policy* is a rule by which the peer approves jobs without asking a person.
-"""
+"""Checks that datasets and policies protect what their operator expects."""
 
 from collections.abc import Iterator
 
