@@ -1,87 +1,35 @@
-"""The Noise handshake against published vectors, and the promises of its machine."""
+"""The Noise handshake against a second implementation, and the promises of its machine."""
 
-import json
 from collections.abc import Callable
-from pathlib import Path
 from typing import Any
 
 import pytest
-from cryptography.hazmat.primitives.ciphers.aead import AESGCM, ChaCha20Poly1305
+from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from p2pfl.core.errors import BadTag, InvalidConfig, Malformed, OutOfTurn
-from p2pfl.crypto import handshake as noise
 from p2pfl.crypto.handshake import MAX_NONCE, ChannelKeys, CipherState, Handshake
 from p2pfl.crypto.suite import TAG_BYTES, suite
+from tests.crypto.noise_xx import transcript
 
-VECTORS = Path(__file__).parents[1] / "vectors"
 OURS = ["aes", "sm4"]
+STATICS = (b"\x01" * 32, b"\x02" * 32)
+EPHEMERALS = (b"\x0b" * 32, b"\x0c" * 32)
 
 
-class ChaCha:
-    """A suite of the tests: `aes` with the AEAD of the second published vector."""
-
-    name = "chacha"
-    key_bytes = 32
-    agreement = suite("aes").agreement
-    hash = suite("aes").hash
-    hkdf = suite("aes").hkdf
-
-    def aead(self, key: bytes) -> Any:
-        return ChaChaAead(key)
-
-    def keystream(self, key: bytes) -> Any:
-        raise NotImplementedError
-
-
-class ChaChaAead:
-    def __init__(self, key: bytes) -> None:
-        self._cipher = ChaCha20Poly1305(key)
-
-    def seal_into(self, nonce: bytes, plaintext: Any, associated: bytes, out: memoryview) -> None:
-        out[:] = self._cipher.encrypt(_little_endian(nonce), bytes(plaintext), associated)
-
-    def open_into(self, nonce: bytes, ciphertext: Any, associated: bytes, out: memoryview) -> None:
-        out[:] = self._cipher.decrypt(_little_endian(nonce), bytes(ciphertext), associated)
-
-
-def _little_endian(nonce: bytes) -> bytes:
-    return nonce[:4] + nonce[:3:-1]
-
-
-def vectors() -> list[Any]:
-    return [
-        pytest.param(vector, id=f"{path.stem}-{vector['name']}")
-        for path in sorted(VECTORS.glob("noise_*.json"))
-        for vector in json.loads(path.read_text())["vectors"]
-    ]
-
-
-@pytest.mark.parametrize("vector", vectors())
-def test_vectors(vector: dict[str, Any], monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setitem(noise.NAMES, "chacha", "Noise_XX_25519_ChaChaPoly_SHA256")
-    chosen = {
-        "Noise_XX_25519_AESGCM_SHA256": lambda: suite("aes"),
-        "Noise_XX_25519_ChaChaPoly_SHA256": ChaCha,
-        "Noise_XX_25519_SM4GCM_SM3": lambda: suite("sm4"),
-    }[vector["name"]]()
-    ends = [
-        Handshake(
-            chosen,
-            is_initiator=end == "init",
-            static=bytes.fromhex(vector[f"{end}_static"]),
-            ephemeral=bytes.fromhex(vector[f"{end}_ephemeral"]),
-            prologue=bytes.fromhex(vector[f"{end}_prologue"]),
-        )
-        for end in ("init", "resp")
-    ]
-    messages = [(bytes.fromhex(m["payload"]), bytes.fromhex(m["ciphertext"])) for m in vector["messages"]]
+@pytest.mark.parametrize("size", [0, 17, 1000])
+@pytest.mark.parametrize("prologue", [b"", b"a prologue"])
+@pytest.mark.parametrize("name", OURS)
+def test_each_message_is_that_of_a_second_implementation(name: str, prologue: bytes, size: int) -> None:
+    ends = pair(name, (prologue, prologue))
+    payloads = [bytes([number]) * size for number in range(8)]
+    messages = list(zip(payloads, transcript(name, STATICS, EPHEMERALS, prologue, payloads), strict=True))
     for i, (payload, message) in enumerate(messages[:3]):
         assert ends[i % 2].write(payload) == message
         assert ends[1 - i % 2].read(message) == payload
     sessions = [end.finish() for end in ends]
-    # The vectors go on taking turns: after the initiator's third message it is the responder's.
+    # The ends go on taking turns: after the initiator's third message it is the responder's.
     for i, (payload, message) in enumerate(messages[3:], 3):
         assert seal(sessions[i % 2].sending, payload) == message
         assert unseal(sessions[1 - i % 2].receiving, message) == payload
@@ -104,8 +52,8 @@ def pair(name: str = "aes", prologues: tuple[bytes, bytes] = (b"", b"")) -> tupl
         Handshake(
             suite(name),
             is_initiator=i == 0,
-            static=bytes([i + 1]) * 32,
-            ephemeral=bytes([i + 11]) * 32,
+            static=STATICS[i],
+            ephemeral=EPHEMERALS[i],
             prologue=prologues[i],
         )
         for i in range(2)

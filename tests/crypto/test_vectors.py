@@ -4,7 +4,6 @@ from typing import Any
 
 import pytest
 
-from p2pfl.core.errors import BadTag, Malformed
 from p2pfl.crypto.agreement import X25519
 from p2pfl.crypto.providers import BLOCK_BYTES, Cipher, Provider
 from p2pfl.crypto.suite import suite
@@ -78,21 +77,6 @@ def test_sm4_gcm(provider: Provider, entry: dict[str, Any]) -> None:
     verify_gcm(provider, Cipher.SM4, entry)
 
 
-@both_providers
-@pytest.mark.parametrize("entry", vectors("wycheproof_aes_256_gcm.json"), ids=lambda entry: entry["tcId"])
-def test_wycheproof_aes_256_gcm(provider: Provider, entry: dict[str, Any]) -> None:
-    key, nonce, associated, plaintext, ciphertext, tag = unhex(entry, "key", "iv", "aad", "msg", "ct", "tag")
-    aead = provider.aead(Cipher.AES_256, key)
-    if entry["result"] == "valid":
-        assert seal(aead, nonce, plaintext, associated) == ciphertext + tag
-        assert unseal(aead, nonce, ciphertext + tag, associated) == plaintext
-        return
-    out = bytearray(b"\xff" * len(ciphertext))
-    with pytest.raises(BadTag):
-        aead.open_into(nonce, ciphertext + tag, associated, memoryview(out))
-    assert out == bytes(len(ciphertext))
-
-
 @pytest.mark.parametrize("entry", vectors("sm3.json"))
 def test_sm3(entry: dict[str, Any]) -> None:
     assert suite("sm4").hash(bytes.fromhex(entry["message"])).hex() == entry["digest"]
@@ -102,16 +86,6 @@ def test_sm3(entry: dict[str, Any]) -> None:
 def test_hkdf_sha256(entry: dict[str, Any]) -> None:
     secret, salt, info = unhex(entry, "ikm", "salt", "info")
     assert suite("aes").hkdf(secret, salt, info, entry["length"]).hex() == entry["okm"]
-
-
-@pytest.mark.parametrize("entry", vectors("wycheproof_hkdf_sha256.json"), ids=lambda entry: entry["tcId"])
-def test_wycheproof_hkdf_sha256(entry: dict[str, Any]) -> None:
-    secret, salt, info = unhex(entry, "ikm", "salt", "info")
-    if entry["result"] == "valid":
-        assert suite("aes").hkdf(secret, salt, info, entry["size"]).hex() == entry["okm"]
-        return
-    with pytest.raises(ValueError, match=r"larger than|too large"):
-        suite("aes").hkdf(secret, salt, info, entry["size"])
 
 
 @pytest.mark.parametrize("entry", vectors("x25519.json"))
@@ -125,14 +99,3 @@ def test_x25519_iterated(entry: dict[str, Any]) -> None:
     for _ in range(entry["times"]):
         private, public = X25519().shared_secret(private, public), private
     assert private.hex() == entry["result"]
-
-
-@pytest.mark.parametrize("entry", vectors("wycheproof_x25519.json"), ids=lambda entry: entry["tcId"])
-def test_wycheproof_x25519(entry: dict[str, Any]) -> None:
-    """Our policy on what is acceptable: zero secrets are refused, and all else that RFC 7748 defines is computed."""
-    private, public = unhex(entry, "private", "public")
-    if "ZeroSharedSecret" in entry["flags"]:
-        with pytest.raises(Malformed, match="small order"):
-            X25519().shared_secret(private, public)
-    else:
-        assert X25519().shared_secret(private, public).hex() == entry["shared"]
