@@ -2,7 +2,9 @@
 # make test   everything that is checked before a change lands, in 10 to 15 minutes on two cores
 # make check  the fast part of that: format, lint, types, imports
 # make test-protocol  all cases of the simulated protocols; run it after a change in gossip/ or crypto/
-# make test-long  all that `test` and `test-protocol` leave out: the handbook's commands, the rehearsal, other frameworks
+# make test-addons  the long tests of studies and vertical learning; run it if they or what they import change
+# make test-accountants  compare the privacy code with dp-accounting and OpenDP, in an environment of their own
+# make test-long  all other long tests: the handbook's commands, the rehearsal, other frameworks
 # make coverage  the lines and branches that the quick tests do not reach; ARGS=tests/studies for a part
 # make guards switch off one guard of the protocol after another, and name those that no quick test needs
 # make fuzz   feed the decoders of what strangers send with nonsense, until stopped or for FUZZ_SECONDS
@@ -22,7 +24,7 @@ STAMP := $(VENV)/.installed
 export PIP_EXTRA_INDEX_URL
 export PIP_DISABLE_PIP_VERSION_CHECK = 1
 
-.PHONY: demo docs docs-packages rehearsal test test-side-by-side test-protocol test-long test-gpu coverage guards check fingerprint fuzz soak matrix bench venv clean interop-packages table-packages
+.PHONY: demo docs docs-packages rehearsal test test-side-by-side test-protocol test-addons test-accountants test-long test-gpu coverage guards check fingerprint fuzz soak matrix bench venv clean interop-packages table-packages
 .DEFAULT_GOAL := demo
 
 venv: $(STAMP)
@@ -59,7 +61,7 @@ check: venv
 
 # tests/README.md says which tests run where.
 # Tests start dozens of processes. Without stored bytecode, each of them compiles the package again.
-test test-protocol test-long: export PYTHONDONTWRITEBYTECODE =
+test test-protocol test-addons test-accountants test-long: export PYTHONDONTWRITEBYTECODE =
 test: venv
 	@$(MAKE) --no-print-directory -j 2 check test-side-by-side
 	$(BIN)/python -m pytest -m "alone and not long" $$(grep -rl --include='test_*.py' mark.alone tests)
@@ -68,15 +70,26 @@ test-side-by-side: venv
 	$(BIN)/python -m pytest -m "not alone and not long" -n 2 --dist worksteal
 
 PROTOCOL := tests/gossip tests/crypto tests/simulation
-NOT_PROTOCOL := $(addprefix --ignore=,$(PROTOCOL))
+ADDONS := $(wildcard tests/studies tests/vertical tests/mpc)
+OTHERS := $(addprefix --ignore=,$(PROTOCOL) $(ADDONS))
 
 test-protocol: venv
 	$(BIN)/python -m pytest -m "not alone" -n 2 --dist worksteal --timeout 900 $(PROTOCOL)
 	$(BIN)/python -m pytest -m alone $(PROTOCOL)
 
+# None of these is marked `alone`.
+test-addons: venv table-packages
+	$(BIN)/python -m pytest -m long -n 2 --dist worksteal --timeout 900 $(ADDONS)
+
+# The import comes first, because the tests would skip a package that is broken.
+test-accountants: venv
+	$(BIN)/python -m tests.environments accountants -c "import dp_accounting, opendp.prelude"
+	$(BIN)/python -m tests.environments accountants -m pytest -m "not long" $(ARGS) \
+	    tests/core/test_privacy.py tests/studies/noisy/test_opendp.py
+
 test-long: venv docs-packages interop-packages table-packages
-	$(BIN)/python -m pytest -m "long and not alone" -n 2 --dist worksteal --timeout 900 $(NOT_PROTOCOL)
-	$(BIN)/python -m pytest -m "long and alone" $(NOT_PROTOCOL)
+	$(BIN)/python -m pytest -m "long and not alone" -n 2 --dist worksteal --timeout 900 $(OTHERS)
+	$(BIN)/python -m pytest -m "long and alone" $(OTHERS)
 
 # Traced code is slower, so tests get more time. The report comes also if a test fails.
 coverage: venv

@@ -2,6 +2,7 @@
 
 They lie in build/environments, or in the folder that P2PFL_TEST_ENVIRONMENTS names, and are made when first needed.
 Whatever such an environment lacks, it takes from this one: p2pfl, torch and pytest.
+`python -m tests.environments NAME ARGUMENT...` runs Python in one.
 """
 
 import os
@@ -14,7 +15,12 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[1]
 TENSORFLOW = "tensorflow-cpu" if platform.machine() == "x86_64" else "tensorflow"
-PACKAGES = {"jax": ["jax", "flax", "optax", "keras"], "flwr": ["flwr"], "tensorflow": [TENSORFLOW, "keras"]}
+PACKAGES = {
+    "jax": ["jax", "flax", "optax", "keras"],
+    "flwr": ["flwr"],
+    "tensorflow": [TENSORFLOW, "keras"],
+    "accountants": ["dp-accounting", "opendp"],
+}
 
 
 def python_with(name):
@@ -29,3 +35,7 @@ def python_with(name):
     ours = [str(ROOT), *(path for path in sys.path if path.endswith("site-packages"))]
     Path(sysconfig.get_path("purelib", "venv", {"base": folder}), "p2pfl.pth").write_text("\n".join(ours) + "\n")
     return python
+
+
+if __name__ == "__main__":
+    sys.exit(subprocess.call([python_with(sys.argv[1]), *sys.argv[2:]]))
