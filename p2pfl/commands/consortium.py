@@ -89,6 +89,9 @@ def propose(
     continues: Annotated[
         str | None, typer.Option("--continue", metavar="JOB", help="Begin with the model of this finished training.")
     ] = None,
+    unfinished: Annotated[
+        bool, typer.Option("--unfinished", help="With --continue: take the last average of a training that failed.")
+    ] = False,
     like: Annotated[
         str | None, typer.Option(metavar="JOB", help="Propose this job again. Other options say what is to differ.")
     ] = None,
@@ -132,6 +135,7 @@ def propose(
         tell=tell,
         settings=settings,
         like=like,
+        unfinished=unfinished,
     )
     if not as_json:
         show_proposed(job)

@@ -237,6 +237,13 @@ def export(
     passport: Annotated[
         bool, typer.Option("--passport", help="With --job: also write who approved the job, and who names this model.")
     ] = False,
+    *,
+    unfinished: Annotated[
+        bool, typer.Option("--unfinished", help="If the training has failed or was stopped, write its last average.")
+    ] = False,
+    best: Annotated[
+        bool, typer.Option("--best", help="Write the model with the lowest loss on this member's held-out data.")
+    ] = False,
 ) -> None:
     """Save a run's model for other programs: as safetensors for PyTorch, or as ONNX with its preprocessing."""
     from p2pfl.models.opening import open_model
@@ -244,7 +251,9 @@ def export(
     handle = chosen_job(run, job)
     if passport and (handle is None or finetuned):
         raise InvalidConfig("--passport is for the model that a job's members name; add --job, and not --finetuned")
-    for line in open_model(run, handle, member, finetuned=finetuned).export(output):
+    if (passport or finetuned) and (unfinished or best):
+        raise InvalidConfig("--passport and --finetuned are for a final model; remove them, or --unfinished and --best")
+    for line in open_model(run, handle, member, finetuned=finetuned, unfinished=unfinished, best=best).export(output):
         say(line)
     if passport and handle is not None:
         write_passport(handle, output)

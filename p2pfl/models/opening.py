@@ -3,6 +3,7 @@
 # Each kind of model is imported only when it is opened: that of a training loads torch, which takes seconds.
 # ruff: noqa: PLC0415
 
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -12,9 +13,18 @@ from p2pfl.node.jobs.kind import Family, family_of, kind_of_family
 
 if TYPE_CHECKING:
     from p2pfl.node.consortium.client import JobHandle
+    from p2pfl.report.trained_model import TrainedModel
 
 
-def open_model(run: Path, job: "JobHandle | None", member: str | None = None, *, finetuned: bool = False) -> Model:
+def open_model(
+    run: Path,
+    job: "JobHandle | None",
+    member: str | None = None,
+    *,
+    finetuned: bool = False,
+    unfinished: bool = False,
+    best: bool = False,
+) -> Model:
     """Return the model of a job, or else the one in `run`.
 
     Args:
@@ -22,15 +32,21 @@ def open_model(run: Path, job: "JobHandle | None", member: str | None = None, *,
         job: a job of the member in `run`, or None.
         member: whose model of a training; by default that of the first member that finished.
         finetuned: take a training's fine-tuned model, and not the common one.
+        unfinished: take the last average of a training that did not finish.
+        best: take the model of a training that was best on the member's held-out data.
 
     Raises:
-        InvalidConfig: there is no such model, or `member` or `finetuned` is given for what is no training.
+        InvalidConfig: there is no such model, or an option is given for what is no training.
     """
     family = _family(run, job)
     if family is Family.TRAINING:
-        return _open_training(training_folder(run, job), member, finetuned=finetuned)
-    if member or finetuned:
-        option = "--member" if member else "--finetuned"
+        from p2pfl.report.trained_model import load_trained
+
+        folder = training_folder(run, job, unfinished=unfinished)
+        trained = load_trained(folder, member, finetuned=finetuned, unfinished=unfinished, best=best)
+        return _open_training(trained if job is None else replace(trained, stated=job.figures()))
+    options = {"--member": member, "--finetuned": finetuned, "--unfinished": unfinished, "--best": best}
+    if option := next((name for name, value in options.items() if value), None):
         raise InvalidConfig(f"{option} applies only to a training, and this is a {family.value}; leave it out")
     model: Model = kind_of_family(family).open_model(run if job is None else job.finished())
     return model
@@ -41,7 +57,7 @@ def is_study(run: Path, job: "JobHandle | None") -> bool:
     return _family(run, job) is Family.STUDY
 
 
-def training_folder(run: Path, job: "JobHandle | None") -> Path:
+def training_folder(run: Path, job: "JobHandle | None", *, unfinished: bool = False) -> Path:
     """Return the folder of a training: that of `job`, or without a job `run` itself.
 
     Raises:
@@ -53,7 +69,8 @@ def training_folder(run: Path, job: "JobHandle | None") -> Path:
         raise InvalidConfig(f"job {job.id[:8]} is of the kind {job.kind}; this command needs a training")
     from p2pfl.node.jobs.training.job import home_of
 
-    return home_of(job.finished()).path
+    failed = job.unfinished() if unfinished else None
+    return home_of(failed or job.finished()).path
 
 
 def _family(run: Path, job: "JobHandle | None") -> Family:
@@ -79,12 +96,10 @@ def _family_of_files(run: Path) -> Family:
     return Family.STUDY if run.suffix == ".json" or is_result_folder else Family.TRAINING
 
 
-def _open_training(folder: Path, member: str | None, *, finetuned: bool) -> Model:
+def _open_training(trained: "TrainedModel") -> Model:
     from p2pfl.models.network_model import NetworkModel
     from p2pfl.models.task_model import TaskModel
-    from p2pfl.report.trained_model import load_trained
 
-    trained = load_trained(folder, member, finetuned=finetuned)
     if trained.table is None:
         return TaskModel(trained)
     return TableModelAdapter(NetworkModel(trained, trained.table))

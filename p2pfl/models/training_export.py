@@ -12,6 +12,7 @@ from p2pfl.learning.loading.weights import unwrapped
 from p2pfl.learning.starting_point import CARRIED, FILE, carried_by, write_files
 from p2pfl.learning.vector import save_model
 from p2pfl.node.disk.charter_check import CREATED_FOR, purpose_of
+from p2pfl.node.jobs.training.participation import participation_in
 from p2pfl.report.peer_run import PeerRun
 from p2pfl.report.trained_model import TrainedModel, metadata_of
 
@@ -44,9 +45,18 @@ def export_lines(path: Path, trained: TrainedModel) -> list[str]:
     member = trained.peer.name
     if trained.is_finetuned:
         return [f"{path}: the fine-tuned model of {member}"]
-    if warning := _warning(trained.peer):
-        return [f"{path}: the model of {member}", f"warning: {warning}"]
-    return [f"{path}: the model of {member}, within the tolerance of all others"]
+    origin = trained.origin
+    is_last = "unfinished" not in origin and "best_rounds" not in origin
+    if warning := _warning(trained.peer) if is_last else printable(origin["warning"]):
+        lines = [f"{path}: the model of {member}", f"warning: {warning}"]
+    else:
+        lines = [f"{path}: the model of {member}, within the tolerance of all others"]
+    until = None if is_last else int(origin.get("best_rounds") or origin["rounds"])
+    is_done = trained.peer.outcome.kind == "done"
+    participation = participation_in(trained.peer.home.run_path, trained.stated, is_done=is_done, until=until)
+    if participation is not None:
+        lines += [*participation.lines(), *(f"warning: {each}" for each in participation.warnings)]
+    return lines
 
 
 def _warning(peer: PeerRun) -> str:

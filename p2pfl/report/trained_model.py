@@ -5,18 +5,24 @@ signed agreement, the *charter*, builds the network and reads the data. *Held-ou
 """
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
+from safetensors.numpy import load_file
 from torch import nn
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.table_terms import TableTerms
+from p2pfl.core.text import counted
 from p2pfl.learning.task import Data, LoopTask, Task, make_model, read_data
 from p2pfl.learning.tasks.tabular import Tabular
-from p2pfl.learning.vector import load_model
-from p2pfl.node.disk.run_files import MODEL_FILE
+from p2pfl.learning.vector import assign, flatten, load_model
+from p2pfl.node.disk.run_files import BEST_FILE, MODEL_FILE
+from p2pfl.node.disk.start_file import metadata_in
 from p2pfl.node.jobs.training.kept_split import for_measuring
+from p2pfl.node.jobs.training.participation import Figures
+from p2pfl.node.jobs.training.round_log import Facts, read_log
+from p2pfl.node.jobs.training.unfinished import may_have_average, write_unfinished
 from p2pfl.report.peer_run import PeerRun, task_of
 from p2pfl.report.run_folder import Run, open_run
 
@@ -35,6 +41,7 @@ class TrainedModel:
         model: the model, with its trained parameters.
         origin: the metadata of its file.
         is_finetuned: whether it is the member's fine-tuned model, and not the common one.
+        stated: in a job, what each member has published at its end.
     """
 
     run: Run
@@ -43,6 +50,7 @@ class TrainedModel:
     model: nn.Module
     origin: Mapping[str, str] = field(default_factory=dict)
     is_finetuned: bool = False
+    stated: Mapping[str, Figures] = field(default_factory=dict)
 
     @property
     def table(self) -> TableTerms | None:
@@ -107,28 +115,70 @@ def choose_peer(run: Run, member: str | None) -> PeerRun:
     with_model = [peer for peer in candidates if peer.model is not None]
     if not with_model:
         ends = ", ".join(f"{peer.name} ({peer.outcome.kind})" for peer in candidates)
-        raise InvalidConfig(f"{run.path}: has no trained model: {ends}; let the run finish, or choose another run")
+        advice = "let the run finish, or choose another run"
+        if any(peer.outcome.kind != "running" and may_have_average(peer.home.run_path) for peer in candidates):
+            advice += "; p2pfl export --unfinished takes its last average"
+        raise InvalidConfig(f"{run.path}: has no trained model: {ends}; {advice}")
     # Prefer a model that is known to match the others' models, then one whose peer has finished, then the first.
     return max(with_model, key=lambda peer: (peer.outcome.agreed, peer.outcome.kind == "done"))
 
 
-def load_trained(path: Path, member: str | None, *, finetuned: bool = False) -> TrainedModel:
+def load_trained(
+    path: Path, member: str | None, *, finetuned: bool = False, unfinished: bool = False, best: bool = False
+) -> TrainedModel:
     """Load a member's model, or its `finetuned` one, from the folder of a run, or from its own folder.
+
+    `unfinished` takes the last average if no member has finished. `best` takes the best model on the held-out data.
 
     Raises:
         InvalidConfig: there is no such run, member or model.
     """
     run = open_run(path)
-    peer = choose_peer(run, member)
+    candidates = peers_named(run, member)
+    if unfinished and all(peer.outcome.kind != "done" for peer in candidates):
+        peer = max(candidates, key=lambda peer: peer.outcome.rounds)
+        file = write_unfinished(peer.home)
+    else:
+        peer = choose_peer(run, member)
+        file = peer.home.run_path / MODEL_FILE
     task = task_of(run.federation, peer.home)
     model = make_model(task)
     if not finetuned:
-        return TrainedModel(run, peer, task, model, origin=load_model(peer.home.run_path / MODEL_FILE, model))
+        trained = TrainedModel(run, peer, task, model, origin=load_model(file, model))
+        return _with_best(trained) if best else trained
     file = peer.home.run_path / FINETUNED_FILE
     origin = load_model(file, model) if file.exists() else {}
     if origin.get("charter") != run.charter.hash().hex():
         raise InvalidConfig(f"{run.path}: {peer.name} has no fine-tuned model under this charter; run p2pfl finetune")
     return TrainedModel(run, peer, task, model, origin, is_finetuned=True)
+
+
+def _with_best(trained: TrainedModel) -> TrainedModel:
+    """Load the member's best model into `trained.model`, and return that with its origin."""
+    path = trained.peer.home.run_path / BEST_FILE
+    about = metadata_in(path)
+    if not about:
+        raise InvalidConfig(
+            f"{path}: is missing or damaged; only a held-out loss gives a best model, for which a script passes "
+            "evaluate= to p2pfl.join; export without --best"
+        )
+    vector = load_file(path)["model"]
+    if vector.shape != flatten(trained.model).shape:
+        raise InvalidConfig(f"{path}: does not fit this training's model; export without --best")
+    assign(trained.model, vector)
+    is_carried = about["charter"] != trained.run.charter.hash().hex()
+    rounds = 0 if is_carried else int(about["rounds"])
+    which = "of an earlier job or version" if is_carried else f"after {counted(rounds, 'round')}"
+    warning = f"this is the model {which}, the best of those that this member evaluated; others may have another"
+    header, log = read_log(path.parent)
+    if header is not None and 0 < rounds < header.rounds:
+        was_averaged = log.get(rounds - 1, Facts()).present >> header.members.index(header.member) & 1
+        if not was_averaged:
+            warning += "; it may hold local training of this member that was never averaged"
+    origin = {"best_rounds": str(rounds), "warning": warning}
+    if "unfinished" in trained.origin:
+        origin |= {"unfinished": "true", "rounds": trained.origin["rounds"], "warning": f"unfinished: {warning}"}
+    return replace(trained, origin=origin)
 
 
 def metadata_of(trained: TrainedModel) -> dict[str, str]:
@@ -137,6 +187,8 @@ def metadata_of(trained: TrainedModel) -> dict[str, str]:
     from_file = {
         key: trained.origin[key] for key in ("contributors", "best_rounds", "warning") if key in trained.origin
     }
+    if "unfinished" in trained.origin:
+        from_file |= {"unfinished": "true", "rounds": trained.origin["rounds"]}
     return {
         "charter": charter.hash().hex(),
         "task": charter.task.source,

@@ -76,6 +76,7 @@ def job_screen(visit: Visit, status: int = 200, **more: Any) -> Response:
         "signers": _signer_count(entries, view),
         "log": _log(entries, JobFolder.of(file.home, job.id)),
         "people": file.people(),
+        "participation": job.participation(),
     }
     # A live page reloads itself. That would take an error away, or empty a form that is being filled.
     has_form = view.waits_for_you and details.verdict is not None

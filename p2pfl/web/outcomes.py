@@ -128,6 +128,9 @@ def of_training(job: JobHandle, own_job: OwnJob[Any]) -> Outcome:
         outcome.exported.append(model)
         outcome.files[model.name] = model
     outcome.warnings += result_warnings(own_job.folder / RUN_FOLDER)
+    if (participation := job.participation()) is not None:
+        outcome.warnings += participation.warnings
+        outcome.notes += participation.notes
     if any(label == METRICS["auc"] for _, label in outcome.figures):
         outcome.notes.append("An AUC of 0.5 is guessing, and 1 is perfect.")
     outcome.notes.append(

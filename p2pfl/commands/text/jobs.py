@@ -19,7 +19,9 @@ from p2pfl.node.consortium.client import Consortium, JobHandle
 from p2pfl.node.consortium.job_folder import JobFolder
 from p2pfl.node.consortium.views import SHORT, JobView, first_job_views, job_views
 from p2pfl.node.disk.data_digests import notes_on_change, warnings_on_starts
+from p2pfl.node.disk.run_files import RUN_FOLDER
 from p2pfl.node.jobs.kind_outputs import Summary
+from p2pfl.node.jobs.training.unfinished import may_have_average
 from p2pfl.node.monitoring.advice import script_step
 
 HEADINGS = ("it reads", "it sends", "others learn", "noise", "code", "who takes part")
@@ -30,9 +32,9 @@ TITLE_SHOWN = 40
 """The most characters of a title in the list."""
 
 
-def summary_lines(summary: Summary) -> list[str]:
+def summary_lines(summary: Summary, headings: tuple[str, ...] = HEADINGS) -> list[str]:
     """Return the lines of a summary, each with its heading."""
-    return [f"  {f'{name}:':16}{' '.join(text.split())}" for name, text in zip(HEADINGS, summary, strict=True)]
+    return [f"  {f'{name}:':16}{' '.join(text.split())}" for name, text in zip(headings, summary, strict=True)]
 
 
 def terms_lines(job: JobHandle) -> list[str]:
@@ -68,7 +70,7 @@ def list_jobs(consortium: Consortium, *, every: bool) -> list[str]:
     for view in views:
         title = " ".join(view.title.split())
         title = title if len(title) <= TITLE_SHOWN else f"{title[: TITLE_SHOWN - 1]}…"
-        rows.append((view.id[:SHORT], view.kind, view.state.value, view.proposer, title, _status(view)))
+        rows.append((view.id[:SHORT], view.kind, view.state.value, view.proposer, title, _status(consortium, view)))
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     lines = ["  ".join(map(str.ljust, row, widths)).rstrip() for row in rows] if views else ["no jobs yet"]
     if not_shown := len(file.ledger.proposals()) - len(views):
@@ -80,7 +82,11 @@ def list_jobs(consortium: Consortium, *, every: bool) -> list[str]:
     return lines if views else [*lines, f"next: p2pfl propose {folder} --target COLUMN"]
 
 
-def _status(view: JobView) -> str:
+def _status(consortium: Consortium, view: JobView) -> str:
+    if view.kind == "training" and view.state is State.DONE:
+        participation = JobHandle(consortium, view.id).participation()
+        if participation is not None and participation.warnings:
+            return f"WARNING: {participation.warnings[0]}"
     if not view.waits_for_you:
         return view.status()
     return "WAITS FOR YOU: the check failed" if view.check_failed else "WAITS FOR YOU"
@@ -138,6 +144,8 @@ def describe_job(job: JobHandle) -> list[str]:
         lines += [f"result: {view.result}", *_result_or_why_not(job)]
     elif view.datasets:
         lines.append(datasets_text(view.datasets))
+    if view.result is None:
+        lines += _participation_lines(job)
     if view.state.is_open:
         lines += _peer_warnings(job.consortium)
     if step := _next_step(job, view):
@@ -163,6 +171,11 @@ def _next_step(job: JobHandle, view: JobView) -> str | None:
     if view.state is State.WAITING and view.proposer == own_name and has_enough_approvals:
         return f"wait, or go on without those who are silent: p2pfl start {folder} {short_id}"
     if view.state in (State.FAILED, State.LAPSED) and own_name in view.approved:
+        if may_have_average(JobFolder.of(job.consortium.file.home, job.id).path / RUN_FOLDER):
+            return (
+                f"once that is mended, p2pfl propose {folder} --continue {short_id} --unfinished, with --member for "
+                f"each who goes on; or p2pfl export {folder} FILE --job {short_id} --unfinished"
+            )
         return f"once that is mended, p2pfl propose {folder} --like {short_id}"
     return None
 
@@ -175,11 +188,17 @@ def result_lines(job: JobHandle) -> list[str]:
     """
     finished = job.finished()
     dataset = finished.dataset
-    lines = job.implementation.describe(finished)
+    lines = [*_participation_lines(job), *job.implementation.describe(finished)]
     if (datasets := datasets_text(finished.datasets)) not in lines:  # a study's answer names them itself
         lines = [datasets, *lines]
     warnings = [f"WARNING: {warning}" for warning in warnings_on_starts(finished.folder, dataset)]
     return [*lines, *warnings, *notes_on_change(finished.folder, dataset)]
+
+
+def _participation_lines(job: JobHandle) -> list[str]:
+    if (participation := job.participation()) is None:
+        return []
+    return [*participation.lines(), *(f"WARNING: {warning}" for warning in participation.warnings)]
 
 
 def _result_or_why_not(job: JobHandle) -> list[str]:
@@ -219,6 +238,8 @@ def _member_stage(view: JobView, name: str) -> str:
 def job_json(job: JobHandle) -> dict[str, Any]:
     """Return one job for programs, with its summary, its verdict and its terms if this member has them."""
     values = job.view().to_json() | {"summary": None, "judgment": None, "terms": None}
+    participation = job.participation()
+    values["participation"] = None if participation is None else participation.to_json()
     try:
         terms = job.terms().charter.model_dump(mode="json", exclude_none=True)
         return values | {"summary": job.summary()._asdict(), "judgment": job.judgment().to_json(), "terms": terms}

@@ -8,7 +8,7 @@ The lines hold other members' texts, so print them through `printable`.
 
 from collections.abc import Sequence
 
-from p2pfl.commands.text.jobs import in_quotes, summary_lines
+from p2pfl.commands.text.jobs import HEADINGS, in_quotes, summary_lines
 from p2pfl.commands.text.verdict import verdict_lines
 from p2pfl.core.ledger import Approve, Content, End, Entry, Propose, Refuse, Sign, Start, Withdraw
 from p2pfl.core.text import counted, datasets_text, rounded_up, time_text
@@ -17,6 +17,7 @@ from p2pfl.gossip.consortium.costs import is_noisy_study
 from p2pfl.gossip.consortium.endings import named_cause
 from p2pfl.node.consortium.audit_report import Audit
 from p2pfl.node.consortium.ledger_file import LedgerFile
+from p2pfl.node.jobs.training.participation import Count, counts_text
 
 
 def entry_lines(file: LedgerFile, entries: Sequence[Entry]) -> list[str]:
@@ -81,7 +82,7 @@ def audit_lines(audit: Audit) -> list[str]:
         lines += [f"job {audit.job['id'][:8]}: {audit.job['kind']}: {in_quotes(audit.job['title'])}"]
         if audit.job["note"]:
             lines.append(f"its proposer notes: {in_quotes(audit.job['note'])}")
-        lines += summary_lines(audit.summary)
+        lines += summary_lines(audit.summary, (*HEADINGS[:-1], "who signed"))
         if audit.judgment is not None:
             lines += verdict_lines(audit.judgment)
         lines.append(f"approved and signed by {', '.join(f'{name} ({how})' for name, how in audit.approvals.items())}")
@@ -91,6 +92,11 @@ def audit_lines(audit: Audit) -> list[str]:
         lines.append(datasets_text(audit.datasets))
         # Each member ends a job with the hash of its result. `named_by` are those that have the same one.
         lines.append(f"the result {audit.job['result'][:12]} is named by {', '.join(audit.named_by)}")
+        if audit.rounds:
+            counts = counts_text({name: Count(**count) for name, count in audit.rounds.items()})
+            lines.append(f"took part, as each states of itself: {counts}")
+        if audit.job["kind"] == "training" and (silent := sorted(audit.approvals.keys() - audit.rounds.keys())):
+            lines.append(f"this file does not show whether the model has any data of {', '.join(silent)}")
         lines += [f"{name}: {text}" for name, text in audit.files.items()]
     lines += [f"note: {text}" for text in audit.notes] + [f"FINDING: {text}" for text in audit.findings]
     lines += [f"ask a member whether version {number} has the code {code}" for number, code in audit.codes.items()]

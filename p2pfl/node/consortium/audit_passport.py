@@ -6,6 +6,7 @@ then `check_files`, and both add what they have proved to its report.
 """
 
 import hashlib
+from dataclasses import asdict
 from pathlib import Path
 
 from p2pfl.core.errors import InvalidConfig
@@ -21,6 +22,7 @@ from p2pfl.node.consortium.job_objects import job_charter
 from p2pfl.node.disk.tensor_file import tensors_digest
 from p2pfl.node.jobs.kind import judgment_of, kind_named
 from p2pfl.node.jobs.kind_inputs import Job
+from p2pfl.node.jobs.training.participation import Count
 
 
 def check_job(report: Audit, ledger: Ledger, passport: Passport) -> str:
@@ -58,6 +60,9 @@ def check_job(report: Audit, ledger: Ledger, passport: Passport) -> str:
     }
     report.datasets = participants.datasets
     report.consents = passport.consents
+    for name, stated in sorted(job.firsts(End).items()):
+        if name in participants.members and (count := Count.stated_in(stated.figures)) is not None:
+            report.rounds[name] = asdict(count)
     report.named_by = _members_naming(job, participants, end.result)
     if others := sorted(participants.members.keys() - {*report.named_by}):
         report.notes.append(f"{', '.join(others)}: no such result is named in this file")

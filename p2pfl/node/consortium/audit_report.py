@@ -35,6 +35,7 @@ class Audit:
         people: the decisions for which the member that wrote the file names a person: `job`, `type` and `person`.
         consents: what that member says it gave with `--consent`; None unless it is a partner in vertical trees,
             or in a job with `--partner-reasons`.
+        rounds: for a training, in how many rounds each member states that it took part: `least` to `most` of `rounds`.
     """
 
     consortium: str
@@ -54,3 +55,4 @@ class Audit:
     datasets: dict[str, str] = field(default_factory=dict)
     people: list[dict[str, str]] = field(default_factory=list)
     consents: tuple[str, ...] | None = None
+    rounds: dict[str, dict[str, int]] = field(default_factory=dict)

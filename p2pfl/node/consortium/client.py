@@ -11,6 +11,7 @@ wait for something means here to read the folder again and again.
 
 import os
 import time
+import warnings
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -32,7 +33,14 @@ from p2pfl.node.consortium.audit_file import is_audit_file, ledger_text, passpor
 from p2pfl.node.consortium.client_messages import ProgressFilter, Tell, confirm_without_asking, silently, why_no_result
 from p2pfl.node.consortium.dataset_choice import dataset_for
 from p2pfl.node.consortium.job_folder import JobFolder
-from p2pfl.node.consortium.job_objects import done_job, finished_job, job_in_force, open_job
+from p2pfl.node.consortium.job_objects import (
+    done_job,
+    finished_job,
+    is_unfinished,
+    job_in_force,
+    open_job,
+    unfinished_advice,
+)
 from p2pfl.node.consortium.job_settings import job_settings
 from p2pfl.node.consortium.ledger_file import MIN_PREFIX, LedgerFile
 from p2pfl.node.consortium.peer_state import PeerState, read_peer_state
@@ -42,11 +50,15 @@ from p2pfl.node.consortium.views import SHORT, JobView, job_view, job_views
 from p2pfl.node.disk.home import Home, open_home
 from p2pfl.node.disk.next_charter import upcoming
 from p2pfl.node.disk.port_lock import has_peer
+from p2pfl.node.disk.run_files import RUN_FOLDER
+from p2pfl.node.disk.start_file import metadata_in
 from p2pfl.node.disk.store import write_atomic
 from p2pfl.node.jobs.kind import Kind, judgment_of, kind_named
 from p2pfl.node.jobs.kind_inputs import Job, OwnJob
 from p2pfl.node.jobs.kind_outputs import Summary
 from p2pfl.node.jobs.training.contributions.statement import Statement, statement_of
+from p2pfl.node.jobs.training.participation import Figures, Participation, participation_in
+from p2pfl.node.jobs.training.unfinished import write_unfinished
 
 POLL_SECONDS = 0.1
 """The pause before the folder is read again, while waiting."""
@@ -191,6 +203,7 @@ class Consortium:
         confirm: Confirm | None = None,
         settings: Mapping[str, Any] | None = None,
         like: "str | JobHandle | None" = None,
+        unfinished: bool = False,
         **keys: Any,
     ) -> "JobHandle":
         """Propose a job, and approve it for this member.
@@ -208,6 +221,7 @@ class Consortium:
             confirm: called before anything is signed; it raises to call the proposal off.
             settings: the same as `keys`.
             like: a job that this member has approved, to propose again. The other arguments say what is to differ.
+            unfinished: let `continues` be a training that has failed, and begin with its last average here.
             **keys: further keys of a job's file, such as `target="default"` or `training={"rounds": 20}`. A training
                 on a table has noise for each row at `epsilon=3`; give another number, or `epsilon="none"`.
 
@@ -221,7 +235,12 @@ class Consortium:
         common, of_kind, folder_of_files = job_settings(job, settings or {}, arguments)
         earlier = continues.id if isinstance(continues, JobHandle) else continues
         request = JobRequest(
-            values=of_kind, beside=folder_of_files, continues=earlier, options=options or {}, **dict(common)
+            values=of_kind,
+            beside=folder_of_files,
+            continues=earlier,
+            unfinished=unfinished,
+            options=options or {},
+            **dict(common),
         )
         if like is not None:
             original = self.file.find(like.id if isinstance(like, JobHandle) else like)
@@ -406,12 +425,48 @@ class JobHandle:
         """Return the job if it is done, or raise like `finished`. Its files may have been removed by `p2pfl clean`."""
         view = self.view()
         if not view.state.is_open and view.state is not State.DONE:
-            raise JobEnded(printable(why_no_result(view)))
+            raise JobEnded(printable(why_no_result(view)) + unfinished_advice(*self._entries()))
         return done_job(*self._entries())
 
-    def result(self) -> Any:
-        """Return the result of a job that is done: a training's model, or a study's answer; see `finished`."""
-        return self.implementation.result(self.finished())
+    def unfinished(self) -> OwnJob[Any] | None:
+        """Return the job with this member's part if it is a training that has failed here; else None."""
+        file, job = self._entries()
+        return finished_job(file, job, or_unfinished=True) if is_unfinished(file, job) else None
+
+    def result(self, *, unfinished: bool = False) -> Any:
+        """Return the result of a job that is done: a training's model, or a study's answer; see `finished`.
+
+        With `unfinished`, a training that has failed gives its last average, and a warning that names the round.
+        It also warns of what `participation` warns of.
+        """
+        failed = self.unfinished() if unfinished else None
+        if failed is None:
+            result = self.implementation.result(self.finished())
+        else:
+            from p2pfl.node.jobs.training.job import KIND, home_of  # noqa: PLC0415 - kinds are loaded on demand
+
+            path = write_unfinished(home_of(failed), self.consortium.signer)
+            result = KIND.model_in(failed, path)
+            warnings.warn(f"job {self.id[:SHORT]}: {metadata_in(path)['warning']}", stacklevel=2)
+        if (participation := self.participation()) is not None:
+            for warning in participation.warnings:
+                warnings.warn(f"job {self.id[:SHORT]}: {warning}", stacklevel=2)
+        return result
+
+    def participation(self) -> Participation | None:
+        """Return in how many rounds of a training each member took part so far, and what was clipped here.
+
+        None for other kinds of jobs, before the start, after `p2pfl clean`, and for runs of release 0.3 or earlier.
+        """
+        file, job = self._entries()
+        is_done = (end := job.first(End, file.me)) is not None and end.outcome == "done"
+        run = JobFolder.of(file.home, self.id).path / RUN_FOLDER
+        return participation_in(run, self.figures(), is_done=is_done)
+
+    def figures(self) -> dict[str, Figures]:
+        """Return the numbers that each member has published with its end of the job."""
+        _, job = self._entries()
+        return {name: end.figures for name, end in job.firsts(End).items()}
 
     def contributions(self) -> Statement:
         """Return each member's value, cost and payment in a training that has contributions; see `finished`."""
@@ -423,13 +478,16 @@ class JobHandle:
     def passport(self, path: str | os.PathLike[str], exported: Sequence[Path] = ()) -> Path:
         """Write the passport of a job that is done, for the files that were `exported` from it; return its path."""
         self._require_done()
+        self.await_ends()  # A passport should record each member's result.
+        file, job = self._entries()
+        return _write_audit_file(Path(path), passport_text(file, self.consortium.signer, job, exported))
+
+    def await_ends(self) -> None:
+        """Wait a moment for connected members that still run."""
         until = time.monotonic() + ARRIVAL_SECONDS
-        # A passport should record each member's result, so wait a moment for connected members that still run.
         while time.monotonic() < until:
             view = self.view()
             running = set(view.members) - view.ended.keys()
             if not running or running.isdisjoint(self.consortium.peer.linked):
                 break
             time.sleep(POLL_SECONDS)
-        file, job = self._entries()
-        return _write_audit_file(Path(path), passport_text(file, self.consortium.signer, job, exported))

@@ -27,14 +27,16 @@ from p2pfl.crypto.charter.signing import charter_faults
 from p2pfl.gossip.consortium.entries import charter_values
 from p2pfl.gossip.consortium.ledger import JobEntries
 from p2pfl.gossip.consortium.participants import Participants, proposal_of
-from p2pfl.gossip.consortium.status import job_status
+from p2pfl.gossip.consortium.status import State, job_status
 from p2pfl.node.consortium.earlier_jobs import earlier_jobs
 from p2pfl.node.consortium.job_folder import JobFolder
 from p2pfl.node.consortium.ledger_file import LedgerFile
 from p2pfl.node.disk.dataset import Dataset
 from p2pfl.node.disk.home import Home
+from p2pfl.node.disk.run_files import RUN_FOLDER
 from p2pfl.node.jobs.kind import kind_named
 from p2pfl.node.jobs.kind_inputs import Job, OwnJob
+from p2pfl.node.jobs.training.unfinished import ADVICE, may_have_average
 from p2pfl.node.network.transport import DuplexStream
 
 
@@ -155,17 +157,29 @@ def done_job(file: LedgerFile, job: JobEntries) -> OwnJob[Any]:
         why = f"its state is {status.state}" if is_in else f"{file.me} takes no part in it"
         if problem := JobFolder.of(file.home, job.id).problem:
             why += f": {problem}"
-        raise InvalidConfig(f"job {job.id[:8]} has no result here: {why}")
+        raise InvalidConfig(f"job {job.id[:8]} has no result here: {why}{unfinished_advice(file, job)}")
     return job_in_force(file, job)
 
 
-def finished_job(file: LedgerFile, job: JobEntries) -> OwnJob[Any]:
-    """Return a job whose result this member has.
+def is_unfinished(file: LedgerFile, job: JobEntries) -> bool:
+    """Return whether a job is a training that has failed at this member, or that this member has left."""
+    has_failed = job_status(file.ledger, job, file.me).state is State.FAILED
+    return has_failed and proposal_of(job).kind == "training" and job.first(Sign, file.me) is not None
+
+
+def unfinished_advice(file: LedgerFile, job: JobEntries) -> str:
+    """Return the end of an error about a job without a result, if `--unfinished` gives a model; else nothing."""
+    run = JobFolder.of(file.home, job.id).path / RUN_FOLDER
+    return f"; {ADVICE}" if is_unfinished(file, job) and may_have_average(run) else ""
+
+
+def finished_job(file: LedgerFile, job: JobEntries, *, or_unfinished: bool = False) -> OwnJob[Any]:
+    """Return a job whose result this member has; with `or_unfinished`, also one that `is_unfinished`.
 
     Raises:
         InvalidConfig: this member has no result of the job, or has removed it.
     """
-    own = done_job(file, job)
+    own = job_in_force(file, job) if or_unfinished and is_unfinished(file, job) else done_job(file, job)
     if JobFolder(own.folder).is_cleaned:
         raise InvalidConfig(
             f"job {job.id[:8]} was cleaned, so its result is no longer here; use what you exported, or a backup"

@@ -27,12 +27,13 @@ from p2pfl.node.consortium.approving import approval_of, verify_daily_entries
 from p2pfl.node.consortium.dataset_choice import usual_dataset
 from p2pfl.node.consortium.dataset_names import remember_datasets
 from p2pfl.node.consortium.job_folder import JOBS_FOLDER, JobFolder
-from p2pfl.node.consortium.job_objects import finished_job, open_job, with_own_part
+from p2pfl.node.consortium.job_objects import finished_job, is_unfinished, open_job, with_own_part
 from p2pfl.node.consortium.ledger_file import LedgerFile
 from p2pfl.node.consortium.peer_state import read_peer_state
 from p2pfl.node.disk.store import KEY_MODE, make_folder, sync_folder, write_atomic
 from p2pfl.node.jobs.kind import kind_named
 from p2pfl.node.jobs.kind_inputs import OwnJob, Request
+from p2pfl.node.jobs.training.unfinished import write_unfinished
 
 _NO_ID_YET = "0" * 64
 """Stands for the id of a job that is being drafted. Its id is the hash of the proposal, which is signed last."""
@@ -54,6 +55,7 @@ class JobRequest:
         dataset: the proposer's data set; None for its usual one.
         options: the proposer's options as an approver.
         like: the id of a job whose terms to take; `values` then has only what is to differ. See `proposing_again`.
+        unfinished: whether `continues` may be a training that has failed.
     """
 
     kind: str
@@ -67,6 +69,7 @@ class JobRequest:
     dataset: str | None = None
     options: Mapping[str, Any] = field(default_factory=dict)
     like: str | None = None
+    unfinished: bool = False
 
 
 def propose(
@@ -86,7 +89,7 @@ def propose(
     dataset = home.dataset(request.dataset or usual_dataset(home))
     min_members = _min_members(request, invited)
     options = validate(kind.options, dict(request.options), f"the options of a job of the kind {request.kind}")
-    continued_job = None if request.continues is None else _continued(file, request.kind, request.continues)
+    continued_job = _continued(file, signer, request)
     with _temporary_job_folder(home.path / JOBS_FOLDER) as folder:
         # The request as the kind of job gets it: with defaults filled in, and names looked up.
         kind_request = Request(
@@ -198,11 +201,21 @@ def _invited(file: LedgerFile, members: tuple[str, ...] | None) -> tuple[str, ..
     return invited
 
 
-def _continued(file: LedgerFile, kind: str, prefix: str) -> OwnJob[Any]:
+def _continued(file: LedgerFile, signer: Signer, request: JobRequest) -> OwnJob[Any] | None:
+    kind = request.kind
+    if (prefix := request.continues) is None:
+        if request.unfinished:
+            raise InvalidConfig("--unfinished applies only with --continue; add that, or remove it")
+        return None
     job = file.find(prefix)
     if not kind_named(kind).can_continue or proposal_of(job).kind != kind:
         raise InvalidConfig(f"--continue {prefix}: only a training can begin with the model of another training")
-    return finished_job(file, job)
+    earlier = finished_job(file, job, or_unfinished=request.unfinished)
+    if is_unfinished(file, job):
+        from p2pfl.node.jobs.training.job import home_of  # noqa: PLC0415 - kinds are loaded on demand
+
+        write_unfinished(home_of(earlier), signer)
+    return earlier
 
 
 def _described(path: Path) -> File:

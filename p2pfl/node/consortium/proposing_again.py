@@ -40,6 +40,7 @@ def request_like(file: LedgerFile, original: JobEntries, changes: JobRequest) ->
         members=members,
         min_members=min_members,
         continues=proposal.continues,
+        unfinished=proposal.continues is not None,
         dataset=changes.dataset or approval.dataset,
         options={**options, **changes.options},
         like=original.id,

@@ -15,6 +15,7 @@ from p2pfl.gossip.consortium.status import State
 from p2pfl.node.consortium.client import Consortium
 from p2pfl.node.disk.home import Home
 from p2pfl.node.jobs.training.job import home_of
+from p2pfl.node.jobs.training.participation import Participation
 from p2pfl.node.jobs.training.script_channel import Channel, connect
 
 POLL_SECONDS = 0.2
@@ -69,6 +70,13 @@ class JobPeer:
             time.sleep(POLL_SECONDS)
         self._job.finished()  # This raises if the job has ended without a result.
         return None
+
+    def participation(self) -> Participation | None:
+        """Return who took part. Where this peer has not seen that, first wait a moment for the others' counts."""
+        seen = self._job.participation()
+        if seen is not None and any(count.least < count.most for count in seen.members.values()):
+            self._job.await_ends()
+        return self._job.participation()
 
     def close(self) -> None:
         """Leave the job's process running: it waits for the next script."""

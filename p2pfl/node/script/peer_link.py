@@ -28,6 +28,7 @@ from p2pfl.node.disk.charter_file import parse_charter
 from p2pfl.node.disk.run_files import MODEL_FILE
 from p2pfl.node.disk.store import make_folder, read_text
 from p2pfl.node.jobs.training.ending import model_warning
+from p2pfl.node.jobs.training.participation import participation_in
 from p2pfl.node.jobs.training.script_channel import Channel
 from p2pfl.node.monitoring.status_file import progress_in
 from p2pfl.node.script.job_peer import JobPeer
@@ -206,6 +207,12 @@ class PeerLink:
         load(tensors)
         if warning := model_warning(run):  # Such as that it is an earlier average, which the others do not have.
             warnings.warn(f"p2pfl.join: {warning}", stacklevel=3)  # points at the script's loop over the rounds
+        participation = self._peer.participation() if isinstance(self._peer, JobPeer) else participation_in(run)
+        if participation is not None:
+            for line in participation.lines():
+                sys.stderr.write(f"p2pfl.join: {line}\n")
+            for warning in participation.warnings:
+                warnings.warn(f"p2pfl.join: {warning}", stacklevel=3)
         return tensors
 
     def initial_model(self) -> Mapping[str, RawTensor]:

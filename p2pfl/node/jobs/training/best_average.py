@@ -163,8 +163,10 @@ class OwnBest:
     def _keep_if_best(self, rounds: int, model: Vector, mean_loss: float | None) -> None:
         self._update_carried_losses()
         losses = self._losses(model, mean_loss)
-        if losses is None or self._rejects(losses):
-            return
+        if losses is not None and not self._rejects(losses):
+            self._keep_if_lowest(rounds, model, losses)
+
+    def _keep_if_lowest(self, rounds: int, model: Vector, losses: Losses) -> None:
         if self._best.losses is not None and not losses.are_as_low_as(self._best.losses):
             return
         self._best = _Best(losses, rounds)
@@ -182,6 +184,8 @@ class OwnBest:
             earlier = FROM_EARLIER_TRAINING if self._best.is_carried else self._best.rounds
             chosen = Chosen(self._stored_best(), earlier, (warning,))
             losses = self._best.losses
+        elif losses is not None and is_done:  # The last average competes too, for `export --best`.
+            self._keep_if_lowest(self.last_round + 1, last, losses)
         if not is_done or losses is None:
             return chosen
         alone = self._losses_alone()

@@ -9,7 +9,10 @@ Unlike `best_average.py`, this file needs no torch, so the long-running process 
 
 from pathlib import Path
 
-from p2pfl.core.trace import Note, PeerFinished
+from p2pfl.core.charter import Charter
+from p2pfl.core.errors import RoundFailed
+from p2pfl.core.text import counted
+from p2pfl.core.trace import Note, PeerFinished, RoundEnded
 from p2pfl.node.disk.home import Home
 from p2pfl.node.disk.run_files import AVERAGE_FILE, BEST_FILE, HELD_OUT_FILE, MODEL_FILE
 from p2pfl.node.disk.start_file import link, metadata_in, write_over
@@ -19,6 +22,32 @@ from p2pfl.node.disk.warnings_file import read_warnings
 
 NOT_JUDGED = "this member's held-out data has not checked the model: {reason}"
 _VERDICT_KEYS = ("warning", "best_rounds")
+
+
+class NoAverage(RoundFailed):
+    """All rounds are used up, and none gave an average. A restart would not mend that."""
+
+
+def why_no_average(charter: Charter, last: RoundEnded | None) -> str:
+    """Return the message of `NoAverage`, from the last round that failed."""
+    problem = f"no average in {counted(charter.rounds, 'round')}, so nothing was trained"
+    if last is None:
+        return f"{problem}; p2pfl report shows who was absent and why"
+    # Where members were not even announced, the others' reasons only follow from that.
+    late = [name for name, why in last.absent.items() if "not announced" in why or why == "late"]
+    if not late and not (last.steps or last.loss is not None):
+        late = ["this member"]
+    if late:
+        timeout = "deadlines.training" if charter.averaging.topology == "groups" else "deadlines.round"
+        return (
+            f"{problem}: in round {last.round}, no update of {', '.join(sorted(late))} came in time; "
+            f"train again with all peers up and a longer {timeout}, or with shorter local rounds"
+        )
+    reasons = ", ".join(f"{name} ({why})" for name, why in sorted(last.absent.items())) or "its result"
+    return (
+        f"{problem}: the sum of round {last.round} lacked {reasons}; "
+        "check the links with p2pfl doctor, and train again with a longer deadlines.round"
+    )
 
 
 def model_warning(run: Path) -> str:

@@ -14,6 +14,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+from p2pfl.core.causes import Cause
 from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig, RoundFailed
 from p2pfl.core.example_privacy import ORDERS
@@ -34,13 +35,14 @@ from p2pfl.node.disk.run_owner import has_finished
 from p2pfl.node.disk.store import KEY_MODE, write_atomic
 from p2pfl.node.disk.tensor_file import tensors_digest
 from p2pfl.node.disk.tracefile import TRACE_FILE
-from p2pfl.node.jobs.kind import Family, Kind, data_valuation
+from p2pfl.node.jobs.kind import Family, JobFailed, Kind, data_valuation
 from p2pfl.node.jobs.kind_inputs import Job, OwnJob, Request, Runtime, Values
 from p2pfl.node.jobs.kind_outputs import Checked, Result, Scope, Summary
 from p2pfl.node.jobs.training import ending
 from p2pfl.node.jobs.training.contributions import terms as contributions
 from p2pfl.node.jobs.training.data_check import data_report, table_of
 from p2pfl.node.jobs.training.job_steps import JobSteps
+from p2pfl.node.jobs.training.participation import own_figures
 from p2pfl.node.jobs.training.proposal_checks import (
     continued_run,
     earlier_model_warnings,
@@ -50,6 +52,7 @@ from p2pfl.node.jobs.training.proposal_checks import (
     start_without_noise,
     verify_files,
 )
+from p2pfl.node.jobs.training.round_log import begin_log
 from p2pfl.node.jobs.training.summary import SCRIPT, summarize
 from p2pfl.node.jobs.training.verdict import judge_training
 from p2pfl.node.monitoring.advice import result_step
@@ -205,15 +208,19 @@ class Training(Kind[Charter]):
                 data_valuation().estimate(job, home, runtime, charter.contributions.min_rows)
             _carry_best(job, home)
             watch = JobSteps(runtime.progress, charter.rounds).note
-            run_charter(Peer.prepare(home, runtime.transport, runtime.signer), watch, runtime.dropped_out)
+            try:
+                run_charter(Peer.prepare(home, runtime.transport, runtime.signer), watch, runtime.dropped_out)
+            except ending.NoAverage as error:
+                error.shared_cause = Cause.MEMBERS
+                raise JobFailed(str(error)) from error
         progress = read_progress(home.run_path / STATUS_FILE)
         if not has_finished(home.run_path, charter):
-            raise RoundFailed("the training was stopped")
+            raise RoundFailed(ending.model_warning(home.run_path) or "the training was stopped")
         if not (average := home.run_path / AVERAGE_FILE).exists():
             raise RoundFailed("no round of the training has given an average")
         result = Result(tensors_digest(average), charter.rounds if progress is None else progress.rounds)
         costs = {"sent": runtime.transport.bytes_out, "seconds": round(time.process_time())}
-        return contributions.published(job, home.run_path / TRACE_FILE, result, **costs)
+        return _published(job, result, **costs)
 
     def digest_of(self, path: Path) -> str:
         """Return the hash of a file's tensors: each member's file has its own metadata."""
@@ -233,17 +240,22 @@ class Training(Kind[Charter]):
         else:
             ending.mark_unjudged(home, "the process for that has failed; compare models with p2pfl evaluate")
         ending.end_trace_of_fetched(home, result.rounds)
-        return contributions.published(job, home.run_path / TRACE_FILE, result)
+        begin_log(home.run_path, job.charter, job.member)  # so that the others' counts show
+        return _published(job, result)
 
     def result(self, job: OwnJob[Charter]) -> Any:
         """Return the trained `torch.nn.Module`, in evaluation mode."""
+        return self.model_in(job, job.folder / RUN_FOLDER / MODEL_FILE)
+
+    def model_in(self, job: OwnJob[Charter], path: Path) -> Any:
+        """Return the job's `torch.nn.Module` with the weights in a file, in evaluation mode."""
         from p2pfl.learning.task import make_model  # noqa: PLC0415 - loads torch
         from p2pfl.learning.vector import load_model  # noqa: PLC0415 - loads torch
         from p2pfl.node.disk.federation import open_federation  # noqa: PLC0415 - loads torch
 
         home = home_of(job)
         model = make_model(open_federation(home.charter_path).of_member(home.data).task.task)
-        load_model(home.run_path / MODEL_FILE, model)
+        load_model(path, model)
         return model.eval()
 
     def describe(self, job: OwnJob[Charter]) -> list[str]:
@@ -289,6 +301,13 @@ def home_of(job: OwnJob[Charter]) -> Home:
         if not target.exists() or target.read_bytes() != text.encode():
             write_atomic(target, text.encode(), KEY_MODE)
     return Home(job.folder, job_config, run=job.folder / RUN_FOLDER)
+
+
+def _published(job: OwnJob[Charter], result: Result, **costs: float) -> Result:
+    """Return a result with the figures for the ledger: this member's count of rounds, and its contribution."""
+    run = job.folder / RUN_FOLDER
+    result = contributions.published(job, run / TRACE_FILE, result, **costs)
+    return replace(result, figures={**result.figures, **own_figures(run, job.member)})
 
 
 def _carry_best(job: OwnJob[Charter], home: Home) -> None:

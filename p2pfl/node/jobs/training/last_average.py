@@ -64,17 +64,19 @@ def save_average(peer: Peer, last: LastAverage | None) -> None:
         replace_durably(peer.home.run_path / PROOF_FILE, pieces)
 
 
-def write_from_state(peer: Peer) -> None:
+def write_from_state(peer: Peer, after: int = 0) -> None:
     """Write `AVERAGE_FILE` from the newest checkpoint that holds an average, if there is one.
 
     This is for a run that did not write the file itself: its peer was killed, or ran p2pfl 0.1.
 
     Args:
         peer: freshly prepared under the charter of that run.
+        after: write only an average of more rounds than this.
     """
     for checkpoint in _checkpoints(peer):
         if (last := _average_in(checkpoint, peer.federation.charter)) is not None:
-            save_average(peer, last)
+            if last.rounds > after:
+                save_average(peer, last)
             return
 
 

@@ -16,6 +16,7 @@ from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.ledger import TERMS_FILE
 from p2pfl.core.terms import AveragingTerms
+from p2pfl.core.text import counted
 from p2pfl.learning.loading.built_in import BUILT_IN
 from p2pfl.node.disk.charter_file import files_of
 from p2pfl.node.disk.run_files import AVERAGE_FILE, RUN_FOLDER
@@ -23,6 +24,7 @@ from p2pfl.node.disk.store import sha256_of
 from p2pfl.node.disk.tensor_file import tensors_digest, tensors_in
 from p2pfl.node.jobs.kind_inputs import EarlierJob, Job, OwnJob
 from p2pfl.node.jobs.training import ending
+from p2pfl.node.jobs.training.unfinished import average_rounds
 
 
 def verify_files(job: Job[Charter]) -> None:
@@ -106,13 +108,23 @@ def initial_model_warnings(job: OwnJob[Charter]) -> tuple[str, ...]:
         return (f"this member has no result of job {job_id}, and cannot tell whether this one begins with it",)
     averaged_names = tensors_in(average).keys()  # The initial model may have further tensors, which are not compared.
     initial_digest = tensors_digest(job.files / job.charter.model.file, averaged_names)
-    if initial_digest != earlier.result:
+    warnings: tuple[str, ...] = ()
+    if earlier.result is None:
+        own = f"this member's last average, after {counted(average_rounds(average.parent), 'round')}"
+        if initial_digest == tensors_digest(average):
+            warnings = (f"job {job_id} is unfinished, and the initial model is {own}",)
+        else:
+            warnings = (
+                f"job {job_id} is unfinished, and the initial model is not {own}; {job.proposer} may have stopped in "
+                "another round or group, which this member cannot check",
+            )
+    elif initial_digest != earlier.result:
         return (f"the initial model is not this member's result of job {job_id}",)
     earlier_members = earlier.datasets.keys()
     newcomers = ", ".join(name for name in job.charter.names() if name not in earlier_members)
     if not newcomers:
-        return ()
-    return (f"{newcomers} took no part in job {job_id}, and with this proposal gets its model",)
+        return warnings
+    return (*warnings, f"{newcomers} took no part in job {job_id}, and with this proposal gets its model")
 
 
 def start_without_noise(job: OwnJob[Charter]) -> tuple[str, ...]:

@@ -15,6 +15,7 @@ from p2pfl.learning.vector import notes
 from p2pfl.node.disk.tracefile import TraceWriter
 from p2pfl.node.disk.warnings_file import add_warning
 from p2pfl.node.jobs.training.contributors import Contributors
+from p2pfl.node.jobs.training.round_log import RoundLog
 from p2pfl.node.jobs.training.script_task import MOVED_BACK, warn_script
 from p2pfl.node.jobs.training.setup import Peer
 from p2pfl.node.monitoring.logs import log_event
@@ -33,6 +34,7 @@ class Recorder:
         status: the status file.
         metrics: the values for monitoring.
         contributors: records which members' updates have gone into the model.
+        rounds: logs who took part in each round.
         watch: is also called with each event.
     """
 
@@ -41,6 +43,7 @@ class Recorder:
     status: StatusWriter
     metrics: Metrics
     contributors: Contributors
+    rounds: RoundLog
     watch: Callable[[Event], None]
 
     def record(self, event: Event) -> None:
@@ -53,6 +56,7 @@ class Recorder:
         self.status.note(event)
         self.metrics.note(event, time.time())
         log_event(event)
+        self.rounds.note(event)
         if isinstance(event, RoundEnded):
             self.contributors.note(event)
         if isinstance(event, MovedBack):  # A user's training script, if there is one, gets this as a warning.

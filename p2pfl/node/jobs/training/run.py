@@ -16,14 +16,16 @@ from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 
+import numpy as np
 import torch
 import trio
 
-from p2pfl.core.errors import InvalidConfig, StoreFailed
+from p2pfl.core.errors import InvalidConfig, P2pflError, StoreFailed
 from p2pfl.core.ids import PeerId, Round
 from p2pfl.core.machine import Vector
 from p2pfl.core.trace import Event, PeerFinished, Refused
 from p2pfl.core.upload_log import Checkpoint, Record
+from p2pfl.gossip.group.plan import GroupPlan
 from p2pfl.node.chunk_pool import reusing_chunks
 from p2pfl.node.disk.checkpoint_file import MappedCheckpoint
 from p2pfl.node.disk.checkpoints import Checkpoints, Opened
@@ -38,12 +40,14 @@ from p2pfl.node.driver import Hooks
 from p2pfl.node.jobs.training.best_average import Chosen, OwnBest
 from p2pfl.node.jobs.training.contributors import Contributors
 from p2pfl.node.jobs.training.driving import Ended, drive
+from p2pfl.node.jobs.training.ending import NoAverage, why_no_average
 from p2pfl.node.jobs.training.final_model import choose_model, save_chosen
 from p2pfl.node.jobs.training.kept_split import keep_record
 from p2pfl.node.jobs.training.last_average import save_average
 from p2pfl.node.jobs.training.latest_model import LatestModel, open_history
 from p2pfl.node.jobs.training.local_training import LocalTraining, pay_for_steps
 from p2pfl.node.jobs.training.recorder import Recorder
+from p2pfl.node.jobs.training.round_log import RoundLog
 from p2pfl.node.jobs.training.run_metrics import metrics_of, traffic
 from p2pfl.node.jobs.training.setup import Peer, TrainingMachine
 from p2pfl.node.jobs.training.stop_signals import restoring_signal_handlers
@@ -109,6 +113,7 @@ class _Run:
         remarks: lines for the trace, on problems that were worked around while the files were opened.
         best: keeps the model that did best on this member's held-out data, in case the last one is much worse.
         recorder: writes the run's events to the trace, the status file and the log.
+        untrained: the vector before any training: the initial one, with a table's statistics once they are averaged.
         finished: the machine's last event; None until it has ended.
     """
 
@@ -120,6 +125,7 @@ class _Run:
     remarks: tuple[str, ...]
     best: OwnBest
     recorder: Recorder
+    untrained: Vector
     finished: PeerFinished | None = None
 
     @classmethod
@@ -158,8 +164,10 @@ class _Run:
         metrics = metrics_of(peer, status, opened.checkpoints)
         best = OwnBest(peer)
         contributors = Contributors(run_path / CONTRIBUTORS_FILE, peer.started.member)
-        recorder = Recorder(peer, trace, status, metrics, contributors, watch)
-        return cls(peer, opened.checkpoints, machine, latest, trainer_state, tuple(remarks), best, recorder)
+        group_plan = peer.plan if isinstance(peer.plan, GroupPlan) else None
+        rounds = RoundLog(run_path, peer.federation.charter, peer.started.member, group_plan, opened.resume)
+        recorder = Recorder(peer, trace, status, metrics, contributors, rounds, watch)
+        return cls(peer, opened.checkpoints, machine, latest, trainer_state, tuple(remarks), best, recorder, initial)
 
     async def to_end(self, dropped_out: Callable[[], set[str]]) -> Ended:
         """Run to the end, and save the model."""
@@ -202,6 +210,8 @@ class _Run:
         def adopt(round: Round, vector: Vector, mixed: bool) -> None:
             """Take a round's result as the latest model. `mixed` says whether this peer's training went into it."""
             latest.adopt(round, peer.trainer.model_after(vector, mixed))
+            if round < charter.task.all_member_rounds and (statistics := self.machine.last_average) is not None:
+                self.untrained = statistics.vector.copy()
 
         hooks = Hooks(emit, adopt, persist, recorder.metrics.refused)
         try:
@@ -211,7 +221,18 @@ class _Run:
         except Exception as error:
             with suppress(StoreFailed):  # A failure to write the trace must not hide `error`.
                 recorder.record(self.finished or PeerFinished("failed", latest.rounds, agreed=False, reason=str(error)))
+            with suppress(P2pflError):
+                if self._has_trained_average():  # for `--unfinished`
+                    save_average(peer, self.machine.last_average)
             raise
+
+    def _has_trained_average(self) -> bool:
+        """Return whether this peer has adopted the average of a training round, or has caught up with one."""
+        if self.recorder.rounds.has_average:
+            return True
+        # Settling gives an average even if nobody has trained. That is the untrained model, up to rounding.
+        last = self.machine.last_average
+        return last is not None and not np.allclose(last.vector, self.untrained, rtol=1e-6, atol=1e-6)
 
     def _end(self, *, is_training: bool) -> None:
         """Choose and save this member's model, and record the end of the run."""
@@ -219,6 +240,12 @@ class _Run:
         if (finished := self.finished) is None:
             raise RuntimeError("the protocol ended without a PeerFinished event")
         is_done = finished.outcome == "done"
+        if is_done:
+            self.recorder.rounds.skip_to(peer.plan.rounds)
+        if is_done and peer.plan.rounds and not self._has_trained_average():
+            reason = why_no_average(peer.federation.charter, self.recorder.rounds.last_failure)
+            self.recorder.record(replace(finished, outcome="failed", agreed=False, reason=reason))
+            raise NoAverage(reason)
         if is_training:  # A thread still uses the trainer's model, so no model can be evaluated.
             chosen = Chosen(self.latest.vector, earlier=None, warnings=())
         else:

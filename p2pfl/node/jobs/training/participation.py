@@ -1,0 +1,188 @@
+"""In how many rounds each member took part in a training, and what was clipped, as shown beside the result.
+
+A peer sees only its own group or neighbors, and nothing while it is away, so a count is a range. In a job, each member
+signs its own count into the ledger. That narrows a range, but never overrules what this peer has seen.
+Clipping depends on a member's data, and is never published.
+"""
+
+from collections import Counter
+from collections.abc import Mapping
+from dataclasses import asdict, dataclass, replace
+from pathlib import Path
+from typing import Any
+
+from p2pfl.core.text import counted
+from p2pfl.core.trace import Bounding
+from p2pfl.node.jobs.training.round_log import AVERAGED, IDLE, TRAINED, VALUES_CLIPPED, Facts, Header, read_log
+
+Figures = Mapping[str, float]
+"""The numbers that a member publishes with its end of a job."""
+_FIGURES = ("rounds.least", "rounds.most", "rounds.of")
+_CLIPPING = {
+    "updates": Bounding.UPDATE,
+    "values": VALUES_CLIPPED,
+    "averages": Bounding.AVERAGE,
+    "beyond_bound": Bounding.EXCEEDED,
+}
+_CLIPPING_TEXTS = {
+    "updates": "training.clip_norm scaled this member's update down in {rounds}",
+    "values": "values of this member were clipped for secure aggregation in {rounds}; raise averaging.clip, or with "
+    "16 bits averaging.change_clip",
+    "averages": "the norm bound limited the average in {rounds}, so the model is not the plain average; members' "
+    "updates differ widely, or one is malicious",
+    "beyond_bound": "in {rounds} the average moved much farther than this member's own updates, and was adopted "
+    "unchanged; set training.clip_norm to limit that",
+}
+
+
+@dataclass(frozen=True)
+class Count:
+    """A member's update was averaged in `least` to `most` of `rounds` rounds. The two are equal if that is known."""
+
+    least: int
+    most: int
+    rounds: int
+
+    def __str__(self) -> str:
+        number = f"{self.least}" if self.least == self.most else f"{self.least} to {self.most}"
+        return f"in {number} of {counted(self.rounds, 'round')}"
+
+    @classmethod
+    def stated_in(cls, figures: Figures) -> "Count | None":
+        """Return the count that a member has published; None if it has published none, or an impossible one."""
+        least, most, rounds = (figures.get(key, -1) for key in _FIGURES)
+        return cls(int(least), int(most), int(rounds)) if 0 <= least <= most <= rounds < 2**53 else None
+
+    def narrowed(self, stated: "Count | None") -> "Count":
+        if stated is None or stated.rounds != self.rounds:
+            return self
+        both = replace(self, least=max(self.least, stated.least), most=min(self.most, stated.most))
+        return both if both.least <= both.most else self
+
+
+@dataclass(frozen=True)
+class Participation:
+    """Who took part in a training, as far as this member knows.
+
+    Attributes:
+        rounds: the training rounds that are counted. Rounds after an early stop and settling rounds are not.
+        members: each member's count, with `least`, `most` and `rounds`.
+        without_average: the rounds that are known to have had no average at any member.
+        missed: the other rounds that gave this member no average, as while it was away.
+        clipped: in how many rounds this member's `updates` were scaled down to `clip_norm`, its `values` were clipped
+            for secure aggregation, `averages` were limited by a norm bound, or were `beyond_bound` and not limited.
+        notes, warnings: the same for people.
+    """
+
+    rounds: int
+    members: dict[str, Count]
+    without_average: int
+    missed: int
+    clipped: dict[str, int]
+    notes: tuple[str, ...]
+    warnings: tuple[str, ...]
+
+    def lines(self) -> list[str]:
+        """Return the counts, with equal ones joined, and the notes."""
+        return [f"took part: {counts_text(self.members)}", *self.notes] if self.rounds else []
+
+    def to_json(self) -> dict[str, Any]:
+        return asdict(self)
+
+
+def counts_text(counts: Mapping[str, Count]) -> str:
+    """Return a text such as "a, b in 8 of 8 rounds; c in 1 of 8 rounds"."""
+    names: dict[Count, list[str]] = {}
+    for name, count in counts.items():
+        names.setdefault(count, []).append(name)
+    return "; ".join(f"{', '.join(each)} {count}" for count, each in names.items())
+
+
+def own_figures(run: Path, member: str) -> dict[str, float]:
+    """Return what a member publishes of a finished training: its own count, if it knows anything of that."""
+    participation = participation_in(run)
+    if participation is None:
+        return {}
+    own = participation.members[member]
+    if own.most - own.least == own.rounds:
+        return {}
+    return dict(zip(_FIGURES, (own.least, own.most, own.rounds), strict=True))
+
+
+def participation_in(
+    run: Path, stated: Mapping[str, Figures] | None = None, *, is_done: bool = True, until: int | None = None
+) -> Participation | None:
+    """Count the rounds in a run folder; return None if it has no log of them.
+
+    Args:
+        run: the run folder.
+        stated: what each member has published in the ledger.
+        is_done: False to count only up to the last round that this peer has ended.
+        until: count only so many rounds, for the model of an earlier round.
+    """
+    header, log = read_log(run)
+    if header is None:
+        return None
+    rounds, has_seen_end = _training_rounds(header, log)
+    if until is None and not is_done:
+        until = max((round + 1 for round, each in log.items() if each.present or each.absent), default=0)
+    if until is not None:
+        rounds = min(rounds, until)
+    facts = [each for round, each in log.items() if round < rounds]
+    members, warnings = _counts(header, facts, rounds, stated or {})
+
+    everyone = (1 << len(header.members)) - 1
+    me = 1 << header.members.index(header.member)
+    others = [each for each in facts if each.absent | each.resting != everyone]
+    without_average = len(facts) - len(others)
+    missed = rounds - without_average - sum(AVERAGED in each.marks or bool(each.resting & me) for each in others)
+    of_all = f"of {counted(rounds, 'round')}"
+    if without_average:
+        warnings.append(f"{without_average} {of_all} had no average, so the model is trained less than planned")
+    if missed:
+        warnings.append(f"this member missed {missed} {of_all}: it was away or late, or their sum failed")
+    if not has_seen_end and until is None:
+        warnings.append(f"this member did not see when training stopped, so it counts only {counted(rounds, 'round')}")
+
+    notes = []
+    if any(count.least < count.most for count in members.values()):
+        notes.append("a range means that this member did not see all sums of that member")
+    marks = Counter(mark for round, each in log.items() if until is None or round < until for mark in set(each.marks))
+    clipped = {key: marks[mark] for key, mark in _CLIPPING.items()}
+    for key, count in clipped.items():
+        if count:
+            lines = warnings if key == "averages" else notes
+            lines.append(_CLIPPING_TEXTS[key].format(rounds=counted(count, "round")))
+    return Participation(rounds, members, without_average, missed, clipped, tuple(notes), tuple(warnings))
+
+
+def _training_rounds(header: Header, log: Mapping[int, Facts]) -> tuple[int, bool]:
+    """Return how many rounds are known to have been training, and whether these are all."""
+    if not header.stops_early:
+        return header.rounds, True
+    rounds = max((round + 1 for round, each in log.items() if TRAINED in each.marks), default=0)
+    return rounds, rounds == header.rounds or IDLE in log.get(rounds, Facts()).marks
+
+
+def _counts(
+    header: Header, facts: list[Facts], rounds: int, stated: Mapping[str, Figures]
+) -> tuple[dict[str, Count], list[str]]:
+    """Return each member's count, and the warnings about those that were in under half of their rounds."""
+    counts = {}
+    rare = {}
+    warnings = []
+    for place, name in enumerate(header.members):
+        present = sum(each.present >> place & 1 for each in facts)
+        absent = sum(each.absent >> place & 1 for each in facts)
+        unheard = sum(each.unheard >> place & 1 for each in facts)
+        scheduled = rounds - sum(each.resting >> place & 1 for each in facts)
+        count = Count(present, scheduled - absent, rounds).narrowed(Count.stated_in(stated.get(name, {})))
+        counts[name] = count
+        if 2 * count.most < scheduled:
+            rare[name] = count
+        elif unheard > present or (absent > present and 2 * count.least < scheduled):
+            shared = counted(present + absent + unheard, "round")
+            warnings.append(f"the update of {name} was missing in {absent + unheard} of {shared} that this member saw")
+    if rare:
+        warnings.insert(0, f"took part in under half of the training: {counts_text(rare)}")
+    return counts, warnings

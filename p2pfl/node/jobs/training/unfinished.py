@@ -1,0 +1,83 @@
+"""The model of a training that did not finish: the last average that this member has checked and adopted.
+
+It never holds an update of this member that was in no sum, so it may go to the others with `--continue`.
+"""
+
+from pathlib import Path
+
+from p2pfl.core.errors import InvalidConfig, P2pflError
+from p2pfl.crypto.keyring import Signer
+from p2pfl.node.disk.charter_file import load_charter
+from p2pfl.node.disk.home import Home
+from p2pfl.node.disk.run_files import AVERAGE_FILE, MODEL_FILE, STATE_FOLDER
+from p2pfl.node.disk.start_file import metadata_in, write_over
+from p2pfl.node.disk.state_file import checkpoint_paths
+from p2pfl.node.disk.store import is_held, privately
+from p2pfl.node.jobs.training.round_log import AVERAGED, read_log
+
+UNFINISHED_FILE = "unfinished.safetensors"
+"""In the run folder: the last average as a whole model, written on demand."""
+ADVICE = "--unfinished, or unfinished=True in Python, takes its last average"
+
+
+def may_have_average(run: Path) -> bool:
+    """Return whether `write_unfinished` is worth a try. It loads no model."""
+    header, log = read_log(run)
+    has_logged_one = any(AVERAGED in facts.marks for facts in log.values())
+    return (run / AVERAGE_FILE).exists() or ((header is None or has_logged_one) and _checkpoint_round(run) > 0)
+
+
+def average_rounds(run: Path) -> int:
+    """Return after how many rounds the stored average was made, with settling rounds; 0 if there is none."""
+    return int(metadata_in(run / AVERAGE_FILE).get("rounds", 0))
+
+
+def write_unfinished(home: Home, signer: Signer | None = None) -> Path:
+    """Bring `AVERAGE_FILE` up to date, and write it as a whole model with `unfinished` and a `warning` in its metadata.
+
+    Raises:
+        InvalidConfig: the peer still runs, or has no average of a training round.
+    """
+    run = home.run_path
+    charter = load_charter(home.charter_path)
+    if is_held(run):
+        raise InvalidConfig(f"{run}: this training still runs; wait for its end, or stop its peer")
+    remarks = _recover_average(home, signer) if may_have_average(run) else []
+    rounds = min(average_rounds(run), charter.rounds)
+    if rounds <= charter.task.all_member_rounds:
+        raise InvalidConfig(f"{run}: no training round gave this member an average; ask another member, or train anew")
+    base = run / MODEL_FILE
+    if not base.exists():
+        base = home.charter_path.parent / charter.model.file
+        if charter.training.algorithm == "partial-sharing":
+            remarks.append("its personal layers are the initial ones")
+    warning = "; ".join([f"unfinished: this is the average after {rounds} of {charter.rounds} rounds", *remarks])
+    metadata = {key: value for key, value in metadata_in(base).items() if key not in ("best_rounds", "contributors")}
+    metadata |= {"unfinished": "true", "rounds": str(rounds), "warning": warning}
+    with privately():
+        write_over(base, run / AVERAGE_FILE, run / UNFINISHED_FILE, metadata)
+    return run / UNFINISHED_FILE
+
+
+def _recover_average(home: Home, signer: Signer | None) -> list[str]:
+    """Take a newer average from the checkpoints, as a killed peer leaves it. Return a remark if that has failed."""
+    stored = average_rounds(home.run_path)
+    if _checkpoint_round(home.run_path) <= stored:
+        return []
+    from p2pfl.node.jobs.training.last_average import write_from_state  # noqa: PLC0415 - loads torch
+    from p2pfl.node.jobs.training.setup import Peer  # noqa: PLC0415 - loads torch
+
+    try:
+        with privately():
+            write_from_state(Peer.prepare(home, signer=signer, trains=False), after=stored)
+    except P2pflError:
+        if not stored:
+            raise
+        # The error may quote data, and this remark goes into exported files.
+        return ["a checkpoint may have a later one, but reading it needs this member's dataset and key"]
+    return []
+
+
+def _checkpoint_round(run: Path) -> int:
+    state = run / STATE_FOLDER
+    return max((number for number, _ in checkpoint_paths(state)), default=0) if state.is_dir() else 0

@@ -1,0 +1,165 @@
+"""What a training job shows and keeps if members were absent, or if it has failed. A pump replaces the network."""
+
+import json
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+from safetensors.numpy import load_file
+
+from p2pfl.commands.text.jobs import describe_job, job_json, list_jobs
+from p2pfl.commands.text.ledger import audit_lines
+from p2pfl.core.errors import InvalidConfig, P2pflError
+from p2pfl.core.ledger import End
+from p2pfl.core.trace import PeerFinished, RoundEnded
+from p2pfl.gossip.last_average import LastAverage
+from p2pfl.learning.vector import flatten
+from p2pfl.models.opening import open_model
+from p2pfl.node.consortium import decisions
+from p2pfl.node.consortium.audit import audit
+from p2pfl.node.disk.start_file import metadata_in
+from p2pfl.node.jobs.kind import JobFailed
+from p2pfl.node.jobs.training import run
+from p2pfl.node.jobs.training.job import KIND, home_of
+from p2pfl.web.outcomes import of_training
+from tests.node.jobs.peers import Peers
+
+NAMES = ("bank-a", "bank-b", "bank-c")
+
+
+class Killed(BaseException):
+    """Ends a run without any of its handlers."""
+
+
+class Training:
+    """A job of six rounds in force."""
+
+    def __init__(self, banks, monkeypatch):
+        self.banks, self.monkeypatch = banks, monkeypatch
+        terms = {"training": {"rounds": 6, "local_steps": 1}, "averaging": {"masks": "off"}}
+        self.job = banks["bank-a"].propose(target="default", epsilon="none", tell=print, **terms)
+        banks.carry()
+        for name in NAMES[1:]:
+            banks[name].job(self.job.id).approve(tell=print)
+        banks.carry()
+        for name in ("bank-a", *NAMES):
+            banks.step(name, self.job)
+        self.own = [banks[name].job(self.job.id).in_force() for name in NAMES]
+        self.pump = Peers([home_of(each) for each in self.own], judges=True)
+        for peer in self.pump.prepared:
+            peer.home.run_path.mkdir(exist_ok=True)
+
+    def run(self, place, events, last=None, checkpoint=None):
+        """Run a member's job with a machine that gives these events, and end it. With a `checkpoint` it is killed."""
+
+        async def drive(_peer, _machine, _worker, hooks, *_, **__):
+            for event in events:
+                hooks.emit(event)
+            if checkpoint is not None:
+                hooks.persist(checkpoint)
+                raise Killed
+            hooks.adopt(6, last.vector, False)
+            return SimpleNamespace(is_training=False)
+
+        self.monkeypatch.setattr(run, "drive", drive)
+        self.monkeypatch.setattr(run.Peer, "machine", lambda *_: SimpleNamespace(last_average=last))
+        bank = self.banks[NAMES[place]]
+        transport = SimpleNamespace(bytes_in=0, bytes_out=0)
+        runtime = SimpleNamespace(transport=transport, signer=bank.signer, progress=print, dropped_out=set)
+        end = End(job=self.job.id, outcome="failed")
+        try:
+            result = KIND.run(self.own[place], runtime)
+            end = End(job=self.job.id, outcome="done", result=result.digest, figures=result.figures)
+        finally:
+            decisions.end(bank.file, bank.signer, bank.file.find(self.job.id), end)
+            self.banks.carry()
+
+    def kill(self, place, rounds):
+        node = self.pump.nodes[place]
+        with pytest.raises(Killed):
+            self.run(place, node.rounds[:rounds], checkpoint=node.checkpoints[rounds - 1])
+
+    def export(self, path, **options):
+        return "\n".join(open_model(self.banks.folders["bank-a"], self.job, **options).export(path))
+
+
+@pytest.fixture
+def training(banks, monkeypatch):
+    return Training(banks, monkeypatch)
+
+
+def ended(outcome, heard):
+    absent = {"bank-c": "enroll: not announced; here"}
+    rounds = [RoundEnded(n, 1.0, heard, absent, 1.0, 0.0, False, outcome, steps=1) for n in range(6)]
+    return [*rounds, PeerFinished("done", 7, agreed=True)]
+
+
+def test_an_absent_member_is_named_wherever_the_result_shows(training, tmp_path):
+    last = training.pump.finish().nodes[0].machine.last_average
+    training.run(0, ended("full", ("bank-b",)), last)
+    job = training.job
+    warning = "under half of the training: bank-c in 0 of 6 rounds"
+    for lines in (
+        describe_job(job),
+        list_jobs(job.consortium, every=False),
+        of_training(job, job.finished()).warnings,
+    ):
+        assert any(warning in line for line in lines)
+    assert warning in training.export(tmp_path / "model.safetensors")
+    assert json.loads(json.dumps(job_json(job)))["participation"]["members"]["bank-c"]["most"] == 0
+    with pytest.warns(UserWarning, match=warning):
+        job.result()
+    verified = "\n".join(audit_lines(audit(job.passport(tmp_path / "job.passport"), None, ())))
+    assert "takes part" not in verified
+    assert "bank-a in 6 of 6 rounds" in verified
+    assert "does not show whether the model has any data of bank-b, bank-c" in verified
+
+
+def test_a_training_without_any_average_fails_unless_the_member_has_caught_up(training):
+    node = training.pump.finish().nodes[0]
+    with pytest.raises(JobFailed, match=r"no average in 6 rounds.*no update of bank-c came in time"):
+        training.run(0, ended("skip", ()), LastAverage(7, node.asked[0].vector))
+    with pytest.raises(InvalidConfig, match="no training round gave this member an average"):
+        training.job.result(unfinished=True)
+    training.run(1, ended("void", ()), node.machine.last_average)
+    assert training.banks["bank-b"].job(training.job.id).state == "done"
+
+
+def test_a_killed_training_gives_its_last_and_its_best_average_only_on_request(training, tmp_path):
+    node = training.pump.finish().nodes[0]
+    training.kill(0, 4)
+    job, file = training.job, tmp_path / "kept.safetensors"
+    for refused in (job.result, lambda: training.export(file), lambda: job.consortium.propose(continues=job)):
+        with pytest.raises(P2pflError, match="--unfinished"):
+            refused()
+    with pytest.warns(UserWarning, match="unfinished: this is the average after 4 of 6 rounds"):
+        vector = flatten(job.result(unfinished=True))
+    assert np.array_equal(vector, node.checkpoints[3].base[: len(vector)])
+    assert "bank-c in 4 of 4 rounds" in training.export(file, unfinished=True)
+    assert metadata_in(file).items() >= {"unfinished": "true", "rounds": "4"}.items()
+
+    stored = training.own[0].folder / "run/best.vector"
+    best = open_model(tmp_path, job, unfinished=True, best=True)
+    assert "the best of those" in best.export(file)[1]
+    assert metadata_in(file)["best_rounds"] == metadata_in(stored)["rounds"]
+    assert np.array_equal(flatten(KIND.model_in(training.own[0], file)), load_file(stored)["model"])
+    stored.unlink()
+    with pytest.raises(InvalidConfig, match="export without --best"):
+        training.export(file, unfinished=True, best=True)
+
+
+@pytest.mark.parametrize(("rounds", "finding"), [(4, "is this member's last"), (3, "stopped in another round")])
+def test_members_continue_without_the_one_that_dropped_out(training, banks, rounds, finding):
+    node = training.pump.finish().nodes[0]
+    training.kill(0, 4)
+    training.kill(1, rounds)
+    with pytest.warns(UserWarning, match="unfinished"):
+        banks["bank-b"].job(training.job.id).result(unfinished=True)
+    following = banks["bank-a"].propose(continues=training.job, unfinished=True, members=["bank-b"], tell=print)
+    banks.carry()
+    told = []
+    banks["bank-b"].job(following.id).approve(tell=told.append)
+    assert any("is unfinished" in line and finding in line for line in told)
+    terms = following.terms()
+    start = flatten(KIND.model_in(training.own[0], terms.files / terms.charter.model.file))
+    assert np.array_equal(start, node.checkpoints[3].base[: len(start)])
