@@ -63,6 +63,8 @@ TICK = 2.0
 """Seconds after which a status is sent again, and deadlines are looked at."""
 FAREWELL = 10.0
 """Seconds for which a member that has failed stays, so that the others hear of it."""
+LONG_WAIT = 60.0
+"""Seconds from which the progress shows how long a wait has lasted. Shorter waits for a linked member are normal."""
 MAX_INCARNATIONS = 10
 """How many processes of one member may take part before the job fails, by default."""
 
@@ -71,6 +73,7 @@ class ScriptMachine:
     """Runs a script until those of all members have returned.
 
     It finishes with `Unreachable` if a member is silent for `patience` seconds, and with `RoundFailed` if one gives up.
+    A member that sends statuses but no data is only named in the progress: its computation may just be long.
 
     Args:
         charter: the hash of the job's charter.
@@ -107,6 +110,7 @@ class ScriptMachine:
         self._leave_at = float("inf")
         """When this member finishes without waiting for the others any longer."""
         self._is_finished = False
+        self._shows_wait = False
 
     @property
     def result(self) -> Any:
@@ -154,6 +158,7 @@ class ScriptMachine:
                 self._note_status(self._others[peer], status, now)
             case BulkReceived(peer, message, payload) if self._is_next_piece(peer, message):
                 self._others[peer].incoming.add(payload)
+                self._others[peer].awaited_since = None
             case Computed(WorkKey(chunk=int(index)), result):  # The runner uses `chunk` for the index of a task.
                 self._runner.note_result(index, result)
             case Persisted():  # The script's step `Keep` has one task, number 0: to write to the disk.
@@ -198,10 +203,9 @@ class ScriptMachine:
 
     def _tick(self, now: float) -> None:
         """Have the statuses and overdue pieces sent again, and raise if a member has been silent for too long."""
+        self._show_waits(now)
         for other in self._others.values():
             other.repeat(now)
-            if not other.is_linked:
-                self._progress(f"waiting for {other.name}", 0, 0)
             is_done = other.state == State.DONE and other.attempt == self._attempt
             if now - other.heard_at > self._patience and not is_done:
                 self._leave_at = now
@@ -209,6 +213,33 @@ class ScriptMachine:
                     f"{other.name} has left: nothing came from it for {elapsed_text(self._patience)}; "
                     "propose the job again when its peer is up"
                 )
+
+    def _show_waits(self, now: float) -> None:
+        """Report for whom this member waits and for how long, or that such a wait is over."""
+        waits = []
+        for other in self._others.values():
+            if not self._awaits(other):
+                other.awaited_since = None
+                continue
+            if other.awaited_since is None:
+                other.awaited_since = now
+            seconds = now - other.awaited_since
+            if seconds >= LONG_WAIT:
+                link = "connected" if other.is_linked else "not connected"
+                waits.append(f"{other.name} ({link}, no data for {elapsed_text(seconds)})")
+            elif not other.is_linked:
+                waits.append(other.name)
+        if waits:
+            self._progress(f"waiting for {', '.join(waits)}", 0, 0)
+        elif self._shows_wait:
+            self._progress("computing", 0, 0)
+        self._shows_wait = bool(waits)
+
+    def _awaits(self, other: OtherMember) -> bool:
+        """Return whether this member needs the other to connect, to send data, or to finish its script."""
+        if self._runner.state == State.DONE:
+            return not other.has_ended(self._attempt)
+        return not other.is_linked or not other.incarnations or self._runner.awaits_bytes_from(other.name)
 
     def _fail(self, error: P2pflError, now: float) -> None:
         if isinstance(error, RemoteError):

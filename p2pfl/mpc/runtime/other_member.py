@@ -25,6 +25,7 @@ class OtherMember:
         written: how many bytes the other's script has written for this member in all; 0 until that script has ended.
         heard_at: when the last status came.
         progressed_at: when this member last sent a piece, or got one confirmed.
+        awaited_since: since when this member has needed the other and got no data from it; None if it does not wait.
         sent_status: the last status that this member sent; None if the next one is to be sent even if it is the same.
     """
 
@@ -36,6 +37,7 @@ class OtherMember:
     is_linked: bool = False
     heard_at: float = 0.0
     progressed_at: float = 0.0
+    awaited_since: float | None = None
     sent_status: Status | None = None
     outgoing: Outgoing = field(default_factory=Outgoing)
     incoming: Incoming = field(default_factory=Incoming)
@@ -70,6 +72,7 @@ class OtherMember:
         """Drop both streams."""
         self.outgoing = Outgoing()
         self.incoming = Incoming()
+        self.awaited_since = None
 
     def repeat(self, now: float) -> None:
         """Have the status and overdue pieces sent again."""

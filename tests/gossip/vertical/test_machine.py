@@ -5,7 +5,20 @@ import pytest
 
 from p2pfl.core.errors import InvalidConfig, RoundFailed, Unreachable
 from p2pfl.core.ids import PeerId
-from p2pfl.core.machine import BulkOffered, Disconnect, LinkUp, Received, RefuseBulk, Started
+from p2pfl.core.machine import (
+    BulkOffered,
+    BulkReceived,
+    Compute,
+    Computed,
+    Disconnect,
+    LinkUp,
+    Received,
+    RefuseBulk,
+    Send,
+    SendBulk,
+    Started,
+    TimerFired,
+)
 from p2pfl.core.wire import JobMessage
 from p2pfl.crypto.suite import suite
 from p2pfl.mpc.runtime import stream
@@ -141,3 +154,45 @@ def test_a_whole_job_survives_a_crash():
     assert kept[-1] is machines["bank"].result
     assert len({each.result.run for each in machines.values()}) == 1
     assert machines["bank"].result.report.together == pytest.approx(calm["bank"].result.report.together, abs=0.01)
+
+
+def test_a_member_whose_computation_hangs_is_named_with_the_time_until_it_goes_on():
+    def bank():
+        yield Read("shop", 1)
+        yield Read("shop", 1)
+
+    def shop():
+        for _ in range(3):
+            yield Work([int])
+            yield Write("bank", b"x")
+
+    def handle(name, input, now):
+        for effect in machines[name].handle(input, now):
+            if isinstance(effect, Send):
+                handle(other[name], Received(name, effect.message), now)
+            elif isinstance(effect, SendBulk):
+                handle(other[name], BulkReceived(name, effect.message, bytearray(effect.payload)), now)
+            elif isinstance(effect, Compute):
+                work.append(effect.key)
+
+    def shown_after(times):
+        for now in times:
+            for name in other:
+                handle(name, TimerFired("tick"), now)
+        return told[-1][0] if told else None
+
+    told, work, other = [], [], {"bank": "shop", "shop": "bank"}
+    machines = {
+        "bank": ScriptMachine(bytes(32), {"shop": "shop"}, b"b" * 16, bank, 600, lambda *step: told.append(step)),
+        "shop": ScriptMachine(bytes(32), {"bank": "bank"}, b"s" * 16, shop, 600),
+    }
+    for name, peer in other.items():
+        handle(name, Started(), 0)
+        handle(name, LinkUp(peer), 0)
+    assert shown_after([0, 58]) is None
+    assert shown_after(range(60, 7201, 60)) == "waiting for shop (connected, no data for 2 h)"
+    handle("shop", Computed(work.pop(), 0), 7200)
+    assert shown_after([7202]) == "computing"
+    handle("shop", Computed(work.pop(), 0), 7202)  # The bank's script ends, and the shop's hangs again.
+    assert shown_after([7204, 7384]) == "waiting for shop (connected, no data for 3 min)"
+    assert machines["bank"].error is None
