@@ -33,6 +33,7 @@ from p2pfl.commands.privacy import privacy_app
 from p2pfl.commands.replay import replay_app
 from p2pfl.commands.results import results_app
 from p2pfl.commands.scoring import scoring_app
+from p2pfl.commands.script_link import script_link_app
 from p2pfl.commands.service import service_app
 from p2pfl.commands.suites import suites_app
 from p2pfl.commands.topology import topology_app
@@ -79,6 +80,7 @@ ALL_GROUPS: tuple[tuple[typer.Typer, str | None, str], ...] = (
     (clean_app, None, JOBS),
     (contributions_app, None, JOBS),
     (page_app, None, JOBS),
+    (script_link_app, None, JOBS),
     (results_app, None, MODEL),
     (scoring_app, None, MODEL),
     (curves_app, None, MODEL),

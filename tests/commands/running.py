@@ -16,6 +16,7 @@ COMMANDS = [
     *([name] for name in ("serve", "propose", "jobs", "approve", "refuse", "withdraw", "start", "ledger", "verify")),
     ["page"],
     ["clean"],
+    ["script-link"],
     ["contributions"],
     ["charter"],
     *(["charter", name] for name in ("new", "next", "from", "model", "join", "sign", "merge", "show", "diff", "check")),

@@ -8,7 +8,8 @@ from typing import TYPE_CHECKING, Any, cast
 
 from p2pfl.node.script.arrays.leaves import is_instance
 from p2pfl.node.script.arrays.weights import ArrayWeights
-from p2pfl.node.script.peer_link import Link, open_link
+from p2pfl.node.script.opening import open_link
+from p2pfl.node.script.peer_link import Link
 from p2pfl.node.script.weights import Weights
 
 if TYPE_CHECKING:

@@ -22,10 +22,12 @@ from torch._C._distributed_c10d import PrefixStore, Store  # `dist` has both, bu
 
 from p2pfl.core.errors import InvalidConfig, RoundFailed
 from p2pfl.node.disk.home import open_home
-from p2pfl.node.script.peer_link import Link, open_link
+from p2pfl.node.script.opening import open_link
+from p2pfl.node.script.peer_link import Link
 from p2pfl.node.script.ranks.group import Group
 from p2pfl.node.script.ranks.heartbeat import Heartbeat
 from p2pfl.node.script.ranks.link import RanksLink
+from p2pfl.node.script.remote.command import via
 from p2pfl.node.script.shards import is_sharded
 from p2pfl.node.script.torch_weights import TorchWeights
 
@@ -129,7 +131,9 @@ def _are_one_member(store: Store, folder: Path, rank: int, size: int) -> bool:
 
 
 def _member_in(folder: Path) -> str:
-    """Return the name and the addresses of a folder's member."""
+    """Return the name and the addresses of a folder's member, or the command that leads to it."""
+    if command := via():
+        return ascii(command)
     try:
         config = open_home(folder).config
     except InvalidConfig:

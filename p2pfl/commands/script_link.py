@@ -1,0 +1,35 @@
+"""`p2pfl script-link`: the peer's end of `P2PFL_VIA`. See `p2pfl.node.script.remote`."""
+
+import os
+import sys
+from functools import partial
+from io import FileIO
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from p2pfl.core.errors import InvalidConfig
+
+script_link_app = typer.Typer()
+
+
+@script_link_app.command("script-link", epilog="Next: p2pfl jobs shows the job's progress.")
+def script_link(
+    folder: Annotated[Path, typer.Argument(metavar="FOLDER", help="This member's folder.")],
+    job: Annotated[str, typer.Argument(metavar="JOB", help="The id of an approved job for scripts, or its beginning.")],
+) -> None:
+    """Connect a training script on another machine to a job of this member, over stdin and stdout.
+
+    The script starts this command itself, if its environment has P2PFL_VIA="ssh HOST p2pfl script-link FOLDER JOB".
+    """
+    from p2pfl.node.script.remote.server import open_job, serve
+    from p2pfl.node.script.remote.wire import Wire
+
+    if sys.stdin.isatty():
+        raise InvalidConfig(
+            'script-link needs pipes, not a terminal; set P2PFL_VIA="ssh -T HOST p2pfl script-link FOLDER JOB"'
+        )
+    outgoing = FileIO(os.dup(1), "w")
+    os.dup2(2, 1)  # Whatever else this process prints must stay out of the messages.
+    serve(Wire(FileIO(os.dup(0)), outgoing), partial(open_job, folder, job))
