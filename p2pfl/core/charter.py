@@ -206,10 +206,22 @@ class Charter(BaseCharter):
         return rounds
 
     @property
+    def exempts_statistics(self) -> bool:
+        """Whether running statistics get the plain mean: they count in no norm, and no bound changes them.
+
+        The sensitivity under `privacy.noise` and the proof of the norm check must cover every value that is sent.
+        """
+        needs_whole_norm = self.averaging.defense == "norm-check" or (
+            self.privacy is not None and self.privacy.noise is not None
+        )
+        return self.averaging.bounds is not None and not needs_whole_norm
+
+    @property
     def has_own_ranges(self) -> bool:
         """Whether values that are too large for a masked sum, such as running variances, are rescaled to fit into it.
 
-        `p2pfl.learning.trainers.ranges` does that, for charters that set `model.averaged`. It is off if updates are
-        clipped, because a limit on the norm, and noise, assume that all values of a vector have the same unit.
+        `p2pfl.learning.trainers.ranges` does that, for charters that set `model.averaged`. It is off if
+        `training.clip_norm` covers the statistics, because a norm assumes that all values have the same unit.
         """
-        return self.model.averaged is not None and self.averaging.masks == "on" and not self.training.clip_norm
+        clips_statistics = bool(self.training.clip_norm) and not self.exempts_statistics
+        return self.model.averaged is not None and self.averaging.masks == "on" and not clips_statistics

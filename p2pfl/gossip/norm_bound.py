@@ -16,6 +16,7 @@ import math
 from dataclasses import dataclass, replace
 
 import numpy as np
+from numpy.typing import NDArray
 
 from p2pfl.core.charter import Charter
 from p2pfl.core.machine import Vector
@@ -52,7 +53,9 @@ class NormBound:
         local_steps: the number of training steps in a round, for `OwnSteps`; 0 if the charter gives C.
         has_tracker: whether the second half of a vector is a *tracker*, the estimate of the mean gradient that
             gradient tracking keeps. A false one would stay in that algorithm's corrections for ever.
-        statistics: where the vector has statistics, None if nowhere. `has_table_statistics` says of which kind.
+        statistics: where the vector has bounded statistics, None if nowhere. `has_table_statistics` says of which kind.
+        exempt: where it has running statistics that no bound changes (`Charter.exempts_statistics`); None if nowhere.
+        only_warns: whether an average beyond this bound is adopted unchanged, and puts nobody under suspicion.
     """
 
     step: float
@@ -61,6 +64,8 @@ class NormBound:
     local_steps: int = 0
     has_tracker: bool = False
     statistics: Statistics | None = None
+    exempt: Statistics | None = None
+    only_warns: bool = False
 
     @classmethod
     def of(cls, charter: Charter, step: float, values: int) -> "NormBound | None":
@@ -79,7 +84,8 @@ class NormBound:
         bound = cls._with_errors(charter, 0.0, values)
         algorithm = (training.options or {}).get("inner", training.algorithm)  # One algorithm may wrap another.
         has_tracker = algorithm in ("k-gt", "gradient-tracking")
-        return replace(bound, local_steps=training.local_steps, has_tracker=has_tracker)
+        only_warns = charter.averaging.bounds == "agreed"
+        return replace(bound, local_steps=training.local_steps, has_tracker=has_tracker, only_warns=only_warns)
 
     @classmethod
     def _with_errors(cls, charter: Charter, step: float, values: int) -> "NormBound":
@@ -94,6 +100,8 @@ class NormBound:
     @property
     def running(self) -> Statistics | None:
         """Where the vector has running statistics; None if it has none."""
+        if self.exempt is not None:
+            return self.exempt
         return None if self.has_table_statistics else self.statistics
 
     def length(self, vector: Vector, base: Vector) -> float:
@@ -127,15 +135,22 @@ def _error_of_one_value(charter: Charter) -> float:
     return rounding + deviation / math.sqrt(min_survivors(charter))
 
 
-def step_toward(average: Vector, last: Vector, radius: float, values: int | None = None) -> tuple[Vector, float]:
+def step_toward(
+    average: Vector, last: Vector, radius: float, values: int | None = None, exempt: NDArray[np.int64] | None = None
+) -> tuple[Vector, float]:
     """Return what a peer adopts of an average, and how many bounds that was away; see `clipped` for the arguments."""
-    adopted, radii_away = clipped(average, last, radius, values)
-    if radii_away > FAR:
+    adopted, radii_away = clipped(_replaced(average, exempt, last), last, radius, values)
+    if radii_away <= 1:
+        return average, radii_away
+    if radii_away > FAR:  # Almost certainly false, so exempt values stay as they were.
         adopted, _ = clipped(adopted, last, FAR_SHARE * radius, values)
-    return adopted, radii_away
+        return adopted, radii_away
+    return _replaced(adopted, exempt, average), radii_away
 
 
-def clipped(vector: Vector, center: Vector, radius: float, values: int | None = None) -> tuple[Vector, float]:
+def clipped(
+    vector: Vector, center: Vector, radius: float, values: int | None = None, exempt: NDArray[np.int64] | None = None
+) -> tuple[Vector, float]:
     """Move a vector into a ball. Members with equal arguments get equal bits.
 
     Args:
@@ -143,13 +158,15 @@ def clipped(vector: Vector, center: Vector, radius: float, values: int | None = 
         center: float32 [size].
         radius: an L2 norm above 0.
         values: how many values at the start count, and are moved; None for all.
+        exempt: the positions of values that neither count nor move.
 
     Returns:
         The vector in the ball, which is the same object if it was there; and its distance before, in radii.
     """
-    distance = rough_distance(vector[:values], center[:values])
+    counted = _replaced(vector, exempt, center)[:values]
+    distance = rough_distance(counted, center[:values])
     if distance > 0.99 * radius:  # Near the edge, the quick estimate is not enough.
-        distance = math.sqrt(squared_distance(vector[:values], center[:values]))
+        distance = math.sqrt(squared_distance(counted, center[:values]))
     if distance <= radius:
         return vector, distance / radius
     # Processors may add up the distance in different orders, so its last bits can differ between members.
@@ -157,7 +174,16 @@ def clipped(vector: Vector, center: Vector, radius: float, values: int | None = 
     moved = weighted_sum([center, vector], [1.0 - share, share])
     if values is not None:
         moved[values:] = vector[values:]
-    return moved, distance / radius
+    return _replaced(moved, exempt, vector), distance / radius
+
+
+def _replaced(vector: Vector, positions: NDArray[np.int64] | None, source: Vector) -> Vector:
+    """Return a copy of a vector with the values of `source` at these positions; the vector itself for None."""
+    if positions is None:
+        return vector
+    copy = vector.copy()
+    copy[positions] = source[positions]
+    return copy
 
 
 def _rounded_down(value: float, bits: int) -> float:

@@ -6,7 +6,7 @@ them. Masked sums have a small range, so each statistic is spread over several *
 of a number, and each place counts with a factor of up to 2^36 (`p2pfl.learning.trainers.ranges`). So a step that is
 tiny as an L2 norm could move a statistic by millions.
 
-`group/bounds.py` and `overlay/bounds.py` apply this bound.
+`group/bounds.py` and `overlay/bounds.py` apply this bound. For `NormBound.exempt` statistics it only warns.
 """
 
 from dataclasses import dataclass
@@ -66,6 +66,10 @@ class Statistics:
     def distances(self, average: Vector, last: Vector) -> NDArray[np.float64]:
         """Return how far each statistic of one vector is from that of the other, float64 [statistics]."""
         return np.abs(self.of(average) - self.of(last))
+
+    def are_far(self, average: Vector, last: Vector, own: NDArray[np.float64], rounds: float, floor: float) -> bool:
+        """Return whether an average moves any statistic by more than 1, and farther than `allowed`."""
+        return bool((self.distances(average, last) > self.allowed(last, own, rounds, max(floor, 1.0))).any())
 
     def limited(self, average: Vector, last: Vector, allowed: NDArray[np.float64]) -> Vector:
         """Return an average whose statistics are within `allowed` of the last ones; the same object if they were."""

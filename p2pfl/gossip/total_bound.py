@@ -27,6 +27,7 @@ from dataclasses import dataclass
 from functools import cached_property
 
 import numpy as np
+from numpy.typing import NDArray
 
 from p2pfl.core.ids import Round
 from p2pfl.core.machine import Vector
@@ -86,7 +87,9 @@ class TotalBound:
         rounding_per_round = root_of_size * self.rounding + _FLOAT_ERROR * (self._initial_norm + without_rounding)
         return without_rounding + (round + 1) * rounding_per_round
 
-    def limit(self, average: Vector, round: Round, initial: Vector | None = None) -> Vector:
+    def limit(
+        self, average: Vector, round: Round, initial: Vector | None = None, exempt: NDArray[np.int64] | None = None
+    ) -> Vector:
         """Return the average of a round, float32 [values]; moved towards the initial model if it is too far away.
 
         An average within the total bound is returned as it is. For one that is not, all members get the same bits.
@@ -95,6 +98,7 @@ class TotalBound:
             average: of the whole model, or of a slice of it. The radius of the whole also bounds each slice.
             round: its round.
             initial: the same part of the initial model; None for all of it.
+            exempt: the positions in `average` that the bound does not cover.
         """
-        limited, _ = clipped(average, self.initial if initial is None else initial, self.radius(round))
+        limited, _ = clipped(average, self.initial if initial is None else initial, self.radius(round), exempt=exempt)
         return limited

@@ -10,6 +10,8 @@ from hypothesis import strategies as st
 
 from p2pfl.core.errors import Malformed
 from p2pfl.core.trace import (
+    Bounded,
+    Bounding,
     Entry,
     Evaluated,
     Event,
@@ -45,6 +47,7 @@ events = st.one_of(
     st.builds(Evaluated, counts, st.dictionaries(texts, numbers, max_size=3)),
     st.builds(Refused, texts, texts),
     st.builds(Waiting, counts, names, counts, numbers),
+    st.builds(Bounded, counts, st.sampled_from(Bounding)),
     st.builds(Note, texts),
     st.builds(PeerFinished, texts, counts, st.booleans(), texts),
 )  # fmt: skip
@@ -61,6 +64,7 @@ EXAMPLES: list[Event] = [
     Note("said"),
     PeerFinished("failed", 4, agreed=False, reason="alone"),
     MemberConvicted("bee", "dealt wrong shares", 3),
+    Bounded(3, Bounding.UPDATE),
 ]
 
 

@@ -68,7 +68,7 @@ class Steps:
         for _ in range(16):
             np.ones(8 << 20, np.uint8)
         self.faults = faults() - before
-        return types.SimpleNamespace(vector=vector, loss=0.0, steps=16, note="", ended_in=None)
+        return types.SimpleNamespace(vector=vector, loss=0.0, steps=16, note="", ended_in=None, clipped=False)
 
     def begin_state(self):
         return bytes

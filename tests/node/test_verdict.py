@@ -31,7 +31,7 @@ HARMLESS = {
     "training": "algorithm options clip_norm patience",
     "model": "file sha256 parameters averaged constant",
     "averaging": "edges topology_seed weights samples_max clip bits change_clip random_parts parts defense "
-    "combine_groups tolerance settle_rounds",
+    "bounds combine_groups tolerance settle_rounds",
     # The six lines name foreign code, and a policy must list its hash.
     "task": "source",
     # They translate a row, and never refuse it.
@@ -39,7 +39,7 @@ HARMLESS = {
     "task.table.target": "column classes low high outside notation missing_codes mean deviation",
     "task.table.columns": "kind low high outside mean deviation values other missing notation missing_codes",
     # A member sends the same, however long it waits or whatever it pays.
-    "deadlines": "start round heartbeat silence absent",
+    "deadlines": "start round heartbeat silence absent training",
     "contributions": "fee fees price min_rows",
 }
 
@@ -292,3 +292,11 @@ def test_judging_loads_no_torch():
         "sys.exit('torch' in sys.modules)"
     )
     subprocess.run([sys.executable, "-c", code], check=True)
+
+
+@pytest.mark.parametrize(
+    ("bounds", "clip_norm", "is_said"), [("agreed", 0.0, True), ("agreed", 1.0, False), ("measured", 0.0, False)]
+)
+def test_the_approval_says_if_no_norm_bound_is_set(bounds, clip_norm, is_said):
+    terms = merged(PLAIN, {"averaging": {"bounds": bounds}, "training": {"clip_norm": clip_norm}})
+    assert ("no norm bound is set" in summary_of(Charter.model_validate(terms)).code) == is_said

@@ -43,6 +43,10 @@ WEAKER: dict[str, tuple[Callable[[Any, Any], bool], str]] = {
     "averaging.protection": (_is_lower, "fewer attacks are found by proof"),
     "averaging.audit": (lambda _, after: after == "off", "sums are not checked"),
     "averaging.defense": (lambda before, _: before is not None, "the present defense against false updates ends"),
+    "averaging.bounds": (
+        lambda before, after: before is None or after == "agreed",
+        "one update can move the model further",
+    ),
     "averaging.group_size": (_is_lower, "a sum has fewer members"),
     "averaging.topology": (lambda _, after: after != "groups", "sums can have fewer members, and always the same"),
     "averaging.edges": (_differs, "sums can have fewer members"),

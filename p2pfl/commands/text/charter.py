@@ -29,6 +29,7 @@ from p2pfl.gossip.round.rules import MIN_MASKED, max_colluders, threshold, toler
 from p2pfl.learning.training_terms import algorithm_of, vectors_of
 from p2pfl.node.charter.training_deadline import pace_advice
 from p2pfl.node.jobs.training.summary import what_script_losses_show
+from p2pfl.node.jobs.training.verdict import missing_bound
 from p2pfl.node.monitoring.status import what_others_see
 
 _BYTES_PER_VALUE = 4
@@ -254,10 +255,12 @@ def describe_defense(charter: Charter) -> Iterator[str]:
     members, averaging = len(charter.members), charter.averaging
     if members < MIN_MASKED:
         return
+    if missing := missing_bound(charter):
+        yield missing
     if averaging.defense is None:
         if vectors_of(charter.training, averaging) > 1:
             yield "one false update stays in the corrections of this training.algorithm, and can spoil the model"
-        elif not charter.training.clip_norm:
+        elif not charter.training.clip_norm and averaging.bounds != "agreed":
             yield "an attacker can spoil the model within the norm bound; see training.clip_norm and averaging.defense"
         return
     if averaging.defense == "norm-check":

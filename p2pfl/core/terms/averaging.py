@@ -76,6 +76,10 @@ class AveragingTerms(Settings):
         defense: `group-median` lets each group announce its average to all members, and all take the median of each
             value over the groups. With `norm-check` members prove that no update is longer than `training.clip_norm`.
             None: each group takes its own average, and updates can have any length.
+        bounds: which norm bounds may change an average. `agreed`: only that of `training.clip_norm`; without it, a peer
+            only warns of an average that is far beyond its own updates. `measured`: it also clips such an average. With
+            both, buffers such as the statistics of batch norm get the plain mean. None for the rules of release 0.3.0,
+            which are `measured` with bounds on buffers.
         combine_groups: how all members get the same average, as at the end of training. If true, each group makes its
             own sum, and these are combined. If None, or with fewer than `LARGE` members, all meet in one sum.
         tolerance: after training, peers go on averaging until their consensus distance is below this. The default is
@@ -102,6 +106,7 @@ class AveragingTerms(Settings):
     audit: Literal["full", "off"] = "full"
     protection: Literal[2, 3, 4] | None = None
     defense: Literal["group-median", "norm-check"] | None = None
+    bounds: Literal["agreed", "measured"] | None = None
     combine_groups: Literal[True] | None = None
     tolerance: Annotated[float, Field(gt=0, allow_inf_nan=False)] = 1e-6
     settle_rounds: Annotated[int, Field(ge=0, le=100_000)] = 500

@@ -85,7 +85,7 @@ class Adopter:
 
         notes: list[Effect] = [] if bounded is received else [Emit(events.moved_back(state.round))]
         is_suspicious = relative_distance > FAR and self._may_own_group_be_at_fault(session)
-        return notes, received if is_suspicious else None
+        return notes + self._bounds.take_events(), received if is_suspicious else None
 
     def _result_without_average(self, session: Session, outcome: Outcome) -> SumResult:
         """Return how the round ended for this peer's own update."""

@@ -4,7 +4,7 @@
 last average that the peer has adopted. A round may average only a *part* of the model's values: `part.of(vector)`
 extracts these, and `part.put(vector, values)` returns a copy of the vector with them replaced.
 
-An honest average is within all of the following limits, and is adopted unchanged. Any other is moved back:
+An average beyond one of these limits is moved back, except as `NormBound.only_warns` and `NormBound.exempt` say:
 
 1. The *norm bound* limits its L2 distance from the base to a *radius* of a few honest updates (`gossip/norm_bound.py`).
 2. *Statistics*, the values that are measured and not trained, each have a limit of their own (`statistics_limits.py`).
@@ -20,9 +20,13 @@ false one, so the tracker of an average beyond the norm bound is set to zero.
 
 import math
 
+import numpy as np
+from numpy.typing import NDArray
+
 from p2pfl.core.ids import Round
-from p2pfl.core.machine import Trained, Vector
+from p2pfl.core.machine import Effect, Emit, Trained, Vector
 from p2pfl.core.statements import MAX_GROUP
+from p2pfl.core.trace import Bounded, Bounding
 from p2pfl.crypto.masking.scales import within
 from p2pfl.crypto.masking.sum_header import WEIGHT_ONE
 from p2pfl.gossip.group.base_age import BaseAge
@@ -31,9 +35,10 @@ from p2pfl.gossip.group.part import ModelPart
 from p2pfl.gossip.group.plan import GroupPlan
 from p2pfl.gossip.group.statistics_limits import StatisticsLimits
 from p2pfl.gossip.group.sum_limit import SumLimit
-from p2pfl.gossip.norm_bound import FAR, STEPS, NormBound, clipped, step_toward
+from p2pfl.gossip.norm_bound import STEPS, NormBound, clipped, step_toward
 from p2pfl.gossip.own_steps import OwnSteps
 from p2pfl.gossip.round.secure_sum import MaskTerms
+from p2pfl.gossip.statistics_bound import Statistics
 from p2pfl.gossip.total_bound import TotalBound
 
 _CHANGES_FROM_ANY_BASE = b"any base"
@@ -62,6 +67,8 @@ class Bounds:
         self._base_age = BaseAge(plan)
         self._sum_limit = SumLimit(initial, masks, weight)
         self._range_count = 0 if masks is None else masks.ranges
+        self._exempt = None if plan.norm_bound is None else plan.norm_bound.exempt
+        self._reached: list[Bounded] = []
 
     def note_update(self, trained: Trained, start: Vector, carried: Carried) -> float:
         """Record the result of local steps, on which the limits depend.
@@ -94,8 +101,19 @@ class Bounds:
 
         Returns:
             The vector to adopt; and how many radii of the norm bound the average was away from the base. That is 0 if
-            the norm bound does not apply, and infinite if the average is dropped.
+            the norm bound does not apply or only warns, and infinite if the average is dropped.
         """
+        adopted, radii_away = self._limited(average, round, before, at_most)
+        if adopted is not average:
+            self._reached = [Bounded(round, Bounding.AVERAGE)]
+        return adopted, radii_away
+
+    def take_events(self) -> list[Effect]:
+        """Return, once, the trace event for a bound that the last `step` has reached."""
+        reached, self._reached = self._reached, []
+        return [Emit(event) for event in reached]
+
+    def _limited(self, average: Vector, round: Round, before: Carried, at_most: float) -> tuple[Vector, float]:
         plan = self._plan
         bound = self.steps.bound
         is_training = round < plan.rounds
@@ -105,11 +123,17 @@ class Bounds:
             age = self._base_age.advance(round, before)
             other_parts = plan.parts - 1  # Each takes a round, in which this part's values gather one more update.
             radius = bound.radius(rounds=age + other_parts)
-            if _is_false_table_average(average, before.base, part, bound, radius):
+            if not bound.only_warns and _is_false_table_average(average, before.base, part, bound, radius):
                 kept = self._statistics.in_place_of_dropped(average, part, before)
                 return bound.without_tracker(kept), math.inf
-            average, radii_away = self._within_norm_bound(average, before, part, bound, radius, at_most)
-            average = self._statistics.limited(average, part, before, bound, age)
+            limited, radii_away = self._within_norm_bound(average, before, part, bound, radius, at_most)
+            limited = self._statistics.limited(limited, part, before, bound, age)
+            if limited is not average or self._statistics.are_exempt_far(average, part, before, bound, age):
+                self._reached = [Bounded(round, Bounding.EXCEEDED)]
+            if bound.only_warns:
+                radii_away = 0.0
+            else:
+                average = limited
         if is_training and self._range_count:
             average = within(average, self._range_count, self._largest_range(bound))
         self._base_age.note_adopted(round)
@@ -124,7 +148,8 @@ class Bounds:
             return average, at_most / radius
         if self._statistics.awaits_first(before):  # The table statistics rightly move the model far.
             return average, 0.0
-        limited, radii_away = _with_weights_in_radius(average, before.base, part, bound, radius)
+        running = _positions(bound.running, part)
+        limited, radii_away = step_toward(average, part.of(before.base), radius, _model_values(part, bound), running)
         self.steps.note_average(radii_away)
         if radii_away > 1:
             limited = bound.without_tracker(limited)
@@ -133,10 +158,11 @@ class Bounds:
     def _largest_range(self, bound: NormBound | None) -> float:
         """Return the limit for the ranges, which must be the same at all members; infinity if there is none.
 
-        The charter's norm bound is such a limit. One that this peer has measured from its own updates is not.
+        The charter's norm bound is such a limit. One that this peer has measured from its own updates is not. Exempt
+        statistics share their ranges with weights, and may change by any amount.
         """
         is_from_charter = bound is self._plan.norm_bound
-        if bound is None or not is_from_charter:
+        if bound is None or not is_from_charter or bound.exempt is not None:
             return math.inf
         return bound.radius(self._plan.parts)
 
@@ -148,8 +174,9 @@ class Bounds:
         """
         limited = average
         if self._total_bound is not None:
-            initial = self._plan.part(round).of(self._total_bound.initial)
-            limited = self._total_bound.limit(average, round, initial)
+            part = self._plan.part(round)
+            initial = part.of(self._total_bound.initial)
+            limited = self._total_bound.limit(average, round, initial, _positions(self._exempt, part))
         return self._sum_limit.cut_average(limited)
 
     def sendable(self, vector: Vector) -> tuple[Vector, int]:
@@ -165,7 +192,7 @@ def _is_false_table_average(average: Vector, base: Vector, part: ModelPart, boun
     if not bound.has_table_statistics:
         return False
     values = _model_values(part, bound)
-    _, radii_away = clipped(average, part.of(base), radius + math.sqrt(values), values)
+    _, radii_away = clipped(average, part.of(base), radius + math.sqrt(values), values, _positions(bound.exempt, part))
     return radii_away > 1
 
 
@@ -174,27 +201,15 @@ def _model_values(part: ModelPart, bound: NormBound) -> int:
     return part.count_below(bound.values)
 
 
-def _with_weights_in_radius(
-    average: Vector, base: Vector, part: ModelPart, bound: NormBound, radius: float
-) -> tuple[Vector, float]:
-    """Return the average, moved back toward `base` if it is beyond the radius, and how many radii it was away.
-
-    Running statistics do not count in the distance: they have limits of their own.
-    """
-    running = bound.running  # where the vector has them; None if it has none
-    values = _model_values(part, bound)
-    if running is None:
-        return step_toward(average, part.of(base), radius, values)
-    whole_average = part.put(base, average)
-    with_old_statistics = part.of(running.replaced(whole_average, source=base))
-    moved_back, radii_away = step_toward(with_old_statistics, part.of(base), radius, values)
-    if radii_away <= 1:
-        return average, radii_away
-    if radii_away > FAR:  # Almost certainly false, so the statistics stay as they were.
-        return moved_back, radii_away
-    # Moderately beyond the radius: the weights are moved back, and the statistics are those of the average.
-    with_new_statistics = running.replaced(part.put(base, moved_back), source=whole_average)
-    return part.of(with_new_statistics), radii_away
+def _positions(statistics: Statistics | None, part: ModelPart) -> NDArray[np.int64] | None:
+    """Return where these statistics are among the values of a part."""
+    if statistics is None:
+        return None
+    if part.is_whole:
+        return statistics.positions
+    marks = np.zeros(part.size, np.float32)
+    marks[statistics.positions] = 1
+    return np.flatnonzero(part.of(marks))
 
 
 def _total_bound_of(plan: GroupPlan, initial: Vector, masks: MaskTerms | None) -> TotalBound:

@@ -12,6 +12,7 @@ formulas of the limit; this file has the state that a peer keeps for them. The *
 """
 
 import numpy as np
+from numpy.typing import NDArray
 
 from p2pfl.core.machine import Vector
 from p2pfl.gossip.group.model_state import Carried
@@ -34,6 +35,9 @@ class StatisticsLimits:
         """Where the vector has statistics with a limit of their own; None if it has none."""
         self._local_values = None if self._layout is None else self._layout.of(initial)
         """The statistics after this peer's last local steps, float64 [statistics]. Their size sets the limit."""
+        self._exempt = None if bound is None else bound.exempt
+        self._local_exempt: NDArray[np.float64] | None = None
+        """The same for the exempt statistics, whose limit only warns; None before this peer has trained."""
         self._jumps = Jumps(0 if self._local_values is None else len(self._local_values))
         self._is_table = bound is not None and bound.has_table_statistics
         # A model that continues an earlier training has its table statistics from the start.
@@ -45,6 +49,15 @@ class StatisticsLimits:
         """Remember the statistics in the model that local steps have produced, float32 [parameters]."""
         if self._layout is not None:
             self._local_values = self._layout.of(trained)
+        if self._exempt is not None:
+            self._local_exempt = self._exempt.of(trained)
+
+    def are_exempt_far(self, average: Vector, part: ModelPart, before: Carried, bound: NormBound, age: int) -> bool:
+        """Return whether an exempt statistic is far beyond this peer's own; see `limited` for the arguments."""
+        if self._exempt is None or self._local_exempt is None:
+            return False
+        whole = part.put(before.base, average)
+        return self._exempt.are_far(whole, before.base, self._local_exempt, age, bound.radius(age))
 
     def awaits_first(self, carried: Carried) -> bool:
         """Return whether this peer's model is that of a table, and has not received its table statistics yet."""

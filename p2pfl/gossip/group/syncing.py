@@ -113,6 +113,7 @@ class Syncing:
         if median is not None:
             adopted, _ = self._bounds.step(median, round, state.carried)
             state.carried = Carried(read_only(adopted), state.carried.update, round)
+            notes += self._bounds.take_events()
             return [*notes, Emit(events.caught_up(round, is_mean=self._plan.takes_mean(round)))], State.TRAINING
         was_started_by_prepare = self._outdated.has_asked and round == state.last_training
         may_stop_early = self._plan.stops_together
@@ -162,4 +163,4 @@ class Syncing:
         state.ending.common = proof if is_final_average else None
         # Keep a committee's average, to pass it on to members that ask for it.
         self._past.last = SettledAverage(proof, payload) if self._plan.has_committee(proof.round) else None
-        return [Emit(events.caught_up(proof.round, self._plan.names[place]))]
+        return [*self._bounds.take_events(), Emit(events.caught_up(proof.round, self._plan.names[place]))]

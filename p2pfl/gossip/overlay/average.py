@@ -5,6 +5,7 @@ from dataclasses import dataclass
 
 from p2pfl.core.ids import PeerId
 from p2pfl.core.machine import Vector
+from p2pfl.core.trace import Bounding
 from p2pfl.gossip.vectors import is_sane, squared_distance, weighted_sum
 
 
@@ -17,12 +18,14 @@ class Average:
         spread: the largest squared distance between the peer's own vector and a neighbor's.
         heard: the neighbors whose vectors are in the average.
         rejected: the neighbors whose vectors `is_sane` rejects.
+        bounding: what a norm bound did; None if none was reached.
     """
 
     vector: Vector
     spread: float
     heard: tuple[PeerId, ...]
     rejected: tuple[PeerId, ...]
+    bounding: Bounding | None = None
 
 
 def average(own: Vector, contributions: Mapping[PeerId, Vector], weights: Mapping[PeerId, float]) -> Average:

@@ -19,6 +19,7 @@ import numpy as np
 
 from p2pfl.core.ids import PeerId, Round
 from p2pfl.core.machine import Vector
+from p2pfl.core.trace import Bounding
 from p2pfl.gossip.norm_bound import FAR, NormBound, clipped, step_toward
 from p2pfl.gossip.overlay.average import Average, average
 from p2pfl.gossip.overlay.mixing import mixing_weight
@@ -43,6 +44,8 @@ class Bounds:
         self.missed = 0
         self.steps = OwnSteps(plan.norm_bound, initial)
         self._plan = plan
+        exempt = None if plan.norm_bound is None else plan.norm_bound.exempt
+        self._exempt = None if exempt is None else exempt.positions
         # A second limit, on the distance from the initial model. With `shares=1`, it grows by one step in each round.
         self._total_bound = TotalBound(initial, plan.max_step, plan.rounds, shares=1.0) if plan.max_step else None
         self._after_training: Vector | None = None
@@ -75,6 +78,7 @@ class Bounds:
         result = average(own, others, weights)
         bound = self.steps.bound
         vector = result.vector
+        is_exceeded = False
         if bound is not None:
             heard = {peer: others[peer] for peer in result.heard}
             if round < self._plan.rounds:
@@ -82,9 +86,22 @@ class Bounds:
             else:
                 vector = self._in_settling(bound, vector, own, heard, weights)
             vector = self._with_clipped_statistics(bound, vector, own)
+            is_exceeded = vector is not result.vector or self._are_exempt_far(bound, result.vector, own)
+            if bound.only_warns:
+                vector = result.vector
+                self._far_neighbors.clear()
         if self._total_bound is not None:
-            vector = self._total_bound.limit(vector, round)
-        return replace(result, vector=vector)
+            vector = self._total_bound.limit(vector, round, exempt=self._exempt)
+        if vector is not result.vector:
+            return replace(result, vector=vector, bounding=Bounding.AVERAGE)
+        return replace(result, bounding=Bounding.EXCEEDED) if is_exceeded else result
+
+    def _are_exempt_far(self, bound: NormBound, mean: Vector, own: Vector) -> bool:
+        """Return whether an exempt statistic is far beyond this peer's own."""
+        if bound.exempt is None:
+            return False
+        rounds = self._mixing_time + self.missed
+        return bound.exempt.are_far(mean, own, bound.exempt.of(own), rounds, bound.radius(rounds))
 
     def _in_training(
         self, bound: NormBound, mean: Vector, own: Vector, others: dict[PeerId, Vector], weights: Mapping[PeerId, float]
@@ -92,7 +109,7 @@ class Bounds:
         """Clip the average `mean` of a training round to a ball around this peer's vector."""
         bounds_allowed = 1 + self._catch_up
         radius = bound.radius(bounds_allowed)
-        mean, radii_away = clipped(mean, own, radius, bound.values)
+        mean, radii_away = clipped(mean, own, radius, bound.values, self._exempt)
         self._use_catch_up(bounds_away=radii_away * bounds_allowed, heard_weight=sum(weights[peer] for peer in others))
         self.steps.note_average(radii_away)
         if radii_away > FAR:
@@ -100,7 +117,7 @@ class Bounds:
             # Unlike `clipped`, `step_toward` lets a far vector use only a small share of the radius.
             near = {}
             for peer, vector in others.items():
-                near[peer], _ = step_toward(vector, own, radius, bound.values)
+                near[peer], _ = step_toward(vector, own, radius, bound.values, self._exempt)
             mean = average(own, near, weights).vector
         if radii_away > 1:
             # The algorithm gradient tracking keeps a running sum of gradients, the *tracker*, in the vector's second
@@ -137,7 +154,7 @@ class Bounds:
         if self._after_training is None:
             self._after_training = own
         radius = bound.radius(self._mixing_time + self.missed)
-        clip = partial(clipped, center=self._after_training, radius=radius, values=bound.values)
+        clip = partial(clipped, center=self._after_training, radius=radius, values=bound.values, exempt=self._exempt)
         mean, mean_radii_away = clip(mean)
         if mean_radii_away <= 1 and not self._far_neighbors:
             return mean

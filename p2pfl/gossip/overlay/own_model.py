@@ -12,10 +12,12 @@ from p2pfl.core.machine import (
     Adopt,
     Compute,
     Effect,
+    Emit,
     Persist,
     Trained,
     Vector,
 )
+from p2pfl.core.trace import Bounded
 from p2pfl.core.upload_log import Checkpoint, Resume
 from p2pfl.gossip.last_average import LastAverage
 from p2pfl.gossip.overlay.average import Average
@@ -98,7 +100,8 @@ class OwnModel:
         if includes_neighbor:
             self.last_average = LastAverage(round + 1, self.vector)
         checkpoint = Checkpoint(Round(round + 1), self.vector, update=None, mixed=self.mixed)
-        return [Adopt(round, self.vector, self.mixed), *self.checkpoints.save_if_due(checkpoint, now)]
+        reached = [] if average.bounding is None else [Emit(Bounded(round, average.bounding))]
+        return [*reached, Adopt(round, self.vector, self.mixed), *self.checkpoints.save_if_due(checkpoint, now)]
 
 
 class Checkpoints:

@@ -22,7 +22,9 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
 
+import numpy as np
 import torch
+from numpy.typing import NDArray
 from torch import Tensor, nn
 
 from p2pfl.learning.algorithms import Algorithm, State
@@ -119,6 +121,11 @@ class AlgorithmTrainer(Trainer):
         self._initial = to_tensor(initial)
         return self._join((self._initial,))
 
+    def shared_positions(self, positions: NDArray[np.int64]) -> NDArray[np.int64]:
+        """See `Trainer.shared_positions`."""
+        shared = self._shared.indices
+        return positions if shared is None else np.flatnonzero(np.isin(shared.numpy(), positions))
+
     def model_after(self, vector: Vector, mixed: bool) -> Vector:
         """Return the model, float32 [size], of a peer whose state is `vector`."""
         return to_vector(self._state_after(vector, mixed)["x"])
@@ -179,6 +186,7 @@ class AlgorithmTrainer(Trainer):
         if self._is_shared_buffer is not None:  # Algorithms move only parameters. Buffers are sent as they are now.
             model = torch.where(self._is_shared_buffer, torch.from_numpy(flatten(self._model)), model)
 
+        start[self.exempt] = model[self.exempt]
         norm = _norm(model - start)
         verify_finite(round, "model", norm)
         for tracker in trackers:

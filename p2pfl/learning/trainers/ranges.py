@@ -16,6 +16,7 @@ stretch of the vector. The protocol reads and writes them (`p2pfl.crypto.masking
 """
 
 import math
+from collections.abc import Collection
 from dataclasses import replace
 
 import numpy as np
@@ -45,8 +46,8 @@ class MaskedTrainer:
     Args:
         trainer: makes the local steps.
         averaging: the charter's terms of averaging.
-        converts: whether statistics and large parameters are converted. False under older charters, whose members
-            send the trainer's vectors as they are.
+        converts: whether statistics and large parameters are converted. If not, and with `averaging.bounds`, all values
+            that begin large are still sent as differences, which changes no update's norm.
         measures_once: whether the task may compute the statistics of its data, such as the means of columns, only while
             the model is the initial one. Sent twice, they could be isolated; see `p2pfl.gossip.group.first_statistics`.
         hides_failures: whether a round that fails gives the update 0, and an evaluation that fails no metrics. This is
@@ -67,7 +68,7 @@ class MaskedTrainer:
         self._averaging = averaging
         self._converts = converts
         self._conversion: Conversion | None = None
-        """Converts statistics and large parameters; known after `begin`, and None without `converts`."""
+        """Converts statistics and large parameters; known after `begin`, and None if nothing is converted."""
         self._has_noted_cut_off = False
         self._measures_once = measures_once
         self._hides_failures = hides_failures
@@ -80,6 +81,8 @@ class MaskedTrainer:
         """How many ranges are at the end of what is sent; known after `begin`."""
         # The wrapper passes these on unchanged.
         self.size = trainer.size
+        self.exempt = trainer.exempt
+        self.shared_positions = trainer.shared_positions
         self.state = trainer.state
         self.begin_state = trainer.begin_state
         self.restore = trainer.restore
@@ -96,7 +99,15 @@ class MaskedTrainer:
 
     def begin(self, initial: Vector) -> Vector:
         """Return the vector that `train` takes in the first round; see `Trainer.begin`."""
-        sent = self._begin_converted(initial) if self._converts else self._begin_unconverted(initial)
+        statistics = self.shared_positions(_positions_of(self.model, float_buffers(self.model)))
+        if self._measures_once:
+            self.places = Places(statistics[None], factors=np.ones(1))  # Unconverted, each statistic has one place.
+        if self._converts:
+            sent = self._begin_converted(initial, statistics)
+        elif self._averaging.bounds is not None:
+            sent = self._begin_converted(initial, statistics=np.zeros(0, np.int64))
+        else:
+            sent = self._trainer.begin(initial)
         self._initial = sent.copy() if self._measures_once else None
         if self._averaging.bits != 8:  # Only words of 8 bits need ranges.
             return sent
@@ -104,9 +115,8 @@ class MaskedTrainer:
         initial_ranges = np.full(self.ranges, INITIAL_STORED_RANGE, np.float32)
         return np.concatenate((sent, initial_ranges))
 
-    def _begin_converted(self, initial: Vector) -> Vector:
+    def _begin_converted(self, initial: Vector, statistics: NDArray[np.int64]) -> Vector:
         """Set up the conversion, and return the trainer's first vector in converted form."""
-        statistics = self._positions_of_statistics()
         begun = self._trainer.begin(initial)
         large = np.abs(begun) > ROOM * self._averaging.clip
         large[statistics] = False
@@ -117,19 +127,6 @@ class MaskedTrainer:
         if self._conversion.added_values > 0:
             self.places = self._conversion.places(len(sent))
         return sent
-
-    def _begin_unconverted(self, initial: Vector) -> Vector:
-        """Return the trainer's first vector as it is, for older charters."""
-        if self._measures_once:
-            positions = self._positions_of_statistics()
-            self.places = Places(positions[None], factors=np.ones(1))  # Unconverted, each statistic has one place.
-        return self._trainer.begin(initial)
-
-    def _positions_of_statistics(self) -> NDArray[np.int64]:
-        """Return where the statistics are in the trainer's vector. The trainer has to `begin` again afterwards."""
-        # The trainer's vector may leave out values of the model, or add some. So the trainer is given a probe, a model
-        # that is 1 in the buffers and 0 elsewhere, and the ones in its vector show where the statistics have gone.
-        return np.flatnonzero(self._trainer.begin(_ones_in_buffers(self.model)))
 
     def model_after(self, vector: Vector, mixed: bool) -> Vector:
         """See `Trainer.model_after`."""
@@ -221,9 +218,14 @@ class MaskedTrainer:
 
 def for_sums(trainer: Trainer, charter: Charter) -> Trainer | MaskedTrainer:
     """Return a trainer whose vectors suit the sums of a charter."""
+    measures_once = charter.task.all_member_rounds > 0
+    if charter.exempts_statistics:
+        buffers = float_buffers(trainer.model)
+        if measures_once:  # The moments of a table's columns keep their bound: training would not repair false ones.
+            buffers = [name for name in buffers if name.endswith(("running_mean", "running_var"))]
+        trainer.exempt = _positions_of(trainer.model, buffers)
     if charter.averaging.masks == "off":
         return trainer
-    measures_once = charter.task.all_member_rounds > 0
     # With noise in each local step (`hides_examples`), failures need no hiding. That trainer copes with any example,
     # and whatever fails after it has seen only noisy gradients.
     hides_failures = charter.hides_failures and not charter.hides_examples
@@ -236,10 +238,8 @@ def for_sums(trainer: Trainer, charter: Charter) -> Trainer | MaskedTrainer:
     )
 
 
-def _ones_in_buffers(model: nn.Module) -> Vector:
-    """Return a vector of the model's size with 1 for each value of a buffer, and 0 for parameters."""
+def _positions_of(model: nn.Module, names: Collection[str]) -> NDArray[np.int64]:
+    """Return where the values of these tensors are in the model's vector."""
     order = layout(model)
-    buffers = set(float_buffers(model))
-    is_buffer = np.array([name in buffers for name in order.names], np.float32)
-    marks: Vector = np.repeat(is_buffer, [math.prod(shape) for shape in order.shapes])
-    return marks
+    is_named = np.array([name in names for name in order.names])
+    return np.flatnonzero(np.repeat(is_named, [math.prod(shape) for shape in order.shapes]))

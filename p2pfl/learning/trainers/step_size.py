@@ -13,7 +13,7 @@ def honest_step(task: Task, charter: Charter) -> float:
     average.
     """
     training = charter.training
-    if charter.task.table is None and type(task).measure is not Task.measure:
+    if charter.task.table is None and type(task).measure is not Task.measure and not charter.exempts_statistics:
         return 0.0  # It may write statistics in any round.
     algorithm = algorithm_of(training, charter.averaging)
     if isinstance(algorithm, PartialSharing):

@@ -23,6 +23,7 @@ from typing import Any
 
 import numpy as np
 import torch
+from numpy.typing import NDArray
 from torch import Tensor, nn
 
 from p2pfl.core.errors import InvalidConfig, RoundFailed
@@ -114,6 +115,8 @@ class Trainer:
         self._layout = layout(self._model)
         self.may_measure = True
         """Whether `Task.measure` is called before a round's steps."""
+        self.exempt: NDArray[np.int64] = np.zeros(0, np.int64)
+        """The positions in the model's vector that `clip_norm` neither counts nor scales."""
         self._held_tensors = HeldTensors(task, self._model)
         """The model's tensors that are not averaged, such as integer counters. `state` must save them."""
         self._constant_check = ConstantCheck(task, self._model)
@@ -141,6 +144,10 @@ class Trainer:
     def begin(self, initial: Vector) -> Vector:
         """Return the vector for the first call of `train`, given the values of the members' common initial model."""
         return initial
+
+    def shared_positions(self, positions: NDArray[np.int64]) -> NDArray[np.int64]:
+        """Return where these values of the model are in an averaged vector, without those that stay with the peer."""
+        return positions
 
     def model_after(self, vector: Vector, mixed: bool) -> Vector:
         """Return the model's values in a vector.
@@ -186,14 +193,16 @@ class Trainer:
             trained = flatten(self._model)
             if rounding_error is not None:
                 trained += rounding_error
-            norm = _distance(trained, vector)
+            norm = _distance(trained, vector, self.exempt)
             verify_finite(round, "model", norm)
         except Exception:
             self._work.reset()
             raise
         if self._clip_norm and norm > self._clip_norm:
             scale = np.float32(self._clip_norm / norm)
-            return Trained(vector + (trained - vector) * scale, loss, norm, clipped=True, steps=steps)
+            scaled = vector + (trained - vector) * scale
+            scaled[self.exempt] = trained[self.exempt]
+            return Trained(scaled, loss, norm, clipped=True, steps=steps)
         return Trained(trained, loss, norm, clipped=False, steps=steps)
 
     def evaluate(self, vector: Vector) -> dict[str, float]:
@@ -277,7 +286,7 @@ class Trainer:
         """Return the model with the statistics that the task wrote into its buffers."""
         loss = score(self._task, self._model, self._data.train, RoundFailed, only_loss=True)["loss"]
         measured = flatten(self._model)
-        norm = _distance(measured, vector)
+        norm = _distance(measured, vector, self.exempt)
         verify_finite(round, "loss", loss)
         verify_finite(round, "model", norm)
         return Trained(measured, loss, norm, clipped=False, steps=0)
@@ -321,8 +330,9 @@ def round_seed(seed: int, round: int) -> int:
     return (seed * 6364136223846793005 + round) % 2**63
 
 
-def _distance(new: Vector, old: Vector) -> float:
+def _distance(new: Vector, old: Vector, exempt: NDArray[np.int64]) -> float:
     # In float64, so that large updates do not overflow and the sum over many parameters stays accurate.
     with np.errstate(over="ignore", invalid="ignore"):  # the caller reports values that are not finite
         difference = torch.from_numpy(new - old)
+    difference[exempt] *= 0  # Unlike an assignment, this keeps values that are not finite visible.
     return float(torch.linalg.vector_norm(difference, dtype=torch.float64))

@@ -35,6 +35,7 @@ from p2pfl.learning.task import (
 )
 from p2pfl.learning.trainers.make_trainer import verify_terms
 from p2pfl.node.charter.cohorts import with_cohorts
+from p2pfl.node.charter.default_bounds import with_bounds
 from p2pfl.node.charter.draft_settings import with_settings
 from p2pfl.node.charter.initial_model import with_initial_model
 from p2pfl.node.charter.noise_terms import SCALES_ARE_SEEN, Epsilon, with_epsilon
@@ -104,7 +105,8 @@ def draft_charter(
         draft = with_cohorts(draft, [draft.size])
     task = with_learning_rate(loaded.task, draft.training.learning_rate)
     verify_terms(task, draft.training, draft.averaging, draft.example_budget is not None)
-    return with_initial_model(folder, draft, loaded, seed, data, tell, names_seed=names_seed)
+    draft = with_initial_model(folder, draft, loaded, seed, data, tell, names_seed=names_seed)
+    return draft if "bounds" in terms.get("averaging", {}) else with_bounds(draft, loaded.task)
 
 
 def source_and_version(task: str) -> tuple[str, str | None]:
@@ -169,6 +171,8 @@ def redraw_model(
     if not keeps_weights:
         start_from(task, start)
     drawn = with_initial_model(path.parent, charter, loaded, seed, data, tell)
+    if drawn.model.averaged != charter.model.averaged:  # The model may have got buffers.
+        drawn = with_bounds(drawn, task)
     return charter if drawn.hash() == charter.hash() else drawn.model_copy(update={"signatures": {}})
 
 
@@ -198,7 +202,8 @@ def change_draft(folder: Path, draft: AnyCharter, values: Mapping[str, Any], cha
         return result  # Only the charter of a training has a model and groups.
     changed: dict[str, Any] = {}
     if result.task != draft.task:
-        changed["model"] = redraw_model(folder / CHARTER_FILE, result, result.model.seed or 0).model
+        redrawn = redraw_model(folder / CHARTER_FILE, result, result.model.seed or 0)
+        result = result.model_copy(update={"model": redrawn.model, "averaging": redrawn.averaging})
     if _are_cohorts_undecided(draft, changes) and result.size > 0:
         changed["averaging"] = with_cohorts(result, [result.size]).averaging
     return result.model_copy(update=changed)

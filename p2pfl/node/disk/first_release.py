@@ -76,6 +76,12 @@ NEW_TERMS = (
         lambda charter: charter.task.source == "script" and charter.training.patience is not None,
         "scripts train in all rounds, also if the model overfits",
     ),
+    NewTerm(
+        "averaging.bounds",
+        "0.4.0",
+        lambda charter: charter.averaging.bounds is not None,
+        "members with little or different data can hold back the average and the statistics of batch norm",
+    ),
 )
 """Those of the newest release come first."""
 

@@ -53,7 +53,7 @@ class Peers(Pump):
         return self.prepared[place].machine(self.prepared[place].initial.take(), known)
 
     def round_of(self, place):
-        return self.nodes[place].machine.round
+        return getattr(self.nodes[place].machine, "round", 0)  # The machine of an unmasked graph does not tell.
 
     def step(self, place, round, vector):
         node = self.nodes[place]

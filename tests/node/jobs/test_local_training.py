@@ -3,6 +3,7 @@
 import threading
 from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -25,7 +26,7 @@ class Counting:
 
     def train(self, vector: Vector, round: Round, seconds: float, mixed: bool) -> Any:
         self.count += 1
-        return type("Trained", (), {"vector": vector, "loss": 0.0, "steps": 1, "note": "", "ended_in": None})()
+        return SimpleNamespace(vector=vector, loss=0.0, steps=1, note="", ended_in=None, clipped=False)
 
     def begin_state(self) -> partial[bytes]:
         return partial(bytes, [self.count])

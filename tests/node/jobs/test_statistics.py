@@ -50,7 +50,8 @@ def test_statistics_that_stay_far_are_followed_and_do_not_widen_the_limit_of_the
 
 def normed(folder, lie, rounds):
     (folder / "normed.py").write_text(NORMED)
-    return Peers(found(folder, 3, "normed.py:Normed", {"training": {"rounds": rounds, "local_steps": 2}}), lie)
+    stored_terms = {"training": {"rounds": rounds, "local_steps": 2}, "averaging": {"bounds": None}}
+    return Peers(found(folder, 3, "normed.py:Normed", stored_terms), lie)
 
 
 class Watched(Peers):

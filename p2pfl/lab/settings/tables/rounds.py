@@ -22,7 +22,9 @@ MASKABLE = ("groups", "stars")
 """Topologies whose sums do not overlap. Only there can masks hide a single update."""
 NOT_SIMULATED: Mapping[str, tuple[str, ...]] = {
     "training": ("patience",),
-    "averaging": ("edges", "regroup", "weights", "samples_max", "weight_classes", "defense", "combine_groups"),
+    "averaging": (
+        "edges", "regroup", "weights", "samples_max", "weight_classes", "defense", "bounds", "combine_groups",
+    ),
 }  # fmt: skip
 """Keys of a charter that would change a run's results, but are not simulated. Scenarios that set them are refused."""
 FORMER_COMPRESSORS: Mapping[str, str] = {"quantise": "quantize"}

@@ -26,6 +26,7 @@ from p2pfl.learning.loading.built_in import BUILT_IN
 from p2pfl.learning.task import load_agreed_task, make_model
 from p2pfl.learning.vector import load_model
 from p2pfl.node.charter.cohorts import with_cohorts
+from p2pfl.node.charter.default_bounds import with_bounds
 from p2pfl.node.charter.new_charter import draft_charter, source_and_version
 from p2pfl.node.charter.noise_terms import COST_OF_NOISE, has_least_noise, with_epsilon, with_least_noise, with_noise
 from p2pfl.node.charter.training_deadline import pace_advice, with_start_for_scripts, with_training_deadline
@@ -86,6 +87,8 @@ def finished_draft(draft: Charter, request: Request, given: JobFile) -> Charter:
     """Return the draft as the invited members can read it, and tell the proposer what its settings cost."""
     if "training" not in (given.deadlines or {}):  # The terms may come from an earlier job that lacks it.
         draft = with_training_deadline(draft)
+    if "bounds" not in (given.averaging or {}):
+        draft = with_bounds(draft)
     if has_least_noise(draft):
         request.tell(COST_OF_NOISE)
     if advice := pace_advice(draft):
@@ -181,6 +184,8 @@ def continued_training(request: Request, earlier: Job[Charter], given: JobFile) 
     write_over(model=path, update=last_average, target=path, metadata=metadata_in(path))
     values = merged(values, {"model": {"sha256": sha256_of(path, "the initial model"), "seed": None}})
     draft = validate(Charter, values, "the job")
+    if draft.averaging.bounds is None and draft.task.source not in BUILT_IN:
+        draft = with_bounds(draft, load_agreed_task(draft, request.files).task)  # This member has run that code.
     if before.privacy is None and draft.privacy is not None:
         request.tell("the earlier model was trained without noise; this job's epsilon does not cover what that shows")
     return draft

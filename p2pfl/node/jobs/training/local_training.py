@@ -14,7 +14,7 @@ import torch
 from p2pfl.core.example_privacy import ExampleBudget
 from p2pfl.core.ids import Round
 from p2pfl.core.machine import Trained, Vector
-from p2pfl.core.trace import Evaluated, Event, Note
+from p2pfl.core.trace import Bounded, Bounding, Evaluated, Event, Note
 from p2pfl.core.upload_log import Stepped
 from p2pfl.learning.trainers.ranges import MaskedTrainer
 from p2pfl.learning.trainers.trainer import Trainer
@@ -100,6 +100,8 @@ class LocalTraining:
             self._reported_spent = True
             return Trained(round, vector.copy(), loss=None, steps=0), events
         trained = self._trainer.train(vector, round, seconds, mixed)
+        if trained.clipped:
+            events.append(Bounded(round, Bounding.UPDATE))
         if trained.note:
             events.append(Note(trained.note))
             self._warn(trained.note)

@@ -9,6 +9,8 @@ such as a tracked gradient; a trainer's `fixed` is their number.
 
 from dataclasses import replace
 
+import numpy as np
+
 from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.ids import PeerId
@@ -69,10 +71,22 @@ def _norm_bound_of(charter: Charter, task: Task, trainer: Trainer | MaskedTraine
     # The bound follows from the charter if that limits a step, and otherwise from the steps that this peer measures.
     bound = NormBound.of(charter, honest_step(task, charter), bounded_values)
     bound = bound or NormBound.by_own_steps(charter, bounded_values)
-    if bound is not None and isinstance(trainer, MaskedTrainer) and trainer.places is not None:
-        # Measured values, such as the moments of batch norm, get a bound of their own. `places` says where they are.
-        return replace(bound, statistics=Statistics(*trainer.places))
-    return bound
+    return None if bound is None else _with_statistics(bound, trainer)
+
+
+def _with_statistics(bound: NormBound, trainer: Trainer | MaskedTrainer) -> NormBound:
+    """Return the bound with the places of the statistics: the exempt ones, and those with a limit of their own."""
+    exempt = trainer.shared_positions(trainer.exempt)
+    if isinstance(trainer, MaskedTrainer) and trainer.places is not None:
+        positions, factors = trainer.places
+    else:
+        positions, factors = exempt[None], np.ones(1)
+    is_exempt = np.isin(positions, exempt).any(axis=0)
+    return replace(
+        bound,
+        statistics=None if is_exempt.all() else Statistics(positions.compress(~is_exempt, axis=1), factors),
+        exempt=Statistics(positions.compress(is_exempt, axis=1), factors) if is_exempt.any() else None,
+    )
 
 
 def neighbor_names(plan: Plan | GroupPlan) -> tuple[str, ...]:

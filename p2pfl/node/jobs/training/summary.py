@@ -15,7 +15,7 @@ from p2pfl.learning.loading.built_in import BUILT_IN
 from p2pfl.learning.starting_point import carried_digest
 from p2pfl.node.jobs.kind_inputs import Job
 from p2pfl.node.jobs.kind_outputs import Summary
-from p2pfl.node.jobs.training.verdict import has_several_groups, judge_training
+from p2pfl.node.jobs.training.verdict import has_several_groups, judge_training, missing_bound
 
 SCRIPT = "script"
 """The built-in task under which each member trains with a script of its own."""
@@ -29,7 +29,8 @@ def summarize(job: Job[Charter]) -> Summary:
     judgment = judge_training(charter)
     sends = _sends(charter, judgment)
     learns = _learns(charter, judgment)
-    return Summary(_reads(charter), sends, learns, _noise(charter), _code(job), job.who())
+    code = "; ".join(filter(None, (_code(job), missing_bound(charter))))
+    return Summary(_reads(charter), sends, learns, _noise(charter), code, job.who())
 
 
 def _reads(charter: Charter) -> str:

@@ -52,6 +52,15 @@ def has_several_groups(charter: Charter) -> bool:
     return group_count(max(1, charter.size), charter.averaging) > 1
 
 
+def missing_bound(charter: Charter) -> str:
+    """Return a clause on what no norm bound protects from poisoning; empty if bounds cover the whole model."""
+    if charter.averaging.bounds == "agreed" and not charter.training.clip_norm:
+        return "no norm bound is set (training.clip_norm), so one member can replace the model"
+    if charter.exempts_statistics and charter.model.averaged is not None:
+        return "the norm bound does not cover buffers, such as the statistics of batch norm"
+    return ""
+
+
 def _is_strong_enough(epsilon: float, delta: float) -> bool:
     return epsilon <= SAFE_EPSILON and delta <= SAFE_DELTA
 

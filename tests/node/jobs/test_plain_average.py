@@ -1,0 +1,160 @@
+"""Under `averaging.bounds`, honest members get the plain average, and the agreed bounds still hold."""
+
+import numpy as np
+import pytest
+
+from p2pfl.commands.text.charter import describe_defense
+from p2pfl.core.trace import Bounded, Bounding
+from p2pfl.demo.credit_tables import write_credits
+from p2pfl.learning.credit import TABLE
+from p2pfl.learning.vector import assign
+from p2pfl.node.charter.new_charter import draft_charter
+from p2pfl.node.disk.first_release import oldest_release
+from p2pfl.node.jobs.training.setup import Peer
+from tests.node.jobs.peers import Peers, found
+
+TASKS = """
+import torch
+from torch import nn
+from p2pfl import Data, Examples, LoopTask, Task
+
+class Unequal(LoopTask):
+    # Member 0 makes far longer steps than the others, and has far larger statistics.
+    def model(self):
+        model = nn.BatchNorm1d(2)
+        model.weight.data[0] = LARGE
+        return model
+
+    def data(self, settings):
+        self.is_large = settings["index"] == 0
+
+    def train(self, model, round):
+        model.bias.data[0] += 6.0 if self.is_large else 0.001
+        model.running_var[0] = VARIANCE if self.is_large else 0.5
+
+    def evaluate(self, model):
+        return {}
+
+class Normed(Task):
+    # The second column is 0 except at member 0.
+    def model(self):
+        return nn.Sequential(nn.BatchNorm1d(2, momentum=1.0), nn.Linear(2, 2))
+
+    def data(self, settings):
+        signs = torch.tensor([-1.0, 1.0]).repeat(8)
+        inputs = torch.stack([signs, signs * (5000 if settings["index"] == 0 else 0)], 1)
+        examples = Examples(inputs, (signs > 0).long())
+        return Data(examples, examples)
+"""
+ROUNDS = 2
+WAYS = {
+    "groups": {},
+    "unmasked groups": {"masks": "off"},
+    "stars": {"topology": "complete"},
+    "graph": {"topology": "complete", "masks": "off"},
+}
+
+
+def homes(folder, task="Unequal", averaging=None, *, large=1.0, variance=3e7, privacy=None, members=3, **training):
+    (folder / "own.py").write_text(f"{TASKS}\nLARGE, VARIANCE = {large}, {variance}\n")
+    terms = {"training": {"rounds": ROUNDS, **training}, "averaging": averaging or {}, "privacy": privacy}
+    return found(folder, members, f"own.py:{task}", terms)
+
+
+def tensors(pump, place):
+    model = pump.prepared[place].trainer.model
+    assign(model, pump.model(place))
+    return {name: tensor.numpy() for name, tensor in model.state_dict().items()}
+
+
+def reached(pump, place):
+    return {event.how for event in pump.nodes[place].events if isinstance(event, Bounded)}
+
+
+@pytest.mark.parametrize("way", WAYS)
+@pytest.mark.parametrize(("clip_norm", "large"), [(0.0, 1.0), (7.0, 900.0)])
+def test_unequal_loops_end_with_the_mean(tmp_path, way, clip_norm, large):
+    pump = Peers(homes(tmp_path, averaging=WAYS[way], clip_norm=clip_norm, large=large)).finish()
+    for place in range(3):
+        last = tensors(pump, place)
+        assert last["bias"][0] == pytest.approx(ROUNDS * 6.002 / 3, rel=1e-5)
+        assert last["running_var"][0] == pytest.approx(1e7, rel=1e-5)
+        assert last["weight"][0] == pytest.approx(large, rel=1e-5)
+        assert not pump.notes(place)
+    assert [reached(pump, place) for place in range(3)] == [set(), {Bounding.EXCEEDED}, {Bounding.EXCEEDED}]
+
+
+@pytest.mark.parametrize("way", ["groups", "graph"])
+@pytest.mark.parametrize(
+    ("bounds", "how"), [("agreed", Bounding.EXCEEDED), ("measured", Bounding.AVERAGE), (None, Bounding.AVERAGE)]
+)
+def test_the_charter_says_whether_a_measured_bound_clips(tmp_path, way, bounds, how):
+    pump = Peers(homes(tmp_path, averaging=WAYS[way] | {"bounds": bounds, "settle_rounds": 3}, variance=0.5)).finish()
+    assert how in reached(pump, 1)
+
+
+@pytest.mark.parametrize("way", WAYS)
+def test_batch_norm_of_a_task_ends_with_the_mean(tmp_path, way):
+    pump = Peers(homes(tmp_path, "Normed", WAYS[way])).finish()
+    assert pump.charter.averaging.bounds == "measured"
+    for place in range(3):
+        assert tensors(pump, place)["0.running_var"][1] == pytest.approx(5000**2 * 16 / 15 / 3, rel=1e-5)
+        assert Bounding.AVERAGE not in reached(pump, place)
+
+
+@pytest.mark.parametrize("terms", [{}, {"algorithm": "partial-sharing", "options": {"personal": ["weight"]}}], ids=str)
+def test_clip_norm_scales_the_weights_and_not_the_statistics(tmp_path, terms):
+    pump = Peers(homes(tmp_path, clip_norm=3.0, **terms)).finish()
+    last = tensors(pump, 1)
+    assert last["bias"][0] == pytest.approx(ROUNDS * 3.002 / 3, rel=1e-5)
+    assert last["running_var"][0] == pytest.approx(1e7, rel=1e-5)
+    assert [Bounding.UPDATE in reached(pump, place) for place in range(3)] == [True, False, False]
+
+
+@pytest.mark.parametrize("way", WAYS)
+def test_the_agreed_bound_holds_against_a_false_update(tmp_path, way):
+    def lie(place, round, vector):
+        if place == 0:
+            vector[:8] = 50.0
+
+    pump = Peers(homes(tmp_path, averaging=WAYS[way] | {"settle_rounds": 3}, clip_norm=0.1, rounds=1), lie).finish()
+    assert np.linalg.norm(tensors(pump, 1)["bias"]) <= 0.11
+    assert Bounding.AVERAGE in reached(pump, 1)
+
+
+def test_with_noise_the_norm_covers_all_that_is_sent_and_large_parameters_survive(tmp_path):
+    peer = Peer.prepare(homes(tmp_path, large=900.0, clip_norm=1.0, privacy={"noise": 5.0, "epsilon": 8.0})[0])
+    start = peer.initial.take()
+    sent = peer.trainer.train(start, 0).vector
+    assert np.linalg.norm(sent - start) == pytest.approx(1.0, rel=1e-5)
+    assert peer.plan.norm_bound.exempt is None
+    assert np.abs(sent).max() < 3
+    assert peer.trainer.model_after(sent, True).max() == 900
+
+
+def test_the_norm_check_covers_the_statistics(tmp_path):
+    charter = Peer.prepare(homes(tmp_path, clip_norm=1.0)[0]).federation.charter
+    checked = charter.model_copy(update={"averaging": charter.averaging.model_copy(update={"defense": "norm-check"})})
+    assert (charter.exempts_statistics, charter.has_own_ranges) == (True, True)
+    assert (checked.exempts_statistics, checked.has_own_ranges) == (False, False)
+
+
+@pytest.mark.parametrize(("clip_norm", "said"), [(0.0, "no norm bound is set"), (1.0, "does not cover buffers")])
+def test_members_are_told_what_has_no_bound(tmp_path, clip_norm, said):
+    charter = Peer.prepare(homes(tmp_path, averaging=WAYS["graph"], clip_norm=clip_norm)[0]).federation.charter
+    (line,) = describe_defense(charter)
+    assert said in line
+    assert oldest_release(charter) == ("0.4.0", "it has averaging.bounds")
+
+
+def test_built_in_tasks_need_no_new_term(tmp_path):
+    assert "bounds" not in draft_charter(tmp_path, "meadow", "digits", {}).terms()["averaging"]
+
+
+def test_no_bound_is_reached_among_tables_of_very_different_sizes(tmp_path):
+    banks = write_credits(tmp_path, 3, 100.0, 0).banks
+    for path in banks[1:]:
+        path.write_text("".join(path.read_text().splitlines(keepends=True)[:21]))
+    data = [{"path": str(path)} for path in banks]
+    pump = Peers(found(tmp_path, 3, "tabular", {"training": {"rounds": 4}}, TABLE, data)).finish()
+    assert not any(reached(pump, place) for place in range(3))
