@@ -4,6 +4,7 @@ import os
 import socket
 import stat
 import tempfile
+from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -15,6 +16,7 @@ from p2pfl.commands.ledger import ledger_app
 from p2pfl.commands.page import page_app
 from p2pfl.commands.text.ledger import audit_lines, entry_lines
 from p2pfl.core.config import PageConfig
+from p2pfl.core.contribution_terms import ContributionTerms
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.page_roles import Role
 from p2pfl.core.settings import validate
@@ -28,10 +30,11 @@ from p2pfl.node.jobs.kind_outputs import Checked
 from p2pfl.studies.job.kind import KIND
 from p2pfl.web import buttons, guard, mere_proposer
 from p2pfl.web.app import application
+from p2pfl.web.families import page_of
 from p2pfl.web.listening import listen_at_path
 from p2pfl.web.process import keep_page
 from p2pfl.web.visit import NotAllowed
-from tests.living import BANKS
+from tests.living import BANKS, write_loans
 from tests.web.browser import DESCRIBE
 
 URL = "https://bank.example/p2pfl"
@@ -149,6 +152,24 @@ def test_a_mere_proposer_repeats_no_filter(page):
     page.enter_as("li", Role.PROPOSER)
     replies = [page.ask(f"en/again/{job.id}", {"members": BANKS[1:3]}) for job in (filtered, grouped)]
     assert [reply.status for reply in replies] == [403, 202]
+
+
+def test_a_mere_proposer_repeats_a_training_but_no_code_and_no_contributions(page):
+    folder = page.bank.file.home.path
+    write_loans(folder / "more.csv", seed=0, rows=3000)
+    with (folder / "peer.toml").open("a") as settings:
+        settings.write('\n[datasets.budgeted]\npath = "more.csv"\nepsilon = 20\n')
+    job = page.bank.propose(target="default", columns=["age", "debt"], dataset="budgeted").withdraw()
+    page.enter_as("li", Role.PROPOSER)
+    address = f"en/again/{job.id}"
+    shown = page.ask(address, {"members": BANKS[1:3]})
+    assert (shown.status, page.ask(address, shown.fields()).status) == (202, 303)
+
+    terms = job.terms()
+    own_task = terms.charter.task.model_copy(update={"source": "own.py:Own"})
+    for change in ({"task": own_task}, {"contributions": ContributionTerms()}):
+        changed = replace(terms, charter=terms.charter.model_copy(update=change))
+        assert not page_of("training").is_harmless_again(changed)
 
 
 def test_a_mere_proposer_reads_no_cell_in_an_error(page):
