@@ -69,8 +69,8 @@ test: venv
 test-side-by-side: venv
 	$(BIN)/python -m pytest -m "not alone and not long" -n 2 --dist worksteal
 
-PROTOCOL := tests/gossip tests/crypto tests/simulation
-ADDONS := $(wildcard tests/studies tests/vertical tests/mpc)
+PROTOCOL := tests/gossip tests/crypto tests/simulation tests/mpc tests/studies/protocol tests/vertical/crypto
+ADDONS := tests/studies tests/vertical tests/mpc
 OTHERS := $(addprefix --ignore=,$(PROTOCOL) $(ADDONS))
 
 test-protocol: venv

@@ -27,8 +27,23 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parents[1]
-SOURCES = ["p2pfl/gossip/round", "p2pfl/crypto", "p2pfl/mpc/shares", "p2pfl/vertical/crypto"]
-TESTS = ["tests/gossip", "tests/simulation", "tests/crypto", "tests/commands/test_charter_copies.py"]
+SOURCES = [
+    "p2pfl/gossip/round",
+    "p2pfl/crypto",
+    "p2pfl/mpc/shares",
+    "p2pfl/mpc/exact_sums.py",
+    "p2pfl/mpc/small_cells.py",
+    "p2pfl/vertical/crypto",
+]
+TESTS = [
+    "tests/gossip",
+    "tests/simulation",
+    "tests/crypto",
+    "tests/mpc",
+    "tests/studies/protocol",
+    "tests/vertical/crypto",
+    "tests/commands/test_charter_copies.py",
+]
 MAX_MEMORY = 16 << 30
 """Bytes of address space for a test: without its guard, a false length may be allocated."""
 

@@ -23,7 +23,7 @@ from p2pfl.studies.boosting.hidden_splits import OwnSums, best_splits
 from p2pfl.studies.boosting.nodes import Node, outputs
 from p2pfl.studies.boosting.splits import UNIT
 from p2pfl.studies.rehearsal import rehearsal_members
-from tests.crypto.shares.network import run_on_shares
+from tests.mpc.shares.network import run_on_shares
 from tests.studies.plain_splits import plain_best_splits
 from tests.studies.tables import answer_of, members_of, shares, survey
 

@@ -29,9 +29,9 @@ from p2pfl.studies.models.fitted import load_fitted
 from p2pfl.studies.protocol.party import Party
 from p2pfl.studies.protocol.shares_machine import SharesMachine
 from p2pfl.tables.read_options import options_of
-from tests.gossip.shares.network import network
 from tests.living import BANKS, living  # noqa: F401
 from tests.studies.proposals import RUNTIME, edit, proposed, started
+from tests.studies.protocol.shares.network import network
 from tests.studies.tables import cancer, members_of, shares
 
 TREES = studies.Trees(target="default", trees=3)

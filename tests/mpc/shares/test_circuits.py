@@ -11,7 +11,7 @@ from p2pfl.mpc.shares.bits import numbers, unpack
 from p2pfl.mpc.shares.clear import run_in_clear
 from p2pfl.mpc.shares.gates import And, Pool, Roles, Scale, Transfer, result_of, together
 from p2pfl.mpc.study import SumRequest
-from tests.crypto.shares.network import run_with_roles
+from tests.mpc.shares.network import run_with_roles
 
 
 class Setting:

@@ -18,7 +18,7 @@ from p2pfl.mpc.small_cells import small_cells
 from p2pfl.mpc.study import MAX_MEMBERS, MAX_SUM_BYTES, SumRequest
 from p2pfl.simulation.faults import Crash, Cut, Duplicate, Loss, Reorder
 from p2pfl.studies.protocol.messages import Topic
-from tests.gossip.study.network import network
+from tests.studies.protocol.network import network
 
 RIGHT = [10, 10 * 19_999, -2.5, 10 * 1999, [False, True, False]]
 

@@ -16,8 +16,8 @@ from p2pfl.mpc.shares.transfers.blocks import HALF, HIGH, clear_lowest_bits, fla
 from p2pfl.mpc.shares.transfers.outputs import public_places
 from p2pfl.mpc.shares.transfers.sizes import GROUP_TREES
 from p2pfl.mpc.shares.transfers.trees import chooser_leaves, offerer_trees
-from tests.crypto.transfers import wrong_builds
-from tests.crypto.transfers.pairs import refill, started_members, use_small_batches
+from tests.mpc.transfers import wrong_builds
+from tests.mpc.transfers.pairs import refill, started_members, use_small_batches
 
 USES_OF_A_KEY = 3
 """A key of the pads is set up for q, for q ⊕ Δ and for t."""

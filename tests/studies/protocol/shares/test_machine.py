@@ -15,7 +15,7 @@ from p2pfl.mpc.shares.gates import roles_among
 from p2pfl.mpc.study import SumRequest
 from p2pfl.simulation.faults import Crash, Cut
 from p2pfl.studies.protocol.shares_machine import AGREED
-from tests.gossip.shares.network import network
+from tests.studies.protocol.shares.network import network
 
 
 def drawn(secret):

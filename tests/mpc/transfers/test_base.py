@@ -7,7 +7,7 @@ from p2pfl.core.errors import Malformed
 from p2pfl.crypto.curves import curve_of
 from p2pfl.mpc.shares.streams import Stream
 from p2pfl.mpc.shares.transfers.base import BaseChooser, answer_to
-from tests.crypto.transfers.pairs import suite_named
+from tests.mpc.transfers.pairs import suite_named
 
 SALT = bytes(32)
 BITS = np.array([0, 1, 1, 0], np.uint8)

@@ -13,7 +13,7 @@ from p2pfl.mpc.shares import circuits
 from p2pfl.mpc.shares.gates import And, Open, Pool, Roles, Scale, Transfer, result_of
 from p2pfl.mpc.shares.streams import Pair, Stream
 from p2pfl.mpc.study import SumRequest
-from tests.crypto.shares.network import engines_for, run_exchanges, run_with_roles
+from tests.mpc.shares.network import engines_for, run_exchanges, run_with_roles
 
 SIZE = 4096
 BYTES = np.zeros(SIZE, np.uint8)

@@ -5,9 +5,9 @@ from p2pfl.core.errors import OutOfTurn
 from p2pfl.mpc.shares.gates import And, Scale, Transfer
 from p2pfl.mpc.shares.transfers import Transfers
 from p2pfl.mpc.shares.transfers.blocks import flags_of
-from tests.crypto.shares.network import run_exchanges, run_on_shares
-from tests.crypto.transfers import plain
-from tests.crypto.transfers.pairs import SMALL, new_members, refill, started_members, use_small_batches
+from tests.mpc.shares.network import run_exchanges, run_on_shares
+from tests.mpc.transfers import plain
+from tests.mpc.transfers.pairs import SMALL, new_members, refill, started_members, use_small_batches
 
 PER_BATCH = SMALL.outputs - SMALL.seeds
 

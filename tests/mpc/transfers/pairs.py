@@ -7,7 +7,7 @@ from p2pfl.crypto.suite import suite
 from p2pfl.mpc.shares.streams import Pair
 from p2pfl.mpc.shares.transfers import Transfers, protocol
 from p2pfl.mpc.shares.transfers.sizes import Sizes
-from tests.crypto.shares.network import run_exchanges
+from tests.mpc.shares.network import run_exchanges
 
 SMALL = Sizes(trees=150, height=9)
 """Insecure, but a sixteenth of the work. A batch leaves 9,914 outputs for pads."""

@@ -9,7 +9,7 @@ from p2pfl.mpc.shares.transfers.blocks import HALF, clear_lowest_bits, with_lowe
 from p2pfl.mpc.shares.transfers.pads import Pads
 from p2pfl.mpc.shares.transfers.sides import HashKeys, Offerer
 from p2pfl.mpc.shares.transfers.sizes import SIZES, Sizes
-from tests.crypto.transfers import plain, wrong_builds
+from tests.mpc.transfers import plain, wrong_builds
 
 EARLIER_SIZES = Sizes(trees=850, height=10)
 """No job uses these. Their answers were fixed before this code was written."""

@@ -1,6 +1,6 @@
 """Steps 1 and 4 to 6 of docs/design/transfers.md at the offerer, in plain integers. It shares no code with p2pfl.
 
-`python -m tests.crypto.transfers.plain` prints the known answers, in about two minutes.
+`python -m tests.mpc.transfers.plain` prints the known answers, in about two minutes.
 """
 
 import hashlib
