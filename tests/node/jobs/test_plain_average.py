@@ -30,7 +30,7 @@ class Unequal(LoopTask):
 
     def train(self, model, round):
         model.bias.data[0] += 6.0 if self.is_large else 0.001
-        model.running_var[0] = VARIANCE if self.is_large else 0.5
+        model.running_var[0] = VARIANCE if self.is_large else 1.0
 
     def evaluate(self, model):
         return {}
@@ -89,7 +89,7 @@ def test_unequal_loops_end_with_the_mean(tmp_path, way, clip_norm, large):
     ("bounds", "how"), [("agreed", Bounding.EXCEEDED), ("measured", Bounding.AVERAGE), (None, Bounding.AVERAGE)]
 )
 def test_the_charter_says_whether_a_measured_bound_clips(tmp_path, way, bounds, how):
-    pump = Peers(homes(tmp_path, averaging=WAYS[way] | {"bounds": bounds, "settle_rounds": 3}, variance=0.5)).finish()
+    pump = Peers(homes(tmp_path, averaging=WAYS[way] | {"bounds": bounds, "settle_rounds": 3}, variance=1.0)).finish()
     assert how in reached(pump, 1)
 
 
