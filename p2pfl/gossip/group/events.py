@@ -30,10 +30,6 @@ UNKNOWN_MEMBER = "a member"
 """What a note calls a possible liar whom this peer cannot name."""
 
 
-class MovedBack(Note):
-    """The note of `moved_back`. It has a class so that callers can recognize it; the trace shows a plain note."""
-
-
 def round_ended(
     plan: GroupPlan, session: Session, training: LocalTraining, standing: Mapping[int, Standing], seconds: float
 ) -> RoundEnded:
@@ -191,9 +187,9 @@ def unready(round: Round, name: str, rounds: int, *, is_star: bool) -> Note:
     )
 
 
-def moved_back(round: Round) -> MovedBack:
+def moved_back(round: Round) -> Note:
     """Return a note that an average was too far from the last one, so this peer took only a part of that step."""
-    return MovedBack(
+    return Note(
         f"round {round}: the average was farther away than the norm bound allows, and was moved back; {UNKNOWN_MEMBER} "
         "contributed a false update, or the members' models are far apart"
     )

@@ -9,19 +9,30 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 
 from p2pfl.core.ids import Round
-from p2pfl.core.trace import Event, Note, PeerFinished, RoundEnded
-from p2pfl.gossip.group.events import MovedBack
+from p2pfl.core.trace import Bounded, Bounding, Event, Note, PeerFinished, RoundEnded
 from p2pfl.learning.vector import notes
 from p2pfl.node.disk.tracefile import TraceWriter
 from p2pfl.node.disk.warnings_file import add_warning
 from p2pfl.node.jobs.training.contributors import Contributors
 from p2pfl.node.jobs.training.round_log import RoundLog
-from p2pfl.node.jobs.training.script_task import MOVED_BACK, warn_script
+from p2pfl.node.jobs.training.script_task import warn_script
 from p2pfl.node.jobs.training.setup import Peer
 from p2pfl.node.monitoring.logs import log_event
 from p2pfl.node.monitoring.metrics import Metrics
 from p2pfl.node.monitoring.status_file import StatusWriter
 from p2pfl.tables.notes import Note as TableNote
+
+SCRIPT_WARNINGS = {
+    Bounding.AVERAGE: (
+        "an average was beyond this member's norm bound, and was moved back, so the model may end untrained; if this "
+        'member trains far less than the others, set averaging.bounds = "agreed"; else one may have cheated'
+    ),
+    Bounding.EXCEEDED: (
+        "an average was beyond this member's norm bound, which only warns, and was adopted unchanged; that is normal "
+        "if others have far more or different data; else one may have cheated, so check the model on held-out data"
+    ),
+}
+"""They name no round, so that Python shows each once."""
 
 
 @dataclass
@@ -59,8 +70,8 @@ class Recorder:
         self.rounds.note(event)
         if isinstance(event, RoundEnded):
             self.contributors.note(event)
-        if isinstance(event, MovedBack):  # A user's training script, if there is one, gets this as a warning.
-            warn_script(self.peer.federation.task.task, MOVED_BACK)
+        if isinstance(event, Bounded) and event.how in SCRIPT_WARNINGS:
+            warn_script(self.peer.federation.task.task, SCRIPT_WARNINGS[event.how])
         self.watch(event)
         if isinstance(event, PeerFinished):
             self.status.write()

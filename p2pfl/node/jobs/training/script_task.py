@@ -39,11 +39,6 @@ from p2pfl.node.jobs.training.script_link import ScriptLink
 
 HELLO_FILE = "script.state"
 """In the run folder: the script's first message, without which the shapes in a checkpoint are unknown."""
-MOVED_BACK = (
-    "an average was beyond this member's norm bound, and was moved back, so the model may end untrained; if this "
-    "member trains far less than the others, train more or set training.clip_norm; else one may have cheated"
-)
-"""A warning for the script. It names no round, so that Python shows it once."""
 _WATCH_SECONDS = 0.2
 
 
