@@ -14,6 +14,7 @@ from logging.handlers import RotatingFileHandler
 from pathlib import Path
 from typing import IO, Any
 
+from p2pfl.core import trace
 from p2pfl.core.config import LoggingConfig
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.text import printable
@@ -75,6 +76,10 @@ def describe(event: Event) -> tuple[int, str, dict[str, Any]] | None:
             return logging.WARNING, text, {"member": member, "lie": lie, "round": round}
         case RoundEnded() as ended:
             return _describe_round(ended)
+        case trace.Bounded(round, how) if how is not trace.Bounding.UPDATE:  # An update's length is a metric.
+            result = "moved back" if how is trace.Bounding.AVERAGE else "adopted unchanged"
+            text = f"round {round}: the average was beyond this peer's norm bound, and was {result}"
+            return logging.WARNING, text, {"round": round, "how": str(how)}
         case Refused(who, reason):
             return logging.WARNING, f"refused {who}: {reason}", {"who": who, "reason": reason}
         case Waiting(round, missing, needed, seconds, training):

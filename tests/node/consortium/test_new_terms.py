@@ -115,3 +115,11 @@ def test_an_old_member_cannot_split_the_one_sum_of_a_job_with_patience(banks, sc
     request = Mock(invited=invited, releases={"bank-c": "0.3.0"})
     with pytest.raises(InvalidConfig, match="at bank-c, and without it"):
         fitted_to_releases(charter.model_copy(update={"invited": invited}), request)
+
+
+def test_the_bounds_of_a_script_follow_the_oldest_member(banks, script):
+    job, charter, told = propose(banks, {"bank-b": "0.4.0", "bank-c": "0.3.0"}, **script)
+    assert charter.averaging.bounds is None
+    assert "WARNING: averaging.bounds is left out" in told
+    _, charter, _ = propose(banks, {"bank-b": "0.4.0", "bank-c": "0.4.0"}, like=job.id)
+    assert charter.averaging.bounds == "agreed"
