@@ -19,12 +19,17 @@ from p2pfl.core.causes import Cause
 from p2pfl.core.trace import PeerFinished, ScriptBack, ScriptLost, State, StateChanged, Waiting
 from p2pfl.gossip.consortium.endings import named_cause
 from p2pfl.gossip.consortium.status import job_status
+from p2pfl.learning.tensor_codec import encode
 from p2pfl.node.consortium import runner
 from p2pfl.node.consortium.job_folder import JobFolder
 from p2pfl.node.consortium.peer_state import SERVE_LOCK, PeerState
 from p2pfl.node.consortium.process import FAILED
+from p2pfl.node.disk.run_files import MODEL_FILE
 from p2pfl.node.disk.store import exclusive
+from p2pfl.node.jobs.training.best_average import judge_fetched
+from p2pfl.node.jobs.training.job import home_of
 from p2pfl.node.jobs.training.job_steps import JobSteps
+from p2pfl.node.jobs.training.script_task import HELLO_FILE
 from p2pfl.node.monitoring.status_file import STATUS_FILE, StatusWriter
 from p2pfl.node.upkeep.lookout import Lookout
 from p2pfl.node.upkeep.overview import overview_of
@@ -125,6 +130,15 @@ def test_a_wait_that_runs_out_ends_the_job_and_a_crash_in_it_does_not(job, monke
     assert (len(processes), named_cause(end)) == (starts, cause)
 
 
+@pytest.mark.parametrize(("evaluates", "warning"), [(True, ".*its script missed the end; .*"), (False, "")])
+def test_a_fetched_model_is_not_judged_without_the_script(job, evaluates, warning):
+    home = home_of(job.in_force())
+    home.run_path.mkdir(exist_ok=True)
+    save_model({"marks": np.ones((4, 3), np.float32)}, home.run_path / MODEL_FILE)
+    (home.run_path / HELLO_FILE).write_bytes(encode({"own": {}, "examples": None, "evaluates": evaluates}, "hello"))
+    assert re.fullmatch(warning, judge_fetched(home))
+
+
 @pytest.mark.long
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize(("count", "marks"), [(3, [3, 3, 3, 0]), (4, [3, 3, 3, 1])])
@@ -133,7 +147,7 @@ def test_a_script_that_crashes_and_returns_ends_with_the_global_model(tmp_path, 
     names = BANKS[:count]
     with Living(make_consortium(tmp_path, names)) as living, ExitStack() as cleanup:
         bank = living.start()["bank-a"]
-        job = living.approve(propose(bank, tmp_path, deadlines={"heartbeat": 2.0, "silence": 10.0}))
+        job = living.approve(propose(bank, tmp_path, deadlines={"round": 15.0, "heartbeat": 2.0, "silence": 10.0}))
 
         def start(place, crash_in=-1):
             command = [sys.executable, "-c", SCRIPT, living.folders[names[place]], job.id, str(place), str(crash_in)]

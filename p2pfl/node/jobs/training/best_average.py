@@ -30,12 +30,14 @@ from p2pfl.learning.baselines import Training, alone_models
 from p2pfl.learning.loop_task import LoopTask
 from p2pfl.learning.own_judgment import Losses, losses_of_mean, losses_of_rows
 from p2pfl.learning.task import make_model
+from p2pfl.learning.tensor_codec import decode
 from p2pfl.learning.vector import assign, flatten, load_model, save_model
 from p2pfl.node.disk.home import Home
 from p2pfl.node.disk.run_files import BEST_FILE, MODEL_FILE
 from p2pfl.node.disk.start_file import metadata_in
-from p2pfl.node.disk.store import replace_durably
+from p2pfl.node.disk.store import read_bytes, replace_durably
 from p2pfl.node.jobs.training.ending import NOT_JUDGED, mark_unjudged
+from p2pfl.node.jobs.training.script_task import HELLO_FILE
 from p2pfl.node.jobs.training.setup import Peer
 
 SPACING = 1.1
@@ -262,6 +264,9 @@ def judge_fetched(home: Home, signer: Signer | None = None) -> str:
     """
     path = home.run_path / MODEL_FILE
     try:
+        if (hello := home.run_path / HELLO_FILE).exists():  # Only the script could evaluate, and none is connected.
+            evaluates = decode(read_bytes(hello, "what the script has told"))["evaluates"]
+            return mark_unjudged(home, "its script missed the end; evaluate the model yourself") if evaluates else ""
         peer = Peer.prepare(home, signer=signer, trains=False)
         load_model(path, peer.trainer.model)
         fetched = flatten(peer.trainer.model)
