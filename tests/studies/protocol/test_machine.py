@@ -60,7 +60,7 @@ def test_all_members_get_the_sums_and_send_only_masked_words(cipher):
 
 @pytest.mark.parametrize("seed", range(12))
 def test_crashes_losses_and_cuts_change_no_answer_and_no_mask_serves_twice(seed):
-    draw = random.Random(seed)
+    draw = random.Random(seed)  # noqa: S311
     faults = [Crash(draw.uniform(0.5, 3), draw.randrange(4), draw.uniform(0.1, 4)) for _ in range(2)]
     faults += [
         Loss(0, draw.uniform(1, 3), 0.1),
