@@ -78,7 +78,7 @@ def class_entry(lineage: list[ast.ClassDef], kind: Any = None) -> list[str]:
     declared = {ast.unparse(each.target): each for each in members if isinstance(each, ast.AnnAssign)}
     constructors = [each for each in members if isinstance(each, Function) and each.name == "__init__"]
 
-    if constructors:
+    if constructors and node.name not in ONLY_RETURNED:
         unquote_types(constructors[-1])
         signature += "\n" + call(node.name, parameters_of(constructors[-1])[1:])
     elif dataclasses.is_dataclass(kind):

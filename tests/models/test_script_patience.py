@@ -7,6 +7,7 @@ import pytest
 
 import p2pfl
 from p2pfl.core.errors import InvalidConfig
+from p2pfl.learning.trainers.shared_losses import SharedLosses
 from tests.models.joining import banks
 
 
@@ -31,7 +32,7 @@ def test_a_script_with_an_unfit_loss_is_refused_and_a_mended_one_goes_on(tmp_pat
         for round in range(3):
             trained = peer.trainer.train(vector, round)
             vector = trained.vector
-            results.append((trained.steps, peer.trainer.losses(vector)[round]))
+            results.append((trained.steps, SharedLosses(2, clip=64).mean_losses(vector).get(round)))
 
     act(rounds)
     with pytest.raises(InvalidConfig, match=told), p2pfl.join(folder, model, evaluate=lambda _: metrics) as federation:

@@ -58,13 +58,15 @@ class KeptAverages:
 
     def state(self) -> dict[str, object]:
         """Return the entries for a checkpoint."""
-        return {"best": _encoded(self.best), "stopped": _encoded(self.last) if self.has_stopped else None}
+        key_of_last = "stopped" if self.has_stopped else "last"
+        return {"best": _encoded(self.best), key_of_last: _encoded(self.last)}
 
     def restored(self, values: dict[str, Any], size: int) -> "KeptAverages":
         """Return a copy with the entries of `state`. Raise `ValueError` if their models do not have this size."""
         best = _decoded(values["best"], size)
         at_stop = _decoded(values.get("stopped"), size)  # older states have only the best model
-        return KeptAverages(at_stop or self.last, best, has_stopped=at_stop is not None)
+        last = _decoded(values.get("last"), size)  # It may turn out to be the best in the next round.
+        return KeptAverages(at_stop or last or self.last, best, has_stopped=at_stop is not None)
 
 
 def _loss_of(snapshot: Snapshot | None, losses: dict[int, float]) -> float:
