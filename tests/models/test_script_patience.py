@@ -4,10 +4,14 @@ import math
 
 import numpy as np
 import pytest
+from safetensors.numpy import save_file
 
 import p2pfl
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.learning.trainers.shared_losses import SharedLosses
+from p2pfl.node.disk.run_files import MODEL_FILE
+from p2pfl.node.disk.warnings_file import add_warning
+from p2pfl.node.script.peer_link import open_link
 from tests.models.joining import banks
 
 
@@ -44,3 +48,13 @@ def test_a_script_with_an_unfit_loss_is_refused_and_a_mended_one_goes_on(tmp_pat
             for _ in federation.batches("abc"):
                 model["w"] += 1
     assert results == [(1, 32), (1, 16)]
+
+
+def test_the_script_is_told_why_its_loop_has_ended(tmp_path, capsys):
+    model = {"w": np.ones(2, np.float32)}
+    folder = banks(tmp_path, model, patience=2)[0]
+    with open_link(folder, job=None) as link:
+        save_file(model, folder / "run" / MODEL_FILE)
+        add_warning(folder / "run", "training has ended")
+        link.load_last_average(lambda _: None)
+    assert "p2pfl.join: training has ended" in capsys.readouterr().err

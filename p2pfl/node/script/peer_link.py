@@ -27,6 +27,7 @@ from p2pfl.learning.starting_point import KINDS
 from p2pfl.node.disk.charter_file import parse_charter
 from p2pfl.node.disk.run_files import MODEL_FILE
 from p2pfl.node.disk.store import make_folder, read_text
+from p2pfl.node.disk.warnings_file import read_warnings
 from p2pfl.node.jobs.training.ending import model_warning
 from p2pfl.node.jobs.training.participation import participation_in
 from p2pfl.node.jobs.training.script_channel import Channel
@@ -207,6 +208,9 @@ class PeerLink:
         load(tensors)
         if warning := model_warning(run):  # Such as that it is an earlier average, which the others do not have.
             warnings.warn(f"p2pfl.join: {warning}", stacklevel=3)  # points at the script's loop over the rounds
+        if self.terms().charter.training.patience is not None:
+            for note in read_warnings(run):  # why the loop has ended early, or a veto has prevented that
+                sys.stderr.write(f"p2pfl.join: {note}\n")
         participation = self._peer.participation() if isinstance(self._peer, JobPeer) else participation_in(run)
         if participation is not None:
             for line in participation.lines():

@@ -90,14 +90,14 @@ def test_a_job_that_moves_to_a_fixed_graph_loses_the_term_and_is_advised_a_windo
 
 
 @pytest.mark.parametrize("key", ["window", "patience"])
-def test_only_scripts_lose_window_and_patience_for_an_old_member(banks, script, key):
+def test_only_scripts_lose_window_and_patience_for_an_old_member(banks, script, tmp_path, key):
     old = {"bank-c": "0.3.0"}
     _, charter, told = propose(banks, old, training={key: 5}, **script)
     assert not getattr(charter.training, key)
     assert f"WARNING: training.{key} is left out" in told
     assert oldest_release(with_settings(charter, {}, [f"training.{key}=5"])) == ("0.4.0", f"it has training.{key}")
-    _, charter, _ = propose(banks, old, training={key: 5}, task="quadratics")
-    assert getattr(charter.training, key) == 5
+    of_task = draft_charter(tmp_path, "x", "quadratics", {"training": {key: 5}, "deadlines": {"training": 0}})
+    assert is_older(oldest_release(of_task).release, "0.4.0")
 
 
 @pytest.mark.parametrize(("masks", "own"), [("on", "colluders can subtract"), ("off", "your own validation loss")])
