@@ -13,6 +13,7 @@ from p2pfl.learning.starting_point import CARRIED, FILE, carried_by, write_files
 from p2pfl.learning.vector import save_model
 from p2pfl.node.disk.charter_check import CREATED_FOR, purpose_of
 from p2pfl.node.jobs.training.participation import participation_in
+from p2pfl.node.jobs.training.round_log import ROUNDS_FILE
 from p2pfl.report.peer_run import PeerRun
 from p2pfl.report.trained_model import TrainedModel, metadata_of
 
@@ -72,10 +73,10 @@ def _warning(peer: PeerRun) -> str:
     if not absent:
         return "the members' models can differ by more than the charter's tolerance; this is only one of them"
     contributors = {name for ended in rounds for name in ended.heard}
-    # If the peer's log of rounds begins later than the training, it cannot show that somebody never took part.
-    lacks_first_rounds = peer.first_round > 0
+    # A trace that was cut cannot show that somebody never took part. Newer runs have counts, which say it better.
+    is_inconclusive = peer.first_round > 0 or (peer.home.run_path / ROUNDS_FILE).exists()
     absences = [
-        f"{name} missed the end" if name in contributors or lacks_first_rounds else f"{name} never took part"
+        f"{name} missed the end" if name in contributors or is_inconclusive else f"{name} never took part"
         for name in absent
     ]
     return f"{', '.join(absences)}; who lacks the model gets it with p2pfl fetch"

@@ -125,6 +125,15 @@ def test_a_training_without_any_average_fails_unless_the_member_has_caught_up(tr
     assert training.banks["bank-b"].job(training.job.id).state == "done"
 
 
+def test_settling_alone_gives_no_unfinished_model(training):
+    initial = training.pump.finish().nodes[0].asked[0].vector
+    events = [*ended("skip", ())[:-1], PeerFinished("stopped", 7, agreed=False)]
+    with pytest.raises(P2pflError):
+        training.run(0, events, LastAverage(7, initial))
+    with pytest.raises(InvalidConfig, match="no training round gave this member an average"):
+        training.job.result(unfinished=True)
+
+
 def test_a_killed_training_gives_its_last_and_its_best_average_only_on_request(training, tmp_path):
     node = training.pump.finish().nodes[0]
     training.kill(0, 4)

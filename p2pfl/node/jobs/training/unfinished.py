@@ -22,9 +22,7 @@ ADVICE = "--unfinished, or unfinished=True in Python, takes its last average"
 
 def may_have_average(run: Path) -> bool:
     """Return whether `write_unfinished` is worth a try. It loads no model."""
-    header, log = read_log(run)
-    has_logged_one = any(AVERAGED in facts.marks for facts in log.values())
-    return (run / AVERAGE_FILE).exists() or ((header is None or has_logged_one) and _checkpoint_round(run) > 0)
+    return (run / AVERAGE_FILE).exists() or (_checkpoint_round(run) > 0 and not _lacks_average(run, 0))
 
 
 def average_rounds(run: Path) -> int:
@@ -44,7 +42,9 @@ def write_unfinished(home: Home, signer: Signer | None = None) -> Path:
         raise InvalidConfig(f"{run}: this training still runs; wait for its end, or stop its peer")
     remarks = _recover_average(home, signer) if may_have_average(run) else []
     rounds = min(average_rounds(run), charter.rounds)
-    if rounds <= charter.task.all_member_rounds:
+    first = charter.task.all_member_rounds  # Earlier rounds average only a table's statistics.
+    may_be_untrained = average_rounds(run) > charter.rounds and _lacks_average(run, first)  # It is from settling.
+    if rounds <= first or may_be_untrained:
         raise InvalidConfig(f"{run}: no training round gave this member an average; ask another member, or train anew")
     base = run / MODEL_FILE
     if not base.exists():
@@ -76,6 +76,12 @@ def _recover_average(home: Home, signer: Signer | None) -> list[str]:
         # The error may quote data, and this remark goes into exported files.
         return ["a checkpoint may have a later one, but reading it needs this member's dataset and key"]
     return []
+
+
+def _lacks_average(run: Path, first: int) -> bool:
+    """Return whether there is a log, and it has no average of a training round from `first` on."""
+    header, log = read_log(run)
+    return header is not None and not any(AVERAGED in facts.marks for round, facts in log.items() if round >= first)
 
 
 def _checkpoint_round(run: Path) -> int:
