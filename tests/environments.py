@@ -15,12 +15,23 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[1]
 TENSORFLOW = "tensorflow-cpu" if platform.machine() == "x86_64" else "tensorflow"
+NUMPY = f"numpy=={version('numpy')}"
 PACKAGES = {
-    "jax": ["jax", "flax", "optax", "keras"],
-    "flwr": ["flwr"],
-    "tensorflow": [TENSORFLOW, "keras"],
-    "accountants": ["dp-accounting", "opendp"],
+    "jax": ["jax", "flax", "optax", "keras", NUMPY],
+    "flwr": ["flwr", NUMPY],
+    "tensorflow": [TENSORFLOW, "keras", NUMPY],
+    # Only what ours lacks: dp-accounting pins a typing-extensions with which pydantic does not load.
+    "accountants": [
+        "--no-deps",
+        "dp-accounting==0.7.0",
+        "opendp==0.16.0",
+        "absl-py==2.5.1",
+        "deprecated==1.3.1",
+        "dm-tree==0.1.10",
+        "wrapt==2.5.2",
+    ],
 }
+"""The arguments of `pip install` for each environment."""
 
 
 def python_with(name):
@@ -28,9 +39,9 @@ def python_with(name):
     folder = Path(os.environ.get("P2PFL_TEST_ENVIRONMENTS", ROOT / "build" / "environments")) / name
     python = folder / "bin" / "python"
     if not (folder / "installed").exists():
-        subprocess.run([sys.executable, "-m", "venv", folder], check=True)
-        packages = [*PACKAGES[name], f"numpy=={version('numpy')}"]
-        subprocess.run([python, "-m", "pip", "install", "--quiet", "--no-compile", *packages], check=True)
+        subprocess.run([sys.executable, "-m", "venv", "--without-pip", folder], check=True)
+        pip = [sys.executable, "-m", "pip", "--python", python]
+        subprocess.run([*pip, "install", "--quiet", "--no-compile", *PACKAGES[name]], check=True)
         (folder / "installed").touch()
     ours = [str(ROOT), *(path for path in sys.path if path.endswith("site-packages"))]
     Path(sysconfig.get_path("purelib", "venv", {"base": folder}), "p2pfl.pth").write_text("\n".join(ours) + "\n")

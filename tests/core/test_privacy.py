@@ -68,9 +68,7 @@ def test_a_search_over_all_orders_finds_the_same(rho: float, delta: float) -> No
 
 @pytest.mark.parametrize(("rho", "delta"), CASES)
 def test_another_accountant_finds_the_same(rho: float, delta: float) -> None:
-    accounting = pytest.importorskip(
-        "dp_accounting", reason="no second accountant: pip install 'p2pfl-mesh[accounting]'"
-    )
+    accounting = pytest.importorskip("dp_accounting", reason="no second accountant: make test-accountants")
     from dp_accounting import rdp
 
     orders = [1 + 10 ** (exponent / 500) for exponent in range(-1500, 2500)]
@@ -80,9 +78,7 @@ def test_another_accountant_finds_the_same(rho: float, delta: float) -> None:
 
 
 def test_rounds_of_gaussian_noise_cost_what_the_other_accountant_says() -> None:
-    accounting = pytest.importorskip(
-        "dp_accounting", reason="no second accountant: pip install 'p2pfl-mesh[accounting]'"
-    )
+    accounting = pytest.importorskip("dp_accounting", reason="no second accountant: make test-accountants")
     from dp_accounting import rdp
 
     event = accounting.dp_event.SelfComposedDpEvent(accounting.dp_event.GaussianDpEvent(3.5), 60)
@@ -207,9 +203,7 @@ SAMPLED = [(0.01, 1.0, 5000), (0.178, 1.0, 120), (0.05, 0.6, 300), (1.0, 8.0, 60
 @pytest.mark.parametrize(("rate", "noise", "steps"), SAMPLED)
 @pytest.mark.parametrize("delta", [1e-8, 1e-5])
 def test_other_accountants_find_the_same_for_sampled_steps(rate: float, noise: float, steps: int, delta: float) -> None:
-    accounting = pytest.importorskip(
-        "dp_accounting", reason="no second accountant: pip install 'p2pfl-mesh[accounting]'"
-    )
+    accounting = pytest.importorskip("dp_accounting", reason="no second accountant: make test-accountants")
     from dp_accounting import rdp
 
     ours = ExampleBudget(noise, MAX_EPSILON, delta, rate, 1, 10_000).spent(steps)
@@ -227,9 +221,7 @@ def test_what_sampled_steps_cost_is_never_below_what_numerical_composition_says(
     rate: float, noise: float, steps: int
 ) -> None:
     """Privacy loss distributions (Koskela et al. 2020, arXiv 1906.03049) are tight; Renyi divergences bound them."""
-    accounting = pytest.importorskip(
-        "dp_accounting", reason="no second accountant: pip install 'p2pfl-mesh[accounting]'"
-    )
+    accounting = pytest.importorskip("dp_accounting", reason="no second accountant: make test-accountants")
     from dp_accounting import pld
 
     event = accounting.dp_event.PoissonSampledDpEvent(rate, accounting.dp_event.GaussianDpEvent(noise))
