@@ -103,7 +103,7 @@ def test_only_scripts_lose_window_and_patience_for_an_old_member(banks, script, 
 @pytest.mark.parametrize(("masks", "own"), [("on", "colluders can subtract"), ("off", "your own validation loss")])
 def test_approval_says_what_the_losses_of_scripts_show(banks, script, masks, own):
     job, charter, _ = propose(banks, training={"patience": 5}, averaging={"masks": masks}, **script)
-    for text in (summarize(job.terms()).learns, "".join(describe_charter(charter))):
+    for text in (summarize(job.terms()).others_learn, "".join(describe_charter(charter))):
         assert "each round's mean validation loss over all members" in text
         assert own in text
         assert "noise that your script adds does not cover" in text
@@ -111,7 +111,7 @@ def test_approval_says_what_the_losses_of_scripts_show(banks, script, masks, own
 
 def test_an_old_member_cannot_split_the_one_sum_of_a_job_with_patience(banks, script):
     _, charter, _ = propose(banks, training={"patience": 5}, **script)
-    invited = tuple(f"bank-{letter}" for letter in "abcdefghijkl")
+    invited = tuple(f"bank-{letter}" for letter in "abcdefghijklmnop")
     request = Mock(invited=invited, releases={"bank-c": "0.3.0"})
     with pytest.raises(InvalidConfig, match="at bank-c, and without it"):
         fitted_to_releases(charter.model_copy(update={"invited": invited}), request)
