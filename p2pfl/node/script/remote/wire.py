@@ -15,6 +15,7 @@ import signal
 import threading
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from importlib.metadata import version
 from io import FileIO
 from typing import Annotated, Any
 
@@ -23,7 +24,6 @@ from blake3 import blake3
 from numpy.typing import NDArray
 from pydantic import BaseModel, Field, NonNegativeInt
 
-from p2pfl import __version__
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.text import printable, size_text
 from p2pfl.learning.raw_tensor import DTYPES, RawTensor
@@ -33,7 +33,7 @@ from p2pfl.node.script.peer_link import Terms
 
 VERSION = 1
 _NAME = b"p2pfl script-link "
-GREETING = _NAME + f"{VERSION} of p2pfl {__version__}\n".encode()
+GREETING = _NAME + f"{VERSION} of p2pfl {version('p2pfl-mesh')}\n".encode()
 """It names the release too, because the messages are those between a script and its peer, which have no version."""
 HEARTBEAT = b"\x00"
 MESSAGE = b"\x01"
