@@ -19,14 +19,16 @@ import p2pfl
 from p2pfl.core.errors import InvalidConfig, RoundFailed
 from p2pfl.learning.raw_tensor import RawTensor
 from p2pfl.learning.raw_torch import raw_of, tensor_of
+from p2pfl.node.jobs.training.script_channel import connect
 from p2pfl.node.jobs.training.script_task import same_of, warn_script
 from p2pfl.node.script import frameworks, opening, peer_link
 from p2pfl.node.script.callbacks.rounds import TrainerRounds
 from p2pfl.node.script.digests import digests_of
+from p2pfl.node.script.ranks import meeting
 from p2pfl.node.script.remote import link, server, wire
 from p2pfl.node.script.remote.wire import GREETING, HEARTBEAT, MESSAGE, Wire, encode
 from tests.models.joining import InThread, banks
-from tests.node.script.stand_in import StandIn
+from tests.node.script.stand_in import StandIn, run_ranks, verify_success
 
 HELLO = {"tensors": {}, "examples": None, "evaluates": False, "same": {}}
 
@@ -139,6 +141,41 @@ def test_a_peer_and_a_restarted_script_tell_each_other_everything(tmp_path, monk
     assert len(shown) == 1
     assert seen == [(0, []), (1, [3, 3]), (1, [3, 3]), (2, [6, 6])]
     assert results == [digests_of({"classes": [1]}), {"accuracy": 0.5}, (0.25, 3), (0.25, 3)]
+
+
+def test_a_script_that_has_reconnected_between_two_requests_gets_the_evaluation(tmp_path, monkeypatch, model):
+    def evaluate(peer):
+        is_back.wait()
+        results.append(peer.trainer.evaluate(peer.trainer.model_after(peer.initial.take(), True)))
+
+    is_back, results, hello = threading.Event(), [], HELLO | {"evaluates": True}
+    monkeypatch.setattr(InThread, "thread", None)
+    monkeypatch.setattr(InThread, "act", evaluate)
+    peer = InThread(banks(tmp_path, model)[0])
+    with closing(peer.connect()) as lost:
+        lost.send(hello)
+    with closing(connect(peer.home().run_path)) as renewed:
+        renewed.send(hello)
+        renewed.send({"metrics": {"loss": 2.0}})
+        is_back.set()
+        InThread.thread.join()
+    assert results == [{"loss": 2.0}]
+
+
+def rank_behind_pipes(rank):
+    model = nn.Linear(1, 1)
+    model.bias.data.zero_()
+    with StandIn(model, 3, lambda _, trained: trained * 2).as_peer() as peer:
+        pipes = Pipes(lambda _: nullcontext(peer))
+        os.environ["P2PFL_VIA"] = "pipes"
+        meeting.open_link, opening.run_command = opening.open_link, pipes.dial
+        assert train(model) == [0, 1, 2]
+    assert (model.bias.item(), pipes.connections) == (14, 1 if rank == 0 else 0)
+
+
+@pytest.mark.long
+def test_only_rank_0_starts_the_command(tmp_path):
+    verify_success(run_ranks(tmp_path, 2, rank_behind_pipes))
 
 
 def test_a_trainers_callbacks_need_no_folder(tmp_path, peer, model):

@@ -4,6 +4,7 @@ The peer listens on a socket in its run folder. A script connects, sends a *hell
 script ends, the peer waits for the next one, which takes its place.
 """
 
+import selectors
 import weakref
 from contextlib import suppress
 from pathlib import Path
@@ -40,12 +41,23 @@ class ScriptLink:
         """Return when a script is connected."""
         while self._channel is None:
             self.is_awaited = True
-            channel = Channel(self._listener.accept()[0])
-            with suppress(OSError):
-                self._greet(channel)
-            if self._channel is None:  # The script was refused, or has gone.
-                channel.close()
+            self._accept()
         self.is_awaited = False
+
+    def has_script(self) -> bool:
+        """Return whether a script is connected. Accept one that has come meanwhile, but wait for none."""
+        with selectors.DefaultSelector() as selector:
+            selector.register(self._listener, selectors.EVENT_READ)
+            while self._channel is None and selector.select(0):
+                self._accept()
+        return self._channel is not None
+
+    def _accept(self) -> None:
+        channel = Channel(self._listener.accept()[0])
+        with suppress(OSError):
+            self._greet(channel)
+        if self._channel is None:  # The script was refused, or has gone.
+            channel.close()
 
     def _greet(self, channel: Channel) -> None:
         """Read a script's hello, and either accept the script or tell it why not."""

@@ -161,7 +161,9 @@ class JoinedScript(ScriptLoop):
     def evaluate(self, model: nn.Module) -> Any:
         """Return the script's metrics. It does not wait for a script, because a peer that stops evaluates, too."""
         link = self._p2pfl_link
-        answer = link.ask({"tensors": self._tensors(model)}) if link.hello["evaluates"] else None
+        answer = None
+        while answer is None and link.has_script() and link.hello["evaluates"]:  # A script may have reconnected.
+            answer = link.ask({"tensors": self._tensors(model)})
         return {} if answer is None else answer["metrics"]
 
     def wait_for_script(self) -> None:
