@@ -31,7 +31,7 @@ _CLIPPING_TEXTS = {
     "averages": "the norm bound limited the average in {rounds}, so the model is not the plain average; members' "
     "updates differ widely, or one is malicious",
     "beyond_bound": "in {rounds} the average moved much farther than this member's own updates, and was adopted "
-    "unchanged; set training.clip_norm to limit that",
+    "unchanged; training.clip_norm limits that for weights, but not for the statistics of batch norm",
 }
 
 
