@@ -4,7 +4,7 @@ A peer's protocol is a *machine* without I/O: it gets inputs, and returns *effec
 wraps an honest machine. Each `Way` to lie has a description, and any of three hooks:
 
     tell        rewrites the effects that the machine returns; the second argument of most entries below
-    session     a subclass of `Session`, the secure sum of one round, that deviates in one of its steps
+    session     a subclass of `AggregationRound`, the secure sum of one round, that deviates in one of its steps
     learn       rewrites the result of local training before the machine gets it
 
 `LIES` names all lies, and `p2pfl.simulation.lies` has their hooks. The descriptions use the words of the secure sum,
@@ -21,7 +21,7 @@ from p2pfl.gossip.group.machine import GroupMachine
 from p2pfl.gossip.group.star_machine import StarMachine
 from p2pfl.gossip.last_average import LastAverage
 from p2pfl.gossip.round.chunks import digest
-from p2pfl.gossip.round.session import Session
+from p2pfl.gossip.round.session import AggregationRound
 from p2pfl.simulation.faults import Lie
 from p2pfl.simulation.lies import agreeing, enrolling, messages, summing, updating
 from p2pfl.simulation.lies.liar import Liar, Sign, Way
@@ -82,8 +82,8 @@ class LyingMachine(Liar):
         return self._way.tell(self, effects) if is_lying else effects
 
     def _install_session(self) -> None:
-        """Have the machine use the lie's subclass of `Session` for its next sums, if the lie has one."""
-        has_own_session = self._way.session is not Session
+        """Have the machine use the lie's subclass of `AggregationRound` for its next sums, if the lie has one."""
+        has_own_session = self._way.session is not AggregationRound
         if has_own_session and self._group_machine is not None:
             self._group_machine.session_type = self._way.session
 
@@ -108,7 +108,7 @@ class LyingMachine(Liar):
         return machine if isinstance(machine, GroupMachine) else None
 
     @property
-    def session(self) -> Session | None:
+    def session(self) -> AggregationRound | None:
         """The secure sum that the peer takes part in now, if any."""
         return None if self._group_machine is None else self._group_machine.session
 

@@ -24,7 +24,7 @@ from p2pfl.gossip.group.state import GroupState
 from p2pfl.gossip.group.training import LocalTraining
 from p2pfl.gossip.norm_bound import FAR
 from p2pfl.gossip.round.outcome import Outcome
-from p2pfl.gossip.round.session import Session
+from p2pfl.gossip.round.session import AggregationRound
 
 
 class Adopter:
@@ -38,7 +38,7 @@ class Adopter:
         self._statistics = statistics
 
     def adopt(
-        self, session: Session, outcome: Outcome, average: Vector | None, contributed: Contributed
+        self, session: AggregationRound, outcome: Outcome, average: Vector | None, contributed: Contributed
     ) -> tuple[list[Effect], Vector | None]:
         """Make the round's average the new base, as far as the bounds against false updates allow.
 
@@ -65,7 +65,7 @@ class Adopter:
         return effects, suspicious_average
 
     def _update_model(
-        self, session: Session, outcome: Outcome, average: Vector | None, contributed: Contributed
+        self, session: AggregationRound, outcome: Outcome, average: Vector | None, contributed: Contributed
     ) -> tuple[list[Effect], Vector | None]:
         """Set the new base and update. The arguments and the result are those of `adopt`."""
         state = self._state
@@ -87,7 +87,7 @@ class Adopter:
         is_suspicious = relative_distance > FAR and self._may_own_group_be_at_fault(session)
         return notes + self._bounds.take_events(), received if is_suspicious else None
 
-    def _result_without_average(self, session: Session, outcome: Outcome) -> SumResult:
+    def _result_without_average(self, session: AggregationRound, outcome: Outcome) -> SumResult:
         """Return how the round ended for this peer's own update."""
         round = self._state.round
         may_be_in_sum = session.spent and outcome is not Outcome.SKIP
@@ -104,7 +104,7 @@ class Adopter:
         )
 
     def _within_bounds(
-        self, average: Vector | None, session: Session, update_length: float
+        self, average: Vector | None, session: AggregationRound, update_length: float
     ) -> tuple[Vector | None, float]:
         """Return the average, moved toward the base if it is too far, and its *relative distance* before that.
 
@@ -116,7 +116,7 @@ class Adopter:
         state = self._state
         return self._bounds.step(average, state.round, state.carried, self._distance_at_most(session, update_length))
 
-    def _distance_at_most(self, session: Session, update_length: float) -> float:
+    def _distance_at_most(self, session: AggregationRound, update_length: float) -> float:
         """Return an upper bound of the average's L2 distance from the base.
 
         By the triangle inequality, it is at most `update_length`, the distance from the base to this peer's trained
@@ -127,7 +127,7 @@ class Adopter:
             return math.inf
         return update_length + _distance_to_group_average(session)
 
-    def _may_own_group_be_at_fault(self, session: Session) -> bool:
+    def _may_own_group_be_at_fault(self, session: AggregationRound) -> bool:
         """Return whether a far average may be the fault of this peer's group.
 
         If it is the mean over several groups, that is so only if this group's own average is far, too.
@@ -138,7 +138,7 @@ class Adopter:
         return _distance_to_group_average(session) > FAR * bound.radius(1)  # the bound for a step of one round
 
 
-def _distance_to_group_average(session: Session) -> float:
+def _distance_to_group_average(session: AggregationRound) -> float:
     """Return the L2 distance from this peer's trained model to its group's average; 0 if it is not known."""
     root_mean_square = session.output.distance or 0.0
     return root_mean_square * math.sqrt(session.terms.parameters)

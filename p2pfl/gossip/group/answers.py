@@ -4,7 +4,7 @@
     Announcements     sends this group's average to members of other groups, if they combine the groups' averages
     EarlyStatements   keeps what members send for rounds that this peer has not entered yet
 
-A `Session` is one group's sum in one round. Its average is *released* once the group has agreed on it, and the signed
+A `AggregationRound` is one group's sum in one round. Its average is *released* once the group has agreed on it, and the signed
 statements that show this are its *proof*. A member first sends a request (`Want`) without a session's id, and gets a
 proof. It then names that proof's session in a second request, and gets the values. A member's *place* is its position
 in the roster.
@@ -25,7 +25,7 @@ from p2pfl.gossip.group.plan import GroupPlan
 from p2pfl.gossip.membership import NO_ROUND
 from p2pfl.gossip.round.enrolled import NO_SESSION
 from p2pfl.gossip.round.release import Released
-from p2pfl.gossip.round.session import Session
+from p2pfl.gossip.round.session import AggregationRound
 
 ROUNDS_AHEAD = 2
 """The number of rounds after this peer's own of which statements are kept."""
@@ -70,7 +70,7 @@ class PastRounds:
     def __init__(self, plan: GroupPlan, members: Members) -> None:
         self._plan = plan
         self._members = members
-        self._sessions: dict[Round, Session] = {}
+        self._sessions: dict[Round, AggregationRound] = {}
         self.last: SettledAverage | None = None
 
     @property
@@ -78,7 +78,7 @@ class PastRounds:
         """How many statements and chunks are in memory."""
         return sum(session.held for session in self._sessions.values())
 
-    def add(self, round: Round, session: Session) -> None:
+    def add(self, round: Round, session: AggregationRound) -> None:
         """Keep the session of a round that has just ended; forget the oldest, but never the newest average."""
         session.retire()
         self._sessions[round] = session
@@ -86,7 +86,7 @@ class PastRounds:
         kept = {*sorted(self._sessions)[-PAST_ROUNDS:], newest}
         self._sessions = {each: past for each, past in self._sessions.items() if each in kept}
 
-    def get(self, round: Round) -> Session | None:
+    def get(self, round: Round) -> AggregationRound | None:
         """Return the session of a past round, if it is kept."""
         return self._sessions.get(round)
 
@@ -141,7 +141,9 @@ class Announcements:
         self._asked: dict[int, Round] = {}
         """By member, the round whose proof it has asked for before that round was over."""
 
-    def answer(self, place: int, want: Want, session: Session | None, now: Seconds, *, is_over: bool) -> list[Effect]:
+    def answer(
+        self, place: int, want: Want, session: AggregationRound | None, now: Seconds, *, is_over: bool
+    ) -> list[Effect]:
         """Send a member the proof of a round's average, or one chunk of it.
 
         Args:
@@ -162,7 +164,7 @@ class Announcements:
             return []
         return self._send_chunk(place, want, session, now)
 
-    def _send_chunk(self, place: int, want: Want, session: Session | None, now: Seconds) -> list[Effect]:
+    def _send_chunk(self, place: int, want: Want, session: AggregationRound | None, now: Seconds) -> list[Effect]:
         """Send one chunk of the average, if the request names this session and the chunk exists."""
         results = () if session is None or session.id != want.session else session.output.results()
         if want.chunk >= len(results):
@@ -173,13 +175,13 @@ class Announcements:
         message = Chunk(self._plan.charter, want.round, want.session, Part.ANNOUNCED, want.chunk, result.nbytes)
         return [SendBulk((self._plan.roster[place],), message, result)]
 
-    def end_round(self, round: Round, session: Session | None) -> list[Effect]:
+    def end_round(self, round: Round, session: AggregationRound | None) -> list[Effect]:
         """Answer everybody who has asked about this round, which is over now, or about an earlier one."""
         answerable = {place: asked for place, asked in self._asked.items() if asked <= round}
         self._asked = {place: asked for place, asked in self._asked.items() if asked > round}
         return [self._proof(place, asked, session if asked == round else None) for place, asked in answerable.items()]
 
-    def _proof(self, place: int, round: Round, session: Session | None) -> Effect:
+    def _proof(self, place: int, round: Round, session: AggregationRound | None) -> Effect:
         """Send the proof of a session's average, or an empty one, which says that this peer has none to announce."""
         statements = session.output.proof() if session is not None and session.is_released else ()
         return Send(self._plan.roster[place], Proof(self._plan.charter, round, statements))

@@ -6,14 +6,14 @@ members that were in all of them are *suspects*. In each round one suspect is dr
 round's sum. If that sum is spoiled too, the suspended member is cleared. This proves nothing, so suspensions end.
 
 For example, sums of the members {1, 2, 3} and then of {3, 4, 5} are spoiled. Only 3 was in both, so 3 is suspended for
-the next 16 sums. Members are numbered by their places in the roster, and `Terms` describes one round and its group.
+the next 16 sums. Members are numbered by their places in the roster, and `RoundConfig` describes one round and its group.
 """
 
 from collections.abc import Collection
 from typing import NamedTuple
 
 from p2pfl.gossip.round.blame.losses import FORGIVEN
-from p2pfl.gossip.round.rules import Terms
+from p2pfl.gossip.round.rules import RoundConfig
 
 SUSPENSION_LENGTHS = 0, 4, 16, 64
 """For how many sums suspects are suspended after a spoiled one, by *level*. The level rises with each spoiled sum that
@@ -44,7 +44,7 @@ class CommonCause:
     def _suspension_length(self) -> int:
         return SUSPENSION_LENGTHS[self._level]
 
-    def suspended(self, terms: Terms) -> tuple[int, ...]:
+    def suspended(self, terms: RoundConfig) -> tuple[int, ...]:
         """Return who is suspended in a round: one member or none. Peers that saw the same sums draw the same one."""
         is_served = self._good_sums >= self._suspension_length
         is_lifted = len(self._suspects) > 1 and terms.round < self._lifted_until
@@ -56,7 +56,7 @@ class CommonCause:
         drawn = min(present, key=lambda who: terms.leader_rank(b"pause", who))  # a random order that all peers share
         return (drawn,)
 
-    def note_void(self, terms: Terms) -> None:
+    def note_void(self, terms: RoundConfig) -> None:
         """Note a round that ended without a sum. If a suspect was suspended in it, lift the suspension for a while.
 
         A suspension is counted in sums. If it hits an honest suspect, the liar may be able to prevent all further sums,
@@ -65,7 +65,7 @@ class CommonCause:
         if self.suspended(terms):
             self._lifted_until = terms.round + FORGIVEN
 
-    def note(self, terms: Terms, survivors: Collection[int], *, is_spoiled: bool) -> Report | None:
+    def note(self, terms: RoundConfig, survivors: Collection[int], *, is_spoiled: bool) -> Report | None:
         """Count a sum of the members `survivors`. Return a report if it leads to a long suspension of few suspects."""
         if not is_spoiled:
             self._note_good_sum(terms)
@@ -75,7 +75,7 @@ class CommonCause:
             return Report(sorted(self._suspects), self._suspension_length)
         return None
 
-    def _note_good_sum(self, terms: Terms) -> None:
+    def _note_good_sum(self, terms: RoundConfig) -> None:
         if not self._suspects.isdisjoint(terms.group):
             self._good_sums += 1
         if self._good_sums >= self._suspension_length + FORGIVEN:

@@ -20,7 +20,7 @@ from p2pfl.gossip.group.bounds import Bounds
 from p2pfl.gossip.group.first_statistics import FirstStatistics
 from p2pfl.gossip.group.state import GroupState
 from p2pfl.gossip.group.training import LocalTraining
-from p2pfl.gossip.round.session import Session
+from p2pfl.gossip.round.session import AggregationRound
 
 
 @dataclass
@@ -87,7 +87,9 @@ class Contributor:
         self._contribute(session, trained, on_present_base, update_length, now)
         return state.enter(State.AVERAGING) if state.phase is State.TRAINING else []
 
-    def _contribute(self, session: Session, trained: Trained, vector: Vector, length: float, now: Seconds) -> None:
+    def _contribute(
+        self, session: AggregationRound, trained: Trained, vector: Vector, length: float, now: Seconds
+    ) -> None:
         """Give the session this round's part of `vector`: the trained model, moved to the present base.
 
         `length` is the L2 norm of the update as it was trained.
@@ -111,7 +113,7 @@ class Contributor:
             write_ranges(sent, part.of(base), state.masks.ranges, is_first=state.round == first_training_round)
         session.trained(sent, now, Metrics(trained.loss, trained.steps))
 
-    def offer_untrained(self, session: Session, now: Seconds) -> None:
+    def offer_untrained(self, session: AggregationRound, now: Seconds) -> None:
         """Give the session its vector in one of the last rounds, in which members only agree on a common model.
 
         Ordinarily that vector is the base. It is an earlier average, and so shows nothing new of this peer's data.

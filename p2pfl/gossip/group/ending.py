@@ -16,7 +16,7 @@ from p2pfl.gossip.group.members import Members
 from p2pfl.gossip.group.plan import GroupPlan
 from p2pfl.gossip.round.outcome import Outcome
 from p2pfl.gossip.round.release import Released
-from p2pfl.gossip.round.session import Session
+from p2pfl.gossip.round.session import AggregationRound
 
 
 class Ending:
@@ -45,7 +45,7 @@ class Ending:
         can_include_all = len(plan.roster) <= MAX_GROUP or plan.combines  # in one group, or by a committee
         return has_groups and is_after_training and can_include_all
 
-    def end_round(self, round: Round, session: Session) -> None:
+    def end_round(self, round: Round, session: AggregationRound) -> None:
         """Note how a round after training ended; `common` is set if this peer adopted the average of all."""
         self._rounds_after_training += 1
         # In both cases the peer has the whole average; with LATE, its own update is not in it.
@@ -72,7 +72,7 @@ class Ending:
         has_waited_enough = gone_at is not None and now >= gone_at
         return are_too_few and (has_any_said_goodbye or has_waited_enough)
 
-    def is_stranded(self, session: Session) -> bool:
+    def is_stranded(self, session: AggregationRound) -> bool:
         """Return whether the others seem to have ended without this peer, so that waiting in a session is useless."""
         have_too_few_joined = session.is_short
         return have_too_few_joined and self.holders.is_proven  # Some member has proved that it has the common average.

@@ -22,16 +22,20 @@ from p2pfl.gossip.group.plan import GroupPlan
 from p2pfl.gossip.group.training import LocalTraining
 from p2pfl.gossip.membership import Standing
 from p2pfl.gossip.round.blame.conviction import Conviction
-from p2pfl.gossip.round.check_verdicts import Verdict
+from p2pfl.gossip.round.check_verdicts import CheckResult
 from p2pfl.gossip.round.enrolled import NO_SESSION
-from p2pfl.gossip.round.session import Session
+from p2pfl.gossip.round.session import AggregationRound
 
 UNKNOWN_MEMBER = "a member"
 """What a note calls a possible liar whom this peer cannot name."""
 
 
 def round_ended(
-    plan: GroupPlan, session: Session, training: LocalTraining, standing: Mapping[int, Standing], seconds: float
+    plan: GroupPlan,
+    session: AggregationRound,
+    training: LocalTraining,
+    standing: Mapping[int, Standing],
+    seconds: float,
 ) -> RoundEnded:
     """Return the record of a round.
 
@@ -89,7 +93,7 @@ def with_mean(plan: GroupPlan, ended: RoundEnded, members: Sequence[int], weight
     return replace(ended, heard=tuple(plan.names[who] for who in members if who != plan.me), weight=weight / WEIGHT_ONE)
 
 
-def refutations(plan: GroupPlan, session: Session) -> list[Note]:
+def refutations(plan: GroupPlan, session: AggregationRound) -> list[Note]:
     """Return a note for each signed sum that this peer did not accept when it checked the session's sums.
 
     Vectors are summed in chunks, and the member that sums a chunk signs the result. The `verdict` says how the check
@@ -97,8 +101,8 @@ def refutations(plan: GroupPlan, session: Session) -> list[Note]:
     """
     notes = []
     confirmations = {
-        Verdict.AGREED: "; another member got the same sum",
-        Verdict.SETTLED: "; the others checked and adopted it",
+        CheckResult.AGREED: "; another member got the same sum",
+        CheckResult.SETTLED: "; the others checked and adopted it",
     }
     for chunk, refuted, verdict in session.findings.refutations:
         finding = "could not be checked" if refuted.is_unchecked else "was refuted"
@@ -133,7 +137,7 @@ def own_lie(conviction: Conviction) -> str:
     )
 
 
-def waits(plan: GroupPlan, session: Session, expected: frozenset[int]) -> Waiting:
+def waits(plan: GroupPlan, session: AggregationRound, expected: frozenset[int]) -> Waiting:
     """Return the event that a round waits, because too few members take part for a sum.
 
     Args:

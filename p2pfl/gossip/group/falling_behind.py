@@ -20,7 +20,7 @@ still be finished, and an update that it has sent and that the members have not 
 from p2pfl.core.ids import Seconds
 from p2pfl.gossip.group.presence import GroupStatus
 from p2pfl.gossip.round.deadlines import LONGEST_SUM
-from p2pfl.gossip.round.session import Session
+from p2pfl.gossip.round.session import AggregationRound
 
 
 class FallingBehind:
@@ -33,7 +33,7 @@ class FallingBehind:
     def __init__(self) -> None:
         self.leave_at: float | None = None
 
-    def consider(self, session: Session, status: GroupStatus, now: Seconds, stage: float) -> None:
+    def consider(self, session: AggregationRound, status: GroupStatus, now: Seconds, stage: float) -> None:
         """Give up the session if the others are in later rounds; first give them time to tell how the round ended.
 
         Args:
@@ -60,18 +60,18 @@ class FallingBehind:
             session.give_up()
 
 
-def _is_certified(session: Session) -> bool:
+def _is_certified(session: AggregationRound) -> bool:
     """Return whether this peer is a member of a session whose vote has ended."""
     return session.survivors is not None and session.is_member
 
 
-def _is_abandoned(session: Session, status: GroupStatus) -> bool:
+def _is_abandoned(session: AggregationRound, status: GroupStatus) -> bool:
     """Return whether a session cannot finish any more: the others are far ahead, and no data is arriving."""
     are_others_far_ahead = status.is_forgotten or status.is_overtaken
     return session.outcome is None and are_others_far_ahead and not session.is_receiving
 
 
-def _seconds_to_wait(session: Session, status: GroupStatus, stage: float) -> float:
+def _seconds_to_wait(session: AggregationRound, status: GroupStatus, stage: float) -> float:
     """Return how long a peer that is behind waits to learn how its round ended."""
     if status.is_forgotten and not _is_certified(session):
         return 0.0  # Nobody would answer.
@@ -80,7 +80,7 @@ def _seconds_to_wait(session: Session, status: GroupStatus, stage: float) -> flo
     return stage
 
 
-def _awaits_votes(session: Session, status: GroupStatus) -> bool:
+def _awaits_votes(session: AggregationRound, status: GroupStatus) -> bool:
     """Return whether the vote may still put this peer's update into a sum that the others will use."""
     if _is_certified(session) or status.is_overtaken:
         return False

@@ -22,7 +22,7 @@ from p2pfl.gossip.group import events
 from p2pfl.gossip.group.model_state import read_only
 from p2pfl.gossip.group.state import GroupState
 from p2pfl.gossip.membership import NO_ROUND
-from p2pfl.gossip.round.rules import Terms
+from p2pfl.gossip.round.rules import RoundConfig
 
 MARK = 2.0**-20
 """The change that marks a base: too small to matter to a model, and large enough to change a float32."""
@@ -59,7 +59,7 @@ class FirstStatistics:
         self._state.carried = replace(carried, base=read_only(marked), update=None)
         return [Emit(events.unscaled(round))] if self.are_computed else []
 
-    def _may_measure(self, terms: Terms) -> bool:
+    def _may_measure(self, terms: RoundConfig) -> bool:
         """Return whether the other members' statistics would hide this peer's in the sum of a round."""
         plan = self._plan
         # In the first rounds, all members measure. Later, some may have an average already, and train instead. Then

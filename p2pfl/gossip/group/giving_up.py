@@ -11,7 +11,7 @@ from p2pfl.gossip.group.source_search import LAST_STAGES
 from p2pfl.gossip.group.star_pace import StarPace
 from p2pfl.gossip.group.state import GroupState
 from p2pfl.gossip.group.syncing import Syncing
-from p2pfl.gossip.round.session import Session
+from p2pfl.gossip.round.session import AggregationRound
 
 
 class GivingUp:
@@ -24,7 +24,7 @@ class GivingUp:
         self._pace = pace
         self._syncing = syncing
 
-    def consider(self, session: Session, now: Seconds, *, began: float) -> None:
+    def consider(self, session: AggregationRound, now: Seconds, *, began: float) -> None:
         """Give up the session if it is in vain, for one of four reasons. Usually none applies.
 
         Args:
@@ -53,7 +53,7 @@ class GivingUp:
         if last_average is not None and last_average.round != round:
             session.give_up()
 
-    def _give_up_unless_needed(self, session: Session, now: Seconds, seconds: float, stage: float) -> None:
+    def _give_up_unless_needed(self, session: AggregationRound, now: Seconds, seconds: float, stage: float) -> None:
         """Give up if members are lacking or this peer wants no part, unless it has sent its update.
 
         `seconds` is how long the round has run.
@@ -71,14 +71,14 @@ class GivingUp:
         if not has_sent_update and (lacks_members or self._wants_no_part(session, now)):
             session.give_up()
 
-    def _lacks_members(self, session: Session, seconds: float, stage: float) -> bool:
+    def _lacks_members(self, session: AggregationRound, seconds: float, stage: float) -> bool:
         """Return whether the group is too small for a sum, or keeps other groups waiting with too few connected."""
         terms = session.terms
         if self._plan.graph is None and len(terms.group) < self._plan.min_survivors:
             return True
         return self._is_awaited_in_vain(session, seconds, stage) and not self._state.presence.still_connecting(terms)
 
-    def _is_awaited_in_vain(self, session: Session, seconds: float, stage: float) -> bool:
+    def _is_awaited_in_vain(self, session: AggregationRound, seconds: float, stage: float) -> bool:
         """Return whether the other groups wait in vain for this group's sum, which has run for `seconds`.
 
         They wait only in rounds that combine all groups' averages. The sum cannot succeed if too few of the group are
@@ -92,11 +92,11 @@ class GivingUp:
         # A peer that is cut off from most members keeps waiting, so that a minority does not get rounds ahead.
         return 2 * len(self._state.members.linked()) >= len(self._plan.roster)
 
-    def _wants_no_part(self, session: Session, now: Seconds) -> bool:
+    def _wants_no_part(self, session: AggregationRound, now: Seconds) -> bool:
         """Return whether this peer may stop, or leaves the last average to others because its model may be stale."""
         return self._may_stop(session, now) or self._syncing.abstains(now)
 
-    def _may_stop(self, session: Session, now: Seconds) -> bool:
+    def _may_stop(self, session: AggregationRound, now: Seconds) -> bool:
         """Return whether this peer was asked to stop, and the others' sum does not need it."""
         if not self._state.stop_asked:
             return False

@@ -24,7 +24,7 @@ from p2pfl.gossip.group.plan import GroupPlan
 from p2pfl.gossip.round.keyring import Keyring
 from p2pfl.gossip.round.outcome import Outcome
 from p2pfl.gossip.round.secure_sum import MaskTerms
-from p2pfl.gossip.round.session import Session
+from p2pfl.gossip.round.session import AggregationRound
 
 MIN_GROUPS, MAX_GROUPS = 5, 32
 """How many groups a median is taken over. Five groups tolerate liars in two of them, or in one if two other groups
@@ -85,7 +85,9 @@ class GroupMedian:
     def _is_result_complete(self) -> bool:
         return self._result.written == self._plan.parameters
 
-    def begin(self, round: Round, session: Session | None, now: Seconds, stage: float, *, is_late: bool) -> None:
+    def begin(
+        self, round: Round, session: AggregationRound | None, now: Seconds, stage: float, *, is_late: bool
+    ) -> None:
         """Begin to collect the averages of a round.
 
         Args:
@@ -105,7 +107,7 @@ class GroupMedian:
         if session is not None and average is not None:
             self._take_own_average(session, average)
 
-    def _take_own_average(self, session: Session, average: Vector) -> None:
+    def _take_own_average(self, session: AggregationRound, average: Vector) -> None:
         """Enter the average of this peer's own group, which need not be fetched."""
         # For a mean, all members must count the same averages, and the others cannot count one without a proof.
         if not session.output.proof() and self._result.is_mean:

@@ -20,7 +20,7 @@ from p2pfl.gossip.group.answers import ROUNDS_AHEAD, Announcements, EarlyStateme
 from p2pfl.gossip.group.inbox_payloads import on_offer, on_payload
 from p2pfl.gossip.group.inbox_proofs import on_proof
 from p2pfl.gossip.group.state import GroupState
-from p2pfl.gossip.round.session import Session
+from p2pfl.gossip.round.session import AggregationRound
 
 HAVE_COST = 10.0
 """What a `Have` costs of its sender's budget: the answer is up to some hundred statements, sent as they are stored."""
@@ -90,7 +90,7 @@ class Inbox:
                 effects += self._state.drop_sender(place, error)
         return effects
 
-    def _session_of(self, round: Round) -> Session | None:
+    def _session_of(self, round: Round) -> AggregationRound | None:
         return self._state.session if round == self._state.round else self.past.get(round)
 
     def _send_statement(self, place: int, statement: Statement) -> Effect:
@@ -171,7 +171,7 @@ class Inbox:
         self._latest_statements[signer] = statement
         return self._pass_on(session, statement)
 
-    def _pass_on(self, session: Session, statement: Statement) -> list[Effect]:
+    def _pass_on(self, session: AggregationRound, statement: Statement) -> list[Effect]:
         """Forward a statement if this peer is the center of a star: a group that consists of it and its neighbors.
 
         The statement goes to the members of the group that have no link with its signer.

@@ -66,7 +66,7 @@ from p2pfl.gossip.membership import NO_ROUND
 from p2pfl.gossip.norm_bound import NormBound
 from p2pfl.gossip.round.keyring import Keyring
 from p2pfl.gossip.round.secure_sum import MaskTerms
-from p2pfl.gossip.round.session import Session
+from p2pfl.gossip.round.session import AggregationRound
 
 WAKE = "wake"
 """The key of the timer for the next deadline."""
@@ -224,7 +224,7 @@ class GroupMachine:
         return self._state.round
 
     @property
-    def session(self) -> Session | None:
+    def session(self) -> AggregationRound | None:
         """The sum of the round this peer is in, also once it has ended; None while the peer is in no round."""
         return self._state.session
 
@@ -272,10 +272,10 @@ class GroupMachine:
         return None if self.session is None else self.session.changed_from
 
     @property
-    def session_type(self) -> type[Session]:
+    def session_type(self) -> type[AggregationRound]:
         """The class of this peer's sessions. Simulations replace it to make the peer lie."""
         return self._sessions.session_type
 
     @session_type.setter
-    def session_type(self, session_type: type[Session]) -> None:
+    def session_type(self, session_type: type[AggregationRound]) -> None:
         self._sessions.session_type = session_type

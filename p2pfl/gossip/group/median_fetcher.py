@@ -31,7 +31,7 @@ from p2pfl.gossip.round.enrolled import NO_SESSION
 from p2pfl.gossip.round.keyring import Keyring
 from p2pfl.gossip.round.release import Released
 from p2pfl.gossip.round.release_proof import verified_release
-from p2pfl.gossip.round.rules import Terms
+from p2pfl.gossip.round.rules import RoundConfig
 from p2pfl.gossip.round.secure_sum import MaskTerms
 from p2pfl.gossip.round.traffic import MIN_RATE
 
@@ -69,7 +69,7 @@ class MedianFetcher:
         self.round: Round | None = None
         self.groups: list[GroupAverage] = []
         self.is_stopped = False
-        self._terms: tuple[Terms, ...] = ()
+        self._terms: tuple[RoundConfig, ...] = ()
         """The rules of each group's sum, against which proofs are checked."""
         self.group_of: dict[int, GroupAverage] = {}
         """By member, the average of its group."""

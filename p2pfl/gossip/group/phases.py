@@ -30,7 +30,7 @@ from p2pfl.gossip.group.rounds import Rounds
 from p2pfl.gossip.group.start import START, Start
 from p2pfl.gossip.group.state import GroupState
 from p2pfl.gossip.group.syncing import Syncing
-from p2pfl.gossip.round.session import Session
+from p2pfl.gossip.round.session import AggregationRound
 
 LEAVE = "leave"
 """The key of the timer after which a peer that has said goodbye waits no longer."""
@@ -169,7 +169,7 @@ class Phases:
             return effects + self._go_on_after_training(round, session, now)
         return effects + (self._leave(now) if state.stop_asked else self._begin_round_or_sync(now))
 
-    def _go_on_after_training(self, round: Round, session: Session, now: Seconds) -> list[Effect]:
+    def _go_on_after_training(self, round: Round, session: AggregationRound, now: Seconds) -> list[Effect]:
         """Leave if this round gave the final average; else ask the others for it, or try another round."""
         state = self._state
         ending = state.ending
@@ -188,7 +188,7 @@ class Phases:
             return self._leave(now)
         return self._begin_round_or_sync(now)
 
-    def _do_others_have_final_average(self, session: Session) -> bool:
+    def _do_others_have_final_average(self, session: AggregationRound) -> bool:
         """Return whether to fetch the final average from others, because no further round would give it."""
         ending = self._state.ending
         is_proved_by_many = ending.holders.settled is not None

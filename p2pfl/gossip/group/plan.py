@@ -2,7 +2,7 @@
 
 In each round the members are divided into small *groups*, and each group computes one average. If the charter links
 them by a fixed graph, the *overlay*, each group is a *star*: a center and its neighbors. The last average that a member
-has adopted is its *base*. The peer's machine asks the plan for each round's groups and `Terms`.
+has adopted is its *base*. The peer's machine asks the plan for each round's groups and `RoundConfig`.
 
 Most rules depend on which of three periods a round is in:
 
@@ -41,7 +41,7 @@ from p2pfl.gossip.group.grouping import (
 )
 from p2pfl.gossip.group.part import ModelPart
 from p2pfl.gossip.norm_bound import NormBound
-from p2pfl.gossip.round.rules import Terms, max_colluders
+from p2pfl.gossip.round.rules import RoundConfig, max_colluders
 from p2pfl.gossip.round.secure_sum import MaskTerms
 
 if TYPE_CHECKING:  # networkx is slow to load, and only fixed graphs need it.
@@ -305,7 +305,7 @@ class GroupPlan:
         # The statistics of the first rounds are no change from a base.
         return round < min(self.all_member_rounds, self.rounds)
 
-    def terms(self, round: Round) -> Terms:
+    def terms(self, round: Round) -> RoundConfig:
         """Return the terms of this peer's group in a round; if it is in none, terms for a group of itself alone."""
         if self.graph is None:
             for group in self.groups(round):
@@ -317,15 +317,15 @@ class GroupPlan:
                     return terms
         return self._terms(round, (self.me,), center=None)
 
-    def all_terms(self, round: Round) -> tuple[Terms, ...]:
+    def all_terms(self, round: Round) -> tuple[RoundConfig, ...]:
         """Return the terms of all groups or stars of a round."""
         if self.graph is None:
             return tuple(self._terms(round, group, center=None) for group in self.groups(round))
         drawn = stars(self.beacon, round, self.graph, self.colluders)
         return tuple(self._terms(round, star, center) for center, star in drawn)
 
-    def _terms(self, round: Round, group: tuple[int, ...], center: int | None) -> Terms:
-        return Terms(
+    def _terms(self, round: Round, group: tuple[int, ...], center: int | None) -> RoundConfig:
+        return RoundConfig(
             charter=self.charter,
             roster=self.roster,
             me=self.me,

@@ -24,7 +24,7 @@ from p2pfl.core.ids import Round
 from p2pfl.gossip.group.answers import PAST_ROUNDS
 from p2pfl.gossip.group.members import Members
 from p2pfl.gossip.group.plan import GroupPlan
-from p2pfl.gossip.round.rules import Terms, threshold
+from p2pfl.gossip.round.rules import RoundConfig, threshold
 
 LEAD = 6
 """In a large federation, a group stays in its round until the others are so many rounds ahead. Smaller leads are
@@ -72,7 +72,7 @@ class Presence:
         member = self._members[place]
         return -math.inf if member.claim > round else member.heard_at
 
-    def status(self, terms: Terms, round: Round) -> tuple[GroupStatus, bool]:
+    def status(self, terms: RoundConfig, round: Round) -> tuple[GroupStatus, bool]:
         """Return how the group's members seem, and whether anything changed since the last call.
 
         `terms` describes this peer's group in the round. Most inputs change nothing, so the last answer is cached.
@@ -86,7 +86,7 @@ class Presence:
         self._cached_status = key, status
         return status, True
 
-    def _new_status(self, terms: Terms, round: Round) -> GroupStatus:
+    def _new_status(self, terms: RoundConfig, round: Round) -> GroupStatus:
         members = self._members
         colluders = self._plan.colluders
         expected = self._expected(terms, round)
@@ -108,7 +108,7 @@ class Presence:
 
     # Whom a round waits for
 
-    def _expected(self, terms: Terms, round: Round) -> frozenset[int]:
+    def _expected(self, terms: RoundConfig, round: Round) -> frozenset[int]:
         """Return the other members of the group that the round waits for."""
         is_training = round < self._plan.rounds
         if is_training:
@@ -116,7 +116,7 @@ class Presence:
         # All are to end with the same average, so the rounds after training also wait for members that are slow.
         return self._members.present(terms.group) | self.still_connecting(terms)
 
-    def still_connecting(self, terms: Terms) -> frozenset[int]:
+    def still_connecting(self, terms: RoundConfig) -> frozenset[int]:
         """Return the members that round 0 of a large federation waits for, although they have never had a link.
 
         With many members, it takes long until all have connected. Nobody is waited for if the charter sets a time
@@ -148,7 +148,7 @@ class Presence:
 
     # Whether the others have gone on
 
-    def _is_behind(self, terms: Terms, round: Round, ahead: int, in_this_round: int) -> bool:
+    def _is_behind(self, terms: RoundConfig, round: Round, ahead: int, in_this_round: int) -> bool:
         """Return whether this peer's group, or the federation as a whole, has gone on to later rounds.
 
         `ahead` and `in_this_round` count the other members of the group that are in a later round, and in this one.
@@ -214,7 +214,7 @@ class Presence:
         gone = {who for who, last in last_rounds.items() if last is not None and last >= round}
         return len(gone) + self._members.claiming(set(neighbors) - gone, round) >= enough
 
-    def can_still_sum(self, terms: Terms) -> bool:
+    def can_still_sum(self, terms: RoundConfig) -> bool:
         """Return whether the group is the only one, and enough of its linked members have not passed the round.
 
         Skipping would then use up a round for nothing. Those that are ahead do not count, even if they are few enough
@@ -224,7 +224,7 @@ class Presence:
         remaining = {who for who in members.present(terms.group) if members[who].claim <= terms.round}
         return len(terms.group) == len(terms.roster) and terms.may_begin({terms.me, *remaining})
 
-    def are_enough_for_sum(self, terms: Terms, round: Round) -> bool:
+    def are_enough_for_sum(self, terms: RoundConfig, round: Round) -> bool:
         """Return whether enough members take part for a sum; for a leaf of a star, whether its center does."""
         expected = self._members.expected(terms.group, round)
         if terms.center is None:

@@ -19,7 +19,7 @@ from p2pfl.gossip.round.keyring import Keyring
 from p2pfl.gossip.round.release import Released
 from p2pfl.gossip.round.release_proof import verified_release
 from p2pfl.gossip.round.secure_sum import MaskTerms
-from p2pfl.gossip.round.session import Session
+from p2pfl.gossip.round.session import AggregationRound
 
 _VERSION = 5
 """The version of the message's encoding. It is fixed, so that stored proofs stay readable."""
@@ -30,7 +30,7 @@ def _is_provable(plan: GroupPlan, round: Round) -> bool:
     return plan.part(round).is_whole and not plan.takes_median(round)
 
 
-def proven_average(plan: GroupPlan, session: Session) -> tuple[bytes | Payload, ...]:
+def proven_average(plan: GroupPlan, session: AggregationRound) -> tuple[bytes | Payload, ...]:
     """Return the pieces of a session's average with its proof; none if it has no proof."""
     round = session.terms.round
     statements = session.output.proof() if session.is_released else ()

@@ -24,7 +24,7 @@ from p2pfl.gossip.group.training import LocalTraining
 from p2pfl.gossip.round.chunks import digest
 from p2pfl.gossip.round.outcome import Outcome
 from p2pfl.gossip.round.release import Released
-from p2pfl.gossip.round.session import Session
+from p2pfl.gossip.round.session import AggregationRound
 
 
 class _Choice(NamedTuple):
@@ -56,7 +56,13 @@ class RoundEnd:
         self._is_cut_noted = False
 
     def apply(
-        self, session: Session, outcome: Outcome, contributed: Contributed, seconds: float, *, has_sat_out: bool
+        self,
+        session: AggregationRound,
+        outcome: Outcome,
+        contributed: Contributed,
+        seconds: float,
+        *,
+        has_sat_out: bool,
     ) -> tuple[list[Effect], RoundEnded]:
         """Adopt the round's average; return the effects of that, and the round's record.
 
@@ -83,7 +89,7 @@ class RoundEnd:
         record = replace(record, clipped=clipped, outcome=str(choice.outcome))
         return effects + self._note_cut_values(contributed.cut_values), record
 
-    def _choose_average(self, session: Session, outcome: Outcome) -> _Choice:
+    def _choose_average(self, session: AggregationRound, outcome: Outcome) -> _Choice:
         """Return the round's average, by the three cases above. `outcome` is that of the session."""
         state = self._state
         choice = _Choice(session.output.average(), outcome, [])
@@ -100,7 +106,7 @@ class RoundEnd:
         has_begun_session = bool(session.enrolled)
         return _Choice(base, Outcome.LATE if has_begun_session else Outcome.FULL, choice.notes)
 
-    def _confirmation_of_base(self, session: Session) -> Released | None:
+    def _confirmation_of_base(self, session: AggregationRound) -> Released | None:
         """Return the committee's proven decision if it has confirmed the base that this peer has; else None."""
         decision = self._state.ending.holders.settled
         if decision is None or not session.terms.after_training:

@@ -39,7 +39,7 @@ from p2pfl.gossip.group.state import GroupState
 from p2pfl.gossip.group.syncing import Syncing
 from p2pfl.gossip.group.training import LocalTraining
 from p2pfl.gossip.round.outcome import Outcome
-from p2pfl.gossip.round.session import Session
+from p2pfl.gossip.round.session import AggregationRound
 
 CHECKPOINT = "checkpoint/"
 """The key of the record that ends a round."""
@@ -56,7 +56,7 @@ class _Pause:
         is_checkpoint_written: whether the round's result is on the disk.
     """
 
-    session: Session
+    session: AggregationRound
     record: RoundEnded
     member_wait: MemberWait
     is_checkpoint_written: bool = False
@@ -174,7 +174,7 @@ class Rounds:
         had_sum = pause.session.is_released
         return self._state.stop_asked or self._pace.may_enter_next(self._state.round, now, had_sum=had_sum)
 
-    def close(self) -> tuple[list[Effect], Session]:
+    def close(self) -> tuple[list[Effect], AggregationRound]:
         """Leave the round; return the events that report it, and its session."""
         state = self._state
         pause = self._pause()

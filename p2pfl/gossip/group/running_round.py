@@ -23,7 +23,7 @@ from p2pfl.gossip.group.source_search import LONGEST_HOLD
 from p2pfl.gossip.group.state import GroupState
 from p2pfl.gossip.group.training import LocalTraining
 from p2pfl.gossip.round.outcome import Outcome
-from p2pfl.gossip.round.session import Session
+from p2pfl.gossip.round.session import AggregationRound
 
 
 class RunningRound:
@@ -43,7 +43,7 @@ class RunningRound:
     def __init__(
         self,
         state: GroupState,
-        session: Session,
+        session: AggregationRound,
         training: LocalTraining,
         giving_up: GivingUp,
         announcements: Announcements,

@@ -16,7 +16,7 @@ from p2pfl.gossip.group.state import GroupState
 from p2pfl.gossip.group.suspension import Suspensions
 from p2pfl.gossip.round.blame.accusations import convict
 from p2pfl.gossip.round.blame.elimination import Elimination
-from p2pfl.gossip.round.session import Session
+from p2pfl.gossip.round.session import AggregationRound
 
 
 class Sessions:
@@ -34,7 +34,7 @@ class Sessions:
         self._state = state
         self._weight = weight
         self._suspensions = Suspensions(state.plan)
-        self.session_type: type[Session] = Session
+        self.session_type: type[AggregationRound] = AggregationRound
         self.elimination = Elimination()
 
     @property
@@ -42,7 +42,7 @@ class Sessions:
         """The members that have repeatedly kept sessions from beginning."""
         return self._suspensions.unready.members
 
-    def open(self, now: Seconds) -> Session:
+    def open(self, now: Seconds) -> AggregationRound:
         """Return a new session for the round that this peer is in."""
         state = self._state
         plan = state.plan
@@ -60,7 +60,7 @@ class Sessions:
             session.convict(conviction)
         return session
 
-    def note(self, session: Session, far_average: Vector | None, *, has_sat_out: bool) -> list[Effect]:
+    def note(self, session: AggregationRound, far_average: Vector | None, *, has_sat_out: bool) -> list[Effect]:
         """Learn from a session that has ended.
 
         Args:
@@ -73,7 +73,7 @@ class Sessions:
         self._state.patience = session.patience
         return effects
 
-    def _note_lengths(self, session: Session) -> list[Effect]:
+    def _note_lengths(self, session: AggregationRound) -> list[Effect]:
         """Record the result of the norm check, in which members prove that their updates are not too long.
 
         A failed check, a *mismatch*, does not show who lied. Once only one member was in all sessions with a mismatch,
@@ -91,7 +91,7 @@ class Sessions:
             effects += self._state.convict(conviction)
         return effects
 
-    def _note_attendance(self, session: Session, *, has_sat_out: bool) -> None:
+    def _note_attendance(self, session: AggregationRound, *, has_sat_out: bool) -> None:
         """Note which members of the group have missed the round, so that later rounds wait less for them."""
         state = self._state
         me = state.plan.me

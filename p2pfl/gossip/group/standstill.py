@@ -19,7 +19,7 @@ from collections.abc import Collection
 from typing import NamedTuple
 
 from p2pfl.gossip.round.blame.losses import FORGIVEN
-from p2pfl.gossip.round.rules import Terms
+from p2pfl.gossip.round.rules import RoundConfig
 
 FAILURES = 3
 """After so many failed rounds in a row, the turns begin. A guess: a member's crash or restart fails one round."""
@@ -49,7 +49,7 @@ class Standstill:
         self._suspended_until = -math.inf
         """The last round of the latest culprit's suspension; minus infinity before the first culprit."""
 
-    def suspended(self, terms: Terms) -> int | None:
+    def suspended(self, terms: RoundConfig) -> int | None:
         """Return the member that is suspended in the round that `terms` describe; None if there is none."""
         has_missed_a_round = terms.round != self._next_round
         if not terms.guards.suspends_for_failures or has_missed_a_round:
@@ -66,7 +66,7 @@ class Standstill:
         return terms.group[terms.round % len(terms.group)]
 
     def note(
-        self, terms: Terms, averaged: Collection[int], *, was_tried: bool, has_cause: bool = False
+        self, terms: RoundConfig, averaged: Collection[int], *, was_tried: bool, has_cause: bool = False
     ) -> Culprit | None:
         """Record how a round has ended, and go to the next phase if that is due.
 

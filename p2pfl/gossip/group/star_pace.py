@@ -20,8 +20,8 @@ from p2pfl.core.trace import Waiting
 from p2pfl.gossip.group.members import Members
 from p2pfl.gossip.group.plan import GroupPlan
 from p2pfl.gossip.group.presence import Presence
-from p2pfl.gossip.round.rules import Terms
-from p2pfl.gossip.round.session import Session
+from p2pfl.gossip.round.rules import RoundConfig
+from p2pfl.gossip.round.session import AggregationRound
 
 
 class _TimedOutWait(NamedTuple):
@@ -56,7 +56,7 @@ class StarPace:
         self._timed_out_waits: dict[int, _TimedOutWait] = {}
         """For each neighbor, the last wait for it that timed out."""
 
-    def sits_out(self, session: Session, round: Round, now: Seconds, stage: float) -> bool:
+    def sits_out(self, session: AggregationRound, round: Round, now: Seconds, stage: float) -> bool:
         """Return whether this peer should give up the round's sum, and update `skip_at`.
 
         Args:
@@ -100,7 +100,7 @@ class StarPace:
         """Return whether enough neighbors have reached a round. A peer without a sum must not run on alone."""
         return self._presence.are_enough_here(round)
 
-    def _have_too_many_leaves_left(self, terms: Terms) -> bool:
+    def _have_too_many_leaves_left(self, terms: RoundConfig) -> bool:
         """Return whether this peer is a center, and so many of its leaves are in later rounds that no sum can begin."""
         has_rule = terms.guards.keeps_step  # Charters have this rule from protection level 4 on.
         if not has_rule or terms.center != terms.me:
@@ -108,7 +108,7 @@ class StarPace:
         remaining = [who for who in terms.group if who == terms.me or self._members[who].claim <= terms.round]
         return len(remaining) < len(terms.group) and not terms.may_begin(remaining)
 
-    def has_sat_out(self, session: Session) -> bool:
+    def has_sat_out(self, session: AggregationRound) -> bool:
         """Return whether a session has ended without this peer because its star was incomplete."""
         return self.skip_at is not None and not session.is_member
 

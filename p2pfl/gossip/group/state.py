@@ -24,12 +24,11 @@ from p2pfl.gossip.group.plan import GroupPlan
 from p2pfl.gossip.group.presence import Presence
 from p2pfl.gossip.membership import NO_ROUND
 from p2pfl.gossip.round.blame.conviction import Conviction
-from p2pfl.gossip.round.deadlines import REPEATS
+from p2pfl.gossip.round.deadlines import REPEATS, RttEstimator
 from p2pfl.gossip.round.keyring import Keyring
 from p2pfl.gossip.round.masking.deals import WrongKeys
-from p2pfl.gossip.round.patience import Patience
 from p2pfl.gossip.round.secure_sum import MaskTerms
-from p2pfl.gossip.round.session import Session
+from p2pfl.gossip.round.session import AggregationRound
 
 MIN_WAIT = 0.25
 """The fewest seconds that a stage waits before it takes a member for gone; a guess for links between continents."""
@@ -74,9 +73,9 @@ class GroupState:
         self.round = Round(0)
         self.skip_through: int = NO_ROUND
         self.last_training = plan.rounds - 1
-        self.session: Session | None = None
+        self.session: AggregationRound | None = None
         longest_wait = max(MIN_WAIT, plan.deadlines.round / LONGEST_WAITS_IN_A_ROUND)
-        self.patience = Patience(shortest=MIN_WAIT, longest=longest_wait)
+        self.patience = RttEstimator(shortest=MIN_WAIT, longest=longest_wait)
         members = Members(place for place in range(len(plan.roster)) if place != plan.me)
         self.members = members
         self.links = Links(plan, members)
@@ -126,7 +125,7 @@ class GroupState:
         """Return whether training is over, and so many have left that too few are here for a sum."""
         return self.round >= self.plan.rounds and self.ending.is_deserted(now, self.links.gone_at)
 
-    def running_session(self, round: Round | None) -> Session | None:
+    def running_session(self, round: Round | None) -> AggregationRound | None:
         """Return the session of this round, if this peer is in it and it has not ended."""
         session = self.session
         return session if round == self.round and session is not None and session.outcome is None else None

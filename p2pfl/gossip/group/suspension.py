@@ -22,8 +22,8 @@ from p2pfl.gossip.group.standstill import Standstill
 from p2pfl.gossip.group.unready import Unready
 from p2pfl.gossip.round.blame.losses import Losses
 from p2pfl.gossip.round.chunks import digest
-from p2pfl.gossip.round.rules import Terms
-from p2pfl.gossip.round.session import Session
+from p2pfl.gossip.round.rules import RoundConfig
+from p2pfl.gossip.round.session import AggregationRound
 from p2pfl.gossip.round.suspended import Suspended
 
 
@@ -41,7 +41,7 @@ class Suspensions:
         self._previous_far_digest: bytes | None = None
         """The digest of the previous round's average, if it was far in a training that may stop early; else None."""
 
-    def suspended(self, terms: Terms, for_mismatch: frozenset[int]) -> Suspended:
+    def suspended(self, terms: RoundConfig, for_mismatch: frozenset[int]) -> Suspended:
         """Return whom a new session leaves out.
 
         Args:
@@ -59,7 +59,7 @@ class Suspensions:
             for_losses=for_losses,
         )
 
-    def note(self, session: Session, *, far: Vector | None) -> list[Effect]:
+    def note(self, session: AggregationRound, *, far: Vector | None) -> list[Effect]:
         """Tell all rules about a session that has ended; return the events that report new suspensions.
 
         Args:
@@ -78,7 +78,7 @@ class Suspensions:
         self._previous_far_digest = digest(far) if far is not None and session.terms.may_stop else None
         return effects
 
-    def _note_standstill(self, session: Session, *, is_far: bool, has_suspects: bool) -> list[Effect]:
+    def _note_standstill(self, session: AggregationRound, *, is_far: bool, has_suspects: bool) -> list[Effect]:
         """Tell `Standstill` whether the round has failed, and whether another rule has an explanation for that."""
         terms = session.terms
         participants = [who for who in terms.group if session.took_part(who)]
@@ -93,7 +93,7 @@ class Suspensions:
         who, rounds = suspension
         return [Emit(events.suspended_for_standstill(terms.round, self._plan.names[who], rounds))]
 
-    def _does_far_average_count_as_failure(self, session: Session) -> bool:
+    def _does_far_average_count_as_failure(self, session: AggregationRound) -> bool:
         """Return whether a round whose average was far counts towards a standstill, like a round without an average.
 
         Ordinarily it does not, because `CommonCause` finds the liar. But if training may stop early, a sum must keep
@@ -108,13 +108,13 @@ class Suspensions:
         # bound is merely narrower than theirs, and nothing has failed.
         return not session.is_base_of_enough(self._previous_far_digest)
 
-    def _note_unready(self, session: Session) -> list[Effect]:
+    def _note_unready(self, session: AggregationRound) -> list[Effect]:
         return [
             Emit(events.unready(session.terms.round, self._plan.names[cause.who], rounds, is_star=cause.is_star))
             for cause, rounds in self.unready.note(session)
         ]
 
-    def _note_losses(self, session: Session, suspects: set[int]) -> list[Effect]:
+    def _note_losses(self, session: AggregationRound, suspects: set[int]) -> list[Effect]:
         """Let `Losses` blame one of the suspects, if there are any."""
         # A session counts as a sum of its members only if it got as far as this peer's acknowledgement of the uploads.
         members = session.findings.acknowledged_for
@@ -132,12 +132,12 @@ class Suspensions:
         who, sums = suspension
         return [Emit(events.suspended_for_losses(session.terms.round, self._plan.names[who], sums))]
 
-    def _lift_suspensions(self, terms: Terms) -> None:
+    def _lift_suspensions(self, terms: RoundConfig) -> None:
         """Let the members in again that `Losses` and `CommonCause` suspend: a sum has failed even without them."""
         self._losses.end()
         self._common_cause.note_void(terms)
 
-    def _note_spoiled(self, session: Session, *, is_far: bool) -> list[Effect]:
+    def _note_spoiled(self, session: AggregationRound, *, is_far: bool) -> list[Effect]:
         """Tell `CommonCause` who was in a sum, and whether one of these members has spoiled it."""
         plan = self._plan
         # A group may be a star, whose center sums for the other members, its leaves. Only the center judges such a sum.

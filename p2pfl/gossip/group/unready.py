@@ -20,8 +20,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from p2pfl.gossip.round.rules import Terms
-from p2pfl.gossip.round.session import Session
+from p2pfl.gossip.round.rules import RoundConfig
+from p2pfl.gossip.round.session import AggregationRound
 
 MOST_FAILURES = 5.0
 """Failures are counted up to here, so the longest pause is 2^5 = 32 rounds. A guess."""
@@ -63,12 +63,12 @@ class Unready:
             cause.who for cause, record in self._records.items() if record.rounds_left and not cause.is_star
         )
 
-    def left_out(self, terms: Terms) -> int | None:
+    def left_out(self, terms: RoundConfig) -> int | None:
         """Return the paused member of the round with these terms; of several, the one with the most failures."""
         paused = {cause.who: record.failures for cause, record in self._records_in(terms) if record.rounds_left}
         return max(paused, key=lambda who: paused[who], default=None)
 
-    def _records_in(self, terms: Terms) -> list[tuple[Cause, _Record]]:
+    def _records_in(self, terms: RoundConfig) -> list[tuple[Cause, _Record]]:
         """Return the records of the members, or the star, that this peer meets in a round."""
         met = []
         for cause, record in self._records.items():
@@ -77,7 +77,7 @@ class Unready:
                 met.append((cause, record))
         return met
 
-    def note(self, session: Session) -> list[tuple[Cause, int]]:
+    def note(self, session: AggregationRound) -> list[tuple[Cause, int]]:
         """Count a round that has ended; return the pauses that begin now, each as its cause and its rounds."""
         failures = _failures(session)
         for cause, record in self._records_in(session.terms):
@@ -105,12 +105,12 @@ class Unready:
         return pauses
 
 
-def _has_failed_after_upload(session: Session) -> bool:
+def _has_failed_after_upload(session: AggregationRound) -> bool:
     """Return whether this peer has sent its update (`spent`), and got no complete average (`is_released`)."""
     return session.spent and not session.is_released
 
 
-def _failures(session: Session) -> dict[Cause, int]:
+def _failures(session: AggregationRound) -> dict[Cause, int]:
     """Return how many attempts of a round have failed because of whom, as far as this peer can tell."""
     terms = session.terms
     by_member = session.failed_attempts
@@ -123,13 +123,13 @@ def _failures(session: Session) -> dict[Cause, int]:
     return _seen_by_leaf(session, terms.center, by_member.get(terms.center, 0))
 
 
-def _of_other_members(by_member: Mapping[int, int], terms: Terms, *, fewest: int) -> dict[Cause, int]:
+def _of_other_members(by_member: Mapping[int, int], terms: RoundConfig, *, fewest: int) -> dict[Cause, int]:
     """Return the failures for a peer that hears all members at first hand: in a group, or as a star's center."""
     others = set(terms.group) - {terms.me}
     return {Cause(who): attempts for who, attempts in by_member.items() if who in others and attempts >= fewest}
 
 
-def _seen_by_leaf(session: Session, center: int, failed_by_center: int) -> dict[Cause, int]:
+def _seen_by_leaf(session: AggregationRound, center: int, failed_by_center: int) -> dict[Cause, int]:
     """Return the failures for a leaf: those of its center, or else those of a star that never began."""
     if failed_by_center >= FEWEST_IN_STAR:
         return {Cause(center): failed_by_center}

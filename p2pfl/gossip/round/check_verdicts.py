@@ -3,7 +3,7 @@
 Members cut their vectors into *chunks*. One member adds up the uploads of a chunk, and signs that *result*. This
 *signer* could lie, so the *survivors*, whose vectors are in the sum, each publish a checksum of their own upload. These
 must add up to the checksum of the result. A second member, the *witness*, computes the signer's checksum in its place.
-`audit.py` has the method, and the stages in `checks/` reach the verdicts.
+`sum_check.py` has the method, and the stages in `checks/` reach the verdicts.
 """
 
 from dataclasses import dataclass
@@ -14,7 +14,7 @@ from p2pfl.core.statements import (
 )
 
 
-class Verdict(StrEnum):
+class CheckResult(StrEnum):
     """How the check of a chunk's result ended, from the best verdict to the worst. All but `LOST` accept the result."""
 
     PASSED = "passed"

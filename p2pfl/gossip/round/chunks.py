@@ -48,7 +48,7 @@ class Hashed(NamedTuple):
 
 
 class Checksums(NamedTuple):
-    """The checksums with which one peer checks that a chunk's result is the sum of the members' uploads (`audit.py`).
+    """The checksums with which one peer checks that a chunk's result is the sum of the members' uploads (`sum_check.py`).
 
     An *upload* is the chunk that a member sent to the aggregator. A checksum is empty if this peer does not compute it.
 

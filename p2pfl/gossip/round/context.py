@@ -32,11 +32,10 @@ from p2pfl.core.statements import (
 from p2pfl.core.wire import Chunk, Part, StatementMessage
 from p2pfl.gossip.round.blame.accusations import convict
 from p2pfl.gossip.round.blame.conviction import Conviction
-from p2pfl.gossip.round.deadlines import REPEATS, Timeouts, Wait
+from p2pfl.gossip.round.deadlines import REPEATS, RttEstimator, Timeouts, Wait
 from p2pfl.gossip.round.enrolled import Enrolled
 from p2pfl.gossip.round.keyring import Keyring
-from p2pfl.gossip.round.patience import Patience
-from p2pfl.gossip.round.rules import Terms
+from p2pfl.gossip.round.rules import RoundConfig
 from p2pfl.gossip.round.secure_sum import MaskTerms
 from p2pfl.gossip.round.statement_store import Statements, content_as
 from p2pfl.gossip.round.steps import Step
@@ -77,9 +76,9 @@ class Context:
 
     def __init__(
         self,
-        terms: Terms,
+        terms: RoundConfig,
         keyring: Keyring,
-        patience: Patience,
+        patience: RttEstimator,
         now: float,
         masks: MaskTerms | None,
         base: Vector | None,
@@ -100,7 +99,9 @@ class Context:
         self.convictions: dict[int, Conviction] = {}
         self.suspended = suspended if self.remembers_unready else replace(suspended, unready=None)
         self.linked = frozenset(terms.group)
-        self.heard_at: Callable[[int], float] = lambda _: math.inf  # All count as here until `Session` replaces this.
+        self.heard_at: Callable[[int], float] = lambda _: (
+            math.inf
+        )  # All count as here until `AggregationRound` replaces this.
         self._keyring = keyring
         self._ranks: dict[tuple[bytes | int, int], bytes] = {}
         self._sessions: dict[Enrollment, Enrolled] = {}
@@ -149,7 +150,7 @@ class Context:
     # Who leads, who is there
 
     def rank(self, about: bytes | int, place: int) -> bytes:
-        """Return the key by which a member sorts in the order of leaders; see `Terms.leader_rank`.
+        """Return the key by which a member sorts in the order of leaders; see `RoundConfig.leader_rank`.
 
         `about` is what is being led: the number of an attempt to enroll, or the id of a session.
         """
@@ -177,7 +178,7 @@ class Context:
         The caller asks again and again. `wait` and `run` name the timer that measures the silence across these calls.
         """
         are_gone = bool(members) and not any(self.is_here(self._sender_for(who)) for who in members)
-        return self.deadlines.lasts(wait, are_gone, self.deadlines.stage, run)
+        return self.deadlines.lasts(wait, are_gone, self.deadlines.step_timeout, run)
 
     def _sender_for(self, who: int) -> int:
         """Return from whom this peer gets a member's statements. In a star the center passes them on."""

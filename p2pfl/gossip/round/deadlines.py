@@ -5,15 +5,19 @@
 while something useful is still coming in.
 
 Most waits are counted in *stages*. A stage is the time for one step of the protocol, with room to ask again for what
-was lost. Each peer measures it from how fast the others answer (`Patience`), so the stages of peers differ. The
+was lost. Each peer measures it from how fast the others answer (`RttEstimator`), so the stages of peers differ. The
 *longest stage* is the limit that all have in common.
 """
 
 import math
+from dataclasses import dataclass, replace
 from enum import StrEnum
+from functools import cached_property
 
-from p2pfl.gossip.round.patience import Patience
 from p2pfl.gossip.round.traffic import Traffic
+
+GAIN, VARIATION_GAIN, VARIATIONS = 1 / 8, 1 / 4, 4
+"""The constants alpha, beta and K of RFC 6298, section 2."""
 
 REPEATS = 4
 """How often a peer asks for a missing message before it gives up. A guess: if every second message is lost, all four
@@ -27,6 +31,49 @@ for the votes, 10 for the results, 2 to adopt them, and one to spare."""
 
 VERDICT_STAGES = 9
 """For how many stages members wait for the checksums that verify a summed chunk."""
+
+_FIRST_RUN = 0
+
+
+@dataclass(frozen=True)
+class RttEstimator:
+    """How long others take to answer, smoothed as round-trip times are in RFC 6298, section 2. All times are seconds.
+
+    Attributes:
+        shortest: the shortest wait.
+        longest: the longest wait.
+        mean: smoothed mean of the measurements; None before the first one.
+        variation: smoothed mean deviation from the mean.
+        backoff: factor for the wait, doubled each time that nobody answered (section 5.5).
+    """
+
+    shortest: float
+    longest: float
+    mean: float | None = None
+    variation: float = 0.0
+    backoff: int = 1
+
+    @property
+    def unmeasured(self) -> float:
+        """How long to wait before anything was measured. A guess: the geometric mean of the bounds."""
+        return math.sqrt(self.shortest * self.longest)
+
+    @cached_property
+    def seconds(self) -> float:
+        """How long to wait now."""
+        wait = self.unmeasured if self.mean is None else self.mean + VARIATIONS * self.variation
+        return min(self.longest, max(self.shortest, wait * self.backoff))
+
+    def after(self, measured: float) -> "RttEstimator":
+        """Return the patience after an answer that took so many seconds."""
+        if self.mean is None:
+            return replace(self, mean=measured, variation=measured / 2, backoff=1)
+        variation = (1 - VARIATION_GAIN) * self.variation + VARIATION_GAIN * abs(self.mean - measured)
+        return replace(self, mean=(1 - GAIN) * self.mean + GAIN * measured, variation=variation, backoff=1)
+
+    def in_vain(self) -> "RttEstimator":
+        """Return the patience after waiting for a member that did not answer."""
+        return replace(self, backoff=min(2 * self.backoff, 64))
 
 
 class Wait(StrEnum):
@@ -94,9 +141,6 @@ class Wait(StrEnum):
     BASES = "Enough members have the same base, and the others had a stage to announce theirs."
 
 
-_FIRST_RUN = 0
-
-
 class Timeouts:
     """The deadlines of one round.
 
@@ -114,7 +158,7 @@ class Timeouts:
         patience: how fast the members answer.
     """
 
-    def __init__(self, now: float, patience: Patience, traffic: Traffic) -> None:
+    def __init__(self, now: float, patience: RttEstimator, traffic: Traffic) -> None:
         self.now = now
         self.patience = patience
         self._traffic = traffic
@@ -124,7 +168,7 @@ class Timeouts:
         """The time at which a wait for a transfer ends even if data still comes in, by wait and run."""
 
     @property
-    def stage(self) -> float:
+    def step_timeout(self) -> float:
         """Seconds that a stage takes at most, with time to ask again for what was lost."""
         return REPEATS * self.patience.seconds
 
@@ -182,11 +226,11 @@ class Timeouts:
 
     def is_near(self, wait: Wait) -> bool:
         """Return whether a deadline comes within a stage; True if none is set."""
-        return self.now >= self._deadlines.get((wait, _FIRST_RUN), 0.0) - self.stage
+        return self.now >= self._deadlines.get((wait, _FIRST_RUN), 0.0) - self.step_timeout
 
     def is_over(self, wait: Wait, run: int = _FIRST_RUN) -> bool:
         """Return whether a transfer has timed out: it is due and no data came for a stage, or it is at its limit."""
-        if self.is_due(wait, run) and self.now >= self._traffic.quiet_at + self.stage:
+        if self.is_due(wait, run) and self.now >= self._traffic.quiet_at + self.step_timeout:
             return True
         return self.now >= self._hard_limits.get((wait, run), math.inf)
 

@@ -20,14 +20,14 @@ from p2pfl.core.statements import (
 from p2pfl.core.upload_log import SESSION_BYTES
 from p2pfl.gossip.round.chunk_format import Format
 from p2pfl.gossip.round.chunks import pair
-from p2pfl.gossip.round.rules import Terms, threshold
+from p2pfl.gossip.round.rules import RoundConfig, threshold
 from p2pfl.gossip.round.secure_sum import MaskTerms
 
 NO_SESSION = bytes(SESSION_BYTES)
 """Stands for a session's id where there is no session."""
 
 
-def session_id(terms: Terms, enrollment: Enrollment) -> bytes:
+def session_id(terms: RoundConfig, enrollment: Enrollment) -> bytes:
     """Return the 32 bytes by which all later statements name the session of an enrollment."""
     values: list[Value] = [
         "p2pfl/session/1",
@@ -58,7 +58,7 @@ class Enrolled:
         base: the digest of the base, if members sum the changes from it; empty if they sum whole models.
     """
 
-    terms: Terms
+    terms: RoundConfig
     masks: MaskTerms | None = field(repr=False)
     attempt: int
     id: bytes
@@ -66,7 +66,7 @@ class Enrolled:
     base: bytes
 
     @classmethod
-    def of(cls, terms: Terms, masks: MaskTerms | None, enrollment: Enrollment) -> "Enrolled":
+    def of(cls, terms: RoundConfig, masks: MaskTerms | None, enrollment: Enrollment) -> "Enrolled":
         """Return the session of an enrollment."""
         identity = session_id(terms, enrollment)
         return cls(terms, masks, enrollment.attempt, identity, enrollment.members, enrollment.base)

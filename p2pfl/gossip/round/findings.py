@@ -1,6 +1,6 @@
 """Tells what a round has found out about its members: who led the vote, and who may have lied or spoiled the sum.
 
-The group's machine reads this as `Session.findings` when a round ends, for the log and to decide whom later rounds
+The group's machine reads this as `AggregationRound.findings` when a round ends, for the log and to decide whom later rounds
 leave out. Nothing here moves the round forward.
 
 A *session* is one attempt to sum the members' vectors. The *survivors* are those whose vectors are in the sum. The
@@ -16,7 +16,7 @@ from p2pfl.core.statements import (
     Proposal,
     Statement,
 )
-from p2pfl.gossip.round.check_verdicts import Refuted, Verdict
+from p2pfl.gossip.round.check_verdicts import CheckResult, Refuted
 from p2pfl.gossip.round.context import Context
 from p2pfl.gossip.round.loss_causes import causes_of_loss
 from p2pfl.gossip.round.session_stages import SessionStages
@@ -76,7 +76,7 @@ class Findings:
         return self._stages.summation.check.summary
 
     @property
-    def refutations(self) -> tuple[tuple[int, Refuted, Verdict | None], ...]:
+    def refutations(self) -> tuple[tuple[int, Refuted, CheckResult | None], ...]:
         """Each chunk whose result was refuted, that result, and how the chunk's check ended (None if it has not)."""
         return () if self._stages is None else self._stages.summation.check.refutations
 
@@ -113,9 +113,9 @@ class Findings:
         return self._context.statements.signed(Mismatch, self._session)
 
 
-def _was_wrongly_refuted(refuted: Refuted, verdict: Verdict | None) -> bool:
+def _was_wrongly_refuted(refuted: Refuted, verdict: CheckResult | None) -> bool:
     """Return whether checksums have refuted a result that other members then confirmed."""
     # A result can also be refuted because it could not be checked, or because a rival result was signed.
     was_refuted_by_checksums = not refuted.is_unchecked and refuted.rival is None
-    was_confirmed_by_others = verdict in (Verdict.AGREED, Verdict.SETTLED)
+    was_confirmed_by_others = verdict in (CheckResult.AGREED, CheckResult.SETTLED)
     return was_refuted_by_checksums and was_confirmed_by_others

@@ -3,7 +3,7 @@
 In a *session*, members of a group send their masked vectors, vote on the *survivors*, whose vectors are summed, and
 then take the masks off that sum. Both steps that give something away need a proof:
 
-    Began         all members of the session are ready, so they may send their vectors
+    ReadyCertificate         all members of the session are ready, so they may send their vectors
     Certificate   enough members voted for the same survivors, so the masks may come off the survivors' sum
 
 Each is a class whose constructor checks the proof, so later code cannot skip the check. The stages of a round call
@@ -26,7 +26,7 @@ from p2pfl.gossip.round.rules import threshold
 
 
 @dataclass(frozen=True)
-class Began:
+class ReadyCertificate:
     """All members of a session are ready and hold the same deals. Without this value no vector leaves a peer.
 
     A *deal* has the secret shares that a member hands out, with which the others can remove its masks if it drops out.
@@ -48,7 +48,7 @@ class Began:
             raise LocalError("not all members are ready with the same deals, so the session must not begin")
 
     @classmethod
-    def find(cls, enrolled: Enrolled, ready: Mapping[int, Ready]) -> "Began | None":
+    def find(cls, enrolled: Enrolled, ready: Mapping[int, Ready]) -> "ReadyCertificate | None":
         """Return the proof that the session began, or None if members are missing."""
         return cls(enrolled, dict(ready)) if _are_ready(enrolled, ready) else None
 

@@ -1,6 +1,6 @@
 """Checks each signed statement that another member sends in a round, and keeps those that count.
 
-`Session` calls `take`. A `Result` gets special care: it is the signed hash of one chunk's sum, which two members may
+`AggregationRound` calls `take`. A `Result` gets special care: it is the signed hash of one chunk's sum, which two members may
 sign, so the check of the sums must hear of each that differs.
 
 A member *equivocates* if it signs two different statements where one is expected, to tell members different things. For

@@ -18,11 +18,11 @@ After each round, `group/suspension.py` asks `causes_of_loss` who may be respons
 
 from p2pfl.core.statements import Challenge, Products, Result, Reveal, Vote
 from p2pfl.gossip.round.context import Context
-from p2pfl.gossip.round.payloads.holdings import Holdings
+from p2pfl.gossip.round.payloads.holdings import ChunkStore
 from p2pfl.gossip.round.survivors import acknowledged
 
 
-def causes_of_loss(context: Context, holdings: Holdings) -> set[int]:
+def causes_of_loss(context: Context, holdings: ChunkStore) -> set[int]:
     """Return the members that may have caused the loss of a chunk in a session; none if nothing was lost.
 
     Args:
@@ -47,7 +47,7 @@ def causes_of_loss(context: Context, holdings: Holdings) -> set[int]:
     return _causes_of_lost_chunks(context, holdings, survivors, lost) - {terms.me}
 
 
-def _causes_of_split_votes(context: Context, holdings: Holdings) -> set[int]:
+def _causes_of_split_votes(context: Context, holdings: ChunkStore) -> set[int]:
     """Return who can have split the votes.
 
     Votes differ on a member whose upload some aggregator has not acknowledged. Then either that member has withheld the
@@ -68,7 +68,7 @@ def _causes_of_split_votes(context: Context, holdings: Holdings) -> set[int]:
     return causes
 
 
-def _causes_of_lost_chunks(context: Context, holdings: Holdings, survivors: set[int], lost: list[int]) -> set[int]:
+def _causes_of_lost_chunks(context: Context, holdings: ChunkStore, survivors: set[int], lost: list[int]) -> set[int]:
     """Return the survivors whose uploads the aggregator or the deputy of a lost chunk lacked."""
     enrolled = holdings.enrolled
     received_by = acknowledged(context.statements, enrolled.id)
@@ -87,7 +87,7 @@ def _causes_of_lost_chunks(context: Context, holdings: Holdings, survivors: set[
     return causes
 
 
-def _causes_in_star(context: Context, holdings: Holdings, leaves: set[int]) -> set[int]:
+def _causes_in_star(context: Context, holdings: ChunkStore, leaves: set[int]) -> set[int]:
     """Return the leaves that may have spoiled the sum of this peer, their center, which knows that its sum is right."""
     if not context.terms.checks_all:
         # With the older protections, only the leaves' checksums test the sum. If they refuted it, any may be false.

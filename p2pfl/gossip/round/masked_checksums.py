@@ -1,7 +1,7 @@
 """Computes the checksums with which one peer helps to check the masked sum of a chunk.
 
 A *checksum* is the inner product of a chunk with a random vector. The checksums of the members' uploads must add up to
-that of their signed sum, the *result*. `audit.py` explains the method, and compares them. A peer computes up to three:
+that of their signed sum, the *result*. `sum_check.py` explains the method, and compares them. A peer computes up to three:
 
 * that of the result;
 * that of its own upload, if it is a *survivor*, which means that its vector is in the sum. To hide this checksum, it

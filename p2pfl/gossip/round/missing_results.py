@@ -11,7 +11,7 @@ from p2pfl.core.statements import Result, ReturnedShares, Reveal
 from p2pfl.gossip.round.context import Context
 from p2pfl.gossip.round.deadlines import Wait
 from p2pfl.gossip.round.gates import Certificate
-from p2pfl.gossip.round.payloads.holdings import Holdings
+from p2pfl.gossip.round.payloads.holdings import ChunkStore
 from p2pfl.gossip.round.rules import threshold
 from p2pfl.gossip.round.survivors import acknowledged, is_summable
 
@@ -21,7 +21,7 @@ _STAGES_FOR_EXCLUDED = 2
 """How long it waits if they depend on members that were excluded for a lie. Those do not come back."""
 
 
-def is_hopeless(context: Context, holdings: Holdings, certificate: Certificate) -> bool:
+def is_hopeless(context: Context, holdings: ChunkStore, certificate: Certificate) -> bool:
     """Return whether the missing results have been impossible to make for several stages without a break.
 
     A peer calls this again and again. The timer `Wait.HOPELESS` starts anew whenever a result seems possible.
@@ -29,7 +29,7 @@ def is_hopeless(context: Context, holdings: Holdings, certificate: Certificate) 
     deadlines = context.deadlines
     enrolled = certificate.enrolled
     last_payload_at = context.traffic.quiet_at
-    if deadlines.now < last_payload_at + deadlines.stage:  # A result may be coming in.
+    if deadlines.now < last_payload_at + deadlines.step_timeout:  # A result may be coming in.
         deadlines.cancel(Wait.HOPELESS)
         return False
 
@@ -58,7 +58,7 @@ def is_hopeless(context: Context, holdings: Holdings, certificate: Certificate) 
     is_anybody_excluded = len(not_excluded) < len(enrolled.members)
     if is_anybody_excluded and missing and not any(can_sum(chunk, not_excluded) for chunk in missing):
         stages = _STAGES_FOR_EXCLUDED
-    return deadlines.lasts(Wait.HOPELESS, is_impossible, stages * deadlines.stage)
+    return deadlines.lasts(Wait.HOPELESS, is_impossible, stages * deadlines.step_timeout)
 
 
 def _do_masks_stay_on(context: Context, certificate: Certificate, in_this_round: frozenset[int]) -> bool:

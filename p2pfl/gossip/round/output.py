@@ -1,6 +1,6 @@
 """Gives the average of a round to this peer, and to others with its proof.
 
-The group's machine reads this as `Session.output`. An average comes about in one of two ways:
+The group's machine reads this as `AggregationRound.output`. An average comes about in one of two ways:
 
 * Usually the members sum their vectors chunk by chunk. The signed sum of a chunk is its *result*. They sum either whole
   models, or their changes from the *base*, which is the last average that they adopted.

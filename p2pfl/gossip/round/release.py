@@ -20,7 +20,7 @@ from p2pfl.core.machine import Bytes, Vector
 from p2pfl.core.statements import DIGEST_BYTES, Adopted, Statement
 from p2pfl.gossip.round.chunk_format import Format
 from p2pfl.gossip.round.chunks import digest
-from p2pfl.gossip.round.rules import Terms
+from p2pfl.gossip.round.rules import RoundConfig
 from p2pfl.gossip.round.statement_store import Statements, content_as
 
 NO_RESULTS = bytes(DIGEST_BYTES)
@@ -100,7 +100,7 @@ def adopters(statements: Statements, session: bytes, results: bytes) -> tuple[St
     return tuple(each for each in signed if content_as(Adopted, each).results == results)
 
 
-def released_base(terms: Terms, base: bytes, holders: Collection[int], proof: Sequence[Statement]) -> Released:
+def released_base(terms: RoundConfig, base: bytes, holders: Collection[int], proof: Sequence[Statement]) -> Released:
     """Return the release of a base that needed no sum.
 
     Args:

@@ -23,7 +23,7 @@ from p2pfl.gossip.round.enrolled import Enrolled, session_id
 from p2pfl.gossip.round.gates import Certificate
 from p2pfl.gossip.round.keyring import Keyring
 from p2pfl.gossip.round.release import NO_RESULTS, Released, adopters, released_base, results_digest
-from p2pfl.gossip.round.rules import Terms, threshold
+from p2pfl.gossip.round.rules import RoundConfig, threshold
 from p2pfl.gossip.round.secure_sum import MaskTerms
 from p2pfl.gossip.round.statement_store import Statements, content_as
 
@@ -57,12 +57,12 @@ def proof_of(certificate: Certificate, statements: Statements) -> tuple[Statemen
 
 
 def verified_release(
-    groups: Sequence[Terms], keyring: Keyring, statements: Sequence[Statement], masks: MaskTerms | None = None
+    groups: Sequence[RoundConfig], keyring: Keyring, statements: Sequence[Statement], masks: MaskTerms | None = None
 ) -> Released:
     """Return the average that these statements prove. Without such a proof, no peer accepts an average from another.
 
     Args:
-        groups: one `Terms` for each group in the round of the proof. It has the group's members and rules.
+        groups: one `RoundConfig` for each group in the round of the proof. It has the group's members and rules.
         keyring: checks the signatures.
         statements: the result of `Output.proof` at the peer that sent them. An enrollment comes first, unless nothing
             was summed.
@@ -129,7 +129,7 @@ def _verified_contents(enrolled: Enrolled, keyring: Keyring, statements: Sequenc
     return contents
 
 
-def _verify_adoption(terms: Terms, digests: tuple[bytes, ...], adopted: dict[int, bytes]) -> None:
+def _verify_adoption(terms: RoundConfig, digests: tuple[bytes, ...], adopted: dict[int, bytes]) -> None:
     """Check that an honest member has adopted exactly these results, and that they make a whole average."""
     adoptions = list(adopted.values()).count(results_digest(digests))
     # False sum: a chunk's signer signs another result for a member that catches up, and cannot check it.
@@ -140,7 +140,7 @@ def _verify_adoption(terms: Terms, digests: tuple[bytes, ...], adopted: dict[int
 
 
 def _verified_base(
-    groups: Sequence[Terms], keyring: Keyring, statements: Sequence[Statement], adopted: Adopted
+    groups: Sequence[RoundConfig], keyring: Keyring, statements: Sequence[Statement], adopted: Adopted
 ) -> Released:
     """Check the proof of a common base, whose statements must all say the same as the first one, `adopted`."""
     signers = {statement.signer for statement in statements}

@@ -14,14 +14,14 @@ import numpy as np
 from p2pfl.core.machine import Effect, Payload
 from p2pfl.core.wire import Part, Want
 from p2pfl.gossip.round.checks.rulings import Rulings
-from p2pfl.gossip.round.payloads.holdings import STAR_CHUNK, Holdings
+from p2pfl.gossip.round.payloads.holdings import STAR_CHUNK, ChunkStore
 from p2pfl.gossip.round.stages.pull import Pull
 from p2pfl.gossip.round.stages.upload import Upload
 
 
 @dataclass(frozen=True)
 class Resend:
-    """Answers a `Want`, after `Session.answer_want` has checked its sender and its session.
+    """Answers a `Want`, after `AggregationRound.answer_want` has checked its sender and its session.
 
     Attributes:
         holdings: the uploads and results that this peer has.
@@ -30,7 +30,7 @@ class Resend:
         pull: the stage that asks for missing payloads, and counts the others' requests.
     """
 
-    holdings: Holdings
+    holdings: ChunkStore
     upload: Upload
     rulings: Rulings
     pull: Pull

@@ -1,4 +1,4 @@
-"""The rules of one round: how many members a sum needs, and what else the charter fixes for a group (`Terms`).
+"""The rules of one round: how many members a sum needs, and what else the charter fixes for a group (`RoundConfig`).
 
 In a round, some members of a group *enroll* in a *session*, which sums their vectors. They then vote on the
 *survivors*, the members whose vectors end up in the sum. These words recur:
@@ -8,7 +8,7 @@ In a round, some members of a group *enroll* in a *session*, which sums their ve
     star          a group in which one member, the *center*, is the only aggregator. The others are its *leaves*
     base          the last average that a member has adopted
 
-The group's machine makes the `Terms` of each round, and all stages of the round read them. Everything here is pure. In
+The group's machine makes the `RoundConfig` of each round, and all stages of the round read them. Everything here is pure. In
 formulas, n counts the members, T the votes needed, and c the colluders.
 """
 
@@ -78,7 +78,7 @@ def _kinds(guards: Guards, *, are_measured: bool) -> tuple[type[Content], ...]:
 
 
 @dataclass(frozen=True, slots=True)
-class Terms:
+class RoundConfig:
     """What the charter fixes for one group in one round.
 
     Attributes:

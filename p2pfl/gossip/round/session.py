@@ -1,6 +1,6 @@
 """One round of one group, from the first advert to the released average, without a coordinator.
 
-    enroll   members advert, a leader proposes who begins, and all say that they are ready: `Began`
+    enroll   members advert, a leader proposes who begins, and all say that they are ready: `ReadyCertificate`
     upload   each member sends chunk i of its vector to the i-th member, and signs commitments to all chunks
     forward  third members fetch an upload that an aggregator lacks, or see that it is withheld
     agree    aggregators acknowledge what they hold, a leader proposes survivors, and members vote: `Certificate`
@@ -25,7 +25,7 @@ A peer that is not enrolled can still *follow* a session, which means that it on
 Nothing here does I/O. Methods return *effects*, such as messages to send or computations to run, and the caller carries
 them out and reports back through `computed` and `persisted`.
 
-A *session* is one try at the round's sum, with fixed members and an id. The class `Session` stands for the whole round,
+A *session* is one try at the round's sum, with fixed members and an id. The class `AggregationRound` stands for the whole round,
 in which this peer may go through several sessions. It is what `p2pfl.gossip.group` sees: it takes the inputs, finds a
 session, and runs its stages through `session_stages.py`. Its second half only answers questions about the round.
 """
@@ -43,7 +43,7 @@ from p2pfl.gossip.round.blame.conviction import Conviction
 from p2pfl.gossip.round.checks.adopt import Adoption
 from p2pfl.gossip.round.conclusion import conclusion, with_average, without_average
 from p2pfl.gossip.round.context import Context
-from p2pfl.gossip.round.deadlines import Wait
+from p2pfl.gossip.round.deadlines import RttEstimator, Wait
 from p2pfl.gossip.round.enrolled import NO_SESSION
 from p2pfl.gossip.round.findings import Findings
 from p2pfl.gossip.round.forwarding.fetching import say_withheld
@@ -51,9 +51,8 @@ from p2pfl.gossip.round.intake import Taken
 from p2pfl.gossip.round.keyring import Keyring
 from p2pfl.gossip.round.outcome import Outcome
 from p2pfl.gossip.round.output import Output
-from p2pfl.gossip.round.patience import Patience
 from p2pfl.gossip.round.resend import Resend
-from p2pfl.gossip.round.rules import Terms
+from p2pfl.gossip.round.rules import RoundConfig
 from p2pfl.gossip.round.second_vote import certificate_of
 from p2pfl.gossip.round.secure_sum import MaskTerms
 from p2pfl.gossip.round.session_stages import SessionStages
@@ -68,7 +67,7 @@ from p2pfl.gossip.round.survivors import absent
 from p2pfl.gossip.round.suspended import NOBODY, Suspended
 
 
-class Session:
+class AggregationRound:
     """One peer's part in one round of its group.
 
     Attributes:
@@ -81,9 +80,9 @@ class Session:
 
     def __init__(
         self,
-        terms: Terms,
+        terms: RoundConfig,
         keyring: Keyring,
-        patience: Patience,
+        patience: RttEstimator,
         now: float,
         masks: MaskTerms | None = None,
         weight: int = WEIGHT_ONE,
@@ -317,7 +316,7 @@ class Session:
         deadlines = self._context.deadlines
         has_common_base = self._common_base is not None and self._common_base.is_own
         is_alone = self.is_deserted and not self.spent and not has_common_base
-        return deadlines.lasts(Wait.DESERTED, is_alone, deadlines.stage)
+        return deadlines.lasts(Wait.DESERTED, is_alone, deadlines.step_timeout)
 
     @property
     def _followed(self) -> bytes:
@@ -455,7 +454,7 @@ class Session:
         self._enroll.training_ends = at
 
     @property
-    def patience(self) -> Patience:
+    def patience(self) -> RttEstimator:
         """How fast the members answer, for the next round's session."""
         return self._context.deadlines.patience
 

@@ -3,7 +3,7 @@
 A *session* is one attempt of a group to sum its members' vectors. `session.py` makes a `SessionStages` when this peer
 joins one, or only *follows* one to get its average. If the peer changes sessions, all of it is dropped.
 
-The stages share the session's `Holdings`, which store its large payloads. They run in this order:
+The stages share the session's `ChunkStore`, which store its large payloads. They run in this order:
 
     upload      send a chunk of this peer's vector to each member that sums one
     forward     have third members fetch the uploads that are missing
@@ -22,9 +22,9 @@ from p2pfl.gossip.round.chunks import Checksums, Hashed
 from p2pfl.gossip.round.context import Context
 from p2pfl.gossip.round.deadlines import Wait
 from p2pfl.gossip.round.enrolled import Enrolled
-from p2pfl.gossip.round.gates import Began, Certificate
+from p2pfl.gossip.round.gates import Certificate, ReadyCertificate
 from p2pfl.gossip.round.payloads import incoming_chunks
-from p2pfl.gossip.round.payloads.holdings import Holdings
+from p2pfl.gossip.round.payloads.holdings import ChunkStore
 from p2pfl.gossip.round.second_vote import certificate_of
 from p2pfl.gossip.round.stages.agree import Agree
 from p2pfl.gossip.round.stages.enroll import Enroll
@@ -49,7 +49,7 @@ class SessionStages:
         self._context = context
         self._enroll = enroll
         self._upload = upload
-        self.holdings = Holdings(context, enrolled, is_member=enroll.is_member)
+        self.holdings = ChunkStore(context, enrolled, is_member=enroll.is_member)
         self.forward: Forward | None = None
         self.agree: Agree | None = None
         self.summation = Summation(self.holdings, upload, enroll.secrets)
@@ -65,7 +65,7 @@ class SessionStages:
             effects += self.summation.advance(certificate, voted, has_begun=began is not None)
         return effects
 
-    def _upload_and_agree(self, began: Began) -> list[Effect]:
+    def _upload_and_agree(self, began: ReadyCertificate) -> list[Effect]:
         if self.agree is None:
             self.agree = Agree(self._context, self.holdings, began)
         agree = self.agree

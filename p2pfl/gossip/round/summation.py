@@ -3,7 +3,7 @@
 In a *session*, a group of members sums its vectors. Each has cut its vector into *chunks*, usually hidden by *masks*,
 and uploaded each chunk to the member that sums it, or to that member's *deputy*. The members have then voted on the
 *survivors*, whose uploads are in the sum; enough votes are a *certificate*. The sum of one chunk is called a *result*.
-`Holdings` is the store in which the stages keep this peer's uploads and results.
+`ChunkStore` is the store in which the stages keep this peer's uploads and results.
 
 `session.py` makes a `Summation` when this peer joins a session, or only *follows* it to get its average, and a new one
 if the members vote again without a liar. After each message or timer it calls `advance`, which lets each stage do what
@@ -28,13 +28,13 @@ from p2pfl.crypto.masking.masks import Mask
 from p2pfl.gossip.round.checks.adopt import Adoption
 from p2pfl.gossip.round.checks.check import Check
 from p2pfl.gossip.round.checks.headers import HeaderCheck
-from p2pfl.gossip.round.checks.lengths import Lengths, are_measured
+from p2pfl.gossip.round.checks.lengths import NormCheck, are_measured
 from p2pfl.gossip.round.checks.recount import Recount
 from p2pfl.gossip.round.checks.star_recount import StarRecount
 from p2pfl.gossip.round.deadlines import Wait
 from p2pfl.gossip.round.gates import Certificate
 from p2pfl.gossip.round.masking.session_secrets import Secrets
-from p2pfl.gossip.round.payloads.holdings import STAR_CHUNK, Holdings
+from p2pfl.gossip.round.payloads.holdings import STAR_CHUNK, ChunkStore
 from p2pfl.gossip.round.stages.reduce import Reduce
 from p2pfl.gossip.round.stages.unmask import Unmask
 from p2pfl.gossip.round.stages.upload import Upload
@@ -51,14 +51,14 @@ class Summation:
         adoption: exchanges signatures on the accepted results; None under charters without such signatures.
     """
 
-    def __init__(self, holdings: Holdings, upload: Upload, secrets: Secrets | None) -> None:
+    def __init__(self, holdings: ChunkStore, upload: Upload, secrets: Secrets | None) -> None:
         """Prepare a sum. `secrets` are this peer's; None without masks, and if it only follows the session."""
         self.context = holdings.context
         self.holdings = holdings
         self.reduce: Reduce | None = None
         self.check = Check(self.context, holdings, secrets)
         self.recount: Recount | StarRecount | None = None
-        self.lengths: Lengths | None = None
+        self.lengths: NormCheck | None = None
         self.adoption: Adoption | None = None
         self._upload = upload
         self._secrets = secrets
@@ -99,7 +99,7 @@ class Summation:
         """Make the stage `lengths`, if this session has one and it does not exist yet."""
         context = self.context
         if self.lengths is None and context.masks is not None and self._are_lengths_proven():
-            self.lengths = Lengths(context, context.masks, self.holdings, certificate, self._secrets)
+            self.lengths = NormCheck(context, context.masks, self.holdings, certificate, self._secrets)
 
     def _are_lengths_proven(self) -> bool:
         """Return whether the members prove that their updates are not too long.
@@ -185,7 +185,7 @@ class Summation:
         return self.recount.advance(to_take_off, self._add_own_upload) + self._decode()
 
     def _check_lengths(
-        self, lengths: Lengths, reduce: Reduce, masked: MaskedVector | None, *, are_unmasked: bool
+        self, lengths: NormCheck, reduce: Reduce, masked: MaskedVector | None, *, are_unmasked: bool
     ) -> list[Effect]:
         """Go on with the proof that no update in the sum is too long. `masked` is this peer's, if it is in the sum."""
         no_more_results_come = self.context.deadlines.is_over(Wait.RESULTS) or reduce.is_hopeless()

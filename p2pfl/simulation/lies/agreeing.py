@@ -19,7 +19,7 @@ from p2pfl.core.machine import Effect, Send, SendBulk, WorkKey
 from p2pfl.core.statements import Acknowledged, Content, Proposal, Vote
 from p2pfl.core.wire import Chunk, Part, StatementMessage, Want
 from p2pfl.gossip.round.rules import threshold
-from p2pfl.gossip.round.session import Session
+from p2pfl.gossip.round.session import AggregationRound
 from p2pfl.gossip.round.session_stages import SessionStages
 from p2pfl.gossip.round.stages.agree import Agree
 from p2pfl.gossip.round.survivors import acknowledged, shared
@@ -152,13 +152,13 @@ class _LeavesOutDeputy(_LyingAgree):
         return self._acknowledge_and_propose(set(members) - {deputy}, acknowledgements)
 
 
-class Selecting(Session):
+class Selecting(AggregationRound):
     """A session in which the peer tries to choose the survivors."""
 
     stage: type[Agree] = _SelectsFew
 
     def _open(self) -> SessionStages | None:
-        """Once the session has begun, put the lying stage where `Session` would put an honest `Agree`."""
+        """Once the session has begun, put the lying stage where `AggregationRound` would put an honest `Agree`."""
         stages = super()._open()
         began = self._enroll.began
         if stages is not None and began is not None and stages.agree is None:
@@ -176,11 +176,11 @@ class Shunning(WithoutDeputy):
     """A session in which the peer also withholds its upload from its deputy, so each seems to lack the other's."""
 
     def computed(self, key: WorkKey, result: object) -> list[Effect]:
-        """See `Session.computed`."""
+        """See `AggregationRound.computed`."""
         return each_message(super().computed(key, result), self._unless_for_deputy)
 
     def answer_want(self, sender: int, want: Want, now: float) -> list[Effect]:
-        """See `Session.answer_want`."""
+        """See `AggregationRound.answer_want`."""
         return each_message(super().answer_want(sender, want, now), self._unless_for_deputy)
 
     def _unless_for_deputy(self, effect: Send | SendBulk) -> list[Effect]:

@@ -8,7 +8,7 @@ A *session*, one sum, begins in four steps, which the class `Enroll` makes. If t
 4. Each member checks the deals, and says that it is *ready*, with a digest of them.
 
 There are two kinds of lies here. The functions take the effects of an honest peer, and return them with falsified
-messages. The subclasses of `Session` behave differently themselves, most by a subclass of `Enroll`. `liars.py` gives
+messages. The subclasses of `AggregationRound` behave differently themselves, most by a subclass of `Enroll`. `liars.py` gives
 each lie its name.
 """
 
@@ -21,7 +21,7 @@ from p2pfl.core.statements import Advert, Content, Deal, Enrollment, ReturnedSha
 from p2pfl.core.wire import Have, Proof, StatementMessage
 from p2pfl.gossip.round.enrolled import Enrolled
 from p2pfl.gossip.round.masking.session_secrets import Secrets
-from p2pfl.gossip.round.session import Session
+from p2pfl.gossip.round.session import AggregationRound
 from p2pfl.gossip.round.stages.enroll import Enroll
 from p2pfl.gossip.round.statement_store import MAX_SESSIONS
 from p2pfl.simulation.lies.liar import Liar, each_message, each_own, resigned
@@ -136,7 +136,7 @@ class _ReadyWithOthers(Enroll):
         return None if digest is None else bytes(len(digest))
 
 
-class NeverReady(Session):
+class NeverReady(AggregationRound):
     """A session for which the peer never gets ready."""
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
@@ -144,7 +144,7 @@ class NeverReady(Session):
         self._enroll = _NeverReady(self._context)
 
 
-class ReadyWithOthers(Session):
+class ReadyWithOthers(AggregationRound):
     """A session for which the peer is ready with other deals than the rest."""
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
@@ -152,7 +152,7 @@ class ReadyWithOthers(Session):
         self._enroll = _ReadyWithOthers(self._context)
 
 
-class OfFew(Session):
+class OfFew(AggregationRound):
     """A session of as few members as the peer gets away with."""
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
@@ -160,7 +160,7 @@ class OfFew(Session):
         self._enroll = _ProposesFew(self._context)
 
 
-class Omitting(Session):
+class Omitting(AggregationRound):
     """A session without the members that the peer has chosen, if it gets away with that."""
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
@@ -204,7 +204,7 @@ class _DealsWrong(Enroll):
         return super()._join(enrolled)
 
 
-class WithoutPolynomial(Session):
+class WithoutPolynomial(AggregationRound):
     """A session in which the peer deals shares that lie on no polynomial."""
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
@@ -213,7 +213,7 @@ class WithoutPolynomial(Session):
         self._enroll.kind = _OnNoPolynomial
 
 
-class WithOneWrongShare(Session):
+class WithOneWrongShare(AggregationRound):
     """A session in which the peer deals one member wrong shares."""
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
@@ -244,7 +244,7 @@ class _Slanders(Enroll):
         return [*effects, *(Send(peer, message) for peer in others)]
 
 
-class WithSlander(Session):
+class WithSlander(AggregationRound):
     """A session in which the peer complains about a right deal."""
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
@@ -252,7 +252,7 @@ class WithSlander(Session):
         self._enroll = _Slanders(self._context)
 
 
-class OutOfTurn(Session):
+class OutOfTurn(AggregationRound):
     """Proposes out of turn, and to one member only, an enrollment that the rightful leader would not propose.
 
     It holds its advert back until it has all others, and then sends it to that member only. So the members disagree on
@@ -273,7 +273,7 @@ class OutOfTurn(Session):
         terms = self.terms
         if terms.after_training:
             return super().advance(now, expected, lagging)
-        # Keep the time and the attempt up to date as `Session.advance` does, and sign the advert without sending it.
+        # Keep the time and the attempt up to date as `AggregationRound.advance` does, and sign the advert without sending it.
         context.deadlines.now = now
         enroll._go_to_later_attempt()
         effects: list[Effect] = [each for each in enroll.advertise() if not isinstance(each, Send)]

@@ -17,7 +17,7 @@ from p2pfl.core.ids import PeerId
 from p2pfl.core.machine import Effect, Payload, Send, SendBulk, Vector
 from p2pfl.core.statements import Content, Statement, encode_body
 from p2pfl.core.wire import StatementMessage
-from p2pfl.gossip.round.session import Session
+from p2pfl.gossip.round.session import AggregationRound
 
 Sign = Callable[[bytes], bytes]
 OLD_MESSAGES = 50
@@ -53,7 +53,7 @@ class Liar:
         self.true_payloads: dict[bytes, Payload] = {}
 
     @property
-    def session(self) -> Session | None:
+    def session(self) -> AggregationRound | None:
         """The group's sum in which the peer takes part now; None if there is none. The subclass overrides this."""
         return None
 
@@ -80,13 +80,13 @@ class Way:
     Attributes:
         does: describes the lie, as the end of a sentence that begins with the peer's name.
         tell: gets the effects of the honest machine, and returns those to carry out instead.
-        session: a subclass of `Session` that deviates from the protocol, for the machine to use in its place.
+        session: a subclass of `AggregationRound` that deviates from the protocol, for the machine to use in its place.
         learn: gets the vector that local training gave, and returns the one to contribute instead.
     """
 
     does: str
     tell: Callable[[Liar, list[Effect]], list[Effect]] = as_they_are
-    session: type[Session] = Session
+    session: type[AggregationRound] = AggregationRound
     learn: Callable[[Liar, Vector], Vector] | None = None
 
 

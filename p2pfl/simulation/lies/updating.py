@@ -7,7 +7,7 @@ from typing import Any
 import numpy as np
 
 from p2pfl.core.machine import Effect, Vector, WorkKey
-from p2pfl.gossip.round.session import Session
+from p2pfl.gossip.round.session import AggregationRound
 from p2pfl.gossip.round.steps import Step
 from p2pfl.simulation.lies.liar import Liar
 
@@ -27,7 +27,7 @@ def learn_the_largest(liar: Liar, vector: Vector) -> Vector:
     return np.full_like(vector, UNMASKED if masks is None else masks.clip * (1 - 2.0**-10))
 
 
-class WithoutSuspensions(Session):
+class WithoutSuspensions(AggregationRound):
     """Does not help to find out whose update is too long."""
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
@@ -35,7 +35,7 @@ class WithoutSuspensions(Session):
         self._context.suspended = replace(self._context.suspended, for_losses=())
 
 
-class Overlong(Session):
+class Overlong(AggregationRound):
     """Contributes an update of any length, and does not say how long it is."""
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
@@ -47,7 +47,7 @@ class SaidToBeShort(Overlong):
     """Contributes an update of any length, and signs the projection of one that changes nothing."""
 
     def computed(self, key: WorkKey, result: object) -> list[Effect]:
-        """See `Session`."""
+        """See `AggregationRound`."""
         if key.step == Step.PROJECT and key.chunk is None and isinstance(result, tuple):
             projections, *rest = result
             result = [np.zeros_like(each) for each in projections], *rest

@@ -21,7 +21,7 @@ from p2pfl.core.machine import Machine, Payload, Vector
 from p2pfl.core.trace import Event
 from p2pfl.core.upload_log import Record
 from p2pfl.core.wire import MAX_WEIGHT, Message
-from p2pfl.gossip.round.session import Session
+from p2pfl.gossip.round.session import AggregationRound
 from p2pfl.simulation.chance import stream
 from p2pfl.simulation.network.clock import Clock
 from p2pfl.simulation.network.disk import Disk
@@ -158,7 +158,7 @@ class Host:
 
     def suspects(self) -> Collection[tuple[Round, int]]:
         """Return (round, place) for each member that this peer leaves out of its round for breaking the protocol."""
-        session: Session | None = getattr(self.machine, "session", None)
+        session: AggregationRound | None = getattr(self.machine, "session", None)
         return [] if session is None else [(session.terms.round, who) for who in session.suspects]
 
 

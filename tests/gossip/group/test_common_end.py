@@ -10,7 +10,7 @@ from p2pfl.core.wire import StatementMessage
 from p2pfl.gossip.group.feasibility import topology_faults
 from p2pfl.gossip.group.suspension import Suspensions
 from p2pfl.gossip.norm_bound import NormBound
-from p2pfl.gossip.round.session import Session
+from p2pfl.gossip.round.session import AggregationRound
 from p2pfl.gossip.round.stages.upload import Upload
 from p2pfl.gossip.round.suspended import Suspended
 from p2pfl.learning.trainers.shared_losses import CAN_LEAVE, VETO
@@ -258,7 +258,7 @@ class OwnLimits(GroupPump):
         super().__init__(len(lengths), self.size, rounds=self.rounds)
         pump = self
 
-        class Far(Session):
+        class Far(AggregationRound):
             def trained(self, vector, *given):
                 self.own = vector + np.float32(30)
                 super().trained(self.own.copy(), *given)

@@ -2,7 +2,7 @@
 
 import pytest
 
-from p2pfl.gossip.round.session import Session
+from p2pfl.gossip.round.session import AggregationRound
 from p2pfl.simulation.faults import Freeze
 from p2pfl.simulation.liars import LIES
 from p2pfl.simulation.lies.liar import Way
@@ -10,7 +10,7 @@ from p2pfl.simulation.standard import Case
 from tests.gossip.round.simulated import run
 
 
-class Staying(Session):
+class Staying(AggregationRound):
     """Names its base after training. Then it keeps its links, and neither signs nor leaves."""
 
     def advance(self, *given):

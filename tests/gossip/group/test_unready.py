@@ -10,8 +10,8 @@ from p2pfl.core.statements import Advert, Deal, Enrollment, Ready
 from p2pfl.core.trace import MemberConvicted, Note
 from p2pfl.core.wire import StatementMessage
 from p2pfl.gossip.group.unready import Unready
-from p2pfl.gossip.round.rules import Terms
-from p2pfl.gossip.round.session import Session
+from p2pfl.gossip.round.rules import RoundConfig
+from p2pfl.gossip.round.session import AggregationRound
 from p2pfl.simulation.case_plans import plans_of
 from p2pfl.simulation.faults import Lie, Schedule
 from p2pfl.simulation.liars import LIES
@@ -60,7 +60,7 @@ def test_a_member_adopts_the_averages_after_a_bad_round_and_returns(monkeypatch)
     idle = LIES["idle"].session
 
     def session(terms, *given):
-        return (idle if terms.round == 0 else Session)(terms, *given)
+        return (idle if terms.round == 0 else AggregationRound)(terms, *given)
 
     monkeypatch.setitem(LIES, "once", Way("", session=session))
     faults = Schedule((Lie(0.0, LIAR, "once", ()),))
@@ -85,7 +85,7 @@ def test_a_leader_may_leave_out_a_member_that_another_one_remembers_too(monkeypa
     def keep_turn(liar, sent):
         return each_own(liar, sent, lambda said: said if isinstance(said, Advert) else None)
 
-    monkeypatch.setattr(Terms, "leader_rank", lambda _, __, place: bytes([place != LIAR, place]))
+    monkeypatch.setattr(RoundConfig, "leader_rank", lambda _, __, place: bytes([place != LIAR, place]))
     monkeypatch.setattr(Unready, "left_out", lambda _, terms: LIAR if terms.me in (0, 3) else None)
     monkeypatch.setitem(LIES, "no turn", Way("", keep_turn, LIES["idle"].session))
     for peer in run(Case(1, "none", None, 4, 4, 6, masked=True, protection=4), "no turn"):
@@ -120,7 +120,7 @@ def test_a_center_that_makes_a_leaf_look_silent_loses_only_its_own_star(monkeypa
 
         return each_message(sent, change)
 
-    class Stays(Session):
+    class Stays(AggregationRound):
         def _run_stages(self):
             if self.terms.center != LIAR:
                 return super()._run_stages()

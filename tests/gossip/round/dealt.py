@@ -9,13 +9,13 @@ from p2pfl.core.statements import Advert, Enrollment, Headers, Ready, Vote, deco
 from p2pfl.crypto.masking.sum_header import HEADER_BYTES, WEIGHT_ONE, Metrics
 from p2pfl.crypto.suite import suite
 from p2pfl.gossip.round.context import Context
+from p2pfl.gossip.round.deadlines import RttEstimator
 from p2pfl.gossip.round.enrolled import Enrolled
-from p2pfl.gossip.round.gates import Began, Certificate
+from p2pfl.gossip.round.gates import Certificate, ReadyCertificate
 from p2pfl.gossip.round.masking.deals import about_attempt
 from p2pfl.gossip.round.masking.session_secrets import Secrets
-from p2pfl.gossip.round.patience import Patience
-from p2pfl.gossip.round.payloads.holdings import Holdings
-from p2pfl.gossip.round.rules import Terms
+from p2pfl.gossip.round.payloads.holdings import ChunkStore
+from p2pfl.gossip.round.rules import RoundConfig
 from p2pfl.gossip.round.secure_sum import MaskTerms, masked_chunk
 from tests.pump import FastKeyring
 
@@ -23,7 +23,9 @@ ROUND, MEMBERS, OUTSIDER = Round(0), (0, 1, 2, 3), 5
 NO_METRICS = Metrics()
 OTHER = b"o" * 32
 """The id of another session, or the digest of something else."""
-TERMS = Terms(bytes(32), tuple(map(PeerId, "abcdef")), 0, ROUND, MEMBERS, 1, 3, 8, 1.0, protection=4, checks_all=True)
+TERMS = RoundConfig(
+    bytes(32), tuple(map(PeerId, "abcdef")), 0, ROUND, MEMBERS, 1, 3, 8, 1.0, protection=4, checks_all=True
+)
 
 
 def signed(signer, content):
@@ -53,9 +55,9 @@ class Dealt:
         for who in MEMBERS:
             for dealer in set(MEMBERS) - {who}:
                 self.secrets[who].accept(dealer, self.deals[dealer].content)
-        self.began = Began(self.enrolled, dict.fromkeys(MEMBERS, Ready(ROUND, self.id)))
-        self.context = Context(self.terms, FastKeyring(0), Patience(0.25, 1.0), 0.0, self.masks, None)
-        self.holdings = Holdings(self.context, self.enrolled, is_member=True)
+        self.began = ReadyCertificate(self.enrolled, dict.fromkeys(MEMBERS, Ready(ROUND, self.id)))
+        self.context = Context(self.terms, FastKeyring(0), RttEstimator(0.25, 1.0), 0.0, self.masks, None)
+        self.holdings = ChunkStore(self.context, self.enrolled, is_member=True)
 
     def hold(self, *statements):
         for statement in statements:

@@ -3,11 +3,11 @@
 from p2pfl.core.machine import Send
 from p2pfl.core.statements import Advert, Deal, Enrollment, Ready
 from p2pfl.core.wire import Ping
-from p2pfl.gossip.round.session import Session
+from p2pfl.gossip.round.session import AggregationRound
 from p2pfl.simulation.lies.liar import each_own
 
 
-class Late(Session):
+class Late(AggregationRound):
     """Seems gone to member 2, and gets ready when that has given up. It also lures these members away."""
 
     lured = ()

@@ -26,7 +26,7 @@ from p2pfl.gossip.round.gates import Certificate
 from p2pfl.gossip.round.outcome import Outcome
 from p2pfl.gossip.round.release import results_digest
 from p2pfl.gossip.round.release_proof import proof_of, verified_release
-from p2pfl.gossip.round.session import Session
+from p2pfl.gossip.round.session import AggregationRound
 from p2pfl.gossip.round.statement_store import Statements
 from tests.gossip.round.false_sums import Star
 from tests.gossip.round.liars import Federation
@@ -111,7 +111,7 @@ def test_a_chunk_that_is_lost_for_all_costs_no_longer_wait(protection: int | Non
 # Proofs
 
 
-def ended(protection: int | None, members: int = 4, **charter: object) -> tuple[GroupPump, Session]:
+def ended(protection: int | None, members: int = 4, **charter: object) -> tuple[GroupPump, AggregationRound]:
     pump = type("Sums", (Federation,), {"protection": protection})(members, rounds=2, **charter)
     pump.start()
     pump.run(until=lambda: all(node.machine.round >= 1 for node in pump.nodes.values()))

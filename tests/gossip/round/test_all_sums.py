@@ -15,7 +15,7 @@ from p2pfl.gossip.group.plan import GroupPlan
 from p2pfl.gossip.round.chunk_format import Format
 from p2pfl.gossip.round.chunks import averaged, cut
 from p2pfl.gossip.round.plain_sum import add_up_to, multiply
-from p2pfl.gossip.round.session import Session
+from p2pfl.gossip.round.session import AggregationRound
 from p2pfl.simulation.chance import stream
 from p2pfl.simulation.faults import Crash, Lie, Schedule
 from p2pfl.simulation.invariants import InvariantViolated
@@ -115,7 +115,7 @@ def test_a_leaf_that_tells_only_the_center_its_true_checksums_is_excluded(monkey
 
 
 def test_checksums_count_that_come_in_time_only_for_the_center(monkeypatch):
-    take = Session.take_statement
+    take = AggregationRound.take_statement
 
     def take_late(session, statement, now):
         is_late = isinstance(statement.content, Products) and statement.signer == 1 and session.terms.me != 5
@@ -128,7 +128,7 @@ def test_checksums_count_that_come_in_time_only_for_the_center(monkeypatch):
     def tell(liar, sent):
         return each_own(liar, sent, lambda said: None if isinstance(said, Adopted) else said)
 
-    monkeypatch.setattr(Session, "take_statement", take_late)
+    monkeypatch.setattr(AggregationRound, "take_statement", take_late)
     monkeypatch.setitem(LIES, "late", Way("", tell))
     assert {outcomes(peer)[0] for peer in run(replace(STAR, peers=6, rounds=1), "late")} == {"full"}
 
@@ -162,7 +162,7 @@ def apart(monkeypatch):
     monkeypatch.setattr(GroupPlan, "_ends_together", lambda *_: False)
 
 
-class WithFalseBase(Session):
+class WithFalseBase(AggregationRound):
     def trained(self, vector, *rest):
         super().trained(np.full_like(vector, 1e6) if self.terms.after_training else vector, *rest)
 

@@ -27,12 +27,12 @@ from p2pfl.crypto.masking.masks import Mask, pair_masks
 from p2pfl.crypto.masking.ring import Ring
 from p2pfl.crypto.masking.sum_header import WEIGHT_ONE
 from p2pfl.crypto.suite import suite
-from p2pfl.gossip.round.audit import verdict_of
-from p2pfl.gossip.round.check_verdicts import Verdict
+from p2pfl.gossip.round.check_verdicts import CheckResult
 from p2pfl.gossip.round.chunks import digest
 from p2pfl.gossip.round.masked_checksums import OwnUpload, SignersUpload, multiply
 from p2pfl.gossip.round.outcome import Outcome
 from p2pfl.gossip.round.secure_sum import MaskTerms, masked_chunk, sum_chunk
+from p2pfl.gossip.round.sum_check import verdict_of
 from tests.gossip.round.false_sums import DEPUTY, LIAR, LIES, OTHER, Audited, Star, added
 from tests.gossip.tampering import chain, die_at, mean, says
 from tests.pump import FastKeyring, Node
@@ -387,7 +387,7 @@ def test_what_four_members_tell_adds_up_and_shows_none_of_theirs(bits: int, boun
         assert mine[:16] != bare[:16]
         assert mine[16:] != bare[16:]
     found = verdict_of(bits, chunk, 1, 2 if bound else None, range(4), told, whole)
-    assert found == (Verdict.PASSED if bound else Verdict.UNBOUND, not wrong)
+    assert found == (CheckResult.PASSED if bound else CheckResult.UNBOUND, not wrong)
     assert verdict_of(bits, chunk, 1, 2 if bound else None, range(4), {0: told[0], 2: told[2]}, whole) is None
 
 

@@ -11,9 +11,9 @@ from p2pfl.core.statements import Adopted, Advert, Deal, Enrollment, Result, Sec
 from p2pfl.core.trace import Note, RoundEnded
 from p2pfl.core.wire import Part, StatementMessage
 from p2pfl.crypto.suite import suite
-from p2pfl.gossip.round.patience import Patience
+from p2pfl.gossip.round.deadlines import RttEstimator
 from p2pfl.gossip.round.secure_sum import MaskTerms
-from p2pfl.gossip.round.session import Session
+from p2pfl.gossip.round.session import AggregationRound
 from p2pfl.simulation.case_plans import plans_of
 from p2pfl.simulation.liars import LIES
 from p2pfl.simulation.lies import summing
@@ -74,7 +74,7 @@ def test_an_aggregator_outside_the_sum_casts_no_suspicion_on_those_in_it(beside)
 
 
 def test_a_common_base_needs_no_liar_s_signature_if_a_member_missed_the_last_sum(beside, monkeypatch):
-    advance = Session.advance
+    advance = AggregationRound.advance
 
     def missing(session, *given):
         if (
@@ -86,7 +86,7 @@ def test_a_common_base_needs_no_liar_s_signature_if_a_member_missed_the_last_sum
             session.give_up()
         return advance(session, *given)
 
-    monkeypatch.setattr(Session, "advance", missing)
+    monkeypatch.setattr(AggregationRound, "advance", missing)
     honest = beside(
         lambda liar, sent: each_own(liar, sent, lambda said: None if isinstance(said, Adopted) else said), rounds=2
     )
@@ -131,10 +131,10 @@ def test_what_only_one_peer_may_see_makes_no_suspect():
         MaskTerms(suite("aes"), 32, 64.0, Random(1).randbytes, 1.0),
     )
     peers = [
-        Session(
+        AggregationRound(
             plan.terms(0),
             SimulatedKeyring(b"", plan.me, 4),
-            Patience(0.25, 1.0),
+            RttEstimator(0.25, 1.0),
             0.0,
             masks,
             base=np.zeros(64, np.float32),

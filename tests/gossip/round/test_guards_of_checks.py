@@ -7,10 +7,10 @@ import pytest
 
 from p2pfl.core.statements import Challenge, Products, Result
 from p2pfl.crypto.masking.checksums import CHECKSUM_BYTES
-from p2pfl.gossip.round.audit import is_own_part_missing
-from p2pfl.gossip.round.check_verdicts import Verdict
+from p2pfl.gossip.round.check_verdicts import CheckResult
 from p2pfl.gossip.round.checks.check import Check
 from p2pfl.gossip.round.checks.recount import Recount
+from p2pfl.gossip.round.sum_check import is_own_part_missing
 from tests.gossip.round.dealt import MEMBERS, OTHER, ROUND, Dealt, changed, signed
 
 CHUNK, AGGREGATOR, DEPUTY = 1, 1, 2
@@ -67,7 +67,7 @@ def test_a_second_result_casts_doubt_only_on_one_that_is_held_differs_and_is_sti
     assert not check.rivals.contradicts(result.content, AGGREGATOR)
     assert not check.rivals.contradicts(replace(rival, chunk=2), 2)
 
-    dealt.holdings.results.verdicts[CHUNK] = Verdict.PASSED
+    dealt.holdings.results.verdicts[CHUNK] = CheckResult.PASSED
     assert not check.rivals.contradicts(rival, AGGREGATOR)
 
     dealt.holdings.results.verdicts.clear()

@@ -22,16 +22,15 @@ from p2pfl.core.statements import (
 )
 from p2pfl.core.wire import Chunk, Have, Part
 from p2pfl.crypto.masking.sum_header import WEIGHT_ONE, Metrics
-from p2pfl.gossip.round.check_verdicts import Verdict
+from p2pfl.gossip.round.check_verdicts import CheckResult
 from p2pfl.gossip.round.checks.check import Check
 from p2pfl.gossip.round.checks.headers import HeaderCheck
-from p2pfl.gossip.round.deadlines import Wait
+from p2pfl.gossip.round.deadlines import RttEstimator, Wait
 from p2pfl.gossip.round.gates import Certificate
-from p2pfl.gossip.round.patience import Patience
-from p2pfl.gossip.round.payloads.holdings import MAX_COPIES, Holdings
+from p2pfl.gossip.round.payloads.holdings import MAX_COPIES, ChunkStore
 from p2pfl.gossip.round.payloads.incoming_chunks import receive, refusal, take_result
 from p2pfl.gossip.round.second_vote import vote_again
-from p2pfl.gossip.round.session import Session
+from p2pfl.gossip.round.session import AggregationRound
 from p2pfl.gossip.round.stages.agree import Agree
 from p2pfl.gossip.round.stages.pull import Pull
 from p2pfl.gossip.round.stages.upload import Upload
@@ -51,7 +50,7 @@ def dealt():
 @pytest.fixture
 def session():
     """Return a session without masks."""
-    return Session(TERMS, FastKeyring(0), Patience(0.25, 1.0), 0.0)
+    return AggregationRound(TERMS, FastKeyring(0), RttEstimator(0.25, 1.0), 0.0)
 
 
 @pytest.mark.parametrize(
@@ -139,7 +138,7 @@ def test_uploads_go_only_from_members_to_members(dealt):
     assert refusal(dealt.holdings, 1, upload) is None
     with pytest.raises(Malformed, match="not a member"):
         refusal(dealt.holdings, OUTSIDER, upload)
-    assert "not a member" in refusal(Holdings(dealt.context, dealt.enrolled, is_member=False), 1, upload)
+    assert "not a member" in refusal(ChunkStore(dealt.context, dealt.enrolled, is_member=False), 1, upload)
 
 
 def test_a_member_delivers_a_result_only_one_at_a_time_and_a_few_times(dealt):
@@ -159,7 +158,7 @@ def test_commitments_to_too_few_chunks_cover_no_upload(dealt):
 
 
 def test_a_result_counts_only_from_a_holder_of_its_chunk(dealt):
-    follower, result = Holdings(dealt.context, dealt.enrolled, is_member=False), Result(ROUND, dealt.id, 1, OTHER)
+    follower, result = ChunkStore(dealt.context, dealt.enrolled, is_member=False), Result(ROUND, dealt.id, 1, OTHER)
     assert [who for who in MEMBERS if follower.choice.counts(result, who, None)] == [1, 2]
     for wrong in (replace(result, chunk=5), replace(result, session=OTHER)):
         assert not any(follower.choice.counts(wrong, who, None) for who in MEMBERS)
@@ -244,7 +243,7 @@ def test_a_deputy_s_early_result_counts_only_if_an_honest_member_checks_it(dealt
         assert not dealt.holdings.choice.counts(result, 2, dealt.holdings.certificate)
         dealt.hold(signed(checker, Challenge(ROUND, dealt.id, (OTHER,) * 4, OTHER, 0)))
     assert dealt.holdings.choice.counts(result, 2, dealt.holdings.certificate)
-    dealt.holdings.results.verdicts[1] = Verdict.LOST
+    dealt.holdings.results.verdicts[1] = CheckResult.LOST
     assert not dealt.holdings.choice.counts(result, 1, dealt.holdings.certificate)
 
 

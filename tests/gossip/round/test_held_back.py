@@ -10,8 +10,8 @@ from p2pfl.core.terms import Deadlines
 from p2pfl.core.trace import RoundEnded
 from p2pfl.core.wire import Ping
 from p2pfl.gossip.group.standstill import Standstill
-from p2pfl.gossip.round.rules import Terms
-from p2pfl.gossip.round.session import Session
+from p2pfl.gossip.round.rules import RoundConfig
+from p2pfl.gossip.round.session import AggregationRound
 from p2pfl.gossip.round.stages.enroll import Enroll
 from p2pfl.simulation import case_plans
 from p2pfl.simulation.faults import Lie, Schedule
@@ -29,7 +29,7 @@ class ReadyLater(Enroll):
         return super()._take_deals(enrolled, secrets) if enrolled.attempt else None
 
 
-class FeignsUpload(Session):
+class FeignsUpload(AggregationRound):
     """Seems gone to one chosen member, and lures the other one after it. It tells the rest that it has uploaded."""
 
     has_left = False
@@ -98,7 +98,7 @@ class LeadsFive(Enroll):
         return super().propose(expected, lagging)
 
 
-class OfFive(Session):
+class OfFive(AggregationRound):
     def __init__(self, *given):
         super().__init__(*given)
         self._enroll = LeadsFive(self._context)
@@ -106,12 +106,12 @@ class OfFive(Session):
 
 def test_who_stands_aside_does_not_count_as_taking_part(monkeypatch):
     monkeypatch.setattr(Standstill, "suspended", lambda *_: 0)
-    monkeypatch.setattr(Terms, "leader_rank", lambda _, __, place: bytes([place]))
+    monkeypatch.setattr(RoundConfig, "leader_rank", lambda _, __, place: bytes([place]))
     monkeypatch.setitem(LIES, "five", Way("", session=OfFive))
     assert min(sizes(run(Case(1, "none", None, 8, 8, 2, masked=True, protection=4), "five")[1])) >= 6
 
 
-class LetsTwoGo(Session):
+class LetsTwoGo(AggregationRound):
     """Seems gone to the chosen members. They give up its chunk long before the rest, and it goes on with them."""
 
     has_left = False

@@ -3,7 +3,7 @@
 from p2pfl.core.machine import Send
 from p2pfl.core.statements import Advert, Enrollment, Vote
 from p2pfl.core.wire import Bye, StatementMessage
-from p2pfl.gossip.round.session import Session
+from p2pfl.gossip.round.session import AggregationRound
 from p2pfl.simulation.faults import Slow
 from p2pfl.simulation.liars import LIES
 from p2pfl.simulation.lies.liar import Way, each_own
@@ -11,7 +11,7 @@ from p2pfl.simulation.standard import Case
 from tests.gossip.round.simulated import outcomes, run
 
 
-class Early(Session):
+class Early(AggregationRound):
     def advance(self, now, *given):
         self.training_ends = self.training_ends or now
         return super().advance(now, *given)

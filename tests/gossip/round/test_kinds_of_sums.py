@@ -5,7 +5,7 @@ import pytest
 from p2pfl.core.ids import Round
 from p2pfl.core.statements import Enrollment
 from p2pfl.core.wire import Chunk, Part
-from p2pfl.gossip.round.rules import Terms
+from p2pfl.gossip.round.rules import RoundConfig
 from p2pfl.simulation.lies.agreeing import Shunning
 from p2pfl.simulation.lies.enrolling import Omitting
 from tests.gossip.group.cohorts import Cohorts
@@ -83,7 +83,7 @@ def test_a_member_that_shuns_its_deputy_is_left_out_itself(kind):
 @pytest.mark.long_except("8 bits")
 @each_kind
 def test_a_first_leader_omits_nobody(monkeypatch, kind):
-    rank, proposed = Terms.leader_rank, set()
+    rank, proposed = RoundConfig.leader_rank, set()
 
     def liar_first(terms, about, place):
         return b"" if isinstance(about, int) and place == LIAR else rank(terms, about, place)
@@ -93,7 +93,7 @@ def test_a_first_leader_omits_nobody(monkeypatch, kind):
             proposed.add(said.round)
         return False
 
-    monkeypatch.setattr(Terms, "leader_rank", liar_first)
+    monkeypatch.setattr(RoundConfig, "leader_rank", liar_first)
     pump = PUMPS[kind]()
     group = group_of(pump)
     pump.nodes[LIAR].machine.session_type = Omitting

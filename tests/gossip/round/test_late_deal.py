@@ -5,14 +5,14 @@ import pytest
 from p2pfl.core.machine import Send
 from p2pfl.core.statements import Advert, Deal, Enrollment, Ready
 from p2pfl.core.wire import Ping
-from p2pfl.gossip.round.session import Session
+from p2pfl.gossip.round.session import AggregationRound
 from p2pfl.simulation.liars import LIES
 from p2pfl.simulation.lies.liar import Way, each_own
 from p2pfl.simulation.standard import Case
 from tests.gossip.round.simulated import outcomes, run
 
 
-class Late(Session):
+class Late(AggregationRound):
     """Seems gone to member 2."""
 
     def advance(self, *given):

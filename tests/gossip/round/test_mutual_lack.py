@@ -13,7 +13,7 @@ from p2pfl.core.wire import Chunk, Message, Part, StatementMessage, Want
 from p2pfl.gossip.round.context import Context
 from p2pfl.gossip.round.deadlines import Timeouts
 from p2pfl.gossip.round.payloads.holdings import MAX_COPIES
-from p2pfl.gossip.round.rules import Terms
+from p2pfl.gossip.round.rules import RoundConfig
 from p2pfl.gossip.round.stages.agree import Agree
 from p2pfl.gossip.round.survivors import largest
 from tests.gossip.round.forwarded import ROUNDS, assert_all_stay, is_forwarding, watch
@@ -147,7 +147,7 @@ def test_no_timing_keeps_the_victim_out(monkeypatch, what, late, slow):
     def is_time(receiver):
         return receiver == 3 and pump.now >= began.setdefault(pump.round_of(LIAR), pump.now - 1) + late
 
-    monkeypatch.setattr(Timeouts, "stage", property(stage))
+    monkeypatch.setattr(Timeouts, "step_timeout", property(stage))
     withhold(pump, ITS_DEPUTY, is_time)
     if what == "commitments":
         tell_apart(pump, lambda to, said: None if isinstance(said, Commitments) and not is_time(to) else said)
@@ -169,7 +169,7 @@ def test_members_wait_for_the_vote_of_one_that_asked_in_vain_and_has_the_longest
         is_agreeing = any(says(message, kind) for kind in (Acknowledged, Proposal, Vote))
         return sender == LIAR and (is_agreeing or (is_upload(message) and message.chunk == slow))
 
-    monkeypatch.setattr(Timeouts, "stage", property(stage))
+    monkeypatch.setattr(Timeouts, "step_timeout", property(stage))
     chain(pump, is_withheld)
     assert set(letters(pump, 2).values()) == {"ff"}
 
@@ -335,7 +335,7 @@ def test_a_round_without_a_fault_forwards_nothing(masked):
 @pytest.mark.parametrize("masked", [True, False])
 def test_a_death_costs_no_more_time_than_without_forwarding(monkeypatch, masked):
     def seconds(forwards: bool) -> float:
-        monkeypatch.setattr(Terms, "forwards", forwards)
+        monkeypatch.setattr(RoundConfig, "forwards", forwards)
         pump = group(4, masked)
 
         def dies(sender, _, message):

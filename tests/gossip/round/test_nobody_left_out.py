@@ -6,7 +6,7 @@ import pytest
 
 from p2pfl.core.statements import Advert, Deal, Enrollment, Ready
 from p2pfl.gossip.group.unready import Unready
-from p2pfl.gossip.round.rules import Terms
+from p2pfl.gossip.round.rules import RoundConfig
 from p2pfl.gossip.round.stages.enroll import Enroll
 from p2pfl.simulation.lies.enrolling import _Omits, _ProposesFew
 from tests.gossip.round.uneven import LIAR, ROUNDS, VICTIM, Group, Seldom
@@ -22,12 +22,12 @@ def outcomes(records):
 @pytest.fixture(autouse=True)
 def _leaders_by_place(monkeypatch):
     """Member 0 is the first leader of every attempt, member 1 the second, and so on."""
-    rank = Terms.leader_rank
+    rank = RoundConfig.leader_rank
 
     def by_place(terms, about, place):
         return bytes([place]) if isinstance(about, int) else rank(terms, about, place)
 
-    monkeypatch.setattr(Terms, "leader_rank", by_place)
+    monkeypatch.setattr(RoundConfig, "leader_rank", by_place)
 
 
 @pytest.fixture

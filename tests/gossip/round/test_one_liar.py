@@ -31,7 +31,7 @@ from p2pfl.gossip.round.enrolled import Enrolled
 from p2pfl.gossip.round.gates import Certificate
 from p2pfl.gossip.round.masking.session_secrets import Secrets
 from p2pfl.gossip.round.outcome import Outcome
-from p2pfl.gossip.round.rules import Terms, threshold
+from p2pfl.gossip.round.rules import RoundConfig, threshold
 from p2pfl.gossip.round.secure_sum import MaskTerms
 from p2pfl.gossip.round.stages.agree import Agree
 from p2pfl.gossip.round.stages.enroll import Enroll
@@ -330,7 +330,9 @@ def test_an_upload_that_got_lost_between_honest_members_accuses_nobody(protectio
 
 def test_a_key_of_two_liars_that_no_cipher_takes_is_left_out() -> None:
     """They commit to it towards each other, and nobody else can see that it is none."""
-    terms = Terms(bytes(32), tuple(map(PeerId, "abcd")), 0, Round(0), (0, 1, 2, 3), 1, 3, parameters=8, patience=1.0)
+    terms = RoundConfig(
+        bytes(32), tuple(map(PeerId, "abcd")), 0, Round(0), (0, 1, 2, 3), 1, 3, parameters=8, patience=1.0
+    )
     enrolled = Enrolled(terms, None, 0, bytes(32), terms.group, b"")
     masks = MaskTerms(suite("aes"), 32, 8.0, np.random.default_rng(1).bytes)
     members = [Secrets(masks, terms.roster, who, Round(0), b"context") for who in terms.group]

@@ -18,12 +18,12 @@ from p2pfl.core.statements import (
     encode_body,
 )
 from p2pfl.core.wire import MAX_MESSAGE_BYTES, Proof, encode_header
+from p2pfl.gossip.round.deadlines import RttEstimator
 from p2pfl.gossip.round.enrolled import NO_SESSION, Enrolled, session_id
 from p2pfl.gossip.round.gates import Certificate
-from p2pfl.gossip.round.patience import Patience
 from p2pfl.gossip.round.release_proof import proof_of, verified_release
-from p2pfl.gossip.round.rules import Terms
-from p2pfl.gossip.round.session import Session
+from p2pfl.gossip.round.rules import RoundConfig
+from p2pfl.gossip.round.session import AggregationRound
 from p2pfl.gossip.round.statement_store import Statements
 from tests.gossip.tampering import signed
 from tests.pump import FastKeyring, GroupPump
@@ -31,20 +31,20 @@ from tests.pump import FastKeyring, GroupPump
 EVERYBODY = frozenset(range(1, 5))
 
 
-def session_of_five() -> Session:
+def session_of_five() -> AggregationRound:
     """Return the session of member 0 in a group of five that bears one colluder."""
     pump = GroupPump(5)
-    terms: Terms = pump.plan(0).terms(Round(0))
+    terms: RoundConfig = pump.plan(0).terms(Round(0))
     assert terms.group == (0, 1, 2, 3, 4)
-    return Session(terms, FastKeyring(0), Patience(0.25, 1.0), 0.0)
+    return AggregationRound(terms, FastKeyring(0), RttEstimator(0.25, 1.0), 0.0)
 
 
-def enrollment(terms: Terms, attempt: int, adverts: dict[int, Statement]) -> Enrollment:
+def enrollment(terms: RoundConfig, attempt: int, adverts: dict[int, Statement]) -> Enrollment:
     members = tuple(sorted(adverts))
     return Enrollment(terms.round, attempt, members, tuple(adverts[who].digest() for who in members))
 
 
-def begin(session: Session) -> bytes:
+def begin(session: AggregationRound) -> bytes:
     """Let all five begin a session, as member 0 sees it; return the session's 32 bytes."""
     terms, round = session.terms, session.terms.round
     session.trained(np.ones(terms.parameters, np.float32), 0.0)
@@ -61,7 +61,7 @@ def begin(session: Session) -> bytes:
     return identity
 
 
-def certify_another(session: Session, now: float) -> bytes:
+def certify_another(session: AggregationRound, now: float) -> bytes:
     """Tell member 0 of a session of the other four that they certified."""
     terms, round = session.terms, session.terms.round
     adverts = {who: signed(who, Advert(round, 1, 0.0)) for who in EVERYBODY}
@@ -72,7 +72,7 @@ def certify_another(session: Session, now: float) -> bytes:
     return identity
 
 
-def wait_for_a_certificate(session: Session) -> float:
+def wait_for_a_certificate(session: AggregationRound) -> float:
     """Let time pass until member 0 is about to give up its own session's certificate; return when it would."""
     twin, times = session_of_five(), [0.0]
     begin(twin)

@@ -9,10 +9,10 @@ from p2pfl.core.machine import Effect
 from p2pfl.core.statements import Proposal, Ready, Vote
 from p2pfl.crypto.suite import suite
 from p2pfl.gossip.round.enrolled import Enrolled
-from p2pfl.gossip.round.gates import Began, Certificate
+from p2pfl.gossip.round.gates import Certificate, ReadyCertificate
 from p2pfl.gossip.round.masking.session_secrets import Secrets
 from p2pfl.gossip.round.outcome import Outcome
-from p2pfl.gossip.round.rules import Terms
+from p2pfl.gossip.round.rules import RoundConfig
 from p2pfl.gossip.round.secure_sum import MaskTerms
 from p2pfl.gossip.round.stages.agree import Agree
 from tests.pump import GroupPump
@@ -23,7 +23,9 @@ ID = bytes(32)
 
 def enrolled(session: bytes = ID) -> Enrolled:
     roster = tuple(PeerId(name) for name in "abcd")
-    terms = Terms(bytes(32), roster, 0, Round(0), MEMBERS, colluders=1, min_survivors=3, parameters=8, patience=1.0)
+    terms = RoundConfig(
+        bytes(32), roster, 0, Round(0), MEMBERS, colluders=1, min_survivors=3, parameters=8, patience=1.0
+    )
     return Enrolled(terms, None, 0, session, MEMBERS, b"")
 
 
@@ -33,15 +35,15 @@ def votes(survivors: tuple[int, ...], *voters: int, session: bytes = ID) -> dict
 
 def test_a_session_begins_only_when_all_are_ready_with_the_same_deals() -> None:
     ready = {who: Ready(Round(0), ID) for who in MEMBERS}
-    assert Began.find(enrolled(), ready) is not None
+    assert ReadyCertificate.find(enrolled(), ready) is not None
     for wrong in (
         {who: ready[who] for who in MEMBERS[1:]},
         ready | {3: Ready(Round(0), ID, b"d" * 32)},
         {who: Ready(Round(0), b"s" * 32) for who in MEMBERS},
     ):
-        assert Began.find(enrolled(), wrong) is None
+        assert ReadyCertificate.find(enrolled(), wrong) is None
         with pytest.raises(LocalError, match="must not begin"):
-            Began(enrolled(), wrong)
+            ReadyCertificate(enrolled(), wrong)
 
 
 @pytest.mark.parametrize(

@@ -9,7 +9,7 @@ from p2pfl.core.statements import DIGEST_BYTES, Adopted, Challenge, Products, Re
 from p2pfl.core.trace import MemberConvicted, RoundEnded
 from p2pfl.core.wire import StatementMessage
 from p2pfl.gossip.round.release import results_digest
-from p2pfl.gossip.round.session import Session
+from p2pfl.gossip.round.session import AggregationRound
 from p2pfl.simulation.faults import Crash, Delay, Lie, Schedule
 from p2pfl.simulation.liars import LIES
 from p2pfl.simulation.lies.liar import Way, each_own
@@ -17,7 +17,7 @@ from p2pfl.simulation.standard import standard_network
 from tests.gossip.round.simulated import STAR, events, outcomes, run
 
 
-class TwoFaced(Session):
+class TwoFaced(AggregationRound):
     """As a leaf, tells only the center that it has adopted the result, and the other leaves something else."""
 
     has_told = False

@@ -20,7 +20,7 @@ from p2pfl.core.statements import (
     Vote,
 )
 from p2pfl.core.wire import Chunk, Part, Ping
-from p2pfl.gossip.round.session import Session
+from p2pfl.gossip.round.session import AggregationRound
 from p2pfl.simulation.liars import LIES
 from p2pfl.simulation.lies.liar import Way, each_own
 from p2pfl.simulation.standard import Case
@@ -31,7 +31,7 @@ from tests.gossip.round.uneven import Group, Seldom
 from tests.gossip.tampering import chain, says, signed
 
 
-class Stretching(Session):
+class Stretching(AggregationRound):
     """Never gets ready. It tells all but member 2, late, that it is ready for invented sessions."""
 
     told = 0

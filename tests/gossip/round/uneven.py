@@ -1,7 +1,7 @@
 """A group whose members train, and ask for statements, at different speeds."""
 
-from p2pfl.gossip.round.patience import Patience
-from p2pfl.gossip.round.session import Session
+from p2pfl.gossip.round.deadlines import RttEstimator
+from p2pfl.gossip.round.session import AggregationRound
 from tests.pump import GroupPump
 
 LIAR, VICTIM, ROUNDS = 0, 3, 3
@@ -23,7 +23,7 @@ class Group(GroupPump):
     def let(self, place, stage):
         """Let a member enroll with another stage than the honest one."""
 
-        class Deviating(Session):
+        class Deviating(AggregationRound):
             def __init__(self, *given):
                 super().__init__(*given)
                 self._enroll = stage(self._context)
@@ -38,8 +38,8 @@ class Group(GroupPump):
         return [record for node in nodes for record in node.rounds[:rounds]]
 
 
-class Seldom(Session):
+class Seldom(AggregationRound):
     """An honest session that asks for what it lacks at the longest intervals."""
 
     def __init__(self, terms, keyring, patience, *given):
-        super().__init__(terms, keyring, Patience(patience.longest, patience.longest), *given)
+        super().__init__(terms, keyring, RttEstimator(patience.longest, patience.longest), *given)

@@ -49,7 +49,7 @@ from p2pfl.gossip.round.blame.conviction import (
 from p2pfl.gossip.round.blame.elimination import SIGNERS, suspects
 from p2pfl.gossip.round.blame.masked_accusations import MaskedAccusation
 from p2pfl.gossip.round.keyring import Keyring
-from p2pfl.gossip.round.rules import Terms
+from p2pfl.gossip.round.rules import RoundConfig
 from p2pfl.gossip.round.secure_sum import MaskTerms
 from p2pfl.gossip.round.statement_store import content_as
 
@@ -64,7 +64,7 @@ def is_accusation(statements: Sequence[Statement]) -> bool:
 
 
 def convict(
-    groups: Sequence[Terms], keyring: Keyring, masks: MaskTerms | None, proof: Sequence[Statement]
+    groups: Sequence[RoundConfig], keyring: Keyring, masks: MaskTerms | None, proof: Sequence[Statement]
 ) -> Conviction:
     """Return whom these statements convict.
 
@@ -88,7 +88,7 @@ def convict(
         raise Malformed(f"sent a proof with impossible values: {error}") from error
 
 
-def _convict(groups: Sequence[Terms], masks: MaskTerms | None, statements: tuple[Statement, ...]) -> Conviction:
+def _convict(groups: Sequence[RoundConfig], masks: MaskTerms | None, statements: tuple[Statement, ...]) -> Conviction:
     """Find out which lie a proof is about, and check it. Its signatures are valid."""
     contents = [statement.content for statement in statements]
     if contents and all(isinstance(content, Mismatch) for content in contents):  # the only proof that spans rounds
@@ -108,7 +108,7 @@ def _convict(groups: Sequence[Terms], masks: MaskTerms | None, statements: tuple
 
 
 def _convict_in_masked_session(
-    groups: Sequence[Terms], masks: MaskTerms | None, enrollment: Content, proof: tuple[Statement, ...]
+    groups: Sequence[RoundConfig], masks: MaskTerms | None, enrollment: Content, proof: tuple[Statement, ...]
 ) -> Conviction:
     """Check a proof about the masked session that `enrollment`, one of its statements, describes."""
     accusation = _masked_accusation(groups, masks, enrollment, proof)
@@ -125,7 +125,7 @@ def _convict_in_masked_session(
 
 
 def _masked_accusation(
-    groups: Sequence[Terms], masks: MaskTerms | None, enrollment: Content, proof: tuple[Statement, ...]
+    groups: Sequence[RoundConfig], masks: MaskTerms | None, enrollment: Content, proof: tuple[Statement, ...]
 ) -> MaskedAccusation:
     """Return the accusation in the masked session that `enrollment` describes."""
     # Framing with an invented session, under which honest statements look false.
@@ -136,13 +136,13 @@ def _masked_accusation(
     raise Malformed("sent a proof without the session that it is about")
 
 
-def _could_have_begun(terms: Terms, enrollment: Enrollment) -> bool:
+def _could_have_begun(terms: RoundConfig, enrollment: Enrollment) -> bool:
     """Return whether an enrollment is one that the group with these terms could have begun."""
     members = set(enrollment.members)
     return members <= set(terms.group) and len(enrollment.adverts) == len(members) and terms.allows(members)
 
 
-def _kinds_signed_once(groups: Sequence[Terms], masks: MaskTerms | None) -> tuple[type[Content], ...]:
+def _kinds_signed_once(groups: Sequence[RoundConfig], masks: MaskTerms | None) -> tuple[type[Content], ...]:
     """Return the types of statements that an honest member never signs twice in this round."""
     if masks is not None:
         return SIGNED_ONCE_CHECKED
@@ -167,7 +167,7 @@ def _signed_twice(proof: tuple[Statement, ...], kinds: tuple[type[Content], ...]
     return Conviction(one.signer, Lie.TWICE, content.round, proof)
 
 
-def _false_sum(groups: Sequence[Terms], proof: tuple[Statement, ...]) -> Conviction:
+def _false_sum(groups: Sequence[RoundConfig], proof: tuple[Statement, ...]) -> Conviction:
     """Convict the signer of a sum (a `Result`) that enough members of its group, the witnesses, have found false."""
     signed, *testimonies = proof
     result = content_as(Result, signed)
@@ -186,7 +186,7 @@ def _false_sum(groups: Sequence[Terms], proof: tuple[Statement, ...]) -> Convict
     return Conviction(signed.signer, Lie.SUM, result.round, proof)
 
 
-def _mismatch(groups: Sequence[Terms], proof: tuple[Statement, ...]) -> Conviction:
+def _mismatch(groups: Sequence[RoundConfig], proof: tuple[Statement, ...]) -> Conviction:
     """Convict the only member that was in all sessions in which somebody lied about the length of its update.
 
     A `Mismatch` says that a session had such a lie, and lists the session's members. It does not show who lied.

@@ -45,7 +45,7 @@ from p2pfl.core.statements import (
     Statement,
     Vote,
 )
-from p2pfl.gossip.round.rules import Terms
+from p2pfl.gossip.round.rules import RoundConfig
 
 SIGNED_ONCE = Commitments, Headers, Vote, Projection
 """Statements that no honest member signs twice with other contents."""
@@ -55,7 +55,7 @@ SIGNED_ONCE_CHECKED = *SIGNED_ONCE_MASKED, Result, Challenge, Products, Recount
 """The same with `averaging.protection = 3`. Lower levels omit these, because older releases refuse such proofs."""
 
 
-def signed_once(terms: Terms, *, is_masked: bool) -> tuple[type[Content], ...]:
+def signed_once(terms: RoundConfig, *, is_masked: bool) -> tuple[type[Content], ...]:
     """Return the kinds of statements of which a second one convicts its signer in a round."""
     if is_masked:
         return SIGNED_ONCE_CHECKED if terms.guards.proves_false_sums else SIGNED_ONCE_MASKED
@@ -105,6 +105,6 @@ class Conviction:
         return isinstance(enrollment, Enrollment) and enrollment.attempt == attempt
 
 
-def witnesses_needed(terms: Terms) -> int:
+def witnesses_needed(terms: RoundConfig) -> int:
     """Return how many members must find a sum false to convict its signer: half the group, and more than collude."""
     return max(2, terms.colluders + 1, (len(terms.group) + 1) // 2)

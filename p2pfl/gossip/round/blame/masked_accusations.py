@@ -45,7 +45,7 @@ from p2pfl.gossip.round.masking.share_checks import (
     shares_needed,
     valid_shares,
 )
-from p2pfl.gossip.round.rules import Terms
+from p2pfl.gossip.round.rules import RoundConfig
 from p2pfl.gossip.round.secure_sum import MaskTerms
 from p2pfl.gossip.round.statement_store import content_as
 
@@ -59,7 +59,9 @@ class MaskedAccusation:
         setting: checks the session's deals and commitments.
     """
 
-    def __init__(self, terms: Terms, masks: MaskTerms, enrollment: Enrollment, proof: tuple[Statement, ...]) -> None:
+    def __init__(
+        self, terms: RoundConfig, masks: MaskTerms, enrollment: Enrollment, proof: tuple[Statement, ...]
+    ) -> None:
         self.enrolled = enrolled = Enrolled.of(terms, masks, enrollment)
         self.masks = masks.of(enrollment.base)
         self.proof = proof

@@ -17,14 +17,14 @@ from typing import NamedTuple
 
 from p2pfl.core.machine import Effect
 from p2pfl.core.statements import DIGEST_BYTES, Adopted, Result
-from p2pfl.gossip.round.audit import CHALLENGES, RECOUNTS
-from p2pfl.gossip.round.check_verdicts import Verdict
+from p2pfl.gossip.round.check_verdicts import CheckResult
 from p2pfl.gossip.round.checks.rulings import Rulings
 from p2pfl.gossip.round.context import Context
 from p2pfl.gossip.round.deadlines import Wait
-from p2pfl.gossip.round.payloads.holdings import Holdings
+from p2pfl.gossip.round.payloads.holdings import ChunkStore
 from p2pfl.gossip.round.release import adopters, results_digest
 from p2pfl.gossip.round.statement_store import content_as
+from p2pfl.gossip.round.sum_check import CHALLENGES, RECOUNTS
 
 
 class _Voucher(NamedTuple):
@@ -51,7 +51,7 @@ class Adoption:
         is_signed: whether `sign` has been called.
     """
 
-    def __init__(self, context: Context, holdings: Holdings, rulings: Rulings) -> None:
+    def __init__(self, context: Context, holdings: ChunkStore, rulings: Rulings) -> None:
         self.context = context
         self.holdings = holdings
         self.enrolled = holdings.enrolled
@@ -164,7 +164,7 @@ class Adoption:
         # A bit for each result that was taken without a complete check. Settled results are not among them: this peer
         # vouches for those too, since others may not have seen the signatures that settled them.
         unchecked = sum(
-            1 << chunk for chunk, verdict in holdings.results.verdicts.items() if verdict is Verdict.INCOMPLETE
+            1 << chunk for chunk, verdict in holdings.results.verdicts.items() if verdict is CheckResult.INCOMPLETE
         )
         return context.publish(
             Adopted(context.terms.round, self.enrolled.id, results_digest(self._adopted_digests), unchecked)
@@ -182,7 +182,7 @@ class Adoption:
         if is_proven or context.lacks_base(self.enrolled):
             return True
         # Wait for the other members' signatures, until the deadline has passed or those members are offline.
-        deadlines.set(Wait.ADOPTED, 2 * deadlines.stage)
+        deadlines.set(Wait.ADOPTED, 2 * deadlines.step_timeout)
         signed = context.statements.of(Adopted, session)
         silent = [who for who in self.enrolled.members if who not in signed and who != context.terms.me]
         return not silent or deadlines.is_due(Wait.ADOPTED) or context.are_gone(silent, Wait.ADOPTERS_GONE)

@@ -26,8 +26,7 @@ from typing import NamedTuple
 from p2pfl.core.machine import Effect
 from p2pfl.core.statements import Acknowledged
 from p2pfl.crypto.masking.masked_vector import MaskedVector
-from p2pfl.gossip.round.audit import Finding, is_bound, is_own_part_missing
-from p2pfl.gossip.round.check_verdicts import Refuted, Verdict
+from p2pfl.gossip.round.check_verdicts import CheckResult, Refuted
 from p2pfl.gossip.round.checks.exchange import FIRST_RUN, MULTIPLY, Exchange
 from p2pfl.gossip.round.checks.rivals import Rivals
 from p2pfl.gossip.round.checks.rulings import Rulings
@@ -35,7 +34,8 @@ from p2pfl.gossip.round.chunks import Checksums
 from p2pfl.gossip.round.context import Context
 from p2pfl.gossip.round.deadlines import Wait
 from p2pfl.gossip.round.masking.session_secrets import Secrets
-from p2pfl.gossip.round.payloads.holdings import Holdings
+from p2pfl.gossip.round.payloads.holdings import ChunkStore
+from p2pfl.gossip.round.sum_check import Finding, is_bound, is_own_part_missing
 
 
 class Refutation(NamedTuple):
@@ -43,7 +43,7 @@ class Refutation(NamedTuple):
 
     chunk: int
     refuted: Refuted
-    verdict: Verdict | None
+    verdict: CheckResult | None
 
 
 class Check:
@@ -57,7 +57,7 @@ class Check:
         rivals: deals with signed results that contradict each other.
     """
 
-    def __init__(self, context: Context, holdings: Holdings, secrets: Secrets | None) -> None:
+    def __init__(self, context: Context, holdings: ChunkStore, secrets: Secrets | None) -> None:
         self.context = context
         self.holdings = holdings
         self.enrolled = holdings.enrolled
@@ -154,7 +154,7 @@ class Check:
         signer = exchange.signer(chunk)
         checksums = exchange.signed_checksums(chunk)
         finding = exchange.finding(chunk, signer, exchange.run, checksums)
-        if finding is not None and finding.verdict is not Verdict.INCOMPLETE:
+        if finding is not None and finding.verdict is not CheckResult.INCOMPLETE:
             self._judge_complete(chunk, signer, finding)
             return
         # Checksums have not come yet (None), or a survivor has said that it cannot compute one (`INCOMPLETE`).
@@ -173,7 +173,7 @@ class Check:
         rulings = self.rulings
         if finding.is_consistent:
             # `UNBOUND`: the signer computed its own checksum, and could have hidden an error in it.
-            if finding.verdict is Verdict.UNBOUND and context.is_recounted:
+            if finding.verdict is CheckResult.UNBOUND and context.is_recounted:
                 rulings.doubt(chunk, signer)
             else:
                 rulings.close(chunk, finding.verdict)
@@ -208,7 +208,7 @@ class Check:
         elif is_signers_fault or may_replace_true_result:
             rulings.refute(chunk, is_unchecked=is_signers_fault)
         else:
-            rulings.close(chunk, Verdict.INCOMPLETE)
+            rulings.close(chunk, CheckResult.INCOMPLETE)
 
     def _is_excused(self, signer: int, other: int | None) -> bool:
         """Return whether a signer may be honest, although its checksum is the only one that is missing."""
@@ -233,8 +233,12 @@ class Check:
         verdicts = set(results.verdicts.values())
         if not self.is_over:  # The round has ended before the check, so the undecided chunks need a verdict too.
             awaits_replacement = any(chunk not in results.verdicts for chunk in results.refuted)
-            verdicts.add(Verdict.LOST if self.context.is_recounted and awaits_replacement else Verdict.INCOMPLETE)
-        worst = next(each for each in reversed(Verdict) if each in verdicts)  # `Verdict` goes from best to worst.
+            verdicts.add(
+                CheckResult.LOST if self.context.is_recounted and awaits_replacement else CheckResult.INCOMPLETE
+            )
+        worst = next(
+            each for each in reversed(CheckResult) if each in verdicts
+        )  # `CheckResult` goes from best to worst.
         is_refuted = any(not each.is_unchecked for each in results.refuted.values())
         return f"refuted, {worst}" if is_refuted else str(worst)
 

@@ -9,13 +9,13 @@ than this peer's. If it always waited in full, it would fall behind them.
 """
 
 from p2pfl.core.statements import Adopted, Content
-from p2pfl.gossip.round.audit import CHECKSUMS, RECOUNTS
 from p2pfl.gossip.round.context import Context
 from p2pfl.gossip.round.deadlines import Wait
-from p2pfl.gossip.round.payloads.holdings import Holdings
+from p2pfl.gossip.round.payloads.holdings import ChunkStore
+from p2pfl.gossip.round.sum_check import CHECKSUMS, RECOUNTS
 
 
-def is_waiting_useless(holdings: Holdings, run: int) -> bool:
+def is_waiting_useless(holdings: ChunkStore, run: int) -> bool:
     """Return whether the survivors whose checksums are missing are gone, or faster members have moved on."""
     return (
         are_silent_gone(holdings, CHECKSUMS[run], Wait.CHECKSUMMERS_GONE, run)
@@ -24,7 +24,7 @@ def is_waiting_useless(holdings: Holdings, run: int) -> bool:
     )
 
 
-def are_silent_gone(holdings: Holdings, kind: type[Content], timer: Wait, run: int) -> bool:
+def are_silent_gone(holdings: ChunkStore, kind: type[Content], timer: Wait, run: int) -> bool:
     """Return whether all survivors that have not signed this kind of statement gave no sign of life for a stage."""
     context = holdings.context
     signed = context.statements.signed(kind, holdings.enrolled.id)
@@ -32,7 +32,7 @@ def are_silent_gone(holdings: Holdings, kind: type[Content], timer: Wait, run: i
     return context.are_gone(silent, timer, run)
 
 
-def _have_others_adopted(holdings: Holdings, run: int) -> bool:
+def _have_others_adopted(holdings: ChunkStore, run: int) -> bool:
     """Return whether so many members adopted a sum, a stage or more ago, that one of them is honest.
 
     They would begin the next round without this peer.
@@ -40,10 +40,10 @@ def _have_others_adopted(holdings: Holdings, run: int) -> bool:
     context = holdings.context
     adopters = context.statements.of(Adopted, holdings.enrolled.id).keys() & holdings.enrolled.members
     are_enough = _may_follow_faster_members(context) and len(adopters) > max(1, context.terms.colluders)
-    return context.deadlines.lasts(Wait.OTHERS_ADOPTED, are_enough, context.deadlines.stage, run)
+    return context.deadlines.lasts(Wait.OTHERS_ADOPTED, are_enough, context.deadlines.step_timeout, run)
 
 
-def _do_others_recount(holdings: Holdings, run: int) -> bool:
+def _do_others_recount(holdings: ChunkStore, run: int) -> bool:
     """Return whether only one survivor's checksums are missing, and another member has already recounted.
 
     That member would give up a right sum if this peer were too slow to confirm it.

@@ -2,7 +2,7 @@
 
 In a round, each member uploads each *chunk* of its vector to two members, the chunk's *aggregator* and its *deputy*.
 One of them signs the chunk's sum, the *result*. The members whose uploads are in it are the *survivors*. Checksums are
-linear, so those of the survivors' uploads must add up to that of the result; `p2pfl.gossip.round.audit` has the method.
+linear, so those of the survivors' uploads must add up to that of the result; `p2pfl.gossip.round.sum_check` has the method.
 
 There are up to three checksums: of the chunk's result, of this peer's own upload, and of the upload of the result's
 signer. That last one is published by the *witness* (`other_holder`): of aggregator and deputy, the one that did not
@@ -17,16 +17,16 @@ import numpy as np
 from p2pfl.crypto.masking.layout import Layout
 from p2pfl.crypto.masking.masked_vector import MaskedVector
 from p2pfl.gossip.round import plain_sum
-from p2pfl.gossip.round.audit import is_bound
 from p2pfl.gossip.round.chunks import Checksums
 from p2pfl.gossip.round.masked_checksums import OwnUpload, SignersUpload, multiply
 from p2pfl.gossip.round.masking.session_secrets import Secrets
-from p2pfl.gossip.round.payloads.holdings import Holdings
+from p2pfl.gossip.round.payloads.holdings import ChunkStore
 from p2pfl.gossip.round.second_vote import unmasking_statements
+from p2pfl.gossip.round.sum_check import is_bound
 
 
 def checksum_work(
-    holdings: Holdings, chunk: int, key: bytes, signer: int, masked: MaskedVector | None, secrets: Secrets | None
+    holdings: ChunkStore, chunk: int, key: bytes, signer: int, masked: MaskedVector | None, secrets: Secrets | None
 ) -> Callable[[], Checksums]:
     """Return the computation of a chunk's checksums.
 
@@ -52,7 +52,7 @@ def checksum_work(
     return partial(multiply, masks.suite, layout, chunk, key, result, own_upload, signers_upload)
 
 
-def _plain_work(holdings: Holdings, chunk: int, key: bytes, signer: int) -> Callable[[], Checksums]:
+def _plain_work(holdings: ChunkStore, chunk: int, key: bytes, signer: int) -> Callable[[], Checksums]:
     """Return that computation for a sum in the clear."""
     terms = holdings.context.terms
     if terms.takes_median:
@@ -68,7 +68,7 @@ def _plain_work(holdings: Holdings, chunk: int, key: bytes, signer: int) -> Call
 
 
 def _own_upload(
-    holdings: Holdings, chunk: int, signer: int, masked: MaskedVector, secrets: Secrets
+    holdings: ChunkStore, chunk: int, signer: int, masked: MaskedVector, secrets: Secrets
 ) -> OwnUpload | None:
     """Return the inputs for the checksum of this peer's upload; None if the witness publishes that in its place.
 
@@ -90,7 +90,7 @@ def _own_upload(
     return OwnUpload(masked, kept_masks=secrets.shared([signer]), pad_masks=secrets.shared(others))
 
 
-def _signers_upload(holdings: Holdings, chunk: int, signer: int, secrets: Secrets) -> SignersUpload | None:
+def _signers_upload(holdings: ChunkStore, chunk: int, signer: int, secrets: Secrets) -> SignersUpload | None:
     """Return the upload of a result's signer, if this peer is the witness and can compute its checksum."""
     certificate = holdings.certificate  # the members' votes on who the survivors are
     if certificate is None or signer not in certificate.survivors:

@@ -25,7 +25,7 @@ from p2pfl.gossip.round.checks.rulings import Rulings
 from p2pfl.gossip.round.context import Context
 from p2pfl.gossip.round.deadlines import Wait
 from p2pfl.gossip.round.gates import Certificate
-from p2pfl.gossip.round.payloads.holdings import Holdings
+from p2pfl.gossip.round.payloads.holdings import ChunkStore
 from p2pfl.gossip.round.plain_sum import is_result
 from p2pfl.gossip.round.secure_sum import MaskTerms, is_sum
 from p2pfl.gossip.round.statement_store import content_as
@@ -63,7 +63,7 @@ class Comparisons:
         rulings: has the results that are in doubt.
     """
 
-    def __init__(self, context: Context, holdings: Holdings, certificate: Certificate, rulings: Rulings) -> None:
+    def __init__(self, context: Context, holdings: ChunkStore, certificate: Certificate, rulings: Rulings) -> None:
         self.context = context
         self.holdings = holdings
         self.enrolled = certificate.enrolled

@@ -11,7 +11,7 @@ Once the results of a run are here, it has three steps:
 3. `_sign_checksums`: each survivor signs its checksums, in a statement called `Products`.
 
 A peer that is not in the sum signs nothing, and only computes the checksums of the results. The mathematics is in
-`p2pfl.gossip.round.audit`. Deadlines are counted in *stages*, the usual wait for an answer.
+`p2pfl.gossip.round.sum_check`. Deadlines are counted in *stages*, the usual wait for an answer.
 """
 
 import hashlib
@@ -21,14 +21,14 @@ from dataclasses import replace
 from p2pfl.core.machine import Compute, Effect
 from p2pfl.core.statements import DIGEST_BYTES, Content, Products, Result
 from p2pfl.crypto.masking.masked_vector import MaskedVector
-from p2pfl.gossip.round.audit import CHALLENGES, CHECKSUMS, Finding, challenge_key, verdict_of
 from p2pfl.gossip.round.checks.checksum_wait import are_silent_gone, is_waiting_useless
 from p2pfl.gossip.round.checks.checksum_work import checksum_work
 from p2pfl.gossip.round.chunks import Checksums
 from p2pfl.gossip.round.deadlines import VERDICT_STAGES, Wait
 from p2pfl.gossip.round.masking.session_secrets import Secrets
-from p2pfl.gossip.round.payloads.holdings import Holdings
+from p2pfl.gossip.round.payloads.holdings import ChunkStore
 from p2pfl.gossip.round.steps import Step
+from p2pfl.gossip.round.sum_check import CHALLENGES, CHECKSUMS, Finding, challenge_key, verdict_of
 
 FIRST_RUN, SECOND_RUN = 0, 1
 
@@ -49,7 +49,7 @@ class Exchange:
             same result; then the survivors' challenges decide which of them counts, so that all agree.
     """
 
-    def __init__(self, holdings: Holdings, secrets: Secrets | None) -> None:
+    def __init__(self, holdings: ChunkStore, secrets: Secrets | None) -> None:
         self.context = holdings.context
         self.holdings = holdings
         self.enrolled = holdings.enrolled
@@ -71,7 +71,7 @@ class Exchange:
         """
         self.chunks = chunks
         for wait, stages in ((Wait.CHECKSUMS, CHECKSUM_STAGES), (Wait.VERDICTS, VERDICT_STAGES)):
-            seconds = waited + stages * self.context.deadlines.stage
+            seconds = waited + stages * self.context.deadlines.step_timeout
             # While payloads still come in, the deadline is put off by at most the time for half a vector.
             self.context.set_for_transfer(wait, self.enrolled, seconds, vectors=0.5, run=self.run)
 

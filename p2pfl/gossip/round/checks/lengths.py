@@ -28,7 +28,7 @@ from p2pfl.core.machine import Effect, Vector
 from p2pfl.core.statements import Adopted, Mismatch, Projection
 from p2pfl.crypto.masking.masked_vector import MaskedVector
 from p2pfl.crypto.masking.projections import Words, add_up, length
-from p2pfl.gossip.round.check_verdicts import Verdict
+from p2pfl.gossip.round.check_verdicts import CheckResult
 from p2pfl.gossip.round.checks.measurement import Measurement, make_projector
 from p2pfl.gossip.round.context import Context
 from p2pfl.gossip.round.deadlines import Wait
@@ -36,7 +36,7 @@ from p2pfl.gossip.round.enrolled import Enrolled
 from p2pfl.gossip.round.gates import Certificate
 from p2pfl.gossip.round.longest_update import longest_projection
 from p2pfl.gossip.round.masking.session_secrets import Secrets
-from p2pfl.gossip.round.payloads.holdings import Holdings
+from p2pfl.gossip.round.payloads.holdings import ChunkStore
 from p2pfl.gossip.round.release import results_digest
 from p2pfl.gossip.round.secure_sum import MaskTerms
 
@@ -60,7 +60,7 @@ def are_measured(context: Context, enrolled: Enrolled, bases: Mapping[int, bytes
     return len(announced) == 1
 
 
-class Lengths:
+class NormCheck:
     """The stage of a masked round that checks the lengths. It runs beside the check that the results are right sums.
 
     `advance` is called after each event of the round, and does what has become possible. A member *measures*:
@@ -77,7 +77,12 @@ class Lengths:
     """
 
     def __init__(
-        self, context: Context, masks: MaskTerms, holdings: Holdings, certificate: Certificate, secrets: Secrets | None
+        self,
+        context: Context,
+        masks: MaskTerms,
+        holdings: ChunkStore,
+        certificate: Certificate,
+        secrets: Secrets | None,
     ) -> None:
         """Begin the stage, and hold the results back until it has ended.
 
@@ -243,7 +248,9 @@ class Lengths:
 
     def _set_deadline(self, stages: int) -> None:
         """Set this stage's deadline, unless it is set. It allows for computing, but no vector has to be transferred."""
-        self.context.set_for_transfer(Wait.LENGTHS, self.enrolled, stages * self.context.deadlines.stage, vectors=0.0)
+        self.context.set_for_transfer(
+            Wait.LENGTHS, self.enrolled, stages * self.context.deadlines.step_timeout, vectors=0.0
+        )
 
     def _rely_on_members(self, *, are_final: bool) -> list[Effect]:
         """Pass if more members than may collude have adopted the results that this peer has; fail at a deadline."""
@@ -267,7 +274,7 @@ class Lengths:
         self.is_open = False
         for chunk in self.holdings.chunks:
             if chunk not in adoptable:
-                self.holdings.results.verdicts[chunk] = Verdict.LOST
+                self.holdings.results.verdicts[chunk] = CheckResult.LOST
                 self.holdings.results.unchecked.pop(chunk, None)
         self.holdings.results.let_go()
 
@@ -277,5 +284,5 @@ class Lengths:
         self.holdings.results.are_held_back = False
         self.holdings.results.unchecked = {}
         self.holdings.results.arrived = {}
-        self.holdings.results.verdicts.update(dict.fromkeys(self.holdings.chunks, Verdict.LOST))
+        self.holdings.results.verdicts.update(dict.fromkeys(self.holdings.chunks, CheckResult.LOST))
         return []

@@ -2,7 +2,7 @@
 
 An *update* is a member's model less the *base*, the model from which all began the round. The *survivors* are the
 members in the sum, and a *result* is the sum of one chunk of their vectors. A peer projects its own update and each
-result. The work runs in the background (`projector.py`), and its answer comes back through `Lengths`.
+result. The work runs in the background (`projector.py`), and its answer comes back through `NormCheck`.
 
 The random numbers follow from the seeds of all survivors' self masks. Each seed was committed to before the uploads,
 and revealed after them, so nobody can fit an update to these numbers.
@@ -22,14 +22,14 @@ from p2pfl.crypto.masking.sum_header import WEIGHT_ONE
 from p2pfl.gossip.round.checks.projector import Projector
 from p2pfl.gossip.round.gates import Certificate
 from p2pfl.gossip.round.masking.session_secrets import Secrets
-from p2pfl.gossip.round.payloads.holdings import Holdings
+from p2pfl.gossip.round.payloads.holdings import ChunkStore
 from p2pfl.gossip.round.second_vote import unmasking_statements
 from p2pfl.gossip.round.secure_sum import MaskTerms
 from p2pfl.gossip.round.steps import Step
 
 
 def make_projector(
-    holdings: Holdings, certificate: Certificate, masks: MaskTerms, secrets: Secrets, base: Vector
+    holdings: ChunkStore, certificate: Certificate, masks: MaskTerms, secrets: Secrets, base: Vector
 ) -> Projector:
     """Derive the key of the random numbers from the survivors' seeds, and encode the base in words."""
     context = holdings.context
@@ -49,7 +49,7 @@ def make_projector(
 class Measurement:
     """The projections that one peer computes for the sum of so many `survivors`."""
 
-    def __init__(self, holdings: Holdings, projector: Projector, survivors: int) -> None:
+    def __init__(self, holdings: ChunkStore, projector: Projector, survivors: int) -> None:
         self.context = holdings.context
         self.holdings = holdings
         self._projector = projector

@@ -25,9 +25,8 @@ from typing import NamedTuple
 from p2pfl.core.machine import Effect
 from p2pfl.core.statements import Result, Statement
 from p2pfl.crypto.masking.masks import Mask
-from p2pfl.gossip.round.audit import CHALLENGES, CHECKSUMS, RECOUNTS
 from p2pfl.gossip.round.blame.conviction import witnesses_needed
-from p2pfl.gossip.round.check_verdicts import Verdict
+from p2pfl.gossip.round.check_verdicts import CheckResult
 from p2pfl.gossip.round.checks.comparisons import witnesses_against
 from p2pfl.gossip.round.checks.exchange import FIRST_RUN
 from p2pfl.gossip.round.checks.recounter import Recounter, confirmations_needed
@@ -35,7 +34,8 @@ from p2pfl.gossip.round.checks.rulings import Rulings
 from p2pfl.gossip.round.context import Context
 from p2pfl.gossip.round.deadlines import Wait
 from p2pfl.gossip.round.gates import Certificate
-from p2pfl.gossip.round.payloads.holdings import Holdings
+from p2pfl.gossip.round.payloads.holdings import ChunkStore
+from p2pfl.gossip.round.sum_check import CHALLENGES, CHECKSUMS, RECOUNTS
 
 COMPARE_STAGES = 4
 """The stages after which a recounter signs what it has found so far."""
@@ -63,7 +63,7 @@ class Recount:
             checksums or witnesses have disagreed with are also in its set `contradicted`.
     """
 
-    def __init__(self, context: Context, holdings: Holdings, certificate: Certificate, rulings: Rulings) -> None:
+    def __init__(self, context: Context, holdings: ChunkStore, certificate: Certificate, rulings: Rulings) -> None:
         self.context = context
         self.holdings = holdings
         self.enrolled = certificate.enrolled
@@ -94,7 +94,7 @@ class Recount:
 
     def _set_deadlines(self, run: int) -> None:
         context = self.context
-        stage = context.deadlines.stage
+        stage = context.deadlines.step_timeout
         context.set_for_transfer(Wait.RECOUNT, self.enrolled, COMPARE_STAGES * stage, EXTRA_VECTORS, run)
         others_lag = 0.0
         if context.terms.guards.keeps_step:  # `averaging.protection = 4`
@@ -112,7 +112,7 @@ class Recount:
         deadlines = context.deadlines
         if not self._rulings.contradicted:
             return []
-        if not context.traffic.may_answer((context.terms.me, "checksums"), deadlines.now, deadlines.stage):
+        if not context.traffic.may_answer((context.terms.me, "checksums"), deadlines.now, deadlines.step_timeout):
             return []
         return context.show((*CHALLENGES, *CHECKSUMS), self.enrolled.id, self.survivors)
 
@@ -151,7 +151,7 @@ class Recount:
         if len(answers.confirming) >= confirmations_needed(self.context):
             return self._adopt(chunk, run, answers.confirming)
         if chunk not in self._rulings.contradicted and self._rulings.passes_late(chunk):
-            self._rulings.close(chunk, Verdict.PASSED)
+            self._rulings.close(chunk, CheckResult.PASSED)
             return []
         is_over = self.context.deadlines.is_over(Wait.RECOUNTED, run)
         if is_over or self._can_nobody_compare(chunk, run, answers):
@@ -194,7 +194,7 @@ class Recount:
         # `contradicted` lists chunks, not results. After a replacement, the entry may be that of the earlier result.
         replaces_refuted_result = chunk in self.holdings.results.refuted
         overrules_checksums = chunk in self._rulings.contradicted and not replaces_refuted_result
-        self._rulings.close(chunk, Verdict.AGREED if overrules_checksums else Verdict.COMPARED)
+        self._rulings.close(chunk, CheckResult.AGREED if overrules_checksums else CheckResult.COMPARED)
         # Forward the confirmations, so that the others can adopt it too: a liar may have confirmed to this peer alone.
         signed = context.statements.signed(RECOUNTS[run], self.enrolled.id)
         return context.pass_on([signed[who] for who in sorted(confirming - {context.terms.me})], self.survivors)

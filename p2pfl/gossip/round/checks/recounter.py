@@ -12,14 +12,14 @@ from collections.abc import Callable, Iterable
 from p2pfl.core.machine import Effect
 from p2pfl.core.statements import DIGEST_BYTES, FalseSum, Result, Statement
 from p2pfl.crypto.masking.masks import Mask
-from p2pfl.gossip.round.audit import CHALLENGES, CHECKSUMS, RECOUNTS, has_digest_of
 from p2pfl.gossip.round.checks.comparisons import Comparisons, State, witnesses_against
 from p2pfl.gossip.round.checks.rulings import Rulings
 from p2pfl.gossip.round.context import Context
 from p2pfl.gossip.round.deadlines import Wait
 from p2pfl.gossip.round.gates import Certificate
-from p2pfl.gossip.round.payloads.holdings import Holdings
+from p2pfl.gossip.round.payloads.holdings import ChunkStore
 from p2pfl.gossip.round.statement_store import content_as
+from p2pfl.gossip.round.sum_check import CHALLENGES, CHECKSUMS, RECOUNTS, has_digest_of
 
 
 def confirmations_needed(context: Context) -> int:
@@ -30,7 +30,7 @@ def confirmations_needed(context: Context) -> int:
 class Recounter:
     """One peer's comparisons in a session. `rulings.doubts` has the results in doubt."""
 
-    def __init__(self, context: Context, holdings: Holdings, certificate: Certificate, rulings: Rulings) -> None:
+    def __init__(self, context: Context, holdings: ChunkStore, certificate: Certificate, rulings: Rulings) -> None:
         self.context = context
         self.holdings = holdings
         self.enrolled = certificate.enrolled

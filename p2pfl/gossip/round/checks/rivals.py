@@ -14,11 +14,11 @@ somebody lies. To *refute* a result is to reject it for good; `Rulings` then has
 
 from p2pfl.core.machine import Effect
 from p2pfl.core.statements import Challenge, Result, Statement
-from p2pfl.gossip.round.audit import CHALLENGES, has_digest_of
 from p2pfl.gossip.round.check_verdicts import Refuted
 from p2pfl.gossip.round.checks.exchange import FIRST_RUN, Exchange
 from p2pfl.gossip.round.checks.rulings import Rulings
 from p2pfl.gossip.round.statement_store import content_as
+from p2pfl.gossip.round.sum_check import CHALLENGES, has_digest_of
 
 
 class Rivals:
@@ -121,7 +121,7 @@ class Rivals:
                 continue
             unseen = self._results_missing_from(challenge)
             # `may_answer` lets a member get these at most once in a stage, the time for one step of the protocol.
-            if unseen and context.traffic.may_answer((who, "rivals"), deadlines.now, deadlines.stage):
+            if unseen and context.traffic.may_answer((who, "rivals"), deadlines.now, deadlines.step_timeout):
                 effects += context.pass_on(unseen, [who])
         return effects
 

@@ -22,12 +22,12 @@ A pending or doubted result has two parts: its signed statement, in `context.sta
 from typing import NamedTuple
 
 from p2pfl.core.statements import Result, Statement
-from p2pfl.gossip.round.audit import CHECKSUMS, Finding
-from p2pfl.gossip.round.check_verdicts import Refuted, Verdict
+from p2pfl.gossip.round.check_verdicts import CheckResult, Refuted
 from p2pfl.gossip.round.checks.exchange import SECOND_RUN, Exchange
 from p2pfl.gossip.round.chunks import Hashed
 from p2pfl.gossip.round.deadlines import Wait
 from p2pfl.gossip.round.statement_store import content_as
+from p2pfl.gossip.round.sum_check import CHECKSUMS, Finding
 
 
 class Doubt(NamedTuple):
@@ -80,7 +80,7 @@ class Rulings:
         signer, run = self.doubts[chunk]
         checksums = self.context.statements.of(CHECKSUMS[run], self.enrolled.id)
         finding = self._exchange.finding(chunk, signer, run, checksums)
-        return finding == Finding(Verdict.PASSED, is_consistent=True) and chunk in self.holdings.results.unchecked
+        return finding == Finding(CheckResult.PASSED, is_consistent=True) and chunk in self.holdings.results.unchecked
 
     def results_of(self, chunk: int) -> list[Statement]:
         """Return all signed results of a chunk: the one in use, the other signer's spare one, and refuted ones."""
@@ -95,13 +95,13 @@ class Rulings:
 
     # Decisions
 
-    def close(self, chunk: int, verdict: Verdict) -> None:
+    def close(self, chunk: int, verdict: CheckResult) -> None:
         """Record the verdict on a chunk, and end its check."""
         results = self.holdings.results
         doubt = self.doubts.pop(chunk, None)
         # A lost chunk stays lost, unless `settle` adopts it. Passing the checksums is not enough: `lengths.py` marks
         # even a correct sum as lost if an update in it exceeds the allowed norm.
-        if results.is_lost(chunk) and verdict is not Verdict.SETTLED:
+        if results.is_lost(chunk) and verdict is not CheckResult.SETTLED:
             return
         if doubt is not None and chunk in self.contradicted:  # Somebody lied, so the round's record notes a refutation.
             result = self.context.statements.of(Result, self.enrolled.id).get(chunk)
@@ -128,7 +128,7 @@ class Rulings:
         is_signer_suspect = chunk in self.contradicted or chunk in self.withheld
         was_refuted_before = chunk in self.holdings.results.refuted  # A chunk is summed anew only once.
         if not is_signer_suspect or was_refuted_before:
-            self.close(chunk, Verdict.LOST)
+            self.close(chunk, CheckResult.LOST)
             return
         signer = self._exchange.signer(chunk)
         self._drop_result(chunk, signer, is_unchecked=chunk not in self.contradicted)
@@ -139,7 +139,7 @@ class Rulings:
         signer = self._exchange.signer(chunk)
         self._drop_result(chunk, signer, is_unchecked=is_unchecked)
         if self._exchange.run == SECOND_RUN:  # No run is left to check a replacement.
-            self.close(chunk, Verdict.LOST)
+            self.close(chunk, CheckResult.LOST)
         else:
             self._await_replacement(chunk, signer)
 
@@ -178,7 +178,7 @@ class Rulings:
         # A deputy always steps in. The aggregator replaces its deputy's result only if the charter has recounts.
         can_be_replaced = signer == aggregator or (context.is_recounted and aggregator in context.linked)
         if not can_be_replaced or aggregator == deputy:
-            self.close(chunk, Verdict.LOST)
+            self.close(chunk, CheckResult.LOST)
             return
         context.deadlines.restart(Wait.DEPUTY)
         self._await_results_anew()
@@ -199,7 +199,7 @@ class Rulings:
         if stored is None or stored.digest != digest:
             self._switch_result(chunk, digest)
         has_payload = chunk in results.unchecked
-        self.close(chunk, Verdict.SETTLED)
+        self.close(chunk, CheckResult.SETTLED)
         # Extend the deadlines only if the payload must be fetched. A needless wait would make this peer miss a round.
         if not has_payload:
             self._await_results_anew()

@@ -26,14 +26,14 @@ from p2pfl.core.wire import Part, Want
 from p2pfl.crypto.masking.layout import Layout
 from p2pfl.crypto.masking.masks import Mask
 from p2pfl.gossip.round.blame.conviction import witnesses_needed
-from p2pfl.gossip.round.check_verdicts import Verdict
+from p2pfl.gossip.round.check_verdicts import CheckResult
 from p2pfl.gossip.round.checks.exchange import FIRST_RUN
 from p2pfl.gossip.round.checks.rulings import Rulings
 from p2pfl.gossip.round.chunks import Hashed
 from p2pfl.gossip.round.context import Context
 from p2pfl.gossip.round.deadlines import VERDICT_STAGES, Wait
 from p2pfl.gossip.round.gates import Certificate
-from p2pfl.gossip.round.payloads.holdings import Holdings
+from p2pfl.gossip.round.payloads.holdings import ChunkStore
 from p2pfl.gossip.round.release import adopters, results_digest
 from p2pfl.gossip.round.secure_sum import MaskTerms, is_sum
 from p2pfl.gossip.round.steps import recount_key
@@ -63,7 +63,7 @@ class StarRecount:
             checksums or a witness have disagreed with the result, which means that somebody has lied.
     """
 
-    def __init__(self, context: Context, holdings: Holdings, certificate: Certificate, rulings: Rulings) -> None:
+    def __init__(self, context: Context, holdings: ChunkStore, certificate: Certificate, rulings: Rulings) -> None:
         self.context = context
         self.holdings = holdings
         self.certificate = certificate
@@ -181,7 +181,7 @@ class StarRecount:
         """Send the center all signed checksums, once a stage. A lying leaf may have given it different ones."""
         context = self.context
         deadlines = self.context.deadlines
-        if not context.traffic.may_answer((self._center, "checksums"), deadlines.now, deadlines.stage):
+        if not context.traffic.may_answer((self._center, "checksums"), deadlines.now, deadlines.step_timeout):
             return []
         return context.show((Challenge, Products), self.enrolled.id, [self._center])
 
@@ -208,7 +208,7 @@ class StarRecount:
             return
         if CHUNK not in rulings.contradicted and rulings.passes_late(CHUNK):
             # This must suffice: a center that got all checksums in time has ended its check, and shows no uploads.
-            rulings.close(CHUNK, Verdict.PASSED)
+            rulings.close(CHUNK, CheckResult.PASSED)
             return
         is_waiting = self._awaits_leaves(agreeing) if self._is_center else self._awaits_center()
         if not is_waiting:
@@ -221,7 +221,7 @@ class StarRecount:
         if self._is_center and self._awaits_leaves(agreeing):
             return
         overrules_checksums = CHUNK in self._rulings.contradicted
-        self._rulings.close(CHUNK, Verdict.AGREED if overrules_checksums else Verdict.COMPARED)
+        self._rulings.close(CHUNK, CheckResult.AGREED if overrules_checksums else CheckResult.COMPARED)
 
     def _witnesses(self) -> list[Statement]:
         """Return the statements of the leaves that have found the result false."""
@@ -257,7 +257,7 @@ class StarRecount:
         # Only the center sees that a leaf is gone. The other leaves wait `VERDICT_STAGES` for that leaf's checksums
         # before they begin their recount.
         stages = VERDICT_STAGES + RECOUNT_STAGES
-        deadlines.set(Wait.RECOUNTED, stages * deadlines.stage + usual_seconds(shown_bytes))
+        deadlines.set(Wait.RECOUNTED, stages * deadlines.step_timeout + usual_seconds(shown_bytes))
         # A leaf is undecided until it has signed which result it adopts.
         undecided = set(self._others) - context.statements.of(Adopted, self.enrolled.id).keys()
         if deadlines.is_due(Wait.RECOUNTED) or context.are_gone(undecided - agreeing, Wait.RECOUNTERS_GONE):
@@ -270,6 +270,6 @@ class StarRecount:
         """Return whether this peer, a leaf, still waits for the center's uploads or the other leaves' signatures."""
         context = self.context
         deadlines = self.context.deadlines
-        seconds = RECOUNT_STAGES * deadlines.stage
+        seconds = RECOUNT_STAGES * deadlines.step_timeout
         context.set_for_transfer(Wait.RECOUNTED, self.enrolled, seconds, vectors=len(self._others))
         return not deadlines.is_over(Wait.RECOUNTED) and not context.are_gone([self._center], Wait.RECOUNTERS_GONE)

@@ -13,7 +13,7 @@ from p2pfl.core.wire import Part, Want
 from p2pfl.gossip.round.chunks import Hashed
 from p2pfl.gossip.round.deadlines import Wait
 from p2pfl.gossip.round.forwarding.waits import await_askers, usual_wait
-from p2pfl.gossip.round.payloads.holdings import Holdings
+from p2pfl.gossip.round.payloads.holdings import ChunkStore
 
 _Upload = tuple[int, int]
 """The number of a chunk, and its uploader."""
@@ -26,7 +26,7 @@ class Asking:
         hashing: the copies that have come and are being hashed, each as (third member, chunk, uploader).
     """
 
-    def __init__(self, holdings: Holdings) -> None:
+    def __init__(self, holdings: ChunkStore) -> None:
         self.context = holdings.context
         self.holdings = holdings
         self.enrolled = holdings.enrolled

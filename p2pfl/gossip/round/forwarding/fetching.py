@@ -19,7 +19,7 @@ from p2pfl.gossip.round.chunks import Hashed
 from p2pfl.gossip.round.context import Context
 from p2pfl.gossip.round.deadlines import Wait
 from p2pfl.gossip.round.forwarding.waits import await_askers, usual_wait
-from p2pfl.gossip.round.payloads.holdings import MAX_COPIES, Holdings
+from p2pfl.gossip.round.payloads.holdings import MAX_COPIES, ChunkStore
 from p2pfl.gossip.round.traffic import ANSWER_PAUSE, MIN_RATE, usual_seconds
 
 
@@ -46,7 +46,7 @@ class Fetching:
         hashing: chunk and uploader of the uploads that have come, and are being hashed.
     """
 
-    def __init__(self, holdings: Holdings) -> None:
+    def __init__(self, holdings: ChunkStore) -> None:
         self.context = holdings.context
         self.holdings = holdings
         self.enrolled = holdings.enrolled
@@ -136,7 +136,7 @@ class Fetching:
             return not self.holdings.uploads.has_signed(uploader) and deadlines.is_over(Wait.COLLECT)
         if uploader in context.traffic.coming:  # It is sending a payload. Allow for that one, and then this chunk.
             two_transfers = 2 * self.enrolled.format.size(chunk) / MIN_RATE
-            return deadlines.now >= asked_at + deadlines.stage + two_transfers
+            return deadlines.now >= asked_at + deadlines.step_timeout + two_transfers
         return deadlines.now >= asked_at + usual_wait(self.holdings, chunk)
 
     # The uploader's answer

@@ -1,6 +1,6 @@
 """The store for the large payloads of one session at one peer, and the rules for which uploads that peer still needs.
 
-A *session* sums the vectors of a group's members, who are named by their index. Its stages share one `Holdings`:
+A *session* sums the vectors of a group's members, who are named by their index. Its stages share one `ChunkStore`:
 
 1. Each member cuts its vector into chunks, and *uploads* each to that chunk's *aggregator* (`uploads.py`). Each chunk
    also has a *deputy*, who sums it if the aggregator fails. These two are its *holders*.
@@ -67,7 +67,7 @@ class Recounts:
     shown: dict[int, Hashed] = field(default_factory=dict, repr=False)
 
 
-class Holdings:
+class ChunkStore:
     """What a peer holds of one session's payloads. The stages put in what they make, and take out what they need.
 
     Attributes:

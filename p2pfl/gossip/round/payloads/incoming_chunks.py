@@ -2,7 +2,7 @@
 
 A member first announces a payload by a small `Chunk` message. `SessionStages` asks `refusal` whether to read the bytes,
 and passes them to `receive` once they are here. Hashing runs in the background, and then the payload is stored in
-`Holdings`. `Chunk.part` says what the payload is:
+`ChunkStore`. `Chunk.part` says what the payload is:
 
     UPLOAD      one chunk of the sender's vector, for this peer to sum
     RESULT      the sum of one chunk over all members
@@ -23,13 +23,13 @@ from p2pfl.core.machine import Block, Compute, Effect, Payload
 from p2pfl.core.statements import Commitments, Result
 from p2pfl.core.wire import Chunk, Part
 from p2pfl.gossip.round.chunks import Hashed, digest, sane_digest
-from p2pfl.gossip.round.payloads.holdings import MAX_COPIES, STAR_CHUNK, Holdings
+from p2pfl.gossip.round.payloads.holdings import MAX_COPIES, STAR_CHUNK, ChunkStore
 from p2pfl.gossip.round.steps import Step
 
 _FLOAT32_BYTES = 4
 
 
-def refusal(holdings: Holdings, sender: int, chunk: Chunk) -> str | None:
+def refusal(holdings: ChunkStore, sender: int, chunk: Chunk) -> str | None:
     """Return why a payload that a member offers is refused; None to accept it.
 
     Raises:
@@ -55,7 +55,7 @@ def refusal(holdings: Holdings, sender: int, chunk: Chunk) -> str | None:
     return _upload_refusal(holdings, sender, number)
 
 
-def _summands_refusal(holdings: Holdings, sender: int, chunk: Chunk) -> str | None:
+def _summands_refusal(holdings: ChunkStore, sender: int, chunk: Chunk) -> str | None:
     """Accept only summands that were asked for: one upload from a star's center, else one for each survivor."""
     is_from_center = holdings.context.are_uploads_shown
     upload_count = 1 if is_from_center or holdings.certificate is None else len(holdings.survivors)
@@ -64,7 +64,7 @@ def _summands_refusal(holdings: Holdings, sender: int, chunk: Chunk) -> str | No
     return None if is_answer else "this peer did not ask for it"
 
 
-def _result_refusal(holdings: Holdings, sender: int, number: int) -> str | None:
+def _result_refusal(holdings: ChunkStore, sender: int, number: int) -> str | None:
     if holdings.results.is_coming(number) or holdings.results.has(number):
         return "it has already arrived"
     if holdings.results.copies[number, sender] >= MAX_COPIES:
@@ -74,7 +74,7 @@ def _result_refusal(holdings: Holdings, sender: int, number: int) -> str | None:
     return None if is_signed or sender in holdings.enrolled.holders(number) else "its result is not signed yet"
 
 
-def _upload_refusal(holdings: Holdings, sender: int, number: int) -> str | None:
+def _upload_refusal(holdings: ChunkStore, sender: int, number: int) -> str | None:
     if sender not in holdings.enrolled.members:
         raise Malformed("uploaded to a session of which it is not a member")
     if not holdings.is_member:
@@ -89,7 +89,7 @@ def _upload_refusal(holdings: Holdings, sender: int, number: int) -> str | None:
     return None if holdings.is_for_me(number, sender) else "it is for another aggregator"
 
 
-def receive(holdings: Holdings, sender: int, chunk: Chunk, payload: Block) -> list[Effect]:
+def receive(holdings: ChunkStore, sender: int, chunk: Chunk, payload: Block) -> list[Effect]:
     """Note that an accepted payload has arrived, and return the background work that hashes it."""
     context = holdings.context
     number = chunk.chunk
@@ -109,12 +109,12 @@ def receive(holdings: Holdings, sender: int, chunk: Chunk, payload: Block) -> li
     return [Compute(key, lambda: (data, holdings.uploads.commitment_to(data)), data.nbytes)]
 
 
-def _hash_upload_from_center(holdings: Holdings, uploader_index: int, data: Payload) -> list[Effect]:
+def _hash_upload_from_center(holdings: ChunkStore, uploader_index: int, data: Payload) -> list[Effect]:
     key = holdings.context.key(Step.SHOWN, STAR_CHUNK, holdings.enrolled.members[uploader_index])
     return [Compute(key, lambda: (data, digest(data)), data.nbytes)]
 
 
-def _hash_summands(holdings: Holdings, sender: int, number: int, data: Payload) -> list[Effect]:
+def _hash_summands(holdings: ChunkStore, sender: int, number: int, data: Payload) -> list[Effect]:
     """Return the work that hashes each of the unmasked uploads in `data`. One with impossible values gets None."""
     context = holdings.context
     values = holdings.enrolled.format.size(number) // _FLOAT32_BYTES
@@ -124,7 +124,7 @@ def _hash_summands(holdings: Holdings, sender: int, number: int, data: Payload) 
     return [Compute(key, lambda: tuple((each, sane_digest(each, min_weight)) for each in uploads), data.nbytes)]
 
 
-def take_result(holdings: Holdings, chunk: int, payload: Payload, commitment: bytes) -> None:
+def take_result(holdings: ChunkStore, chunk: int, payload: Payload, commitment: bytes) -> None:
     """Keep a result that has been hashed."""
     holdings.results.hashing.discard(chunk)
     # If both holders have signed a result, use the signature that belongs to this payload.
@@ -132,10 +132,10 @@ def take_result(holdings: Holdings, chunk: int, payload: Payload, commitment: by
     holdings.results.arrived[chunk] = Hashed(payload, commitment)
 
 
-def take_summands(holdings: Holdings, chunk: int, summands: Sequence[tuple[Payload, bytes | None]]) -> None:
+def take_summands(holdings: ChunkStore, chunk: int, summands: Sequence[tuple[Payload, bytes | None]]) -> None:
     """Keep the summands that have been hashed, as far as they match the hashes that their uploaders have signed.
 
-    `summands` has an upload with its hash for each member in the sum, in the order of `Holdings.survivors`.
+    `summands` has an upload with its hash for each member in the sum, in the order of `ChunkStore.survivors`.
     """
     if chunk not in holdings.recounts.chunks:
         return

@@ -7,20 +7,20 @@ statements, and may have the other one as a spare.
 A result also names its *summands*, by a hash over what the *survivors*, whose vectors are in the sum, have signed of
 their uploads. So members notice if an uploader has signed different things for different members.
 
-The stages of a round reach this as `Holdings.choice`. Members are named by their index in the roster.
+The stages of a round reach this as `ChunkStore.choice`. Members are named by their index in the roster.
 """
 
 import hashlib
 
 from p2pfl.core.canonical import Value, canonical
 from p2pfl.core.statements import Challenge, Commitments, Headers, Result, Statement
-from p2pfl.gossip.round.audit import has_digest_of
 from p2pfl.gossip.round.context import Context
 from p2pfl.gossip.round.deadlines import Wait
 from p2pfl.gossip.round.enrolled import Enrolled
 from p2pfl.gossip.round.gates import Certificate
 from p2pfl.gossip.round.payloads.results import Results
 from p2pfl.gossip.round.statement_store import content_as
+from p2pfl.gossip.round.sum_check import has_digest_of
 
 _NO_SUMMANDS = b""
 """What a result has in place of that hash, in sessions whose results do not name their summands."""

@@ -9,14 +9,14 @@ the payload to all. A payload then moves through these places, in this order:
     decoding    it is being turned into a part of the average, in the background
     decoded     it is part of the average, and is kept for members that ask for it
 
-The stages of a round move it on. They reach this store as `Holdings.results`. All keys are numbers of chunks.
+The stages of a round move it on. They reach this store as `ChunkStore.results`. All keys are numbers of chunks.
 """
 
 from collections import Counter
 
 from p2pfl.core.machine import Payload
 from p2pfl.core.statements import DIGEST_BYTES, Result
-from p2pfl.gossip.round.check_verdicts import Refuted, Verdict
+from p2pfl.gossip.round.check_verdicts import CheckResult, Refuted
 from p2pfl.gossip.round.chunks import Hashed
 from p2pfl.gossip.round.context import Context
 from p2pfl.gossip.round.enrolled import Enrolled
@@ -43,7 +43,7 @@ class Results:
         self.decoded: dict[int, Payload] = {}
 
         self.copies = Counter[tuple[int, int]]()
-        self.verdicts: dict[int, Verdict] = {}
+        self.verdicts: dict[int, CheckResult] = {}
         self.refuted: dict[int, Refuted] = {}
         self.are_held_back = False
 
@@ -61,7 +61,7 @@ class Results:
 
     def is_lost(self, chunk: int) -> bool:
         """Return whether no result of a chunk counts any more, no matter who signs it."""
-        return self.verdicts.get(chunk) is Verdict.LOST
+        return self.verdicts.get(chunk) is CheckResult.LOST
 
     def digests(self) -> tuple[bytes, ...]:
         """Return the signed hash of each chunk's result; zeros where there is none."""

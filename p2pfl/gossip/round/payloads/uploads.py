@@ -4,7 +4,7 @@ Each member cuts its vector into chunks, and *uploads* each to the member that s
 chunk, its *commitment*. The two travel apart, and either may arrive first. An upload is *whole* once it is here and
 matches its commitment. Only whole uploads are summed.
 
-The stages of a round reach this store as `Holdings.uploads`. Members are named by their index in the roster.
+The stages of a round reach this store as `ChunkStore.uploads`. Members are named by their index in the roster.
 """
 
 from collections.abc import Sequence

@@ -16,11 +16,11 @@ from p2pfl.gossip.round.anonymity_sets import AnonymitySets
 from p2pfl.gossip.round.context import Context
 from p2pfl.gossip.round.deadlines import Wait
 from p2pfl.gossip.round.enrolled import Enrolled
-from p2pfl.gossip.round.payloads.holdings import Holdings
+from p2pfl.gossip.round.payloads.holdings import ChunkStore
 from p2pfl.gossip.round.traffic import forwarding_seconds
 
 
-def acknowledge(holdings: Holdings, anonymity_sets: AnonymitySets) -> list[Effect]:
+def acknowledge(holdings: ChunkStore, anonymity_sets: AnonymitySets) -> list[Effect]:
     """Close the uploads and acknowledge them, once all chunks have arrived or their deadline has passed.
 
     Args:
@@ -51,7 +51,7 @@ def acknowledge(holdings: Holdings, anonymity_sets: AnonymitySets) -> list[Effec
     ]
 
 
-def _without_suspended(holdings: Holdings, anonymity_sets: AnonymitySets, uploaders: set[int]) -> set[int]:
+def _without_suspended(holdings: ChunkStore, anonymity_sets: AnonymitySets, uploaders: set[int]) -> set[int]:
     """Leave out the members that made earlier sums lose a chunk, as long as enough members remain for a sum."""
     for who in holdings.context.suspended.for_losses:
         would_survive = anonymity_sets.hidden(uploaders - {who})
@@ -60,7 +60,7 @@ def _without_suspended(holdings: Holdings, anonymity_sets: AnonymitySets, upload
     return uploaders
 
 
-def _set_deadlines(holdings: Holdings) -> None:
+def _set_deadlines(holdings: ChunkStore) -> None:
     """Set when to propose survivors without further acknowledgements, and until when the vote may last.
 
     Both deadlines leave even the slowest member time to acknowledge, since its vote may be needed.

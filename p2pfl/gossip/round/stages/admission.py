@@ -10,11 +10,11 @@ second time, it is admitted.
 
 from p2pfl.core.machine import Payload
 from p2pfl.core.statements import Result
-from p2pfl.gossip.round.check_verdicts import Verdict
-from p2pfl.gossip.round.payloads.holdings import Holdings
+from p2pfl.gossip.round.check_verdicts import CheckResult
+from p2pfl.gossip.round.payloads.holdings import ChunkStore
 
 
-def admit(holdings: Holdings, chunk: int, signed: Result) -> Payload | None:
+def admit(holdings: ChunkStore, chunk: int, signed: Result) -> Payload | None:
     """Take a chunk's result out of `arrived`, and return it if it may be decoded now; else None."""
     results = holdings.results
     if chunk not in results.arrived or chunk in results.decoding or chunk in results.decoded:
@@ -27,7 +27,7 @@ def admit(holdings: Holdings, chunk: int, signed: Result) -> Payload | None:
     if not holdings.context.is_checked or is_checked_by_others:
         return payload
     if _is_confirmed_by_deputy(holdings, chunk, digest):
-        results.verdicts.setdefault(chunk, Verdict.AGREED)
+        results.verdicts.setdefault(chunk, CheckResult.AGREED)
     # Results that have passed are still held back while members prove that their updates are not too long.
     if chunk in results.verdicts and not results.are_held_back:
         return payload
@@ -36,7 +36,7 @@ def admit(holdings: Holdings, chunk: int, signed: Result) -> Payload | None:
     return None
 
 
-def _is_confirmed_by_deputy(holdings: Holdings, chunk: int, digest: bytes) -> bool:
+def _is_confirmed_by_deputy(holdings: ChunkStore, chunk: int, digest: bytes) -> bool:
     """Return whether the aggregator's result failed the check, and the deputy has now computed the very same one.
 
     Two members then agree on the sum. So it is right, and the check failed because somebody sent a false checksum.
@@ -48,7 +48,7 @@ def _is_confirmed_by_deputy(holdings: Holdings, chunk: int, digest: bytes) -> bo
     return refuted.signer == aggregator and refuted.digest == digest
 
 
-def reject(holdings: Holdings, chunk: int) -> None:
+def reject(holdings: ChunkStore, chunk: int) -> None:
     """Drop an admitted result that could not be decoded, and accept no further result of its signer, for any chunk."""
     # `holdings.choice.rejected` has the pairs (chunk, signer) whose results are no longer accepted.
     context = holdings.context

@@ -1,7 +1,7 @@
 """The stage of a round in which a group decides, without a coordinator, whose vectors go into the sum.
 
 These members are the *survivors*. Before this stage, each member has cut its vector into chunks, and has uploaded each
-chunk to the member that sums it, its *aggregator*. `Session` calls the public methods of `Agree` again and again. Each
+chunk to the member that sums it, its *aggregator*. `AggregationRound` calls the public methods of `Agree` again and again. Each
 does its step once it is possible, and otherwise returns no effects:
 
 1. `acknowledge`: each aggregator signs the list of members whose chunks it has received (`acknowledge.py`).
@@ -27,8 +27,8 @@ from p2pfl.core.upload_log import Voted
 from p2pfl.gossip.round.anonymity_sets import AnonymitySets
 from p2pfl.gossip.round.context import Context
 from p2pfl.gossip.round.deadlines import Wait
-from p2pfl.gossip.round.gates import Began
-from p2pfl.gossip.round.payloads.holdings import Holdings
+from p2pfl.gossip.round.gates import ReadyCertificate
+from p2pfl.gossip.round.payloads.holdings import ChunkStore
 from p2pfl.gossip.round.rules import threshold
 from p2pfl.gossip.round.stages.acknowledge import acknowledge, voting_stages
 from p2pfl.gossip.round.stages.proposals import Acknowledgements, Proposals, Survivors, preferred
@@ -46,7 +46,7 @@ class Agree:
         voted: the survivors that this peer votes for; None before. It votes once.
     """
 
-    def __init__(self, context: Context, holdings: Holdings, began: Began) -> None:
+    def __init__(self, context: Context, holdings: ChunkStore, began: ReadyCertificate) -> None:
         self.context = context
         self.holdings = holdings
         self.enrolled = began.enrolled
@@ -109,7 +109,7 @@ class Agree:
         # Each leader before this peer gets a stage. If anybody is missing, all wait one more, in case it still comes.
         is_nobody_missing = len(lists) == len(aggregators) and all(map(context.is_here, members))
         stages = leaders_before if is_nobody_missing else leaders_before + 1
-        has_waited = deadlines.lasts(Wait.PROPOSE, holds=is_ready, seconds=stages * deadlines.stage)
+        has_waited = deadlines.lasts(Wait.PROPOSE, holds=is_ready, seconds=stages * deadlines.step_timeout)
         return has_waited or (are_enough and deadlines.is_due(Wait.PROPOSE_ANYWAY))
 
     def _must_object(self, lists: Acknowledgements) -> bool:
@@ -162,7 +162,7 @@ class Agree:
         # With the defense `awaits_slow`, the two stages therefore begin only when that leader is free to propose.
         is_leader_free = not is_list_missing or deadlines.is_due(Wait.PROPOSE_ANYWAY)
         is_clock_running = is_leader_free or not self.context.terms.guards.awaits_slow
-        return deadlines.lasts(Wait.LARGER, holds=is_clock_running, seconds=2 * deadlines.stage)
+        return deadlines.lasts(Wait.LARGER, holds=is_clock_running, seconds=2 * deadlines.step_timeout)
 
     def sign_vote(self) -> list[Effect]:
         """Sign the vote, now that it is on the disk."""
@@ -188,5 +188,5 @@ class Agree:
         # Those who have voted, and those whose votes can still reach this peer.
         voters = context.reached.union(context.statements.signed(Vote, self.enrolled.id))
         are_few = self.holdings.is_closed and len(voters.intersection(members)) < threshold(len(members))
-        seconds = voting_stages(self.enrolled) * context.deadlines.stage
+        seconds = voting_stages(self.enrolled) * context.deadlines.step_timeout
         return context.deadlines.lasts(Wait.VOTERS, holds=are_few, seconds=seconds)

@@ -64,7 +64,7 @@ class CommonBase:
             self._base = common_base
             self._phase = _Phase.FOUND
 
-        deadlines.set(Wait.ADOPTED, RELEASE_STAGES * deadlines.stage)  # Only the first call sets a deadline.
+        deadlines.set(Wait.ADOPTED, RELEASE_STAGES * deadlines.step_timeout)  # Only the first call sets a deadline.
         if deadlines.is_due(Wait.ADOPTED) and not self.is_released:
             self._base = _NO_BASE
             self._phase = _Phase.GIVEN_UP
@@ -73,7 +73,7 @@ class CommonBase:
 
         # Wait up to a stage for the remaining adverts, so that the record of the round names those members, too.
         if not expected <= bases.keys():
-            deadlines.set(Wait.BASES, deadlines.stage)
+            deadlines.set(Wait.BASES, deadlines.step_timeout)
             if not deadlines.is_due(Wait.BASES):
                 return []
         if self._phase is _Phase.SIGNED or not self._may_sign():

@@ -24,7 +24,7 @@ from p2pfl.gossip.round.context import Context
 from p2pfl.gossip.round.deadlines import Wait
 from p2pfl.gossip.round.forwarding.asking import Asking
 from p2pfl.gossip.round.forwarding.fetching import Fetching
-from p2pfl.gossip.round.payloads.holdings import Holdings
+from p2pfl.gossip.round.payloads.holdings import ChunkStore
 from p2pfl.gossip.round.steps import Step
 from p2pfl.gossip.round.traffic import forwarding_seconds
 
@@ -32,7 +32,7 @@ from p2pfl.gossip.round.traffic import forwarding_seconds
 class Forward:
     """Runs beside the stages of a session that has begun. It sends nothing while all uploads come."""
 
-    def __init__(self, context: Context, holdings: Holdings) -> None:
+    def __init__(self, context: Context, holdings: ChunkStore) -> None:
         self.context = context
         self.holdings = holdings
         self.enrolled = holdings.enrolled
@@ -49,7 +49,7 @@ class Forward:
         deadlines = self.context.deadlines
         # Each member waits for uploads as long as training and transfers take, and then for two of its own stages.
         upload_stages = 2
-        training_and_transfers = deadlines.latest(Wait.COLLECT) - upload_stages * deadlines.stage
+        training_and_transfers = deadlines.latest(Wait.COLLECT) - upload_stages * deadlines.step_timeout
         # A third member then needs one stage to fetch the upload, and asking it and getting its answer take another.
         forwarding_stages = 2
         seconds = training_and_transfers + (upload_stages + forwarding_stages) * deadlines.longest_stage

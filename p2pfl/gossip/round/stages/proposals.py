@@ -14,7 +14,7 @@ from functools import partial
 
 from p2pfl.core.statements import Proposal
 from p2pfl.gossip.round.anonymity_sets import AnonymitySets
-from p2pfl.gossip.round.payloads.holdings import Holdings
+from p2pfl.gossip.round.payloads.holdings import ChunkStore
 from p2pfl.gossip.round.rules import threshold
 from p2pfl.gossip.round.survivors import acknowledged, largest, shared
 
@@ -31,7 +31,7 @@ class Proposals:
         anonymity_sets: among which other members each one's update would be hidden in the sum.
     """
 
-    def __init__(self, holdings: Holdings, anonymity_sets: AnonymitySets) -> None:
+    def __init__(self, holdings: ChunkStore, anonymity_sets: AnonymitySets) -> None:
         self.context = holdings.context
         self.holdings = holdings
         self.enrolled = holdings.enrolled

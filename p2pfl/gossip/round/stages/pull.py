@@ -11,7 +11,7 @@ the statements that the peer lacks, no matter who signed them. So a statement ge
 sum is the chunk's *result*. A peer asks for one upload or result with a `Want`, and only if it is not under way. The
 statement `Result` announces a result, and its bit in a `Have` is the number of the chunk.
 
-Members are named by their index in the roster. `Holdings` are the payloads that this peer has, and `traffic.coming`
+Members are named by their index in the roster. `ChunkStore` are the payloads that this peer has, and `traffic.coming`
 has, by sender, the payload that is being received.
 """
 
@@ -23,7 +23,7 @@ from p2pfl.core.statements import Advert, Commitments, Content, Deal, Enrollment
 from p2pfl.core.wire import Have, Part, Want
 from p2pfl.gossip.round.context import Context
 from p2pfl.gossip.round.deadlines import Wait
-from p2pfl.gossip.round.payloads.holdings import Holdings
+from p2pfl.gossip.round.payloads.holdings import ChunkStore
 from p2pfl.gossip.round.traffic import ANSWER_PAUSE, usual_seconds
 
 _KINDS_BEFORE_SESSION = (Advert, Enrollment)
@@ -51,7 +51,7 @@ class Pull:
         """How many adverts and enrollments of the first attempt were here at `_news_at`."""
         self._news_at = context.deadlines.now
 
-    def advance(self, attempt: int, session: bytes, holdings: Holdings | None, *, began: bool) -> list[Effect]:
+    def advance(self, attempt: int, session: bytes, holdings: ChunkStore | None, *, began: bool) -> list[Effect]:
         """Tell the group what this peer holds, and ask for chunks that are missing, if it is time to.
 
         Args:
@@ -91,15 +91,15 @@ class Pull:
             if deadlines.left(Wait.REPEAT) > usual:  # A session may begin, with an advert that is missing here.
                 deadlines.restart(Wait.REPEAT, usual)
         lacks_adverts = len(context.statements.signed(Advert, 0)) < len(context.terms.group)
-        is_quiet = lacks_adverts and deadlines.now >= self._news_at + 2 * deadlines.stage
+        is_quiet = lacks_adverts and deadlines.now >= self._news_at + 2 * deadlines.step_timeout
         return max(usual, QUIET_INTERVAL) if is_quiet else usual
 
-    def _have(self, attempt: int, session: bytes, holdings: Holdings | None) -> Have:
+    def _have(self, attempt: int, session: bytes, holdings: ChunkStore | None) -> Have:
         terms = self.context.terms
         held = tuple(self._held_bits(kind, attempt, session, holdings) for kind in terms.kinds)
         return Have(terms.charter, terms.round, attempt, session, held)
 
-    def _held_bits(self, kind: type[Content], attempt: int, session: bytes, holdings: Holdings | None) -> int:
+    def _held_bits(self, kind: type[Content], attempt: int, session: bytes, holdings: ChunkStore | None) -> int:
         """Return the bit mask of the statements of one kind that this peer has."""
         signed = self.context.statements.signed(kind, attempt if kind in _KINDS_BEFORE_SESSION else session)
         if kind is Result and holdings is not None and self.context.is_recounted:
@@ -113,7 +113,7 @@ class Pull:
         """Return the bit of a statement, given the key under which it is stored: its chunk or its signer."""
         return key if kind is Result else self.context.terms.group.index(key)
 
-    def _missing_results(self, holdings: Holdings) -> Iterable[_Request]:
+    def _missing_results(self, holdings: ChunkStore) -> Iterable[_Request]:
         """Yield a request for each result that is announced, but neither here nor under way."""
         context = self.context
         results = context.statements.signed(Result, holdings.enrolled.id)
@@ -126,7 +126,7 @@ class Pull:
                 if member is not None:
                     yield _Request(member, Part.RESULT, chunk)
 
-    def _whom_to_ask(self, holdings: Holdings, chunk: int, signer: int) -> int | None:
+    def _whom_to_ask(self, holdings: ChunkStore, chunk: int, signer: int) -> int | None:
         """Return whom to ask for a result; None for nobody at the moment.
 
         At first that is its signer. If the result takes longer than usual, all members that may have it take turns.
@@ -148,7 +148,7 @@ class Pull:
     def _can_ask(self, member: int) -> bool:
         return member != self.context.terms.me and member in self.context.linked
 
-    def _missing_uploads(self, holdings: Holdings) -> Iterable[_Request]:
+    def _missing_uploads(self, holdings: ChunkStore) -> Iterable[_Request]:
         """Yield a request for each upload that this peer needs for a sum, and that its sender is no longer sending."""
         context = self.context
         # A member signs its `Commitments` after it has cut all chunks. Until then it sends one after the other.
@@ -218,7 +218,7 @@ class Pull:
         self._lacked_bits[sender] = lacking_bits
         return []
 
-    def may_answer_want(self, sender: int, want: Want, holdings: Holdings, now: float) -> bool:
+    def may_answer_want(self, sender: int, want: Want, holdings: ChunkStore, now: float) -> bool:
         """Return whether to answer a `Want`. It is ignored while the payload may still be under way."""
         pause = self.context.deadlines.patience.shortest / 2 + usual_seconds(holdings.size(want.chunk))
         return self.context.traffic.may_answer((sender, want.part, want.chunk), now, pause)

@@ -28,7 +28,7 @@ from p2pfl.gossip.round.contribution import Contribution
 from p2pfl.gossip.round.deadlines import Wait
 from p2pfl.gossip.round.gates import Certificate
 from p2pfl.gossip.round.missing_results import is_hopeless
-from p2pfl.gossip.round.payloads.holdings import Holdings
+from p2pfl.gossip.round.payloads.holdings import ChunkStore
 from p2pfl.gossip.round.stages import admission
 from p2pfl.gossip.round.stages.sums import Sums
 from p2pfl.gossip.round.steps import Step
@@ -45,7 +45,7 @@ class _Decoded(NamedTuple):
 class Reduce:
     """Builds the survivors' average from the results, which all stages keep in `holdings`."""
 
-    def __init__(self, context: Context, holdings: Holdings, certificate: Certificate) -> None:
+    def __init__(self, context: Context, holdings: ChunkStore, certificate: Certificate) -> None:
         self.context = context
         self.holdings = holdings
         self.certificate = certificate
@@ -60,7 +60,7 @@ class Reduce:
         """End the wait for votes. Begin those for the masks' secrets, for the aggregators, and for any results."""
         context = self.context
         deadlines = context.deadlines
-        stage = deadlines.stage  # the time for one step of the protocol
+        stage = deadlines.step_timeout  # the time for one step of the protocol
         deadlines.cancel(Wait.CERTIFY)
         deadlines.set(Wait.REVEALS, stage)
         # A deputy steps in if no result is under way after two steps, and two more if masks must come off.

@@ -25,7 +25,7 @@ from p2pfl.gossip.round.chunks import Hashed, digest
 from p2pfl.gossip.round.context import Context
 from p2pfl.gossip.round.deadlines import Wait
 from p2pfl.gossip.round.gates import Certificate
-from p2pfl.gossip.round.payloads.holdings import Holdings
+from p2pfl.gossip.round.payloads.holdings import ChunkStore
 from p2pfl.gossip.round.plain_sum import combined
 from p2pfl.gossip.round.secure_sum import MaskTerms, sum_chunk
 from p2pfl.gossip.round.steps import Step
@@ -40,7 +40,7 @@ class Sums:
         certificate: names the survivors, and the session (`enrolled`) with each chunk's aggregator and deputy.
     """
 
-    def __init__(self, context: Context, holdings: Holdings, certificate: Certificate) -> None:
+    def __init__(self, context: Context, holdings: ChunkStore, certificate: Certificate) -> None:
         self.context = context
         self.holdings = holdings
         self.certificate = certificate
@@ -69,7 +69,7 @@ class Sums:
         """
         context = self.context
         now = context.deadlines.now
-        pause = context.deadlines.stage  # Nobody gets them more often than once in so many seconds.
+        pause = context.deadlines.step_timeout  # Nobody gets them more often than once in so many seconds.
         signers = sorted(self.holdings.choice.differing)  # of results with another hash of the commitments
         self.holdings.choice.differing = set()
         receivers = [who for who in signers if context.traffic.may_answer((who, "summands"), now, pause)]
@@ -98,7 +98,7 @@ class Sums:
         deadlines = self.context.deadlines
         aggregator, _ = self.enrolled.holders(chunk)
         is_unlinked = aggregator not in self.context.linked
-        is_gone = deadlines.lasts(Wait.ORPHANED, holds=is_unlinked, seconds=deadlines.stage)
+        is_gone = deadlines.lasts(Wait.ORPHANED, holds=is_unlinked, seconds=deadlines.step_timeout)
         # Only the payload counts, because an aggregator may sign its result and then send it to nobody.
         if self.holdings.results.has(chunk):
             return False

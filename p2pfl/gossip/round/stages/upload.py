@@ -14,7 +14,7 @@ Each method returns a computation or a write to disk. When that is done, the rou
 Under masks a chunk is masked when it is sent, and may then be forgotten to save memory. A chunk that is masked again
 leaves only if it matches its commitment: other values under the same masks would show the difference.
 
-A session sums whole models, or their changes from the *base*: the last average, from which training started. `Holdings`
+A session sums whole models, or their changes from the *base*: the last average, from which training started. `ChunkStore`
 stores a session's chunks for all stages. Its *certificate* fixes the *survivors*, the members whose vectors are summed.
 """
 
@@ -31,10 +31,10 @@ from p2pfl.gossip.round.context import Context
 from p2pfl.gossip.round.contribution import Contribution
 from p2pfl.gossip.round.deadlines import Wait
 from p2pfl.gossip.round.enrolled import Enrolled
-from p2pfl.gossip.round.gates import Began
+from p2pfl.gossip.round.gates import ReadyCertificate
 from p2pfl.gossip.round.longest_update import shortened
 from p2pfl.gossip.round.masking.session_secrets import Secrets
-from p2pfl.gossip.round.payloads.holdings import Holdings
+from p2pfl.gossip.round.payloads.holdings import ChunkStore
 from p2pfl.gossip.round.secure_sum import masked_chunk
 from p2pfl.gossip.round.steps import Step
 
@@ -100,7 +100,7 @@ class Upload:
 
     # The first upload
 
-    def begin(self, began: Began, holdings: Holdings, secrets: Secrets | None) -> list[Effect]:
+    def begin(self, began: ReadyCertificate, holdings: ChunkStore, secrets: Secrets | None) -> list[Effect]:
         """Begin to upload, unless that happened before, or the others wait no longer.
 
         Args:
@@ -165,7 +165,7 @@ class Upload:
         rho = 0.0 if noise is None else noise.rho
         return Persist(self.context.key(Step.UPLOADING), Uploading(self.context.terms.round, session, rho))
 
-    def cut_next(self, holdings: Holdings) -> list[Effect]:
+    def cut_next(self, holdings: ChunkStore) -> list[Effect]:
         """Cut the next chunk. Members begin with different chunks, so that no aggregator gets all at once."""
         context = self.context
         enrolled = holdings.enrolled
@@ -190,7 +190,7 @@ class Upload:
 
         return [Compute(context.key(Step.CUT, chunk), cut_one, vector.nbytes // chunks, is_sent=True)]
 
-    def send(self, holdings: Holdings, chunk: int, payload: Payload, commitment: bytes) -> list[Effect]:
+    def send(self, holdings: ChunkStore, chunk: int, payload: Payload, commitment: bytes) -> list[Effect]:
         """Send a chunk that was cut, and cut the next one; after the last, sign the commitments to all."""
         context = self.context
         enrolled = holdings.enrolled
@@ -213,7 +213,7 @@ class Upload:
             self.masked = None
         return effects + self._sign_commitments(holdings)
 
-    def _sign_commitments(self, holdings: Holdings) -> list[Effect]:
+    def _sign_commitments(self, holdings: ChunkStore) -> list[Effect]:
         """Sign the hashes of all chunks, and their headers if the charter has these checked."""
         context = self.context
         round = context.terms.round
@@ -227,24 +227,24 @@ class Upload:
 
     # Chunks that are needed again
 
-    def can_send_again(self, holdings: Holdings, chunk: int) -> bool:
+    def can_send_again(self, holdings: ChunkStore, chunk: int) -> bool:
         """Return whether a chunk was sent, and is here or can be masked again."""
         return chunk in self._commitments and (chunk in holdings.uploads.sent or self._can_mask_again(holdings, chunk))
 
-    def _can_mask_again(self, holdings: Holdings, chunk: int) -> bool:
+    def _can_mask_again(self, holdings: ChunkStore, chunk: int) -> bool:
         """Return whether this part of the vector is intact. Once its sum is here, the average may overwrite it."""
         results = holdings.results
         has_sum = chunk in results.decoded or chunk in results.decoding or chunk in results.verdicts
         return self.context.is_checked and self.masked is not None and chunk in self._commitments and not has_sum
 
-    def send_again(self, holdings: Holdings, chunk: int, receiver: int) -> list[Effect]:
+    def send_again(self, holdings: ChunkStore, chunk: int, receiver: int) -> list[Effect]:
         """Send a chunk again to a member that asks for it."""
         if chunk in holdings.uploads.sent:
             payload = holdings.uploads.sent[chunk]
             return self.context.send_chunk(receiver, holdings.enrolled.id, Part.UPLOAD, chunk, payload)
         return self._mask_again(holdings, chunk, {receiver})
 
-    def give_to_deputy(self, holdings: Holdings, chunk: int) -> list[Effect]:
+    def give_to_deputy(self, holdings: ChunkStore, chunk: int) -> list[Effect]:
         """Add this peer's own chunk to the summands, when it has to sum that chunk as the deputy of a failed member."""
         if chunk in holdings.uploads.sent:
             holdings.uploads.hashed[chunk, self.context.terms.me] = Hashed(
@@ -253,7 +253,7 @@ class Upload:
             return []
         return self._mask_again(holdings, chunk, set())
 
-    def _mask_again(self, holdings: Holdings, chunk: int, receivers: set[int]) -> list[Effect]:
+    def _mask_again(self, holdings: ChunkStore, chunk: int, receivers: set[int]) -> list[Effect]:
         """Start to mask a chunk again, unless that is under way. `masked_again` will send it to the `receivers`."""
         masked = self.masked
         if masked is None or not self._can_mask_again(holdings, chunk):
@@ -268,7 +268,7 @@ class Upload:
         size = holdings.enrolled.format.size(chunk)
         return [] if is_begun else [Compute(self.context.key(Step.AGAIN, chunk), mask, size)]
 
-    def masked_again(self, holdings: Holdings, chunk: int, payload: Payload, commitment: bytes) -> list[Effect]:
+    def masked_again(self, holdings: ChunkStore, chunk: int, payload: Payload, commitment: bytes) -> list[Effect]:
         """Send or keep a chunk that was masked again, if it is exactly what was sent before."""
         receivers = self._masking_again_for.pop(chunk, None)
         # Two different chunks under the same masks would show their difference.

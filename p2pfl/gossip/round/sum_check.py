@@ -32,7 +32,7 @@ from p2pfl.core.statements import (
 )
 from p2pfl.crypto.masking.checksums import CHECKSUM_BYTES, add_up
 from p2pfl.crypto.suite import Suite
-from p2pfl.gossip.round.check_verdicts import Verdict
+from p2pfl.gossip.round.check_verdicts import CheckResult
 from p2pfl.gossip.round.plain_sum import add_up_to
 from p2pfl.gossip.round.statement_store import Statements
 
@@ -50,7 +50,7 @@ class Finding(NamedTuple):
         is_consistent: False if the checksums contradict the result.
     """
 
-    verdict: Verdict
+    verdict: CheckResult
     is_consistent: bool
 
 
@@ -151,12 +151,12 @@ def verdict_of(
         by_chunk = checksums[author].witnessed if is_witnessed else checksums[author].products
         summand = by_chunk[chunk] if chunk < len(by_chunk) else b""
         if len(summand) != CHECKSUM_BYTES:
-            return Finding(Verdict.INCOMPLETE, is_consistent=True)
+            return Finding(CheckResult.INCOMPLETE, is_consistent=True)
         summands.append(summand)
     if len(summands) < len(survivors) or result_checksum is None:
         return None
     rests_on_signers_word = signer in survivors and not bound
-    verdict = Verdict.UNBOUND if rests_on_signers_word else Verdict.PASSED
+    verdict = CheckResult.UNBOUND if rests_on_signers_word else CheckResult.PASSED
     if bits is None:  # Checksums of a sum in the clear are floats, which are compared with a tolerance.
         return Finding(verdict, is_consistent=add_up_to(summands, result_checksum))
     return Finding(verdict, is_consistent=add_up(bits, summands) == result_checksum)
