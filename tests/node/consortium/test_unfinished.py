@@ -37,6 +37,7 @@ class Training:
     def __init__(self, banks, monkeypatch):
         self.banks, self.monkeypatch = banks, monkeypatch
         terms = {"training": {"rounds": 6, "local_steps": 1}, "averaging": {"masks": "off"}}
+        terms["deadlines"] = {"training": 0}
         self.job = banks["bank-a"].propose(target="default", epsilon="none", tell=print, **terms)
         banks.carry()
         for name in NAMES[1:]:

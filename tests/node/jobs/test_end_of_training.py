@@ -5,6 +5,8 @@ import numpy as np
 from p2pfl.core.machine import Started
 from p2pfl.core.trace import PeerFinished
 from p2pfl.learning.trainers.shared_losses import CAN_LEAVE
+from p2pfl.node.jobs.training.participation import participation_in
+from p2pfl.node.jobs.training.round_log import RoundLog
 from tests.node.jobs.peers import Peers, found
 
 STILL = """
@@ -41,6 +43,12 @@ def test_the_run_ends_a_few_rounds_after_training_has_ended(tmp_path):
         assert node.events[-1] == PeerFinished("done", 2001, agreed=True)
     best = pump.prepared[0].trainer.model_after(pump.nodes[0].adopted[best_of(pump) - 1], False)
     assert np.allclose(pump.model(0), best, atol=1e-6)
+
+    log = RoundLog(tmp_path, pump.charter, "m0", pump.prepared[0].plan, None)
+    for event in pump.nodes[0].events:
+        log.note(event)
+    counts = participation_in(tmp_path)
+    assert (counts.lines(), counts.warnings) == (["took part: m0, m1, m2 in 4 of 4 rounds"], ())
 
 
 def test_all_rounds_run_beside_a_member_that_cannot_pass_over_them(tmp_path):

@@ -127,7 +127,7 @@ def test_a_published_count_cannot_overrule_what_this_member_saw(counted_from, cl
 
 def test_rounds_after_an_early_stop_do_not_count(counted_from):
     trained = rounds(0, 1, heard=("m1",), absent={"m2": "late"})
-    counts = counted_from([*trained, *rounds(2, 3, 4, steps=0, loss=None), *rounds(6, settling=True)], patience=1)
+    counts = counted_from([*trained, *rounds(2, 3, 4, steps=0), *rounds(6, settling=True)], patience=1)
     assert counts.lines() == ["took part: m0, m1 in 2 of 2 rounds; m2 in 0 of 2 rounds"]
     assert counts.missed == counts.without_average == 0
 

@@ -144,7 +144,7 @@ class RoundLog:
 
     def _end_round(self, ended: RoundEnded) -> None:
         facts = self._of_gossip(ended) if self._plan is None else self._of_group(ended, self._plan)
-        if ended.steps or ended.group_steps or ended.loss is not None:
+        if ended.steps or ended.group_steps or self._plan is None:  # Plain gossip records no steps.
             facts.marks.append(TRAINED)
         elif (facts.present | facts.resting) & self._me:  # Else its steps may only have been late.
             facts.marks.append(IDLE)
