@@ -20,6 +20,7 @@ from p2pfl.node.consortium.job_folder import JobFolder
 from p2pfl.node.consortium.views import SHORT, JobView, first_job_views, job_views
 from p2pfl.node.disk.data_digests import notes_on_change, warnings_on_starts
 from p2pfl.node.disk.run_files import RUN_FOLDER
+from p2pfl.node.jobs.kind import Family, family_of
 from p2pfl.node.jobs.kind_outputs import Summary
 from p2pfl.node.jobs.training.unfinished import may_have_average
 from p2pfl.node.monitoring.advice import script_step
@@ -83,7 +84,7 @@ def list_jobs(consortium: Consortium, *, every: bool) -> list[str]:
 
 
 def _status(consortium: Consortium, view: JobView) -> str:
-    if view.kind == "training" and view.state is State.DONE:
+    if family_of(view.kind) is Family.TRAINING and view.state is State.DONE:
         participation = JobHandle(consortium, view.id).participation()
         if participation is not None and participation.warnings:
             return f"WARNING: {participation.warnings[0]}"

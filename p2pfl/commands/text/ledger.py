@@ -17,6 +17,7 @@ from p2pfl.gossip.consortium.costs import is_noisy_study
 from p2pfl.gossip.consortium.endings import named_cause
 from p2pfl.node.consortium.audit_report import Audit
 from p2pfl.node.consortium.ledger_file import LedgerFile
+from p2pfl.node.jobs.kind import Family, family_of
 from p2pfl.node.jobs.training.participation import Count, counts_text
 
 
@@ -95,7 +96,9 @@ def audit_lines(audit: Audit) -> list[str]:
         if audit.rounds:
             counts = counts_text({name: Count(**count) for name, count in audit.rounds.items()})
             lines.append(f"took part, as each states of itself: {counts}")
-        if audit.job["kind"] == "training" and (silent := sorted(audit.approvals.keys() - audit.rounds.keys())):
+        if family_of(audit.job["kind"]) is Family.TRAINING and (
+            silent := sorted(audit.approvals.keys() - audit.rounds.keys())
+        ):
             lines.append(f"this file does not show whether the model has any data of {', '.join(silent)}")
         lines += [f"{name}: {text}" for name, text in audit.files.items()]
     lines += [f"note: {text}" for text in audit.notes] + [f"FINDING: {text}" for text in audit.findings]

@@ -34,7 +34,7 @@ from p2pfl.node.consortium.ledger_file import LedgerFile
 from p2pfl.node.disk.dataset import Dataset
 from p2pfl.node.disk.home import Home
 from p2pfl.node.disk.run_files import RUN_FOLDER
-from p2pfl.node.jobs.kind import kind_named
+from p2pfl.node.jobs.kind import Family, family_of, kind_named
 from p2pfl.node.jobs.kind_inputs import Job, OwnJob
 from p2pfl.node.jobs.training.unfinished import ADVICE, may_have_average
 from p2pfl.node.network.transport import DuplexStream
@@ -164,7 +164,7 @@ def done_job(file: LedgerFile, job: JobEntries) -> OwnJob[Any]:
 def is_unfinished(file: LedgerFile, job: JobEntries) -> bool:
     """Return whether a job is a training that has failed at this member, or that this member has left."""
     has_failed = job_status(file.ledger, job, file.me).state is State.FAILED
-    return has_failed and proposal_of(job).kind == "training" and job.first(Sign, file.me) is not None
+    return has_failed and family_of(proposal_of(job).kind) is Family.TRAINING and job.first(Sign, file.me) is not None
 
 
 def unfinished_advice(file: LedgerFile, job: JobEntries) -> str:
