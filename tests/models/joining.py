@@ -19,6 +19,11 @@ BANKS = ("bank-0", "bank-1", "bank-2")
 def banks(path, model, **training):
     """Return three members' folders under a signed charter of the task `script`, with masks."""
     p2pfl.save_model(model, path / "start.safetensors")
+    return banks_from_file(path, **training)
+
+
+def banks_from_file(path, **training):
+    """The same, for the model in `path`/start.safetensors."""
     terms = {"training": {"rounds": 3} | training}
     charter = draft_charter(path / "draft", "banks", "script", terms, start=path / "start.safetensors")
     (path / "start.safetensors").unlink()

@@ -1,49 +1,92 @@
-"""Release 0.2.0: its stored consortium, commands and names still work, and its peer works together with today's."""
+"""From 0.2.0 on: stored consortia, commands and names still work. A peer of 0.2.0 works together with today's."""
 
+import csv
 import importlib
 import inspect
 import json
 import os
 import re
+import runpy
 import subprocess
 import sys
+import tempfile
+from contextlib import chdir
 from operator import attrgetter
 from pathlib import Path
 
 import pytest
 
+from p2pfl import Consortium
 from p2pfl.core.errors import InvalidConfig
-from tests.docs.python_reference import STABLE
+from tests.docs.python_reference import NOT_IMPORTED, STABLE
 from tests.living import Living, make_consortium
+from tests.released.answers import output, unpack
 from tests.released.checkouts import checkout, python
 from tests.vertical.customers import write_tables
 
 COMMIT = "e08661f"
-RELEASED = Path(__file__).parent / COMMIT
+RELEASED = sorted(path.parent for path in Path(__file__).parent.glob("*/check.py"))
 BANKS = ("bank-a", "bank-b", "bank-c")
 OLD = "bank-c"
 """The member that has not upgraded."""
 
 
-def test_the_stable_names_are_still_listed_and_have_their_parameters():
-    for entry, parameters in json.loads((RELEASED / "python.json").read_text()).items():
+each_release = pytest.mark.parametrize("released", RELEASED, ids=lambda released: released.name)
+
+
+@each_release
+def test_the_stable_names_are_still_listed_and_have_their_parameters(released):
+    for entry, parameters in json.loads((released / "python.json").read_text()).items():
         module, name = entry.split(":")
         assert name in STABLE[module]
-        if parameters:
+        if parameters and name not in NOT_IMPORTED:  # check.py compares those too.
             today = inspect.signature(attrgetter(name)(importlib.import_module(module))).parameters
             takes_any = any(each.kind == each.VAR_KEYWORD for each in today.values())
             assert takes_any or set(parameters) <= today.keys(), entry
 
 
+@each_release
+def test_the_stored_jobs_open_and_predict_without_peers(released, tmp_path, monkeypatch):
+    unpack(released, tmp_path)
+    monkeypatch.chdir(tmp_path / "consortium")
+    answers = json.loads((released / "answers.json").read_text())
+    jobs = dict(line.split() for line in Path("jobs.txt").read_text().splitlines())
+    bank = Consortium("bank-a")
+    for name in jobs.keys() - {"half"}:
+        assert str(bank.job(jobs[name]).state) == answers[f"state of {name}"]
+    for name in ("regression", "trees", "scorecard", "training"):
+        rows = csv.DictReader(output("predict", "bank-a", "new.csv", "--job", jobs[name]).splitlines())
+        assert [float(row["p(yes)"]) for row in rows][:5] == pytest.approx(answers[name], rel=1e-4, abs=1e-6)
+    for file in ("ledger.txt", "model.safetensors.passport"):
+        assert json.loads(output("verify", file, "--json"))["verified"]
+
+
+@pytest.fixture
+def commands_in_process(monkeypatch):
+    """Let `subprocess.run` call p2pfl's commands in this process. Most of a command's time goes to its imports."""
+    in_new_process = subprocess.run
+
+    def run(command, **options):
+        if command[0] != "p2pfl":
+            return in_new_process(command, **options)
+        with chdir(options["cwd"]):
+            return subprocess.CompletedProcess(command, 0, output(*command[1:]), "")
+
+    monkeypatch.setattr(subprocess, "run", run)
+
+
+@pytest.mark.long_except("c95508f")
 @pytest.mark.alone
 @pytest.mark.timeout(600)
-def test_the_stored_consortium_gives_the_same_answers_and_goes_on(tmp_path):
-    path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
-    environment = {**os.environ, "PATH": path, "TMPDIR": str(tmp_path)}
-    ended = subprocess.run(
-        [sys.executable, RELEASED / "check.py"], env=environment, capture_output=True, text=True, check=False
-    )
-    assert (ended.returncode, ended.stdout) == (0, "kept: all checks passed\n"), ended.stderr
+@pytest.mark.filterwarnings("ignore::ResourceWarning")  # check.py does not close its files.
+@pytest.mark.usefixtures("commands_in_process")
+@each_release
+def test_the_stored_consortium_gives_the_same_answers_and_goes_on(released, tmp_path, monkeypatch, capsys):
+    monkeypatch.setenv("PATH", str(Path(sys.executable).parent), prepend=os.pathsep)
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+    with pytest.raises(SystemExit) as ended:
+        runpy.run_path(str(released / "check.py"))
+    assert (ended.value.code, capsys.readouterr().out) == (0, "kept: all checks passed\n")
 
 
 @pytest.fixture(scope="module")
