@@ -24,7 +24,7 @@ STAMP := $(VENV)/.installed
 export PIP_EXTRA_INDEX_URL
 export PIP_DISABLE_PIP_VERSION_CHECK = 1
 
-.PHONY: demo docs docs-packages rehearsal test test-side-by-side test-protocol test-addons test-accountants test-long test-gpu coverage guards check fingerprint fuzz soak matrix bench venv clean interop-packages table-packages
+.PHONY: demo docs docs-packages rehearsal test test-quick test-protocol test-addons test-accountants test-long test-gpu coverage guards check fingerprint fuzz soak matrix bench venv clean interop-packages table-packages
 .DEFAULT_GOAL := demo
 
 venv: $(STAMP)
@@ -56,17 +56,18 @@ docs-packages:
 check: venv
 	$(BIN)/ruff format --check .
 	$(BIN)/ruff check .
-	$(BIN)/mypy
+	$(NICE) $(BIN)/mypy
 	$(BIN)/lint-imports
 
 # tests/README.md says which tests run where.
 # Tests start dozens of processes. Without stored bytecode, each of them compiles the package again.
 test test-protocol test-addons test-accountants test-long: export PYTHONDONTWRITEBYTECODE =
+# With a low priority, the checks take the time in which tests wait or use one core.
 test: venv
-	@$(MAKE) --no-print-directory -j 2 check test-side-by-side
-	$(BIN)/python -m pytest -m "alone and not long" $$(grep -rl --include='test_*.py' mark.alone tests)
+	@$(MAKE) --no-print-directory -j 2 check test-quick NICE=nice
 
-test-side-by-side: venv
+test-quick: venv
+	$(BIN)/python -m pytest -m "alone and not long" $$(grep -rl --include='test_*.py' mark.alone tests)
 	$(BIN)/python -m pytest -m "not alone and not long" -n 2 --dist worksteal
 
 PROTOCOL := tests/gossip tests/crypto tests/simulation tests/mpc tests/studies/protocol tests/vertical/crypto

@@ -77,6 +77,6 @@ class Budget:
         for folder, seconds in self._folders.most_common():
             terminalreporter.line(f"{folder:12}{seconds:6.0f}{BUDGET['seconds'].get(folder, '-'):>8}")
         terminalreporter.line(f"{'all':12}{self._folders.total():6.0f}{sum(BUDGET['seconds'].values()):8}")
-        for name, seconds in self._cases.most_common(5):
+        for name, seconds in self._cases.most_common(20):
             if seconds > NOTABLE:
                 terminalreporter.line(f"{seconds:.1f} s, and not listed as slow in tests/budget.toml: {name}")

@@ -3,8 +3,10 @@
 import gc
 import os
 import signal
+from functools import cache
 
 import pytest
+import typer.main
 from hypothesis import HealthCheck, settings
 
 from tests.budget import Budget
@@ -24,6 +26,9 @@ settings.register_profile(
     "seeded", derandomize=True, database=None, deadline=None, suppress_health_check=[HealthCheck.too_slow]
 )
 settings.load_profile("seeded")
+
+# typer builds all commands anew for each call, which takes longer than most commands.
+typer.main.get_command = cache(typer.main.get_command)
 
 
 def pytest_configure(config):

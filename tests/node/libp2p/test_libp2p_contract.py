@@ -7,6 +7,7 @@ that stops without closing (a suspended process, a pulled cable) looks connected
 
 import ast
 import logging
+import re
 import socket
 from functools import partial
 from pathlib import Path
@@ -433,7 +434,10 @@ async def test_12_a_port_has_one_listener() -> None:
 def test_14_no_module_of_ours_imports_what_libp2p_installs_beside_itself() -> None:
     strays = []
     for path in Path(p2pfl.__file__).parent.rglob("*.py"):
-        for item in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
+        source = path.read_text(encoding="utf-8")
+        if not re.search(r"(from|import) (.*, )?(examples|docs|interop)\b", source):
+            continue  # Parsing all files takes seconds.
+        for item in ast.walk(ast.parse(source)):
             names = [alias.name for alias in item.names] if isinstance(item, ast.Import) else []
             if isinstance(item, ast.ImportFrom) and item.level == 0:
                 names.append(item.module or "")
