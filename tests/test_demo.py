@@ -304,6 +304,7 @@ def test_killing_one_peer_leaves_the_rest_finishing_their_rounds(tmp_path: Path,
     assert "killed" in report
 
 
+@pytest.mark.long
 @pytest.mark.skipif(not Path("/proc").is_dir(), reason="finds the peers' processes through /proc")
 @with_peers
 def test_a_peer_killed_in_a_masked_round_costs_at_most_that_round_in_its_group(

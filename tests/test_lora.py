@@ -14,12 +14,16 @@ from p2pfl.learning.trainers.trainer import Trainer
 from p2pfl.learning.vector import layout
 from p2pfl.report.write import report
 
-pytest.importorskip("peft")
-AutoConfig = pytest.importorskip("transformers").AutoConfig
 EXAMPLES = Path(__file__).parents[1] / "examples"
 PRETRAINED = "distilbert/distilgpt2"
 
 
+@pytest.fixture(autouse=True)
+def peft():
+    pytest.importorskip("peft")  # Not at the top: each process that collects tests would take seconds for it.
+
+
+@pytest.mark.long
 def test_only_adapters_are_in_the_vector_and_they_learn():
     task = load_task("lora.py:Adapters", EXAMPLES).task
     torch.manual_seed(0)
@@ -74,7 +78,7 @@ def test_four_peers_end_with_a_lower_loss_than_each_alone(tmp_path):
 def test_four_peers_fine_tune_a_model_from_the_hub(tmp_path):
     """The same with a pretrained model of 82 million parameters, of which 0.6 million are trained and sent."""
     try:
-        AutoConfig.from_pretrained(PRETRAINED)
+        pytest.importorskip("transformers").AutoConfig.from_pretrained(PRETRAINED)
     except OSError as error:
         pytest.skip(f"{PRETRAINED} cannot be read from the hub: {error}")
     example = (EXAMPLES / "lora.py").read_text()

@@ -181,6 +181,7 @@ def test_the_sum_is_exact(name: str, bits: int, values: int) -> None:
         verify_sum(s, [0, 2])
 
 
+@pytest.mark.long_except("2-16", "2-32", "3-16", "3-32", "5-16", "5-32")
 @pytest.mark.parametrize("bits", [16, 32])
 @pytest.mark.parametrize("members", [2, 3, 5, 8])
 def test_the_sum_is_exact_whoever_drops(bits: int, members: int) -> None:

@@ -70,6 +70,7 @@ def test_a_norm_check_needs_a_norm_and_one_group():
             simulate(scenario(defense={"rule": "norm-check"}, **settings))
 
 
+@pytest.mark.long
 def test_a_backdoor_is_measured_and_the_median_closes_it():
     def run(rule, attack="backdoor"):
         return simulate(
@@ -128,6 +129,7 @@ def test_a_seed_gives_the_same_alone_and_beside_others(values):
         pd.testing.assert_frame_equal(alone.frame, beside, rtol=1e-4, atol=1e-5)
 
 
+@pytest.mark.long
 def test_eight_bits_with_feedback_cost_a_quarter_and_change_little():
     terms = {"training": {"rounds": 30, "batch_size": 16, "learning_rate": 0.3}, "seeds": [0, 1]}
     plain = simulate(scenario(**terms))

@@ -155,6 +155,7 @@ def test_a_bank_consortium_learns_more_than_its_banks_alone():
     assert ends[0]["peer_ks"]["median"] > ends[1]["peer_ks"]["median"] + 0.02
 
 
+@pytest.mark.long
 def test_the_example_on_text_runs_on_stacked_peers():
     """Its inputs are places in an alphabet, whole numbers."""
     example = Path(__file__).parents[2] / "examples" / "next_character.py"

@@ -87,6 +87,7 @@ def test_only_algorithms_that_release_nothing_but_models_take_it():
     assert with_noise(plain, scenario(training={"rounds": 1}, privacy={})) is plain
 
 
+@pytest.mark.long
 def test_the_scenario_that_ships_shows_what_privacy_costs():
     reached = []
     for epsilon in (0.0, 2.0):

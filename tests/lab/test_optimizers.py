@@ -58,6 +58,7 @@ def looped(task, rows, rounds):
     return torch.stack(found)
 
 
+@pytest.mark.long_except("Adam-vmap", "Adam-stacked", "SGD-vmap", "SGD-stacked")
 @pytest.mark.parametrize("tier", TIERS)
 @pytest.mark.parametrize("kind", ELEMENTWISE, ids=lambda kind: kind.__name__)
 def test_each_peer_has_an_optimizer_of_its_own(kind, tier):
@@ -97,6 +98,7 @@ def of(tmp_path, made, **values):
 ADAM = "torch.optim.Adam(parameters, lr=0.003)"
 
 
+@pytest.mark.long_except("d-psgd")
 @pytest.mark.parametrize("algorithm", ["d-psgd", "fedprox", "diloco", "push-sum"])
 def test_scenarios_take_it(tmp_path, algorithm):
     run = simulate(of(tmp_path, ADAM, training={"algorithm": algorithm, "rounds": 20, "local_steps": 4}))

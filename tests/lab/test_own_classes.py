@@ -46,6 +46,7 @@ def test_each_kind_has_an_example_of_at_most_30_lines():
         assert len((EXAMPLES / own.partition(":")[0]).read_text().splitlines()) <= 30
 
 
+@pytest.mark.long_except("averaging.topology")
 @pytest.mark.parametrize("key", EVERY)
 def test_the_examples_run_in_simulations_and_sweeps(key, tmp_path, monkeypatch):
     monkeypatch.setattr(backends, "draw_run", lambda run, **_: [])  # Figures take longer than these runs.

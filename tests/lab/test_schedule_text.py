@@ -22,6 +22,7 @@ GUIDE = Path(__file__).parents[2] / "docs" / "reference" / "scenarios.md"
 OWN = f"{GUIDE.parents[2]}/examples/own/topology.py:ShuffledRing"
 
 
+@pytest.mark.long_except("stars", "random-matching")
 @pytest.mark.parametrize("name", [*CHANGING, OWN])
 def test_every_changing_topology_is_told_drawn_and_given_as_json(name: str) -> None:
     report = analyze_schedule(name, 12)

@@ -162,6 +162,7 @@ def test_a_geometric_graph_is_drawn_where_its_nodes_are() -> None:
     assert analyze("grid", 12).places is None
 
 
+@pytest.mark.long_except("ring")
 @pytest.mark.parametrize("name", ["ring", "barabasi-albert"])
 def test_the_picture_is_a_png(name: str) -> None:
     assert png(topology_figure(analyze(name, 12))).startswith(b"\x89PNG")

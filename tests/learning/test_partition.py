@@ -64,6 +64,7 @@ def test_a_lower_alpha_skews_more():
     assert distances[-1] < 0.1
 
 
+@pytest.mark.long
 def test_the_first_share_has_the_dirichlets_moments():
     """Of q ~ Dir(a p), a = 4 * 0.75: mean p and variance p (1 - p) / (a + 1); the draw adds p (1 - p) / n at most."""
     targets = np.arange(8000) % 4
@@ -116,6 +117,7 @@ def test_unequal_quantities_deal_everything_once(count, peers, alpha, seed):
     assert all(part.dtype == np.int64 for part in parts)
 
 
+@pytest.mark.long
 def test_quantities_have_the_dirichlets_moments():
     """Of Dir(a) over m peers: mean 1 / m and variance (1 / m) (1 - 1 / m) / (a m + 1)."""
     shares = np.array([[len(part) / 10_000 for part in by_quantity(10_000, 5, 0.7, seed)] for seed in range(400)])

@@ -84,6 +84,7 @@ def rounds_of(folder: Path) -> list[int]:
     return [event.round for event in events if isinstance(event, RoundEnded)]
 
 
+@pytest.mark.long_except("1a3f03c")
 @pytest.mark.alone
 @pytest.mark.timeout(300)
 @each_release
@@ -109,7 +110,7 @@ def test_members_that_the_release_stopped_go_on_where_they_were(
         assert {(event.outcome, len(event.heard)) for event in ended[: stopped_at + 2]} == {("full", 2)}
 
 
-@pytest.mark.long_except("1a3f03c-program.py", "1a3f03c-examples/engine.py", "5d62572-program.py")
+@pytest.mark.long_except("1a3f03c-program.py", "5d62572-program.py")
 @pytest.mark.parametrize(("released", "program"), each("programs"))
 def test_programs_run_unchanged(released: Path, program: str, tmp_path: Path) -> None:
     root = str(HERE.parents[1])

@@ -138,6 +138,7 @@ def test_a_restarted_peer_is_in_the_last_round(topology: str, disk: bool) -> Non
     assert len([record for record in rejoined if record.absent]) <= 3, "and was soon heard by all"
 
 
+@pytest.mark.long_except("12", "13", "30", "85", "86")
 @pytest.mark.parametrize("back_in", [12, 13, 14, 15, 16, 30, 60, 85, 86])
 def test_a_peer_that_returns_while_the_others_settle_settles_with_them(back_in: int) -> None:
     pump = pump_of(6, "ring", 10, tolerance=1e-9)

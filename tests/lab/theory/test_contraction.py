@@ -44,6 +44,7 @@ def test_what_never_averages_exactly_says_so(name: str) -> None:
     assert 0 < found.kept < 1
 
 
+@pytest.mark.long
 def test_rounds_drawn_anew_keep_what_closed_forms_say() -> None:
     n, sends = 20, 5
     kept = {name: contraction(schedule(name, n, 0)).kept for name in ("random-matching", "el-oracle", "random-push")}

@@ -154,6 +154,7 @@ def test_base_2_graph_has_the_lengths_of_the_paper(n: int, rounds: int) -> None:
     assert schedule("base", n, 0).period == rounds
 
 
+@pytest.mark.long_except("1-False", "2-True")
 @pytest.mark.parametrize("simple", [False, True])
 @pytest.mark.parametrize("degree", [1, 2, 3, 4, 5])
 def test_base_graph_is_exact_for_every_size(degree: int, simple: bool) -> None:
@@ -170,6 +171,7 @@ def test_base_graph_is_exact_for_every_size(degree: int, simple: bool) -> None:
             assert max(np.count_nonzero(row) - 1 for row in matrix) <= degree
 
 
+@pytest.mark.long
 def test_a_base_graph_is_never_longer_than_the_simple_one() -> None:
     for n in range(2, 130):
         short, long = (schedule("base", n, 0, simple=simple).period for simple in (False, True))
@@ -220,6 +222,7 @@ def test_random_partition_exactly(n: int, size: int) -> None:
     np.testing.assert_allclose(total / count, expected, rtol=0, atol=ROUNDING)
 
 
+@pytest.mark.long_except("12-4-beacon")
 @pytest.mark.parametrize("beacon", [None, b"beacon"])
 @pytest.mark.parametrize(("n", "size"), [(12, 4), (40, 5)])
 def test_random_groups_contract_like_random_partitions(n: int, size: int, beacon: bytes | None) -> None:
