@@ -54,8 +54,7 @@ from p2pfl.crypto.masking.shares import SECRET_BYTES, commit, split
 from p2pfl.crypto.masking.sum_header import Metrics
 from p2pfl.gossip.round.gates import Certificate
 from p2pfl.gossip.round.masking.deals import SEED, Advertised, Setting
-from p2pfl.gossip.round.masking.held_shares import HeldShares
-from p2pfl.gossip.round.masking.recovery import Recovery
+from p2pfl.gossip.round.masking.recovery import HeldShares, Recovery
 from p2pfl.gossip.round.masking.share_checks import Secret, shares_needed
 from p2pfl.gossip.round.masking.vector_masking import VectorMasking
 from p2pfl.gossip.round.secure_sum import MaskTerms
