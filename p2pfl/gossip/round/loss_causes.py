@@ -18,7 +18,7 @@ After each round, `group/suspension.py` asks `causes_of_loss` who may be respons
 
 from p2pfl.core.statements import Challenge, Products, Result, Reveal, Vote
 from p2pfl.gossip.round.context import Context
-from p2pfl.gossip.round.payloads.holdings import ChunkStore
+from p2pfl.gossip.round.payloads.chunk_store import ChunkStore
 from p2pfl.gossip.round.survivors import acknowledged
 
 

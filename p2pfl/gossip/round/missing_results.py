@@ -11,7 +11,7 @@ from p2pfl.core.statements import Result, ReturnedShares, Reveal
 from p2pfl.gossip.round.context import Context
 from p2pfl.gossip.round.deadlines import Wait
 from p2pfl.gossip.round.gates import Certificate
-from p2pfl.gossip.round.payloads.holdings import ChunkStore
+from p2pfl.gossip.round.payloads.chunk_store import ChunkStore
 from p2pfl.gossip.round.rules import threshold
 from p2pfl.gossip.round.survivors import acknowledged, is_summable
 

@@ -14,7 +14,7 @@ import numpy as np
 from p2pfl.core.machine import Effect, Payload
 from p2pfl.core.wire import Part, Want
 from p2pfl.gossip.round.checks.rulings import Rulings
-from p2pfl.gossip.round.payloads.holdings import STAR_CHUNK, ChunkStore
+from p2pfl.gossip.round.payloads.chunk_store import STAR_CHUNK, ChunkStore
 from p2pfl.gossip.round.stages.pull import Pull
 from p2pfl.gossip.round.stages.upload import Upload
 

@@ -24,7 +24,7 @@ from p2pfl.gossip.round.deadlines import Wait
 from p2pfl.gossip.round.enrolled import Enrolled
 from p2pfl.gossip.round.gates import Certificate, ReadyCertificate
 from p2pfl.gossip.round.payloads import incoming_chunks
-from p2pfl.gossip.round.payloads.holdings import ChunkStore
+from p2pfl.gossip.round.payloads.chunk_store import ChunkStore
 from p2pfl.gossip.round.second_vote import certificate_of
 from p2pfl.gossip.round.stages.agree import Agree
 from p2pfl.gossip.round.stages.enroll import Enroll

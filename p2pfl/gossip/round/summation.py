@@ -34,7 +34,7 @@ from p2pfl.gossip.round.checks.star_recount import StarRecount
 from p2pfl.gossip.round.deadlines import Wait
 from p2pfl.gossip.round.gates import Certificate
 from p2pfl.gossip.round.masking.session_secrets import Secrets
-from p2pfl.gossip.round.payloads.holdings import STAR_CHUNK, ChunkStore
+from p2pfl.gossip.round.payloads.chunk_store import STAR_CHUNK, ChunkStore
 from p2pfl.gossip.round.stages.reduce import Reduce
 from p2pfl.gossip.round.stages.unmask import Unmask
 from p2pfl.gossip.round.stages.upload import Upload

@@ -35,7 +35,7 @@ from p2pfl.crypto.masking.checksums import add_up, checksums, words_of
 from p2pfl.crypto.masking.sum_header import HEADER_BYTES
 from p2pfl.gossip.round.chunks import HEADER, digest
 from p2pfl.gossip.round.masked_checksums import multiply
-from p2pfl.gossip.round.payloads.holdings import STAR_CHUNK
+from p2pfl.gossip.round.payloads.chunk_store import STAR_CHUNK
 from p2pfl.gossip.round.steps import Step
 from p2pfl.simulation.lies.liar import Liar, each_message, each_own, resigned
 from p2pfl.simulation.lies.messages import spoiled

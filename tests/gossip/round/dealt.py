@@ -14,7 +14,7 @@ from p2pfl.gossip.round.enrolled import Enrolled
 from p2pfl.gossip.round.gates import Certificate, ReadyCertificate
 from p2pfl.gossip.round.masking.deals import about_attempt
 from p2pfl.gossip.round.masking.session_secrets import Secrets
-from p2pfl.gossip.round.payloads.holdings import ChunkStore
+from p2pfl.gossip.round.payloads.chunk_store import ChunkStore
 from p2pfl.gossip.round.rules import RoundConfig
 from p2pfl.gossip.round.secure_sum import MaskTerms, masked_chunk
 from tests.pump import FastKeyring

@@ -27,7 +27,7 @@ from p2pfl.gossip.round.checks.check import Check
 from p2pfl.gossip.round.checks.headers import HeaderCheck
 from p2pfl.gossip.round.deadlines import RttEstimator, Wait
 from p2pfl.gossip.round.gates import Certificate
-from p2pfl.gossip.round.payloads.holdings import MAX_COPIES, ChunkStore
+from p2pfl.gossip.round.payloads.chunk_store import MAX_COPIES, ChunkStore
 from p2pfl.gossip.round.payloads.incoming_chunks import receive, refusal, take_result
 from p2pfl.gossip.round.second_vote import vote_again
 from p2pfl.gossip.round.session import AggregationRound

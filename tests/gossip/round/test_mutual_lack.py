@@ -12,7 +12,7 @@ from p2pfl.core.statements import Acknowledged, Commitments, Proposal, Vote
 from p2pfl.core.wire import Chunk, Message, Part, StatementMessage, Want
 from p2pfl.gossip.round.context import Context
 from p2pfl.gossip.round.deadlines import Timeouts
-from p2pfl.gossip.round.payloads.holdings import MAX_COPIES
+from p2pfl.gossip.round.payloads.chunk_store import MAX_COPIES
 from p2pfl.gossip.round.rules import RoundConfig
 from p2pfl.gossip.round.stages.agree import Agree
 from p2pfl.gossip.round.survivors import largest

@@ -34,7 +34,7 @@ from p2pfl.gossip.round.chunks import Checksums
 from p2pfl.gossip.round.context import Context
 from p2pfl.gossip.round.deadlines import Wait
 from p2pfl.gossip.round.masking.session_secrets import Secrets
-from p2pfl.gossip.round.payloads.holdings import ChunkStore
+from p2pfl.gossip.round.payloads.chunk_store import ChunkStore
 from p2pfl.gossip.round.sum_check import Finding, is_bound, is_own_part_missing
 
 

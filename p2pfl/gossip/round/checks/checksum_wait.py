@@ -11,7 +11,7 @@ than this peer's. If it always waited in full, it would fall behind them.
 from p2pfl.core.statements import Adopted, Content
 from p2pfl.gossip.round.context import Context
 from p2pfl.gossip.round.deadlines import Wait
-from p2pfl.gossip.round.payloads.holdings import ChunkStore
+from p2pfl.gossip.round.payloads.chunk_store import ChunkStore
 from p2pfl.gossip.round.sum_check import CHECKSUMS, RECOUNTS
 
 

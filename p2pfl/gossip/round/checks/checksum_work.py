@@ -20,7 +20,7 @@ from p2pfl.gossip.round import plain_sum
 from p2pfl.gossip.round.chunks import Checksums
 from p2pfl.gossip.round.masked_checksums import OwnUpload, SignersUpload, multiply
 from p2pfl.gossip.round.masking.session_secrets import Secrets
-from p2pfl.gossip.round.payloads.holdings import ChunkStore
+from p2pfl.gossip.round.payloads.chunk_store import ChunkStore
 from p2pfl.gossip.round.second_vote import unmasking_statements
 from p2pfl.gossip.round.sum_check import is_bound
 

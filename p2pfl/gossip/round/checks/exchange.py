@@ -26,7 +26,7 @@ from p2pfl.gossip.round.checks.checksum_work import checksum_work
 from p2pfl.gossip.round.chunks import Checksums
 from p2pfl.gossip.round.deadlines import VERDICT_STAGES, Wait
 from p2pfl.gossip.round.masking.session_secrets import Secrets
-from p2pfl.gossip.round.payloads.holdings import ChunkStore
+from p2pfl.gossip.round.payloads.chunk_store import ChunkStore
 from p2pfl.gossip.round.steps import Step
 from p2pfl.gossip.round.sum_check import CHALLENGES, CHECKSUMS, Finding, challenge_key, verdict_of
 

@@ -36,7 +36,7 @@ from p2pfl.gossip.round.enrolled import Enrolled
 from p2pfl.gossip.round.gates import Certificate
 from p2pfl.gossip.round.longest_update import longest_projection
 from p2pfl.gossip.round.masking.session_secrets import Secrets
-from p2pfl.gossip.round.payloads.holdings import ChunkStore
+from p2pfl.gossip.round.payloads.chunk_store import ChunkStore
 from p2pfl.gossip.round.release import results_digest
 from p2pfl.gossip.round.secure_sum import MaskTerms
 

@@ -22,7 +22,7 @@ from p2pfl.crypto.masking.sum_header import WEIGHT_ONE
 from p2pfl.gossip.round.checks.projector import Projector
 from p2pfl.gossip.round.gates import Certificate
 from p2pfl.gossip.round.masking.session_secrets import Secrets
-from p2pfl.gossip.round.payloads.holdings import ChunkStore
+from p2pfl.gossip.round.payloads.chunk_store import ChunkStore
 from p2pfl.gossip.round.second_vote import unmasking_statements
 from p2pfl.gossip.round.secure_sum import MaskTerms
 from p2pfl.gossip.round.steps import Step

@@ -17,7 +17,7 @@ from p2pfl.gossip.round.checks.rulings import Rulings
 from p2pfl.gossip.round.context import Context
 from p2pfl.gossip.round.deadlines import Wait
 from p2pfl.gossip.round.gates import Certificate
-from p2pfl.gossip.round.payloads.holdings import ChunkStore
+from p2pfl.gossip.round.payloads.chunk_store import ChunkStore
 from p2pfl.gossip.round.statement_store import content_as
 from p2pfl.gossip.round.sum_check import CHALLENGES, CHECKSUMS, RECOUNTS, has_digest_of
 

@@ -33,7 +33,7 @@ from p2pfl.gossip.round.chunks import Hashed
 from p2pfl.gossip.round.context import Context
 from p2pfl.gossip.round.deadlines import VERDICT_STAGES, Wait
 from p2pfl.gossip.round.gates import Certificate
-from p2pfl.gossip.round.payloads.holdings import ChunkStore
+from p2pfl.gossip.round.payloads.chunk_store import ChunkStore
 from p2pfl.gossip.round.release import adopters, results_digest
 from p2pfl.gossip.round.secure_sum import MaskTerms, is_sum
 from p2pfl.gossip.round.steps import recount_key

@@ -13,7 +13,7 @@ from p2pfl.core.wire import Part, Want
 from p2pfl.gossip.round.chunks import Hashed
 from p2pfl.gossip.round.deadlines import Wait
 from p2pfl.gossip.round.forwarding.waits import await_askers, usual_wait
-from p2pfl.gossip.round.payloads.holdings import ChunkStore
+from p2pfl.gossip.round.payloads.chunk_store import ChunkStore
 
 _Upload = tuple[int, int]
 """The number of a chunk, and its uploader."""

@@ -19,7 +19,7 @@ from p2pfl.gossip.round.chunks import Hashed
 from p2pfl.gossip.round.context import Context
 from p2pfl.gossip.round.deadlines import Wait
 from p2pfl.gossip.round.forwarding.waits import await_askers, usual_wait
-from p2pfl.gossip.round.payloads.holdings import MAX_COPIES, ChunkStore
+from p2pfl.gossip.round.payloads.chunk_store import MAX_COPIES, ChunkStore
 from p2pfl.gossip.round.traffic import ANSWER_PAUSE, MIN_RATE, usual_seconds
 
 

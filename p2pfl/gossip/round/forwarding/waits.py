@@ -1,7 +1,7 @@
 """The waits that both roles in forwarding use. A *stage* is the time for one exchange of messages."""
 
 from p2pfl.gossip.round.deadlines import Wait
-from p2pfl.gossip.round.payloads.holdings import ChunkStore
+from p2pfl.gossip.round.payloads.chunk_store import ChunkStore
 from p2pfl.gossip.round.traffic import usual_seconds
 
 

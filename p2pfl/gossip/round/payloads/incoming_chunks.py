@@ -23,7 +23,7 @@ from p2pfl.core.machine import Block, Compute, Effect, Payload
 from p2pfl.core.statements import Commitments, Result
 from p2pfl.core.wire import Chunk, Part
 from p2pfl.gossip.round.chunks import Hashed, digest, sane_digest
-from p2pfl.gossip.round.payloads.holdings import MAX_COPIES, STAR_CHUNK, ChunkStore
+from p2pfl.gossip.round.payloads.chunk_store import MAX_COPIES, STAR_CHUNK, ChunkStore
 from p2pfl.gossip.round.steps import Step
 
 _FLOAT32_BYTES = 4

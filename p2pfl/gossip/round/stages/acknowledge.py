@@ -16,7 +16,7 @@ from p2pfl.gossip.round.anonymity_sets import AnonymitySets
 from p2pfl.gossip.round.context import Context
 from p2pfl.gossip.round.deadlines import Wait
 from p2pfl.gossip.round.enrolled import Enrolled
-from p2pfl.gossip.round.payloads.holdings import ChunkStore
+from p2pfl.gossip.round.payloads.chunk_store import ChunkStore
 from p2pfl.gossip.round.traffic import forwarding_seconds
 
 

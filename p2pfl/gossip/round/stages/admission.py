@@ -11,7 +11,7 @@ second time, it is admitted.
 from p2pfl.core.machine import Payload
 from p2pfl.core.statements import Result
 from p2pfl.gossip.round.check_verdicts import CheckResult
-from p2pfl.gossip.round.payloads.holdings import ChunkStore
+from p2pfl.gossip.round.payloads.chunk_store import ChunkStore
 
 
 def admit(holdings: ChunkStore, chunk: int, signed: Result) -> Payload | None:

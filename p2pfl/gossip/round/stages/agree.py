@@ -28,7 +28,7 @@ from p2pfl.gossip.round.anonymity_sets import AnonymitySets
 from p2pfl.gossip.round.context import Context
 from p2pfl.gossip.round.deadlines import Wait
 from p2pfl.gossip.round.gates import ReadyCertificate
-from p2pfl.gossip.round.payloads.holdings import ChunkStore
+from p2pfl.gossip.round.payloads.chunk_store import ChunkStore
 from p2pfl.gossip.round.rules import threshold
 from p2pfl.gossip.round.stages.acknowledge import acknowledge, voting_stages
 from p2pfl.gossip.round.stages.proposals import Acknowledgements, Proposals, Survivors, preferred

@@ -24,7 +24,7 @@ from p2pfl.gossip.round.context import Context
 from p2pfl.gossip.round.deadlines import Wait
 from p2pfl.gossip.round.forwarding.asking import Asking
 from p2pfl.gossip.round.forwarding.fetching import Fetching
-from p2pfl.gossip.round.payloads.holdings import ChunkStore
+from p2pfl.gossip.round.payloads.chunk_store import ChunkStore
 from p2pfl.gossip.round.steps import Step
 from p2pfl.gossip.round.traffic import forwarding_seconds
 

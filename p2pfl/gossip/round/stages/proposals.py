@@ -14,7 +14,7 @@ from functools import partial
 
 from p2pfl.core.statements import Proposal
 from p2pfl.gossip.round.anonymity_sets import AnonymitySets
-from p2pfl.gossip.round.payloads.holdings import ChunkStore
+from p2pfl.gossip.round.payloads.chunk_store import ChunkStore
 from p2pfl.gossip.round.rules import threshold
 from p2pfl.gossip.round.survivors import acknowledged, largest, shared
 

@@ -23,7 +23,7 @@ from p2pfl.core.statements import Advert, Commitments, Content, Deal, Enrollment
 from p2pfl.core.wire import Have, Part, Want
 from p2pfl.gossip.round.context import Context
 from p2pfl.gossip.round.deadlines import Wait
-from p2pfl.gossip.round.payloads.holdings import ChunkStore
+from p2pfl.gossip.round.payloads.chunk_store import ChunkStore
 from p2pfl.gossip.round.traffic import ANSWER_PAUSE, usual_seconds
 
 _KINDS_BEFORE_SESSION = (Advert, Enrollment)

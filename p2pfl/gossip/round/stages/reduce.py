@@ -28,7 +28,7 @@ from p2pfl.gossip.round.contribution import Contribution
 from p2pfl.gossip.round.deadlines import Wait
 from p2pfl.gossip.round.gates import Certificate
 from p2pfl.gossip.round.missing_results import is_hopeless
-from p2pfl.gossip.round.payloads.holdings import ChunkStore
+from p2pfl.gossip.round.payloads.chunk_store import ChunkStore
 from p2pfl.gossip.round.stages import admission
 from p2pfl.gossip.round.stages.sums import Sums
 from p2pfl.gossip.round.steps import Step

@@ -25,7 +25,7 @@ from p2pfl.gossip.round.chunks import Hashed, digest
 from p2pfl.gossip.round.context import Context
 from p2pfl.gossip.round.deadlines import Wait
 from p2pfl.gossip.round.gates import Certificate
-from p2pfl.gossip.round.payloads.holdings import ChunkStore
+from p2pfl.gossip.round.payloads.chunk_store import ChunkStore
 from p2pfl.gossip.round.plain_sum import combined
 from p2pfl.gossip.round.secure_sum import MaskTerms, sum_chunk
 from p2pfl.gossip.round.steps import Step

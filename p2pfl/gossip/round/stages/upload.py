@@ -34,7 +34,7 @@ from p2pfl.gossip.round.enrolled import Enrolled
 from p2pfl.gossip.round.gates import ReadyCertificate
 from p2pfl.gossip.round.longest_update import shortened
 from p2pfl.gossip.round.masking.session_secrets import Secrets
-from p2pfl.gossip.round.payloads.holdings import ChunkStore
+from p2pfl.gossip.round.payloads.chunk_store import ChunkStore
 from p2pfl.gossip.round.secure_sum import masked_chunk
 from p2pfl.gossip.round.steps import Step
 
