@@ -11,7 +11,7 @@ that of their signed sum, the *result*. `sum_check.py` explains the method, and 
 The witness cannot remove the masks that the signer shares with the other survivors. To cancel these, each survivor
 leaves the mask that it shares with the signer on its own chunk, in place of a pad. So it expands only that one mask.
 
-`checks/checksum_work.py` gathers the inputs, and has `multiply` run in the background.
+`checks/exchange.py` gathers the inputs, and has `multiply` run in the background.
 """
 
 from dataclasses import dataclass, field

@@ -44,7 +44,7 @@ def test_only_members_that_checked_this_very_result_are_asked_to_compare_it():
     dealt.hold(challenge(dealt, 0), products(dealt, 0))
     dealt.hold(challenge(dealt, 2, FALSE), products(dealt, 2))
     dealt.hold(challenge(dealt, 3))
-    assert recount._recounter.recounters(CHUNK, 0) == (0,)
+    assert recount._recounters(CHUNK, 0) == (0,)
 
 
 @pytest.mark.parametrize(

@@ -15,20 +15,26 @@ A peer that is not in the sum signs nothing, and only computes the checksums of 
 """
 
 import hashlib
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import replace
+from functools import partial
+
+import numpy as np
 
 from p2pfl.core.machine import Compute, Effect
-from p2pfl.core.statements import DIGEST_BYTES, Content, Products, Result
+from p2pfl.core.statements import DIGEST_BYTES, Adopted, Content, Products, Result
+from p2pfl.crypto.masking.layout import Layout
 from p2pfl.crypto.masking.masked_vector import MaskedVector
-from p2pfl.gossip.round.checks.checksum_wait import are_silent_gone, is_waiting_useless
-from p2pfl.gossip.round.checks.checksum_work import checksum_work
+from p2pfl.gossip.round import plain_sum
 from p2pfl.gossip.round.chunks import Checksums
+from p2pfl.gossip.round.context import Context
 from p2pfl.gossip.round.deadlines import VERDICT_STAGES, Wait
+from p2pfl.gossip.round.masked_checksums import OwnUpload, SignersUpload, multiply
 from p2pfl.gossip.round.masking.session_secrets import Secrets
 from p2pfl.gossip.round.payloads.chunk_store import ChunkStore
+from p2pfl.gossip.round.second_vote import unmasking_statements
 from p2pfl.gossip.round.steps import Step
-from p2pfl.gossip.round.sum_check import CHALLENGES, CHECKSUMS, Finding, challenge_key, verdict_of
+from p2pfl.gossip.round.sum_check import CHALLENGES, CHECKSUMS, RECOUNTS, Finding, challenge_key, is_bound, verdict_of
 
 FIRST_RUN, SECOND_RUN = 0, 1
 
@@ -146,7 +152,7 @@ class Exchange:
             key, signer = key_and_signer
             self.signers[chunk] = signer
             bytes_read = 2 * self.holdings.results.unchecked[chunk].nbytes  # the result, and this peer's own chunk
-            work = checksum_work(self.holdings, chunk, key, signer, masked, self._secrets)
+            work = _checksum_work(self.holdings, chunk, key, signer, masked, self._secrets)
             effects.append(Compute(self.context.key(MULTIPLY[self.run], chunk), work, bytes_read))
         return effects
 
@@ -172,7 +178,7 @@ class Exchange:
         if self._has_signed(kind):
             return []
         is_time_over = self.context.deadlines.is_over(Wait.CHECKSUMS, self.run)
-        is_late = is_time_over or are_silent_gone(self.holdings, CHALLENGES[self.run], Wait.CHALLENGERS_GONE, self.run)
+        is_late = is_time_over or _are_silent_gone(self.holdings, CHALLENGES[self.run], Wait.CHALLENGERS_GONE, self.run)
         are_all_computed = computed.keys() >= pending
         if not are_all_computed and not is_late:
             return []
@@ -209,4 +215,132 @@ class Exchange:
             return True
         if is_in_sum and not self._has_signed(CHECKSUMS[self.run]):  # The others still need this peer's own.
             return False
-        return is_waiting_useless(self.holdings, self.run)
+        return _is_waiting_useless(self.holdings, self.run)
+
+
+def _is_waiting_useless(holdings: ChunkStore, run: int) -> bool:
+    """Return whether the survivors whose checksums are missing are gone, or faster members have moved on."""
+    return (
+        _are_silent_gone(holdings, CHECKSUMS[run], Wait.CHECKSUMMERS_GONE, run)
+        or _have_others_adopted(holdings, run)
+        or _do_others_recount(holdings, run)
+    )
+
+
+def _are_silent_gone(holdings: ChunkStore, kind: type[Content], timer: Wait, run: int) -> bool:
+    """Return whether all survivors that have not signed this kind of statement gave no sign of life for a stage."""
+    context = holdings.context
+    signed = context.statements.signed(kind, holdings.enrolled.id)
+    silent = [who for who in holdings.survivors if who not in signed and who != context.terms.me]
+    return context.are_gone(silent, timer, run)
+
+
+def _have_others_adopted(holdings: ChunkStore, run: int) -> bool:
+    """Return whether so many members adopted a sum, a stage or more ago, that one of them is honest.
+
+    They would begin the next round without this peer.
+    """
+    context = holdings.context
+    adopters = context.statements.of(Adopted, holdings.enrolled.id).keys() & holdings.enrolled.members
+    are_enough = _may_follow_faster_members(context) and len(adopters) > max(1, context.terms.colluders)
+    return context.deadlines.lasts(Wait.OTHERS_ADOPTED, are_enough, context.deadlines.step_timeout, run)
+
+
+def _do_others_recount(holdings: ChunkStore, run: int) -> bool:
+    """Return whether only one survivor's checksums are missing, and another member has already recounted.
+
+    That member would give up a right sum if this peer were too slow to confirm it.
+    """
+    if not _may_follow_faster_members(holdings.context):
+        return False
+    statements = holdings.context.statements
+    session = holdings.enrolled.id
+    silent = set(holdings.survivors) - statements.signed(CHECKSUMS[run], session).keys()
+    recounters = statements.signed(RECOUNTS[run], session).keys()
+    return len(silent) == 1 and bool(recounters - silent)
+
+
+def _may_follow_faster_members(context: Context) -> bool:
+    """Return whether the charter has that rule. It applies only to groups that recount."""
+    return context.is_recounted and context.terms.guards.keeps_step
+
+
+def _checksum_work(
+    holdings: ChunkStore, chunk: int, key: bytes, signer: int, masked: MaskedVector | None, secrets: Secrets | None
+) -> Callable[[], Checksums]:
+    """Return the computation of a chunk's checksums.
+
+    Args:
+        holdings: the session's payloads, with the chunk's result among the unchecked ones.
+        chunk: the chunk's number.
+        key: the seed of the random numbers by which a checksum multiplies the chunk.
+        signer: who counts as the signer of the result.
+        masked: the own vector under its masks; None unless it is in a masked sum.
+        secrets: this peer's secrets; None without masks, or if it only follows the session.
+    """
+    masks = holdings.context.masks
+    ring = holdings.enrolled.format.ring
+    if masks is None or ring is None:
+        return _plain_work(holdings, chunk, key, signer)
+    layout = Layout(holdings.context.terms.parameters, len(holdings.chunks), ring.bits)
+    result = np.asarray(holdings.results.unchecked[chunk], np.uint8)
+    own_upload = None
+    signers_upload = None
+    if masked is not None and secrets is not None:
+        own_upload = _own_upload(holdings, chunk, signer, masked, secrets)
+        signers_upload = _signers_upload(holdings, chunk, signer, secrets)
+    return partial(multiply, masks.suite, layout, chunk, key, result, own_upload, signers_upload)
+
+
+def _plain_work(holdings: ChunkStore, chunk: int, key: bytes, signer: int) -> Callable[[], Checksums]:
+    """Return that computation for a sum in the clear."""
+    terms = holdings.context.terms
+    if terms.takes_median:
+        # A median is not linear, so members compute it again instead. Calling this class gives empty checksums.
+        return Checksums
+    signers_upload = None
+    if holdings.other_holder(chunk, signer) == terms.me and holdings.uploads.is_whole(chunk, signer):
+        signers_upload = holdings.uploads.hashed[chunk, signer].payload
+    form = holdings.enrolled.format
+    result = holdings.results.unchecked[chunk]
+    own_upload = holdings.uploads.sent.get(chunk)
+    return partial(plain_sum.multiply, form, chunk, len(holdings.survivors), key, result, own_upload, signers_upload)
+
+
+def _own_upload(
+    holdings: ChunkStore, chunk: int, signer: int, masked: MaskedVector, secrets: Secrets
+) -> OwnUpload | None:
+    """Return the inputs for the checksum of this peer's upload; None if the witness publishes that in its place.
+
+    Each pair of survivors shares a mask, which hides their checksums and cancels in the sum of all. Usually the mask
+    gives a short *pad*, which one of the two adds to its checksum, and the other subtracts.
+
+    The masks shared with the signer are the exception. The witness cannot take them off the signer's upload, so the
+    checksum that it publishes includes them. To cancel that, each other survivor computes its own checksum over a chunk
+    that *keeps* the mask shared with the signer.
+    """
+    survivors = holdings.survivors
+    witness = holdings.other_holder(chunk, signer)
+    if not is_bound(survivors, signer, witness):
+        # The signer or the witness is no survivor. So each survivor publishes its own checksum.
+        return OwnUpload(masked, kept_masks=(), pad_masks=secrets.shared(survivors))
+    if holdings.context.terms.me == signer:
+        return None
+    others = [who for who in survivors if who != signer]
+    return OwnUpload(masked, kept_masks=secrets.shared([signer]), pad_masks=secrets.shared(others))
+
+
+def _signers_upload(holdings: ChunkStore, chunk: int, signer: int, secrets: Secrets) -> SignersUpload | None:
+    """Return the upload of a result's signer, if this peer is the witness and can compute its checksum."""
+    certificate = holdings.certificate  # the members' votes on who the survivors are
+    if certificate is None or signer not in certificate.survivors:
+        return None
+    is_witness = holdings.other_holder(chunk, signer) == holdings.context.terms.me
+    if not is_witness or not holdings.uploads.is_whole(chunk, signer):
+        return None
+    # From the secrets that members revealed for unmasking, get the masks to take off the signer's upload.
+    reveals, returned = unmasking_statements(holdings.context.statements, certificate)
+    masks = secrets.recovery.leftover(reveals, returned, of=signer)
+    if masks is None:
+        return None
+    return SignersUpload(np.asarray(holdings.uploads.hashed[chunk, signer].payload, np.uint8), masks)

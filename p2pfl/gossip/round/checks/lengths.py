@@ -18,18 +18,24 @@ survivors and C is `training.clip_norm`. `SLACK`, 1.75, is how much longer than 
 because a projection can look shorter than the update is.
 """
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import partial
 
 import numpy as np
 
+from p2pfl.core.canonical import canonical
 from p2pfl.core.errors import RemoteError
-from p2pfl.core.machine import Effect, Vector
+from p2pfl.core.machine import Bytes, Compute, Effect, Vector
 from p2pfl.core.statements import Adopted, Mismatch, Projection
+from p2pfl.crypto.masking.checksums import Source, words_of
+from p2pfl.crypto.masking.layout import Layout
 from p2pfl.crypto.masking.masked_vector import MaskedVector
-from p2pfl.crypto.masking.projections import Words, add_up, length
+from p2pfl.crypto.masking.projections import Words, add_up, length, project
+from p2pfl.crypto.masking.sum_header import WEIGHT_ONE
+from p2pfl.crypto.suite import Suite
 from p2pfl.gossip.round.check_verdicts import CheckResult
-from p2pfl.gossip.round.checks.measurement import Measurement, make_projector
 from p2pfl.gossip.round.context import Context
 from p2pfl.gossip.round.deadlines import Wait
 from p2pfl.gossip.round.enrolled import Enrolled
@@ -38,7 +44,9 @@ from p2pfl.gossip.round.longest_update import longest_projection
 from p2pfl.gossip.round.masking.session_secrets import Secrets
 from p2pfl.gossip.round.payloads.chunk_store import ChunkStore
 from p2pfl.gossip.round.release import results_digest
+from p2pfl.gossip.round.second_vote import unmasking_statements
 from p2pfl.gossip.round.secure_sum import MaskTerms
+from p2pfl.gossip.round.steps import Step
 
 PROJECTION_STAGES = 3
 """How long a peer waits for the survivors' projections, in multiples of the time for one step of the protocol."""
@@ -58,6 +66,85 @@ def are_measured(context: Context, enrolled: Enrolled, bases: Mapping[int, bytes
         return False
     announced = {bases[who] for who in enrolled.members if bases.get(who)}
     return len(announced) == 1
+
+
+@dataclass(frozen=True)
+class _Projector:
+    """Projects with the random numbers of one session. `project` takes a linear combination, as pairs (factor, words).
+
+    Attributes:
+        suite: the charter's cryptographic algorithms.
+        layout: how vectors are cut into chunks.
+        key: from which the random numbers are derived. All members have the same.
+        base: the base, encoded in words like an upload.
+    """
+
+    suite: Suite
+    layout: Layout
+    key: bytes = field(repr=False)
+    base: MaskedVector
+
+    def of_update(self, model: MaskedVector, chunks: Iterable[int]) -> list[Words]:
+        """Return the projection of each chunk of the update that has led to this model."""
+        projections = []
+        for chunk in chunks:
+            update = [(1, _without_masks(model, chunk)), (-1, _without_masks(self.base, chunk))]
+            projections.append(project(self.suite, self.layout, chunk, self.key, update))
+        return projections
+
+    def of_sum(self, chunk: int, result: Bytes, members: int) -> Words:
+        """Return the projection of the summed updates in one chunk, given the sum of so many members' models."""
+        updates = [(1, words_of(result)), (-members, _without_masks(self.base, chunk))]
+        return project(self.suite, self.layout, chunk, self.key, updates)
+
+
+class _Measurement:
+    """The projections that one peer computes for the sum of so many `survivors`."""
+
+    def __init__(self, holdings: ChunkStore, projector: _Projector, survivors: int) -> None:
+        self.context = holdings.context
+        self.holdings = holdings
+        self._projector = projector
+        self._survivors = survivors
+        self._digests: dict[int, bytes] = {}
+        """By chunk, the digest of the result whose projection was started last."""
+        self._projections: dict[int, Words] = {}
+        """By chunk, the projection of the updates in that result, once it is computed."""
+
+    def project_update(self, masked: MaskedVector, size: int) -> Effect:
+        """Start to project this peer's update, of `size` bytes. The answer has a projection for each chunk."""
+
+        def project() -> tuple[list[Words], bytes]:
+            no_digest = b""  # Every answer is a pair of projections and a digest, but only results have digests.
+            return self._projector.of_update(masked, self.holdings.chunks), no_digest
+
+        return Compute(self.context.key(Step.PROJECT), project, size)
+
+    def project_results(self) -> list[Effect]:
+        """Start to project each result that is new, or that has replaced an earlier one."""
+        effects: list[Effect] = []
+        digests = self.holdings.results.digests()
+        for chunk, payload in self.holdings.results.unchecked.items():
+            if self._digests.get(chunk) != digests[chunk]:
+                self._digests[chunk] = digests[chunk]
+                self._projections.pop(chunk, None)
+                task = partial(self._project_result, chunk, np.asarray(payload, np.uint8), digests[chunk])
+                effects.append(Compute(self.context.key(Step.PROJECT, chunk), task, payload.nbytes))
+        return effects
+
+    def _project_result(self, chunk: int, result: Bytes, digest: bytes) -> tuple[Words, bytes]:
+        return self._projector.of_sum(chunk, result, self._survivors), digest
+
+    def take(self, chunk: int, projection: Words, digest: bytes) -> None:
+        """Keep the projection of the result with this digest, unless another result has replaced it."""
+        if self._digests.get(chunk) == digest:
+            self._projections[chunk] = projection
+
+    def of_sum(self, chunks: Sequence[int]) -> Words | None:
+        """Return the projection of all survivors' updates over these chunks; None until all are computed."""
+        if not all(chunk in self._projections for chunk in chunks):
+            return None
+        return add_up([self._projections[chunk] for chunk in chunks])
 
 
 class NormCheck:
@@ -104,7 +191,7 @@ class NormCheck:
         self._certificate = certificate
         self._longest = longest_projection(masks, self.enrolled)
         """The limit on the length of one member's projection."""
-        self._measurement: Measurement | None = None
+        self._measurement: _Measurement | None = None
         """None until the sum can be unmasked."""
         self._adoptable: tuple[int, ...] | None = None
         """The chunks whose results the other check has accepted; None until it has ended."""
@@ -133,8 +220,8 @@ class NormCheck:
         """Start the projections that are not under way yet, and judge them once the other check has ended."""
         effects: list[Effect] = []
         if self._measurement is None:
-            projector = make_projector(self.holdings, self._certificate, self._masks, secrets, base)
-            self._measurement = Measurement(self.holdings, projector, len(self.survivors))
+            projector = _make_projector(self.holdings, self._certificate, self._masks, secrets, base)
+            self._measurement = _Measurement(self.holdings, projector, len(self.survivors))
             if masked is not None:
                 effects.append(self._measurement.project_update(masked, base.nbytes))
         effects += self._measurement.project_results()
@@ -195,7 +282,7 @@ class NormCheck:
 
     # Deciding
 
-    def _judge(self, measurement: Measurement, adoptable: Sequence[int]) -> list[Effect]:
+    def _judge(self, measurement: _Measurement, adoptable: Sequence[int]) -> list[Effect]:
         """Apply the rules "too long", "sum" and "silence" to these chunks, or return to wait for more projections."""
         if not adoptable:
             return self._fail()
@@ -286,3 +373,26 @@ class NormCheck:
         self.holdings.results.arrived = {}
         self.holdings.results.verdicts.update(dict.fromkeys(self.holdings.chunks, CheckResult.LOST))
         return []
+
+
+def _make_projector(
+    holdings: ChunkStore, certificate: Certificate, masks: MaskTerms, secrets: Secrets, base: Vector
+) -> _Projector:
+    """Derive the key of the random numbers from the survivors' seeds, and encode the base in words."""
+    context = holdings.context
+    enrolled = certificate.enrolled
+    suite = masks.suite
+    revealed = unmasking_statements(context.statements, certificate)
+    seeds = [secrets.recovery.seed_of(who, *revealed) or b"" for who in certificate.survivors]
+    common_seed = suite.hash(canonical([list(certificate.survivors), *seeds]))
+    key = suite.hkdf(common_seed, enrolled.id, canonical(["p2pfl/lengths/1", suite.name]), suite.key_bytes)
+    layout = Layout(context.terms.parameters, len(holdings.chunks), masks.bits)
+    ring = masks.ring(len(enrolled.members))
+    # This only encodes the base like an upload. `_Projector` reads it without the masks.
+    base_words = MaskedVector(suite, ring, layout, base, WEIGHT_ONE, secrets.shared(enrolled.members))
+    return _Projector(suite, layout, key, base_words)
+
+
+def _without_masks(vector: MaskedVector, chunk: int) -> Source:
+    """Return a function that reads the plain words of a chunk, block by block."""
+    return partial(vector.block_into, chunk, masks=())
