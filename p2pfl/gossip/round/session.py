@@ -41,24 +41,22 @@ from p2pfl.crypto.masking.sum_header import WEIGHT_ONE, Metrics
 from p2pfl.gossip.round import intake
 from p2pfl.gossip.round.blame.conviction import Conviction
 from p2pfl.gossip.round.checks.adopt import Adoption
-from p2pfl.gossip.round.conclusion import conclusion, with_average, without_average
 from p2pfl.gossip.round.context import Context
 from p2pfl.gossip.round.deadlines import RttEstimator, Wait
 from p2pfl.gossip.round.enrolled import NO_SESSION
 from p2pfl.gossip.round.findings import Findings
-from p2pfl.gossip.round.forwarding.fetching import say_withheld
+from p2pfl.gossip.round.gates import Certificate
 from p2pfl.gossip.round.intake import Taken
 from p2pfl.gossip.round.keyring import Keyring
 from p2pfl.gossip.round.outcome import Outcome
 from p2pfl.gossip.round.output import Output
-from p2pfl.gossip.round.resend import Resend
 from p2pfl.gossip.round.rules import RoundConfig
 from p2pfl.gossip.round.second_vote import certificate_of
 from p2pfl.gossip.round.secure_sum import MaskTerms
 from p2pfl.gossip.round.session_stages import SessionStages
 from p2pfl.gossip.round.stages.common_base import CommonBase
 from p2pfl.gossip.round.stages.enroll import AdvertWait, Enroll
-from p2pfl.gossip.round.stages.forward import Forward
+from p2pfl.gossip.round.stages.forward import Forward, say_withheld
 from p2pfl.gossip.round.stages.pull import Pull
 from p2pfl.gossip.round.stages.reduce import Reduce
 from p2pfl.gossip.round.stages.upload import Upload
@@ -231,8 +229,7 @@ class AggregationRound:
             return self._fetch_for(sender, want, want.uploader, now) if self.terms.forwards else []
         if self._stages is None or want.session != self.id:
             return []
-        resend = Resend(self._stages.holdings, self._upload, self._stages.summation.check.rulings, self._pull)
-        return resend.answer(sender, want, now, self.survivors or ())
+        return self._stages.answer_want(sender, want, now, self.survivors or ())
 
     def _fetch_for(self, asker: int, want: Want, uploader: int, now: float) -> list[Effect]:
         """Take the request to forward an upload. If this peer is not active in that session, it declines at once."""
@@ -301,9 +298,7 @@ class AggregationRound:
         self._follow()
         effects += enroll.get_ready()
         effects += self._run_stages()
-        self.outcome = conclusion(
-            self._context, self._upload, self._stages, is_short=self.is_short, may_skip=self.may_skip
-        )
+        self.outcome = self._conclusion()
         # Before it ends, this peer signs what it has adopted, and waits for the others to do so.
         if self.outcome is not None and self._adoption is not None:
             effects += self._adoption.sign()
@@ -351,19 +346,48 @@ class AggregationRound:
             self._stages = None
         elif self._stages is None or self._stages.holdings.enrolled is not enrolled:
             self._context.statements.session = enrolled.id
-            self._stages = SessionStages(self._context, enrolled, self._enroll, self._upload)
+            self._stages = SessionStages(self._context, enrolled, self._enroll, self._upload, self._pull)
         return self._stages
 
     # How it ends
+
+    def _conclusion(self) -> Outcome | None:
+        """Return how the round has ended; None while a stage may still bring more of the average."""
+        stages = self._stages
+        if stages is not None and stages.summation.reduce is not None:  # The survivors are agreed on.
+            if stages.summation.reduce.is_released:
+                return self._with_average(stages.summation.reduce.certificate)
+            if stages.summation.may_bring_more():
+                return None
+            return Outcome.PARTIAL if stages.holdings.results.decoded else self._without_average()
+
+        deadlines = self._context.deadlines
+        agree = None if stages is None else stages.agree
+        if deadlines.is_due(Wait.CERTIFY) or (agree is not None and agree.are_votes_missing()):
+            return self._without_average()
+        # `may_skip` has to hold for a while, so that a member that has only just arrived has time to announce itself.
+        may_skip_for_long = deadlines.lasts(Wait.SKIP, self.may_skip, self._context.terms.patience)
+        if deadlines.is_due(Wait.FAILED) or (self.is_short and may_skip_for_long):
+            return Outcome.SKIP
+        return None
+
+    def _with_average(self, certificate: Certificate) -> Outcome:
+        """Return the outcome of a round whose whole average is here. The certificate says whose updates are in it."""
+        is_in_sum = self._context.terms.me in certificate.survivors and self._upload.is_sent
+        return Outcome.FULL if is_in_sum else Outcome.LATE
+
+    def _without_average(self) -> Outcome:
+        """Return the outcome of a round that ends with nothing of an average."""
+        return Outcome.VOID if self._upload.is_spent else Outcome.SKIP
 
     def give_up(self) -> None:
         """End the round as it is, because the others are in a later one."""
         if self.outcome is not None:
             return
         if self._reduce is not None and self._common_base is None and self._reduce.is_released:
-            self.outcome = with_average(self._context, self._upload, self._reduce.certificate)
+            self.outcome = self._with_average(self._reduce.certificate)
         else:
-            self.outcome = without_average(self._upload)
+            self.outcome = self._without_average()
 
     def pull(self) -> None:
         """Ask for what the others hold at the next `advance`, even if this peer has no part in the round yet."""

@@ -8,8 +8,8 @@ A *session*, one sum, begins in four steps, which the class `Enroll` makes. If t
 4. Each member checks the deals, and says that it is *ready*, with a digest of them.
 
 There are two kinds of lies here. The functions take the effects of an honest peer, and return them with falsified
-messages. The subclasses of `AggregationRound` behave differently themselves, most by a subclass of `Enroll`. `liars.py` gives
-each lie its name.
+messages. The subclasses of `AggregationRound` behave differently themselves, most by a subclass of `Enroll`.
+`liars.py` gives each lie its name.
 """
 
 from collections.abc import Callable, Iterable
@@ -273,7 +273,7 @@ class OutOfTurn(AggregationRound):
         terms = self.terms
         if terms.after_training:
             return super().advance(now, expected, lagging)
-        # Keep the time and the attempt up to date as `AggregationRound.advance` does, and sign the advert without sending it.
+        # Update the time and the attempt as `AggregationRound.advance` does, and sign the advert without sending it.
         context.deadlines.now = now
         enroll._go_to_later_attempt()
         effects: list[Effect] = [each for each in enroll.advertise() if not isinstance(each, Send)]

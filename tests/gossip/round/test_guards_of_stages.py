@@ -100,7 +100,7 @@ def test_only_members_of_the_group_are_sent_its_statements(dealt):
 def test_a_proposal_follows_from_enough_acknowledgements(dealt, live, survivors, is_justified):
     dealt.hold(*(signed(who, Acknowledged(ROUND, dealt.id, MEMBERS)) for who in (0, 1, 2)))
     agree = Agree(dealt.context, dealt.holdings, dealt.began)
-    assert agree._proposals.is_justified(Proposal(ROUND, dealt.id, live, survivors)) == is_justified
+    assert agree._is_justified(Proposal(ROUND, dealt.id, live, survivors)) == is_justified
 
 
 def test_a_member_votes_once(dealt):

@@ -14,8 +14,8 @@ A pending or doubted result has two parts: its signed statement, in `context.sta
 `holdings.results.unchecked`. They leave the check in one of three ways:
 
                statement              payload
-    accepted   stays                  moves to `holdings.results.arrived`, where `stages/admission.py` has it decoded
-    lost       stays                  moves there too, and `stages/admission.py` drops it
+    accepted   stays                  moves to `holdings.results.arrived`, where `stages/reduce.py` has it decoded
+    lost       stays                  moves there too, and `stages/reduce.py` drops it
     refuted    moves to `evidence`    is dropped; `holdings.choice.rejected` bars its signer from this chunk
 """
 

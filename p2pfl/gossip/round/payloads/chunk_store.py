@@ -390,7 +390,7 @@ class ResultChoice:
         spare: by chunk, the statement of the other member that may sign it, which is not in use.
         rejected: the (chunk, signer) of the results that no longer count.
         settled: by chunk, the hash of the result that counts because enough others have adopted it.
-        differing: the signers whose result names other summands than this peer expects. `stages/sums.py` sends them
+        differing: the signers whose result names other summands than this peer expects. `stages/reduce.py` sends them
             what the survivors have signed for this peer, and empties the set.
     """
 

@@ -20,20 +20,26 @@ time for one exchange of messages (`deadlines.py`). `terms.guards` says which de
 """
 
 from collections import Counter
+from collections.abc import Collection, Mapping, Sequence
+from functools import partial
 
 from p2pfl.core.machine import Effect, Persist
-from p2pfl.core.statements import Acknowledged, Proposal, Vote
+from p2pfl.core.statements import Acknowledged, Commitments, Headers, Proposal, Vote
 from p2pfl.core.upload_log import Voted
 from p2pfl.gossip.round.anonymity_sets import AnonymitySets
 from p2pfl.gossip.round.context import Context
 from p2pfl.gossip.round.deadlines import Wait
+from p2pfl.gossip.round.enrolled import Enrolled
 from p2pfl.gossip.round.gates import ReadyCertificate
 from p2pfl.gossip.round.payloads.chunk_store import ChunkStore
 from p2pfl.gossip.round.rules import threshold
-from p2pfl.gossip.round.stages.acknowledge import acknowledge, voting_stages
-from p2pfl.gossip.round.stages.proposals import Acknowledgements, Proposals, Survivors, preferred
 from p2pfl.gossip.round.steps import Step
-from p2pfl.gossip.round.survivors import acknowledged
+from p2pfl.gossip.round.survivors import acknowledged, largest, shared
+from p2pfl.gossip.round.traffic import forwarding_seconds
+
+Acknowledgements = Mapping[int, set[int]]
+"""For each aggregator that has signed its list, the members whose chunks it has received."""
+Survivors = tuple[int, ...]
 
 
 class Agree:
@@ -52,13 +58,76 @@ class Agree:
         self.enrolled = began.enrolled
         self.voted: Survivors | None = None
         self._anonymity_sets = AnonymitySets.of(began.enrolled, context.statements)
-        self._proposals = Proposals(holdings, self._anonymity_sets)
         self._compared: set[int] = set()
         """The members to which `compare` has sent this peer's statements already."""
 
+    # Acknowledging the uploads
+
     def acknowledge(self) -> list[Effect]:
-        """Sign whose chunks have arrived, once the wait for them is over."""
-        return acknowledge(self.holdings, self._anonymity_sets)
+        """Close the uploads and acknowledge them, once all chunks have arrived or their deadline has passed."""
+        context = self.context
+        enrolled = self.enrolled
+        if self.holdings.is_closed:
+            return []
+        has_timed_out = context.deadlines.is_over(Wait.COLLECT) and not self.holdings.forwarding.is_asking
+        missing: set[int] = set()
+        for chunk, who in self.holdings.wanted():
+            if not self.holdings.uploads.is_whole(chunk, who):
+                if not has_timed_out:
+                    return []
+                missing.add(who)
+        self.holdings.is_closed = True
+        if context.terms.forwards:
+            self.holdings.forwarding.withholders |= missing - {context.terms.me}
+        self._set_deadlines()
+        if context.terms.me not in enrolled.aggregators:
+            return []
+        uploaders = self._without_suspended(set(enrolled.members) - missing)
+        return [
+            *self._pass_on_commitments(missing & context.suspects),
+            *context.publish(Acknowledged(context.terms.round, enrolled.id, tuple(sorted(uploaders)))),
+        ]
+
+    def _without_suspended(self, uploaders: set[int]) -> set[int]:
+        """Leave out the members that made earlier sums lose a chunk, as long as enough members remain for a sum."""
+        for who in self.context.suspended.for_losses:
+            would_survive = self._anonymity_sets.hidden(uploaders - {who})
+            if len(would_survive) >= self.enrolled.min_survivors:
+                uploaders = uploaders - {who}
+        return uploaders
+
+    def _set_deadlines(self) -> None:
+        """Set when to propose survivors without further acknowledgements, and until when the vote may last.
+
+        Both deadlines leave even the slowest member time to acknowledge, since its vote may be needed.
+        """
+        deadlines = self.context.deadlines
+        forwards = self.context.terms.forwards
+        others_done_in = deadlines.latest(Wait.COLLECT)
+        deadlines.set(Wait.PROPOSE_ANYWAY, others_done_in + 2 * deadlines.longest_stage)
+        if forwards:
+            chunk_bytes = self.enrolled.format.size(chunk=0)
+            others_done_in += forwarding_seconds(chunk_bytes)
+        deadlines.set(Wait.CERTIFY, others_done_in + _voting_stages(self.enrolled) * deadlines.longest_stage)
+        if forwards:
+            # Once its request to forward is answered, a member may wait two stages for acknowledgements, and two for a
+            # better proposal. Its vote then takes one more to arrive.
+            stages_to_last_vote = 2 + 2 + 1
+            last_vote_at = self.holdings.forwarding.answered_at + stages_to_last_vote * deadlines.longest_stage
+            deadlines.put_off(Wait.CERTIFY, last_vote_at)
+
+    def _pass_on_commitments(self, suspects: Collection[int]) -> list[Effect]:
+        """Send all members what suspects have signed about their uploads, so that two versions of it are noticed."""
+        context = self.context
+        if not context.terms.guards.proves_lies:
+            return []
+        statements = []
+        for kind in (Commitments, Headers):
+            by_signer = context.statements.signed(kind, self.enrolled.id)
+            statements += [by_signer[who] for who in suspects if who in by_signer]
+        return context.pass_on(statements, context.terms.group)
+
+    # Proposing and voting
 
     def propose(self) -> list[Effect]:
         """Propose who survives, when it is this peer's turn."""
@@ -71,7 +140,7 @@ class Agree:
         lists = acknowledged(context.statements, session)
         if has_proposed or not (self._is_my_turn(lists) or self._must_object(lists)):
             return []
-        counted_aggregators, best = self._proposals.own(lists)
+        counted_aggregators, best = self._own_proposal(lists)
         earlier = self._proposal_with_votes(best, lists)
         if earlier is not None:  # Repeating it has the best chance of a certificate.
             return context.publish(earlier)
@@ -86,9 +155,9 @@ class Agree:
         votes = Counter(vote.survivors for vote in statements.of(Vote, session).values())
         for proposal in statements.of(Proposal, session).values():
             # Liars vote for their own proposals, so a worse one needs more votes than there can be liars.
-            is_worse = self._proposals.is_worse(proposal.survivors, best, lists)
+            is_worse = self._is_worse(proposal.survivors, best, lists)
             least_votes = self.context.terms.colluders + 1 if is_worse else 1
-            if votes[proposal.survivors] >= least_votes and self._proposals.is_justified(proposal):
+            if votes[proposal.survivors] >= least_votes and self._is_justified(proposal):
                 return proposal
         return None
 
@@ -120,8 +189,8 @@ class Agree:
         is_about_to_vote = self.voted is None and self.context.deadlines.is_due(Wait.LARGER)  # see `_has_wait_ended`
         if not is_about_to_vote:
             return False
-        _, best = self._proposals.own(lists)
-        return self._proposals.is_unfair(preferred(self._proposals.justified(), best), best)
+        _, best = self._own_proposal(lists)
+        return self._is_unfair(_preferred(self._justified(), best), best)
 
     def _awaits_acknowledgement(self, lists: Acknowledgements) -> bool:
         """Return whether an aggregator that is here has not acknowledged yet."""
@@ -135,12 +204,12 @@ class Agree:
         # Two votes of one member could certify two sums, whose difference is somebody's update.
         if self.voted is not None or not self.holdings.is_closed or context.deadlines.is_due(Wait.CERTIFY):
             return []
-        justified = self._proposals.justified()
+        justified = self._justified()
         if not justified:
             return []
         lists = acknowledged(context.statements, session)
-        _, best = self._proposals.own(lists)
-        choice = preferred(justified, best)
+        _, best = self._own_proposal(lists)
+        choice = _preferred(justified, best)
         if self._awaits_better(choice, best, lists):
             return []
         self.voted = choice
@@ -188,5 +257,72 @@ class Agree:
         # Those who have voted, and those whose votes can still reach this peer.
         voters = context.reached.union(context.statements.signed(Vote, self.enrolled.id))
         are_few = self.holdings.is_closed and len(voters.intersection(members)) < threshold(len(members))
-        seconds = voting_stages(self.enrolled) * context.deadlines.step_timeout
+        seconds = _voting_stages(self.enrolled) * context.deadlines.step_timeout
         return context.deadlines.lasts(Wait.VOTERS, holds=are_few, seconds=seconds)
+
+    # Judging proposals
+
+    def _own_proposal(self, lists: Acknowledgements) -> tuple[tuple[int, ...], Survivors]:
+        """Return this peer's own proposal: the aggregators whose lists it would count, and the `best` survivors."""
+        here = frozenset(filter(self.context.is_here, self.enrolled.members))
+        # Ties between lists are broken by a random order of the members that all share. It is drawn with a fixed label,
+        # and not with the session's id, which the last member to enroll can choose.
+        draws_lots = self.context.terms.guards.draws_lots
+        tie_break_key = partial(self.context.rank, b"acknowledged") if draws_lots else None
+        members = self.enrolled.members
+        aggregators = self.enrolled.aggregators
+        return largest(
+            lists,
+            members,
+            aggregators,
+            here,
+            self._anonymity_sets,
+            lot=tie_break_key,
+            withholders=self.holdings.forwarding.withholders,
+        )
+
+    def _is_justified(self, proposal: Proposal) -> bool:
+        """Return whether a proposal follows from the acknowledgements that it names, and these are enough."""
+        members = self.enrolled.members
+        aggregators = self.enrolled.aggregators
+        lists = acknowledged(self.context.statements, self.enrolled.id)
+        counted = proposal.live  # the aggregators whose lists the leader has counted
+        # With only a few lists of its own choice, a leader could decide whose updates are summed.
+        if not set(counted) <= set(lists) & set(aggregators) or len(counted) < threshold(len(aggregators)):
+            return False
+        counted_lists = {who: lists[who] for who in counted}
+        return proposal.survivors == shared(counted_lists, members, aggregators, self._anonymity_sets)
+
+    def _justified(self) -> list[Survivors]:
+        """Return the survivors of the proposals that this peer could vote for, those of the first leader first."""
+        return [
+            proposal.survivors
+            for _, proposal in self.context.by_rank(Proposal, self.enrolled.id)
+            if len(proposal.survivors) >= self.enrolled.min_survivors and self._is_justified(proposal)
+        ]
+
+    def _is_unfair(self, survivors: Survivors, best: Survivors) -> bool:
+        """Return whether survivors exclude a member needlessly: it is here, and `best` has it and is no smaller."""
+        omits_member_that_is_here = any(self.context.is_here(who) for who in best if who not in survivors)
+        return self.context.terms.forwards and omits_member_that_is_here and len(survivors) <= len(best)
+
+    def _is_worse(self, proposed: Survivors, best: Survivors, lists: Acknowledgements) -> bool:
+        """Return whether proposed survivors are worse than the best ones that this peer finds."""
+        if len(proposed) < len(best):
+            return True
+        # A tie is broken by a common random order, so that voting first gains a liar nothing. `best` follows that
+        # order, and is the same at all peers once they have all acknowledgements.
+        is_tie_break_common = self.context.terms.guards.draws_lots and len(lists) == len(self.enrolled.aggregators)
+        if is_tie_break_common and len(proposed) == len(best) and proposed != best:
+            return True
+        return self._is_unfair(proposed, best)
+
+
+def _voting_stages(enrolled: Enrolled) -> int:
+    """Return how many stages a vote may take: one for each of up to four leaders, and three more."""
+    return min(len(enrolled.members), 4) + 3
+
+
+def _preferred(justified: Sequence[Survivors], best: Survivors) -> Survivors:
+    """Return the largest proposed set of survivors. `best` wins a tie, and is returned if none was proposed."""
+    return max(justified, key=lambda survivors: (len(survivors), survivors == best), default=best)
