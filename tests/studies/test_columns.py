@@ -11,8 +11,7 @@ import tomlkit
 from p2pfl import studies
 from p2pfl.core.config import Policy
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.node.consortium.policies import absent_columns
-from p2pfl.node.consortium.policy_terms import _against_terms
+from p2pfl.node.consortium.policies import _against_terms, absent_columns
 from p2pfl.studies.expressions.filters import matches, parse_filter
 from p2pfl.studies.job.kind import KIND, save_answer
 from p2pfl.studies.job.rows import prepared_rows

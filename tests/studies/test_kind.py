@@ -10,7 +10,7 @@ from p2pfl import studies
 from p2pfl.core.config import Policy
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.upload_log import Answered
-from p2pfl.node.consortium.policy_terms import _against_terms
+from p2pfl.node.consortium.policies import _against_terms
 from p2pfl.node.jobs.kind import JobFailed
 from p2pfl.node.jobs.kind_inputs import EarlierJob
 from p2pfl.node.jobs.kind_outputs import Result

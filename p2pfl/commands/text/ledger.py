@@ -15,7 +15,7 @@ from p2pfl.core.text import counted, datasets_text, rounded_up, time_text
 from p2pfl.crypto.charter.comparison_code import comparison_code
 from p2pfl.gossip.consortium.costs import is_noisy_study
 from p2pfl.gossip.consortium.endings import named_cause
-from p2pfl.node.consortium.audit_report import Audit
+from p2pfl.node.consortium.audit import Audit
 from p2pfl.node.consortium.ledger_file import LedgerFile
 from p2pfl.node.jobs.kind import Family, family_of
 from p2pfl.node.jobs.training.participation import Count, counts_text

@@ -12,12 +12,15 @@ wait for something means here to read the folder again and again.
 import os
 import time
 import warnings
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from p2pfl.core.errors import InvalidConfig, P2pflError
-from p2pfl.core.ledger import TERMS_FILE, End
+from p2pfl.core.ledger import TERMS_FILE, Approve, End
+from p2pfl.core.settings import Settings, merged, parse_toml, validate
+from p2pfl.core.terms import Names
 from p2pfl.core.text import printable
 from p2pfl.core.verdict import Judgment
 from p2pfl.crypto.keyring import Signer
@@ -30,7 +33,6 @@ from p2pfl.node.consortium import decisions
 from p2pfl.node.consortium.approval_check import Confirm
 from p2pfl.node.consortium.approving import approve
 from p2pfl.node.consortium.audit_file import is_audit_file, ledger_text, passport_text
-from p2pfl.node.consortium.client_messages import ProgressFilter, Tell, confirm_without_asking, silently, why_no_result
 from p2pfl.node.consortium.dataset_choice import dataset_for
 from p2pfl.node.consortium.job_folder import JobFolder
 from p2pfl.node.consortium.job_objects import (
@@ -41,24 +43,27 @@ from p2pfl.node.consortium.job_objects import (
     open_job,
     unfinished_advice,
 )
-from p2pfl.node.consortium.job_settings import job_settings
 from p2pfl.node.consortium.ledger_file import MIN_PREFIX, LedgerFile
 from p2pfl.node.consortium.peer_state import PeerState, read_peer_state
 from p2pfl.node.consortium.proposing import JobRequest, propose
-from p2pfl.node.consortium.proposing_again import request_like
 from p2pfl.node.consortium.views import SHORT, JobView, job_view, job_views
 from p2pfl.node.disk.home import Home, open_home
 from p2pfl.node.disk.next_charter import upcoming
 from p2pfl.node.disk.port_lock import has_peer
 from p2pfl.node.disk.run_files import RUN_FOLDER
 from p2pfl.node.disk.start_file import metadata_in
-from p2pfl.node.disk.store import write_atomic
+from p2pfl.node.disk.store import read_text, write_atomic
 from p2pfl.node.jobs.kind import Kind, judgment_of, kind_named
 from p2pfl.node.jobs.kind_inputs import Job, OwnJob
-from p2pfl.node.jobs.kind_outputs import Summary
+from p2pfl.node.jobs.kind_outputs import Checked, Summary
 from p2pfl.node.jobs.training.contributions.statement import Statement, statement_of
 from p2pfl.node.jobs.training.participation import Figures, Participation, participation_in
 from p2pfl.node.jobs.training.unfinished import write_unfinished
+
+PROGRESS_SECONDS = 5.0
+"""The shortest time between two lines of `JobHandle.wait` about the same step."""
+Tell = Callable[[str], None]
+"""Shows a line to the user, as `print` does."""
 
 POLL_SECONDS = 0.1
 """The pause before the folder is read again, while waiting."""
@@ -68,6 +73,10 @@ ARRIVAL_SECONDS = 10.0
 
 class JobEnded(P2pflError):
     """A job has ended without a result for this member."""
+
+
+def _silently(_: str) -> None:
+    """Print nothing."""
 
 
 class Consortium:
@@ -199,7 +208,7 @@ class Consortium:
         note: str | None = None,
         continues: "str | JobHandle | None" = None,
         options: Mapping[str, Any] | None = None,
-        tell: Tell = silently,
+        tell: Tell = _silently,
         confirm: Confirm | None = None,
         settings: Mapping[str, Any] | None = None,
         like: "str | JobHandle | None" = None,
@@ -232,7 +241,7 @@ class Consortium:
         invited = None if members is None else list(members)
         named = {"dataset": dataset, "members": invited, "min_members": min_members, "title": title, "note": note}
         arguments = keys | {key: value for key, value in named.items() if value is not None}
-        common, of_kind, folder_of_files = job_settings(job, settings or {}, arguments)
+        common, of_kind, folder_of_files = _job_settings(job, settings or {}, arguments)
         earlier = continues.id if isinstance(continues, JobHandle) else continues
         request = JobRequest(
             values=of_kind,
@@ -246,8 +255,8 @@ class Consortium:
             original = self.file.find(like.id if isinstance(like, JobHandle) else like)
             if "kind" in common.model_fields_set and common.kind != proposal_of(original).kind:
                 raise InvalidConfig("--like keeps the kind of job; remove it, or kind")
-            request = request_like(self.file, original, request)
-        return JobHandle(self, propose(self.file, self.signer, request, tell, confirm or confirm_without_asking(tell)))
+            request = _request_like(self.file, original, request)
+        return JobHandle(self, propose(self.file, self.signer, request, tell, confirm or _confirm_without_asking(tell)))
 
 
 def _write_audit_file(path: Path, text: bytes) -> Path:
@@ -334,7 +343,7 @@ class JobHandle:
         self,
         dataset: str | None = None,
         *,
-        tell: Tell = silently,
+        tell: Tell = _silently,
         confirm: Confirm | None = None,
         options: Mapping[str, Any] | None = None,
         **keys: Any,
@@ -359,7 +368,7 @@ class JobHandle:
             job,
             dataset,
             {**(options or {}), **keys},
-            confirm or confirm_without_asking(tell),
+            confirm or _confirm_without_asking(tell),
         )
         return self
 
@@ -381,14 +390,14 @@ class JobHandle:
         decisions.start(file, self.consortium.signer, job)
         return self
 
-    def wait(self, timeout: float | None = None, tell: Tell = silently) -> "JobHandle":
+    def wait(self, timeout: float | None = None, tell: Tell = _silently) -> "JobHandle":
         """Wait until the job has ended for this member, in whatever way. `tell` is called with what it waits for.
 
         Raises:
             TimeoutError: it has not ended after `timeout` seconds. The job goes on.
         """
         began = time.monotonic()
-        progress = ProgressFilter()
+        progress = _ProgressFilter()
         while (view := self.view()).state.is_open:
             now = time.monotonic()
             status = view.problem or view.status()
@@ -425,7 +434,7 @@ class JobHandle:
         """Return the job if it is done, or raise like `finished`. Its files may have been removed by `p2pfl clean`."""
         view = self.view()
         if not view.state.is_open and view.state is not State.DONE:
-            raise JobEnded(printable(why_no_result(view)) + unfinished_advice(*self._entries()))
+            raise JobEnded(printable(_why_no_result(view)) + unfinished_advice(*self._entries()))
         return done_job(*self._entries())
 
     def unfinished(self) -> OwnJob[Any] | None:
@@ -491,3 +500,144 @@ class JobHandle:
             if not running or running.isdisjoint(self.consortium.peer.linked):
                 break
             time.sleep(POLL_SECONDS)
+
+
+class _CommonSettings(Settings):
+    """The keys of a job's file that all kinds have."""
+
+    kind: str = "training"
+    title: str | None = None
+    note: str | None = None
+    members: Names | None = None
+    min_members: int | None = None
+    dataset: str | None = None
+
+
+class _JobSettings(NamedTuple):
+    """A job's settings.
+
+    Attributes:
+        common: those that all kinds have.
+        of_kind: the others, unchecked.
+        folder: where to look for the files that they name.
+    """
+
+    common: _CommonSettings
+    of_kind: dict[str, Any]
+    folder: Path
+
+
+def _job_settings(job: Any, settings: Mapping[str, Any], arguments: Mapping[str, Any]) -> _JobSettings:
+    """Return the settings of `job`, overridden by `settings`, and these by `arguments`.
+
+    `job` is the path of a TOML file, or its content as a mapping, or a study, or None.
+
+    Raises:
+        InvalidConfig: the file cannot be read, or a common setting is wrong.
+    """
+    values, folder, where = _values_of(job)
+    values = merged(values, settings)
+    values = merged(values, arguments)
+    common, of_kind = _split_off_common(values)
+    return _JobSettings(validate(_CommonSettings, common, where), of_kind, folder)
+
+
+def _values_of(job: Any) -> tuple[dict[str, Any], Path, str]:
+    """Return a job's settings, the folder of the files that they name, and what errors call them."""
+    if isinstance(job, str | os.PathLike):
+        path = Path(job)
+        return parse_toml(read_text(path, "the job's file"), str(path)), path.parent, str(path)
+    values = job.as_job() if hasattr(job, "as_job") else job or {}
+    return dict(values), Path(), "the job"
+
+
+def _split_off_common(values: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, Any]]:
+    """Return a job's settings in two parts: the keys of `_CommonSettings`, and those that depend on the kind of job."""
+    rest = dict(values)
+    if "invited" in rest:  # A charter has this name for the key `members`.
+        rest.setdefault("members", rest.pop("invited"))
+    common = {key: rest.pop(key) for key in _CommonSettings.model_fields if key in rest}
+    return common, rest
+
+
+def _request_like(file: LedgerFile, original: JobEntries, changes: JobRequest) -> JobRequest:
+    """Return the request for a job like `original`, with all that `changes` gives in place of what that had.
+
+    Raises:
+        InvalidConfig: this member has not approved that job, or `changes` names another model to begin with.
+    """
+    proposal = proposal_of(original)
+    approval = original.first(Approve, file.me)
+    if approval is None:  # Proposing approves too, and would run that job's code before anybody here has seen it.
+        raise InvalidConfig(
+            f"--like {original.id[:8]}: {file.me} has not approved that job; {original.proposer} can propose it again"
+        )
+    if changes.continues is not None:
+        raise InvalidConfig("--like keeps the model with which a job begins; remove it, or --continue")
+    members = changes.members
+    min_members = changes.min_members
+    if members is None:
+        members = tuple(name for name in proposal.invited if name in file.charter.names())
+    if min_members is None and proposal.min_members < len(proposal.invited):
+        min_members = min(proposal.min_members, len({file.me, *members}))
+    options = JobFolder.of(file.home, original.id).options
+    options.pop("consent", None)  # It was given for that job, and perhaps by another person.
+    return replace(
+        changes,
+        kind=proposal.kind,
+        note=proposal.note if changes.note is None else changes.note,
+        members=members,
+        min_members=min_members,
+        continues=proposal.continues,
+        unfinished=proposal.continues is not None,
+        dataset=changes.dataset or approval.dataset,
+        options={**options, **changes.options},
+        like=original.id,
+    )
+
+
+def _confirm_without_asking(tell: Tell) -> Confirm:
+    """Return the default for `confirm`, which shows the notes and warnings from the check of this member's data.
+
+    If the caller gave no `tell`, warnings are shown as Python's warnings.
+    """
+
+    def confirm(_: OwnJob[Any], checked: Checked) -> None:
+        for line in checked.notes:
+            tell(line)
+        for line in checked.warnings:
+            if tell is _silently:
+                warnings.warn(printable(line), stacklevel=4)
+            else:
+                tell(f"warning: {line}")
+
+    return confirm
+
+
+def _why_no_result(view: JobView) -> str:
+    """Return a line about a job that has ended without a result: its state, and the reasons that are known."""
+    refusals = [f"{name}: {reason}" if reason else f"by {name}" for name, reason in view.refused.items()]
+    reasons = [view.problem] if view.problem else refusals
+    if causes := view.why_ended():
+        reasons.append(causes)
+    message = f"job {view.id[:SHORT]} has no result: {view.state}"
+    return f"{message} ({'; '.join(reasons)})" if reasons else message
+
+
+class _ProgressFilter:
+    """Chooses the lines that `JobHandle.wait` shows: each new phase at once, and progress within it now and then."""
+
+    def __init__(self) -> None:
+        self._shown_phase = ""
+        self._shown_status = ""
+        self._shown_at = 0.0
+
+    def lets_pass(self, phase: str, status: str, now: float) -> bool:
+        """Return whether to show this status. If so, remember it as the last one shown."""
+        is_progress_due = status != self._shown_status and now - self._shown_at > PROGRESS_SECONDS
+        if phase == self._shown_phase and not is_progress_due:
+            return False
+        self._shown_phase = phase
+        self._shown_status = status
+        self._shown_at = now
+        return True

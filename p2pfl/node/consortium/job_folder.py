@@ -33,12 +33,14 @@ from p2pfl.core.causes import Cause
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.ledger import TERMS_FILE, Propose
 from p2pfl.core.text import printable
-from p2pfl.node.consortium.time_left import TimeLeft
 from p2pfl.node.disk.home import Home
 from p2pfl.node.disk.run_files import RUN_FOLDER
 from p2pfl.node.disk.store import KEY_MODE, make_folder, read_bytes, write_atomic, write_quickly
 from p2pfl.node.jobs.kind_outputs import Result
 from p2pfl.node.monitoring.status_file import WAITS_FOR_SCRIPT, Progress, progress_in
+
+LEAST_SECONDS = 20.0
+"""A step must have been watched so long before its pace counts. So short jobs show no estimate."""
 
 JOBS_FOLDER = "jobs"
 KEPT_BYTES = 64 * 1024
@@ -89,7 +91,7 @@ class JobFolder:
         self._written_text = ""
         self._written_at = 0.0
         self._logged_steps: set[str] = set()
-        self._time_left = TimeLeft()
+        self._time_left = _TimeLeft()
 
     @classmethod
     def of(cls, home: Home, job: str) -> "JobFolder":
@@ -275,3 +277,34 @@ def terms_in(content: bytes) -> dict[str, Any]:
         return dict(json.loads(content.decode())["terms"])
     except (ValueError, KeyError, TypeError, RecursionError) as error:
         raise InvalidConfig(f"{TERMS_FILE} of the proposal is not a table of terms; refuse the job") from error
+
+
+class _Mark(NamedTuple):
+    """A count of a step's parts, and when it was first reported."""
+
+    at: float
+    done: int
+    total: int
+
+
+class _TimeLeft:
+    """Watches the counts of a job's steps. A step is known by its text, since steps can take turns."""
+
+    def __init__(self) -> None:
+        self._first: dict[str, _Mark] = {}
+        self._latest: dict[str, _Mark] = {}
+
+    def seconds(self, text: str, done: int, total: int, now: float) -> int | None:
+        """Note that `done` of `total` parts are made; return the seconds that the rest takes, or None if unknown."""
+        if not total:
+            return None
+        mark = _Mark(now, done, total)
+        latest = self._latest.get(text)
+        self._latest[text] = mark
+        if latest is None or done < latest.done or total != latest.total:  # The step begins, or begins again.
+            self._first[text] = mark
+        first = self._first[text]
+        if done == first.done or now - first.at < LEAST_SECONDS:
+            return None
+        seconds_a_part = (now - first.at) / (done - first.done)
+        return round(seconds_a_part * max(total - done, 0))

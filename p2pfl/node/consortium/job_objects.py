@@ -12,6 +12,7 @@ Invited members approve it, and those that take part sign its *charter*: the ter
 """
 
 import threading
+from collections import Counter
 from collections.abc import Mapping
 from contextlib import AbstractAsyncContextManager
 from dataclasses import replace
@@ -24,18 +25,18 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.ledger import Approve, End, Refuse, Sign
 from p2pfl.core.settings import validate
 from p2pfl.crypto.charter.signing import charter_faults
+from p2pfl.gossip.consortium.costs import is_noisy_study
 from p2pfl.gossip.consortium.entries import charter_values
 from p2pfl.gossip.consortium.ledger import JobEntries
 from p2pfl.gossip.consortium.participants import Participants, proposal_of
 from p2pfl.gossip.consortium.status import State, job_status
-from p2pfl.node.consortium.earlier_jobs import earlier_jobs
 from p2pfl.node.consortium.job_folder import JobFolder
 from p2pfl.node.consortium.ledger_file import LedgerFile
 from p2pfl.node.disk.dataset import Dataset
 from p2pfl.node.disk.home import Home
 from p2pfl.node.disk.run_files import RUN_FOLDER
 from p2pfl.node.jobs.kind import Family, family_of, kind_named
-from p2pfl.node.jobs.kind_inputs import Job, OwnJob
+from p2pfl.node.jobs.kind_inputs import EarlierJob, Job, OwnJob
 from p2pfl.node.jobs.training.unfinished import ADVICE, may_have_average
 from p2pfl.node.network.transport import DuplexStream
 
@@ -105,7 +106,7 @@ def with_own_part(file: LedgerFile, job: Job[Any], dataset: str, options: Mappin
         home=file.home,
         dataset=file.home.dataset(dataset),
         options=chosen,
-        earlier=partial(earlier_jobs, file, job.id),
+        earlier=partial(_earlier_jobs, file, job.id),
         is_open=partial(_is_open, file),
         ask=partial(_ask, file.home, job.charter),
         first_version=file.ledger.first_version,
@@ -216,3 +217,42 @@ def _ask(home: Home, charter: BaseCharter, member: str) -> AbstractAsyncContextM
     from p2pfl.node.consortium.job_transport import ask  # noqa: PLC0415 - `p2pfl jobs` needs no trio
 
     return ask(home, charter, member)
+
+
+def _earlier_jobs(file: LedgerFile, present_job_id: str) -> tuple[EarlierJob, ...]:
+    """Return the jobs beside the present one that somebody has signed, and that have run or still may."""
+    earlier = []
+    for job in file.ledger.proposals():
+        status = job_status(file.ledger, job, file.me)
+        participants = status.participants
+        if job.id == present_job_id or participants is None or not participants.signs:
+            continue
+        if not (participants.is_in_force or status.state.is_open):
+            continue  # it never came into force here, and never will, so it has revealed nothing
+        datasets = participants.datasets
+        is_own = job.first(Sign, file.me) is not None
+        folder = JobFolder.of(file.home, job.id)
+        result = _result_of(job, participants, file.me)
+        is_forgotten = is_own and _is_folder_lost(folder, job.first(End, file.me))
+        kind = proposal_of(job).kind
+        is_noisy = is_noisy_study(job, file.me)
+        earlier.append(EarlierJob(job.id, kind, datasets, is_own, folder.path, result, is_forgotten, is_noisy))
+    return tuple(earlier)
+
+
+def _result_of(job: JobEntries, participants: Participants, me: str) -> str | None:
+    """Return the digest of the result that this member has reported, or else the most reported one, or None."""
+    own_end = job.first(End, me)
+    if own_end is not None and own_end.result:
+        return own_end.result
+    ends = job.firsts(End)
+    results = Counter(end.result for name, end in ends.items() if name in participants.members and end.result)
+    return max(results, key=lambda digest: results[digest], default=None)
+
+
+def _is_folder_lost(folder: JobFolder, own_end: End | None) -> bool:
+    """Return whether the folder of a signed job was deleted, or is from a backup made before the job ran."""
+    has_run = own_end is not None and own_end.outcome in ("done", "failed", "crashed")
+    if has_run:
+        return not folder.has_begun
+    return not folder.path.exists()

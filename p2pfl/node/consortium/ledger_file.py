@@ -15,12 +15,17 @@ To add an entry of this member: inside `locked`, check what has to hold, sign it
 from other members come through `keep`.
 """
 
+import fcntl
 import gc
 import os
 import time
+import weakref
+import zlib
+from array import array
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
+from pathlib import Path
 from typing import Any, TypeVar, cast
 
 from p2pfl.core.charter import BaseCharter
@@ -34,12 +39,13 @@ from p2pfl.gossip.consortium.entries import sign_entry
 from p2pfl.gossip.consortium.ledger import JobEntries, Ledger, Version
 from p2pfl.gossip.consortium.status import State, has_other_key, job_states, job_status
 from p2pfl.node.charter.membership import own_membership
-from p2pfl.node.consortium.entries_file import EntriesFile
-from p2pfl.node.consortium.entries_on_disk import EntriesOnDisk
 from p2pfl.node.consortium.ledger_versions import load_versions, write_version
 from p2pfl.node.disk.charter_file import load_any_charter
 from p2pfl.node.disk.home import Home
-from p2pfl.node.disk.store import KEY_MODE, make_folder, sync_folder, write_atomic
+from p2pfl.node.disk.store import KEY_MODE, make_folder, store_failed, sync_file, sync_folder, write_all, write_atomic
+
+BLOCK_BYTES = 1 << 18
+"""About so much of the file is read at once."""
 
 LEDGER_FOLDER = "ledger"
 ENTRIES_FILE = "entries"
@@ -74,8 +80,8 @@ class LedgerFile:
     def __init__(self, home: Home, *, is_sent: bool = False, saves_memory: bool = False) -> None:
         self.folder = home.path / LEDGER_FOLDER
         self.person = ""
-        self._entries = EntriesFile(self.folder / ENTRIES_FILE, syncs_reads=is_sent)
-        self._on_disk = EntriesOnDisk(self._entries.path) if saves_memory else None
+        self._entries = _EntriesFile(self.folder / ENTRIES_FILE, syncs_reads=is_sent)
+        self._on_disk = _EntriesOnDisk(self._entries.path) if saves_memory else None
         self.ledger = Ledger(self._on_disk)
         self._derived: dict[Hashable, Any] = {}
         self._derived_from = (0, "")
@@ -356,3 +362,153 @@ class LedgerFile:
             if is_noisy_study(job, self.me) or not is_in_force:
                 doubtful.append(job)
         return doubtful
+
+
+class _EntriesFile:
+    """The file, and how far one reader has come in it.
+
+    Args:
+        path: the file. It may not exist yet.
+        syncs_reads: whether to make lines durable before they are returned.
+
+    Attributes:
+        offset: how many bytes have been read, as told by `advance`.
+    """
+
+    def __init__(self, path: Path, *, syncs_reads: bool) -> None:
+        self.path = path
+        self.offset = 0
+        self._syncs_reads = syncs_reads
+        self._last_line = b""
+        """The last line before `offset`, with its line feed."""
+        self._intact_stamp = (0, 0, 0)
+        """The file's inode, size and time of change when `is_replaced` last found that line in its place."""
+
+    def next_lines(self) -> list[bytes]:
+        """Return the next block of whole lines from `offset` on; none at the end of the file."""
+        try:
+            if self.path.stat().st_size == self.offset:
+                return []
+            with self.path.open("rb") as file:
+                file.seek(self.offset)
+                block = file.read(BLOCK_BYTES)
+                if len(block) == BLOCK_BYTES:
+                    block += file.readline()
+                if self._syncs_reads:  # The writer of these lines may not have synced them yet, or may have died.
+                    sync_file(file.fileno())
+        except FileNotFoundError:
+            return []
+        return block.split(b"\n")[:-1]  # Drop what follows the last line feed: it is an unfinished line.
+
+    def advance(self, line: bytes) -> None:
+        """Move `offset` past a line from `next_lines`, once the caller has taken it."""
+        self._last_line = line + b"\n"
+        self.offset += len(self._last_line)
+
+    @property
+    def is_replaced(self) -> bool:
+        """Whether the file was replaced or cut short: the last line that was read is no longer in its place."""
+        if not self._last_line:
+            return False
+        try:
+            status = self.path.stat()
+            stamp = (status.st_ino, status.st_size, status.st_mtime_ns)
+            # Not opening an unchanged file lets an idle peer survive a lack of descriptors.
+            if stamp == self._intact_stamp:
+                return False
+            with self.path.open("rb") as file:
+                file.seek(self.offset - len(self._last_line))
+                line = file.read(len(self._last_line))
+        except FileNotFoundError:
+            return True
+        if line != self._last_line:
+            return True
+        self._intact_stamp = stamp
+        return False
+
+    @contextmanager
+    def locked(self) -> Iterator[None]:
+        """Keep other writers out, also those of other processes."""
+        try:
+            descriptor = os.open(self.path, os.O_RDWR | os.O_CREAT, KEY_MODE)
+        except OSError as error:
+            raise store_failed(self.path, error) from error
+        try:
+            fcntl.flock(descriptor, fcntl.LOCK_EX)
+            yield
+        finally:
+            os.close(descriptor)
+
+    def append(self, lines: Iterable[bytes]) -> None:
+        """Add lines durably. Call it in `locked`."""
+        try:
+            with self.path.open("r+b", buffering=0) as file:
+                end = _end_of_lines(self.path)
+                file.seek(end)
+                file.truncate(end)  # half a line of a writer that died; nobody has seen it
+                write_all(file.fileno(), b"".join(line + b"\n" for line in lines))
+                sync_file(file.fileno())
+        except OSError as error:
+            raise store_failed(self.path, error) from error
+
+
+def _end_of_lines(path: Path) -> int:
+    """Return the size of a file up to its last line feed."""
+    with path.open("rb") as file:
+        end = file.seek(0, os.SEEK_END)
+        while end:
+            start = file.seek(max(0, end - 4096))
+            line_feed = file.read(end - start).rfind(b"\n")
+            if line_feed >= 0:
+                return start + line_feed + 1
+            end = start
+    return 0
+
+
+class _EntriesOnDisk:
+    """A list of entries (`p2pfl.gossip.consortium.ledger.Store`). Each stays in memory until `locate` is called."""
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+        self._descriptor: int | None = None
+        """The file stays open from the first `locate` on, so that a lack of descriptors cannot make a read fail."""
+        self._unlocated: dict[int, Entry] = {}
+        # By place: the first byte of the entry's line, the line's length, and its CRC-32.
+        self._offsets = array("Q")
+        self._lengths = array("I")
+        self._checksums = array("I")
+
+    def append(self, entry: Entry) -> None:
+        """Add an entry at the next place. The position of its line is not known yet."""
+        self._unlocated[len(self._offsets)] = entry
+        self._offsets.append(0)
+        self._lengths.append(0)
+        self._checksums.append(0)
+
+    def locate(self, place: int, offset: int, line: bytes) -> None:
+        """Record the byte at which an entry's line begins, and drop the entry from memory. A repeat does nothing."""
+        if place not in self._unlocated:
+            return
+        if self._descriptor is None:
+            self._descriptor = os.open(self._path, os.O_RDONLY)
+            weakref.finalize(self, os.close, self._descriptor)
+        self._offsets[place] = offset
+        self._lengths[place] = len(line)
+        self._checksums[place] = zlib.crc32(line)
+        del self._unlocated[place]
+
+    def __getitem__(self, place: int) -> Entry:
+        """Return the entry at a place.
+
+        Raises:
+            InvalidConfig: the file no longer has the line that it had there.
+        """
+        if self._descriptor is None or place in self._unlocated:
+            return self._unlocated[place]
+        offset = self._offsets[place]
+        line = os.pread(self._descriptor, self._lengths[place], offset)
+        if zlib.crc32(line) != self._checksums[place]:
+            raise InvalidConfig(
+                f"{self._path}: has changed at byte {offset} since it was read; stop `p2pfl serve`, and start it again"
+            )
+        return read_entry(line)

@@ -8,15 +8,15 @@ not in the ledger, and are fetched from a member that has them.
 
 import time
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Sequence
-from contextlib import suppress
+from collections.abc import AsyncIterator, Callable, Iterable, Sequence
+from contextlib import asynccontextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple, NoReturn
 
 import trio
 
-from p2pfl.core.errors import InvalidConfig, OutOfTurn, RemoteError, TransportError
+from p2pfl.core.errors import InvalidConfig, OutOfTurn, RemoteError, TransportError, Unreachable
 from p2pfl.core.ids import PeerId
 from p2pfl.core.machine import TimerFired
 from p2pfl.core.trace import Event, Refused
@@ -29,15 +29,18 @@ from p2pfl.node.consortium import files
 from p2pfl.node.consortium.contacts import Contacts
 from p2pfl.node.consortium.job_folder import JobFolder
 from p2pfl.node.consortium.ledger_file import LedgerFile
-from p2pfl.node.consortium.ledger_lanes import LedgerLanes
 from p2pfl.node.consortium.releases import Releases
 from p2pfl.node.disk.store import make_folder, sync_folder
 from p2pfl.node.driver import Driver, Hooks
 from p2pfl.node.jobs.kind import kind_named
 from p2pfl.node.jobs.kind_inputs import OwnJob
 from p2pfl.node.libp2p.host import Libp2pTransport
+from p2pfl.node.libp2p.host_factory import OPEN_DEADLINE
+from p2pfl.node.libp2p.lanes import MuxedDuplexStream
 from p2pfl.node.network.discovery import address_signer
-from p2pfl.node.network.transport import DuplexStream
+from p2pfl.node.network.transport import DuplexStream, LaneHandler, LaneKind, RefusalHandler
+
+PROTOCOL = "/p2pfl/ledger/1"
 
 MAX_RESULT_BYTES = 16 << 30
 """The largest result that is fetched."""
@@ -50,11 +53,80 @@ class _NoTraining:
         raise OutOfTurn("the ledger's machine does not train")
 
 
+class _LedgerLanes:
+    """A `p2pfl.node.network.transport.Transport` that opens the ledger's lanes on the connections of another one.
+
+    Args:
+        transport: owns the connections. The caller must keep it running while this object is used.
+    """
+
+    def __init__(self, transport: Libp2pTransport) -> None:
+        self._transport = transport
+        self._lanes: dict[_LaneKey, MuxedDuplexStream] = {}
+        self._declined: set[PeerId] = set()
+        """The members that rejected our last attempt to open a lane, although they were connected."""
+        self.identity = transport.identity
+        self.connect = transport.connect
+        self.is_connected = transport.is_connected
+
+    @property
+    def bytes_in(self) -> int:
+        """Bytes received on all connections."""
+        return self._transport.bytes_in
+
+    @property
+    def bytes_out(self) -> int:
+        """Bytes sent on all connections."""
+        return self._transport.bytes_out
+
+    def without_ledger(self) -> set[PeerId]:
+        """Return the members that are connected, but whose programs do not speak the ledger's protocol."""
+        self._declined = set(filter(self.is_connected, self._declined))
+        return self._declined
+
+    @asynccontextmanager
+    async def run(
+        self, listen: Sequence[str], on_lane: LaneHandler, on_refused: RefusalHandler
+    ) -> AsyncIterator[Sequence[str]]:
+        """Accept lanes from now on. The other transport listens and refuses connections, so this one does neither."""
+        del on_refused
+
+        async def accept(kind: LaneKind, lane: MuxedDuplexStream) -> None:
+            self._declined.discard(lane.peer)
+            self._lanes[_LaneKey(lane.peer, kind, is_outgoing=False)] = lane
+            await on_lane(kind, lane)
+
+        for kind in LaneKind:
+            self._transport.set_stream_handler(f"{PROTOCOL}/{kind}", partial(accept, kind))
+        yield listen
+
+    async def open(self, peer: PeerId, kind: LaneKind) -> MuxedDuplexStream:
+        """Open a lane on an existing connection."""
+        began = trio.current_time()
+        try:
+            lane = await self._transport.open_stream(peer, f"{PROTOCOL}/{kind}")
+        except Unreachable:
+            if trio.current_time() - began >= OPEN_DEADLINE:  # the connection is dead, though TCP has not noticed
+                await self._transport.disconnect(peer)
+            elif self.is_connected(peer):
+                self._declined.add(peer)
+            raise
+        self._lanes[_LaneKey(peer, kind, is_outgoing=True)] = lane
+        self._declined.discard(peer)
+        return lane
+
+    async def disconnect(self, peer: PeerId) -> None:
+        """Reset the ledger's lanes with a member. The connection stays open, because it also carries jobs."""
+        for key in [key for key in self._lanes if key.peer == peer]:
+            if (lane := self._lanes.pop(key, None)) is not None:
+                await lane.reset()
+
+
 class _Links(NamedTuple):
     """What exists while the links under one version of the charter run."""
 
     transport: Libp2pTransport
-    lanes: LedgerLanes
+    lanes: _LedgerLanes
     exchange: Exchange
     driver: Driver
 
@@ -91,7 +163,7 @@ class Neighbors:
         file = self._file
         charter = file.charter
         addresses = {PeerId(each.peer_id): each.addresses for each in charter.members if each.name != file.me}
-        lanes = LedgerLanes(transport)
+        lanes = _LedgerLanes(transport)
         exchange = Exchange(file.ledger, file.me, time.time)
         sign_addresses = address_signer(charter, signer.identity, file.home.config.announce)
         hooks = Hooks(emit=self._emit, adopt=lambda *_: None, persist=self._persist)  # There is no model to adopt.
@@ -233,3 +305,9 @@ class Neighbors:
 
 def _has_hash(wanted: str, _: Path, sha256: str) -> bool:
     return sha256 == wanted
+
+
+class _LaneKey(NamedTuple):
+    peer: PeerId
+    kind: LaneKind
+    is_outgoing: bool

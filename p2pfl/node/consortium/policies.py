@@ -12,24 +12,35 @@ person has approved one.
 An objection is a text, which is empty if there is none. `policy_terms.py` and `policy_history.py` find them.
 """
 
+import json
+import time
+from collections.abc import Collection, Mapping
 from contextlib import suppress
-from typing import Any
+from typing import Any, NamedTuple
 
 from p2pfl.core.config import Policy
 from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.ledger import Approve, End
+from p2pfl.core.verdict import Judgment, Verdict
 from p2pfl.crypto.keyring import Signer
 from p2pfl.gossip.consortium.ledger import JobEntries
+from p2pfl.gossip.consortium.limits import DAY
 from p2pfl.gossip.consortium.participants import proposal_of
 from p2pfl.node.consortium import decisions
 from p2pfl.node.consortium.approving import approve
+from p2pfl.node.consortium.dataset_choice import meant_dataset
+from p2pfl.node.consortium.job_folder import JobFolder
 from p2pfl.node.consortium.job_objects import open_job
 from p2pfl.node.consortium.ledger_file import LedgerFile
-from p2pfl.node.consortium.policy_history import beyond_daily_limit, beyond_total, count_failed_check, failure_on_rows
-from p2pfl.node.consortium.policy_terms import against_job, against_proposal, other_dataset
+from p2pfl.node.consortium.policy_total import CHARGED_ORDERS, policy_total
 from p2pfl.node.disk.home import Home
-from p2pfl.node.jobs.kind import kind_named, kind_names
-from p2pfl.node.jobs.kind_inputs import OwnJob
+from p2pfl.node.disk.store import KEY_MODE, read_bytes, write_atomic
+from p2pfl.node.jobs.kind import judgment_of, kind_named, kind_names
+from p2pfl.node.jobs.kind_inputs import Job, OwnJob
 from p2pfl.node.jobs.kind_outputs import Checked, Scope
+
+FAILED_CHECKS_FILE = "failed-checks.json"
+"""In the ledger's folder: for each job whose check has failed in the last day, the policy's number and the time."""
 
 NAMED_COLUMNS = 4
 """The most absent columns that a refusal names."""
@@ -75,7 +86,7 @@ def apply_policies(file: LedgerFile, signer: Signer, job: JobEntries) -> None:
         try:
             _approve(file, signer, job, number)
         except InvalidConfig as error:
-            count_failed_check(file, job, number)
+            _count_failed_check(file, job, number)
             objections.append(f"policy {number} does not approve it: {error}")
         else:
             return
@@ -119,14 +130,14 @@ def _willing_policies(file: LedgerFile, job: JobEntries, *, reads_terms: bool) -
 def _objection(file: LedgerFile, job: JobEntries, policy: Policy, number: int, *, reads_terms: bool) -> str:
     """Return a policy's first objection: to what the ledger says of the job, and then to its terms."""
     objection = (
-        against_proposal(policy, job, file.me)
-        or other_dataset(file.home, policy, job)
-        or beyond_daily_limit(file, job, policy, number)
+        _against_proposal(policy, job, file.me)
+        or _other_dataset(file.home, policy, job)
+        or _beyond_daily_limit(file, job, policy, number)
     )
     if objection or not reads_terms:
         return objection
     terms = open_job(file, job)
-    return against_job(policy, terms) or beyond_total(file, policy, terms) or failure_on_rows(file, policy)
+    return against_job(policy, terms) or _beyond_total(file, policy, terms) or _failure_on_rows(file, policy)
 
 
 def absent_columns(home: Home, dataset: str, scope: Scope) -> tuple[str, ...]:
@@ -154,3 +165,158 @@ def _some_dataset_has(home: Home, scope: Scope) -> bool:
             if not absent_columns(home, name, scope):
                 return True
     return False
+
+
+def _against_proposal(policy: Policy, job: JobEntries, me: str) -> str:
+    """Object to a job that continues another, or whose proposer, members or size the policy does not allow."""
+    proposal = proposal_of(job)
+    if proposal.continues is not None:
+        return "it begins with the model of another job"
+    # The policy must list every invited member, because the proposer may start the job with any of them.
+    if objection := _unlisted(policy, {"proposers": [job.proposer], "members": {*proposal.invited} - {me}}):
+        return objection
+    if proposal.min_members < policy.min_members:
+        return f"it could run with {proposal.min_members} members, and min_members is {policy.min_members}"
+    return ""
+
+
+def _other_dataset(home: Home, policy: Policy, job: JobEntries) -> str:
+    """Object if the job was proposed for another data set of this member than the policy's."""
+    meant = meant_dataset(home, job)
+    if meant in (None, policy.dataset):
+        return ""
+    return f"it is for the data set {policy.dataset}, and {job.proposer} has proposed the job on {meant}"
+
+
+def against_job(policy: Policy, job: Job[Any]) -> str:
+    """Object to the job's `Scope`, which is the code, columns and work that it asks for, or to what it can show."""
+    scope = kind_named(job.kind).scope(job)
+    # `scope.tasks` are the hashes of code that the job brings, which the policy must list. Such code could send the
+    # rows anyway, so whoever lists it trusts it, and noise is not required.
+    needs_noise = not (policy.without_noise or scope.tasks)
+    return _against_terms(policy, scope) or _against_verdict(policy, judgment_of(job), needs_noise=needs_noise)
+
+
+def _against_terms(policy: Policy, scope: Scope) -> str:
+    wanted = {"tasks": scope.tasks, "expressions": scope.expressions}
+    if policy.columns is not None:
+        wanted["columns"] = ("any column",) if scope.columns is None else scope.columns
+    return scope.needs_person or _unlisted(policy, wanted) or _too_large(policy, scope)
+
+
+def _unlisted(policy: Policy, wanted: Mapping[str, Collection[str]]) -> str:
+    """Object to a value that the job wants, and that the policy's list of the same name lacks."""
+    for key, values in wanted.items():
+        if unlisted := {*values} - {*getattr(policy, key)}:
+            return f"its {key} do not list {min(unlisted)}"
+    return ""
+
+
+def _against_verdict(policy: Policy, judgment: Judgment, *, needs_noise: bool) -> str:
+    """Object to terms that switch off a protection (`judgment.weaker`), or whose results can show single people.
+
+    A policy can excuse two things. If it does not need noise, it accepts a job that lacks noise, even though that job
+    can show single people. With `rare_combinations`, it accepts a job that shows only people with rare values.
+    """
+    for weakness in judgment.weaker:
+        is_excused = weakness.lacks_noise and not needs_noise
+        if not is_excused:
+            return f"{weakness.setting} is WEAKER; {weakness.consequence}"
+    if judgment.only_rare_combinations:
+        objection = "it can show a person with a rare combination of values; rare_combinations = true allows that"
+        return "" if policy.rare_combinations else objection
+    # Any weakness that the job has was excused above, as a lack of noise. That also excuses showing single people.
+    is_lack_of_noise_accepted = any(weakness.lacks_noise for weakness in judgment.weaker)
+    if judgment.verdict is Verdict.PEOPLE and not is_lack_of_noise_accepted:
+        return "it can show single people"
+    return ""
+
+
+def _too_large(policy: Policy, scope: Scope) -> str:
+    if scope.epsilon is not None and policy.epsilon is None:
+        return "it is a study with noise, and the policy has no epsilon"
+    if scope.epsilon is not None and policy.epsilon is not None and scope.epsilon > policy.epsilon:
+        return f"it has epsilon {scope.epsilon:g}, and the policy's is {policy.epsilon:g}"
+    sizes = {"rounds": scope.rounds, "steps": scope.steps, "parameters": scope.parameters}
+    for key, size in sizes.items():
+        if size > (limit := getattr(policy, f"max_{key}")):
+            return f"it has {size:,} {key}, and max_{key} is {limit:,}"
+    return ""
+
+
+class _FailedCheck(NamedTuple):
+    """Which policy's check of a job has failed, and when, in seconds since 1970."""
+
+    policy: int
+    at: float
+
+
+def _beyond_total(file: LedgerFile, policy: Policy, job: Job[Any]) -> str:
+    """Object to a training that would exceed what all policies together may spend on the data set."""
+    # The job's privacy cost, as Rényi divergences; empty unless it is a training with noise.
+    divergences = kind_named(job.kind).divergences(job.charter, CHARGED_ORDERS)
+    total = policy_total(file, policy.dataset)
+    if not divergences or not policy.has_total or total is None:
+        return ""
+    if total.used + total.share_of(divergences) <= 1:
+        return ""
+    return (
+        f"policies have used {total.used:.0%} of their training_epsilon {total.epsilon:g}, and this job needs "
+        f"{total.share_of(divergences):.0%}"
+    )
+
+
+def _failure_on_rows(file: LedgerFile, policy: Policy) -> str:
+    """Object if a check of the rows has ended a job on the policy's data set, and no person has approved one since."""
+    # Go back in time through this member's entries about jobs on that data set, until one of the two events is found.
+    for entry in reversed(file.ledger.entries):
+        if entry.author != file.me:
+            continue
+        job = file.ledger.job(entry.job)
+        approval = None if job is None else job.first(Approve, file.me)
+        if approval is None or approval.dataset != policy.dataset:
+            continue
+        is_approval_by_person = isinstance(entry.body.content, Approve) and approval.policy is None
+        if is_approval_by_person:
+            return ""
+        if isinstance(entry.body.content, End) and JobFolder.of(file.home, entry.job).failed_check:
+            return f"the rows of its data set have ended job {entry.job[:8]}, so a person approves the next job"
+    return ""
+
+
+def _beyond_daily_limit(file: LedgerFile, job: JobEntries, policy: Policy, number: int) -> str:
+    """Object if the policy has answered `per_day` other jobs in the last 24 hours.
+
+    The ledger knows a policy only by `number`, its position in `peer.toml`. So a count stays with the position when the
+    operator reorders the policies.
+    """
+    since = time.time() - DAY
+    recent = (entry.body.content for entry in file.ledger.entries if entry.author == file.me and entry.body.at > since)
+    approved = {content.job for content in recent if isinstance(content, Approve) and content.policy == number}
+    # The proposer also learns something from a failed check, so that counts like an approval.
+    failed = {other for other, check in _failed_checks(file).items() if check.policy == number}
+    failed -= {*approved, job.id}  # No job counts twice, or against itself.
+    if len(approved) + len(failed) < policy.per_day:
+        return ""
+    reason = f"it has approved {len(approved)} jobs in the last 24 hours"
+    return f"{reason}, and its check has failed for {len(failed)}" if failed else reason
+
+
+def _failed_checks(file: LedgerFile) -> dict[str, _FailedCheck]:
+    """Return the checks that have failed in the last day, by the job's id."""
+    path = file.folder / FAILED_CHECKS_FILE
+    since = time.time() - DAY
+    if not path.exists():
+        return {}
+    try:
+        stored = json.loads(read_bytes(path, "the record of failed checks"))
+        return {job: _FailedCheck(number, at) for job, (number, at) in stored.items() if at > since}
+    except (ValueError, TypeError, AttributeError) as error:
+        raise InvalidConfig(f"{path}: is damaged, so no policy approves; remove it") from error
+
+
+def _count_failed_check(file: LedgerFile, job: JobEntries, number: int) -> None:
+    """Record that the check of policy `number` has failed for a job, so that it counts towards the daily limit."""
+    with file.locked():
+        failed = {job.id: _FailedCheck(number, time.time())} | _failed_checks(file)  # a job's first failure stays
+        write_atomic(file.folder / FAILED_CHECKS_FILE, json.dumps(failed).encode(), KEY_MODE)

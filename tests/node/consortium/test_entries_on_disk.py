@@ -9,7 +9,7 @@ from p2pfl.core.ledger import End, Refuse, Withdraw
 from p2pfl.gossip.consortium.exchange import Exchange
 from p2pfl.gossip.consortium.messages import Topic
 from p2pfl.gossip.consortium.status import State
-from p2pfl.node.consortium import entries_file
+from p2pfl.node.consortium import ledger_file
 from p2pfl.node.consortium.client import Consortium
 from p2pfl.node.consortium.views import first_job_views, job_views, open_job_views
 from p2pfl.node.upkeep.lookout import Lookout
@@ -69,7 +69,7 @@ async def test_a_job_that_is_over_stays_open_at_the_start_if_others_wait_for_its
 
 
 def test_it_shows_the_same_jobs_and_follows_new_entries(banks, monkeypatch):
-    monkeypatch.setattr(entries_file, "BLOCK_BYTES", 700)  # so that blocks end within lines
+    monkeypatch.setattr(ledger_file, "BLOCK_BYTES", 700)  # so that blocks end within lines
     waiting = banks.propose()
     banks.run(banks.propose(approvers=["bank-b", "bank-c"]))
     withdrawn_jobs(banks, range(2))

@@ -15,8 +15,7 @@ from p2pfl.core.ledger import TERMS_FILE, Approve, End
 from p2pfl.gossip.consortium.ledger import Version
 from p2pfl.node.consortium import decisions, process
 from p2pfl.node.consortium.budgets import charge_own_training
-from p2pfl.node.consortium.policies import apply_policies, verify_policies
-from p2pfl.node.consortium.policy_terms import against_job
+from p2pfl.node.consortium.policies import against_job, apply_policies, verify_policies
 from p2pfl.node.consortium.policy_total import PolicyTotal, policy_total
 from p2pfl.node.doctor.policy_checks import policy_findings
 from p2pfl.node.jobs.kind import JobFailed
