@@ -55,7 +55,7 @@ class DraftStores(Protocol):
     """Where the server finds a member's drafts.
 
     A first charter has one draft, in a `DraftStore`. Later, several changes may be proposed at once, each with a draft;
-    `p2pfl.node.charter.single_draft.SingleDraft` chooses among those.
+    `p2pfl.node.charter.change_exchange.SingleDraft` chooses among those.
     """
 
     def store_for(self, peer: PeerId, known: bytes = NOTHING) -> DraftStore | None:
