@@ -13,8 +13,7 @@ from p2pfl.node.disk.home import Home, open_home
 from p2pfl.node.disk.next_charter import begin_next, upcoming
 from p2pfl.node.disk.run_files import FINISHED_FILE, STATE_FOLDER
 from p2pfl.node.disk.state_file import Owner
-from p2pfl.node.disk.upload_log import UploadLog
-from p2pfl.node.disk.upload_log_format import LogContents
+from p2pfl.node.disk.upload_log import LogContents, UploadLog
 from p2pfl.node.monitoring.status import status_of
 from tests.commands.running import Commands
 from tests.node.homes import NAMES

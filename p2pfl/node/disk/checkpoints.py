@@ -21,6 +21,7 @@ import fcntl
 import os
 import threading
 from contextlib import suppress
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import NamedTuple
 
@@ -28,14 +29,32 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.core.errors import InvalidConfig, OutOfTurn
-from p2pfl.core.ids import PeerId
-from p2pfl.core.upload_log import Answered, Checkpoint, NewEntries, Record, Resume
-from p2pfl.node.disk.checkpoint_file import MappedCheckpoint, encode_checkpoint, map_checkpoint
-from p2pfl.node.disk.recovery import Newest, find_checkpoint, resume_point, with_lost_record
-from p2pfl.node.disk.state_file import Owner, checkpoint_path
+from p2pfl.core.ids import PeerId, Round
+from p2pfl.core.upload_log import (
+    SESSION_BYTES,
+    Answered,
+    Checkpoint,
+    NewEntries,
+    Record,
+    Resume,
+    Stepped,
+    Uploading,
+    resume,
+)
+from p2pfl.node.disk.checkpoint_file import MappedCheckpoint, encode_checkpoint, map_checkpoint, read_checkpoint
+from p2pfl.node.disk.state_file import Foreign, Owner, Unusable, checkpoint_path, checkpoint_paths, recovery_advice
 from p2pfl.node.disk.store import make_folder, replace_durably, store_failed
-from p2pfl.node.disk.upload_log import UPLOAD_LOG_FILE, UploadLog, read_upload_log
-from p2pfl.node.disk.upload_log_format import LogRecord
+from p2pfl.node.disk.upload_log import (
+    NO_CHECKPOINT,
+    UPLOAD_LOG_FILE,
+    LogContents,
+    LogRecord,
+    UploadLog,
+    read_upload_log,
+)
+
+NAMED_FAULTS = 3
+"""The most faults that an error names: one for each checkpoint that a peer usually keeps."""
 
 KEEP = 3
 """Checkpoints to keep: the current one and two spares, in case it is damaged. A guess."""
@@ -64,7 +83,7 @@ class Checkpoints:
     log is pruned.
     """
 
-    def __init__(self, lock: int, log: UploadLog, newest: "Newest", parameters: int, keep: int) -> None:
+    def __init__(self, lock: int, log: UploadLog, newest: "_Newest", parameters: int, keep: int) -> None:
         self._folder = log.path.parent
         self._lock = lock
         """The descriptor that locks the folder; -1 after `close`."""
@@ -112,15 +131,15 @@ class Checkpoints:
         try:
             owner = Owner(charter.hex(), peer)
             contents = read_upload_log(folder, owner)
-            newest = find_checkpoint(folder, owner, initial.size, contents)
+            newest = _find_checkpoint(folder, owner, initial.size, contents)
             notes = list(newest.notes)
             if contents.torn:
-                contents = with_lost_record(contents, newest.checkpoint, rho, steps)
+                contents = _with_lost_record(contents, newest.checkpoint, rho, steps)
                 notes.append(
                     f"{folder / UPLOAD_LOG_FILE}: a crash cut its last record short; "
                     f"round {contents.records[-1].round} counts as uploaded, because it may have been"
                 )
-            resumed = resume_point(newest.checkpoint, contents, initial)
+            resumed = _resume_point(newest.checkpoint, contents, initial)
             _remove_leftovers(folder, newest.rounds, keep)
             log = UploadLog(folder / UPLOAD_LOG_FILE, owner, contents)
             return Opened(cls(lock, log, newest, initial.size, keep), resumed, newest.trainer, notes)
@@ -207,7 +226,7 @@ def verify_state(folder: Path, charter: bytes, peer: PeerId, parameters: int) ->
         InvalidConfig: the upload log or every checkpoint is damaged, missing, or of another peer or charter.
     """
     owner = Owner(charter.hex(), peer)
-    find_checkpoint(folder, owner, parameters, read_upload_log(folder, owner))
+    _find_checkpoint(folder, owner, parameters, read_upload_log(folder, owner))
 
 
 def _lock(folder: Path) -> int:
@@ -228,3 +247,90 @@ def _remove_leftovers(folder: Path, rounds: list[int], keep: int) -> None:
     for path in [*folder.glob(".*.tmp"), *surplus]:
         with suppress(OSError):
             path.unlink()
+
+
+@dataclass(frozen=True, slots=True)
+class _Newest:
+    """The newest intact checkpoint, and what else is in the folder.
+
+    Attributes:
+        checkpoint: None if the folder has none.
+        trainer: the trainer's state in it.
+        rounds: of this checkpoint and all older ones, in order.
+        damaged: newer files that cannot be used, to be deleted.
+        notes: what was wrong with them, one line each.
+    """
+
+    checkpoint: Checkpoint | None
+    trainer: bytes | None
+    rounds: list[int]
+    damaged: list[Path]
+    notes: list[str]
+
+
+def _find_checkpoint(folder: Path, owner: Owner, parameters: int, contents: LogContents) -> _Newest:
+    """Find the newest intact checkpoint. Ordinarily that is the first one tried; else the notes say why not.
+
+    Raises:
+        InvalidConfig: there are checkpoints, or there should be, and none can be used; or the upload log is older than
+            the checkpoint.
+    """
+    paths = checkpoint_paths(folder)  # the newest first
+    faults: list[str] = []
+    damaged: list[Path] = []
+    for position, (round, path) in enumerate(paths):
+        try:
+            checkpoint, trainer, records_then = read_checkpoint(path, owner, parameters, round)
+        except Unusable as error:
+            faults.append(f"{path}: {error}")
+            if not isinstance(error, Foreign):  # another peer's file is not ours to delete
+                damaged.append(path)
+            continue
+        if records_then > contents.total:
+            raise InvalidConfig(
+                f"{folder / UPLOAD_LOG_FILE}: has had {contents.total} records, but {records_then} when {path.name} "
+                f"was written: it was cut short, or replaced by an older copy; {recovery_advice(folder)}"
+            )
+        log_names_newer_one = contents.newest_checkpoint > round
+        if log_names_newer_one and not faults:  # No newer file was even there to be tried.
+            faults.append(f"{folder}: the checkpoint of round {contents.newest_checkpoint} is missing")
+        rounds = sorted(each for each, _ in paths[position:])
+        return _Newest(checkpoint, trainer, rounds, damaged, [f"{fault}; using {path.name}" for fault in faults])
+    had_checkpoint = contents.newest_checkpoint > NO_CHECKPOINT
+    if had_checkpoint and not paths:
+        faults.append(f"{folder}: the checkpoint of round {contents.newest_checkpoint} is missing")
+    if faults:
+        raise InvalidConfig(
+            f"{', and '.join(faults[:NAMED_FAULTS])}: no checkpoint can be used; {recovery_advice(folder)}"
+        )
+    return _Newest(checkpoint=None, trainer=None, rounds=[], damaged=[], notes=[])  # it has never written one
+
+
+def _with_lost_record(contents: LogContents, checkpoint: Checkpoint | None, rho: float, steps: int) -> LogContents:
+    """Return the contents of a torn log, with the worst case in place of the record that was lost.
+
+    That record may have been an upload, so one is added for the latest round that the peer can have reached. It may
+    also have recorded local steps with noise, which spend privacy too, so those are added as well.
+
+    Args:
+        contents: the intact records.
+        checkpoint: the newest intact checkpoint, if any.
+        rho: the privacy cost of one upload.
+        steps: the noisy local steps of one round; 0 if gradients have no noise.
+    """
+    rounds_after_uploads = [record.round + 1 for record in contents.records if isinstance(record, Uploading)]
+    checkpoint_round = 0 if checkpoint is None else checkpoint.round
+    latest = Round(max([checkpoint_round, contents.newest_checkpoint, *rounds_after_uploads]))
+    lost_steps = [Stepped(latest, steps)] if steps else []
+    upload = Uploading(latest, bytes(SESSION_BYTES), rho)
+    return replace(contents, records=(*contents.records, *lost_steps, upload), torn=False)
+
+
+def _resume_point(checkpoint: Checkpoint | None, contents: LogContents, initial: NDArray[np.float32]) -> Resume | None:
+    """Return where a peer goes on; None if it never persisted anything."""
+    if checkpoint is None and not contents.records:
+        return None
+    resumed = resume(checkpoint or Checkpoint(Round(0), initial, None), contents.records)
+    # The peer takes part only in rounds after `above`. The rounds before its newest checkpoint are over, even if that
+    # checkpoint is lost.
+    return replace(resumed, above=max(resumed.above, contents.newest_checkpoint - 1))

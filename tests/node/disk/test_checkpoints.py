@@ -19,13 +19,19 @@ from hypothesis import strategies as st
 from p2pfl.core.errors import InvalidConfig, OutOfTurn, StoreFailed
 from p2pfl.core.ids import PeerId, Round
 from p2pfl.core.upload_log import Checkpoint, Resume, Stepped, Uploading, Voted
-from p2pfl.node.disk import checkpoint_file, upload_log, upload_log_format
+from p2pfl.node.disk import checkpoint_file, upload_log
 from p2pfl.node.disk import checkpoints as module
 from p2pfl.node.disk.checkpoint_file import read_checkpoint
 from p2pfl.node.disk.checkpoints import Checkpoints, Opened
 from p2pfl.node.disk.state_file import Owner, Unusable
-from p2pfl.node.disk.upload_log import UPLOAD_LOG_FILE, read_spent
-from p2pfl.node.disk.upload_log_format import UPLOAD_LOG_BYTES, LogContents, parse_upload_log, render_upload_log
+from p2pfl.node.disk.upload_log import (
+    UPLOAD_LOG_BYTES,
+    UPLOAD_LOG_FILE,
+    LogContents,
+    parse_upload_log,
+    read_spent,
+    render_upload_log,
+)
 
 CHARTER, PEER = bytes(range(32)), PeerId("12D3KooWone")
 OTHER_CHARTER, OTHER_PEER = bytes(32), PeerId("12D3KooWother")
@@ -542,7 +548,7 @@ def test_a_checkpoint_with_results_comes_back_without_them(tmp_path: Path) -> No
 
 def test_another_format_is_not_guessed_at(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(checkpoint_file, "FORMAT", 3)
-    monkeypatch.setattr(upload_log_format, "FORMAT", 3)
+    monkeypatch.setattr(upload_log, "FORMAT", 3)
     live(tmp_path, range(2))
     monkeypatch.undo()
     with pytest.raises(InvalidConfig, match="has format 3, but this version of p2pfl reads format 2; use"):

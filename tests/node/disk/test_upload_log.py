@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from p2pfl.core.ids import PeerId, Round
 from p2pfl.core.upload_log import Uploading, Voted
 from p2pfl.node.disk.state_file import Owner, Unusable
-from p2pfl.node.disk.upload_log_format import (
+from p2pfl.node.disk.upload_log import (
     UPLOAD_LOG_MAGIC,
     LogContents,
     make_frame,
