@@ -44,6 +44,7 @@ from p2pfl.core.machine import (
     SetTimer,
     Started,
     StopRequested,
+    TimerFired,
     Train,
     Vector,
 )
@@ -53,7 +54,6 @@ from p2pfl.node.network.discovery import Directory
 from p2pfl.node.network.links import Links
 from p2pfl.node.network.refusals import Refusals
 from p2pfl.node.network.transport import Transport
-from p2pfl.node.timers import Timers
 from p2pfl.node.worker_threads import Worker, WorkerThreads, WriteRecord, computed
 
 THREAD_BYTES = 1 << 20
@@ -126,7 +126,7 @@ class Driver:
         """Whether `_handle_inputs` runs. An input that its effects cause then only joins the queue."""
         self._is_offer_accepted = False
         """The machine's answer to the last `BulkOffered`, which `offer` returns."""
-        self._timers = Timers()
+        self._timers = _Timers()
         self._threads = WorkerThreads(self.feed, self._finish, threads)
         self._finished = trio.Event()
         self._error: BaseException | None = None
@@ -322,3 +322,35 @@ class Driver:
 
 def _is_from(input: Input, peer: PeerId) -> bool:
     return isinstance(input, Received | BulkOffered | BulkReceived) and input.peer == peer
+
+
+class _Timers:
+    """Any number of named timers, served by one task."""
+
+    def __init__(self) -> None:
+        self._due_at: dict[str, Seconds] = {}
+        self._wait = trio.CancelScope()
+        """Ends at the earliest timer, or before it: most timers are put off or cancelled long before they are due."""
+
+    def set(self, key: str, at: Seconds) -> None:
+        """Set a timer, or move it if it is set."""
+        self._due_at[key] = at
+        if at < self._wait.deadline:  # noqa: PLR1730 - setting it takes time, even to the same value
+            self._wait.deadline = at
+
+    def cancel(self, key: str) -> None:
+        """Cancel a timer, if it is set."""
+        self._due_at.pop(key, None)
+
+    async def run(self, feed: Callable[[TimerFired], None]) -> None:
+        """Pass each timer to `feed` when it is due, until cancelled."""
+        while True:
+            earliest = min(self._due_at.values(), default=float("inf"))
+            with trio.move_on_at(earliest) as self._wait:
+                await trio.sleep_forever()
+            now = trio.current_time()
+            for key in [key for key, at in self._due_at.items() if at <= now]:
+                # The timers handled before this one may have cancelled or moved it.
+                if self._due_at.get(key, float("inf")) <= now:
+                    del self._due_at[key]
+                    feed(TimerFired(key))
