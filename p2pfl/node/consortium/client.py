@@ -75,7 +75,7 @@ class JobEnded(P2pflError):
     """A job has ended without a result for this member."""
 
 
-def _silently(_: str) -> None:
+def silently(_: str) -> None:
     """Print nothing."""
 
 
@@ -208,7 +208,7 @@ class Consortium:
         note: str | None = None,
         continues: "str | JobHandle | None" = None,
         options: Mapping[str, Any] | None = None,
-        tell: Tell = _silently,
+        tell: Tell = silently,
         confirm: Confirm | None = None,
         settings: Mapping[str, Any] | None = None,
         like: "str | JobHandle | None" = None,
@@ -343,7 +343,7 @@ class JobHandle:
         self,
         dataset: str | None = None,
         *,
-        tell: Tell = _silently,
+        tell: Tell = silently,
         confirm: Confirm | None = None,
         options: Mapping[str, Any] | None = None,
         **keys: Any,
@@ -390,7 +390,7 @@ class JobHandle:
         decisions.start(file, self.consortium.signer, job)
         return self
 
-    def wait(self, timeout: float | None = None, tell: Tell = _silently) -> "JobHandle":
+    def wait(self, timeout: float | None = None, tell: Tell = silently) -> "JobHandle":
         """Wait until the job has ended for this member, in whatever way. `tell` is called with what it waits for.
 
         Raises:
@@ -606,7 +606,7 @@ def _confirm_without_asking(tell: Tell) -> Confirm:
         for line in checked.notes:
             tell(line)
         for line in checked.warnings:
-            if tell is _silently:
+            if tell is silently:
                 warnings.warn(printable(line), stacklevel=4)
             else:
                 tell(f"warning: {line}")
