@@ -8,7 +8,7 @@ Gbit/s in each direction; that needs `unshare`, `nsenter`, `ip`, `tc` and the ri
 loopback interface, and the output says so.
 
 **Share.** Two jobs send at the same time over one connection with a round trip of 40 ms, through both standing peers'
-switchboards. The figure is the part of the bytes that the second job has delivered when the first is done.
+stream routers. The figure is the part of the bytes that the second job has delivered when the first is done.
 
 **Ledger.** The processor time of `p2pfl jobs` with 10 and with 10,000 entries, the least of five runs.
 """
@@ -45,7 +45,7 @@ from p2pfl.gossip.consortium.entries import charter_values, commitment_for, sign
 from p2pfl.node.consortium.client import Consortium
 from p2pfl.node.consortium.job_transport import JobTransport
 from p2pfl.node.consortium.ledger_file import LedgerFile
-from p2pfl.node.consortium.switchboard import Switchboard
+from p2pfl.node.consortium.stream_router import StreamRouter
 from p2pfl.node.disk.charter_file import load_any_charter, save_charter
 from p2pfl.node.disk.home import Home, create_home
 from p2pfl.node.disk.tracefile import TRACE_FILE, read_trace
@@ -227,10 +227,10 @@ async def share(homes: Sequence[Home], address: str) -> dict[str, float]:
 
     async with AsyncExitStack() as stack, trio.open_nursery() as nursery:
         for home in homes:
-            seed, board = home.identity().seed(), Switchboard()
+            seed, router = home.identity().seed(), StreamRouter()
             transport = Libp2pTransport.under(charter, seed, Site(), relay=False, needs=Needs(), is_shared=True)
             LedgerFile(home).create()
-            await nursery.start(_stand, home, transport, board, jobs)
+            await nursery.start(_stand, home, transport, router, jobs)
         for number, job in enumerate(jobs):
             await nursery.start(_hold, JobTransport(homes[1], job), partial(read, number))
         senders = [JobTransport(homes[0], job) for job in jobs]
@@ -249,12 +249,14 @@ async def share(homes: Sequence[Home], address: str) -> dict[str, float]:
     return figures
 
 
-async def _stand(home: Home, transport: Libp2pTransport, board: Switchboard, jobs: list[Any], task_status: Any) -> None:
+async def _stand(
+    home: Home, transport: Libp2pTransport, router: StreamRouter, jobs: list[Any], task_status: Any
+) -> None:
     async with transport.run(home.config.listen, _ignore, lambda *_: None):
-        board.connect(transport)
+        router.connect(transport)
         for job in jobs:
-            board.add(job)
-        await board.serve(home, task_status)
+            router.add(job)
+        await router.serve(home, task_status)
 
 
 async def _hold(transport: JobTransport, on_lane: Any, task_status: Any) -> None:

@@ -5,9 +5,9 @@ process of its own, so this one never imports torch. The *charter* is the member
 training itself, *the charter's own training*, which is no job but also gets a process. When the members sign a new
 *version* of the charter, the peer changes to it without a restart.
 
-Some parts last as long as the process: the *scheduler* starts the jobs, and the *switchboard* lends their processes the
+Some parts last as long as the process: the *scheduler* starts the jobs, and the *stream router* lends their processes the
 connections. Others begin anew with each version: the connections, the exchange of the ledger with the *neighbors*, and
-the *attendant*, which watches for the next version. A part's method `keep` is its background task.
+the *services*, which watches for the next version. A part's method `keep` is its background task.
 """
 
 import logging
@@ -25,7 +25,6 @@ from p2pfl.core.errors import InvalidConfig, P2pflError, TransportError
 from p2pfl.core.ids import PeerId
 from p2pfl.core.text import printable
 from p2pfl.crypto.keyring import Signer
-from p2pfl.node.attendant import Attendant
 from p2pfl.node.consortium.budgets import charge_own_training
 from p2pfl.node.consortium.good_settings import is_wrong
 from p2pfl.node.consortium.ledger_file import LedgerFile
@@ -34,7 +33,7 @@ from p2pfl.node.consortium.neighbors import Neighbors
 from p2pfl.node.consortium.peer_state import SERVE_LOCK
 from p2pfl.node.consortium.process import FINAL, Work, run_process
 from p2pfl.node.consortium.scheduler import JobScheduler
-from p2pfl.node.consortium.switchboard import Switchboard
+from p2pfl.node.consortium.stream_router import StreamRouter
 from p2pfl.node.disk.charter_file import load_any_charter
 from p2pfl.node.disk.home import Home
 from p2pfl.node.disk.port_lock import RUNNING
@@ -47,8 +46,9 @@ from p2pfl.node.monitoring.logs import logger, logging_to
 from p2pfl.node.network.refusals import Refusals
 from p2pfl.node.network.site import Site
 from p2pfl.node.network.transport import IncomingLane, LaneKind
+from p2pfl.node.peer_services import PeerServices
 from p2pfl.node.startup import Tell, as_peer, take_up_version
-from p2pfl.node.upkeep.caretaker import Caretaker
+from p2pfl.node.upkeep.maintenance import Maintenance
 
 LONGEST_PAUSE = 60.0
 """The longest time before the charter's own training is started again after it has failed, in seconds."""
@@ -135,9 +135,9 @@ class _StandingPeer:
         self._ledger = file
         self._print = tell
         self._signer = file.signer()
-        self._switchboard = Switchboard()
+        self._router = StreamRouter()
         self._neighbors = Neighbors(file, self._on_refused)
-        self._scheduler = JobScheduler(file, self._signer, self._neighbors, self._switchboard, self._tell)
+        self._scheduler = JobScheduler(file, self._signer, self._neighbors, self._router, self._tell)
         self._metrics = StandingMetrics(file, self._neighbors)
         self._refusals = Refusals()
         self._interruptions = _Interruptions()
@@ -149,12 +149,12 @@ class _StandingPeer:
         listeners = await listen(monitoring.address, monitoring.port) if monitoring.port else []
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._stop_on_signal, nursery.cancel_scope)
-            await nursery.start(self._switchboard.serve, home)
+            await nursery.start(self._router.serve, home)
             if listeners:
                 endpoint = Endpoint(self._metrics.pages(), monitoring.address, monitoring.names)
                 nursery.start_soon(endpoint.serve, listeners)
             nursery.start_soon(self._scheduler.keep)
-            nursery.start_soon(Caretaker(self._ledger, self._tell).keep)
+            nursery.start_soon(Maintenance(self._ledger, self._tell).keep)
             for task in beside:
                 nursery.start_soon(task, home, self._signer)
             await self._serve_versions()
@@ -177,9 +177,9 @@ class _StandingPeer:
         transport = self._transport_under(charter)
         others = {PeerId(each.peer_id) for each in charter.members} - {signer.identity.peer_id}
         version_ends = self._interruptions.begin_version()
-        attendant = Attendant(home, charter, signer, transport, others, version_ends.set, self._tell)
+        services = PeerServices(home, charter, signer, transport, others, version_ends.set, self._tell)
         async with transport.run(home.config.listen, _no_lane, self._on_refused) as addresses:
-            self._switchboard.connect(transport)
+            self._router.connect(transport)
             self._metrics.connect(transport)
             try:
                 async with trio.open_nursery() as nursery:
@@ -188,16 +188,16 @@ class _StandingPeer:
                     nursery.start_soon(
                         self._neighbors.releases.keep, transport, charter, lambda: self._neighbors.linked
                     )
-                    attendant.start(nursery, addresses, self._neighbors.hint)
+                    services.start(nursery, addresses, self._neighbors.hint)
                     listed = ", ".join(addresses)
                     self._tell(f"{self._ledger.me} serves {charter.name}, version {charter.version}, at {listed}")
-                    goes_on = await self._until_version_ends(charter, attendant)
+                    goes_on = await self._until_version_ends(charter, services)
                     await trio.sleep(FLUSH_SECONDS)
                     nursery.cancel_scope.cancel()
             finally:
-                self._switchboard.connect(None)
+                self._router.connect(None)
                 self._metrics.connect(None)
-        return _NextVersion(attendant.watcher.absent) if goes_on else None
+        return _NextVersion(services.watcher.absent) if goes_on else None
 
     def _transport_under(self, charter: BaseCharter) -> Libp2pTransport:
         home = self._ledger.home
@@ -208,7 +208,7 @@ class _StandingPeer:
         key = self._signer.identity.seed()
         return Libp2pTransport.under(charter, key, site, relay=home.config.relay, needs=needs, is_shared=True)
 
-    async def _until_version_ends(self, charter: BaseCharter, attendant: Attendant) -> bool:
+    async def _until_version_ends(self, charter: BaseCharter, services: PeerServices) -> bool:
         """Wait for the end of the version, and meanwhile run the charter's own training, if it has one.
 
         Returns:
@@ -219,7 +219,7 @@ class _StandingPeer:
             if isinstance(charter, Charter):
                 nursery.start_soon(self._train, self._ledger.home, charter, version_ends)
             await version_ends.wait()
-            goes_on = attendant.watcher.has_next_charter and not self._interruptions.is_stopping
+            goes_on = services.watcher.has_next_charter and not self._interruptions.is_stopping
             if not goes_on:
                 await self._scheduler.stop()
         return goes_on
@@ -233,11 +233,11 @@ class _StandingPeer:
             except P2pflError as error:
                 self._tell(str(error), logging.ERROR)
                 return
-            self._switchboard.add(charter, is_own=True)
+            self._router.add(charter, is_own=True)
             try:
                 code = await run_process(Work.TRAIN, home, _NO_JOB, self._signer, stop, home.config.stop_seconds)
             finally:
-                self._switchboard.remove(charter)
+                self._router.remove(charter)
             if code == FINAL:  # the exit code of a failure that another start would not mend
                 self._tell("the charter's own training cannot run; mend that, and start this peer again", logging.ERROR)
                 return

@@ -1,6 +1,6 @@
 """What `p2pfl peer` and `p2pfl serve` share: one lock, and how they take up a version of the charter.
 
-Both also have an `Attendant`. `peer` trains in its own process, takes no jobs, and ends with the training.
+Both also have an `PeerServices`. `peer` trains in its own process, takes no jobs, and ends with the training.
 """
 
 from collections.abc import Callable, Collection, Iterator

@@ -27,7 +27,7 @@ from p2pfl.node.charter.change_record import Change
 from p2pfl.node.charter.draft_server import BURST, OFFER_COST, RATE, next_question
 from p2pfl.node.charter.draft_store import DraftStore
 from p2pfl.node.charter.drafts import Drafts
-from p2pfl.node.charter.messages import MAX_CHANGES, ChangeCopy, ChangeList, ChangeRequest, ChangesRequest, Verdict
+from p2pfl.node.charter.messages import MAX_CHANGES, ChangeCopy, ChangeList, ChangeRequest, ChangesRequest, OfferReply
 from p2pfl.node.charter.protocol import NOTHING, PROTOCOL, QUESTION_SECONDS, ask, fetch_draft, offer_draft, send
 from p2pfl.node.disk.charter_file import parse_any_charter, render_charter
 from p2pfl.node.network.budget import Allowance
@@ -35,7 +35,7 @@ from p2pfl.node.network.transport import DuplexStream, PeerTransport
 
 CHANGES = "/p2pfl/changes/1"
 _NO_SUCH_DRAFT = ChangeCopy(text="", kept=(), stances=())
-_NO_OBJECTION = Verdict(reason="")
+_NO_OBJECTION = OfferReply(reason="")
 
 
 class ChangeExchange:
@@ -108,7 +108,7 @@ class ChangeExchange:
         passed_on = self._drafts_to_pass_on()
         for draft_id, change in passed_on.items():
             if theirs.get(draft_id) != _digest(change):
-                await ask(stream, _copy(change), Verdict)
+                await ask(stream, _copy(change), OfferReply)
         self.states[stream.peer] = {state_of(change.charter) for change in passed_on.values()}
 
     async def _exchange_one(self, stream: DuplexStream) -> None:

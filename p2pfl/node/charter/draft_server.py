@@ -29,10 +29,10 @@ from p2pfl.node.charter.messages import (
     DraftText,
     FileRequest,
     FileSize,
+    OfferReply,
     ResultRequest,
     StartAnswer,
     StartRequest,
-    Verdict,
 )
 from p2pfl.node.charter.protocol import NOTHING, send
 from p2pfl.node.disk.charter_file import parse_any_charter, render_charter
@@ -114,7 +114,7 @@ class DraftServer:
             case DraftOffer(text):
                 await allowance.spend(OFFER_COST)
                 reason = await trio.to_thread.run_sync(self._merge, text, peer)
-                await send(stream, Verdict(reason[:LONGEST_REASON]))
+                await send(stream, OfferReply(reason[:LONGEST_REASON]))
             case FileRequest(name):
                 await self._give_file(stream, name, allowance)
             case StartRequest():

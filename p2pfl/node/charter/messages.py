@@ -50,7 +50,7 @@ class DraftRequest:
 
 @dataclass(frozen=True)
 class DraftOffer:
-    """Gives the member a copy of the draft, as TOML, to merge into its own. The answer is a `Verdict`."""
+    """Gives the member a copy of the draft, as TOML, to merge into its own. The answer is a `OfferReply`."""
 
     kind: ClassVar[int] = 1
     text: str
@@ -93,7 +93,7 @@ class DraftText:
 
 
 @dataclass(frozen=True)
-class Verdict:
+class OfferReply:
     """Why an offered copy was refused; empty if it was added."""
 
     kind: ClassVar[int] = DraftOffer.kind
@@ -152,7 +152,7 @@ class ChangeRequest:
 
 @dataclass(frozen=True)
 class ChangeCopy:
-    """A draft of the next version. It answers a `ChangeRequest`, or is offered unasked and answered by a `Verdict`.
+    """A draft of the next version. It answers a `ChangeRequest`, or is offered unasked and answered by a `OfferReply`.
 
     Attributes:
         text: the draft as TOML; empty if the member has none with the requested id.

@@ -7,7 +7,7 @@ even if not all can reach each other. The *state* of a copy is a hash of its con
 
     request         answer               purpose
     DraftRequest    DraftText            get the server's copy
-    DraftOffer      Verdict              give the server a copy to merge
+    DraftOffer      OfferReply              give the server a copy to merge
     FileRequest     FileSize, the bytes  get a file that comes with the draft, or an averaged model
     StartRequest    StartAnswer          ask with which model the server's member begins a training
     ResultRequest   StartAnswer          ask with which model that member ended a training
@@ -34,10 +34,10 @@ from p2pfl.node.charter.messages import (
     DraftText,
     FileRequest,
     FileSize,
+    OfferReply,
     ResultRequest,
     StartAnswer,
     StartRequest,
-    Verdict,
 )
 from p2pfl.node.disk.charter_file import parse_any_charter, render_charter
 from p2pfl.node.disk.start_file import Start
@@ -74,7 +74,7 @@ async def offer_draft(stream: DuplexStream, text: str) -> None:
         RemoteError: the member sent an invalid answer.
         TransportError: it did not answer in time.
     """
-    reason = (await ask(stream, DraftOffer(text), Verdict)).reason
+    reason = (await ask(stream, DraftOffer(text), OfferReply)).reason
     if reason:
         raise InvalidConfig(printable(reason))
 

@@ -3,7 +3,7 @@
 The *standing peer*, `p2pfl serve`, owns the port and all connections to other members. Each job runs in a process of
 its own, and uses a `JobTransport` in place of a network transport:
 
-    job's process  <-- Unix socket -->  standing peer (`Switchboard`)  <-- network -->  other member
+    job's process  <-- Unix socket -->  standing peer (`StreamRouter`)  <-- network -->  other member
 
 A *lane* carries a job's messages one way, to one member. A *stream* carries bytes both ways. Here both are a
 `SocketLane`: one Unix socket, whose bytes the standing peer forwards. Only the member's user can connect to the peer.

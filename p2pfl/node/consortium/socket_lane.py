@@ -2,7 +2,7 @@
 
 The standing peer forwards the socket's bytes to and from one other member; such a channel is a *lane*. A socket begins
 with a request and its answer, each a length in four bytes and JSON. `job_transport.py` is the job's side, and lists the
-requests. `switchboard.py` is the standing peer's side.
+requests. `stream_router.py` is the standing peer's side.
 """
 
 import json

@@ -3,7 +3,7 @@
 from types import SimpleNamespace
 
 from p2pfl.node.consortium.scheduler import JobScheduler
-from p2pfl.node.consortium.switchboard import Switchboard
+from p2pfl.node.consortium.stream_router import StreamRouter
 
 NAMES = ("bank-a", "bank-b", "bank-c")
 
@@ -21,7 +21,7 @@ def lie(banks, name, *contents):
 def scheduler_of(bank):
     """Return a scheduler that only notes for which jobs it would begin some work."""
     neighbors = SimpleNamespace(linked={"bank-a"}, compared={"bank-a"}, spread=lambda: None)
-    scheduler = JobScheduler(bank.file, bank.signer, neighbors, Switchboard(), lambda *_: None)
+    scheduler = JobScheduler(bank.file, bank.signer, neighbors, StreamRouter(), lambda *_: None)
     scheduler.begun = set()
     scheduler._begin = lambda job, _: scheduler.begun.add(job.id)
     return scheduler

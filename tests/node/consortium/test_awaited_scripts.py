@@ -31,7 +31,7 @@ from p2pfl.node.jobs.training.job import home_of
 from p2pfl.node.jobs.training.job_steps import JobSteps
 from p2pfl.node.jobs.training.script_task import HELLO_FILE
 from p2pfl.node.monitoring.status_file import STATUS_FILE, StatusWriter
-from p2pfl.node.upkeep.lookout import Lookout
+from p2pfl.node.upkeep.notice_monitor import NoticeMonitor
 from p2pfl.node.upkeep.overview import overview_of
 from p2pfl.web.language import reword
 from tests.living import BANKS, Living, make_consortium
@@ -99,10 +99,10 @@ def test_a_member_that_holds_a_round_is_announced_once_at_half_the_deadline(job)
     status = status_writer(job)
     status.note(Waiting(0, ("bank-c",), 3, 7200, training=True))
     status.write()
-    lookout = Lookout(file)
+    monitor = NoticeMonitor(file)
 
     def away_after(seconds):
-        news = lookout.news(file.home, PeerState(linked=BANKS), time.time() + seconds)
+        news = monitor.news(file.home, PeerState(linked=BANKS), time.time() + seconds)
         return [notice.about for notice in news if notice.event == "member_away"]
 
     assert [away_after(seconds) for seconds in (3000, 3700, 4000)] == [[], ["bank-c"], []]

@@ -12,7 +12,7 @@ from p2pfl.gossip.consortium.status import State
 from p2pfl.node.consortium import ledger_file
 from p2pfl.node.consortium.client import Consortium
 from p2pfl.node.consortium.views import first_job_views, job_views, open_job_views
-from p2pfl.node.upkeep.lookout import Lookout
+from p2pfl.node.upkeep.notice_monitor import NoticeMonitor
 from tests.gossip.consortium.banks import proposal
 from tests.node.consortium.dishonest import NAMES, lie, review, scheduler_of
 from tests.trio_tools import trio_test
@@ -33,7 +33,7 @@ async def test_an_ended_job_costs_only_its_index_after_the_start_and_later(banks
         bank = standing(banks)
         scheduler = scheduler_of(bank)
         scheduler._take_earlier_jobs()
-        return scheduler, Exchange(bank.file.ledger, bank.name, float), Lookout(bank.file)
+        return scheduler, Exchange(bank.file.ledger, bank.name, float), NoticeMonitor(bank.file)
 
     def growth(work):
         before = tracemalloc.get_traced_memory()[0]

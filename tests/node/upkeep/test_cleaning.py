@@ -14,9 +14,9 @@ from p2pfl.core.ledger import End
 from p2pfl.gossip.consortium.limits import DAY
 from p2pfl.node.consortium import decisions
 from p2pfl.node.disk.store import exclusive, is_held
-from p2pfl.node.upkeep import caretaker, cleaning
-from p2pfl.node.upkeep.caretaker import Caretaker
+from p2pfl.node.upkeep import cleaning, maintenance
 from p2pfl.node.upkeep.cleaning import MARK_FILE, all_leftovers, remove
+from p2pfl.node.upkeep.maintenance import Maintenance
 from p2pfl.node.upkeep.retention import mark_expiring
 from p2pfl.studies.job import history as study_history
 from p2pfl.studies.job import kind as study
@@ -184,12 +184,12 @@ def test_a_longer_retention_time_takes_an_announcement_back(banks):
 
 def test_a_fault_is_told_once_while_it_lasts_and_again_when_it_returns(banks, monkeypatch):
     fault, told = OSError("no disk"), []
-    monkeypatch.setattr(caretaker, "all_leftovers", Mock(side_effect=[fault, fault, [], fault]))
-    monkeypatch.setattr(caretaker, "LOOK_SECONDS", 1000)
+    monkeypatch.setattr(maintenance, "all_leftovers", Mock(side_effect=[fault, fault, [], fault]))
+    monkeypatch.setattr(maintenance, "LOOK_SECONDS", 1000)
 
     async def run():
-        with trio.move_on_after(3.5 * caretaker.RETENTION_SECONDS):
-            await Caretaker(banks["bank-a"].file, lambda line, _: told.append(line)).keep()
+        with trio.move_on_after(3.5 * maintenance.RETENTION_SECONDS):
+            await Maintenance(banks["bank-a"].file, lambda line, _: told.append(line)).keep()
 
     trio.run(run, clock=trio.testing.MockClock(autojump_threshold=0))
     assert told == ["cannot clean old jobs: no disk"] * 2
@@ -200,7 +200,7 @@ def test_the_peer_cleans_a_day_after_it_has_said_so(banks, p2pfl, monkeypatch):
     banks.configure("bank-a", lambda values: values.update(retention={"days": 1}))
     assert f"to be cleaned next: {job.id[:8]}" in p2pfl("status", banks.folders["bank-a"])
     began, told = time.time(), []
-    monkeypatch.setattr(caretaker, "LOOK_SECONDS", DAY)
+    monkeypatch.setattr(maintenance, "LOOK_SECONDS", DAY)
 
     async def run():
         with trio.CancelScope() as scope:
@@ -210,8 +210,8 @@ def test_the_peer_cleans_a_day_after_it_has_said_so(banks, p2pfl, monkeypatch):
                 if line.startswith("cleaned"):
                     scope.cancel()
 
-            monkeypatch.setattr(caretaker.time, "time", lambda: began + trio.current_time())
-            await Caretaker(banks["bank-a"].file, tell).keep()
+            monkeypatch.setattr(maintenance.time, "time", lambda: began + trio.current_time())
+            await Maintenance(banks["bank-a"].file, tell).keep()
 
     trio.run(run, clock=trio.testing.MockClock(autojump_threshold=0))
     monkeypatch.undo()

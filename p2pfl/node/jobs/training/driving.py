@@ -17,7 +17,6 @@ from p2pfl.core.ids import PeerId, Round
 from p2pfl.core.machine import TimerFired, WorkFailed
 from p2pfl.gossip.group.start import START
 from p2pfl.gossip.overlay.plan import Plan
-from p2pfl.node.attendant import Attendant
 from p2pfl.node.disk.warnings_file import add_warning
 from p2pfl.node.driver import Driver, Hooks
 from p2pfl.node.jobs.training.awaited_neighbors import AwaitedNeighbors
@@ -29,6 +28,7 @@ from p2pfl.node.jobs.training.script_task import link_of, same_of, warn_script
 from p2pfl.node.jobs.training.setup import Peer, TrainingMachine
 from p2pfl.node.jobs.training.stop_signals import stop_on_signal
 from p2pfl.node.network.discovery import address_signer
+from p2pfl.node.peer_services import PeerServices
 from p2pfl.node.worker_threads import Worker
 
 
@@ -83,10 +83,10 @@ async def drive(
         moved=address_signer(charter, peer.signer.identity, config.announce),
         sequence=int(time.time()),
     )
-    # The attendant answers diagnostic requests, and stops the driver when the members have signed a next charter.
-    attendant = None
+    # The services answer diagnostic requests, and stop the driver when the members have signed a next charter.
+    services = None
     if not peer.is_served:  # Otherwise `p2pfl serve` does both.
-        attendant = Attendant(
+        services = PeerServices(
             peer.home, charter, peer.signer, peer.transport, neighbors, driver.stop, recorder.record_text
         )
     failure: Exception | None = None
@@ -109,8 +109,8 @@ async def drive(
                 nursery.start_soon(watch, recorder.status, recorder.record, stop_asked)
             if comparison is not None:
                 comparison.serve(end=lambda error: driver.feed(WorkFailed(error)))
-            if attendant is not None:
-                attendant.start(nursery, bound, driver.hint)
+            if services is not None:
+                services.start(nursery, bound, driver.hint)
 
         try:
             await driver.run(config.listen, on_listening)
@@ -119,10 +119,10 @@ async def drive(
         nursery.cancel_scope.cancel()
     if failure is not None:
         raise failure
-    if attendant is None:
+    if services is None:
         return Ended(driver.is_training, has_next_charter=False, absent=frozenset())
-    has_next_charter = attendant.watcher.has_next_charter and not stop_asked.is_set()
-    return Ended(driver.is_training, has_next_charter, attendant.watcher.absent)
+    has_next_charter = services.watcher.has_next_charter and not stop_asked.is_set()
+    return Ended(driver.is_training, has_next_charter, services.watcher.absent)
 
 
 def _warn_operator_and_script(peer: Peer, warning: str) -> None:

@@ -15,7 +15,7 @@ from p2pfl.node.monitoring.doctor_protocol import PROTOCOL, DoctorServer
 from p2pfl.node.network.transport import PeerTransport
 
 
-class Attendant:
+class PeerServices:
     """Answers other members' `p2pfl doctor`, keeps the peer reachable, and takes part in changes of the charter.
 
     Args:

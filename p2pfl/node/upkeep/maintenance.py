@@ -1,6 +1,6 @@
 """A background task of `p2pfl serve` that sends notices and cleans up old jobs. No error in it ends the peer.
 
-A *notice* tells the member's operator that something needs a person, such as a job that waits for approval. `Lookout`
+A *notice* tells the member's operator that something needs a person, such as a job that waits for approval. `NoticeMonitor`
 finds notices, and `Outbox` delivers them. The *leftovers* of an ended job are its files. When the operator's *retention
 time* is about to end for them, they are marked and announced, and a day later they are removed.
 """
@@ -21,7 +21,7 @@ from p2pfl.node.consortium.views import SHORT
 from p2pfl.node.disk.home import Home, open_home
 from p2pfl.node.upkeep import notices
 from p2pfl.node.upkeep.cleaning import Leftovers, all_leftovers, remove
-from p2pfl.node.upkeep.lookout import Lookout
+from p2pfl.node.upkeep.notice_monitor import NoticeMonitor
 from p2pfl.node.upkeep.notices import Notice
 from p2pfl.node.upkeep.outbox import Outbox
 from p2pfl.node.upkeep.retention import mark_expiring
@@ -32,7 +32,7 @@ RETENTION_SECONDS = 3600.0
 """The time between two looks for jobs that expire."""
 
 
-class Caretaker:
+class Maintenance:
     """Runs two loops, for notices and for retention. It rereads the member's settings, so they need no restart."""
 
     def __init__(self, file: LedgerFile, tell: Tell) -> None:
@@ -40,7 +40,7 @@ class Caretaker:
         self._tell = tell
         self._home = file.home
         """The member's folder, with the last settings that were valid."""
-        self._lookout = Lookout(file)
+        self._monitor = NoticeMonitor(file)
         self._outbox = Outbox(file.folder, tell)
         self._last_faults: dict[str, str] = {}
         """By activity, its last error, unless it has succeeded since."""
@@ -54,7 +54,7 @@ class Caretaker:
                     self._home = open_home(self._home.path / self._home.file)
                 news: list[Notice] = []
                 with self._reporting("look for notices"):
-                    news = self._lookout.news(self._home, read_peer_state(self._file), time.time())
+                    news = self._monitor.news(self._home, read_peer_state(self._file), time.time())
                 self._post(self._home, news, senders)
                 await trio.sleep(LOOK_SECONDS)
 

@@ -3,7 +3,7 @@
 The *standing peer* is the process `p2pfl serve`, which always runs and owns the connections to the other members. Each
 job runs in a process of its own, and reaches this proxy through `job_transport.py`:
 
-    a job's process  <- Unix socket ->  Switchboard  <- libp2p stream ->  another member
+    a job's process  <- Unix socket ->  StreamRouter  <- libp2p stream ->  another member
 
 A *lane* is one such byte channel. It has a socket and a stream of its own, and `_copy` joins the two. A lane comes
 about in one of two ways:
@@ -64,7 +64,7 @@ class _Queue(NamedTuple):
 
 @dataclass
 class _Route:
-    """What the switchboard knows of one job.
+    """What the stream router knows of one job.
 
     Attributes:
         members: who may open its lanes.
@@ -82,7 +82,7 @@ class _Route:
     opened: dict[object, trio.CancelScope] = field(default_factory=dict)
 
 
-class Switchboard:
+class StreamRouter:
     """The proxy. Jobs stay registered while the transport is replaced, as it is for each version of the charter."""
 
     def __init__(self) -> None:

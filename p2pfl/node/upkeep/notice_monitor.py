@@ -1,6 +1,6 @@
 """Decides which notices to send to the person who operates a member's standing peer, the process `p2pfl serve`.
 
-The peer calls `Lookout.news` from time to time; each call is a *look*. Jobs are read from the *ledger*, the members'
+The peer calls `NoticeMonitor.news` from time to time; each call is a *look*. Jobs are read from the *ledger*, the members'
 shared list of signed entries, such as proposals and approvals.
 
 There are two sorts of news. The *end* of a job happens once. A *condition* lasts: a job waits, a member is away, the
@@ -54,7 +54,7 @@ class _Memory(Settings):
     conditions: dict[str, int] = Field(default_factory=dict)
 
 
-class Lookout:
+class NoticeMonitor:
     """Looks at a member's ledger, drafts, links and disk. Jobs that ended earlier do not slow a look."""
 
     def __init__(self, file: LedgerFile) -> None:

@@ -12,8 +12,8 @@ from p2pfl.node.consortium.job_folder import JobFolder
 from p2pfl.node.consortium.metrics import StandingMetrics
 from p2pfl.node.consortium.peer_state import PeerState
 from p2pfl.node.disk.charter_file import save_charter
-from p2pfl.node.upkeep import lookout
-from p2pfl.node.upkeep.lookout import Lookout
+from p2pfl.node.upkeep import notice_monitor
+from p2pfl.node.upkeep.notice_monitor import NoticeMonitor
 from p2pfl.node.upkeep.notices import inert
 
 ALL_HERE = PeerState(linked=("bank-a", "bank-b", "bank-c"))
@@ -23,11 +23,11 @@ OTHERS = ("bank-b", "bank-c")
 @pytest.fixture
 def look(banks, monkeypatch):
     """Return the news of bank-b. Each look is that of a restarted peer."""
-    monkeypatch.setattr(lookout, "free_bytes", lambda _: 10**12)
+    monkeypatch.setattr(notice_monitor, "free_bytes", lambda _: 10**12)
 
     def news(days=0.0):
         file = banks["bank-b"].file
-        return Lookout(file).news(file.home, ALL_HERE, time.time() + days * DAY)
+        return NoticeMonitor(file).news(file.home, ALL_HERE, time.time() + days * DAY)
 
     banks.carry()
     assert news() == []
@@ -108,7 +108,7 @@ def test_a_change_that_waits_is_announced_and_is_a_metric(banks, look):
 
 def test_a_member_is_announced_after_six_hours_away_in_a_row(banks, look):
     file = banks["bank-b"].file
-    watch = Lookout(file)
+    watch = NoticeMonitor(file)
 
     def away(hour, *linked):
         return [notice.about for notice in watch.news(file.home, PeerState(linked=linked), hour * 3600.0)]
@@ -121,7 +121,7 @@ def test_a_member_is_announced_after_six_hours_away_in_a_row(banks, look):
 def test_a_disk_that_wavers_around_its_limit_is_announced_once(look, monkeypatch):
     seen = []
     for day, free in [(0, 10**8), (0.1, 10**12), (0.2, 10**8), (0.3, 10**12), (2, 10**12), (3, 10**8)]:
-        monkeypatch.setattr(lookout, "free_bytes", lambda _, free=free: free)
+        monkeypatch.setattr(notice_monitor, "free_bytes", lambda _, free=free: free)
         seen.append(events(look(day)))
     assert seen == [["disk_low"], [], [], [], [], ["disk_low"]]
 

@@ -1,4 +1,4 @@
-"""Lanes of jobs between two switchboards, over real connections in one process."""
+"""Lanes of jobs between two stream routers, over real connections in one process."""
 
 from contextlib import asynccontextmanager
 
@@ -8,7 +8,7 @@ import trio
 from p2pfl.core.errors import StreamReset, Unreachable
 from p2pfl.core.ids import Seconds
 from p2pfl.node.consortium.job_transport import JobTransport
-from p2pfl.node.consortium.switchboard import Switchboard
+from p2pfl.node.consortium.stream_router import StreamRouter
 from p2pfl.node.libp2p.circuits import Needs
 from p2pfl.node.libp2p.frames import INITIAL_WINDOW
 from p2pfl.node.libp2p.host import Libp2pTransport
@@ -25,14 +25,14 @@ def job_of(banks, name, *members):
 
 @asynccontextmanager
 async def standing(banks, name):
-    file, board = banks[name].file, Switchboard()
+    file, router = banks[name].file, StreamRouter()
     file.create()
     seed = file.home.identity().seed()
     transport = Libp2pTransport.under(file.charter, seed, Site(), relay=False, needs=Needs(), is_shared=True)
     async with transport.run(file.home.config.listen, None, lambda *_: None), trio.open_nursery() as nursery:
-        board.connect(transport)
-        await nursery.start(board.serve, file.home)
-        yield board, transport
+        router.connect(transport)
+        await nursery.start(router.serve, file.home)
+        yield router, transport
         nursery.cancel_scope.cancel()
 
 
