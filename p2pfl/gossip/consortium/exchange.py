@@ -3,7 +3,7 @@
 `Exchange` is a state machine without I/O: `handle` takes an event, and returns the effects that the peer carries out.
 A message with a payload is a *bulk* message, which the receiver first accepts or refuses.
 
-An entry belongs to one *version* of the consortium's charter. A `Shelf` sorts one version's entries into *buckets*, by
+An entry belongs to one *version* of the consortium's charter. A `_Shelf` sorts one version's entries into *buckets*, by
 the first byte of their ids. An entry's *place* is its index in this member's ledger, which only grows.
 
 A member sends its own new entries to all at once. Whatever that misses, two members find by comparing:
@@ -17,13 +17,19 @@ Each author has a daily *limit* of entries. Those beyond it are not accepted (`a
 members can differ for long if an author cheats.
 """
 
-from collections import deque
-from collections.abc import Callable
+import hashlib
+from array import array
+from collections import Counter, deque
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass, field
+from enum import IntEnum
+from typing import NamedTuple
 
 import numpy as np
 
-from p2pfl.core.errors import Malformed, RemoteError
+from p2pfl.core.errors import Malformed, RemoteError, TooLarge, WrongCharter
 from p2pfl.core.ids import PeerId, Round, Seconds
+from p2pfl.core.ledger import MAX_ENTRY_BYTES, Content, End, Entry, Sign, read_entry
 from p2pfl.core.machine import (
     AcceptBulk,
     BulkOffered,
@@ -35,6 +41,7 @@ from p2pfl.core.machine import (
     Input,
     LinkDown,
     LinkUp,
+    Persist,
     Persisted,
     Received,
     RefuseBulk,
@@ -45,13 +52,26 @@ from p2pfl.core.machine import (
     StopRequested,
     TimerFired,
 )
-from p2pfl.core.wire import JobMessage
-from p2pfl.gossip.consortium.arrivals import Arrivals
+from p2pfl.core.upload_log import NewEntries
+from p2pfl.core.wire import Hello, JobMessage, Message
+from p2pfl.gossip.consortium.entries import verify_entry
 from p2pfl.gossip.consortium.ledger import Ledger
 from p2pfl.gossip.consortium.limits import allowance
-from p2pfl.gossip.consortium.messages import ID_BYTES, MAX_BATCH, Topic, checked, pull_payload, read_pull
-from p2pfl.gossip.consortium.neighbor import Neighbor
-from p2pfl.gossip.consortium.shelf import BUCKET_BYTES, BUCKETS, Shelf, is_exchanged
+
+BUCKETS = 256
+BUCKET_BYTES = 16
+"""The length of a bucket's hash."""
+
+BUCKETS_PULLED = 16
+"""The most buckets in one `PULL`."""
+MAX_BATCH = 128
+"""The most entries in a message. Checking them takes 30 ms, in which no job's data moves."""
+MAX_PAYLOAD = MAX_BATCH * (MAX_ENTRY_BYTES + 1)
+ID_BYTES = 32
+"""The length of an entry's id, and of a version's hash."""
+
+PATIENCE = 20.0
+"""Seconds after which this member stops waiting to catch up with a linked one."""
 
 PERIOD, SILENCE = 5.0, 30.0
 """Seconds between two digests, and without any before a link counts as dead. Guesses."""
@@ -70,6 +90,19 @@ _TICK = "tick"
 _ANNOUNCE = "announce"
 
 
+class Topic(IntEnum):
+    """What a message says. The body of each begins with the hash of the version that it is about."""
+
+    DIGEST = 0
+    """The rest of the body is one hash over the version's entries. Only this message has no payload."""
+    BUCKETS = 1
+    """The payload is a hash for each bucket."""
+    PULL = 2
+    """The rest of the body names some buckets, a byte each. The payload is a `_Pull`."""
+    ENTRIES = 3
+    """The payload is entries, one a line."""
+
+
 class Exchange:
     """Exchanges entries with the members of the present version; see `p2pfl.core.machine.Machine`.
 
@@ -85,13 +118,13 @@ class Exchange:
         self._clock = clock
         self._present = ledger.present
         members = ledger.versions[self._present].charter.members
-        self._neighbors = {PeerId(each.peer_id): Neighbor(each.name) for each in members if each.name != me}
-        self._shelves = {digest: Shelf(ledger.index.ids) for digest in ledger.versions}
+        self._neighbors = {PeerId(each.peer_id): _Neighbor(each.name) for each in members if each.name != me}
+        self._shelves = {digest: _Shelf(ledger.index.ids) for digest in ledger.versions}
         self._earlier = deque(sorted(ledger.versions.keys() - {self._present}))
         """The earlier versions, which move on by one position in each `PERIOD`; see `_in_turn`."""
         self._shelved = 0
         """How many of the ledger's entries `_shelve` has seen."""
-        self._arrivals = Arrivals(ledger, me)
+        self._arrivals = _Arrivals(ledger, me)
         self._changed: set[str] = set()
         """The versions whose new digests are still to be announced."""
         self._shelve()
@@ -157,7 +190,7 @@ class Exchange:
         new = []
         for place, heading in enumerate(headings[self._shelved :], self._shelved):
             is_present = heading.version == self._present
-            if heading.version in self._shelves and is_exchanged(heading.type, is_present=is_present):
+            if heading.version in self._shelves and _is_exchanged(heading.type, is_present=is_present):
                 self._shelves[heading.version].add(place)
                 new.append(place)
         self._shelved = len(headings)
@@ -289,13 +322,223 @@ class Exchange:
         # The request says what not to send: a flag for each author, and the ids of the entries that are here.
         is_unwanted = (name != self._me and allowance(self._ledger, version, name, now) <= 0 for name in names)
         own_ids = (entry_id for bucket in buckets for entry_id in self._shelves[version].ids_in(bucket))
-        return self._bulk((peer,), Topic.PULL, version, pull_payload(is_unwanted, own_ids), bytes(buckets))
+        return self._bulk((peer,), Topic.PULL, version, _pull_payload(is_unwanted, own_ids), bytes(buckets))
 
     def _on_pull(self, peer: PeerId, version: str, buckets: bytes, payload: bytes) -> list[Effect]:
         """Send the entries that a member lacks in some buckets."""
-        unwanted = read_pull(buckets, payload, self._ledger.versions[version].charter.names())
+        unwanted = _read_pull(buckets, payload, self._ledger.versions[version].charter.names())
         index = self._ledger.index
         shelved = (place for bucket in set(buckets) for place in self._shelves[version].buckets[bucket])
         wanted = (place for place in shelved if index.headings[place].author not in unwanted.authors)
         lacking = [place for place in wanted if index.ids[place] not in unwanted.ids]
         return [self._entries((peer,), version, lacking)] if lacking else []
+
+
+class _Arrivals:
+    """The received entries of the member `me`, on their way into its ledger."""
+
+    def __init__(self, ledger: Ledger, me: str) -> None:
+        self._ledger = ledger
+        self._me = me
+        self._writing: dict[str, list[Entry]] = {}
+        """By the key of their record, the entries that are not on the disk yet."""
+        self._writes = 0
+
+    def take(self, version: str, payload: bytes, now: float, *, is_present: bool) -> list[Effect]:
+        """Have the new entries of a message written. Raises `RemoteError` if any is wrong.
+
+        Args:
+            version: the version of the charter that the message is about.
+            payload: the entries, one a line.
+            now: this member's own time, in seconds since 1970.
+            is_present: whether that version is the latest.
+        """
+        if payload.count(b"\n") > MAX_BATCH:
+            raise TooLarge(f"sent more than {MAX_BATCH} entries at once")
+        writing = [entry for entries in self._writing.values() for entry in entries]
+        ids = {entry.id for entry in writing}
+        new = list[Entry]()
+        for entry in map(read_entry, payload.removesuffix(b"\n").split(b"\n")):
+            if entry.body.version != version or not _is_exchanged(type(entry.body.content), is_present=is_present):
+                raise Malformed("sent an entry that does not belong to the version that it named")
+            if entry.id in ids or self._ledger.place(entry.id) is not None:
+                continue
+            on_the_way = sum(each.author == entry.author for each in (*writing, *new))
+            # A member's own entries have no limit: after a restored backup it must get all of them back.
+            if entry.author == self._me or allowance(self._ledger, version, entry.author, now) > on_the_way:
+                verify_entry(entry, self._ledger.versions[version].charter)
+                ids.add(entry.id)
+                new.append(entry)
+        if not new:
+            return []
+        self._writes += 1
+        key = f"entries/{self._writes}"
+        self._writing[key] = new
+        return [Persist(key, NewEntries(tuple(entry.line for entry in new)))]
+
+    def on_written(self, key: str) -> None:
+        """Add the entries of a record to the ledger, now that it is on the disk."""
+        for entry in self._writing.pop(key):
+            self._ledger.add(entry)
+
+
+@dataclass
+class _Neighbor:
+    """Another member.
+
+    Attributes:
+        is_up: whether there is a link with it.
+        since: when the link came up.
+        heard: when its last message came.
+        linked_before: for how many seconds it was heard on earlier links.
+        messages: how many of its messages have come since the last tick.
+        unanswered: the versions for which it has sent a differing digest while the link was not up here.
+        differing_earlier: the earlier versions for which its last digest differed from ours.
+        pulls: for each version, how often entries were requested of it.
+        in_step_at: for each bucket, the length of our ledger when both members last had the same hash for that bucket.
+        is_compared: whether we have caught up with its ledger at least once since this peer began. Jobs wait for that.
+    """
+
+    name: str
+    is_up: bool = False
+    since: float = 0.0
+    heard: float = 0.0
+    linked_before: float = 0.0
+    messages: int = 0
+    unanswered: set[str] = field(default_factory=set)
+    differing_earlier: set[str] = field(default_factory=set)
+    pulls: Counter[str] = field(default_factory=Counter)
+    in_step_at: list[int] = field(default_factory=lambda: [0] * BUCKETS)
+    is_compared: bool = False
+
+    def has(self, bucket: int, place: int) -> bool:
+        """Return whether it is known to have our entry at this place: the bucket was equal when that was in it."""
+        return place < self.in_step_at[bucket]
+
+    def note_equal(self, buckets: Sequence[int], ledger_length: int) -> None:
+        """Note that it has the same entries in these buckets as our ledger, which has this length now."""
+        for bucket in buckets:
+            self.in_step_at[bucket] = ledger_length
+        # A restored member needs the earlier versions too: its signatures there count toward its privacy budget.
+        if len(buckets) == BUCKETS and not self.differing_earlier:
+            self.is_compared = True
+
+    def note_link_down(self) -> None:
+        """Note that the link has ended. Its time still counts, or a link that often breaks would never last enough."""
+        self.is_up = False
+        self.linked_before += self.heard - self.since
+
+    def limit_comparing(self) -> None:
+        """Count it as compared once its links have lasted `PATIENCE` in all.
+
+        We never accept a liar's entries beyond its daily limit. Without this rule they would stop all jobs.
+        """
+        if self.linked_before + self.heard - self.since >= PATIENCE:
+            self.is_compared = True
+
+    def buckets_to_pull(self, version: str, differing: list[int]) -> list[int]:
+        """Return those of a version's differing buckets whose turn it is.
+
+        Each pull begins further on in the list. Some buckets may differ for good, through entries beyond the limit, and
+        if these were always pulled first, the others would never be.
+        """
+        first = self.pulls[version] * BUCKETS_PULLED % len(differing)
+        self.pulls[version] += 1
+        return (differing[first:] + differing[:first])[:BUCKETS_PULLED]
+
+
+def _is_exchanged(kind: type[Content], *, is_present: bool) -> bool:
+    """Return whether members exchange entries of a type. `is_present` says whether their version is the latest.
+
+    Under an earlier version, only signatures and ends of jobs still travel. Otherwise a member that has been removed
+    could go on proposing jobs under the version that it was in.
+    """
+    return is_present or kind in (Sign, End)
+
+
+class _Shelf:
+    """The index of one version's exchanged entries. It names an entry by its *place*, its position in the ledger.
+
+    Args:
+        ids: the ids of all entries of the ledger, by place. The ledger appends to this sequence.
+
+    Attributes:
+        buckets: for each first byte, the places of the entries.
+    """
+
+    def __init__(self, ids: Sequence[bytes]) -> None:
+        self._ids = ids
+        self.buckets = [array("I") for _ in range(BUCKETS)]
+        # Hashes are computed when they are needed. Until then they are missing here, or None.
+        self._hashes: dict[int, bytes] = {}
+        self._digest: bytes | None = None
+
+    def add(self, place: int) -> None:
+        """Put the entry at this place into its bucket."""
+        bucket = self._ids[place][0]
+        self.buckets[bucket].append(place)
+        self._hashes.pop(bucket, None)
+        self._digest = None
+
+    def ids_in(self, bucket: int) -> list[bytes]:
+        """Return the ids in a bucket, in the order of their arrival."""
+        return [self._ids[place] for place in self.buckets[bucket]]
+
+    def hashes(self) -> list[bytes]:
+        """Return the hash of each bucket."""
+        for bucket in range(BUCKETS):
+            if bucket not in self._hashes:
+                self._hashes[bucket] = hashlib.sha256(b"".join(sorted(self.ids_in(bucket)))).digest()[:BUCKET_BYTES]
+        return [self._hashes[bucket] for bucket in range(BUCKETS)]
+
+    def digest(self) -> bytes:
+        """Return the hash over the hashes of all buckets."""
+        if self._digest is None:
+            self._digest = hashlib.sha256(b"".join(self.hashes())).digest()
+        return self._digest
+
+
+class _Pull(NamedTuple):
+    """Says which entries of some buckets the sender does not want.
+
+    Attributes:
+        authors: those of whom it takes no more entries.
+        ids: the ids of the entries that it has.
+    """
+
+    authors: set[str]
+    ids: set[bytes]
+
+
+def _pull_payload(is_unwanted: Iterable[bool], ids: Iterable[bytes]) -> bytes:
+    """Return the payload of a `PULL`: a flag of one byte for each member of the version, then as many ids as fit."""
+    flags = bytes(is_unwanted)
+    room = (MAX_PAYLOAD - len(flags)) // ID_BYTES * ID_BYTES
+    return flags + b"".join(ids)[:room]
+
+
+def _read_pull(buckets: bytes, payload: bytes, names: Sequence[str]) -> _Pull:
+    """Return the content of a `PULL` about a version whose members have these names. Raises `Malformed`."""
+    id_bytes = len(payload) - len(names)
+    if len(buckets) > BUCKETS_PULLED or id_bytes < 0 or id_bytes % ID_BYTES:
+        raise Malformed("sent a wrong request for entries")
+    authors = {name for name, flag in zip(names, payload, strict=False) if flag}
+    return _Pull(authors, {payload[at : at + ID_BYTES] for at in range(len(names), len(payload), ID_BYTES)})
+
+
+def checked(message: Message, present: str) -> JobMessage | None:
+    """Return a message that is about the ledger; None for a Hello. Raises `RemoteError` for any other.
+
+    `present` is the hash of the charter's latest version.
+    """
+    if message.charter.hex() != present:
+        raise WrongCharter("sent a message under another version of the charter")
+    if isinstance(message, Hello):
+        return None
+    if not isinstance(message, JobMessage) or message.topic > max(Topic) or len(message.body) < ID_BYTES:
+        raise Malformed("sent a message that is not about the ledger")
+    if (message.topic == Topic.DIGEST) != (message.length == 0):
+        raise Malformed("sent a message about the ledger with a wrong payload")
+    if message.length > MAX_PAYLOAD:
+        raise TooLarge(f"announced {message.length} bytes about the ledger; at most {MAX_PAYLOAD} are allowed")
+    return message

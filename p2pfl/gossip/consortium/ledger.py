@@ -8,17 +8,20 @@ Entries arrive in any order. An entry's *place* is its position in the order of 
 stores them; `status.py` derives a job's state from them.
 """
 
+import re
 from bisect import insort
 from collections import Counter
-from collections.abc import Iterator, MutableMapping, Sequence
+from collections.abc import Callable, Iterator, MutableMapping, Sequence
 from dataclasses import dataclass, field
-from typing import Protocol, TypeVar, cast
+from typing import Any, NamedTuple, Protocol, TypeVar, cast, overload
 from weakref import WeakValueDictionary
 
 from p2pfl.core.charter import BaseCharter
 from p2pfl.core.ledger import Content, End, Entry, Propose
-from p2pfl.gossip.consortium.index import Index, JobKey
-from p2pfl.gossip.consortium.lazy_list import LazyList
+
+T = TypeVar("T")
+
+_ID = re.compile("[0-9a-f]{64}")
 
 C = TypeVar("C", bound=Content)
 
@@ -88,6 +91,13 @@ class Store(Protocol):
         """Give the next place to an entry."""
 
     def __getitem__(self, place: int, /) -> Entry: ...
+
+
+class JobKey(NamedTuple):
+    """Names a job. A liar's entry that names it under another version of the charter is no part of it."""
+
+    version: str
+    id: str
 
 
 class Ledger:
@@ -174,3 +184,81 @@ class Ledger:
                 job.add(self._store[place])
             self._loaded[key] = job
         return job
+
+
+class LazyList(Sequence[T]):
+    """The results of `load` for each of `keys`. It keeps none of them, and its slices are lazy too."""
+
+    def __init__(self, load: Callable[[Any], T], keys: Sequence[Any]) -> None:
+        self._load = load
+        self._keys = keys
+
+    def __len__(self) -> int:
+        return len(self._keys)
+
+    def __iter__(self) -> Iterator[T]:
+        return map(self._load, self._keys)
+
+    @overload
+    def __getitem__(self, at: int) -> T: ...
+
+    @overload
+    def __getitem__(self, at: slice) -> "LazyList[T]": ...
+
+    def __getitem__(self, at: int | slice) -> "T | LazyList[T]":
+        if isinstance(at, slice):
+            return LazyList(self._load, self._keys[at])
+        return self._load(self._keys[at])
+
+
+class Heading(NamedTuple):
+    """The hash of an entry's version of the charter, its author, and the type of its content."""
+
+    version: str
+    author: str
+    type: type[Content]
+
+
+class Index:
+    """The ids and headings of a ledger's entries, and which of them belong to each job.
+
+    Attributes:
+        ids: by place, each entry's id as 32 bytes.
+        headings: by place, each entry's heading.
+        jobs: the places of the entries about each job. The jobs are in the order in which their first entries arrived.
+    """
+
+    def __init__(self) -> None:
+        self.ids: list[bytes] = []
+        self.headings: list[Heading] = []
+        self.jobs: dict[JobKey, list[int]] = {}
+        self._places: dict[bytes, int] = {}
+        self._distinct_headings: dict[Heading, Heading] = {}
+        """There are few, and all entries with an equal heading share one object."""
+
+    def add(self, entry: Entry) -> JobKey:
+        """Give the next place to an entry that has none, and return the key of its job."""
+        place = len(self.ids)
+        entry_id = bytes.fromhex(entry.id)
+        heading = Heading(entry.body.version, entry.author, type(entry.body.content))
+        heading = self._distinct_headings.setdefault(heading, heading)
+        key = JobKey(heading.version, entry.job)
+        self.ids.append(entry_id)
+        self.headings.append(heading)
+        self.jobs.setdefault(key, []).append(place)
+        self._places[entry_id] = place
+        return key
+
+    def place(self, entry: str) -> int | None:
+        """Return the place of the entry with this id; None if there is none, or the text is no id."""
+        return self._places.get(bytes.fromhex(entry)) if _ID.fullmatch(entry) else None
+
+    def proposals(self) -> list[JobKey]:
+        """Return the jobs whose proposals are here."""
+        headings = self.headings
+        return [key for key, places in self.jobs.items() if any(headings[each].type is Propose for each in places)]
+
+    def types_by(self, author: str, job: JobKey) -> set[type[Content]]:
+        """Return the types of the entries that an author has written about a job."""
+        headings = (self.headings[place] for place in self.jobs[job])
+        return {heading.type for heading in headings if heading.author == author}

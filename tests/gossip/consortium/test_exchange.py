@@ -26,9 +26,8 @@ from p2pfl.core.upload_log import NewEntries
 from p2pfl.core.wire import JobMessage
 from p2pfl.gossip.consortium import costs, exchange, limits
 from p2pfl.gossip.consortium.duties import Duty, next_duty, start_of
-from p2pfl.gossip.consortium.exchange import NEWS, Exchange
+from p2pfl.gossip.consortium.exchange import ID_BYTES, MAX_PAYLOAD, NEWS, Exchange, Topic
 from p2pfl.gossip.consortium.limits import DAY
-from p2pfl.gossip.consortium.messages import ID_BYTES, MAX_PAYLOAD, Topic
 from p2pfl.gossip.consortium.participants import valid_starts
 from p2pfl.gossip.consortium.status import job_status
 from p2pfl.simulation.faults import Crash, Cut, Duplicate, Loss, Partition, Reorder, Schedule

@@ -9,9 +9,16 @@ import pytest
 from p2pfl.core.ledger import End
 from p2pfl.core.machine import LinkDown, LinkUp, Received, Send, SendBulk, TimerFired
 from p2pfl.gossip.consortium import limits
-from p2pfl.gossip.consortium.exchange import MAX_ANSWERS, MAX_DIGESTS, NEWS
-from p2pfl.gossip.consortium.messages import BUCKETS_PULLED, ID_BYTES, Topic
-from p2pfl.gossip.consortium.shelf import BUCKET_BYTES, BUCKETS
+from p2pfl.gossip.consortium.exchange import (
+    BUCKET_BYTES,
+    BUCKETS,
+    BUCKETS_PULLED,
+    ID_BYTES,
+    MAX_ANSWERS,
+    MAX_DIGESTS,
+    NEWS,
+    Topic,
+)
 from p2pfl.simulation.network.host import MAX_BULK
 from tests.gossip.consortium.banks import Bank, proposal, version_of
 from tests.gossip.consortium.exchanges import PEERS, machine_of, send

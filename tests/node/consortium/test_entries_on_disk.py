@@ -6,8 +6,7 @@ import pytest
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.ledger import End, Refuse, Withdraw
-from p2pfl.gossip.consortium.exchange import Exchange
-from p2pfl.gossip.consortium.messages import Topic
+from p2pfl.gossip.consortium.exchange import Exchange, Topic
 from p2pfl.gossip.consortium.status import State
 from p2pfl.node.consortium import ledger_file
 from p2pfl.node.consortium.client import Consortium
