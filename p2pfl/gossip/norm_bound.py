@@ -8,7 +8,7 @@ whose last average b is k rounds old adopts
 in place of an average a. So whatever members contribute or sign, they move its model by at most L in a round. An
 average that is more than four bounds away is *far*: it is almost certainly false, and moves the model by only k L / 16.
 
-`group/bounds.py` and `overlay/bounds.py` apply this, together with `own_steps.py` (if the charter gives no C),
+`group/bounds.py` and `overlay/own_model.py` apply this, together with `own_steps.py` (if the charter gives no C),
 `statistics_bound.py` (for buffers such as those of batch norm) and `total_bound.py` (for a whole run).
 """
 

@@ -6,7 +6,7 @@ them. Masked sums have a small range, so each statistic is spread over several *
 of a number, and each place counts with a factor of up to 2^36 (`p2pfl.learning.trainers.ranges`). So a step that is
 tiny as an L2 norm could move a statistic by millions.
 
-`group/bounds.py` and `overlay/bounds.py` apply this bound. For `NormBound.exempt` statistics it only warns.
+`group/bounds.py` and `overlay/own_model.py` apply this bound. For `NormBound.exempt` statistics it only warns.
 """
 
 from dataclasses import dataclass

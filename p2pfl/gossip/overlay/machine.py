@@ -12,19 +12,30 @@ A neighbor that stays unreachable is *bypassed*: other members take its place (`
 sender's round, which is kept as `neighbor.claim`. A peer that is far behind these rounds jumps ahead.
 """
 
+from enum import Enum, auto
+
+import numpy as np
+
 from p2pfl.core.errors import (
     Malformed,
     NotAMember,
     OutOfTurn,
+    RemoteError,
+    RoundFailed,
+    TooLarge,
+    WrongCharter,
 )
 from p2pfl.core.ids import PeerId, Round, Seconds
 from p2pfl.core.machine import (
+    AcceptBulk,
+    Adopt,
     Block,
     BulkOffered,
     BulkReceived,
     CancelTimer,
     Computed,
     Disconnect,
+    DropLink,
     Effect,
     Emit,
     Input,
@@ -34,16 +45,20 @@ from p2pfl.core.machine import (
     Received,
     RefuseBulk,
     Send,
+    SendBulk,
     SetTimer,
     Started,
     StopRequested,
     TimerFired,
+    Train,
     Trained,
     Vector,
     WorkFailed,
 )
 from p2pfl.core.trace import (
     LinkChanged,
+    Note,
+    RoundEnded,
     State,
 )
 from p2pfl.core.upload_log import Resume
@@ -51,13 +66,21 @@ from p2pfl.core.wire import Bye, Hello, Message, Ping, Update
 from p2pfl.crypto.masking.sum_header import WEIGHT_ONE
 from p2pfl.gossip.last_average import LastAverage
 from p2pfl.gossip.membership import NO_ROUND
-from p2pfl.gossip.overlay.heartbeat import HEARTBEAT, Heartbeat
+from p2pfl.gossip.overlay.average import Average
+from p2pfl.gossip.overlay.neighborhood import MAX_LIARS, NeighborUpdate
 from p2pfl.gossip.overlay.own_model import OwnModel
 from p2pfl.gossip.overlay.plan import Plan
-from p2pfl.gossip.overlay.rounds import ROUND, Rounds, Stage
-from p2pfl.gossip.overlay.start import START, Start
-from p2pfl.gossip.overlay.state import PeerState
-from p2pfl.gossip.overlay.updates import answer_offer, is_early, keep_update, offer_error, sender_error
+from p2pfl.gossip.overlay.settle import Claim, Settling
+from p2pfl.gossip.overlay.state import LOOKAHEAD, PeerState
+
+START = "start"
+"""The key of the timer for the deadline of the start."""
+
+HEARTBEAT = "heartbeat"
+"""The key of the timer for the next heartbeat."""
+
+ROUND = "round"
+"""The key of the timer that ends the wait for updates."""
 
 LEAVE = "leave"
 """The key of the timer after which a peer that has said goodbye waits no longer."""
@@ -77,9 +100,15 @@ class PeerMachine:
         self._plan = plan
         self._state = PeerState(plan, Round(0) if resume is None else resume.checkpoint.round)
         self._model = OwnModel(self._state, initial, resume, weight)
-        self._start = Start(self._state)
-        self._rounds = Rounds(self._state, self._model)
-        self._heartbeat = Heartbeat(self._state)
+        self._start_at = Seconds(0.0)
+        """When this peer begins with the neighbors that are linked."""
+        self._give_up_at = 0.0
+        """When it fails if no neighbor at all is linked."""
+        self._heartbeat_due = Seconds(0.0)
+        self._stage = _Stage.NOT_EXCHANGING
+        self._round_began = Seconds(0.0)
+        self._loss: float | None = None
+        self._settling = self._new_settling()
 
     @property
     def last_average(self) -> LastAverage | None:
@@ -98,7 +127,7 @@ class PeerMachine:
                 return self._on_link_up(peer, now)
             case LinkDown(peer, reason):
                 return self._on_link_down(peer, reason, now)
-            case Received(peer, message) | BulkOffered(peer, message) if fault := sender_error(state, peer, message):
+            case Received(peer, message) | BulkOffered(peer, message) if fault := _sender_error(state, peer, message):
                 return state.drop(peer, fault)
             case Received(peer, message):
                 return self._on_message(peer, message, now)
@@ -109,7 +138,7 @@ class PeerMachine:
             case TimerFired(key):
                 return self._on_timer(key, now)
             case Trained():
-                return [] if state.phase is State.LEAVING else self._rounds.on_trained(input, now)
+                return [] if state.phase is State.LEAVING else self._on_trained(input, now)
             case Computed(_, result):
                 return [] if state.phase is State.LEAVING else self._on_averaged(result, now)
             case WorkFailed(error):
@@ -123,13 +152,13 @@ class PeerMachine:
     def _on_timer(self, key: str, now: Seconds) -> list[Effect]:
         state = self._state
         if key == START and state.phase is State.LINKING:
-            return self.begin(now) if state.neighborhood.linked() else self._start.wait_or_fail(now)
+            return self.begin(now) if state.neighborhood.linked() else self._wait_or_fail(now)
         if key == HEARTBEAT:
             bypasses = [] if state.phase in (State.LINKING, State.LEAVING) else self._update_bypasses(now)
-            pings = self._heartbeat.ping_or_drop(now)
-            return [self._heartbeat.set_timer(now), *bypasses, *pings]
+            pings = self._ping_or_drop(now)
+            return [self._set_heartbeat(now), *bypasses, *pings]
         if key == ROUND:
-            return self._rounds.on_deadline()
+            return self._on_round_deadline()
         if key == LEAVE and state.phase is State.LEAVING:
             return state.finish(None)
         return []
@@ -139,10 +168,10 @@ class PeerMachine:
     def _on_started(self, now: Seconds) -> list[Effect]:
         if self._state.phase is not State.STARTING:
             raise OutOfTurn("started twice")
-        return [*self._state.enter(State.LINKING), self._start.begin(now), self._heartbeat.set_timer(now)]
+        return [*self._state.enter(State.LINKING), self._await_links(now), self._set_heartbeat(now)]
 
     def _begin_if_ready(self, now: Seconds) -> list[Effect]:
-        return self.begin(now) if self._start.is_ready() else self._start.hasten(now)
+        return self.begin(now) if self._is_ready() else self._hasten_start(now)
 
     def begin(self, now: Seconds) -> list[Effect]:
         """Begin with the neighbors that are linked, unless this peer has already begun."""
@@ -150,21 +179,21 @@ class PeerMachine:
             return []
         for neighbor in self._state.neighborhood.members.values():
             neighbor.lost_at = now  # The time until an unlinked member is bypassed counts from here.
-        return [CancelTimer(START), *self._rounds.catch_up(), *self._rounds.begin(now)]
+        return [CancelTimer(START), *self._catch_up(), *self._begin_round(now)]
 
     def _on_averaged(self, result: object, now: Seconds) -> list[Effect]:
         """End the round, and begin the next one or leave."""
-        effects = self._rounds.on_averaged(result, now)
+        effects = self._end_round(result, now)
         if self._state.stop_asked:
             return effects + self._leave(now)
-        effects += self._rounds.catch_up() + self._state.report_standings()
-        if self._state.is_settling and self._rounds.is_settled():
+        effects += self._catch_up() + self._state.report_standings()
+        if self._state.is_settling and self._is_settled():
             return effects + self._leave(now)
-        return effects + self._rounds.begin(now)
+        return effects + self._begin_round(now)
 
     def _proceed(self) -> list[Effect]:
         """Go on with whatever waits for neighbors, if there is nobody left to wait for."""
-        return self._finish_if_alone() if self._state.phase is State.LEAVING else self._rounds.proceed()
+        return self._finish_if_alone() if self._state.phase is State.LEAVING else self._end_wait_if_done()
 
     def _on_stop(self, now: Seconds) -> list[Effect]:
         state = self._state
@@ -172,13 +201,13 @@ class PeerMachine:
         state.stop_asked = True
         if is_second_request or state.phase in (State.STARTING, State.LINKING, State.LEAVING):
             return state.finish(None)
-        return self._leave(now) if self._rounds.stage is Stage.WAITING else []
+        return self._leave(now) if self._stage is _Stage.WAITING else []
 
     def _leave(self, now: Seconds) -> list[Effect]:
         """Say goodbye, and stay until the neighbors have said goodbye too: they may still need this peer's update."""
         linked = [peer for peer, neighbor in self._state.neighborhood.members.items() if neighbor.linked]
         return [
-            self._rounds.abandon(),
+            self._abandon_round(),
             *self._state.enter(State.LEAVING),
             *map(self._goodbye, linked),
             SetTimer(LEAVE, Seconds(now + self._plan.deadlines.round)),
@@ -211,8 +240,8 @@ class PeerMachine:
         neighbor.in_step = False
         effects += self._update_bypasses(now)
         # Send again what the neighbor has missed while it had no link.
-        if peer in self._state.neighborhood.weights and self._rounds.stage is not Stage.NOT_EXCHANGING:
-            effects.append(self._rounds.send_update((peer,)))
+        if peer in self._state.neighborhood.weights and self._stage is not _Stage.NOT_EXCHANGING:
+            effects.append(self._send_update((peer,)))
         if self._state.phase is State.LEAVING:
             effects.append(self._goodbye(peer))
         return effects + self._state.report_standings()
@@ -258,14 +287,303 @@ class PeerMachine:
         state.neighborhood.members[peer].heard_at = now
         if not isinstance(message, Update):
             return state.drop(peer, Malformed("announced a payload with a message that has none", peer))
-        if error := offer_error(self._plan, peer, message):
+        if error := _offer_error(self._plan, peer, message):
             return state.drop(peer, error)
-        answer = answer_offer(state, peer, message, is_wait_over=self._rounds.stage is Stage.AVERAGING)
-        return [answer, *self._on_neighbor_round(now)] if is_early(state, peer, message) else [answer]
+        answer = _answer_offer(state, peer, message, is_wait_over=self._stage is _Stage.AVERAGING)
+        return [answer, *self._on_neighbor_round(now)] if _is_early(state, peer, message) else [answer]
 
     def _on_update(self, peer: PeerId, message: Message, payload: Block, now: Seconds) -> list[Effect]:
         if not isinstance(message, Update):
             raise OutOfTurn("a payload was received that was never accepted")
         self._state.neighborhood.members[peer].heard_at = now
-        is_kept = keep_update(self._state, peer, message, payload)
+        is_kept = _keep_update(self._state, peer, message, payload)
         return self._proceed() if is_kept else []
+
+    # Waiting for the first links
+
+    def _await_links(self, now: Seconds) -> Effect:
+        self._give_up_at = now + self._plan.deadlines.start
+        return self._set_start_timer(min(self._give_up_at, now + self._state.plan.gather))
+
+    def _is_ready(self) -> bool:
+        """Return whether all neighbors are linked, or more than may lie say that the rounds have begun."""
+        neighborhood = self._state.neighborhood
+        return len(neighborhood.linked()) == len(neighborhood.weights) or self._neighbors_ahead() > MAX_LIARS
+
+    def _hasten_start(self, now: Seconds) -> list[Effect]:
+        """Bring the deadline forward if any neighbor says that the rounds have begun. It could be lying."""
+        soon = now + self._plan.deadlines.heartbeat
+        if self._neighbors_ahead() == 0 or self._start_at <= soon:
+            return []
+        return [self._set_start_timer(soon)]
+
+    def _wait_or_fail(self, now: Seconds) -> list[Effect]:
+        """At a deadline without any link, wait a little longer, or end the run if the time is used up."""
+        if now < self._give_up_at:
+            return [self._set_start_timer(min(now + self._plan.deadlines.heartbeat, self._give_up_at))]
+        names = ", ".join(map(self._state.name, self._state.neighborhood.weights))
+        waited = f"no neighbor answered within {self._plan.deadlines.start:g} s"
+        return self._state.finish(RoundFailed(f"{waited}: {names}; check their addresses, and that they run"))
+
+    def _neighbors_ahead(self) -> int:
+        """Return how many linked neighbors claim a later round than this peer's."""
+        state = self._state
+        return sum(neighbor.linked and neighbor.claim > state.round for _, neighbor in state.neighborhood)
+
+    def _set_start_timer(self, at: float) -> Effect:
+        self._start_at = Seconds(at)
+        return SetTimer(START, self._start_at)
+
+    # Heartbeats
+
+    def _set_heartbeat(self, now: Seconds) -> Effect:
+        """Set the timer for the next heartbeat."""
+        self._heartbeat_due = Seconds(now + self._plan.deadlines.heartbeat)
+        return SetTimer(HEARTBEAT, self._heartbeat_due)
+
+    def _ping_or_drop(self, now: Seconds) -> list[Effect]:
+        """Ping each linked member, or drop its link. Call this when the timer has fired, before it is set again."""
+        # A late timer means that this peer was suspended, not that its neighbors were silent: their messages wait.
+        was_suspended = now - self._heartbeat_due > self._plan.deadlines.heartbeat
+        effects: list[Effect] = []
+        for peer, neighbor in self._state.neighborhood.members.items():
+            if not neighbor.linked:
+                continue
+            if was_suspended:
+                neighbor.heard_at = now
+            silent = now - neighbor.heard_at
+            if silent > self._plan.deadlines.silence:
+                effects.append(DropLink(peer, f"no sign of life for {silent:.0f} s"))
+            else:
+                effects.append(Send(peer, Ping(self._plan.charter, self._state.round)))
+        return effects
+
+    # One round
+
+    def _new_settling(self) -> Settling:
+        """Return the state of settling for a peer that starts at, or has jumped to, its present round."""
+        rounds_since_training = max(0, self._state.round - self._plan.rounds)
+        members = len(self._plan.names)
+        return Settling(self._plan.diameter, members, step=rounds_since_training, joined=rounds_since_training)
+
+    def _catch_up(self) -> list[Effect]:
+        """Jump to the neighbors' round if it is far ahead, with the model that this peer has."""
+        state = self._state
+        if not state.is_behind:
+            return []
+        before = state.round
+        state.round = state.neighborhood.front()  # the latest round that enough neighbors report
+        self._settling = self._new_settling()
+        skipped_training_rounds = max(0, min(state.round, self._plan.rounds) - before)
+        # The neighbors have trained on, so their averages may move this peer's model further than usual.
+        self._model.bounds.skip(skipped_training_rounds)
+        state.neighborhood.drop_updates_before(state.round)
+        text = f"went from round {before} to {state.round}, where the neighbors are"
+        return [Emit(Note(text)), Adopt(Round(state.round - 1), self._model.vector, self._model.mixed)]
+
+    def _begin_round(self, now: Seconds) -> list[Effect]:
+        """Begin the round `state.round`."""
+        state = self._state
+        self._round_began = now
+        self._loss = None
+        if state.is_settling:
+            return [*state.enter(State.SETTLING), *self._exchange(now)]
+        return [*state.enter(State.TRAINING), Train(state.round, self._model.vector, mixed=self._model.mixed)]
+
+    def _on_trained(self, trained: Trained, now: Seconds) -> list[Effect]:
+        """Take the result of the local steps, and send it."""
+        is_training = self._state.phase is State.TRAINING and self._stage is _Stage.NOT_EXCHANGING
+        if not is_training or trained.round != self._state.round:
+            raise OutOfTurn(f"trained round {trained.round} in round {self._state.round}")
+        self._model.take_trained(trained)
+        self._loss = trained.loss
+        return self._exchange(now)
+
+    def _exchange(self, now: Seconds) -> list[Effect]:
+        self._stage = _Stage.WAITING
+        deadline = Seconds(now + self._plan.deadlines.round)
+        return [
+            self._send_update(self._state.neighborhood.linked()),
+            SetTimer(ROUND, deadline),
+            *self._end_wait_if_done(),
+        ]
+
+    def _send_update(self, peers: tuple[PeerId, ...]) -> Effect:
+        """Send the model, with the spread that this peer knows of, and whether all reports of it have arrived."""
+        model = self._model
+        report = self._settling.claim
+        header = Update(
+            self._plan.charter, self._state.round, model.vector.nbytes, report.spread, report.complete, model.weight
+        )
+        return SendBulk(peers, header, model.vector)
+
+    def _end_wait_if_done(self) -> list[Effect]:
+        """End the wait if nobody is left to wait for, or if the neighbors are far ahead."""
+        state = self._state
+        if self._stage is not _Stage.WAITING:
+            return []
+        is_anybody_awaited = any(neighbor.is_awaited(state.round) for _, neighbor in state.neighborhood)
+        if is_anybody_awaited and not state.is_behind:
+            return []
+        return self._end_wait()
+
+    def _on_round_deadline(self) -> list[Effect]:
+        """End the wait, and note who has missed it."""
+        if self._stage is not _Stage.WAITING:
+            return []
+        for _, neighbor in self._state.neighborhood:
+            if neighbor.is_awaited(self._state.round):
+                neighbor.miss_deadline()
+        return self._end_wait()
+
+    def _end_wait(self) -> list[Effect]:
+        """Have the average computed in the background. It comes back in `_end_round`."""
+        self._stage = _Stage.AVERAGING
+        return [CancelTimer(ROUND), self._model.averaging()]
+
+    def _end_round(self, result: object, now: Seconds) -> list[Effect]:
+        """End the round with its average, and count `state.round` up."""
+        state = self._state
+        if self._stage is not _Stage.AVERAGING or not isinstance(result, Average):
+            raise OutOfTurn(f"an average arrived that round {state.round} did not ask for")
+        self._stage = _Stage.NOT_EXCHANGING
+        effects: list[Effect] = []
+        for peer in result.rejected:
+            effects += state.drop(peer, Malformed("sent NaN, infinity or values over 1e30 in an update", peer))
+        effects.append(Emit(self._round_report(result, now)))
+        effects += self._model.adopt(result, now)
+        if state.is_settling:
+            self._advance_settling(result)
+        for neighbor in state.neighborhood.members.values():
+            neighbor.updates.pop(state.round, None)
+        state.round = Round(state.round + 1)
+        return effects
+
+    def _abandon_round(self) -> Effect:
+        """Drop the round, because this peer leaves."""
+        self._stage = _Stage.NOT_EXCHANGING
+        return CancelTimer(ROUND)
+
+    def _round_report(self, result: Average, now: Seconds) -> RoundEnded:
+        absent = {
+            self._state.name(peer): self._absence_reason(peer, result)
+            for peer in self._state.neighborhood.weights
+            if peer not in result.heard
+        }
+        return RoundEnded(
+            round=self._state.round,
+            seconds=round(now - self._round_began, 6),
+            heard=tuple(map(self._state.name, result.heard)),
+            absent=absent,
+            loss=self._loss,
+            spread=result.spread,
+            settling=self._state.is_settling,
+        )
+
+    def _absence_reason(self, peer: PeerId, result: Average) -> str:
+        neighbor = self._state.neighborhood.members[peer]
+        if peer in result.rejected:
+            return "rejected: not finite"
+        if neighbor.left_before(self._state.round):
+            return f"left after round {neighbor.left_after}"
+        if not neighbor.linked:
+            return "no link"
+        if neighbor.offered_round > self._state.round:
+            return f"ahead, in round {neighbor.offered_round}"
+        return "late"
+
+    def _advance_settling(self, result: Average) -> None:
+        """Tell `Settling` what this round has shown about the distances between the models."""
+        neighbors = self._state.neighborhood.members
+        updates = [neighbors[peer].updates[self._state.round] for peer in result.heard]
+        reports = [update.agreement for update in updates]
+        # Peers replace a neighbor that seems dead by links to others. But that neighbor may still run, with another
+        # model. So it is not enough to have heard its replacements.
+        original_neighbors = set(self._plan.weights)
+        has_heard_all = original_neighbors <= set(result.heard)
+        self._settling = self._settling.after_round(result.spread, reports, has_heard_all)
+
+    def _is_settled(self) -> bool:
+        """Return whether to stop settling: the models agree, nobody is left, or the rounds for it are used up."""
+        verdict = self._settling.verdict()  # a bound on the distance between models, which comes every few rounds
+        if verdict is not None and verdict.bound <= self._plan.tolerance:
+            # After a lost message the bound may not hold for all members. The peer stops, but reports no agreement.
+            self._state.agreed = verdict.proven
+            return True
+        alone = all(
+            not neighbor.linked or neighbor.left_before(self._state.round) for _, neighbor in self._state.neighborhood
+        )
+        return alone or self._settling.step >= self._plan.settle_rounds
+
+
+class _Stage(Enum):
+    """How far a round is."""
+
+    NOT_EXCHANGING = auto()
+    """The peer trains, or is in no round."""
+    WAITING = auto()
+    """Its update is sent, and those of the neighbors are awaited."""
+    AVERAGING = auto()
+    """That wait is over, and the average is being computed."""
+
+
+def _sender_error(state: PeerState, peer: PeerId, message: Message) -> RemoteError | None:
+    """Return an error if the sender of a message is no member, or runs under another charter."""
+    if peer not in state.neighborhood.members:
+        return NotAMember("is not a member", peer)
+    if message.charter != state.plan.charter:
+        theirs, ours = message.charter.hex()[:12], state.plan.charter.hex()[:12]
+        return WrongCharter(f"sent a message under charter {theirs}, ours is {ours}", peer)
+    return None
+
+
+def _offer_error(plan: Plan, peer: PeerId, header: Update) -> RemoteError | None:
+    """Return an error if an update does not have the model's size, or too small a weight."""
+    model_bytes = 4 * plan.parameters  # float32
+    if header.length != model_bytes:
+        kind = TooLarge if header.length > model_bytes else Malformed
+        return kind(f"sent a model of {header.length / 4:g} values, the charter's has {plan.parameters}", peer)
+    if header.weight < plan.min_weight:
+        return Malformed("sent a weight below the charter's minimum", peer)
+    return None
+
+
+def _answer_offer(state: PeerState, peer: PeerId, header: Update, *, is_wait_over: bool) -> Effect:
+    """Accept or refuse an update, and note its sender's round.
+
+    `is_wait_over` says whether this peer is already averaging the updates of its round, and takes no further one.
+    """
+    neighbor = state.neighborhood.members[peer]
+    neighbor.claim = max(neighbor.claim, header.round)  # the round that the sender says it is in
+    is_neighbor = peer in state.neighborhood.weights
+    if not is_neighbor:
+        return RefuseBulk("this peer does not average with the sender now")
+    neighbor.offered_round = max(neighbor.offered_round, header.round)
+    has_just_missed = header.round == state.round and is_wait_over
+    if header.round < state.round or has_just_missed:
+        neighbor.note_late()
+        return RefuseBulk(f"late: it is of round {header.round}, but this peer is in round {state.round}")
+    if _is_early(state, peer, header):
+        return RefuseBulk(f"early: it is of round {header.round}, but this peer is in round {state.round}")
+    if header.round in neighbor.updates:
+        return RefuseBulk(f"the update of round {header.round} has already arrived")
+    return AcceptBulk()
+
+
+def _is_early(state: PeerState, peer: PeerId, header: Update) -> bool:
+    """Return whether an update is a neighbor's, and too many rounds ahead to be kept."""
+    return header.round > state.round + LOOKAHEAD and peer in state.neighborhood.weights
+
+
+def _keep_update(state: PeerState, peer: PeerId, header: Update, payload: Block) -> bool:
+    """Keep an update that has arrived, unless it is no longer needed. Return whether it was kept."""
+    neighbor = state.neighborhood.members[peer]
+    if header.round < state.round or header.round in neighbor.updates:
+        return False
+    vector = np.frombuffer(payload, np.dtype("<f4"))
+    agreement = Claim(header.spread, header.complete)  # the sender's view of how far apart the models are
+    neighbor.updates[header.round] = NeighborUpdate(vector, agreement, header.weight)
+    if header.round == state.round:
+        neighbor.misses = 0  # It has met this round's deadline.
+    neighbor.in_step = True  # Rounds wait for its updates again.
+    return True

@@ -4,10 +4,16 @@
 model for the round. After the rounds with training come *settling* rounds, in which the peers only average.
 """
 
+from collections.abc import Mapping
+from dataclasses import replace
+from functools import cached_property, partial
+
+import numpy as np
+
 from p2pfl.core.errors import (
     OutOfTurn,
 )
-from p2pfl.core.ids import Round, Seconds
+from p2pfl.core.ids import PeerId, Round, Seconds
 from p2pfl.core.machine import (
     Adopt,
     Compute,
@@ -17,12 +23,16 @@ from p2pfl.core.machine import (
     Trained,
     Vector,
 )
-from p2pfl.core.trace import Bounded
+from p2pfl.core.trace import Bounded, Bounding
 from p2pfl.core.upload_log import Checkpoint, Resume
 from p2pfl.gossip.last_average import LastAverage
-from p2pfl.gossip.overlay.average import Average
-from p2pfl.gossip.overlay.bounds import Bounds
+from p2pfl.gossip.norm_bound import FAR, NormBound, clipped, step_toward
+from p2pfl.gossip.overlay.average import Average, average
+from p2pfl.gossip.overlay.mixing import mixing_weight
+from p2pfl.gossip.overlay.plan import Plan
 from p2pfl.gossip.overlay.state import PeerState
+from p2pfl.gossip.own_steps import OwnSteps
+from p2pfl.gossip.total_bound import TotalBound
 
 CHECKPOINT_PAUSE = Seconds(1.0)
 """The shortest time between two checkpoints. A peer that restarts loses at most this much, and catches up with
@@ -124,3 +134,171 @@ class Checkpoints:
         if not self._is_writing:
             raise OutOfTurn("a checkpoint was saved that this machine did not ask for")
         self._is_writing = False
+
+
+class Bounds:
+    """The bounds of one peer's averages.
+
+    Args:
+        plan: this peer's plan.
+        initial: the common initial model, float32 [parameters].
+
+    Attributes:
+        missed: in how many rounds this peer has averaged with nobody, so that the others may be farther away.
+        steps: gives the norm bound. If the charter sets none, it follows from the lengths of this peer's updates.
+    """
+
+    def __init__(self, plan: Plan, initial: Vector) -> None:
+        self.missed = 0
+        self.steps = OwnSteps(plan.norm_bound, initial)
+        self._plan = plan
+        exempt = None if plan.norm_bound is None else plan.norm_bound.exempt
+        self._exempt = None if exempt is None else exempt.positions
+        # A second limit, on the distance from the initial model. With `shares=1`, it grows by one step in each round.
+        self._total_bound = TotalBound(initial, plan.max_step, plan.rounds, shares=1.0) if plan.max_step else None
+        self._after_training: Vector | None = None
+        """This peer's model at the end of training; None before."""
+        self._far_neighbors: set[PeerId] = set()
+        """The neighbors that sent a far vector while settling. They are left out of all later averages."""
+        self._catch_up = 0.0
+        """How many norm bounds this peer may move in addition to the usual one, because it has skipped rounds."""
+
+    def skip(self, rounds: int) -> None:
+        """Note that this peer has fallen behind, and jumps over some rounds.
+
+        Its neighbors have trained on meanwhile, so it may move one more norm bound for each of these rounds. Otherwise
+        its old model would pull them back.
+        """
+        self.missed += rounds
+        self._catch_up += rounds
+
+    def adopted(
+        self, own: Vector, others: Mapping[PeerId, Vector], weights: Mapping[PeerId, float], round: Round
+    ) -> Average:
+        """Return the weighted average of this peer's vector and its neighbors', clipped to the bounds.
+
+        Args:
+            own: this peer's vector, float32 [parameters].
+            others: the vectors that its neighbors have sent.
+            weights: the mixing weight of each neighbor.
+            round: the round's number. From `plan.rounds` on, peers settle.
+        """
+        result = average(own, others, weights)
+        bound = self.steps.bound
+        vector = result.vector
+        is_exceeded = False
+        if bound is not None:
+            heard = {peer: others[peer] for peer in result.heard}
+            if round < self._plan.rounds:
+                vector = self._in_training(bound, vector, own, heard, weights)
+            else:
+                vector = self._in_settling(bound, vector, own, heard, weights)
+            vector = self._with_clipped_statistics(bound, vector, own)
+            is_exceeded = vector is not result.vector or self._are_exempt_far(bound, result.vector, own)
+            if bound.only_warns:
+                vector = result.vector
+                self._far_neighbors.clear()
+        if self._total_bound is not None:
+            vector = self._total_bound.limit(vector, round, exempt=self._exempt)
+        if vector is not result.vector:
+            return replace(result, vector=vector, bounding=Bounding.AVERAGE)
+        return replace(result, bounding=Bounding.EXCEEDED) if is_exceeded else result
+
+    def _are_exempt_far(self, bound: NormBound, mean: Vector, own: Vector) -> bool:
+        """Return whether an exempt statistic is far beyond this peer's own."""
+        if bound.exempt is None:
+            return False
+        rounds = self._mixing_time + self.missed
+        return bound.exempt.are_far(mean, own, bound.exempt.of(own), rounds, bound.radius(rounds))
+
+    def _in_training(
+        self, bound: NormBound, mean: Vector, own: Vector, others: dict[PeerId, Vector], weights: Mapping[PeerId, float]
+    ) -> Vector:
+        """Clip the average `mean` of a training round to a ball around this peer's vector."""
+        bounds_allowed = 1 + self._catch_up
+        radius = bound.radius(bounds_allowed)
+        mean, radii_away = clipped(mean, own, radius, bound.values, self._exempt)
+        self._use_catch_up(bounds_away=radii_away * bounds_allowed, heard_weight=sum(weights[peer] for peer in others))
+        self.steps.note_average(radii_away)
+        if radii_away > FAR:
+            # A false vector dominates the average. Clip each vector by itself, so that the honest ones still count.
+            # Unlike `clipped`, `step_toward` lets a far vector use only a small share of the radius.
+            near = {}
+            for peer, vector in others.items():
+                near[peer], _ = step_toward(vector, own, radius, bound.values, self._exempt)
+            mean = average(own, near, weights).vector
+        if radii_away > 1:
+            # The algorithm gradient tracking keeps a running sum of gradients, the *tracker*, in the vector's second
+            # half. False values would stay in it for ever, so it is reset to zeros.
+            return bound.without_tracker(mean)
+        return mean
+
+    def _use_catch_up(self, bounds_away: float, heard_weight: float) -> None:
+        """Reduce the allowance for skipped rounds by what an average has used. It ends once this peer has caught up.
+
+        Args:
+            bounds_away: the average's distance from this peer's vector, in norm bounds. One is allowed in any round.
+            heard_weight: the sum of the mixing weights of the neighbors in that average.
+        """
+        if not heard_weight or not bounds_away:  # Such a round says nothing about how far behind this peer is.
+            return
+        # With half of the neighbors' usual weight, an average is only half as far away.
+        heard_share = min(1.0, heard_weight / sum(self._plan.weights.values()))
+        has_caught_up = bounds_away <= heard_share
+        if has_caught_up:
+            self._catch_up = 0.0
+        elif bounds_away > 1:
+            self._catch_up = max(0.0, self._catch_up - (bounds_away - 1))
+
+    def _in_settling(
+        self, bound: NormBound, mean: Vector, own: Vector, others: dict[PeerId, Vector], weights: Mapping[PeerId, float]
+    ) -> Vector:
+        """Clip the average `mean` of a settling round to a ball around this peer's model at the end of training.
+
+        The ball does not move with the model. Otherwise a neighbor that always sends the same vector would draw all
+        models to it, round by round, and no training would undo that. Honest peers still reach one model if their balls
+        overlap. A neighbor that sends a far vector is dropped for good, since it would hold the model at the edge.
+        """
+        if self._after_training is None:
+            self._after_training = own
+        radius = bound.radius(self._mixing_time + self.missed)
+        clip = partial(clipped, center=self._after_training, radius=radius, values=bound.values, exempt=self._exempt)
+        mean, mean_radii_away = clip(mean)
+        if mean_radii_away <= 1 and not self._far_neighbors:
+            return mean
+        for peer, vector in others.items():
+            _, radii_away = clip(vector)
+            if radii_away > FAR:
+                self._far_neighbors.add(peer)
+        near = {peer: vector for peer, vector in others.items() if peer not in self._far_neighbors}
+        mean, _ = clip(average(own, near, weights).vector)
+        return mean
+
+    def _with_clipped_statistics(self, bound: NormBound, mean: Vector, own: Vector) -> Vector:
+        """Clip values such as the running means of batch norm, if the bound has separate limits for them.
+
+        Each such statistic may move by a multiple of its own size; see `gossip/statistics_bound.py`.
+        """
+        statistics = bound.statistics
+        if statistics is None:
+            return mean
+        center = own if self._after_training is None else self._after_training
+        rounds = self._mixing_time + self.missed
+        own_statistics = statistics.of(center)
+        max_changes = statistics.allowed(center, own_statistics, rounds, floor=bound.radius(rounds))
+        return statistics.limited(mean, center, max_changes)
+
+    @cached_property
+    def _mixing_time(self) -> float:
+        """By how many rounds of training honest models can differ: 1 / the spectral gap of the mixing matrix.
+
+        Each round adds a step to their differences, and averaging takes the share `gap` off them.
+        """
+        graph = self._plan.graph
+        weights = np.zeros((len(graph), len(graph)))
+        for one, other in graph.edges:
+            weights[one, other] = weights[other, one] = mixing_weight(graph, one, other)
+        laplacian = np.diag(weights.sum(axis=1)) - weights
+        # The smallest eigenvalue of a Laplacian is 0, and the next one is the gap.
+        gap = np.linalg.eigvalsh(laplacian)[1:].min(initial=1.0)
+        return 1.0 / float(gap)

@@ -36,7 +36,7 @@ class Claim:
 
 
 @dataclass(frozen=True, slots=True)
-class Verdict:
+class SettlingStatus:
     """What a peer knows at the end of a window.
 
     Attributes:
@@ -91,11 +91,11 @@ class Settling:
         is_complete = complete and all(claim.complete for claim in claims)
         return replace(self, step=self.step + 1, claim=Claim(largest_spread, is_complete))
 
-    def verdict(self) -> Verdict | None:
+    def verdict(self) -> SettlingStatus | None:
         """Return the bound at the end of a window that this peer saw from its start; None at any other time."""
         has_window_ended = self.step != 0 and self.step % self._window == 0
         start_of_window = self.step - self._window
         if not has_window_ended or start_of_window < self.joined:
             return None
         hops = self.diameter if self.claim.complete else self.members - 1
-        return Verdict(hops**2 * self.claim.spread, self.claim.complete)
+        return SettlingStatus(hops**2 * self.claim.spread, self.claim.complete)

@@ -14,8 +14,8 @@ from p2pfl.gossip.group.bounds import Bounds
 from p2pfl.gossip.group.common_cause import CommonCause
 from p2pfl.gossip.group.model_state import Carried
 from p2pfl.gossip.norm_bound import NormBound
-from p2pfl.gossip.overlay.bounds import Bounds as OverlayBounds
 from p2pfl.gossip.overlay.machine import PeerMachine
+from p2pfl.gossip.overlay.own_model import Bounds as OverlayBounds
 from p2pfl.gossip.overlay.plan import Plan
 from p2pfl.gossip.round.secure_sum import MaskTerms
 from p2pfl.simulation.case_plans import plans_of

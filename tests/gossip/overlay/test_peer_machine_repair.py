@@ -29,7 +29,7 @@ from p2pfl.core.wire import Hello, Message, Ping, Update
 from p2pfl.gossip.overlay.machine import PeerMachine
 from p2pfl.gossip.overlay.neighborhood import MAX_SOUGHT
 from p2pfl.gossip.overlay.plan import Plan
-from p2pfl.gossip.overlay.settle import Claim, Settling, Verdict
+from p2pfl.gossip.overlay.settle import Claim, Settling, SettlingStatus
 from p2pfl.gossip.overlay.state import LOOKAHEAD
 from p2pfl.gossip.theory.consensus import consensus_distance
 from tests.gossip.overlay.vectors import SIZE, initial_vectors, keep, records
@@ -297,7 +297,7 @@ def test_one_that_comes_in_while_others_settle_says_nothing_for_certain_before_a
         verdicts.append(settling.verdict())
         if settling.step == 5:
             assert settling.claim == Claim(9.0, False), "what it measured keeps the others from stopping"
-    assert verdicts == [None, None, None, None, Verdict(4 * 9.0, True), None]
+    assert verdicts == [None, None, None, None, SettlingStatus(4 * 9.0, True), None]
 
 
 @pytest.mark.long

@@ -5,7 +5,7 @@ import numpy as np
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from p2pfl.gossip.overlay.settle import Settling, Verdict
+from p2pfl.gossip.overlay.settle import Settling, SettlingStatus
 from p2pfl.gossip.overlay.topology import diameter, overlay
 from p2pfl.gossip.theory.consensus import consensus_distance
 from tests.pump import ANY_SIZE
@@ -39,7 +39,7 @@ def test_the_flood_brings_the_largest_spread_to_everyone_in_one_window(name: str
             # Spreads of later rounds must not enter an open window.
             peers = flood(graph, peers, seen if step == 0 else [1e9] * n, set())
             verdicts = {peer.verdict() for peer in peers}
-            assert verdicts == ({Verdict(hops**2 * max(seen), proven=True)} if step == hops else {None})
+            assert verdicts == ({SettlingStatus(hops**2 * max(seen), proven=True)} if step == hops else {None})
 
 
 @settings(max_examples=150, deadline=None)
@@ -79,5 +79,5 @@ def test_an_overlay_in_two_parts_proves_nothing() -> None:
     peers = [Settling(diameter(graph), 6) for _ in range(6)]
     for _ in range(diameter(graph) + 1):
         peers = flood(graph, peers, [0.0] * 6, cut)
-    assert {peer.verdict() for peer in peers} == {Verdict(0.0, proven=False)}
+    assert {peer.verdict() for peer in peers} == {SettlingStatus(0.0, proven=False)}
     assert consensus_distance(vectors) > 0.2

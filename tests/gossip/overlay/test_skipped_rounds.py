@@ -7,7 +7,7 @@ import pytest
 
 from p2pfl.core.ids import Round
 from p2pfl.gossip.norm_bound import NormBound
-from p2pfl.gossip.overlay.bounds import Bounds
+from p2pfl.gossip.overlay.own_model import Bounds
 from p2pfl.gossip.overlay.plan import Plan
 from tests.pump import OverlayPump, charter_for
 
