@@ -3,7 +3,6 @@
 import pytest
 
 from p2pfl.core.trace import PeerFinished
-from p2pfl.gossip.group import falling_behind
 from p2pfl.gossip.group.state import GroupState
 from p2pfl.simulation.invariants import InvariantViolated
 from p2pfl.simulation.soak import PATIENCE
@@ -23,7 +22,7 @@ def test_members_leave_a_certified_sum_that_the_others_have_left(protection, rou
 
 
 def test_a_member_without_the_last_average_is_not_done(monkeypatch):
-    monkeypatch.setattr(falling_behind, "_is_abandoned", lambda *_: False)
+    monkeypatch.setattr("p2pfl.gossip.group.rounds._is_abandoned", lambda *_: False)
     left, *_ = ends()
     assert (left.outcome, "did not get its last average" in left.reason) == ("stopped", True)
     monkeypatch.setattr(GroupState, "last_training", property(lambda _: -1, lambda *_: None), raising=False)

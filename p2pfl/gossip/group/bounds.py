@@ -27,19 +27,22 @@ from p2pfl.core.ids import Round
 from p2pfl.core.machine import Effect, Emit, Trained, Vector
 from p2pfl.core.statements import MAX_GROUP
 from p2pfl.core.trace import Bounded, Bounding
+from p2pfl.crypto.loops import magnitude
+from p2pfl.crypto.masking.ring import MAX_CLIPPED
 from p2pfl.crypto.masking.scales import within
 from p2pfl.crypto.masking.sum_header import WEIGHT_ONE
-from p2pfl.gossip.group.base_age import BaseAge
 from p2pfl.gossip.group.model_state import Carried
 from p2pfl.gossip.group.part import ModelPart
 from p2pfl.gossip.group.plan import GroupPlan
-from p2pfl.gossip.group.statistics_limits import StatisticsLimits
-from p2pfl.gossip.group.sum_limit import SumLimit
+from p2pfl.gossip.membership import NO_ROUND
 from p2pfl.gossip.norm_bound import STEPS, NormBound, clipped, step_toward
 from p2pfl.gossip.own_steps import OwnSteps
 from p2pfl.gossip.round.secure_sum import MaskTerms
-from p2pfl.gossip.statistics_bound import Statistics
+from p2pfl.gossip.statistics_bound import Jumps, Statistics
 from p2pfl.gossip.total_bound import TotalBound
+
+_INSIDE = 1.0 - 2.0**-20
+"""Values are cut off at this share of the limit, so that rounding cannot take them beyond it."""
 
 _CHANGES_FROM_ANY_BASE = b"any base"
 """Selects the settings for a sum of changes in `MaskTerms.of`, which are the same for every base's digest."""
@@ -63,9 +66,9 @@ class Bounds:
         self._plan = plan
         self.steps = OwnSteps(plan.norm_bound, initial)
         self._total_bound = _total_bound_of(plan, initial, masks) if plan.max_step else None
-        self._statistics = StatisticsLimits(plan.norm_bound, initial)
-        self._base_age = BaseAge(plan)
-        self._sum_limit = SumLimit(initial, masks, weight)
+        self._statistics = _StatisticsLimits(plan.norm_bound, initial)
+        self._base_age = _BaseAge(plan)
+        self._sum_limit = _SumLimit(initial, masks, weight)
         self._range_count = 0 if masks is None else masks.ranges
         self._exempt = None if plan.norm_bound is None else plan.norm_bound.exempt
         self._reached: list[Bounded] = []
@@ -238,3 +241,162 @@ def _total_bound_of(plan: GroupPlan, initial: Vector, masks: MaskTerms | None) -
         clip=masks.clip,
         has_median=plan.has_median,
     )
+
+
+class _BaseAge:
+    """The age of one peer's base, in rounds."""
+
+    def __init__(self, plan: GroupPlan) -> None:
+        self._plan = plan
+        self._last_adopted_in = NO_ROUND
+        """The last round of which this peer adopted an average, or some chunks of it."""
+        self._ages: dict[int, int] = {}
+        """The ages that are in force, each under the last round in which it is."""
+
+    def note_adopted(self, round: Round) -> None:
+        """Record that this peer adopts the average of a round."""
+        self._last_adopted_in = max(self._last_adopted_in, round)
+
+    def advance(self, round: Round, before: Carried) -> int:
+        """Record the age that the base of the model `before` has in this round; return the largest age in force."""
+        round_of_base = max(before.released, self._last_adopted_in)
+        age = max(1, round - round_of_base)
+        if self._plan.parts <= 1:
+            return age
+        self._ages = {until: earlier_age for until, earlier_age in self._ages.items() if until >= round}
+        until = self._all_parts_averaged_in(round)
+        self._ages[until] = max(age, self._ages.get(until, 0))
+        return max(self._ages.values())
+
+    def _all_parts_averaged_in(self, first_round: Round) -> int:
+        """Return the round by which each value of the model has been averaged, counting from `first_round`."""
+        parts = self._plan.parts
+        # Parts that are drawn at random differ in each cycle of `parts` rounds, so only a whole cycle has all values.
+        rounds_to_next_cycle = -first_round % parts if self._plan.draws_parts else 0
+        return first_round + rounds_to_next_cycle + parts - 1
+
+
+class _SumLimit:
+    """The largest values that one peer can put into a sum.
+
+    Args:
+        initial: the common initial model, float32 [parameters].
+        masks: how updates are masked; None to average them in the clear, where nothing is cut off.
+        weight: this peer's weight in a sum, in units of 1 / WEIGHT_ONE.
+    """
+
+    def __init__(self, initial: Vector, masks: MaskTerms | None, weight: int) -> None:
+        self._weight = weight
+        self._has_noise = masks is not None and masks.noise is not None
+        self._clip = math.inf
+        """The absolute value at which a model is cut off; infinite if it is not."""
+        # If even the initial model exceeds the limit, the settings are wrong. Cutting it off would hide that error.
+        if masks is not None and not _excess_count(initial, masks.clip):
+            self._clip = masks.clip
+
+    def cut_model(self, model: Vector) -> tuple[Vector, int]:
+        """Return a trained model, float32 [parameters], that fits into a sum, and how many values were cut off."""
+        if self._has_noise:
+            return model, 0
+        return _cut(model, self._clip * WEIGHT_ONE / self._weight)  # The sum holds each value times the weight.
+
+    def cut_average(self, average: Vector) -> Vector:
+        """Return an average, float32 [values], that this peer can train from; the same object if nothing is cut off."""
+        if not self._has_noise:
+            return average
+        fitting, _ = _cut(average, self._clip)
+        return fitting
+
+
+def _cut(vector: Vector, clip: float) -> tuple[Vector, int]:
+    """Return the vector, cut off at `clip` if too many values exceed that, and how many values were cut off."""
+    beyond = _excess_count(vector, clip)
+    most = np.float32(clip * _INSIDE)
+    return (np.clip(vector, -most, most), beyond) if beyond else (vector, 0)
+
+
+def _excess_count(vector: Vector, clip: float) -> int:
+    """Return how many values exceed `clip`; 0 if they are so few that a masked sum clips them by itself."""
+    most = np.float32(clip * _INSIDE)
+    if magnitude(vector) <= most:
+        return 0
+    beyond = int(np.count_nonzero(np.abs(vector) > most))
+    return beyond if beyond > MAX_CLIPPED * len(vector) else 0
+
+
+class _StatisticsLimits:
+    """How far one average may move each statistic of a peer's model.
+
+    Args:
+        bound: the plan's norm bound, which says where the statistics are; None if nothing is limited.
+        initial: the common initial model, float32 [parameters].
+    """
+
+    def __init__(self, bound: NormBound | None, initial: Vector) -> None:
+        self._layout = None if bound is None else bound.statistics
+        """Where the vector has statistics with a limit of their own; None if it has none."""
+        self._local_values = None if self._layout is None else self._layout.of(initial)
+        """The statistics after this peer's last local steps, float64 [statistics]. Their size sets the limit."""
+        self._exempt = None if bound is None else bound.exempt
+        self._local_exempt: NDArray[np.float64] | None = None
+        """The same for the exempt statistics, whose limit only warns; None before this peer has trained."""
+        self._jumps = Jumps(0 if self._local_values is None else len(self._local_values))
+        self._is_table = bound is not None and bound.has_table_statistics
+        # A model that continues an earlier training has its table statistics from the start.
+        begins_with_statistics = self._local_values is not None and self._local_values.any()
+        self._initial_without_statistics = initial if self._is_table and not begins_with_statistics else None
+        """The initial model, if the first average has yet to fill in its table statistics; else None."""
+
+    def note_trained(self, trained: Vector) -> None:
+        """Remember the statistics in the model that local steps have produced, float32 [parameters]."""
+        if self._layout is not None:
+            self._local_values = self._layout.of(trained)
+        if self._exempt is not None:
+            self._local_exempt = self._exempt.of(trained)
+
+    def are_exempt_far(self, average: Vector, part: ModelPart, before: Carried, bound: NormBound, age: int) -> bool:
+        """Return whether an exempt statistic is far beyond this peer's own; see `limited` for the arguments."""
+        if self._exempt is None or self._local_exempt is None:
+            return False
+        whole = part.put(before.base, average)
+        return self._exempt.are_far(whole, before.base, self._local_exempt, age, bound.radius(age))
+
+    def awaits_first(self, carried: Carried) -> bool:
+        """Return whether this peer's model is that of a table, and has not received its table statistics yet."""
+        initial = self._initial_without_statistics
+        return initial is not None and (carried.released == NO_ROUND or np.array_equal(carried.base, initial))
+
+    def limited(self, average: Vector, part: ModelPart, before: Carried, bound: NormBound, age: int) -> Vector:
+        """Return the average with each statistic within its limit; the same object if all were.
+
+        Args:
+            average: float32 [values of the part].
+            part: the values of the model that the round has averaged.
+            before: this peer's model until now.
+            bound: the present norm bound.
+            age: how many rounds old the base is. The limits grow with it.
+        """
+        if self._layout is None or self._local_values is None:
+            return average
+        # The first table statistics replace zeros by values between -1 and 1, so they may move by 1 in any case.
+        move_to_first_values = 1.0 if self.awaits_first(before) else 0.0
+        always_allowed = max(bound.radius(age), move_to_first_values)
+        whole = part.put(before.base, average)
+        allowed = self._layout.allowed(before.base, self._local_values, age, always_allowed)
+        distances = self._layout.distances(whole, before.base)
+        if self._is_table:  # Training would not repair a false value, so one beyond its limit does not move at all.
+            allowed = np.where(distances > allowed, 0.0, allowed)
+        else:  # A running statistic follows a distant value only if that persists over several rounds.
+            allowed = self._jumps.allowed(distances, allowed)
+        limited = self._layout.limited(whole, before.base, allowed)
+        return average if limited is whole else part.of(limited)
+
+    def in_place_of_dropped(self, average: Vector, part: ModelPart, before: Carried) -> Vector:
+        """Return what this peer keeps when it drops a false average: its base, float32 [values of the part].
+
+        The first table statistics are not sent again. So they are taken from the average if they are plausible.
+        """
+        base = part.of(before.base)
+        if self._layout is not None and part.is_whole and self.awaits_first(before):
+            return self._layout.first(average, base)
+        return base

@@ -12,19 +12,24 @@ The peer calls `begin`, then `advance` after each input until `is_over`, and the
 give.
 """
 
+from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import partial
+from typing import NamedTuple
+
 import numpy as np
 
 from p2pfl.core.ids import Round, Seconds
-from p2pfl.core.machine import Effect, Emit, Vector, WorkKey
+from p2pfl.core.machine import Compute, Effect, Emit, Vector, WorkKey
 from p2pfl.core.trace import Note
-from p2pfl.gossip.group.combined_average import CombinedAverage
-from p2pfl.gossip.group.median_fetcher import MedianFetcher
+from p2pfl.gossip.group.median_fetcher import GroupAverage, MedianFetcher
 from p2pfl.gossip.group.members import Members
 from p2pfl.gossip.group.plan import GroupPlan
 from p2pfl.gossip.round.keyring import Keyring
 from p2pfl.gossip.round.outcome import Outcome
 from p2pfl.gossip.round.secure_sum import MaskTerms
 from p2pfl.gossip.round.session import AggregationRound
+from p2pfl.gossip.vectors import write_mean, write_median
 
 MIN_GROUPS, MAX_GROUPS = 5, 32
 """How many groups a median is taken over. Five groups tolerate liars in two of them, or in one if two other groups
@@ -103,7 +108,7 @@ class GroupMedian:
         self.fetcher.begin(round, now, stage)
         self.fetcher.is_stopped = is_late
         values = np.empty(plan.parameters, np.float32) if average is None else average
-        self._result = CombinedAverage(values, is_mean=plan.takes_mean(round))
+        self._result = _CombinedAverage(values, is_mean=plan.takes_mean(round))
         if session is not None and average is not None:
             self._take_own_average(session, average)
 
@@ -198,6 +203,69 @@ class GroupMedian:
         return [Emit(Note(f"round {self.round}: {count}; {then}; missing: {who}"))]
 
 
-def _no_result() -> CombinedAverage:
+class _Stretch(NamedTuple):
+    """Consecutive values of the result, as a view into it, and each group's values at the same indices."""
+
+    out: Vector
+    of_groups: list[Vector]
+
+
+@dataclass
+class _CombinedAverage:
+    """The result of one round.
+
+    Attributes:
+        values: float32 [parameters]. Only the first `written` are valid.
+        is_mean: whether it is the weighted mean, and not the median.
+        written: how many values the workers have written.
+        is_being_written: whether a worker is at it now. There is one at a time.
+    """
+
+    values: Vector
+    is_mean: bool = False
+    written: int = 0
+    is_being_written: bool = False
+
+    def write_more(self, groups: Sequence[GroupAverage], key: WorkKey) -> list[Effect]:
+        """Have a worker combine the next values, if all `groups` have them. Pass its answer to `note_written`."""
+        if self.is_being_written:
+            return []
+        stretches = self._ready_stretches(groups)
+        if not stretches:
+            return []
+        self.is_being_written = True
+        count = sum(len(stretch.out) for stretch in stretches)
+        end = self.written + count
+        weights = [group.weight for group in groups]
+        write = partial(write_mean, weights=weights) if self.is_mean else write_median
+
+        def combined() -> int:
+            for stretch in stretches:
+                write(stretch.out, stretch.of_groups)
+            return end
+
+        bytes_to_read = 4 * len(groups) * count
+        return [Compute(key, combined, bytes_to_read)]
+
+    def note_written(self, end: int) -> None:
+        """Take a worker's answer: all values before the index `end` are written."""
+        self.written = end
+        self.is_being_written = False
+
+    def _ready_stretches(self, groups: Sequence[GroupAverage]) -> list[_Stretch]:
+        """Return the stretches that follow the written values, up to the first value that a group lacks."""
+        stretches = []
+        start = self.written
+        while start < len(self.values):
+            parts = [part for group in groups if (part := group.part_at(start)) is not None]
+            if len(parts) < len(groups):
+                break
+            size = min(map(len, parts))  # Groups cut their averages into chunks at different indices.
+            stretches.append(_Stretch(self.values[start : start + size], [part[:size] for part in parts]))
+            start += size
+        return stretches
+
+
+def _no_result() -> _CombinedAverage:
     """Return the placeholder for the time between rounds, which holds no memory."""
-    return CombinedAverage(np.empty(0, np.float32))
+    return _CombinedAverage(np.empty(0, np.float32))

@@ -11,16 +11,21 @@ Against flooding, each member has a rate limit, its *budget*. `Members.may_send`
 A comment that begins with the name of an attack says what the check below it prevents.
 """
 
-from p2pfl.core.errors import Malformed, NotAMember, RemoteError, WrongCharter
+from p2pfl.core.errors import Malformed, NotAMember, OutOfTurn, RemoteError, TooLarge, WrongCharter
 from p2pfl.core.ids import Round, Seconds
-from p2pfl.core.machine import BulkOffered, BulkReceived, Effect, Received, Send
-from p2pfl.core.statements import MAX_KEPT_BYTES, Adopted, Statement
-from p2pfl.core.wire import Bye, Have, Hello, Message, Part, Ping, Proof, StatementMessage, Want, Withheld
+from p2pfl.core.machine import AcceptBulk, Block, BulkOffered, BulkReceived, Effect, Received, RefuseBulk, Send
+from p2pfl.core.statements import MAX_GROUP, MAX_KEPT_BYTES, Adopted, Statement
+from p2pfl.core.wire import Bye, Chunk, Have, Hello, Message, Part, Ping, Proof, StatementMessage, Want, Withheld
+from p2pfl.crypto.masking.sum_header import HEADER_BYTES
 from p2pfl.gossip.group.answers import ROUNDS_AHEAD, Announcements, EarlyStatements, PastRounds
-from p2pfl.gossip.group.inbox_payloads import on_offer, on_payload
-from p2pfl.gossip.group.inbox_proofs import on_proof
+from p2pfl.gossip.group.members import MESSAGE_BURST
 from p2pfl.gossip.group.state import GroupState
+from p2pfl.gossip.round.blame.accusations import convict, is_accusation
+from p2pfl.gossip.round.release_proof import verified_release
 from p2pfl.gossip.round.session import AggregationRound
+
+PROOF_CHECK_COST = MESSAGE_BURST / 8
+"""What a proof costs of its sender's budget: each of its signatures is checked."""
 
 HAVE_COST = 10.0
 """What a `Have` costs of its sender's budget: the answer is up to some hundred statements, sent as they are stored."""
@@ -68,11 +73,11 @@ class Inbox:
             return self._state.drop(peer, WrongCharter(f"sent a message under charter {theirs}, ours is {ours}", peer))
         self._members[place].heard_at = now
         if isinstance(input, BulkReceived):
-            return on_payload(self._state, place, message, input.payload, now)
+            return _on_payload(self._state, place, message, input.payload, now)
         try:
             if isinstance(input, Received):
                 return self._on_message(place, message, now)
-            return on_offer(self._state, place, message, now)
+            return _on_offer(self._state, place, message, now)
         except RemoteError as error:
             return self._state.drop_sender(place, error)
 
@@ -126,7 +131,7 @@ class Inbox:
             case Withheld() if self._state.session is not None and message.round == self._state.round:
                 self._state.session.take_withheld(place, message)
             case Proof():
-                return on_proof(self._state, place, message, now)
+                return _on_proof(self._state, place, message, now)
         return []
 
     def _on_statement(self, place: int, statement: Statement, now: Seconds) -> list[Effect]:
@@ -204,3 +209,109 @@ class Inbox:
         if have.round < self._state.round and self._members.may_send(place, now):
             return [self._state.ping(place)]
         return []
+
+
+def _on_offer(state: GroupState, place: int, message: Message, now: Seconds) -> list[Effect]:
+    """Accept or refuse a payload by its header. Raises `RemoteError` if no honest member would offer it."""
+    if not isinstance(message, Chunk):
+        raise Malformed("announced a kind of payload that groups do not use")
+    limit = _longest_payload(state)
+    # Memory exhaustion: the length is checked before anything is allocated.
+    if message.length > limit:
+        raise TooLarge(f"announced {message.length} bytes; no payload has more than {limit}")
+    if (refusal := _refusal(state, place, message)) is not None:
+        return [RefuseBulk(refusal)]
+    if message.part is Part.ANNOUNCED:
+        state.median.fetcher.accepted(place, message, now)
+    elif message.part is Part.AVERAGE:
+        state.catch_up.accepted(place, message, now)
+    elif state.session is not None:
+        state.session.accepted(place, message, now)
+    return [AcceptBulk()]
+
+
+def _longest_payload(state: GroupState) -> int:
+    """Return the bytes of a whole average, with a header for each of its chunks."""
+    # An average has 4 bytes for each value. If members sum only their changes to a model, the average is sent
+    # together with that model, which makes 6.
+    has_changes = state.masks is not None and state.masks.change_clip is not None
+    bytes_per_value = 6 if has_changes else 4
+    return bytes_per_value * state.plan.parameters + (HEADER_BYTES + 4) * MAX_GROUP
+
+
+def _refusal(state: GroupState, place: int, chunk: Chunk) -> str | None:
+    """Return why an offered payload is refused; None to take it."""
+    if chunk.part is Part.AVERAGE:
+        return state.catch_up.refusal(place, chunk)
+    if chunk.part is Part.ANNOUNCED:
+        return state.median.fetcher.refusal(place, chunk)
+    if (session := state.running_session(chunk.round)) is not None:
+        return session.wants_chunk(place, chunk)
+    return f"it is of round {chunk.round}, but this peer is in round {state.round}"
+
+
+def _on_payload(state: GroupState, place: int, message: Message, payload: Block, now: Seconds) -> list[Effect]:
+    """Pass on a payload that was accepted, and has now arrived."""
+    if not isinstance(message, Chunk):
+        raise OutOfTurn("a payload was received that was never accepted")
+    if message.part not in (Part.AVERAGE, Part.ANNOUNCED):
+        # Also if the session wants it no more: it has to know that the transfer is over.
+        session = state.running_session(message.round)
+        return [] if session is None else session.received(place, message, payload)
+    if _refusal(state, place, message) is not None:
+        return []
+    if message.part is Part.ANNOUNCED:
+        return state.median.fetcher.received(place, message, payload, now)
+    return state.catch_up.received(place, payload)
+
+
+def _on_proof(state: GroupState, place: int, proof: Proof, now: Seconds) -> list[Effect]:
+    """Handle a proof, which is one of three things.
+
+    1. An accusation that a member has lied.
+    2. An announcement of the sender's group's average, if peers take the median or mean of all groups' averages. The
+       `fetcher` then downloads that average.
+    3. The proof of the last average, or of one that this peer has asked for because it has fallen behind.
+    """
+    # An empty proof says that the member has no average to announce.
+    if (state.plan.has_median or state.plan.combines) and not proof.statements:
+        state.median.fetcher.on_proof(place, proof)
+        return []
+    if state.plan.guards.proves_lies and is_accusation(proof.statements):
+        return _on_accusation(state, place, proof, now)
+    was_announcement = state.median.fetcher.on_proof(place, proof)
+    if was_announcement:
+        return []
+    return _on_proof_of_average(state, place, proof, now)
+
+
+def _on_proof_of_average(state: GroupState, place: int, proof: Proof, now: Seconds) -> list[Effect]:
+    """Check a proof if this peer has asked for it to catch up, or if it is of the last average, common to all."""
+    is_asked = state.catch_up.is_asked(place)
+    is_last_average = state.ending.is_common(proof.round)
+    if is_last_average:
+        # `holders` records which last average each member has. Record none for now, in case the check is skipped.
+        state.ending.holders.note_proof(place, None)
+    if not (is_asked or is_last_average) or not state.members.may_send(place, now, PROOF_CHECK_COST):
+        return []
+    terms = state.plan.all_terms(proof.round)
+    masks = state.plan.masks_in(proof.round, state.masks)
+    checked_before = state.ending.holders.checked_before(proof)
+    released = checked_before or verified_release(terms, state.keyring, proof.statements, masks)
+    if is_last_average:
+        state.ending.holders.note_proof(place, released)
+    if is_asked:
+        state.catch_up.on_proven(place, released, state.wanted)
+    return []
+
+
+def _on_accusation(state: GroupState, place: int, proof: Proof, now: Seconds) -> list[Effect]:
+    """Check the proof that a member has lied, unless it is known."""
+    if state.excluded.knows(proof.statements) or not state.members.may_send(place, now, PROOF_CHECK_COST):
+        return []
+    terms = state.plan.all_terms(proof.round)
+    masks = state.plan.masks_in(proof.round, state.masks)
+    conviction = convict(terms, state.keyring, masks, proof.statements)
+    if conviction.round != proof.round:  # Others would check it under other terms, and blame who passed it on.
+        raise Malformed("sent a proof of another round than it says")
+    return state.convict(conviction)

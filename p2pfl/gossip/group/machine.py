@@ -16,12 +16,15 @@ Terms:
 * The *base* is the last average that this peer has adopted. A member's *place* is its index in the roster.
 """
 
-from p2pfl.core.errors import NotAMember, OutOfTurn, RemoteError
+from p2pfl.core.errors import NotAMember, OutOfTurn, RemoteError, RoundFailed
 from p2pfl.core.ids import PeerId, Round, Seconds
 from p2pfl.core.machine import (
+    AcceptBulk,
+    Adopt,
     BulkOffered,
     BulkReceived,
     CancelTimer,
+    Compute,
     Computed,
     Disconnect,
     Effect,
@@ -34,6 +37,7 @@ from p2pfl.core.machine import (
     Persisted,
     Received,
     RefuseBulk,
+    Send,
     SetTimer,
     Started,
     StopRequested,
@@ -45,16 +49,15 @@ from p2pfl.core.machine import (
 )
 from p2pfl.core.trace import LinkChanged, State
 from p2pfl.core.upload_log import Resume
+from p2pfl.core.wire import Bye, Message, Ping, Proof, StatementMessage
 from p2pfl.crypto.masking.sum_header import WEIGHT_ONE
-from p2pfl.gossip.group.batching import Batching
+from p2pfl.gossip.group import events
 from p2pfl.gossip.group.bounds import Bounds
-from p2pfl.gossip.group.goodbyes import Goodbyes
 from p2pfl.gossip.group.group_median import COMBINED
 from p2pfl.gossip.group.inbox import Inbox
 from p2pfl.gossip.group.links import HEARTBEAT
 from p2pfl.gossip.group.median_fetcher import OPENED
 from p2pfl.gossip.group.model_state import Carried, read_only
-from p2pfl.gossip.group.phases import Phases
 from p2pfl.gossip.group.plan import GroupPlan
 from p2pfl.gossip.group.proven import proven_average, proven_last
 from p2pfl.gossip.group.rounds import Rounds
@@ -67,6 +70,14 @@ from p2pfl.gossip.norm_bound import NormBound
 from p2pfl.gossip.round.keyring import Keyring
 from p2pfl.gossip.round.secure_sum import MaskTerms
 from p2pfl.gossip.round.session import AggregationRound
+
+START = "start"
+"""The key of the timer that calls `_on_start_deadline`."""
+NOBODY_ANSWERED = "no member answered within"
+"""How the error of a peer begins that has waited in vain."""
+
+LEAVE = "leave"
+"""The key of the timer after which a peer that has said goodbye waits no longer."""
 
 WAKE = "wake"
 """The key of the timer for the next deadline."""
@@ -102,9 +113,14 @@ class GroupMachine:
         self._sessions = Sessions(state, weight)  # opens the session of each round
         self._syncing = Syncing(state, self._bounds, self._inbox.past)  # fetches an average that this peer missed
         self._rounds = Rounds(state, self._inbox, self._sessions, self._syncing, self._bounds, resume)
-        self._goodbyes = Goodbyes(state)
-        self._phases = Phases(state, self._inbox, self._rounds, self._syncing, self._goodbyes)
-        self._batching = Batching(state)  # says after which inputs nothing can have become possible
+        self._started_at = 0.0
+        self._is_budget_noted = False
+        self._linger = 2 * plan.deadlines.round
+        """Seconds that this peer stays after its goodbye, for members that lack the final average."""
+        self._reminded: set[int] = set()
+        """The members that were sent the final average's proof since this peer last said goodbye to them."""
+        self._owes_advance = False
+        """Whether an advance is postponed by case 2 of `_may_skip_advance`."""
         self._wakes_at: float | None = None
         """For when the timer `WAKE` is set; None if it is not."""
         if resume is not None:
@@ -118,10 +134,10 @@ class GroupMachine:
         if self._state.has_finished:
             return [RefuseBulk("this peer has finished")] if isinstance(input, BulkOffered) else []
         effects = self._take(input, now)
-        if self._batching.may_wait(input, effects):
+        if self._skips_advance(input, effects):
             return effects
         if not self._state.has_finished:
-            effects += self._phases.advance(now)
+            effects += self._advance(now)
         return effects + self._set_wake(now)
 
     def _take(self, input: Input, now: Seconds) -> list[Effect]:
@@ -138,9 +154,9 @@ class GroupMachine:
                 session = self._state.running_session(key.round)
                 return [] if session is None else session.persisted(key)
             case Persisted():
-                return self._phases.on_checkpoint_written(input, now)
+                return self._on_checkpoint_written(input, now)
             case Started():
-                return self._phases.on_started(now)
+                return self._on_started(now)
             case LinkUp(peer):
                 return self._on_link_up(peer, now)
             case LinkDown(peer, reason):
@@ -148,7 +164,7 @@ class GroupMachine:
             case WorkFailed(error):
                 return self._state.finish(error)
             case StopRequested():
-                return self._phases.on_stop()
+                return self._on_stop()
 
     def _on_computed(self, key: Key, result: object) -> list[Effect]:
         if not isinstance(key, WorkKey):
@@ -180,7 +196,7 @@ class GroupMachine:
             return effects
         effects += self._inbox.remind(place)  # its own latest statement, in case it has lost its disk
         if self._state.phase is State.LEAVING:
-            effects += self._goodbyes.say(place)
+            effects += self._say_goodbye(place)
         return effects
 
     def _on_link_down(self, peer: PeerId, reason: str, now: Seconds) -> list[Effect]:
@@ -195,15 +211,15 @@ class GroupMachine:
 
     def _on_timer(self, key: str, now: Seconds) -> list[Effect]:
         if key == HEARTBEAT:
-            return self._state.links.on_heartbeat(self.round, now) + self._goodbyes.remind()
+            return self._state.links.on_heartbeat(self.round, now) + self._remind_of_final_average()
         if key == WAKE:
             self._wakes_at = None
             return []
-        return self._phases.on_timer(key, now)
+        return self._on_phase_timer(key, now)
 
     def _set_wake(self, now: Seconds) -> list[Effect]:
         """Have this machine called when its next deadline comes."""
-        wakes_at = self._phases.wakes_at(now)
+        wakes_at = self._next_deadline(now)
         if wakes_at == self._wakes_at:
             return []
         self._wakes_at = wakes_at
@@ -279,3 +295,320 @@ class GroupMachine:
     @session_type.setter
     def session_type(self, session_type: type[AggregationRound]) -> None:
         self._sessions.session_type = session_type
+
+    # From phase to phase
+
+    def _on_started(self, now: Seconds) -> list[Effect]:
+        """Begin to wait for links."""
+        if self._state.phase is not State.STARTING:
+            raise OutOfTurn("started twice")
+        return [*self._state.enter(State.LINKING), self._await_links(now), self._state.links.set_heartbeat(now)]
+
+    def _advance(self, now: Seconds) -> list[Effect]:
+        """Do whatever has become possible. That may lead through several phases."""
+        state = self._state
+        match state.phase:
+            case State.LINKING:
+                if not self._may_start(self._inbox.begun):
+                    return []
+                return [CancelTimer(START), *self._begin_round_or_sync(now), *self._advance(now)]
+            case State.SYNCING:
+                effects = self._go_on_syncing(now)
+                return effects if state.phase is State.SYNCING else effects + self._advance(now)
+            case State.LEAVING:
+                may_leave = state.stop_asked or not self._is_awaited(now)
+                return state.finish(None) if may_leave else []
+        if self._rounds.may_close(now):
+            return self._after_round(now) + self._advance(now)
+        return self._rounds.advance(now)
+
+    def _next_deadline(self, now: Seconds) -> float | None:
+        """Return when to call `_advance` if no input comes before; None for never."""
+        if self._state.phase is State.SYNCING:
+            return self._syncing.wakes_at
+        if self._state.phase is State.LEAVING:
+            return self._linger_ends_at(now)
+        return min(self._rounds.deadlines(now), default=None)
+
+    def _on_phase_timer(self, key: str, now: Seconds) -> list[Effect]:
+        """End the wait for the first links, or that for the others' goodbyes."""
+        if key == START and self._state.phase is State.LINKING:
+            effects = self._on_start_deadline(now)
+            if effects is not None:  # Nobody is linked yet, so this peer waits longer or gives up.
+                return effects
+            return self._begin_round_or_sync(now)
+        if key == LEAVE and self._state.phase is State.LEAVING:
+            return self._state.finish(None)
+        return []
+
+    # Into a round
+
+    def _begin_round_or_sync(self, now: Seconds) -> list[Effect]:
+        """Begin the next round, or first catch up if the others are far ahead."""
+        state = self._state
+        self._skip_entered_rounds()
+        notes = self._skip_training_if_stopped()
+        # A peer that is far behind runs the round all the same if its group still waits for it there.
+        if not state.is_far_behind(state.round) or state.presence.is_awaited_in(state.round):
+            return notes + self._begin_round(now)
+        state.round = state.front  # the round that the others are in
+        return notes + self._syncing.begin(now, is_final=False)
+
+    def _skip_training_if_stopped(self) -> list[Effect]:
+        """If the members have stopped training early, jump to the first round after training, and note that."""
+        state = self._state
+        if state.round >= self._plan.rounds or not self._rounds.has_training_stopped:
+            return []
+        note = events.passed_over(state.round, self._plan)
+        state.last_training = state.carried.released  # the round of the newest average that this peer has
+        state.round = Round(self._plan.rounds)
+        return [Emit(note)]
+
+    def _skip_entered_rounds(self) -> None:
+        """Skip the rounds that this peer may have entered before, as after a restart: it uploads once in a round."""
+        self._state.round = Round(max(self._state.round, self._state.skip_through + 1))
+
+    def _begin_round(self, now: Seconds) -> list[Effect]:
+        state = self._state
+        self._skip_entered_rounds()
+        state.skip_through = state.round - 1  # It never goes back to an earlier round.
+        if (requests := self._syncing.prepare(now)) is not None:  # It first has to fetch an average.
+            return requests
+        effects = self._note_spent_budget()
+        if self._plan.graph is not None and state.round >= self._plan.rounds:
+            # From now on, this machine only answers peers that are in earlier rounds.
+            return [*effects, *state.enter(State.SETTLING), CancelTimer(HEARTBEAT)]
+        return effects + self._rounds.begin(now)
+
+    def _note_spent_budget(self) -> list[Effect]:
+        """Say once that training has ended before the charter's last round, because the privacy budget is spent."""
+        plan = self._plan
+        is_cut_by_budget = plan.rounds < plan.charter_rounds
+        if not is_cut_by_budget or self._state.round < plan.rounds or self._is_budget_noted:
+            return []
+        self._is_budget_noted = True
+        return [Emit(events.budget_spent(plan))]
+
+    def _go_on_syncing(self, now: Seconds) -> list[Effect]:
+        state = self._state
+        effects, next_phase = self._syncing.go_on(now)
+        if next_phase is State.SYNCING:
+            return effects
+        # `state.round` is the round that this peer would enter next, so its model counts as that of the round before.
+        if next_phase is State.LEAVING:
+            return [*effects, self._adopt(state.round - 1), *self._leave(now)]
+        state.round = Round(max(state.round, state.front))
+        return [*effects, self._adopt(state.round - 1), *self._begin_round(now)]
+
+    # Out of a round
+
+    def _on_checkpoint_written(self, written: Persisted, now: Seconds) -> list[Effect]:
+        """Go on after a round, now that it is on the disk, unless neighbors have to be waited for."""
+        self._rounds.on_checkpoint_written(written)
+        return self._after_round(now) if self._rounds.may_close(now) else []
+
+    def _after_round(self, now: Seconds) -> list[Effect]:
+        """Close the round, and enter the next one, catch up, or leave."""
+        state = self._state
+        round = state.round
+        effects, session = self._rounds.close()
+        effects.append(self._adopt(round))
+        state.round = Round(round + 1)
+        if round >= self._plan.rounds:
+            return effects + self._go_on_after_training(round, session, now)
+        return effects + (self._leave(now) if state.stop_asked else self._begin_round_or_sync(now))
+
+    def _go_on_after_training(self, round: Round, session: AggregationRound, now: Seconds) -> list[Effect]:
+        """Leave if this round gave the final average; else ask the others for it, or try another round."""
+        state = self._state
+        ending = state.ending
+        ending.end_round(round, session)
+        # In a large federation a committee computes the final average, and may have done so without this peer.
+        of_committee = self._inbox.past.last
+        if of_committee is not None:
+            ending.common = of_committee.released
+            state.round = Round(max(round, ending.common.round) + 1)
+        has_final_average = ending.common is not None
+        if has_final_average or state.stop_asked:
+            return self._leave(now)
+        if self._do_others_have_final_average(session):
+            return self._syncing.begin(now, is_final=True)
+        if ending.is_over(now, state.links.gone_at):  # No rounds remain, or too few members for a sum.
+            return self._leave(now)
+        return self._begin_round_or_sync(now)
+
+    def _do_others_have_final_average(self, session: AggregationRound) -> bool:
+        """Return whether to fetch the final average from others, because no further round would give it."""
+        ending = self._state.ending
+        is_proved_by_many = ending.holders.settled is not None
+        # A peer is *stranded* if too few have joined its round, and some member has proved to hold the final average.
+        return ending.have_others_left() or ending.is_stranded(session) or is_proved_by_many
+
+    def _adopt(self, round: int) -> Effect:
+        """Hand the node this peer's model, as the result of a round."""
+        return Adopt(Round(round), self._state.carried.model, self._state.carried.mixed)
+
+    # Leaving
+
+    def _on_stop(self) -> list[Effect]:
+        """Take the operator's request to stop. The first lets a running round end. The second does not wait."""
+        state = self._state
+        is_second_request = state.stop_asked
+        state.stop_asked = True
+        if is_second_request or state.phase in (State.STARTING, State.LINKING, State.SYNCING, State.LEAVING):
+            return state.finish(None)
+        return []
+
+    def _leave(self, now: Seconds) -> list[Effect]:
+        """Say goodbye, and stay to answer the others until they have said goodbye too, or a timer fires."""
+        state = self._state
+        byes = [effect for place in state.members.linked() for effect in self._say_goodbye(place)]
+        return [*state.enter(State.LEAVING), *byes, SetTimer(LEAVE, Seconds(now + self._linger))]
+
+    def _say_goodbye(self, place: int) -> list[Effect]:
+        """Send a member the evidence, and then the goodbye."""
+        last_round = self._state.round - 1
+        last_training_round = self._plan.rounds - 1
+        has_common_average = self._state.carried.released > last_training_round
+        if not has_common_average:
+            # A goodbye that names a round after the training would say that this peer holds the common average.
+            last_round = min(last_round, last_training_round)
+        self._reminded.discard(place)
+        messages: list[Message] = [*self._goodbye_evidence(), Bye(self._plan.charter, Round(max(0, last_round)))]
+        return [Send(self._plan.roster[place], message) for message in messages]
+
+    def _goodbye_evidence(self) -> list[Message]:
+        """Return the message that shows that this peer holds the common average; none if it has or needs none."""
+        plan = self._plan
+        common = self._state.ending.common
+        if (adoption := self._state.ending.signed_adoption) is not None:
+            return [StatementMessage(plan.charter, adoption.content.round, adoption)]
+        if common is None or not common.proof:
+            return []
+        # Under charters of p2pfl's first release nobody signs an adoption. There, a member whose update is in the sum
+        # (a survivor) needs no evidence.
+        if not plan.guards.signs_adoption and plan.me in common.survivors:
+            return []
+        return [Proof(plan.charter, common.round, common.proof)]
+
+    def _remind_of_final_average(self) -> list[Effect]:
+        """Send the proof of the common average to linked members that have not said goodbye, once on each link.
+
+        They cannot trust a single goodbye, but they can check the proof.
+        """
+        plan = self._plan
+        common = self._state.ending.common
+        if common is None or not common.proof or not plan.guards.signs_adoption:
+            return []
+        staying = {who for who in self._state.members.linked() if self._state.members[who].left_after is None}
+        to_remind = staying - self._reminded
+        self._reminded |= to_remind
+        return [Send(plan.roster[who], Proof(plan.charter, common.round, common.proof)) for who in sorted(to_remind)]
+
+    def _is_awaited(self, now: Seconds) -> bool:
+        """Return whether this peer should stay: a member that has not said goodbye is linked, or was heard lately."""
+        if self._state.members.present_count > 0:  # A shortcut: these members are linked, and have not said goodbye.
+            return True
+        staying = (member for _, member in self._state.members.items() if member.left_after is None)
+        return any(member.linked or now < member.heard_at + self._linger for member in staying)
+
+    def _linger_ends_at(self, now: Seconds) -> float | None:
+        """Return when to ask `_is_awaited` again: the next time that `_linger` runs out for a member without a link."""
+        if self._plan.combines and self._state.members.present_count > 0:
+            return None  # This peer stays anyway. Members are many here, so spare the pass over all of them.
+        times = [member.heard_at + self._linger for _, member in self._state.members.items() if not member.linked]
+        return min((at for at in times if at > now), default=None)
+
+    # Waiting for the first links
+
+    @property
+    def _training_timeout(self) -> float:
+        return self._plan.training_timeout(self._state.round)
+
+    @property
+    def _start_timeout(self) -> float:
+        """Seconds to wait for all. Before round 0, a member's script may still be in a batch queue."""
+        if self._state.round == 0 and self._training_timeout:
+            return self._training_timeout
+        return self._plan.deadlines.start
+
+    def _await_links(self, now: Seconds) -> Effect:
+        self._started_at = now
+        return SetTimer(START, Seconds(now + min(self._start_timeout, self._plan.gather)))
+
+    def _may_start(self, begun: int) -> bool:
+        """Return whether to begin before the deadline, given how many members of the own group have begun."""
+        plan = self._plan
+        members = self._state.members
+        # If more members than may collude are under way, in this round or a later one, the consortium runs.
+        # Luring: colluders alone cannot make this peer begin without its other neighbors.
+        if members.front(plan.colluders) >= max(1, self._state.round):
+            return True
+        # Among many members a single link can be late, and the own group should not begin without this peer for it.
+        # Nor should the others, who have already waited `deadlines.training` for the missing ones, wait again.
+        if (plan.combines or self._training_timeout) and begun > plan.colluders:
+            return True
+        return all(members[place].linked for place in plan.neighbors)
+
+    def _on_start_deadline(self, now: Seconds) -> list[Effect] | None:
+        """Wait longer, or end because nobody answers; None to begin with those who are there."""
+        plan = self._plan
+        seconds = self._start_timeout
+        if self._state.members.linked() or len(plan.roster) == 1:
+            return None
+        soon = now + plan.deadlines.heartbeat
+        if now < self._started_at + seconds:
+            return [SetTimer(START, Seconds(min(soon, self._started_at + seconds)))]
+        if self._training_timeout:  # The round itself waits for enough members, up to `deadlines.absent`.
+            return None
+        has_anybody_answered = any(member.claim > NO_ROUND for _, member in self._state.members.items())
+        if has_anybody_answered and now < self._started_at + 2 * seconds:  # All links fell, perhaps only for a moment.
+            return [SetTimer(START, Seconds(soon))]
+        names = ", ".join(plan.names[place] for place in plan.neighbors)
+        waited = f"{NOBODY_ANSWERED} {seconds:g} s"
+        return self._state.finish(RoundFailed(f"{waited}: {names}; check their addresses, and that they run"))
+
+    # Advancing once for several inputs
+
+    def _skips_advance(self, input: Input, effects: list[Effect]) -> bool:
+        """Return whether the advance may be skipped after this input, which had these effects."""
+        waits = self._may_skip_advance(input, effects)
+        if not waits:  # The caller advances now.
+            self._owes_advance = False
+        return waits
+
+    def _may_skip_advance(self, input: Input, effects: list[Effect]) -> bool:
+        """Return whether `_advance`, which is expensive, may wait for a later input.
+
+        It may wait after:
+
+        1. a ping from another group, which changes nothing for this peer's sum;
+        2. an input without effects, if the next input is queued already;
+        3. a step of a payload on its way to being hashed, since another input will report the hash.
+
+        Case 2 only postpones an advance that is needed. While one is postponed, cases 1 and 3 do not apply.
+        """
+        session = self._state.session
+        combines_groups = self._state.plan.combines
+        if combines_groups and not self._owes_advance and self._is_ping_of_other_group(input):  # case 1
+            return True
+        # A peer that is not a member of a session must advance to find one, or it would drop that session's results.
+        if session is None or not session.is_member:
+            return False
+        if not effects:  # Case 2. `has_more` says that the next input is queued already.
+            self._owes_advance = True
+            return isinstance(input, (Received, Computed)) and input.has_more
+        # Case 3: the input's last effect starts the payload's next step, which is to receive it or to compute on it.
+        is_of_payload = isinstance(input, (BulkOffered, BulkReceived, Computed))
+        starts_next_step = isinstance(effects[-1], (AcceptBulk, Compute))
+        return is_of_payload and starts_next_step and not self._owes_advance and session.outcome is None
+
+    def _is_ping_of_other_group(self, input: Input) -> bool:
+        """Return whether the input is a ping from another group, at most one round ahead, during a training's sum."""
+        state = self._state
+        session = self._state.session
+        if not isinstance(input, Received) or not isinstance(input.message, Ping) or session is None:
+            return False
+        is_summing = session.outcome is None and state.round < state.plan.rounds
+        is_of_other_group = state.places.get(input.peer) not in session.terms.group
+        return is_summing and is_of_other_group and input.message.round <= state.round + 1

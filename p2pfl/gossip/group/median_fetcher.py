@@ -12,7 +12,7 @@ proof to `on_proof`, and a chunk to `refusal`, `accepted` and `received`. A memb
 """
 
 from collections import Counter
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import partial
 from math import inf
 
@@ -22,11 +22,10 @@ from p2pfl.core.errors import Malformed, RemoteError
 from p2pfl.core.ids import Round, Seconds
 from p2pfl.core.machine import Block, Compute, Effect, Send, Vector, WorkKey
 from p2pfl.core.wire import Chunk, Part, Proof, Want
-from p2pfl.gossip.group.group_average import GroupAverage, Transfer
 from p2pfl.gossip.group.members import Members
 from p2pfl.gossip.group.plan import GroupPlan
-from p2pfl.gossip.group.source_search import SourceSearch
 from p2pfl.gossip.round.chunks import bounds, digest
+from p2pfl.gossip.round.deadlines import LONGEST_SUM, REPEATS
 from p2pfl.gossip.round.enrolled import NO_SESSION
 from p2pfl.gossip.round.keyring import Keyring
 from p2pfl.gossip.round.release import Released
@@ -35,10 +34,289 @@ from p2pfl.gossip.round.rules import RoundConfig
 from p2pfl.gossip.round.secure_sum import MaskTerms
 from p2pfl.gossip.round.traffic import MIN_RATE
 
+LAST_STAGES = 2
+"""How many more stages a peer searches once a group's sum is over or cannot succeed: time to ask two members. A
+guess."""
+LONGEST_HOLD = 40
+"""The longest wait for a group that is still summing, as a multiple of `deadlines.round`. In tests, one liar delayed a
+group by 23 times that deadline. An honest member's own deadlines end its sum, so this matters only with more liars than
+may collude."""
+
+_WINDOW = 1 << 18
+"""No further chunk is requested once so many values (1 MiB) are under way or in memory."""
+_MIN_WINDOW_CHUNKS = 2
+"""So many chunks always fit into that window, however large they are."""
+_MAX_COMING = 4
+"""How many chunks are requested at a time: a link queues so many payloads, and drops further ones."""
+
 OPENED = "announced"
 """The `WorkKey.step` of the computation that checks a chunk."""
 _AT_ONCE = -inf
 """The `GroupAverage.look_at` of a group that has news, so that `due_groups` returns it whatever the time is."""
+
+
+@dataclass
+class Transfer:
+    """The sending of an average by one source. Chunks are named by their numbers.
+
+    Attributes:
+        source: the sender's index in the list of members.
+        released: the signed description of the average, with the number of chunks and their hashes.
+        due: when it must have sent the next chunk; infinity if none is requested.
+        coming: the chunks that were requested and have not come, with their sizes in values.
+        checking: the chunks that came and are being checked, with their sizes.
+        offered: the chunks that the source has begun to send.
+    """
+
+    source: int
+    released: Released
+    due: float = inf
+    coming: dict[int, int] = field(default_factory=dict)
+    checking: dict[int, int] = field(default_factory=dict)
+    offered: set[int] = field(default_factory=set)
+
+
+class SourceSearch:
+    """Looks for a member that has the average which its `group` released in `round`.
+
+    Args:
+        failures: how often each member has failed as a source; shared by all searches.
+
+    Attributes:
+        has_given_up: whether this peer waits for the average no longer.
+    """
+
+    def __init__(
+        self,
+        plan: GroupPlan,
+        members: Members,
+        failures: Counter[int],
+        *,
+        group: tuple[int, ...],
+        round: Round,
+        now: float,
+        stage: float,
+    ) -> None:
+        self._plan = plan
+        self._members = members
+        self._failures = failures
+        self._round = round
+        self._stage = stage
+        self.has_given_up = False
+
+        # Whom to ask. Each peer begins with another member of the group, so that these share the work.
+        first = plan.me % len(group)
+        self._group = group[first:] + group[:first]
+        self._next_question_at = 0.0
+        self._questions: Counter[int] = Counter()
+        """How often each member was asked."""
+        self._owing: set[int] = set()
+        """The members that owe an answer. Only theirs count, or a liar could become the source again and again."""
+        self._ruled_out: set[int] = set()
+        """The members that have no such average, or have sent a false one."""
+        self._failed_sources: set[int] = set()
+        """The members that have proved the average, and then did not send it in time."""
+
+        self._deadlines = _Deadlines(now, stage, plan.deadlines.round, plan.training_timeout(round))
+
+    @property
+    def wake_times(self) -> tuple[float, ...]:
+        """The times at which `next_to_ask` should be called again."""
+        return self._deadlines.usual, self._deadlines.short, self._next_question_at
+
+    def next_to_ask(self, now: float, *, are_most_ahead: bool) -> int | None:
+        """Return the member to ask now, and count the question; None to wait, or if this search gives up.
+
+        `are_most_ahead` says whether most members of all groups are in a later round.
+        """
+        candidates = [who for who in self._group if who != self._plan.me and who not in self._ruled_out]
+        linked = [who for who in candidates if self._members[who].linked]
+        is_time_over = self._update_deadlines(linked, now, are_most_ahead=are_most_ahead)
+        self.has_given_up = not candidates or is_time_over
+        if self.has_given_up or not linked or now < self._next_question_at:
+            return None
+        who = min(linked, key=lambda each: (self._questions[each], self._failures[each]))
+        self._questions[who] += 1
+        self._owing.add(who)
+        self._next_question_at = now + self._stage
+        return who
+
+    def _update_deadlines(self, linked: list[int], now: float, *, are_most_ahead: bool) -> bool:
+        """Move the deadlines by what the group's linked members are doing; return whether the time is over."""
+        deadlines = self._deadlines
+        # A member's `claim` is the round that it says it is in. Of more members than may collude, one tells the truth.
+        in_this_round = sum(self._members[who].claim == self._round for who in linked)
+        is_summing = in_this_round > self._plan.colluders
+        deadlines.extend_while_summing(now, is_summing=is_summing)
+
+        are_too_few_for_sum = len(linked) < self._plan.min_survivors
+        if are_too_few_for_sum or are_most_ahead:
+            deadlines.start_short(now)
+        else:
+            deadlines.cancel_short()
+
+        # A group that is summing may have enough members, though too few have a link with this peer. So the short
+        # deadline does not count then, unless most members have gone on to a later round.
+        if is_summing and not are_most_ahead:
+            return now >= deadlines.usual
+        return now >= min(deadlines.usual, deadlines.short)
+
+    def was_asked(self, who: int) -> bool:
+        """Return whether this member was ever asked."""
+        return self._questions[who] > 0
+
+    def take_answer(self, who: int) -> bool:
+        """Note that a member has answered; return whether it owed an answer."""
+        did_owe = who in self._owing
+        self._owing.discard(who)
+        return did_owe
+
+    def rule_out(self, who: int) -> None:
+        """Ask this member no more."""
+        self._ruled_out.add(who)
+
+    def readmit(self, who: int) -> None:
+        """Ask a member again that was ruled out."""
+        self._ruled_out.discard(who)
+
+    def ask_next_at(self, time: float) -> None:
+        """Ask the next member at this time, instead of a whole stage after the last question."""
+        self._next_question_at = time
+
+    def lose_source(self, source: int, now: float) -> None:
+        """Search again, because the source did not send the average."""
+        self._failures[source] += 1
+        if source not in self._failed_sources:  # The short deadline begins anew, but only once for each source.
+            self._failed_sources.add(source)
+            self._deadlines.cancel_short()
+        self._next_question_at = now
+        after_retries = now + REPEATS * self._stage
+        if self._plan.takes_mean(self._round):
+            # A peer that leaves a group out gets another mean than the rest. So a failed source never shortens the
+            # wait.
+            self._deadlines.usual = max(after_retries, self._deadlines.usual)
+        else:
+            self._deadlines.usual = after_retries
+
+
+@dataclass
+class GroupAverage:
+    """What is here of one group's average.
+
+    Attributes:
+        members: the members of the group.
+        parameters: how many values the average has.
+        search: finds a source, or gives up.
+        transfer: the download from the present source; None while there is no source.
+        parts: the verified chunks, float32 [values] each, by the index of their first value in the average.
+        requested: the index of the first value that was not requested.
+        weight: the total weight of the group's members, in units of 1 / WEIGHT_ONE; 0 before chunk 0 is here.
+        survivors: the members whose vectors are in the average.
+        look_at: the time at which the fetcher must next process this group; minus infinity for at once. So it
+            need not go through all groups after each message.
+    """
+
+    members: tuple[int, ...]
+    parameters: int
+    search: SourceSearch
+    transfer: Transfer | None = None
+    parts: dict[int, Vector] = field(default_factory=dict)
+    requested: int = 0
+    weight: int = 0
+    survivors: tuple[int, ...] = ()
+    look_at: float = -inf
+
+    @property
+    def counts(self) -> bool:
+        """Whether this group takes part in the combination: its average is here, or may still come."""
+        return not self.search.has_given_up
+
+    @property
+    def is_whole(self) -> bool:
+        """Whether all of it has come and is checked."""
+        is_under_way = self.transfer is not None and bool(self.transfer.coming or self.transfer.checking)
+        return self.requested == self.parameters and not is_under_way
+
+    @property
+    def is_awaited(self) -> bool:
+        """Whether it counts, and is not all here yet."""
+        return self.counts and not self.is_whole
+
+    def sizes(self) -> list[int]:
+        """Return how many values each chunk has that is requested or in memory."""
+        under_way = [] if self.transfer is None else [*self.transfer.coming.values(), *self.transfer.checking.values()]
+        return [*under_way, *map(len, self.parts.values())]
+
+    def next_deadline(self, now: float) -> float:
+        """Return when something is next due; infinity if nothing is."""
+        if not self.is_awaited:
+            return inf
+        times = self.search.wake_times if self.transfer is None else (self.transfer.due,)
+        return min([at for at in times if now < at], default=inf)
+
+    def request_chunks(self, transfer: Transfer, due: float) -> list[int]:
+        """Return the next chunks for which there is room, and mark them as requested. The first must come by `due`."""
+        requests = []
+        chunks = transfer.released.format.chunks
+        while self.requested < self.parameters and self._has_room(transfer):
+            # Find the chunk with the first missing value. After a change of source, it may begin before that value.
+            chunk = next(each for each in range(chunks) if self._end_of(each, chunks) > self.requested)
+            first, end = bounds(self.parameters, chunks, chunk)
+            if not transfer.coming:
+                transfer.due = due
+            transfer.coming[chunk] = end - first
+            self.requested = end
+            requests.append(chunk)
+        return requests
+
+    def _end_of(self, chunk: int, chunks: int) -> int:
+        _, end = bounds(self.parameters, chunks, chunk)
+        return end
+
+    def _has_room(self, transfer: Transfer) -> bool:
+        sizes = self.sizes()
+        has_room_in_window = len(sizes) < _MIN_WINDOW_CHUNKS or sum(sizes) < _WINDOW
+        return len(transfer.coming) < _MAX_COMING and has_room_in_window
+
+    def add_part(self, transfer: Transfer, chunk: int, values: Vector, weight: int) -> None:
+        """Keep a verified chunk's `values`, float32 [its size]. `weight` is what it states as the group's weight."""
+        del transfer.checking[chunk]
+        first, _ = bounds(self.parameters, transfer.released.format.chunks, chunk)
+        self.parts[first] = values
+        # All peers must use the same weight, so only chunk 0 decides. A liar could put another weight into each chunk,
+        # and choose which one reaches a peer first.
+        if chunk == 0:
+            self.weight = weight
+
+    def reject(self, transfer: Transfer, chunk: int, now: float) -> None:
+        """Let the transfer fail, because a chunk contradicts its proof. Another member has to send it."""
+        self.search.rule_out(transfer.source)
+        # The chunk now looks overdue, so the caller ends this transfer as it does after any timeout.
+        transfer.coming[chunk] = transfer.checking.pop(chunk)
+        transfer.due = now
+
+    def part_at(self, index: int) -> Vector | None:
+        """Return what is here from this index to the end of its part; None if nothing is."""
+        for first, values in self.parts.items():
+            if first <= index < first + len(values):
+                return values[index - first :]
+        return None
+
+    def drop_parts_before(self, index: int) -> None:
+        """Forget the parts that end before this index, because they are combined."""
+        self.parts = {first: part for first, part in self.parts.items() if first + len(part) > index}
+
+    def end_transfer(self, combined: int) -> None:
+        """Forget the source. The next one has to send everything from the first missing value on.
+
+        The first `combined` values are not missing: they have been combined with those of the other groups already.
+        """
+        self.transfer = None
+        self.requested = combined
+        while (part := self.part_at(self.requested)) is not None:
+            self.requested += len(part)
+        # The parts beyond that gap will be sent again.
+        self.parts = {first: part for first, part in self.parts.items() if first < self.requested}
 
 
 class MedianFetcher:
@@ -278,3 +556,38 @@ def _opened(released: Released, chunk: int, payload: Block) -> _Opened:
     except RemoteError:
         return _Opened(released, chunk, None)
     return _Opened(released, chunk, values, totals.weight)
+
+
+class _Deadlines:
+    """The two times at which a search gives up.
+
+    Attributes:
+        usual: at first as late as members wait for a slow one. It is put off while the group is still summing.
+        short: is set when the average either exists already or never will, so that only a few more questions are
+            worthwhile. Infinite while it is not set.
+    """
+
+    def __init__(self, now: float, stage: float, round_seconds: float, training_seconds: float) -> None:
+        self.usual = now + training_seconds + round_seconds + LONGEST_SUM * stage
+        self.short = inf
+        self._last_questions_seconds = LAST_STAGES * stage
+        self._latest_extension = now + training_seconds + LONGEST_HOLD * round_seconds
+        self._was_summing = False
+
+    def extend_while_summing(self, now: float, *, is_summing: bool) -> None:
+        """Keep the usual deadline ahead while the group sums, and once more when it has finished, so it can answer.
+
+        A liar can delay its group for many stages. If the others went on, its members would be missing in their groups
+        of the next round.
+        """
+        if is_summing or self._was_summing:
+            extended = min(now + self._last_questions_seconds, self._latest_extension)
+            self.usual = max(self.usual, extended)
+        self._was_summing = is_summing
+
+    def start_short(self, now: float) -> None:
+        """Set the short deadline, unless it is set already."""
+        self.short = min(self.short, now + self._last_questions_seconds)
+
+    def cancel_short(self) -> None:
+        self.short = inf

@@ -14,17 +14,40 @@ A *session* is the sum of one round. Its members vote on its *survivors*, those 
 updates can explain (`gossip/norm_bound.py`). Members are named by their place in the roster.
 """
 
+import math
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass
+from typing import NamedTuple
+
 from p2pfl.core.machine import Effect, Emit, Vector
 from p2pfl.gossip.group import events
-from p2pfl.gossip.group.common_cause import CommonCause
 from p2pfl.gossip.group.plan import GroupPlan
-from p2pfl.gossip.group.standstill import Standstill
-from p2pfl.gossip.group.unready import Unready
-from p2pfl.gossip.round.blame.losses import Losses
+from p2pfl.gossip.round.blame.losses import FORGIVEN, Losses
 from p2pfl.gossip.round.chunks import digest
 from p2pfl.gossip.round.rules import RoundConfig
 from p2pfl.gossip.round.session import AggregationRound
 from p2pfl.gossip.round.suspended import Suspended
+
+FAILURES = 3
+"""After so many failed rounds in a row, the turns begin. A guess: a member's crash or restart fails one round."""
+FIRST_ROUNDS = 4
+"""For how many more rounds a culprit stays suspended."""
+REPEAT_ROUNDS = 16
+"""The same, if the last culprit's suspension ended fewer than `FORGIVEN` rounds ago."""
+
+MOST_FAILURES = 5.0
+"""Failures are counted up to here, so the longest pause is 2^5 = 32 rounds. A guess."""
+FORGIVEN_PER_SUM = 0.25
+"""How much of a failure is forgiven for each sum that the member takes part in. A guess."""
+FEWEST_IN_STAR = 2
+"""How many attempts of a star's round must fail before they count as failures. One does not, because an honest member
+that is out of step with its star may enroll and then skip the round."""
+
+SUSPENSION_LENGTHS = 0, 4, 16, 64
+"""For how many sums suspects are suspended after a spoiled one, by *level*. The level rises with each spoiled sum that
+clears nobody. Guesses: a member that always lies ends up spoiling one sum in 65."""
+_LONG_LEVEL = 2
+"""The level from which a suspension is reported to the operator. A sole suspect has at least this level."""
 
 
 class Suspensions:
@@ -154,3 +177,263 @@ class Suspensions:
             return []
         members, sums = suspension
         return [Emit(events.common_cause(session.terms.round, [plan.names[who] for who in members], sums))]
+
+
+class Culprit(NamedTuple):
+    """A member without which a round has succeeded, and for how many more rounds it stays suspended."""
+
+    who: int
+    rounds: int
+
+
+class Standstill:
+    """Who is suspended, as one peer sees it."""
+
+    def __init__(self) -> None:
+        self._failures = 0.0
+        """How many rounds have failed since counting began; one with a known cause counts half."""
+        self._next_round = 0
+        """The round after the last one that was counted."""
+        self._culprit: int | None = None
+        """The culprit while it is suspended; None in the other two phases."""
+        self._suspended_until = -math.inf
+        """The last round of the latest culprit's suspension; minus infinity before the first culprit."""
+
+    def suspended(self, terms: RoundConfig) -> int | None:
+        """Return the member that is suspended in the round that `terms` describe; None if there is none."""
+        has_missed_a_round = terms.round != self._next_round
+        if not terms.guards.suspends_for_failures or has_missed_a_round:
+            return None
+        is_star = terms.center is not None  # In a star, one member sums for its neighbors.
+        has_all_members = not is_star and len(terms.group) == len(terms.roster)
+        can_spare_one = len(terms.group) > terms.min_survivors
+        if not has_all_members or not can_spare_one:
+            return None
+        if self._culprit is not None:
+            return self._culprit
+        if self._failures < FAILURES:
+            return None
+        return terms.group[terms.round % len(terms.group)]
+
+    def note(
+        self, terms: RoundConfig, averaged: Collection[int], *, was_tried: bool, has_cause: bool = False
+    ) -> Culprit | None:
+        """Record how a round has ended, and go to the next phase if that is due.
+
+        Args:
+            terms: the round's number, its group and its rules.
+            averaged: the members that took part, if the round gave a whole average; empty if it failed.
+            was_tried: whether enough members were there for a sum. If not, its failure is not counted.
+            has_cause: whether a known cause explains its failure. Then it counts half, so that the rule for that cause
+                gets its chance first.
+
+        Returns:
+            The culprit, if this round has found one.
+        """
+        suspended = self.suspended(terms)
+        # Rounds that this peer has missed do not reset the count: a liar could make each peer in turn miss some.
+        self._next_round = terms.round + 1
+        if averaged:
+            return self._note_success(terms.round, averaged, suspended)
+        if was_tried:
+            self._failures += 0.5 if has_cause else 1.0
+        self._culprit = None  # Suspending it has not helped, so the turns go on.
+        return None
+
+    def _note_success(self, round: int, averaged: Collection[int], suspended: int | None) -> Culprit | None:
+        """Record a round that gave an average; return the culprit if this round has found one."""
+        is_suspension_over = self._culprit is not None and round >= self._suspended_until
+        # The other members may have let in the one that this peer had suspended. Then it was not the obstacle.
+        if suspended is None or suspended in averaged or is_suspension_over:
+            self._failures = 0
+            self._culprit = None
+            return None
+        if self._culprit is not None:  # It stays suspended.
+            return None
+        is_relapse = round < self._suspended_until + FORGIVEN
+        rounds = REPEAT_ROUNDS if is_relapse else FIRST_ROUNDS
+        self._culprit = suspended
+        self._suspended_until = round + rounds
+        return Culprit(suspended, rounds)
+
+
+class Cause(NamedTuple):
+    """What keeps sessions from beginning: the member `who`, or with `is_star` the star whose center it is."""
+
+    who: int
+    is_star: bool = False
+
+
+@dataclass
+class _Record:
+    """What a peer holds against one `Cause`."""
+
+    failures: float = 0.0
+    """How many attempts it has made fail, less what is forgiven."""
+    rounds_left: int = 0
+    """How many rounds of its pause are left. Only rounds in which it is in this peer's group are counted. An end at a
+    fixed round would not do, because a delayed group skips many rounds to catch up."""
+
+
+class Unready:
+    """Whom one peer leaves out of the first attempt to enroll, and for how long."""
+
+    def __init__(self) -> None:
+        self._records: dict[Cause, _Record] = {}
+
+    @property
+    def members(self) -> frozenset[int]:
+        """The members that are left out wherever this peer meets them."""
+        return frozenset(
+            cause.who for cause, record in self._records.items() if record.rounds_left and not cause.is_star
+        )
+
+    def left_out(self, terms: RoundConfig) -> int | None:
+        """Return the paused member of the round with these terms; of several, the one with the most failures."""
+        paused = {cause.who: record.failures for cause, record in self._records_in(terms) if record.rounds_left}
+        return max(paused, key=lambda who: paused[who], default=None)
+
+    def _records_in(self, terms: RoundConfig) -> list[tuple[Cause, _Record]]:
+        """Return the records of the members, or the star, that this peer meets in a round."""
+        met = []
+        for cause, record in self._records.items():
+            is_here = cause.who == terms.center if cause.is_star else cause.who in terms.group
+            if is_here:
+                met.append((cause, record))
+        return met
+
+    def note(self, session: AggregationRound) -> list[tuple[Cause, int]]:
+        """Count a round that has ended; return the pauses that begin now, each as its cause and its rounds."""
+        failures = _failures(session)
+        for cause, record in self._records_in(session.terms):
+            was_enrolled = cause.who in session.enrolled
+            if not was_enrolled and _has_failed_after_upload(session):
+                # The session ran without the paused member, and failed. A smaller session tolerates fewer faults, so
+                # another member, a liar, might spoil each session for as long as the pause lasts. End the pause.
+                record.rounds_left = 0
+            else:
+                record.rounds_left = max(0, record.rounds_left - 1)
+            took_part_in_sum = was_enrolled and session.is_released
+            if took_part_in_sum and cause not in failures:
+                record.failures = max(0.0, record.failures - FORGIVEN_PER_SUM)
+        return self._begin_pauses(failures)
+
+    def _begin_pauses(self, failures: Mapping[Cause, int]) -> list[tuple[Cause, int]]:
+        """Add a round's failures to the records; return the pauses that follow from them."""
+        pauses = []
+        for cause, attempts in failures.items():
+            record = self._records.setdefault(cause, _Record())
+            record.failures = min(record.failures + attempts, MOST_FAILURES)
+            if record.failures > 1:
+                record.rounds_left = 2 ** math.ceil(record.failures)
+                pauses.append((cause, record.rounds_left))
+        return pauses
+
+
+def _has_failed_after_upload(session: AggregationRound) -> bool:
+    """Return whether this peer has sent its update (`spent`), and got no complete average (`is_released`)."""
+    return session.spent and not session.is_released
+
+
+def _failures(session: AggregationRound) -> dict[Cause, int]:
+    """Return how many attempts of a round have failed because of whom, as far as this peer can tell."""
+    terms = session.terms
+    by_member = session.failed_attempts
+    if by_member is None:  # Pauses do not apply to this kind of round, such as one without masks.
+        return {}
+    if terms.center is None:
+        return _of_other_members(by_member, terms, fewest=1)
+    if terms.center == terms.me:
+        return _of_other_members(by_member, terms, fewest=FEWEST_IN_STAR)
+    return _seen_by_leaf(session, terms.center, by_member.get(terms.center, 0))
+
+
+def _of_other_members(by_member: Mapping[int, int], terms: RoundConfig, *, fewest: int) -> dict[Cause, int]:
+    """Return the failures for a peer that hears all members at first hand: in a group, or as a star's center."""
+    others = set(terms.group) - {terms.me}
+    return {Cause(who): attempts for who, attempts in by_member.items() if who in others and attempts >= fewest}
+
+
+def _seen_by_leaf(session: AggregationRound, center: int, failed_by_center: int) -> dict[Cause, int]:
+    """Return the failures for a leaf: those of its center, or else those of a star that never began."""
+    if failed_by_center >= FEWEST_IN_STAR:
+        return {Cause(center): failed_by_center}
+    has_begun = session.spent or bool(session.survivors)  # This leaf has uploaded, or the members have voted.
+    attempts_given_up = session.attempt
+    if has_begun or attempts_given_up < FEWEST_IN_STAR:
+        return {}
+    return {Cause(center, is_star=True): attempts_given_up}
+
+
+class Report(NamedTuple):
+    """What the operator is told: the suspects, and for how many sums one of them is suspended."""
+
+    suspects: list[int]
+    sums: int
+
+
+class CommonCause:
+    """One peer's suspects. It forgets them if `FORGIVEN` sums after the end of a suspension were all good."""
+
+    def __init__(self) -> None:
+        self._suspects: frozenset[int] = frozenset()
+        self._level = 0
+        self._good_sums = 0
+        """How many sums of groups with a suspect there were since the last spoiled one."""
+        self._lifted_until = 0
+        """Before this round, a suspect is suspended only if it is the sole one; see `note_void`."""
+
+    @property
+    def _suspension_length(self) -> int:
+        return SUSPENSION_LENGTHS[self._level]
+
+    def suspended(self, terms: RoundConfig) -> tuple[int, ...]:
+        """Return who is suspended in a round: one member or none. Peers that saw the same sums draw the same one."""
+        is_served = self._good_sums >= self._suspension_length
+        is_lifted = len(self._suspects) > 1 and terms.round < self._lifted_until
+        if is_served or is_lifted:
+            return ()
+        present = self._suspects.intersection(terms.group)
+        if not present:
+            return ()
+        drawn = min(present, key=lambda who: terms.leader_rank(b"pause", who))  # a random order that all peers share
+        return (drawn,)
+
+    def note_void(self, terms: RoundConfig) -> None:
+        """Note a round that ended without a sum. If a suspect was suspended in it, lift the suspension for a while.
+
+        A suspension is counted in sums. If it hits an honest suspect, the liar may be able to prevent all further sums,
+        and that suspension would never end.
+        """
+        if self.suspended(terms):
+            self._lifted_until = terms.round + FORGIVEN
+
+    def note(self, terms: RoundConfig, survivors: Collection[int], *, is_spoiled: bool) -> Report | None:
+        """Count a sum of the members `survivors`. Return a report if it leads to a long suspension of few suspects."""
+        if not is_spoiled:
+            self._note_good_sum(terms)
+            return None
+        self._note_spoiled_sum(frozenset(survivors) - {terms.me})
+        if len(self._suspects) <= 2 and self._level >= _LONG_LEVEL and self.suspended(terms):
+            return Report(sorted(self._suspects), self._suspension_length)
+        return None
+
+    def _note_good_sum(self, terms: RoundConfig) -> None:
+        if not self._suspects.isdisjoint(terms.group):
+            self._good_sums += 1
+        if self._good_sums >= self._suspension_length + FORGIVEN:
+            self._suspects = frozenset()
+
+    def _note_spoiled_sum(self, members: frozenset[int]) -> None:
+        """Keep only the suspects that are among the sum's members. If none is, begin anew with these members."""
+        self._good_sums = 0
+        remaining = self._suspects & members
+        if not remaining:
+            self._suspects = members
+            self._level = 0  # Nobody is suspended yet: one spoiled sum can be an accident, such as a lost disk.
+            return
+        if remaining == self._suspects:  # This sum has cleared nobody.
+            self._level = min(self._level + 1, len(SUSPENSION_LENGTHS) - 1)
+        if len(remaining) == 1:
+            self._level = max(self._level, _LONG_LEVEL)
+        self._suspects = remaining

@@ -24,9 +24,12 @@ from p2pfl.gossip.group import events
 from p2pfl.gossip.group.answers import PastRounds, SettledAverage
 from p2pfl.gossip.group.bounds import Bounds
 from p2pfl.gossip.group.model_state import Carried, read_only
-from p2pfl.gossip.group.outdated_member import OutdatedMember
 from p2pfl.gossip.group.state import GroupState
+from p2pfl.gossip.membership import NO_ROUND
 from p2pfl.gossip.round.outcome import Outcome
+
+ABSTAINS = 4
+"""For how many times `deadlines.round` an outdated member abstains at most. A guess."""
 
 
 class Syncing:
@@ -43,7 +46,14 @@ class Syncing:
         self._plan = state.plan
         self._bounds = bounds
         self._past = past
-        self._outdated = OutdatedMember(state)
+        self._last_entered = NO_ROUND
+        """The latest round that this peer has entered."""
+        self._last_skipped = NO_ROUND
+        """The latest training round that this peer has skipped."""
+        self._asked_in = NO_ROUND
+        """The latest committee round at whose start this peer has asked for the last mean."""
+        self._abstains_until: float | None = None
+        """When this peer stops abstaining; None until it first asks for the last mean."""
 
     @property
     def wakes_at(self) -> float | None:
@@ -70,15 +80,11 @@ class Syncing:
         Returns:
             The requests; None if the round may begin at once.
         """
-        self._outdated.note_round()
-        if not self._outdated.must_ask():
+        self._note_round()
+        if not self._must_ask():
             return None
-        self._outdated.note_request(now)
+        self._note_request(now)
         return self._collect(Round(self._state.last_training), now)
-
-    def abstains(self, now: Seconds) -> bool:
-        """Return whether this peer stays out of the round's committee, because `prepare` has not got it that mean."""
-        return self._outdated.abstains(now)
 
     def _collect(self, round: Round, now: Seconds) -> list[Effect]:
         """Begin to fetch all groups' averages of a round, for their median or mean."""
@@ -115,7 +121,7 @@ class Syncing:
             state.carried = Carried(read_only(adopted), state.carried.update, round)
             notes += self._bounds.take_events()
             return [*notes, Emit(events.caught_up(round, is_mean=self._plan.takes_mean(round)))], State.TRAINING
-        was_started_by_prepare = self._outdated.has_asked and round == state.last_training
+        was_started_by_prepare = self._has_asked and round == state.last_training
         may_stop_early = self._plan.stops_together
         if was_started_by_prepare and may_stop_early:
             # The others may have stopped training before that round. Ask them to prove the last round that they ran.
@@ -136,7 +142,7 @@ class Syncing:
         last_mean_round = state.catch_up.collected_in
         is_mean_new = last_mean_round >= state.wanted
         has_training_stopped_early = last_mean_round < state.last_training
-        if self._outdated.has_asked and is_mean_new and has_training_stopped_early:
+        if self._has_asked and is_mean_new and has_training_stopped_early:
             return self._collect(last_mean_round, now), State.SYNCING
         return [], State.TRAINING
 
@@ -164,3 +170,56 @@ class Syncing:
         # Keep a committee's average, to pass it on to members that ask for it.
         self._past.last = SettledAverage(proof, payload) if self._plan.has_committee(proof.round) else None
         return [*self._bounds.take_events(), Emit(events.caught_up(proof.round, self._plan.names[place]))]
+
+    # An outdated member of a committee
+
+    def _note_round(self) -> None:
+        """Note that this peer enters `state.round`, and whether it has skipped training rounds on the way."""
+        state = self._state
+        previous_training_round = min(state.round - 1, state.last_training)
+        if self._last_entered < previous_training_round:
+            self._last_skipped = Round(previous_training_round)
+        self._last_entered = state.round
+
+    def _must_ask(self) -> bool:
+        """Return whether to ask for the last mean before this round begins. That happens at most once in a round."""
+        return self._is_outdated_in_committee() and not self._has_asked
+
+    @property
+    def _has_asked(self) -> bool:
+        """Whether this peer has asked for the last mean at the start of its current round."""
+        return self._asked_in == self._state.round
+
+    def _note_request(self, now: Seconds) -> None:
+        """Note that this peer asks for the last mean. The time for abstaining begins with the first request."""
+        self._asked_in = self._state.round
+        if self._abstains_until is None:
+            self._abstains_until = now + ABSTAINS * self._state.plan.deadlines.round
+
+    def abstains(self, now: Seconds) -> bool:
+        """Return whether this peer stays out of the round's committee, because others may have a newer model.
+
+        It does so only for a while: if no committee forms without outdated members, nobody has anything newer.
+        """
+        state = self._state
+        plan = state.plan
+        if not self._is_outdated_in_committee() or self._abstains_until is None or now >= self._abstains_until:
+            return False
+        others = len(plan.roster) - 1
+        is_cut_off_from_most = state.members.present_count < others / 2
+        has_skipped_newer_round = self._last_skipped > state.carried.released  # the round of this peer's model
+        # At most `settle_rounds` rounds follow training. In their second half, nobody abstains any more.
+        rounds_since_training = state.round - plan.rounds
+        has_time = rounds_since_training < plan.settle_rounds / 2
+        return has_time and (is_cut_off_from_most or has_skipped_newer_round)
+
+    def _is_outdated_in_committee(self) -> bool:
+        """Return whether this peer is in the round's committee, and lacks the mean of the last training round."""
+        state = self._state
+        plan = state.plan
+        lacks_last_mean = state.carried.released < state.last_training
+        is_final_model_decided = state.ending.holders.settled is not None  # Enough members have proved to hold it.
+        if not lacks_last_mean or is_final_model_decided or not plan.has_committee(state.round):
+            return False
+        (committee,) = plan.groups(state.round)
+        return plan.me in committee

@@ -15,7 +15,7 @@ from p2pfl.core.machine import (
 )
 from p2pfl.core.statements import Advert, Statement
 from p2pfl.core.wire import StatementMessage
-from p2pfl.gossip.group.start import NOBODY_ANSWERED
+from p2pfl.gossip.group.machine import NOBODY_ANSWERED
 from p2pfl.simulation.faults import TRAINING_FAILED
 from p2pfl.simulation.invariants.check import Check, InvariantViolated, PeerView, Step
 

@@ -11,7 +11,7 @@ from p2pfl.core.machine import BulkOffered, Effect, Vector
 from p2pfl.core.statements import Ready, ReturnedShares, Reveal
 from p2pfl.core.trace import Note, PeerFinished
 from p2pfl.core.wire import Chunk, Message, Part, Proof, StatementMessage, Want
-from p2pfl.gossip.group import group_average
+from p2pfl.gossip.group import median_fetcher
 from p2pfl.gossip.group.group_median import GroupMedian
 from p2pfl.gossip.group.plan import GroupPlan
 from p2pfl.gossip.round.outcome import Outcome
@@ -109,7 +109,7 @@ def test_all_take_the_median_over_the_groups_averages(masked: bool) -> None:
 
 
 def test_a_peer_holds_two_chunks_of_each_average_at_most(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(group_average, "_WINDOW", 1)
+    monkeypatch.setattr(median_fetcher, "_WINDOW", 1)
     held: list[int] = []
     advance = GroupMedian.advance
 

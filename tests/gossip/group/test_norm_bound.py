@@ -11,8 +11,8 @@ from p2pfl.core.trace import Note, PeerFinished, RoundEnded
 from p2pfl.crypto.masking.sum_header import WEIGHT_ONE
 from p2pfl.crypto.suite import suite
 from p2pfl.gossip.group.bounds import Bounds
-from p2pfl.gossip.group.common_cause import CommonCause
 from p2pfl.gossip.group.model_state import Carried
+from p2pfl.gossip.group.suspension import CommonCause
 from p2pfl.gossip.norm_bound import NormBound
 from p2pfl.gossip.overlay.machine import PeerMachine
 from p2pfl.gossip.overlay.own_model import Bounds as OverlayBounds

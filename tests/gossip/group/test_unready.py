@@ -9,7 +9,7 @@ from p2pfl.core.ids import Round
 from p2pfl.core.statements import Advert, Deal, Enrollment, Ready
 from p2pfl.core.trace import MemberConvicted, Note
 from p2pfl.core.wire import StatementMessage
-from p2pfl.gossip.group.unready import Unready
+from p2pfl.gossip.group.suspension import Unready
 from p2pfl.gossip.round.rules import RoundConfig
 from p2pfl.gossip.round.session import AggregationRound
 from p2pfl.simulation.case_plans import plans_of

@@ -1,6 +1,6 @@
 """A liar that does not get ready."""
 
-from p2pfl.gossip.group.unready import Unready
+from p2pfl.gossip.group.suspension import Unready
 
 LIAR = 1
 

@@ -9,7 +9,7 @@ from p2pfl.core.statements import Advert, Commitments, Enrollment, Ready
 from p2pfl.core.terms import Deadlines
 from p2pfl.core.trace import RoundEnded
 from p2pfl.core.wire import Ping
-from p2pfl.gossip.group.standstill import Standstill
+from p2pfl.gossip.group.suspension import Standstill
 from p2pfl.gossip.round.rules import RoundConfig
 from p2pfl.gossip.round.session import AggregationRound
 from p2pfl.gossip.round.stages.enroll import Enroll

@@ -5,7 +5,7 @@ from collections import Counter
 import pytest
 
 from p2pfl.core.statements import Advert, Deal, Enrollment, Ready
-from p2pfl.gossip.group.unready import Unready
+from p2pfl.gossip.group.suspension import Unready
 from p2pfl.gossip.round.rules import RoundConfig
 from p2pfl.gossip.round.stages.enroll import Enroll
 from p2pfl.simulation.lies.enrolling import _Omits, _ProposesFew

@@ -15,7 +15,7 @@ import trio
 
 from p2pfl.core.ids import PeerId, Round
 from p2pfl.core.machine import TimerFired, WorkFailed
-from p2pfl.gossip.group.start import START
+from p2pfl.gossip.group.machine import START
 from p2pfl.gossip.overlay.plan import Plan
 from p2pfl.node.disk.warnings_file import add_warning
 from p2pfl.node.driver import Driver, Hooks
