@@ -26,10 +26,10 @@ from p2pfl.simulation.matrix import (
     LIARS_OUTCOMES,
     NEED_PROTECTION,
     STAGES,
+    CaseResult,
     Kill,
     Plan,
     Strike,
-    Verdict,
     draw_plan,
     integer_average,
     kills,
@@ -46,11 +46,11 @@ OVERTAKEN = (388, 500)
 """The only seeds, in a group of four, whose round may end by a weakness of today's protocol; see `Judge.is_weak`."""
 
 
-def failures(verdicts: list[Verdict]) -> str:
+def failures(verdicts: list[CaseResult]) -> str:
     return "\n".join(str(verdict) for verdict in verdicts if verdict.reason)
 
 
-def excused(verdicts: list[Verdict]) -> list[int]:
+def excused(verdicts: list[CaseResult]) -> list[int]:
     return [verdict.plan.seed for verdict in verdicts if verdict.weak]
 
 

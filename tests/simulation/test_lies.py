@@ -21,14 +21,14 @@ from p2pfl.simulation.faults import Lie, Schedule
 from p2pfl.simulation.invariants import Check, HonestUnharmed, InvariantViolated, LeastSizes, Step
 from p2pfl.simulation.liars import LIES
 from p2pfl.simulation.lies import salts
-from p2pfl.simulation.matrix import LIARS_OUTCOMES, LIARS_ROLES, Verdict, draw_lie, matrix_network, run_all, run_plan
+from p2pfl.simulation.matrix import LIARS_OUTCOMES, LIARS_ROLES, CaseResult, draw_lie, matrix_network, run_all, run_plan
 from p2pfl.simulation.matrix.outcomes import integer_average
 from p2pfl.simulation.promise import Promise
 from p2pfl.simulation.soak import PATIENCE
 from p2pfl.simulation.standard import Case, standard_network
 
 
-def failures(verdicts: list[Verdict]) -> str:
+def failures(verdicts: list[CaseResult]) -> str:
     return "\n".join(str(verdict) for verdict in verdicts if verdict.reason)
 
 

@@ -4,7 +4,7 @@
     Announcements     sends this group's average to members of other groups, if they combine the groups' averages
     EarlyStatements   keeps what members send for rounds that this peer has not entered yet
 
-A `AggregationRound` is one group's sum in one round. Its average is *released* once the group has agreed on it, and the signed
+A session is one group's sum in one round. Its average is *released* once the group has agreed on it, and the signed
 statements that show this are its *proof*. A member first sends a request (`Want`) without a session's id, and gets a
 proof. It then names that proof's session in a second request, and gets the values. A member's *place* is its position
 in the roster.

@@ -31,7 +31,7 @@ from p2pfl.crypto.loops import magnitude
 from p2pfl.crypto.masking.ring import MAX_CLIPPED
 from p2pfl.crypto.masking.scales import within
 from p2pfl.crypto.masking.sum_header import WEIGHT_ONE
-from p2pfl.gossip.group.model_state import Carried
+from p2pfl.gossip.group.model_state import ModelState
 from p2pfl.gossip.group.part import ModelPart
 from p2pfl.gossip.group.plan import GroupPlan
 from p2pfl.gossip.membership import NO_ROUND
@@ -73,7 +73,7 @@ class Bounds:
         self._exempt = None if plan.norm_bound is None else plan.norm_bound.exempt
         self._reached: list[Bounded] = []
 
-    def note_update(self, trained: Trained, start: Vector, carried: Carried) -> float:
+    def note_update(self, trained: Trained, start: Vector, carried: ModelState) -> float:
         """Record the result of local steps, on which the limits depend.
 
         Args:
@@ -89,7 +89,9 @@ class Bounds:
         brings_table_statistics = is_round_of_statistics or self._statistics.awaits_first(carried)
         return self.steps.note(trained, start, has_statistics=brings_table_statistics)
 
-    def step(self, average: Vector, round: Round, before: Carried, at_most: float = math.inf) -> tuple[Vector, float]:
+    def step(
+        self, average: Vector, round: Round, before: ModelState, at_most: float = math.inf
+    ) -> tuple[Vector, float]:
         """Apply all limits to an average.
 
         In the rounds after training only the total bound applies. The other limits depend on a peer's own base, and all
@@ -116,7 +118,7 @@ class Bounds:
         reached, self._reached = self._reached, []
         return [Emit(event) for event in reached]
 
-    def _limited(self, average: Vector, round: Round, before: Carried, at_most: float) -> tuple[Vector, float]:
+    def _limited(self, average: Vector, round: Round, before: ModelState, at_most: float) -> tuple[Vector, float]:
         plan = self._plan
         bound = self.steps.bound
         is_training = round < plan.rounds
@@ -143,7 +145,7 @@ class Bounds:
         return self.within_common_limits(average, round), radii_away
 
     def _within_norm_bound(
-        self, average: Vector, before: Carried, part: ModelPart, bound: NormBound, radius: float, at_most: float
+        self, average: Vector, before: ModelState, part: ModelPart, bound: NormBound, radius: float, at_most: float
     ) -> tuple[Vector, float]:
         """Return the average, moved back if it is beyond the radius, and how many radii it was away."""
         honest_update = radius / STEPS  # The radius is `STEPS` honest updates.
@@ -257,7 +259,7 @@ class _BaseAge:
         """Record that this peer adopts the average of a round."""
         self._last_adopted_in = max(self._last_adopted_in, round)
 
-    def advance(self, round: Round, before: Carried) -> int:
+    def advance(self, round: Round, before: ModelState) -> int:
         """Record the age that the base of the model `before` has in this round; return the largest age in force."""
         round_of_base = max(before.released, self._last_adopted_in)
         age = max(1, round - round_of_base)
@@ -354,19 +356,19 @@ class _StatisticsLimits:
         if self._exempt is not None:
             self._local_exempt = self._exempt.of(trained)
 
-    def are_exempt_far(self, average: Vector, part: ModelPart, before: Carried, bound: NormBound, age: int) -> bool:
+    def are_exempt_far(self, average: Vector, part: ModelPart, before: ModelState, bound: NormBound, age: int) -> bool:
         """Return whether an exempt statistic is far beyond this peer's own; see `limited` for the arguments."""
         if self._exempt is None or self._local_exempt is None:
             return False
         whole = part.put(before.base, average)
         return self._exempt.are_far(whole, before.base, self._local_exempt, age, bound.radius(age))
 
-    def awaits_first(self, carried: Carried) -> bool:
+    def awaits_first(self, carried: ModelState) -> bool:
         """Return whether this peer's model is that of a table, and has not received its table statistics yet."""
         initial = self._initial_without_statistics
         return initial is not None and (carried.released == NO_ROUND or np.array_equal(carried.base, initial))
 
-    def limited(self, average: Vector, part: ModelPart, before: Carried, bound: NormBound, age: int) -> Vector:
+    def limited(self, average: Vector, part: ModelPart, before: ModelState, bound: NormBound, age: int) -> Vector:
         """Return the average with each statistic within its limit; the same object if all were.
 
         Args:
@@ -391,7 +393,7 @@ class _StatisticsLimits:
         limited = self._layout.limited(whole, before.base, allowed)
         return average if limited is whole else part.of(limited)
 
-    def in_place_of_dropped(self, average: Vector, part: ModelPart, before: Carried) -> Vector:
+    def in_place_of_dropped(self, average: Vector, part: ModelPart, before: ModelState) -> Vector:
         """Return what this peer keeps when it drops a false average: its base, float32 [values of the part].
 
         The first table statistics are not sent again. So they are taken from the average if they are plausible.

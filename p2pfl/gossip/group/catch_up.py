@@ -52,7 +52,7 @@ class CatchUp:
         """The members that were asked for the average itself."""
         self._may_ask_again = False
         """Whether the second and last request for proofs is still to come."""
-        self._stage = 0.0
+        self._step_timeout = 0.0
         """The seconds that a member has for an answer."""
         self._proofs_due = 0.0
         """Until when the members that were asked have time to send a proof."""
@@ -71,23 +71,23 @@ class CatchUp:
         """Return whether this member was asked for a proof."""
         return place in self._proofs
 
-    def begin(self, wanted: Round, now: Seconds, stage: float, *, is_final: bool) -> list[Effect]:
+    def begin(self, wanted: Round, now: Seconds, step_timeout: float, *, is_final: bool) -> list[Effect]:
         """Begin to catch up: ask some members for the proof of their newest average.
 
         Args:
             wanted: the first round whose average would be new to this peer.
             now: the time.
-            stage: the seconds that a member has for an answer.
+            step_timeout: the seconds that a member has for an answer.
             is_final: whether the others have left with their last average.
         """
         # The time limit allows a stage for the proofs, a stage for each member that is asked, and two transfers.
         stages = 1 + self._members_to_ask
         transfer = 4 * self._plan.parameters / MIN_RATE  # seconds for a model of float32 on the slowest link
-        self._stage = stage
-        self._give_up_at = now + stages * stage + 2 * transfer
+        self._step_timeout = step_timeout
+        self._give_up_at = now + stages * step_timeout + 2 * transfer
         self.is_final = is_final
         self._answered = set()
-        self._requests = _AverageRequests(self._stage)
+        self._requests = _AverageRequests(self._step_timeout)
         self._may_ask_again = True
         return self._ask_for_proofs(wanted, now)
 
@@ -109,8 +109,8 @@ class CatchUp:
 
         asked = sorted(self._members.linked(), key=rank)[: self._members_to_ask]
         self._proofs = dict.fromkeys(asked)
-        self._requests = _AverageRequests(self._stage)
-        self._proofs_due = now + self._stage
+        self._requests = _AverageRequests(self._step_timeout)
+        self._proofs_due = now + self._step_timeout
         self.wakes_at = self._proofs_due
         # Without a session, the request asks for a proof only.
         want = Want(self._plan.charter, wanted, NO_SESSION, Part.AVERAGE, 0)

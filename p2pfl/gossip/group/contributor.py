@@ -80,7 +80,7 @@ class Contributor:
             state.carried = replace(state.carried, update=update)
             return []
         if is_only_for_its_round and trained.round != state.round:  # The steps have missed their round, so train anew.
-            return self._training.begin(state.round, state.carried, now, state.stage)
+            return self._training.begin(state.round, state.carried, now, state.step_timeout)
 
         state.carried = replace(state.carried, update=None)
         on_present_base = self._training.move(trained.vector, base_of_steps, state.carried.base)

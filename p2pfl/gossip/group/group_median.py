@@ -91,7 +91,7 @@ class GroupMedian:
         return self._result.written == self._plan.parameters
 
     def begin(
-        self, round: Round, session: AggregationRound | None, now: Seconds, stage: float, *, is_late: bool
+        self, round: Round, session: AggregationRound | None, now: Seconds, step_timeout: float, *, is_late: bool
     ) -> None:
         """Begin to collect the averages of a round.
 
@@ -100,12 +100,12 @@ class GroupMedian:
             session: the sum of this peer's own group, which has ended; None if it took no part. If it has an average,
                 the median overwrites that vector.
             now: the time.
-            stage: how many seconds to wait for one answer.
+            step_timeout: how many seconds to wait for one answer.
             is_late: whether the others are so far ahead that this peer will catch up with a later median instead.
         """
         plan = self._plan
         average = None if session is None else session.output.average()
-        self.fetcher.begin(round, now, stage)
+        self.fetcher.begin(round, now, step_timeout)
         self.fetcher.is_stopped = is_late
         values = np.empty(plan.parameters, np.float32) if average is None else average
         self._result = _CombinedAverage(values, is_mean=plan.takes_mean(round))

@@ -57,7 +57,7 @@ from p2pfl.gossip.group.group_median import COMBINED
 from p2pfl.gossip.group.inbox import Inbox
 from p2pfl.gossip.group.links import HEARTBEAT
 from p2pfl.gossip.group.median_fetcher import OPENED
-from p2pfl.gossip.group.model_state import Carried, read_only
+from p2pfl.gossip.group.model_state import ModelState, read_only
 from p2pfl.gossip.group.plan import GroupPlan
 from p2pfl.gossip.group.proven import proven_average, proven_last
 from p2pfl.gossip.group.rounds import Rounds
@@ -104,7 +104,7 @@ class GroupMachine:
         masks: MaskTerms | None = None,
         weight: int = WEIGHT_ONE,
     ) -> None:
-        state = GroupState(plan, keyring, masks, Carried(read_only(initial)))
+        state = GroupState(plan, keyring, masks, ModelState(read_only(initial)))
         self._state = state
         self._plan = plan
         self.weight = weight
@@ -126,7 +126,7 @@ class GroupMachine:
         if resume is not None:
             state.round = resume.checkpoint.round
             state.skip_through = resume.above  # Never take part twice in a round that an earlier run may have joined.
-            state.carried = Carried.from_checkpoint(resume.checkpoint)
+            state.carried = ModelState.from_checkpoint(resume.checkpoint)
             self._bounds.steps.resume(initial, resume.checkpoint)
 
     def handle(self, input: Input, now: Seconds) -> list[Effect]:

@@ -95,13 +95,13 @@ class SourceSearch:
         group: tuple[int, ...],
         round: Round,
         now: float,
-        stage: float,
+        step_timeout: float,
     ) -> None:
         self._plan = plan
         self._members = members
         self._failures = failures
         self._round = round
-        self._stage = stage
+        self._step_timeout = step_timeout
         self.has_given_up = False
 
         # Whom to ask. Each peer begins with another member of the group, so that these share the work.
@@ -117,7 +117,7 @@ class SourceSearch:
         self._failed_sources: set[int] = set()
         """The members that have proved the average, and then did not send it in time."""
 
-        self._deadlines = _Deadlines(now, stage, plan.deadlines.round, plan.training_timeout(round))
+        self._deadlines = _Deadlines(now, step_timeout, plan.deadlines.round, plan.training_timeout(round))
 
     @property
     def wake_times(self) -> tuple[float, ...]:
@@ -138,7 +138,7 @@ class SourceSearch:
         who = min(linked, key=lambda each: (self._questions[each], self._failures[each]))
         self._questions[who] += 1
         self._owing.add(who)
-        self._next_question_at = now + self._stage
+        self._next_question_at = now + self._step_timeout
         return who
 
     def _update_deadlines(self, linked: list[int], now: float, *, are_most_ahead: bool) -> bool:
@@ -190,7 +190,7 @@ class SourceSearch:
             self._failed_sources.add(source)
             self._deadlines.cancel_short()
         self._next_question_at = now
-        after_retries = now + REPEATS * self._stage
+        after_retries = now + REPEATS * self._step_timeout
         if self._plan.takes_mean(self._round):
             # A peer that leaves a group out gets another mean than the rest. So a failed source never shortens the
             # wait.
@@ -352,25 +352,25 @@ class MedianFetcher:
         self.group_of: dict[int, GroupAverage] = {}
         """By member, the average of its group."""
         self._now = 0.0
-        self._stage = 0.0
+        self._step_timeout = 0.0
 
     @property
     def wakes_at(self) -> float | None:
         """When the next group is due, if nothing comes in before."""
         return min([group.look_at for group in self.groups if self._now < group.look_at < inf], default=None)
 
-    def begin(self, round: Round, now: Seconds, stage: float) -> None:
-        """Begin with a round. `stage` is how many seconds to wait for one answer."""
+    def begin(self, round: Round, now: Seconds, step_timeout: float) -> None:
+        """Begin with a round. `step_timeout` is how many seconds to wait for one answer."""
         plan = self._plan
         self.round = round
         self.is_stopped = False
         self._now = now
-        self._stage = stage
+        self._step_timeout = step_timeout
         self._terms = plan.all_terms(round)
         self.groups = []
         for terms in self._terms:
             search = SourceSearch(
-                plan, self._members, self._failures, group=terms.group, round=round, now=now, stage=stage
+                plan, self._members, self._failures, group=terms.group, round=round, now=now, step_timeout=step_timeout
             )
             self.groups.append(GroupAverage(terms.group, plan.parameters, search))
         self.group_of = {who: group for group in self.groups for who in group.members}
@@ -416,7 +416,7 @@ class MedianFetcher:
         transfer = group.transfer
         if transfer is not None:
             if self._members[transfer.source].linked and now < transfer.due:
-                chunks = group.request_chunks(transfer, due=now + self._stage)
+                chunks = group.request_chunks(transfer, due=now + self._step_timeout)
                 return [self._want(transfer.source, transfer.released.session, chunk) for chunk in chunks]
             group.search.lose_source(transfer.source, now)
             group.end_transfer(combined)
@@ -498,7 +498,7 @@ class MedianFetcher:
         transfer = self._transfer_of(place, chunk)
         if transfer is not None and chunk.chunk not in transfer.offered:
             transfer.offered.add(chunk.chunk)
-            transfer.due = max(transfer.due, now + self._stage + chunk.length / MIN_RATE)
+            transfer.due = max(transfer.due, now + self._step_timeout + chunk.length / MIN_RATE)
 
     def received(self, place: int, chunk: Chunk, payload: Block, now: Seconds) -> list[Effect]:
         """Have a chunk checked against its proof and decoded; `on_opened` takes the answer."""
@@ -507,7 +507,7 @@ class MedianFetcher:
             return []
         number = chunk.chunk
         transfer.checking[number] = transfer.coming.pop(number)
-        transfer.due = now + self._stage if transfer.coming else inf
+        transfer.due = now + self._step_timeout if transfer.coming else inf
         key = WorkKey(OPENED, self.round, number, place)
         return [Compute(key, partial(_opened, transfer.released, number, payload), len(payload))]
 
@@ -567,10 +567,10 @@ class _Deadlines:
             worthwhile. Infinite while it is not set.
     """
 
-    def __init__(self, now: float, stage: float, round_seconds: float, training_seconds: float) -> None:
-        self.usual = now + training_seconds + round_seconds + LONGEST_SUM * stage
+    def __init__(self, now: float, step_timeout: float, round_seconds: float, training_seconds: float) -> None:
+        self.usual = now + training_seconds + round_seconds + LONGEST_SUM * step_timeout
         self.short = inf
-        self._last_questions_seconds = LAST_STAGES * stage
+        self._last_questions_seconds = LAST_STAGES * step_timeout
         self._latest_extension = now + training_seconds + LONGEST_HOLD * round_seconds
         self._was_summing = False
 

@@ -19,7 +19,7 @@ from p2pfl.gossip.round.outcome import Outcome
 
 
 @dataclass(frozen=True)
-class Carried:
+class ModelState:
     """What a peer holds between two rounds. Vectors are float32 [parameters].
 
     Attributes:
@@ -36,7 +36,7 @@ class Carried:
     mixed: bool = False
 
     @classmethod
-    def from_checkpoint(cls, checkpoint: Checkpoint) -> "Carried":
+    def from_checkpoint(cls, checkpoint: Checkpoint) -> "ModelState":
         """Return what a peer held when it wrote this checkpoint."""
         return cls(read_only(checkpoint.base), checkpoint.update, Round(checkpoint.released), checkpoint.mixed)
 
@@ -82,7 +82,7 @@ class SumResult:
     rounding_error: Vector | None
 
 
-def after_round(before: Carried, ended: SumResult) -> Carried:
+def after_round(before: ModelState, ended: SumResult) -> ModelState:
     """Return what a peer carries on after a round.
 
     The usual cases are these. `_update_after` has the exact rules for the update.
@@ -102,10 +102,10 @@ def after_round(before: Carried, ended: SumResult) -> Carried:
         return replace(before, base=base, update=update, mixed=mixed)
     if not ended.is_training:
         update = None  # Training is over, and all peers are to end with the same model.
-    return Carried(read_only(ended.average), update, ended.round, mixed)
+    return ModelState(read_only(ended.average), update, ended.round, mixed)
 
 
-def _update_after(before: Carried, ended: SumResult) -> Vector | None:
+def _update_after(before: ModelState, ended: SumResult) -> Vector | None:
     """Return the update that a peer carries on: the part of its training that cannot be in any sum."""
     if ended.is_still_training:  # The steps under way began from `before`, and will end in an update of their own.
         return before.update

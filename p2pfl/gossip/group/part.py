@@ -29,7 +29,7 @@ from numpy.typing import NDArray
 
 from p2pfl.core.canonical import canonical
 from p2pfl.core.machine import Vector
-from p2pfl.gossip.group.model_state import Carried, SumResult, after_round, read_only
+from p2pfl.gossip.group.model_state import ModelState, SumResult, after_round, read_only
 
 _RUNS_PER_BATCH = 1 << 16
 """How many runs are drawn from one hash, and indexed at a time. All members must use the same number."""
@@ -151,7 +151,7 @@ def _offsets_in_runs(seed: bytes, values: int, parts: int, turn: int) -> NDArray
     return offsets
 
 
-def after_part(before: Carried, ended: SumResult, part: ModelPart, trained: Vector | None) -> Carried:
+def after_part(before: ModelState, ended: SumResult, part: ModelPart, trained: Vector | None) -> ModelState:
     """Return a peer's state after a round that averaged a part.
 
     The state has a *base*, the last average, and an *update*: what training has added since, or None for nothing.
@@ -174,7 +174,7 @@ def after_part(before: Carried, ended: SumResult, part: ModelPart, trained: Vect
     return replace(part_after, base=base, update=update)
 
 
-def _restricted(state: Carried, part: ModelPart) -> Carried:
+def _restricted(state: ModelState, part: ModelPart) -> ModelState:
     """Return a state whose base and update have only the part's values."""
     update = None if state.update is None else part.of(state.update)
     return replace(state, base=part.of(state.base), update=update)

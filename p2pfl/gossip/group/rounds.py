@@ -182,7 +182,7 @@ class _RunningRound:
         if has_status_changed:
             effects += self._report_changed_members()
         # This gives the session up if the others have gone on to later rounds.
-        self._falling_behind.consider(session, status, now, state.stage)
+        self._falling_behind.consider(session, status, now, state.step_timeout)
 
         if session.outcome is not None and state.plan.collects(state.round):
             effects += self._collect_averages(now)
@@ -252,7 +252,7 @@ class _RunningRound:
             self._collects_since = now
             effects += self._announcements.end_round(state.round, self.session)
             will_catch_up_anyway = state.is_far_behind(state.round + 1)
-            state.median.begin(state.round, self.session, now, state.stage, is_late=will_catch_up_anyway)
+            state.median.begin(state.round, self.session, now, state.step_timeout, is_late=will_catch_up_anyway)
         return effects + state.median.advance(now)
 
     def _await_committee(self, now: Seconds, *, may_skip: bool) -> list[Effect]:
@@ -281,7 +281,7 @@ class _RunningRound:
         if not lacks_members:
             return long_deadline
         have_others_gone_on = state.front > state.round
-        short_wait = state.stage if have_others_gone_on else round_seconds
+        short_wait = state.step_timeout if have_others_gone_on else round_seconds
         deadline_so_far = self._committee_deadline or long_deadline  # Further calls must not extend the short wait.
         return min(deadline_so_far, now + short_wait)
 
@@ -290,16 +290,16 @@ class _RunningRound:
     def _give_up_if_in_vain(self, session: AggregationRound, now: Seconds) -> None:
         """Give up the session if it cannot bring this peer an average. Usually none of the four reasons applies."""
         round = self._state.round
-        stage = self._state.stage
+        step_timeout = self._state.step_timeout
         after_training = session.terms.after_training
 
         # 1. Members sum with their neighbors on a graph, and this peer has none that can sum in this round. It still
         # finishes its local steps first.
-        if self._pace.sits_out(session, round, now, stage) and session.is_trained:
+        if self._pace.sits_out(session, round, now, step_timeout) and session.is_trained:
             session.give_up()
 
         # 2. Too few members are here, or this peer wants no part in the sum.
-        self._give_up_unless_needed(session, now, now - self.began, stage)
+        self._give_up_unless_needed(session, now, now - self.began, step_timeout)
 
         # 3. The others have ended the run in a later round, or too few are left for a further last average.
         if after_training and (self._state.ending.have_left_after(round) or self._state.ending.is_stranded(session)):
@@ -310,12 +310,14 @@ class _RunningRound:
         if last_average is not None and last_average.round != round:
             session.give_up()
 
-    def _give_up_unless_needed(self, session: AggregationRound, now: Seconds, seconds: float, stage: float) -> None:
+    def _give_up_unless_needed(
+        self, session: AggregationRound, now: Seconds, seconds: float, step_timeout: float
+    ) -> None:
         """Give up if members are lacking or this peer wants no part, unless it has sent its update.
 
         `seconds` is how long the round has run.
         """
-        lacks_members = self._lacks_members(session, seconds, stage)
+        lacks_members = self._lacks_members(session, seconds, step_timeout)
         is_deserted = self._state.is_deserted(now)  # Training is over, and too many have left for a sum.
         if session.terms.after_training:  # Such a session decides by itself how long to wait for those that have left.
             session.is_deserted = is_deserted
@@ -328,14 +330,16 @@ class _RunningRound:
         if not has_sent_update and (lacks_members or self._wants_no_part(session, now)):
             session.give_up()
 
-    def _lacks_members(self, session: AggregationRound, seconds: float, stage: float) -> bool:
+    def _lacks_members(self, session: AggregationRound, seconds: float, step_timeout: float) -> bool:
         """Return whether the group is too small for a sum, or keeps other groups waiting with too few connected."""
         terms = session.terms
         if self._plan.graph is None and len(terms.group) < self._plan.min_survivors:
             return True
-        return self._is_awaited_in_vain(session, seconds, stage) and not self._state.presence.still_connecting(terms)
+        return self._is_awaited_in_vain(session, seconds, step_timeout) and not self._state.presence.still_connecting(
+            terms
+        )
 
-    def _is_awaited_in_vain(self, session: AggregationRound, seconds: float, stage: float) -> bool:
+    def _is_awaited_in_vain(self, session: AggregationRound, seconds: float, step_timeout: float) -> bool:
         """Return whether the other groups wait in vain for this group's sum, which has run for `seconds`.
 
         They wait only in rounds that combine all groups' averages. The sum cannot succeed if too few of the group are
@@ -344,7 +348,7 @@ class _RunningRound:
         if not self._plan.collects(session.terms.round):
             return False
         lacks_members = session.is_trained and len(session.linked) < self._plan.min_survivors
-        if not lacks_members or seconds < LAST_STAGES * stage:
+        if not lacks_members or seconds < LAST_STAGES * step_timeout:
             return False
         # A peer that is cut off from most members keeps waiting, so that a minority does not get rounds ahead.
         return 2 * len(self._state.members.linked()) >= len(self._plan.roster)
@@ -430,7 +434,7 @@ class Rounds:
         effects += state.links.announce(state.round)
         if state.round < state.plan.rounds:
             effects += state.enter(State.TRAINING)
-            effects += self._training.begin(state.round, state.carried, now, state.stage)
+            effects += self._training.begin(state.round, state.carried, now, state.step_timeout)
         else:
             effects += state.enter(State.SETTLING)
             self._contributor.offer_untrained(session, now)
@@ -597,14 +601,14 @@ class _FallingBehind:
     def __init__(self) -> None:
         self.leave_at: float | None = None
 
-    def consider(self, session: AggregationRound, status: GroupStatus, now: Seconds, stage: float) -> None:
+    def consider(self, session: AggregationRound, status: GroupStatus, now: Seconds, step_timeout: float) -> None:
         """Give up the session if the others are in later rounds; first give them time to tell how the round ended.
 
         Args:
             session: the session of the round that this peer is in.
             status: where the others are.
             now: the time.
-            stage: how many seconds a stage of a round waits for an answer.
+            step_timeout: how many seconds a stage of a round waits for an answer.
         """
         if _is_certified(session) and not _is_abandoned(session, status):
             self.leave_at = None  # The sum may still be finished, so it is not interrupted.
@@ -614,7 +618,7 @@ class _FallingBehind:
         if not status.is_behind:
             self.leave_at = None
             return
-        deadline = now + _seconds_to_wait(session, status, stage)
+        deadline = now + _seconds_to_wait(session, status, step_timeout)
         if self.leave_at is None:  # The wait begins. Ask the others at once for their messages of this round.
             session.pull()
             self.leave_at = deadline
@@ -635,13 +639,13 @@ def _is_abandoned(session: AggregationRound, status: GroupStatus) -> bool:
     return session.outcome is None and are_others_far_ahead and not session.is_receiving
 
 
-def _seconds_to_wait(session: AggregationRound, status: GroupStatus, stage: float) -> float:
+def _seconds_to_wait(session: AggregationRound, status: GroupStatus, step_timeout: float) -> float:
     """Return how long a peer that is behind waits to learn how its round ended."""
     if status.is_forgotten and not _is_certified(session):
         return 0.0  # Nobody would answer.
     if status.is_together:  # Those who are still in this round may finish it, which takes up to `LONGEST_SUM` stages.
-        return LONGEST_SUM * stage
-    return stage
+        return LONGEST_SUM * step_timeout
+    return step_timeout
 
 
 def _awaits_votes(session: AggregationRound, status: GroupStatus) -> bool:

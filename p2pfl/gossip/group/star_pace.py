@@ -56,14 +56,14 @@ class StarPace:
         self._timed_out_waits: dict[int, _TimedOutWait] = {}
         """For each neighbor, the last wait for it that timed out."""
 
-    def sits_out(self, session: AggregationRound, round: Round, now: Seconds, stage: float) -> bool:
+    def sits_out(self, session: AggregationRound, round: Round, now: Seconds, step_timeout: float) -> bool:
         """Return whether this peer should give up the round's sum, and update `skip_at`.
 
         Args:
             session: this peer's part in the round's sum. Its `terms` say who is in the star.
             round: the round.
             now: the time.
-            stage: the timeout of one stage of the sum's protocol, in seconds.
+            step_timeout: the timeout of one stage of the sum's protocol, in seconds.
         """
         terms = session.terms
         has_joined_sum = session.is_member or session.spent  # `spent`: its update may have been sent
@@ -80,9 +80,9 @@ class StarPace:
         if is_complete:
             self.skip_at = None
             return False
-        return self._wait_for_star(round, now, stage)
+        return self._wait_for_star(round, now, step_timeout)
 
-    def _wait_for_star(self, round: Round, now: Seconds, stage: float) -> bool:
+    def _wait_for_star(self, round: Round, now: Seconds, step_timeout: float) -> bool:
         """Begin or continue the wait for an incomplete star; return whether it is over."""
         is_new_wait = self._last_incomplete_round != round
         if is_new_wait:
@@ -93,7 +93,7 @@ class StarPace:
             self.skip_at = self.enter_at
             return False
         # Then the star gets at most one more timeout. Later calls never put that deadline off.
-        self.skip_at = now + stage if self.skip_at is None else min(self.skip_at, now + stage)
+        self.skip_at = now + step_timeout if self.skip_at is None else min(self.skip_at, now + step_timeout)
         return now >= self.skip_at and self._has_company(round)
 
     def _has_company(self, round: Round) -> bool:

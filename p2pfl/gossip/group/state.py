@@ -19,7 +19,7 @@ from p2pfl.gossip.group.excluded import Excluded
 from p2pfl.gossip.group.group_median import GroupMedian
 from p2pfl.gossip.group.links import Links
 from p2pfl.gossip.group.members import Members
-from p2pfl.gossip.group.model_state import Carried
+from p2pfl.gossip.group.model_state import ModelState
 from p2pfl.gossip.group.plan import GroupPlan
 from p2pfl.gossip.group.presence import Presence
 from p2pfl.gossip.membership import NO_ROUND
@@ -62,7 +62,7 @@ class GroupState:
         excluded: the members that have provably lied.
     """
 
-    def __init__(self, plan: GroupPlan, keyring: Keyring, masks: MaskTerms | None, carried: Carried) -> None:
+    def __init__(self, plan: GroupPlan, keyring: Keyring, masks: MaskTerms | None, carried: ModelState) -> None:
         self.plan = plan
         self.keyring = keyring
         self.masks = masks
@@ -91,7 +91,7 @@ class GroupState:
         return self.phase in (State.DONE, State.FAILED)
 
     @property
-    def stage(self) -> float:
+    def step_timeout(self) -> float:
         """Seconds that one step of a protocol waits for answers: long enough to ask several times for what was lost."""
         return REPEATS * self.patience.seconds
 

@@ -23,7 +23,7 @@ from p2pfl.core.trace import State
 from p2pfl.gossip.group import events
 from p2pfl.gossip.group.answers import PastRounds, SettledAverage
 from p2pfl.gossip.group.bounds import Bounds
-from p2pfl.gossip.group.model_state import Carried, read_only
+from p2pfl.gossip.group.model_state import ModelState, read_only
 from p2pfl.gossip.group.state import GroupState
 from p2pfl.gossip.membership import NO_ROUND
 from p2pfl.gossip.round.outcome import Outcome
@@ -72,7 +72,9 @@ class Syncing:
         previous_round = Round(max(0, state.round - 1))
         if not is_final and self._plan.collects(previous_round):
             return self._collect(previous_round, now)
-        return state.enter(State.SYNCING) + state.catch_up.begin(state.wanted, now, state.stage, is_final=is_final)
+        return state.enter(State.SYNCING) + state.catch_up.begin(
+            state.wanted, now, state.step_timeout, is_final=is_final
+        )
 
     def prepare(self, now: Seconds) -> list[Effect] | None:
         """Before a round, begin to collect the last training round's mean if this peer is an outdated committee member.
@@ -88,7 +90,7 @@ class Syncing:
 
     def _collect(self, round: Round, now: Seconds) -> list[Effect]:
         """Begin to fetch all groups' averages of a round, for their median or mean."""
-        self._state.median.begin(round, session=None, now=now, stage=self._state.stage, is_late=False)
+        self._state.median.begin(round, session=None, now=now, step_timeout=self._state.step_timeout, is_late=False)
         return self._state.enter(State.SYNCING) + self._state.median.advance(now)
 
     def go_on(self, now: Seconds) -> tuple[list[Effect], State]:
@@ -118,14 +120,14 @@ class Syncing:
         median, _, notes = state.median.end(Outcome.LATE, has_sent_update=False)
         if median is not None:
             adopted, _ = self._bounds.step(median, round, state.carried)
-            state.carried = Carried(read_only(adopted), state.carried.update, round)
+            state.carried = ModelState(read_only(adopted), state.carried.update, round)
             notes += self._bounds.take_events()
             return [*notes, Emit(events.caught_up(round, is_mean=self._plan.takes_mean(round)))], State.TRAINING
         was_started_by_prepare = self._has_asked and round == state.last_training
         may_stop_early = self._plan.stops_together
         if was_started_by_prepare and may_stop_early:
             # The others may have stopped training before that round. Ask them to prove the last round that they ran.
-            return state.catch_up.begin(state.wanted, now, state.stage, is_final=False), State.SYNCING
+            return state.catch_up.begin(state.wanted, now, state.step_timeout, is_final=False), State.SYNCING
         return notes, State.TRAINING
 
     def _after_catching_up(self, now: Seconds) -> tuple[list[Effect], State]:
@@ -164,7 +166,7 @@ class Syncing:
         adopted, _ = self._bounds.step(average, proof.round, state.carried)
         # A round may average only a part of the model. The other parameters stay as they are.
         base = self._plan.part(proof.round).put(state.carried.base, adopted)
-        state.carried = Carried(read_only(base), state.carried.update, proof.round)
+        state.carried = ModelState(read_only(base), state.carried.update, proof.round)
         is_final_average = state.ending.is_common(proof.round)
         state.ending.common = proof if is_final_average else None
         # Keep a committee's average, to pass it on to members that ask for it.

@@ -16,7 +16,7 @@ import math
 from p2pfl.core.errors import OutOfTurn
 from p2pfl.core.ids import Round, Seconds
 from p2pfl.core.machine import Effect, Train, Trained, Vector
-from p2pfl.gossip.group.model_state import Carried
+from p2pfl.gossip.group.model_state import ModelState
 from p2pfl.gossip.group.plan import GroupPlan
 
 SLACK = 2.0
@@ -86,7 +86,7 @@ class LocalTraining:
         self.steps = 0
         self.advert_at = None
 
-    def begin(self, round: Round, start: Carried, now: Seconds, lead: float) -> list[Effect]:
+    def begin(self, round: Round, start: ModelState, now: Seconds, lead: float) -> list[Effect]:
         """Ask for the local steps of a round, unless those of an earlier round are still under way.
 
         Args:

@@ -51,7 +51,7 @@ from p2pfl.simulation.matrix.outcomes import (
 from p2pfl.simulation.matrix.revealing import RevealedOnce
 from p2pfl.simulation.matrix.runner import (
     ROUNDS,
-    Verdict,
+    CaseResult,
     kills,
     main,
     matrix_network,
@@ -83,13 +83,13 @@ __all__ = [
     "STAGES",
     "TO_HALF",
     "TO_ONE",
+    "CaseResult",
     "Judge",
     "Kill",
     "MatrixDirector",
     "Plan",
     "RevealedOnce",
     "Strike",
-    "Verdict",
     "Victim",
     "Witness",
     "chunk_may_be_lost",

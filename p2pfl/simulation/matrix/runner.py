@@ -41,7 +41,7 @@ WAITING_SEEDS = 100_000
 
 
 @dataclass(frozen=True)
-class Verdict:
+class CaseResult:
     """The result of a case.
 
     Attributes:
@@ -153,11 +153,11 @@ def _run(judge: Judge) -> str:
     return ""
 
 
-def run_plan(plan: Plan) -> Verdict:
+def run_plan(plan: Plan) -> CaseResult:
     """Run a case and check it."""
     _, judge = matrix_network(plan)
     reason = _run(judge)
-    return Verdict(plan, reason, judge.outcome(), len(judge.victims), weak=not reason and judge.is_weak())
+    return CaseResult(plan, reason, judge.outcome(), len(judge.victims), weak=not reason and judge.is_weak())
 
 
 def run_matrix(plan: Plan) -> tuple[list[str], str]:
@@ -167,7 +167,7 @@ def run_matrix(plan: Plan) -> tuple[list[str], str]:
     return list(trace_lines(network)), reason
 
 
-def run_all(plans: Sequence[Plan], processes: int | None = None) -> list[Verdict]:
+def run_all(plans: Sequence[Plan], processes: int | None = None) -> list[CaseResult]:
     """Run cases in parallel.
 
     Args:
@@ -204,7 +204,7 @@ def _stages_of_first_round(seed: int, members: int, place: int) -> Iterator[str]
                         yield stage
 
 
-def table(verdicts: Iterable[Verdict]) -> Iterator[str]:
+def table(verdicts: Iterable[CaseResult]) -> Iterator[str]:
     """Yield a line for each number of failed members, with how many cases ended how."""
     verdicts = list(verdicts)
     for hit in sorted({verdict.hit for verdict in verdicts}):

@@ -5,14 +5,14 @@ import pytest
 
 from p2pfl.core.ids import Round
 from p2pfl.core.machine import Vector
-from p2pfl.gossip.group.model_state import Carried, SumResult, after_round
+from p2pfl.gossip.group.model_state import ModelState, SumResult, after_round
 from p2pfl.gossip.round.outcome import Outcome
 
 BASE, UPDATE, AVERAGE, ERROR = (np.full(4, value, np.float32) for value in (1.0, 0.5, 3.0, 0.25))
 PATCHED = np.array([3, 3, 1, 1], np.float32)
 
 
-def after(outcome: Outcome, *, has_left: bool, is_training: bool = True, is_still_training: bool = False) -> Carried:
+def after(outcome: Outcome, *, has_left: bool, is_training: bool = True, is_still_training: bool = False) -> ModelState:
     has_average = outcome in (Outcome.FULL, Outcome.LATE)
     ended = SumResult(
         round=Round(7),
@@ -25,7 +25,7 @@ def after(outcome: Outcome, *, has_left: bool, is_training: bool = True, is_stil
         patched=PATCHED if outcome is Outcome.PARTIAL else None,
         rounding_error=ERROR if outcome in (Outcome.FULL, Outcome.PARTIAL) else None,
     )
-    return after_round(Carried(BASE, None, Round(6)), ended)
+    return after_round(ModelState(BASE, None, Round(6)), ended)
 
 
 @pytest.mark.parametrize(

@@ -13,7 +13,7 @@ from p2pfl.core.trace import Note
 from p2pfl.core.upload_log import Checkpoint, resume
 from p2pfl.crypto.masking.scales import INITIAL_STORED_RANGE, ranges_for, to_units, units, write_ranges
 from p2pfl.crypto.masking.sum_header import HEADER_BYTES
-from p2pfl.gossip.group.model_state import Carried, SumResult, after_round
+from p2pfl.gossip.group.model_state import ModelState, SumResult, after_round
 from p2pfl.gossip.group.part import ModelPart, after_part
 from p2pfl.gossip.group.plan import GroupPlan
 from p2pfl.gossip.norm_bound import NormBound
@@ -122,8 +122,8 @@ def test_a_part_fares_as_a_whole_model_does_and_the_rest_waits(
     )  # fmt: skip
     vectors = ("contribution", "average", "patched", "rounding_error")
     of_part = {name: None if (one := getattr(ended, name)) is None else part.of(one) for name in vectors}
-    whole = after_round(Carried(base), ended)
-    found = after_part(Carried(base), replace(ended, **of_part), part, trained)
+    whole = after_round(ModelState(base), ended)
+    found = after_part(ModelState(base), replace(ended, **of_part), part, trained)
     np.testing.assert_array_equal(part.of(found.base), part.of(whole.base))
     np.testing.assert_array_equal(part.of(found.update), part.of(whole.update))
     zeros = np.zeros(part.count, np.float32)

@@ -11,7 +11,7 @@ from p2pfl.core.trace import Note, PeerFinished, RoundEnded
 from p2pfl.crypto.masking.sum_header import WEIGHT_ONE
 from p2pfl.crypto.suite import suite
 from p2pfl.gossip.group.bounds import Bounds
-from p2pfl.gossip.group.model_state import Carried
+from p2pfl.gossip.group.model_state import ModelState
 from p2pfl.gossip.group.suspension import CommonCause
 from p2pfl.gossip.norm_bound import NormBound
 from p2pfl.gossip.overlay.machine import PeerMachine
@@ -93,7 +93,7 @@ ZEROS, FAR = np.zeros(10, np.float32), np.full(10, 1000, np.float32)
 
 @pytest.mark.parametrize(("away", "moved"), [(3, 3), (15, 4), (17, 0.25), (1e6, 0.25)])
 def test_a_far_average_moves_the_model_by_a_quarter_of_a_step(away, moved):
-    adopted, _ = bounds(NormBound(1.0, 10)).step(ZEROS + away / 10**0.5, Round(0), Carried(ZEROS))
+    adopted, _ = bounds(NormBound(1.0, 10)).step(ZEROS + away / 10**0.5, Round(0), ModelState(ZEROS))
     assert np.linalg.norm(adopted) == pytest.approx(moved, rel=1e-3)
 
 
@@ -108,20 +108,20 @@ def test_beside_a_far_neighbor_the_honest_one_still_counts(round, false):
 
 def test_first_statistics_are_adopted_whole_or_not_at_all():
     limited, possible = bounds(NormBound(0.01, 10, has_table_statistics=True)), np.ones(10, np.float32)
-    assert limited.step(FAR, Round(0), Carried(ZEROS))[0] is ZEROS
-    assert limited.step(possible, Round(1), Carried(ZEROS, released=Round(0)))[0] is possible
-    assert 0.98 < limited.step(ZEROS, Round(2), Carried(possible, released=Round(1)))[0].min() < 1
-    assert limited.step(FAR, Round(3), Carried(possible, released=Round(2)))[0] is possible
+    assert limited.step(FAR, Round(0), ModelState(ZEROS))[0] is ZEROS
+    assert limited.step(possible, Round(1), ModelState(ZEROS, released=Round(0)))[0] is possible
+    assert 0.98 < limited.step(ZEROS, Round(2), ModelState(possible, released=Round(1)))[0].min() < 1
+    assert limited.step(FAR, Round(3), ModelState(possible, released=Round(2)))[0] is possible
 
 
 def test_losses_behind_the_model_are_adopted_as_they_are():
-    adopted, distance = bounds(NormBound(1.0, 4)).step(FAR, Round(1), Carried(ZEROS, released=Round(0)))
+    adopted, distance = bounds(NormBound(1.0, 4)).step(FAR, Round(1), ModelState(ZEROS, released=Round(0)))
     assert adopted == pytest.approx([2 / 16] * 4 + [1000] * 6, rel=1e-3)
     assert distance == 500
 
 
 def test_missed_rounds_count_once_even_if_chunks_are_lost_afterwards():
-    limited, before = bounds(NormBound(1.0, 10)), Carried(ZEROS, released=Round(2))
+    limited, before = bounds(NormBound(1.0, 10)), ModelState(ZEROS, released=Round(2))
     steps = [np.linalg.norm(limited.step(FAR, Round(round), before)[0]) for round in (7, 8)]
     assert steps == pytest.approx([20 / 16, 4 / 16], rel=1e-3)
 
@@ -154,20 +154,20 @@ def test_after_training_a_stubborn_neighbor_draws_nobody_far(lies):
 def test_false_ranges_of_changes_are_adopted_only_as_far_as_they_return_quickly():
     plan = replace(GroupPump(4).plan(0), norm_bound=NormBound(1.0, 7))
     limited = Bounds(plan, ZEROS, MaskTerms(suite("aes"), 32, 64.0, bytes, 1.0, ranges=3), WEIGHT_ONE)
-    adopted, _ = limited.step(np.array([0] * 7 + [16, -16, -0.25], np.float32), Round(0), Carried(ZEROS))
+    adopted, _ = limited.step(np.array([0] * 7 + [16, -16, -0.25], np.float32), Round(0), ModelState(ZEROS))
     assert (32 * adopted[7:]).tolist() == [3, -31, -8]
 
 
 @pytest.mark.parametrize("draws_parts", [False, True])
 def test_a_part_moves_by_the_steps_of_a_cycle_and_what_is_behind_the_model_stays(draws_parts):
     limited = bounds(NormBound(1.0, 8), parts=4, draws_parts=draws_parts, fixed=2)
-    adopted, _ = limited.step(FAR[:4], Round(5), Carried(ZEROS, released=Round(4)))
+    adopted, _ = limited.step(FAR[:4], Round(5), ModelState(ZEROS, released=Round(4)))
     assert np.linalg.norm(adopted[:2]) == pytest.approx(4 * 4 / 16, rel=1e-3)
     assert adopted[2:].tolist() == [1000, 1000]
 
 
 @pytest.mark.parametrize(("draws_parts", "rounds"), [(False, 2), (True, 3)])
 def test_missed_rounds_count_until_every_part_had_its_turn(draws_parts, rounds):
-    limited, before = bounds(NormBound(1.0, 10), parts=2, draws_parts=draws_parts), Carried(ZEROS, released=Round(1))
+    limited, before = bounds(NormBound(1.0, 10), parts=2, draws_parts=draws_parts), ModelState(ZEROS, released=Round(1))
     steps = [np.linalg.norm(limited.step(FAR[:5], Round(round), before)[0]) for round in range(11, 16)]
     assert steps == pytest.approx([4 * 11 / 16] * rounds + [4 * 2 / 16] * (5 - rounds), rel=1e-3)

@@ -24,7 +24,7 @@ from p2pfl.core.machine import Vector
 from p2pfl.core.upload_log import Checkpoint
 from p2pfl.crypto.keyring import Keyring
 from p2pfl.gossip.group.bounds import Bounds
-from p2pfl.gossip.group.model_state import Carried
+from p2pfl.gossip.group.model_state import ModelState
 from p2pfl.gossip.group.plan import GroupPlan
 from p2pfl.gossip.group.proven import verify_average
 from p2pfl.gossip.last_average import LastAverage
@@ -128,9 +128,9 @@ def _is_beyond_norm_bound(peer: Peer, plan: GroupPlan, masks: MaskTerms | None, 
     bounds = Bounds(plan, initial, masks, peer.weight)
     newest = next(_checkpoints(peer), None)
     if newest is None:
-        own_model = Carried(initial)
+        own_model = ModelState(initial)
     else:
-        own_model = Carried.from_checkpoint(newest)
+        own_model = ModelState.from_checkpoint(newest)
         bounds.steps.resume(initial, newest)  # Unless the charter sets the bound, it follows from the training so far.
     _limited_average, distance_over_bound = bounds.step(average, round, own_model)
     return distance_over_bound > 1
