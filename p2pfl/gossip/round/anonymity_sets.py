@@ -1,11 +1,7 @@
 """Keeps an update out of a sum in which too few other secret updates would hide it.
 
-Usually every member trains in every round, so each vector in a sum is secret and hides the others. But some charters
-let training end early. A member reads whether it has ended from its *base*, the last average that it adopted. If so, it
-uploads the base itself, which others know and can subtract from the sum. So an update is surely hidden only by members
-with the same base, because they train, too.
-
-The vote on whose vectors are summed applies this through `AnonymitySets.hidden`. Members are named by their index.
+With early stopping, a member whose base says that training has ended uploads the base itself, which others can subtract
+from the sum. So an update is surely hidden only by members with the same base, because they train, too.
 """
 
 from collections.abc import Collection

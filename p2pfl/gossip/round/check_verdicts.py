@@ -1,10 +1,4 @@
-"""The ways in which the check of one chunk's sum can end.
-
-Members cut their vectors into *chunks*. One member adds up the uploads of a chunk, and signs that *result*. This
-*signer* could lie, so the *survivors*, whose vectors are in the sum, each publish a checksum of their own upload. These
-must add up to the checksum of the result. A second member, the *witness*, computes the signer's checksum in its place.
-`sum_check.py` has the method, and the stages in `checks/` reach the verdicts.
-"""
+"""The ways in which the check of one chunk's sum can end."""
 
 from dataclasses import dataclass
 from enum import StrEnum

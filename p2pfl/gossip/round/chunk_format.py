@@ -1,9 +1,5 @@
 """Says how large the chunks of one group's sum are, and decodes their sums into the average.
 
-A group sums its members' vectors chunk by chunk. The sum of one chunk is its *result*. Members sum whole models, or
-their changes from a common model, the *base*. A chunk or result is a header with the weight and metrics, and then the
-values: float32 in the clear, or masked fixed-point integers, the *words*. `chunks.py` describes both.
-
 Each session has one `Format`, which all its members derive alike.
 """
 

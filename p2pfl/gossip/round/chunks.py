@@ -1,13 +1,10 @@
-"""Cuts vectors into chunks, and averages and hashes these. A group sums its members' vectors chunk by chunk.
-
-A vector is cut into one chunk for each *aggregator*: a member that sums that chunk of all vectors. The sum is the
-chunk's *result*. `chunk_format.py` decodes it.
+"""Cuts vectors into one chunk for each aggregator, and averages and hashes chunks.
 
 Each chunk begins with a header of 16 bytes, so that chunks can be averaged by weight. There are two encodings:
 
     in the clear   float32 [4 + its values]: the weight, the loss, the number of local steps, 1 if loss and steps are
                    given or else 0, and then the values
-    masked         a header with the same content (`p2pfl.crypto.masking.sum_header`), and then the values as *words*:
+    masked         a header with the same content (`p2pfl.crypto.masking.sum_header`), and then the values as
                    fixed-point integers of 8, 16 or 32 bits
 """
 
@@ -48,9 +45,9 @@ class Hashed(NamedTuple):
 
 
 class Checksums(NamedTuple):
-    """The checksums with which one peer checks that a chunk's result is the sum of the members' uploads (`sum_check.py`).
+    """The checksums with which one peer checks that a chunk's result is the sum of the members' uploads.
 
-    An *upload* is the chunk that a member sent to the aggregator. A checksum is empty if this peer does not compute it.
+    A checksum is empty if this peer does not compute it.
 
     Attributes:
         own: the checksum of this peer's upload.

@@ -1,18 +1,4 @@
-"""What all stages of a round share: the terms, the signed statements, the deadlines, and how to reach the others.
-
-In a round, some members of a group *enroll* in a session, which sums their vectors. They move it forward by signed
-*statements*. `session.py` lists the stages, makes one `Context` for a round, and gives it to each of them.
-
-These words recur:
-
-    place        a member's index in the list of all members, the roster; `who` is always a place
-    advert       the statement with which a member comes to a round
-    base         the last average that a member adopted. A session sums whole models, or changes from a common base.
-    chunk        a part of the vector. One member sums it for all, and signs the *result*.
-    star         a group in which one member, the *center*, sums alone and passes on what the others say
-    stage        a step of the protocol, and also the unit of time in which deadlines are given; see `deadlines.py`
-    guards       `terms.guards`, the protections that the charter switches on. Older charters have fewer.
-"""
+"""What all stages of a round share: its configuration, statements and deadlines, and how to reach the others."""
 
 import math
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence

@@ -1,7 +1,4 @@
-"""What the stage that sends a vector tells the stage that makes the average about this peer's own vector.
-
-`stages/upload.py` makes a `Contribution`. `stages/reduce.py` compares it with the average, and reuses its memory.
-"""
+"""A peer's own vector after its upload. Decoding compares it with the average, and reuses its memory."""
 
 from dataclasses import dataclass, field
 

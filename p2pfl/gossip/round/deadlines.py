@@ -1,12 +1,7 @@
-"""The deadlines of one round, in which a group of peers sums its model updates.
+"""The timeouts of one round, which adapt to measured round-trip times.
 
-`Wait` names everything that a peer can wait for, and `Timeouts` keeps a deadline for each. The steps of the round (see
-`session.py`) set these and ask whether they have passed. A peer never waits without a deadline, and never gives up
-while something useful is still coming in.
-
-Most waits are counted in *stages*. A stage is the time for one step of the protocol, with room to ask again for what
-was lost. Each peer measures it from how fast the others answer (`RttEstimator`), so the stages of peers differ. The
-*longest stage* is the limit that all have in common.
+A peer never waits without a deadline, and never gives up while something useful is still coming in. Each peer measures
+its own `step_timeout`, so these differ; `longest_stage` is the limit that all have in common.
 """
 
 import math
@@ -84,8 +79,7 @@ class Wait(StrEnum):
 
     REPEAT = "What got lost is asked for again at regular intervals."
 
-    # Enroll: each member announces itself in an *advert*, and a leader proposes who takes part. Under masks, each then
-    # sends a *deal* with shares of its secrets. The charter's *patience* is how long members wait for each other.
+    # Enroll
     LATE = "Until the patience is over, members that still lag in an earlier round are noted as late."
     CLOSE = "The others should not wait longer than the charter's patience for a member's advert."
     TRAINING = "A member that is linked and has not adverted within `deadlines.training` hangs, or only pretends."
@@ -102,8 +96,7 @@ class Wait(StrEnum):
     FAILED = "The last allowed attempt to enroll has failed."
     SKIP = "The members of other groups go on without this group's sum, and so may this peer."
 
-    # Upload and agree: members send chunks of their updates to *aggregators*, which acknowledge them. A leader proposes
-    # the *survivors*, whose updates are summed, and enough votes for them make a *certificate*.
+    # Upload and agree
     COLLECT = "The slowest member should have trained and uploaded."
     FORWARD = "Even the slowest third member should have forwarded an upload, or said that it does not get it."
     PROPOSE = "Leaders before this peer in the order get a stage each to propose the survivors."
@@ -112,15 +105,14 @@ class Wait(StrEnum):
     CERTIFY = "Votes were not enough, even by the measurements of the slowest member."
     VOTERS = "Too few members for a certificate were left, for as long as a vote takes."
 
-    # Reduce: survivors reveal what removes the masks, and each aggregator sends the sum of its chunk, the *result*.
+    # Unmask and reduce
     REVEALS = "Survivors that revealed nothing are replaced by shares of their secrets."
     DEPUTY = "An aggregator's result is overdue, so its deputy sums the chunk."
     ORPHANED = "An aggregator's link was down for a whole stage, so its deputy sums the chunk."
     RESULTS = "Missing results will not come any more, even by the measurements of the slowest member."
     HOPELESS = "Nobody who could make the missing results was there, for as long as making them takes."
 
-    # Check: survivors verify the results by random checksums. If these fail, they *recount* from the uploads. A *star*
-    # is a group in which one center sums everything, for its leaves.
+    # Check and recount
     CHECKSUMS = "The other survivors need this peer's checksums, so it signs those that it has."
     CHALLENGERS_GONE = "Survivors that have not signed a challenge were gone for a whole stage."
     CHECKSUMMERS_GONE = "Survivors that have not signed their checksums were gone for a whole stage."
@@ -130,11 +122,11 @@ class Wait(StrEnum):
     RECOUNTED = "Nobody will say any more that a result is the sum of the uploads, so it does not count."
     RECOUNTERS_GONE = "A star's center, or all leaves that may still need the uploads, were gone for a whole stage."
 
-    # Lengths: survivors show that the norms of their updates are within the limit.
+    # Norm check
     LENGTHS = "Survivors that have not said how long their updates are will not any more."
     MEASURED_GONE = "Survivors that have not said how long their updates are were gone for a whole stage."
 
-    # Adopt: members sign which average they take as their next model, their *base*.
+    # Adopt
     ADOPTED = "Others should have said by now what they adopted."
     ADOPTERS_GONE = "Members that have not said what they adopted were gone for a whole stage."
     DESERTED = "The others have left with the last average, and had a stage to show this peer how it came about."

@@ -1,11 +1,6 @@
 """Describes one session: who takes part in it, who sums which chunk, and how chunks are encoded.
 
-A *session* is one attempt of a group to sum its members' vectors. A leader proposes its members in a signed
-`Enrollment`. Every peer derives the same `Enrolled` from that, and the stages of the round read it.
-
-Vectors are cut into *chunks*. Each chunk is summed by one member, its *aggregator*. If that one fails, the next
-aggregator does it, its *deputy*. The members whose vectors end up in the sum are the *survivors*. A session sums either
-whole models, or their changes from a *base*, which is the last average that the members adopted.
+Every peer derives the same `Enrolled` from a leader's signed `Enrollment`.
 """
 
 import hashlib

@@ -1,11 +1,8 @@
 """Tells what a round has found out about its members: who led the vote, and who may have lied or spoiled the sum.
 
-The group's machine reads this as `AggregationRound.findings` when a round ends, for the log and to decide whom later rounds
-leave out. Nothing here moves the round forward.
-
-A *session* is one attempt to sum the members' vectors. The *survivors* are those whose vectors are in the sum. The
-signed sum of one chunk is its *result*. Survivors test each result with checksums, and *refute* it if these do not fit.
-In a *star*, one member, the center, sums alone. Members are named by their index in the roster.
+A member can be a survivor although one aggregator lacks its upload, or else each aggregator could leave out whom it
+likes. If it never sends that upload, the chunk is lost. All chunks are lost if the votes are split. Silence cannot be
+proven, so the possible causes of a loss may include honest members.
 """
 
 from collections.abc import Mapping

@@ -1,13 +1,7 @@
-"""The two proofs without which a sum does not go on.
+"""The proofs for the two steps that give something away. Their constructors check them, so no code can skip that.
 
-In a *session*, members of a group send their masked vectors, vote on the *survivors*, whose vectors are summed, and
-then take the masks off that sum. Both steps that give something away need a proof:
-
-    ReadyCertificate         all members of the session are ready, so they may send their vectors
-    Certificate   enough members voted for the same survivors, so the masks may come off the survivors' sum
-
-Each is a class whose constructor checks the proof, so later code cannot skip the check. The stages of a round call
-`find` with the signed statements that have arrived, until it succeeds. Members are named by their index in the roster.
+ReadyCertificate   all members of the session are ready, so they may send their vectors
+Certificate        enough members voted for the same survivors, so the masks may come off the survivors' sum
 """
 
 from collections import Counter
@@ -28,8 +22,6 @@ from p2pfl.gossip.round.rules import threshold
 @dataclass(frozen=True)
 class ReadyCertificate:
     """All members of a session are ready and hold the same deals. Without this value no vector leaves a peer.
-
-    A *deal* has the secret shares that a member hands out, with which the others can remove its masks if it drops out.
 
     Attributes:
         enrolled: the session.
@@ -98,10 +90,7 @@ class Certificate:
 
     @cached_property
     def witness(self) -> int | None:
-        """The member that gets the center's own vector, so that a star's sum can be checked; None if nobody does.
-
-        In a *star*, one member, the center, sums the vectors of all others, its leaves.
-        """
+        """The member that gets the center's own vector, so that a star's sum can be checked; None if nobody does."""
         terms = self.enrolled.terms
         if not terms.checks_all or terms.center not in self.survivors:
             return None

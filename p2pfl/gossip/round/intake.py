@@ -1,11 +1,8 @@
 """Checks each signed statement that another member sends in a round, and keeps those that count.
 
-`AggregationRound` calls `take`. A `Result` gets special care: it is the signed hash of one chunk's sum, which two members may
-sign, so the check of the sums must hear of each that differs.
-
-A member *equivocates* if it signs two different statements where one is expected, to tell members different things. For
-some kinds no honest member does that, even after a restart. Then the two signatures convict it for good. For the other
-kinds it only becomes a suspect, which is left out of this round.
+Equivocation convicts a member for those kinds of statements that no honest member signs twice, even after a restart.
+For other kinds it is only left out of this round. Two members may sign a `Result`, so the check must hear of each that
+differs.
 """
 
 from enum import Enum, auto

@@ -1,17 +1,10 @@
 """Computes the checksums with which one peer helps to check the masked sum of a chunk.
 
-A *checksum* is the inner product of a chunk with a random vector. The checksums of the members' uploads must add up to
-that of their signed sum, the *result*. `sum_check.py` explains the method, and compares them. A peer computes up to three:
-
-* that of the result;
-* that of its own upload, if it is a *survivor*, which means that its vector is in the sum. To hide this checksum, it
-  adds a short *pad* for each other survivor, which that one subtracts;
-* that of the upload of the result's *signer*, if it is the *witness*: the only other member that has this upload.
+There are up to three: of the result, of a survivor's own upload, and at the witness of the signer's upload. A survivor
+hides its own by a short pad for each other survivor, which that one subtracts.
 
 The witness cannot remove the masks that the signer shares with the other survivors. To cancel these, each survivor
 leaves the mask that it shares with the signer on its own chunk, in place of a pad. So it expands only that one mask.
-
-`checks/exchange.py` gathers the inputs, and has `multiply` run in the background.
 """
 
 from dataclasses import dataclass, field

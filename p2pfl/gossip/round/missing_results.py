@@ -1,10 +1,6 @@
 """Decides when a peer stops waiting for the results of a session, because nobody can make those that are missing.
 
-A *result* is the sum of one chunk of the vectors of all *survivors*, the members that are in the sum. Only the chunk's
-aggregator or its deputy can make it, and they need each survivor's upload of that chunk. Under masks they also need the
-keys that take the masks off. If members drop out, either may be gone for good. `stages/reduce.py` asks here.
-
-Waits are counted in *stages*: the time that one step of the protocol takes.
+A holder needs each survivor's upload, and the keys of the leftover masks. After dropouts, either may be gone for good.
 """
 
 from p2pfl.core.statements import Result, ReturnedShares, Reveal

@@ -1,4 +1,4 @@
-"""How a round of averaging ended for one peer. `conclusion.py` decides it, and the group's machine acts on it."""
+"""How a round of averaging ended for one peer."""
 
 from enum import StrEnum
 

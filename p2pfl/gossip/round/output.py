@@ -1,12 +1,6 @@
 """Gives the average of a round to this peer, and to others with its proof.
 
-The group's machine reads this as `AggregationRound.output`. An average comes about in one of two ways:
-
-* Usually the members sum their vectors chunk by chunk. The signed sum of a chunk is its *result*. They sum either whole
-  models, or their changes from the *base*, which is the last average that they adopted.
-* After training, the members may find that they have a *common base*. That is then the average, and nothing is summed.
-
-An average is *released* once all of it is here. Nothing in this file moves the round forward.
+It is the sum of a session, or after training the members' common base. Nothing here moves the round forward.
 """
 
 from p2pfl.core.errors import OutOfTurn

@@ -1,12 +1,9 @@
 """Combines unmasked chunks of the members' vectors, and checks that the member who combined them did not lie.
 
-Each member *uploads* a chunk of its vector: `HEADER` floats (its weight, its loss, its number of steps, and whether it
-gives those two), and then the values. One member, the *signer*, combines the uploads, and signs that *result*.
-
 A member that has all uploads can compute the result again (`is_result`). The others use random checksums (`multiply`
-and `add_up_to`), as `sum_check.py` does for masked sums. For a checksum, a chunk's values are written row by row into a
-matrix Z, below a row for the header. The checksum is weight · u' Z v, where the vectors u and v are uniformly random in
-[-1, 1]. That is linear, so the uploads' checksums add up to that of their average, but for its rounding to float32.
+and `add_up_to`). For these, a chunk's values are written row by row into a matrix Z, below a row for the header. The
+checksum is weight · u' Z v, where the vectors u and v are uniformly random in [-1, 1]. That is linear, so the uploads'
+checksums add up to that of their average, but for its rounding to float32.
 """
 
 import math

@@ -1,8 +1,4 @@
-"""Describes an average that a group has *released*, which means that signed statements prove it to anybody.
-
-A *session* is one group's attempt to average in a round. It sums the vectors in chunks, and the signed sum of a chunk
-is its *result*. The sum is of whole models, or of their changes from a *base*, the last average that the members
-adopted. After training, a base that the members have in common is released as it is, without a sum.
+"""Describes a released average.
 
 A member that has missed a round gets a `Released` by checking the proof (`release_proof.py`). It can then take the
 bytes from anybody, because `Released.open` compares them with the signed hashes.

@@ -1,17 +1,14 @@
 """Proves that a group has made an average, so that members can pass it on without being trusted.
 
-A sender collects the proof with `proof_of`, and a member that catches up checks it with `verified_release`. The proof
-is a list of signed statements of one *session*, which is one group's attempt to average in a round:
+The proof is a list of statements of one session:
 
-1. the `Enrollment`, which lists the session's members;
-2. equal `Vote`s of three quarters of them on the *survivors*, whose vectors are in the sum;
-3. for each chunk of the vector a `Result`, the hash of its sum, signed by one of the two members that may sum it;
+1. the `Enrollment`;
+2. equal `Vote`s of three quarters of its members;
+3. for each chunk a `Result`, signed by one of its holders;
 4. with `averaging.protection`, `Adopted` of more members than may collude: they have taken these results as the model.
 
-After training, members may all have the same last average already, a common *base*. Then nothing is summed, and the
-whole proof is `Adopted` of three quarters of the group.
-
-A comment above a check names the attack that it prevents.
+For a common base after training, the whole proof is `Adopted` of three quarters of the group. A comment above a check
+names the attack that it prevents.
 """
 
 from collections.abc import Sequence

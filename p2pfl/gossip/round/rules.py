@@ -1,15 +1,6 @@
-"""The rules of one round: how many members a sum needs, and what else the charter fixes for a group (`RoundConfig`).
+"""The thresholds of a sum, and what else the charter fixes for one round of a group.
 
-In a round, some members of a group *enroll* in a *session*, which sums their vectors. They then vote on the
-*survivors*, the members whose vectors end up in the sum. These words recur:
-
-    place         a member's index in the roster, the charter's list of all members
-    aggregator    the member that sums one chunk of all vectors
-    star          a group in which one member, the *center*, is the only aggregator. The others are its *leaves*
-    base          the last average that a member has adopted
-
-The group's machine makes the `RoundConfig` of each round, and all stages of the round read them. Everything here is pure. In
-formulas, n counts the members, T the votes needed, and c the colluders.
+In formulas, n counts the members, T the votes needed, and c the colluders.
 """
 
 import hashlib

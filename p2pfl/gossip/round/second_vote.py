@@ -1,14 +1,9 @@
 """Lets a masked sum go on without a member that is proven to have spoiled it.
 
-The members of a session vote on the *survivors*, whose vectors are summed. Enough equal votes are a *certificate*.
-Survivors then reveal what takes the masks off that sum. If this shows that one of them has lied, the members vote a
-second time, for the same survivors without the liar, and reveal again.
+If unmasking shows that a survivor has lied, the members vote for the same survivors without it, and reveal again.
 
 Anybody can subtract the second sum from the first, and see the vector that was dropped. So only members whose own
 signatures prove their lie may be dropped (`Context.self_convicted`).
-
-The stages that find a lie call `vote_again`. The other two functions read a session's statements, whichever vote they
-belong to. Members are named by their index in the roster.
 """
 
 from collections.abc import Mapping, Sequence

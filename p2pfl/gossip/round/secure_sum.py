@@ -1,13 +1,6 @@
 """How vectors are masked in a session, and how masked chunks are summed.
 
-In a *session*, some members sum their vectors without showing them. Each encodes its values as *words*, integers modulo
-2^bits (the `Ring`), and adds masks: one for each other member, who subtracts the same mask, and a self mask. A vector
-is cut into *chunks*, each of which is summed by itself. The *survivors* are the members whose vectors are in the sum.
-The self masks, and the masks shared with members that dropped out, do not cancel. `masking/recovery.py` recovers these
-*leftover* masks, so that they can be taken off.
-
-Members sum either whole models, or their *changes* from a *base*: the last average, which all of them have. Changes are
-small, and so fit into shorter words.
+Changes from a base are small, and so fit into shorter words than whole models. The package `masking` has the terms.
 """
 
 from collections.abc import Callable, Sequence

@@ -17,17 +17,8 @@ Each stage is a class in a file of its own, and stages do not know each other. W
 it holds: signed statements, chunks and deadlines. `advance` lets each stage do whatever can be done, so the order in
 which things arrive does not matter, and repetition does no harm.
 
-The *survivors* are the members whose vectors are in the sum, and a *result* is the signed sum of one chunk. A member's
-*base* is the last average that it adopted. After training, members with a common base need no sum (`common_base.py`).
-A peer that is not enrolled can still *follow* a session, which means that it only fetches the average. An update is
-*spent* once it may have left the peer. Members are named by their index in the roster. `context.py` has more terms.
-
-Nothing here does I/O. Methods return *effects*, such as messages to send or computations to run, and the caller carries
-them out and reports back through `computed` and `persisted`.
-
-A *session* is one try at the round's sum, with fixed members and an id. The class `AggregationRound` stands for the whole round,
-in which this peer may go through several sessions. It is what `p2pfl.gossip.group` sees: it takes the inputs, finds a
-session, and runs its stages through `session_stages.py`. Its second half only answers questions about the round.
+A round may go through several sessions, and `SessionStages` runs the current one. After training, members with a common
+base need no sum. The caller carries out the effects, and reports back through `computed` and `persisted`.
 """
 
 import math
@@ -535,7 +526,7 @@ class AggregationRound:
 
     @property
     def needs_unready(self) -> bool:
-        """Whether the group is a *star* around one center, and too small for a sum without its unready member.
+        """Whether the group is a star, and too small for a sum without its unready member.
 
         A member is suspended as *unready* if it has repeatedly kept sessions from beginning.
         """

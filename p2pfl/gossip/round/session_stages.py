@@ -1,17 +1,8 @@
-"""Runs the stages of one session, from the uploads to the checked sum.
+"""Runs the stages of one session, from the uploads to the checked sum, and answers requests for its payloads.
 
-A *session* is one attempt of a group to sum its members' vectors. `session.py` makes a `SessionStages` when this peer
-joins one, or only *follows* one to get its average. If the peer changes sessions, all of it is dropped.
-
-The stages share the session's `ChunkStore`, which store its large payloads. They run in this order:
-
-    upload      send a chunk of this peer's vector to each member that sums one
-    forward     have third members fetch the uploads that are missing
-    agree       vote on the *survivors*, whose vectors are summed. Enough equal votes are a *certificate*
-    summation   take the masks off, sum, and check the sum; see `summation.py`
-
-The first three run only once all members are ready, and never for a follower. Stages do no I/O, but return *effects*,
-such as messages to send.
+Upload, forward and agree run only once all members are ready, and never for a follower. `Summation` runs the stages
+after the certificate, and makes each when it is first needed. A second vote replaces the `Summation`; a change of
+sessions drops everything.
 """
 
 from collections.abc import Sequence
@@ -238,8 +229,7 @@ class SessionStages:
     def _upload_in_star(self, position: int) -> Sequence[Payload]:
         """Return the upload of the member at a position in the session; nothing unless it is a survivor's, and here.
 
-        In a *star*, one center sums whole vectors, as a single chunk. It shows them one at a time, so a `Want` has the
-        uploader's position in place of a chunk's number.
+        A center shows uploads one at a time, so a `Want` has the uploader's position in place of a chunk's number.
         """
         holdings = self.holdings
         has_begun_to_sum = bool(holdings.summing)
@@ -347,8 +337,7 @@ class Summation:
     def _are_lengths_proven(self) -> bool:
         """Return whether the members prove that their updates are not too long.
 
-        They do if the charter limits the length, and all start from the same model, the *base*. Each member has named
-        its base in the `Advert` with which it announced that it takes part.
+        They do if the charter limits the length, and all have adverted the same base.
         """
         holdings = self.holdings
         if not holdings.is_member:
@@ -382,8 +371,7 @@ class Summation:
     def _sum(self, reduce: Reduce, masks: tuple[Mask, ...] | None) -> list[Effect]:
         """Sum the chunks that are assigned to this peer.
 
-        In a *star*, one member, the center, sums all uploads. Nobody else would see the center's own upload, so before
-        the sum it sends that to one other member, the *witness*, who checks it.
+        Nobody else would see the upload of a star's center, so it sends that to the witness before the sum.
         """
         effects = reduce.sum(masks, self._add_own_upload)
         starts_summing = bool(effects)

@@ -1,12 +1,8 @@
 """Keeps the statements that a peer has received in one round, in bounded memory whatever the members send.
 
-A *statement* is a signed message of the protocol, such as a vote. Most belong to a *session*, which is one try at the
-round's sum and has an id. Adverts and enrollments come before a session exists, and belong to a numbered *attempt* to
-enroll. The session's id, or the attempt's number, is the statement's *scope*.
-
-The store has one *slot* for each kind of statement, scope and signer, such as "the vote of member 3 in session X". The
-first statement for a slot keeps it. A result, the signed sum of one chunk of the vectors, is an exception: two members
-may sign it, so its slot has the chunk's number in place of the signer. That number or signer is the slot's *owner*.
+There is one slot for each kind of statement, scope and owner, and the first statement keeps it. The scope is a
+session's id, or for adverts and enrollments an attempt's number. The owner is the signer, or for a result the chunk's
+number, since either holder may sign it.
 """
 
 from collections.abc import Mapping

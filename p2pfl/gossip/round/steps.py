@@ -1,10 +1,6 @@
 """Names the slow work of a round, which runs in the background: computations, and writes to the disk.
 
-A stage of the round asks for such work under a `WorkKey`, which has one of these steps. The answer comes back under the
-same key, and `AggregationRound` hands it to that stage.
-
-Members cut their vectors into *chunks*, and *upload* each to the member that sums it. The sum of a chunk is its
-*result*. The *base* is the last average that this peer adopted.
+The answer comes back under the same `WorkKey`, whose step says which stage gets it.
 """
 
 from enum import StrEnum

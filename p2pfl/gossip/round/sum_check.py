@@ -1,20 +1,13 @@
 """Checks with random checksums that a masked sum is right, without showing anybody's summand.
 
-Members cut their masked vectors into *chunks*. Each chunk is uploaded to two members, its *holders*: the aggregator and
-its deputy. One of them adds the uploads up, and signs that *result*. This *signer* could lie, so the *survivors*, the
-members whose vectors are in the sum, check it:
-
-1. Each signs a random nonce (`Challenge`). The nonces give the key of a random vector (`challenge_key`).
-2. Each computes its *checksum*, the inner product of its own chunk with that vector, and publishes it (`Products`).
+1. Each survivor signs a random nonce (`Challenge`). The nonces give the key of a random vector (`challenge_key`).
+2. Each publishes the inner product of its own chunk with that vector (`Products`).
    Random pads hide each checksum, and cancel in their sum; see `masked_checksums.py`.
 3. Inner products are linear, so the checksums must add up to the checksum of the result (`verdict_of`).
 
-A lying signer could fit its own checksum to its false result. So the chunk's other holder acts as a *witness*: it has
-the signer's upload, and publishes the signer's checksum in its place. The signer is then *bound* to its upload. Without
-a surviving witness, the signer's own checksum has to do. (If one center sums all chunks, `Certificate.witness` names
-another member as the witness.)
-
-Only pure functions are here; `p2pfl.gossip.round.checks.exchange` exchanges the signed statements.
+A lying signer could fit its own checksum to its false result. So a witness, which has the signer's upload, publishes
+that checksum in its place: the chunk's other holder, or in a star `Certificate.witness`. The signer is then bound to
+its upload. Without a surviving witness, the signer's own checksum has to do.
 """
 
 from collections.abc import Mapping, Sequence

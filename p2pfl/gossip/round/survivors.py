@@ -1,15 +1,10 @@
 """Decides whose vectors go into a group's sum when some uploads were lost. All functions are pure.
 
-A *session* is one attempt of a group to sum its members' vectors. Members are numbers. Each vector is cut into chunks,
-and each *aggregator* sums one chunk of all vectors; its *deputy* takes over if it fails. After the uploads, each
-aggregator signs an *acknowledgement*, which lists the members whose chunk it has received. `lists` always stands for
-these, by aggregator. The *survivors* are the members whose vectors are summed.
+`lists` always has, by aggregator, the members whose uploads it has acknowledged.
 
 Usually all lists are complete, and all members survive. Otherwise a leader chooses which lists to use (`largest`), and
 every member derives the survivors from that choice (`shared`). With the lists {0, 1, 2, 3} three times and {0, 3} once,
 the leader leaves the short one out, and all four members survive.
-
-`threshold(n)` is three quarters of n, rounded up.
 """
 
 from collections.abc import Callable, Collection, Mapping, Sequence

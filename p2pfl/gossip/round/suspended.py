@@ -1,8 +1,4 @@
-"""Tells a round which members to leave out of its sum, because of what happened in earlier rounds.
-
-A round remembers nothing of earlier ones. `p2pfl.gossip.group.suspension` does, and gives each new round a `Suspended`.
-Members are named by their index in the roster. A *session* is one attempt of a group to sum its members' vectors.
-"""
+"""Tells a round which members to leave out of its sum, because of what happened in earlier rounds."""
 
 from dataclasses import dataclass
 

@@ -1,11 +1,4 @@
-"""Keeps track of the payloads that a peer sends and receives in a round, so that none is sent or asked for twice.
-
-In a round, members cut their vectors into *chunks*, and send each to the member that sums it. That member signs a
-digest of the sum, the chunk's *result*, and sends the sum to all. Whoever misses a payload requests it again. The steps
-of the round share one `Traffic` to see what is still coming in, and to limit how often they answer the same request.
-
-Members are named by their index in the roster, the list of all members.
-"""
+"""Keeps track of the payloads that a peer sends and receives in a round, so that none is sent or asked for twice."""
 
 from dataclasses import dataclass, field
 

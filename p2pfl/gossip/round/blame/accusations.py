@@ -1,9 +1,6 @@
 """Checks a proof that a member has lied. `convict` returns the liar, or raises if the proof shows nothing.
 
-A *proof* is a list of signed messages of the protocol (*statements*), and anybody may send one. So each check guards
-against *framing*: a proof that is put together from an honest member's statements.
-
-The types of a proof's statements tell which lie it is about. `conviction.py` describes the lies.
+Anybody may send a proof, so each check guards against framing. The types of the statements tell the kind of lie:
 
     lie         the statements, in order
     mismatch    Mismatch, Mismatch, ...
@@ -13,9 +10,6 @@ The types of a proof's statements tell which lie it is about. `conviction.py` de
     complaint   Enrollment, the dealer's Advert, the complainer's Advert, Deal, Complaint
     header      Enrollment, Advert, Deal, Headers, Opening
     shares      Enrollment, Advert, Deal, ReturnedShares, ReturnedShares, ...
-
-The first three are checked here. The others need the cryptography of a masked sum, and `masked_accusations.py` checks
-them. Their `Enrollment` says which members began that sum (the *session*), and with which keys.
 """
 
 from collections.abc import Sequence
@@ -140,6 +134,9 @@ def _convict_in_masked_session(
 
 class _MaskedAccusation:
     """One proof, with the public facts of its session. Each public method checks one kind of proof.
+
+    Signatures and the order of the statements must be checked already. The method for each kind of proof returns who is
+    convicted, or raises `Malformed` if the proof shows nothing.
 
     Attributes:
         enrolled: the session: its id, its members as numbers, and its terms.

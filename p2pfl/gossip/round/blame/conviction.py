@@ -1,8 +1,7 @@
 """A `Conviction`: the proof that a member has lied in a round, which everybody can check and nobody can forge.
 
-This file defines the kinds of lies. `accusations.py` checks the proofs. A proof is a list of signed statements, whose
-types are in `p2pfl.core.statements`. Most proofs use only what the accused member has signed itself. So they convict no
-honest member, no matter how many others lie, which messages got lost, or who restarted:
+Most proofs use only what the accused member has signed itself. So they convict no honest member, no matter how many
+others lie, which messages got lost, or who restarted:
 
     DEAL        A member sent another one wrong shares of the secrets behind its masks. The receiver complains and
                 publishes its one-time private keys, with which everybody can decrypt these shares.
@@ -20,8 +19,8 @@ Two proofs would need whole vectors. Instead they have the signatures of more wi
 `TWICE` must not convict a member that has crashed and forgotten what it signed. So only two sorts of statements count:
 
 * Those that a member signs after it has recorded on its disk that it uploads in this round (`stages/upload.py`).
-* Under masks, also others that name a *session*, which is one attempt at a sum. A session's id follows from keys that
-  exist only in memory, so a member that restarts never takes part in the same session again.
+* Under masks, also others that name a session. Its id follows from keys that exist only in memory, so a member that
+  restarts never takes part in the same session again.
 """
 
 from dataclasses import dataclass

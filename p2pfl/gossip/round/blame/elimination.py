@@ -1,15 +1,11 @@
-"""Finds, by elimination, the member that lies about the length (the norm) of its masked update.
+"""Finds, by elimination, the member that lies about the norm of its masked update.
 
-A *session* is one masked sum of several members' updates. A check on the sum shows that somebody lied, but not who. The
-round is then *void*, and members sign a `Mismatch` statement that lists who was in the session.
+The norm check shows that somebody lied, but not who. The round is then void, and members sign who took part
+(`Mismatch`). Those that were in every void session are suspended in turn, and one is cleared if the round is void
+without it. The statements convict the last one left. Among n members that takes at most n void rounds, however the liar
+spreads them.
 
-The *suspects* are the members that were in every void session. In each later round one of them, in turn, is
-*suspended*: it adopts the sum, but adds nothing to it. If that round is void too, the suspended member is no longer a
-suspect. When one suspect is left, the signed statements convict it. Among n members that takes at most n void rounds,
-however the liar spreads them.
-
-All of this assumes a single liar. If two lie in turns, no member is left that was in all sessions. Then nobody is
-suspended or convicted.
+This assumes a single liar. If two lie in turns, nobody was in all sessions, and nobody is suspended or convicted.
 """
 
 from collections.abc import Iterable, Mapping

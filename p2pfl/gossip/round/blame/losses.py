@@ -1,13 +1,7 @@
 """Suspends a member from some sums if parts of the average get lost because of it, again and again.
 
-Members send their vectors in *chunks* to those that sum them, and vote on the *survivors*, whose vectors count. A chunk
-of the average is *lost* if a survivor withholds its part. All chunks are lost if the vote is *split*, so that no list
-of survivors gets enough votes.
-
-After each sum, `group/suspension.py` tells `Losses` who may be responsible; `loss_causes.py` finds that out. Silence
-cannot be proven, and a bad link looks the same, so nobody is accused. Instead, each peer that has blamed a member twice
-*suspends* it: for a while, it does not acknowledge that member's chunks, which keeps them out of the sum. The member
-still gets the averages.
+Silence cannot be proven, and a bad link looks the same, so nobody is accused. Instead, a peer that has blamed a member
+twice does not acknowledge its uploads for a while, which keeps them out of the sum.
 """
 
 from collections.abc import Collection

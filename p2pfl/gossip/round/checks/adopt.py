@@ -1,12 +1,8 @@
 """The last stage of a round: members sign which sums they have adopted, and so help those whose own check failed.
 
-A vector is summed in chunks. A *result* is the signed sum of one chunk, and statements name it by its digest. A peer
-*adopts* a result when it takes it into its average, normally after checking it against all members' checksums.
-
-A dishonest member can send false checksums to one member only. That member then rejects a result which all others
-adopt. So each member signs what it has adopted (`Adopted`). A member *vouches* for a result if it has signed that it
-checked or computed it. If more members vouch for a result than may collude, one of them is honest. Then the result is
-*settled*: this peer takes it, whatever its own check found.
+A liar can send false checksums to one member only, which then rejects a result that all others adopt. If more members
+than may collude have signed that they checked or computed a result, one of them is honest. The result is then settled:
+this peer takes it, whatever its own check found.
 
 The same signatures prove the average to members that catch up later. Charters of the first release skip this stage.
 """
@@ -128,8 +124,7 @@ class Adoption:
     def _computed(self, chunk: int) -> Iterator[_Voucher]:
         """Yield the members that have added up the uploads of a chunk themselves.
 
-        These are the signers of its results, and those who have *recounted* one: they have summed the uploads again,
-        because the checksums left the result in doubt.
+        These are the signers of its results, and those who have recounted one.
         """
         for each in self._rulings.results_of(chunk):
             yield _Voucher(each.signer, chunk, content_as(Result, each).digest)

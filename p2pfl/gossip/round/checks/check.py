@@ -1,23 +1,12 @@
 """Check: find out by checksums whether the results are the sums, before anybody adopts them.
 
-The members whose vectors are in a sum are its *survivors*. The vectors are summed in chunks. Two members may sum a
-chunk and sign that *result*: its aggregator and its deputy, the chunk's *holders*. The signer of a result could hide a
-false sum in its own checksum, so the other holder, which has the signer's upload, computes that checksum in its place.
-
-`summation.py` calls `Check.advance` after each input. A *run* of the check waits until its results are here. Then the
-survivors draw a random checksum function, and each signs the checksums of its own upload (`exchange.py`). These must
-add up to the checksums of the results. Ordinarily they do, and the check ends. Otherwise a result is either
-
-    refuted       it is dropped, and the other holder sums the chunk again, for a second run; or
-    put in doubt  members compare it with the uploads themselves (a *recount*).
-
-This file decides which, and `rulings.py` carries that out. Not every charter has recounts:
+The checksums of the survivors' uploads must add up to that of the result. Otherwise:
 
     checksums are  with recounts  without
     wrong          put in doubt   refuted
     missing        put in doubt   counts, unless its signer may be to blame
 
-In a *star*, one member, the center, sums everything. A star has recounts if its center shows the uploads to the others.
+A star has recounts if its center shows the uploads to the leaves.
 """
 
 from collections.abc import Callable
@@ -253,7 +242,12 @@ class Check:
 
 
 class _Rivals:
-    """The rival results of one sum."""
+    """The rival results of one sum. Each shows that somebody lies.
+
+    * If one member has signed both, its result is refuted, and all get the proof.
+    * If each holder has signed one and the group can recount, the rival is kept as a spare.
+    * Otherwise the aggregator's result is refuted, and the deputy's is checked in its place.
+    """
 
     def __init__(self, exchange: Exchange, rulings: Rulings) -> None:
         self.context = exchange.context
@@ -351,7 +345,7 @@ class _Rivals:
             if has_seen_all or who == context.terms.me:
                 continue
             unseen = self._results_missing_from(challenge)
-            # `may_answer` lets a member get these at most once in a stage, the time for one step of the protocol.
+            # `may_answer` lets a member get these at most once in a stage.
             if unseen and context.traffic.may_answer((who, "rivals"), deadlines.now, deadlines.step_timeout):
                 effects += context.pass_on(unseen, [who])
         return effects

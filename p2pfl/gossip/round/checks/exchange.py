@@ -1,17 +1,7 @@
 """The exchange of checksums: what this peer signs and computes for the check of a sum.
 
-Vectors are summed in chunks. A chunk's *result* is its sum, signed by the chunk's *aggregator* or, if that fails, by
-its *deputy*. The members whose vectors are in the sum are its *survivors*.
-
-`check.py` drives one `Exchange` through at most two *runs*; the second is for results that replace refuted ones.
-Once the results of a run are here, it has three steps:
-
-1. `_challenge`: each survivor signs a nonce, in its *challenge*.
-2. `_multiply`: all nonces together give random words. A checksum is a chunk's inner product with these.
-3. `_sign_checksums`: each survivor signs its checksums, in a statement called `Products`.
-
-A peer that is not in the sum signs nothing, and only computes the checksums of the results. The mathematics is in
-`p2pfl.gossip.round.sum_check`. Deadlines are counted in *stages*, the usual wait for an answer.
+Once the results of a run are here, each survivor signs a challenge, computes its checksums, and signs them
+(`Products`). A peer that is not in the sum signs nothing, and only computes the checksums of the results.
 """
 
 import hashlib
@@ -219,7 +209,10 @@ class Exchange:
 
 
 def _is_waiting_useless(holdings: ChunkStore, run: int) -> bool:
-    """Return whether the survivors whose checksums are missing are gone, or faster members have moved on."""
+    """Return whether the survivors whose checksums are missing are gone, or faster members have moved on.
+
+    Others may have measured much shorter timeouts. If this peer always waited in full, it would fall behind them.
+    """
     return (
         _are_silent_gone(holdings, CHECKSUMS[run], Wait.CHECKSUMMERS_GONE, run)
         or _have_others_adopted(holdings, run)

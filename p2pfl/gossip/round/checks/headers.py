@@ -1,9 +1,6 @@
 """Checks the headers of the members' uploads before a masked sum, and finds the member that has sent a wrong one.
 
-Each member uploads its vector in chunks, under masks: one *self mask*, made from a secret seed, and one mask for each
-other member, made from their *pair key*. The *survivors* are the members whose vectors are in the sum. Each chunk
-comes with a masked *header*, which has the sender's weight and a count by which a sum shows that no mask is left in
-it. A single wrong header would make the sum impossible to read. So `summation.py` runs this check first:
+A single wrong header would make the sum impossible to read.
 
 1. Each member has signed its masked headers (`Headers`). Once the masks of the sum are known, everybody adds up the
    survivors' headers. Usually that total is possible, and the check is over.
@@ -16,8 +13,7 @@ An unmasked header, or a total of headers, is *possible* if honest members could
 of its senders, and its weight, loss and number of steps are within their limits (`read_header`). In step 3, a member's
 headers must also be equal for all chunks, and its header keys must differ from each other (`is_possible`).
 
-Members are named by their numbers (`who`). An opened header shows its sender's weight, loss and number of steps. That
-happens once for each liar.
+An opened header shows its sender's weight, loss and number of steps. That happens once for each liar.
 """
 
 from collections.abc import Mapping, Sequence

@@ -1,11 +1,7 @@
 """Makes sure that no update in a masked sum is much longer than `training.clip_norm` allows.
 
-Masks hide how long an update is, so a dishonest member could move the average as far as it likes. Therefore each member
-signs a random *projection* of its update: 32 numbers for each chunk of the vector, from which everybody can estimate
-the update's length. `measurement.py` has them computed.
-
-The *survivors* are the members whose vectors are in the sum. A *result* is the sum of one chunk. The *base* is the
-model from which all members began the round, and from which updates are measured. The rules:
+Masks hide an update's norm, so a liar could move the average as far as it likes. Therefore each member signs a random
+projection of its model less the base: 32 numbers for each chunk, from which everybody can estimate the norm.
 
     too long    A member whose projection is too long has signed the proof against itself, and is convicted.
     sum         Projections are linear. Those of the survivors must add up to that of the sum. If they do not, somebody
@@ -16,6 +12,9 @@ model from which all members began the round, and from which updates are measure
 **What it guarantees.** t liars move an adopted average by at most about 2 `SLACK` t C / n, where n is the number of
 survivors and C is `training.clip_norm`. `SLACK`, 1.75, is how much longer than C an update may look. The 2 is there
 because a projection can look shorter than the update is.
+
+The random numbers follow from the seeds of all survivors' self masks. Each seed was committed to before the uploads,
+and revealed after them, so nobody can fit an update to these numbers.
 """
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence

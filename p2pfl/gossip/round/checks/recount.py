@@ -1,22 +1,12 @@
 """Recount: decides on a result by comparing it with the uploads, if checksums did not show that it is their sum.
 
-Members cut their vectors into *chunks*, and *upload* each chunk to the member that sums it. That member, the *signer*,
-signs the sum as the chunk's *result*. The members in the sum are the *survivors*. `check.py` tests all results by
-checksums, in a first *run*, and in a second one for results that were made again. Usually that settles them.
+Checksums are missing if a survivor dies, and a lying signer could wait for that. So a few survivors, the recounters,
+add up the uploads again, and sign which results are right. A result counts once more members than may collude vouch for
+it, its signer among them. Otherwise it is given up, and another member may sum the chunk again.
 
-But checksums are missing if a survivor dies, and a lying signer could wait for that. So `check.py` hands each result
-that remains in doubt to this file:
+From `averaging.protection = 3` on, one witness makes all survivors compare a result, and enough convict its signer.
 
-1. A few survivors, the *recounters*, fetch the chunk's uploads and add them up again. Each signs which results it
-   has found right (`recounter.py`).
-2. Every member counts these signatures (`_decide`). A result counts once more members than may collude vouch for it,
-   its signer among them. Otherwise it is *given up*, and another member may sum the chunk again.
-
-From `averaging.protection = 3` on, a member that finds a result false signs that (`FalseSum`), and so is a *witness*.
-Then all survivors compare this result, and enough witnesses convict its signer.
-
-Nothing here does I/O. The session calls `advance` again and again, and carries out the effects that it returns.
-Deadlines are counted in *stages*; a stage is the time that one step of the protocol may take.
+One masked upload may be missing: the result less all others must match the commitment to it.
 """
 
 from collections.abc import Callable, Iterable
@@ -263,7 +253,6 @@ class Recount:
         signer = self._rulings.doubts[chunk].signer
         result = statements.of(Result, session)[chunk]
         with_checksums = statements.of(CHECKSUMS[run], session)
-        # A survivor begins a check by signing a *challenge*, which has the digests of the results that it checks.
         challenges = statements.of(CHALLENGES[run], session)
         checked_this_result = {who for who, each in challenges.items() if has_digest_of(each.digests, result)}
         took_part = checked_this_result.intersection(with_checksums)

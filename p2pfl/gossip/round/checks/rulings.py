@@ -1,21 +1,14 @@
 """Carries out the decisions that the check of a sum takes on each chunk: accept it, sum it again, or give it up.
 
-Vectors are summed in chunks. A chunk's *aggregator* signs its sum, the *result*; if that fails, its *deputy* does.
-`check.py` compares each result with the members' checksums. The check has two *runs*: the second is for results that
-replace refuted ones. A chunk is `pending` until the check calls one of three methods:
-
-    `close`    The chunk gets its verdict. Unless that is `LOST`, the result is decoded into the average.
-    `refute`   The result is dropped, and the deputy sums the chunk again. If nobody can, the chunk is lost.
-    `doubt`    The members *recount*: they add up the uploads themselves. The recount ends with `close` or `give_up`.
-
-Whatever this peer has found, it accepts a result once enough others have checked it. Then `adopt.py` calls `settle`.
+A chunk is `pending` until `close`, `refute` or `doubt`; a doubt ends with `close` or `give_up`. Whatever this peer has
+found, `settle` accepts a result that enough others have checked.
 
 A pending or doubted result has two parts: its signed statement, in `context.statements`, and its payload, in
 `holdings.results.unchecked`. They leave the check in one of three ways:
 
                statement              payload
-    accepted   stays                  moves to `holdings.results.arrived`, where `stages/reduce.py` has it decoded
-    lost       stays                  moves there too, and `stages/reduce.py` drops it
+    accepted   stays                  moves to `holdings.results.arrived`, and is decoded
+    lost       stays                  moves there too, and is dropped
     refuted    moves to `evidence`    is dropped; `holdings.choice.rejected` bars its signer from this chunk
 """
 

@@ -1,17 +1,10 @@
 """The recount of a star: if checksums did not show that the center's result is the sum, the center shows the uploads.
 
-A *star* is a group in which one member, the center, sums the masked vectors (*uploads*) of the others, its leaves. The
-center signs that sum, the *result*. The members in the sum are its *survivors*. Each has signed a hash of its upload,
-its *commitment*. Usually checksums confirm the result (`check.py`), and this file is not needed. Otherwise:
-
 1. Each leaf requests the other survivors' uploads from the center, one at a time, because leaves may lack links with
    each other. It learns only what the center knows anyway.
 2. If the uploads match their commitments, the leaf adds them up, and signs whether they give the result (`Recount`) or
-   not (`FalseSum`, which makes it a *witness*). An honest center is safe: leaves add up only what it has shown them.
+   not (`FalseSum`). An honest center is safe: leaves add up only what it has shown them.
 3. Every member counts these signatures, and accepts the result, convicts the center, or gives the result up.
-
-Nothing here does I/O. The session calls `advance` again and again, and carries out the effects that it returns.
-Deadlines are counted in *stages*; a stage is the time that one step of the protocol may take.
 """
 
 from collections.abc import Callable, Iterable

@@ -1,17 +1,7 @@
 """The public side of a masked sum's secrets: how members announce them, share them, and check each other's shares.
 
-The scheme is that of secure aggregation (Bonawitz et al. 2017). In a *session*, which is one masked sum, each member
-adds two kinds of masks to its vector, and so has two secrets:
-
-* the *seed* of its self mask, which only this member adds;
-* its private *mask key*. With each other member's public one it gives a *pair key*, for a mask that cancels in the sum.
-
-A member announces its public keys in a signed *advert*. It then sends a *deal*, with an encrypted Shamir share of both
-secrets for each member, so that the others can remove its masks if it drops out. Adverts and deals also have hash
-commitments to the seed, the pair keys and the shares. A value that is revealed later is checked against its commitment.
-
-Members are named by their index in the *roster*, the list of all members. This peer's own secrets are in
-`session_secrets.py`.
+Adverts and deals have hash commitments to the seed, the pair keys and the shares. A value that is revealed later is
+checked against its commitment.
 """
 
 from collections.abc import Collection, Sequence

@@ -1,11 +1,6 @@
 """Unmasks one member's headers with the keys that were published for them, to see whether that member has lied.
 
-In a masked sum, each chunk of a vector begins with a *header*: a few masked numbers, such as the member's weight. If
-the headers add up to something impossible, members publish the keys that mask their headers, in an `Opening`. These
-*header keys* do not unmask the vectors. Each member has committed to them beforehand, in its `Deal`.
-
-`checks/headers.py` uses this to find the liar, and `masked_accusations.py` to check the proof against it. Members are
-named by their index in the roster.
+The header keys in an `Opening` must match the commitments in their owner's `Deal`.
 """
 
 import numpy as np

@@ -1,16 +1,8 @@
 """Works out which masks are left in a sum, from what the members have published, so that they can be taken off.
 
-Each member puts its vector under a *self mask*, made from its secret *seed*, and under one mask for each other member,
-made from the *pair key* of the two. The members then vote on the *survivors*, whose vectors are summed. The others are
-*dropped*. Masks between two survivors cancel. The sum still has the survivors' self masks, and their masks with dropped
-members.
-
-So each survivor publishes a `Reveal`: its seed, and its pair keys with the dropped members. A survivor is *silent* if
-it reveals nothing, or something false. Then the others publish `ReturnedShares`, from which its seed is recovered, and
-the private *mask keys* of the dropped members, which give the missing pair keys.
-
-`Secrets.certify` makes a `Recovery` once the vote is over. Nothing here publishes anything. Members are named by their
-index in the roster, and `reveals` and `returned` always map a member to what it has published.
+Each survivor reveals its seed, and its pair keys with the dropped members. For a silent one, returned shares give its
+seed, and the mask keys of the dropped members. Nothing here publishes anything. `reveals` and `returned` always map a
+member to what it has published.
 """
 
 from collections.abc import Mapping, Sequence

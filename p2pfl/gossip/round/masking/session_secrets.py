@@ -1,25 +1,14 @@
 """One peer's secrets in a masked sum, and the only code that reveals them.
 
-In a *session*, members sum their vectors so that nobody sees a single one (Bonawitz et al., CCS 2017; Bell et al., CCS
-2020). Members are named by their *place*, an index into the list of all members, the *roster*. Those whose vectors end
-up in the sum are the *survivors*, and the others are *dropped*.
-
-Each member has two secrets, and puts its vector under two kinds of masks:
-
-* Its *seed* gives its *self mask*.
-* Its private *mask key* gives, by Diffie-Hellman, a *pair key* with each other member. One of the two adds the mask of
-  that key and the other subtracts it, so it cancels if both are survivors.
-
-A session calls the methods of `Secrets` in this order:
+The scheme follows Bonawitz et al. (CCS 2017) and Bell et al. (CCS 2020). `Secrets` is used in this order:
 
     advert     announces the member's public keys, and a commitment to its seed
-    begin      makes its *deal*: a Shamir share of both secrets for each member. The shares are encrypted under a second
-               Diffie-Hellman key, the *wrap key*, so that they stay secret if the mask key is revealed
+    begin      makes its deal
     accept     checks another member's deal. If it is wrong, `complain` proves that by publishing the private keys
     mask       returns the masked vector, with noise for differential privacy if the members have agreed on it
-    certify    takes the *certificate*, the proof that enough members have voted for the same survivors
+    certify    takes the certificate
     reveal     publishes a survivor's seed, and its pair keys with the dropped members
-    give_back  publishes shares, which replace what a *silent* survivor has failed to reveal
+    give_back  publishes shares, which replace what a silent survivor has failed to reveal
     recovery   computes from all this the masks that remain in the survivors' sum; see `recovery.py`
 
 Nobody may ever learn both secrets of a member: its seed is revealed only if it is a survivor, and its mask key or all
@@ -224,8 +213,6 @@ class Secrets:
     ) -> MaskedVector:
         """Return the vector under this peer's masks. The masks are computed only when a chunk is read.
 
-        A session sums either whole models, or their changes from the *base*, which is the members' last average.
-
         Args:
             vector: float32 [n]. Nobody may write to it until all chunks have been read. If it is writable, it may be
                 overwritten to save memory.
@@ -338,9 +325,7 @@ class Secrets:
     def open_headers(self) -> Opening:
         """Return the keys with which others can unmask this peer's headers, but not its vector.
 
-        Each chunk of a vector begins with a *header*, which has the member's weight and metrics. It is masked with
-        *header keys*, one-way functions of the pair keys. If the headers add up to something impossible, all members
-        publish these keys, which shows who lied.
+        If the headers add up to something impossible, all members publish their header keys, which shows who lied.
         """
         header_keys = []
         key_digests = []  # With these, others check the header keys against the commitments in this peer's deal.

@@ -1,11 +1,6 @@
 """Checks the published shares of a member's secret, and puts the secret together from them.
 
-In a masked sum, each member has two secrets: a *seed* and a private *mask key*. It commits to both in its *advert*. As
-their *dealer*, it then sends a *deal*, with a Shamir share of each secret for every member, and a commitment to each
-share. If the dealer falls silent, the holders *return* their shares of one of the two secrets, by publishing them.
-
-`held_shares.py` uses these functions to recover a secret, and `masked_accusations.py` to check the proof that a dealer
-has shared a false one. So both judge shares alike. Members are named by their index in the roster.
+Recovery and the proof against a false dealer must judge shares alike, so both use these functions.
 """
 
 from collections.abc import Mapping, Sequence

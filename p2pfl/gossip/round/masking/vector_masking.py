@@ -1,10 +1,6 @@
-"""Encodes one peer's vector as integers, adds noise if the charter asks for it, and puts masks on it.
+"""Clips one peer's vector and encodes it as words, adds Gaussian noise under differential privacy, and masks it.
 
-A sum is of whole models, or of their changes from the *base*, which is the members' last average. Either way, values
-are clipped and encoded as integers modulo a power of two, the *words*. With differential privacy, each member adds
-Gaussian noise to its words.
-
-`Secrets.mask` is the only caller. It derives the masks, and documents the arguments and the errors.
+`Secrets.mask` documents the arguments and the errors.
 """
 
 import numpy as np

@@ -1,1 +1,1 @@
-"""The large payloads of a session, uploads and their sums: which a peer holds, accepts, and sends again."""
+"""The uploads and results of a session: which a peer holds and accepts. Read `chunk_store.py` first."""

@@ -1,17 +1,17 @@
 """The store for the large payloads of one session at one peer, and the rules for which uploads that peer still needs.
 
-A *session* sums the vectors of a group's members, who are named by their index. Its stages share one `ChunkStore`:
+An upload and its commitment travel apart, and either may arrive first. Only whole uploads are summed.
 
-1. Each member cuts its vector into chunks, and *uploads* each to that chunk's *aggregator* (`uploads.py`). Each chunk
-   also has a *deputy*, who sums it if the aggregator fails. These two are its *holders*.
-2. Aggregators sign an *acknowledgement* of the uploads that they have. Members then vote on the *survivors*, whose
-   vectors are summed. Enough votes are a *certificate*.
-3. Each aggregator sends the sum of its chunk, the *result*, to all (`results.py`, `result_choice.py`).
-4. Members check the results by checksums. If that is inconclusive, they *recount*: they fetch all uploads of the chunk,
-   and add them up themselves.
+A result moves through these places of `Results`, all keyed by chunk:
 
-A *star* is a group in which one member, the *center*, sums the whole vector as a single chunk for the others, the
-*leaves*. One leaf, the *witness*, gets the center's own upload, so that it can compute that upload's checksum.
+    hashing     it is being hashed in the background
+    arrived     it is hashed, but not yet compared with the signed hash
+    unchecked   it waits for the check that it really is the sum, if the charter has one. Then it returns to `arrived`
+    decoding    it is being turned into a part of the average, in the background
+    decoded     it is part of the average, and is kept for members that ask for it
+
+One signed result counts for each chunk, and the other holder's may be kept as a spare. A result names its summands by a
+hash over the survivors' commitments, so members notice an uploader that equivocates.
 """
 
 import hashlib

@@ -1,17 +1,13 @@
 """Decides which of the payloads that other members offer a peer accepts, and has the accepted ones hashed.
 
-A member first announces a payload by a small `Chunk` message. `SessionStages` asks `refusal` whether to read the bytes,
-and passes them to `receive` once they are here. Hashing runs in the background, and then the payload is stored in
-`ChunkStore`. `Chunk.part` says what the payload is:
+A small `Chunk` message announces each payload, so it can be refused before it is read. `Chunk.part` is one of:
 
     UPLOAD      one chunk of the sender's vector, for this peer to sum
     RESULT      the sum of one chunk over all members
     SUMMANDS    the uploads behind a result, which this peer has asked for to check that sum
     FORWARDED   a third member's upload, which `stages/forward.py` asks for and receives
 
-A chunk is summed by its *aggregator*, or else by that one's *deputy*; these are its two *holders*. In a *star*, one
-member, the center, sums the whole vector as a single chunk, and sends SUMMANDS one upload at a time. `Chunk.chunk` then
-is no chunk's number, but the index of the uploader among the session's members.
+A star's center sends SUMMANDS one upload at a time. `Chunk.chunk` is then the uploader's index in the session.
 """
 
 from collections.abc import Sequence

@@ -1,22 +1,12 @@
 """The stage of a round in which a group decides, without a coordinator, whose vectors go into the sum.
 
-These members are the *survivors*. Before this stage, each member has cut its vector into chunks, and has uploaded each
-chunk to the member that sums it, its *aggregator*. `AggregationRound` calls the public methods of `Agree` again and again. Each
-does its step once it is possible, and otherwise returns no effects:
-
-1. `acknowledge`: each aggregator signs the list of members whose chunks it has received (`acknowledge.py`).
+1. `acknowledge`: each aggregator signs the list of members whose uploads it has.
 2. `propose`: a leader proposes the members that are on all lists. It may disregard up to a quarter of the lists. All
    members are leaders in a fixed order; if one stays silent, the next proposes.
-3. `vote`: each member votes once, for a *justified* proposal: one that follows from the signed lists. Equal votes of
-   three quarters of the members (`threshold`) settle the survivors, and are called a certificate.
+3. `vote`: each member votes once, for a justified proposal: one that follows from the signed lists.
 
-Usually all chunks arrive, the first leader proposes all members, and all vote for that at once. But a lying leader may
-try to exclude an honest member. So each peer compares a proposal that lacks somebody with the `best` survivors, those
-that it would propose itself (`Proposals.own`). A proposal is *unfair* if it needlessly leaves out a member that `best`
-has, and *worse* if it is unfair, is smaller than `best`, or loses the tie-break against it.
-
-Members are numbers. A member *is here* if it has just given a sign of life. Waits are counted in *stages*, each the
-time for one exchange of messages (`deadlines.py`). `terms.guards` says which defenses against liars are turned on.
+A lying leader may choose the lists so that an honest member is left out. So each peer compares a proposal that lacks
+somebody with the `best` survivors, those that it would propose itself.
 """
 
 from collections import Counter
@@ -48,7 +38,7 @@ class Agree:
     Attributes:
         context: the round's terms, its deadlines, and the signed statements that this peer has received.
         holdings: the chunks that this peer has received. It `is_closed` once this peer has stopped waiting for them.
-        enrolled: the members and aggregators of this sum. Its `id`, the *session*, is in each statement.
+        enrolled: the members and aggregators of this sum.
         voted: the survivors that this peer votes for; None before. It votes once.
     """
 

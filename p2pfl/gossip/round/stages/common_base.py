@@ -1,12 +1,8 @@
 """After training, members need one final model. If they already have the same one, this stage proves it without a sum.
 
-A member's *base* is the last average that it adopted. Each member enters a round with a signed *advert*, which has the
-digest of its base. Let T be three quarters of the group. `session.py` calls `advance` after each input:
-
-1. The peer looks for a *common base*: one that T adverts have, or that more members have adopted than may collude.
-2. It signs that it adopts this base (`Adopted`).
-3. T such signatures *release* the base: they prove it to everybody. If they do not come within three *stages* (the unit
-   of deadlines), the peer gives up, and the round makes a sum after all.
+Let T be three quarters of the group. A peer signs `Adopted` for a base that T adverts have, or that more members have
+adopted than may collude. T such signatures release it. If they do not come within three stages, the round makes a sum
+after all.
 
 Any two sets of T members share more members than may collude, so at most one base is released, whatever liars say. No
 leader is needed.

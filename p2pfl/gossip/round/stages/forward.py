@@ -1,8 +1,7 @@
 """Forward: relay a missing upload through the other members, or let them see that its sender withholds it.
 
-Each member uploads one chunk of its vector to each *aggregator*, and signs a *commitment*, a hash of that chunk. The
-aggregator sums its chunk, and signs an *acknowledgement* of whose uploads it has. If one is missing, the others cannot
-tell whether the uploader or the aggregator is at fault. So before it acknowledges, the aggregator turns to them:
+If an upload is missing, the others cannot tell whether the uploader or the aggregator is at fault. So the aggregator
+holds back its acknowledgement, which would leave the uploader out of the sum:
 
 1. It asks each *third member*, which is anybody but itself and the uploader, to fetch the upload.
 2. The third member requests the chunk from the uploader, compares it with the commitment, and sends it on.
@@ -13,8 +12,7 @@ In the end, either the aggregator has the upload, or all honest members know fir
 
 Nobody learns anything by this: a masked upload may be shown to anybody, and one in the clear is no secret in its group.
 
-A peer has both roles: `forwarding/asking.py` as the aggregator, and `forwarding/fetching.py` as a third member.
-This file passes each message to its role, and compares copies with what their uploaders have signed.
+Small requests cause large transfers here. The comments marked "amplification" say how that is limited.
 """
 
 from collections import Counter
@@ -46,11 +44,7 @@ class Forward:
         holdings.forwarding.answered_at = self._answer_deadline()
 
     def _answer_deadline(self) -> float:
-        """Return the time by which every honest third member has forwarded an upload, or said that it cannot.
-
-        A *stage* is the time for one step of the protocol, as this peer has measured it. No member's is longer than
-        `longest_stage`.
-        """
+        """Return the time by which every honest third member has forwarded an upload, or said that it cannot."""
         deadlines = self.context.deadlines
         # Each member waits for uploads as long as training and transfers take, and then for two of its own stages.
         upload_stages = 2

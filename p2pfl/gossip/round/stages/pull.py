@@ -1,18 +1,9 @@
 """Repairs the loss of messages in a round: a peer asks again for what it lacks, and answers others that do.
 
-In a round, a group tries to agree on a *session*, in which its members sum their vectors; each try is an *attempt*.
-`session.py` runs the round, and calls `Pull` beside all of its stages. Two kinds of things can get lost:
-
-*Statements* are the small signed messages of the protocol. At regular intervals a peer sends its group a `Have`, with a
-bit mask for each kind of statement: bit i is set if it has that of the group's i-th member. Each member answers with
-the statements that the peer lacks, no matter who signed them. So a statement gets around a broken link.
-
-*Payloads* are large. Each vector is cut into chunks. A member *uploads* each chunk to the member that sums it, and the
-sum is the chunk's *result*. A peer asks for one upload or result with a `Want`, and only if it is not under way. The
-statement `Result` announces a result, and its bit in a `Have` is the number of the chunk.
-
-Members are named by their index in the roster. `ChunkStore` are the payloads that this peer has, and `traffic.coming`
-has, by sender, the payload that is being received.
+At regular intervals a peer sends its group a `Have`, with a bit mask for each kind of statement: bit i is set if it has
+that of the group's i-th member, or the `Result` of chunk i. Each member answers with the statements that the peer
+lacks, no matter who signed them, so these get around a broken link. A payload is requested by a `Want`, and only if it
+is not under way.
 """
 
 from collections.abc import Iterable

@@ -1,12 +1,7 @@
-"""Reduce: put the average together from the sums of its chunks.
+"""Reduce: sum this peer's chunks, send the signed results to all, and decode everybody's into the average.
 
-The group has agreed on the *survivors*, the members whose vectors are in the sum. Each chunk of these vectors is summed
-by one member, its *aggregator*, or by that member's *deputy*, who signs this *result* and sends it to all (`sums.py`).
-Here each member decodes the results into the average, once `admission.py` lets them through. Decoding runs in the
-background: `decode` returns `Compute` effects, and the session passes their answers to `decoded`.
-
-A session sums whole models, or their changes from the last average, the *base*. Changes are rounded to short integers.
-What that loses of this peer's change is its *residual*, which it adds to its next change.
+Changes are rounded to short integers. What that loses of this peer's change is its residual, which it adds to its next
+change (error feedback).
 
 Methods take this peer's own contribution as `own`. To save memory, decoding overwrites its vector chunk by chunk: a
 model with the average, and a change with its residual.
@@ -64,7 +59,7 @@ class Reduce:
         """End the wait for votes. Begin those for the masks' secrets, for the aggregators, and for any results."""
         context = self.context
         deadlines = context.deadlines
-        stage = deadlines.step_timeout  # the time for one step of the protocol
+        stage = deadlines.step_timeout
         deadlines.cancel(Wait.CERTIFY)
         deadlines.set(Wait.REVEALS, stage)
         # A deputy steps in if no result is under way after two steps, and two more if masks must come off.
@@ -90,7 +85,7 @@ class Reduce:
         return effects
 
     def _show_commitments(self) -> list[Effect]:
-        """Send the survivors' *commitments*, the signed hashes of their uploads, to members that have other ones.
+        """Send the survivors' commitments to members that have other ones.
 
         A result includes a hash of the commitments from which it was summed. If that differs from this peer's, a
         survivor may have signed two versions of its upload. With both signatures, the result's signer can prove that.
@@ -137,7 +132,6 @@ class Reduce:
         context = self.context
         holdings = self.holdings
         survivors = self.certificate.survivors
-        # An upload is *whole* if it is here and matches its commitment.
         if holdings.is_summed(chunk) or not all(holdings.uploads.is_whole(chunk, who) for who in survivors):
             return []
         work: Callable[[], tuple[Payload, bytes] | None]
@@ -210,8 +204,7 @@ class Reduce:
     def _may_replace_result(self, chunk: int) -> bool:
         """Return whether this peer's sum of a chunk replaces a different one that the other holder has signed.
 
-        It does while that sum has neither arrived nor been judged, provided that the members can *recount*: settle the
-        dispute by adding up the uploads themselves.
+        It does while that sum has neither arrived nor been judged, provided that the members can recount.
         """
         results = self.holdings.results
         return self.context.is_recounted and not results.has(chunk) and chunk not in results.verdicts
@@ -219,12 +212,15 @@ class Reduce:
     # Which results may be decoded
 
     def _admit(self, chunk: int, signed: Result) -> Payload | None:
-        """Take a chunk's result out of `arrived`, and return it if it may be decoded now; else None."""
+        """Take a chunk's result out of `arrived`, and return it if it may be decoded now; else None.
+
+        Where sums are checked, a result comes twice: it is first set aside in `unchecked`, and returns with a verdict.
+        """
         results = self.holdings.results
         if chunk not in results.arrived or chunk in results.decoding or chunk in results.decoded:
             return None
         payload, digest = results.arrived.pop(chunk)
-        # Anybody may pass on a result, so only the signed bytes count. A chunk is *lost* if the check has given it up.
+        # Anybody may pass on a result, so only the signed bytes count.
         if digest != signed.digest or results.is_lost(chunk):
             return None
         is_checked_by_others = chunk in self.holdings.choice.settled  # Other members have already adopted this result.
@@ -251,13 +247,13 @@ class Reduce:
         return refuted.signer == aggregator and refuted.digest == digest
 
     def _reject(self, chunk: int) -> None:
-        """Drop an admitted result that could not be decoded, and accept no further result of its signer, for any chunk."""
+        """Drop a result that could not be decoded, and accept no further result of its signer, for any chunk."""
         # `holdings.choice.rejected` has the pairs (chunk, signer) whose results are no longer accepted.
         context = self.context
         session = self.holdings.enrolled.id
         signed = context.statements.signed(Result, session).get(chunk)
         if context.is_recounted:
-            # In this mode of checking, the results of aggregator and deputy can replace each other. But the chunk has its
+            # With recounts, the results of aggregator and deputy can replace each other. But the chunk has its
             # verdict already, so the replacement would pass unchecked. Both are therefore rejected for this chunk.
             self.holdings.choice.rejected |= {(chunk, who) for who in self.holdings.enrolled.holders(chunk)}
         if signed is not None:

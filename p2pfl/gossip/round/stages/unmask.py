@@ -1,18 +1,11 @@
 """The stage of secure aggregation in which members reveal the secrets that take the masks off their sum.
 
-Each member has hidden its vector under a *self mask*, and under a *pair mask* for each other member. The pair masks of
-two members cancel if both are in the sum. Each member has also *dealt* secret shares of its self mask's seed to the
-others. The *survivors* are the members in the sum, and a *certificate* is the votes that say who they are.
-
-1. Each survivor reveals the seed of its self mask, and its pair keys with the members that are not in the sum.
-2. If a survivor is still silent at the deadline `Wait.REVEALS`, the others *return* (publish) their shares of its seed.
+1. Each survivor reveals its seed, and its pair keys with the dropped members.
+2. If a survivor is still silent at the deadline `Wait.REVEALS`, the others return their shares of its seed.
 3. If these shares prove that it dealt false ones, the others vote again, for a second certificate without it.
 
 Revealing for two different sets of survivors could expose one member's vector. So `Secrets`, which holds all that is
 revealed, accepts a second certificate only if it differs from the first by leaving out proven liars.
-
-In a *star*, one member, the *center*, sums for all others, its *leaves*. If the sum is to be checked, one leaf, the
-*witness*, gets the center's own masked vector.
 """
 
 from collections.abc import Mapping

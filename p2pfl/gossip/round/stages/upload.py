@@ -1,21 +1,16 @@
-"""The stage of a round in which this peer sends its own vector to be summed. It does no I/O, and returns effects.
+"""Upload: send chunk i of this peer's vector to the i-th aggregator, and sign the commitments to all chunks.
 
-The members that sum together form a *session*. Each cuts its vector into one *chunk* for each *aggregator*, a member
-that sums this chunk of all vectors. Chunk i goes to the i-th aggregator. The chunk that this peer sums itself goes to
-its *deputy*, who stands in if this peer fails. At the end the peer signs the chunks' hashes, its *commitments*.
+The chunk that this peer sums itself goes to its deputy.
 
 Each method returns a computation or a write to disk. When that is done, the round calls the next method:
 
-1. `begin`, and under masks then `hide`. They record on disk that the update is *spent* before any byte leaves, because
+1. `begin`, and under masks then `hide`. They record on disk that the update is spent before any byte leaves, because
    after a crash it must not enter a second sum.
 2. `cut_next` and `send` in turn, once for each chunk.
 3. Only if a chunk is needed again: `send_again` or `give_to_deputy`, and under masks then `masked_again`.
 
 Under masks a chunk is masked when it is sent, and may then be forgotten to save memory. A chunk that is masked again
 leaves only if it matches its commitment: other values under the same masks would show the difference.
-
-A session sums whole models, or their changes from the *base*: the last average, from which training started. `ChunkStore`
-stores a session's chunks for all stages. Its *certificate* fixes the *survivors*, the members whose vectors are summed.
 """
 
 import numpy as np
