@@ -138,6 +138,7 @@ bench: venv table-packages
 	$(BIN)/python benchmarks/masks.py
 	$(BIN)/python benchmarks/compression.py
 	$(BIN)/python benchmarks/deaths.py
+	$(BIN)/python benchmarks/sites.py
 	$(BIN)/python benchmarks/dense.py
 	$(BIN)/python benchmarks/jobs.py
 	$(BIN)/python benchmarks/moshpit.py

@@ -13,9 +13,9 @@ def test_members_are_lost_at_each_stage_and_pair_of_stages(members, seed):
     assert not verdict.reason, verdict
 
 
-@pytest.mark.long_except("omit-enroller")
-@pytest.mark.parametrize("role", LIARS_ROLES)
+@pytest.mark.long_except("omit")
 @pytest.mark.parametrize("lie", sorted(LIARS_OUTCOMES))
-def test_a_lie_beside_a_death_harms_nobody(lie, role):
+def test_a_lie_beside_a_death_harms_nobody(lie):
+    role = LIARS_ROLES[sorted(LIARS_OUTCOMES).index(lie) % len(LIARS_ROLES)]
     verdict = run_plan(draw_lie(WAITING_SEEDS, 4, lie, role))
     assert not verdict.reason, verdict

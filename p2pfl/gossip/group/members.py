@@ -20,6 +20,8 @@ MESSAGE_RATE = 500.0
 MESSAGE_BURST = 3000.0
 """How many are handled at once. A round of a group of 16 has 160 statements, and any member may pass on each of them.
 The burst is enough for two rounds."""
+_MAX_PASSES = 3
+"""For so many rounds a member is believed to be ahead. Each restart can pass one; a liar would use up all. A guess."""
 _MAX_MISSES = 20
 """A member is not ignored for more than 2 to the power of this many rounds."""
 _STANDING_ATTRIBUTES = frozenset(("linked", "claim", "left_after", "in_step", "wait_from"))
@@ -35,6 +37,7 @@ class Member(MemberView):
 
     Attributes:
         misses: in how many rounds in a row it did not take part, though the others waited for it.
+        passes: how many rounds it has claimed to be past, since it last took part in one.
         wait_from: after a miss, the first round in which its claim is believed again; see `note_round`.
         budget_used: how much of its budget of messages was used up at `counted_at`; see `Members.may_send`.
         counted_at: when a message was last counted.
@@ -42,6 +45,7 @@ class Member(MemberView):
     """
 
     misses: int = 0
+    passes: int = 0
     wait_from: Round = NO_ROUND
     budget_used: float = 0.0
     counted_at: float = 0.0
@@ -60,14 +64,21 @@ class Member(MemberView):
         """Return whether a member that was late is waited for again: it claims this round, and that is believed."""
         return super().is_back(round) and round >= self.wait_from
 
+    def has_passed(self, round: Round) -> bool:
+        """Return whether the member claims a later round, and that is believed."""
+        return self.claim > round and self.passes < _MAX_PASSES
+
     def note_round(self, round: Round, took_part: bool) -> None:
         """Note whether the member took part in a round that is over.
 
         A member that seems to be here but does not take part is waited for again only after 2 rounds, then after 4, 8
         and so on. Otherwise it could make each round wait as long as the deadline allows.
         """
+        if self.claim > round:
+            self.passes += 1
         if took_part:
             self.misses = 0
+            self.passes = 0
         elif self.standing(round) is Standing.HERE:
             self.misses = min(self.misses + 1, _MAX_MISSES)
             self.wait_from = Round(round + 2**self.misses)

@@ -181,15 +181,15 @@ class Presence:
     def is_awaited_in(self, round: Round) -> bool:
         """Return whether this peer should do a round for its group's sake, although others are a few rounds ahead.
 
-        That happens only in a large federation, where some groups get ahead before the delay of a slow one reaches
-        them. If the slow group hurried after them, the groups that wait for its members would lose their rounds, and
-        then be the slow ones.
+        In a large federation, or while a group waits for local steps, some groups get ahead before the delay of a slow
+        one reaches them. If the slow group hurried after them, the groups that wait for its members would lose their
+        rounds, and then be the slow ones.
         """
         plan = self._plan
         members = self._members
         front = members.front(plan.colluders)
-        is_lead_small = front < round + LEAD and front < plan.rounds
-        if not plan.combines or not is_lead_small:
+        is_lead_normal = plan.training_timeout(round) > 0 or (plan.combines and front < round + LEAD)
+        if not is_lead_normal or front >= plan.rounds:
             return False
         # In some rounds, all members collect the averages of all groups. If the others have passed such a round, they
         # have already given up on this group.
@@ -217,11 +217,11 @@ class Presence:
     def can_still_sum(self, terms: RoundConfig) -> bool:
         """Return whether the group is the only one, and enough of its linked members have not passed the round.
 
-        Skipping would then use up a round for nothing. Those that are ahead do not count, even if they are few enough
-        to be liars: a member that restarts after its upload is a round ahead, and both sides would wait for each other.
+        Skipping would then use up a round for nothing. Even a single member is believed to be ahead for some rounds:
+        one that restarts after its upload is, and both sides would wait for each other.
         """
         members = self._members
-        remaining = {who for who in members.present(terms.group) if members[who].claim <= terms.round}
+        remaining = {who for who in members.present(terms.group) if not members[who].has_passed(terms.round)}
         return len(terms.group) == len(terms.roster) and terms.may_begin({terms.me, *remaining})
 
     def are_enough_for_sum(self, terms: RoundConfig, round: Round) -> bool:

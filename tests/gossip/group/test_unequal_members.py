@@ -7,6 +7,7 @@ from p2pfl.core.machine import Send
 from p2pfl.core.terms import Deadlines
 from p2pfl.core.trace import PeerFinished, RoundEnded, Waiting
 from p2pfl.core.wire import Have
+from p2pfl.gossip.group.links import Links
 from p2pfl.simulation.faults import Crash, Cut, Partition, Stop
 from p2pfl.simulation.log import StepEntry
 
@@ -105,6 +106,19 @@ def test_a_median_waits_for_the_group_of_a_slow_member():
         [ended] = training_rounds(network, place)
         assert (ended.outcome, ended.seconds > 69) == ("full", True)
         assert "m8" in events(network, Waiting, place)[0][1].missing
+
+
+def test_the_group_of_a_slow_member_does_not_hurry_after_faster_groups():
+    network = run([[1] * 8 + [20]] * 6, deadlines=SHORT, group=3)
+    assert [each.outcome for each in training_rounds(network, 8)] == ["full"] * 6
+
+
+def test_a_member_that_claims_to_be_far_ahead_cannot_use_up_all_rounds(monkeypatch):
+    ping = Links.ping
+    monkeypatch.setattr(Links, "ping", lambda self, to, round: ping(self, to, 1000 if self._plan.me == 1 else round))
+    network = run([[1, 1, 1]] + [[1, 200, 1]] * 7, deadlines=SHORT.model_copy(update={"absent": 30.0}))
+    assert [each.outcome for each in training_rounds(network)] == ["full", "skip", "skip", "skip"]
+    assert "m1 did not come back" in str(network.peers[0].error)
 
 
 def test_an_operator_can_stop_a_peer_that_waits():
