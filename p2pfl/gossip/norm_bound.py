@@ -8,8 +8,7 @@ whose last average b is k rounds old adopts
 in place of an average a. So whatever members contribute or sign, they move its model by at most L in a round. An
 average that is more than four bounds away is *far*: it is almost certainly false, and moves the model by only k L / 16.
 
-`group/bounds.py` and `overlay/own_model.py` apply this, together with `own_steps.py` (if the charter gives no C),
-`statistics_bound.py` (for buffers such as those of batch norm) and `total_bound.py` (for a whole run).
+See also `own_steps.py` (if the charter gives no C), `statistics_bound.py`, and `total_bound.py` (for a whole run).
 """
 
 import math
@@ -40,10 +39,6 @@ whose models are far apart would never meet again."""
 @dataclass(frozen=True, slots=True)
 class NormBound:
     """What the charter says of the steps of honest members.
-
-    Besides trained parameters, a vector can hold *statistics*: values that are measured, and have a bound of their own.
-    They are either *table statistics*, which describe the members' data, come with the first average, and lie between
-    -1 and 1; or *running statistics*, which each local step changes, such as those of batch norm.
 
     Attributes:
         step: C, the largest L2 norm by which a member moves its model in a round, with noise and rounding. If the

@@ -1,13 +1,10 @@
 """Measures the length of a peer's own updates, to derive the norm bound if the charter does not give one.
 
-The *norm bound* (`norm_bound.py`) limits how far an average may move a peer's model in one round, so that a lying
-member can do little harm. It is `STEPS` times C, where C is the largest L2 norm of an honest member's update.
+The bound is `STEPS` times C, where C is the largest L2 norm of an honest member's update.
 
 A peer can trust only its own updates (as in ClippedGossip: He, Karimireddy, Jaggi 2022, arXiv 2202.01545). So it takes
 twice its longest update so far as C, rounded up to a power of two. Thanks to the rounding, a clipped average tells
 little about that update, and members with similar data clip alike.
-
-The peer calls `note` after each round's local steps and `note_average` for each average, and then reads `bound`.
 
 Three lengths come from something else than local steps:
 

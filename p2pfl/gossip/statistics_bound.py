@@ -1,12 +1,8 @@
-"""Limits how far one round's average may move a model's *statistics*, so that a dishonest member cannot ruin them.
+"""Limits how far one average may move a model's statistics. For `NormBound.exempt` statistics it only warns.
 
-Statistics are values that are measured and not trained: the running moments of batch norm, or the moments of a table's
-columns. They are averaged in the same vector as the weights, but the bound on that vector's L2 norm does not protect
-them. Masked sums have a small range, so each statistic is spread over several *places* of the vector, like the digits
-of a number, and each place counts with a factor of up to 2^36 (`p2pfl.learning.trainers.ranges`). So a step that is
-tiny as an L2 norm could move a statistic by millions.
-
-`group/bounds.py` and `overlay/own_model.py` apply this bound. For `NormBound.exempt` statistics it only warns.
+The norm bound does not protect them. Masked sums have a small range, so each statistic is spread over several places of
+the vector, like digits, with factors of up to 2^36 (`p2pfl.learning.trainers.ranges`). A step that is tiny as an L2
+norm could thus move a statistic by millions.
 """
 
 from dataclasses import dataclass

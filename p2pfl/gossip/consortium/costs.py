@@ -1,7 +1,6 @@
 """Adds up what a member's jobs have spent of a data set's privacy budget, and checks whether it covers one more.
 
-Jobs are trainings or statistical *studies*. In the *ledger*, the members' shared record, a member first approves a job
-(`Approve`), and later signs its final terms (`Sign`). From then on the job counts against the budget.
+A job counts against the budget from the member's `Sign` on.
 
 A `Cost` has an epsilon for each *unit* that the job's noise protects: a whole `member`, or one `example`. The cost of a
 study with noise has two more keys, `RHO` and `HONEST`. For example:
@@ -29,7 +28,7 @@ from p2pfl.gossip.consortium.status import job_status
 
 Cost = Mapping[str, float]
 RHO = "rho"
-"""The key of a study's rho. It holds against the *colluders*, members who pool what they know, their noise included."""
+"""The key of a study's rho. It holds against colluders, who know their own noise."""
 HONEST = "honest"
 """The key of the number of members who do not collude. Rho times this number holds against all other members."""
 COLLUDERS = "colluders"

@@ -1,9 +1,4 @@
-"""Says what a member's peer has to do next for a job, from the *ledger*: the members' signed entries about jobs.
-
-After the invited have approved a job, its proposer writes a *start*, which names those who take part. Once all of these
-have signed the job's charter, the job is *in force*, and they run it. A member writes an *end* when its run is over, or
-when it will never run the job. docs/design/consortium.md gives the reason for each rule.
-"""
+"""Derives from the ledger what a member's peer has to do next for a job."""
 
 from enum import Enum, auto
 

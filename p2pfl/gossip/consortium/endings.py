@@ -1,7 +1,4 @@
-"""Writes and reads why a member's part in a job has ended without a result.
-
-The *ledger* is the members' signed record of all jobs. When its part in a job is over, a member adds an `End` entry.
-"""
+"""Writes and reads the `End` entries that say why a member's part in a job has ended without a result."""
 
 from p2pfl.core.causes import Cause
 from p2pfl.core.ledger import Approve, End, Entry

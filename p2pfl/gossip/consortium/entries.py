@@ -1,11 +1,7 @@
-"""Signs and verifies single entries of the ledger, and builds a job's charter from them.
+"""Signs and verifies single entries, and builds a job's charter from them. No check here needs another entry.
 
-The *ledger* is the log that all members of a consortium share. An *entry* is one member's signed statement about a job,
-such as `Propose`, `Approve` or `Sign`. The checks here need no other entry; `participants.py` has those that do.
-
-A *charter* is a signed contract that lists members and their keys. The consortium has one, in numbered versions, and
-each job gets one of its own. For a job's charter, each member contributes a secret *salt* to the randomness from which
-groups are drawn. It commits to that salt in its approval, and reveals it when it signs.
+Each member contributes a secret salt to the job's beacon. It commits to it in its approval, and reveals it when it
+signs.
 """
 
 import base64

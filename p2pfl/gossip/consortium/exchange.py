@@ -1,20 +1,12 @@
-"""Replicates the *ledger*, the log of signed entries about jobs, among all members of a consortium.
-
-`Exchange` is a state machine without I/O: `handle` takes an event, and returns the effects that the peer carries out.
-A message with a payload is a *bulk* message, which the receiver first accepts or refuses.
-
-An entry belongs to one *version* of the consortium's charter. A `_Shelf` sorts one version's entries into *buckets*, by
-the first byte of their ids. An entry's *place* is its index in this member's ledger, which only grows.
-
-A member sends its own new entries to all at once. Whatever that misses, two members find by comparing:
+"""Replicates the ledger. A member pushes its own new entries to all; anti-entropy finds what that misses.
 
     DIGEST   one hash over a version's entries; after each change, and every `PERIOD` seconds
-    BUCKETS  the answer to a digest that differs: a hash for each first byte of the ids
+    BUCKETS  the answer to a digest that differs: a hash for each bucket, the ids with the same first byte
     PULL     some buckets that differ, with the ids that the sender has in them
     ENTRIES  the answer: entries that it lacks
 
-Each author has a daily *limit* of entries. Those beyond it are not accepted (`arrivals.py`), so the ledgers of two
-members can differ for long if an author cheats.
+Received entries enter the ledger only once they are on the disk, so a member never passes on what a crash could lose.
+Those beyond their author's daily limit are ignored, so two ledgers can differ for long if an author cheats.
 """
 
 import hashlib
@@ -457,7 +449,7 @@ def _is_exchanged(kind: type[Content], *, is_present: bool) -> bool:
 
 
 class _Shelf:
-    """The index of one version's exchanged entries. It names an entry by its *place*, its position in the ledger.
+    """The index of one version's exchanged entries. It names an entry by its place.
 
     Args:
         ids: the ids of all entries of the ledger, by place. The ledger appends to this sequence.

@@ -1,6 +1,6 @@
 """Which of a member's jobs without noise may have shown something of a data set. Pure functions of the ledger.
 
-A signature alone shows nothing: a job runs only once it is *in force*, with the signatures of all its members. The
+A signature alone shows nothing: a job runs only once it is in force, with the signatures of all its members. The
 values of categories that a proposal or an approval lists are shown earlier, and are not counted here.
 """
 

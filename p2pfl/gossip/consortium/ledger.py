@@ -1,11 +1,6 @@
 """Holds a member's copy of the ledger, and looks its entries up by job, type and author.
 
-The *ledger* is the log that all members of a consortium share, and it only grows. An *entry* is one member's signed
-statement about a job, such as `Propose`, `Approve` or `End`. A job's id is the id of the entry that proposes it. Each
-entry is written under one *version* of the charter, the contract that lists the consortium's members.
-
-Entries arrive in any order. An entry's *place* is its position in the order of arrival at this member. This module only
-stores them; `status.py` derives a job's state from them.
+Entries arrive in any order. Of an ended job, a standing peer keeps only the `Index` in memory.
 """
 
 import re

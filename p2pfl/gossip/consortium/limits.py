@@ -1,8 +1,4 @@
-"""The limits that keep one member of a consortium from using up the others' processors and disks.
-
-They are counted in the *ledger*, the signed entries that the members write about jobs. A job is *open* while it may
-still run, or runs (`status.py`). Each entry belongs to a *version* of the consortium's charter.
-"""
+"""The limits on entries and open jobs that keep one member from using up the others' CPUs and disks."""
 
 from collections.abc import Iterable
 

@@ -1,11 +1,4 @@
-"""Says who takes part in a job, from the *ledger*: the signed entries that the members write about jobs.
-
-A member proposes a job, and the invited approve or refuse it. The proposer then writes a *start*, which names the
-approvals of those who take part. Once all of these have signed the job's charter, the job is *in force*.
-
-Members with the same entries get the same result, in whatever order these arrived. docs/design/consortium.md gives the
-reason for each rule.
-"""
+"""Derives who takes part in a job. The same entries give the same result, in whatever order they arrived."""
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass

@@ -1,8 +1,4 @@
-"""What the *ledger*, the members' signed entries about jobs, shows of a job that has run.
-
-The job's *start* names its participants. Each of them writes an *end* when the job is over for it, and may name its
-result there.
-"""
+"""What the participants' `End` entries show of a job's result."""
 
 from itertools import islice
 

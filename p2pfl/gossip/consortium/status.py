@@ -1,18 +1,4 @@
-"""Computes the state of a job from the *ledger*, the signed entries that the members of a consortium write about jobs.
-
-A job gets these entries, in this order. `job.first(Sign, me)` is one member's first entry of a kind, and
-`job.firsts(Sign)` maps each author to its first one.
-
-    Propose           the proposer invites members; it may later `Withdraw` the job
-    Approve, Refuse   each invited member answers
-    Start             the proposer chooses the `Participants` among those who approved; a faulty one may write several
-    Sign              each participant signs the job's terms; once all have, the job is *in force* and runs
-    End               a member reports its outcome, such as "done"
-
-The consortium's charter, which lists the members and their keys, can be amended. A job belongs to one *version* of it,
-and `ledger.present` is the latest. The state does not depend on the order in which entries arrived.
-docs/design/consortium.md gives the reason for each rule.
-"""
+"""Derives a job's state from its entries, whatever the order in which they arrived."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass

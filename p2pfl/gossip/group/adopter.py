@@ -1,13 +1,4 @@
-"""Updates this peer's model with the average of a round, and judges whether that average is suspicious.
-
-`round_end.py` calls `adopt` when the *session* has ended, which is the group's run of the protocol that sums the
-models. The average becomes the peer's *base*, from which it trains on. A round may average only a slice of the model,
-its *part*. `model_state.py` has the rules for rounds that fail, and `bounds.py` limits how far one average may move the
-base.
-
-In its first rounds, a model of a table sums the *statistics* of its columns, and no training steps. A member's
-statistics never change, so two sums with different members would reveal them. `first_statistics.py` prevents that.
-"""
+"""Updates this peer's model with a round's average, and judges whether that average is suspicious."""
 
 import math
 from dataclasses import replace

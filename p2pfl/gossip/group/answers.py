@@ -1,16 +1,9 @@
-"""Handles the messages that concern another round than the one that this peer is in. `inbox.py` calls these classes.
+"""Handles messages about other rounds than this peer's: requests for averages, and statements that come early.
 
-    PastRounds        sends the newest average to a member that has missed rounds, and catches up
-    Announcements     sends this group's average to members of other groups, if they combine the groups' averages
-    EarlyStatements   keeps what members send for rounds that this peer has not entered yet
+A `Want` without a session's id gets a proof. A second one names that proof's session, and gets the values.
 
-A session is one group's sum in one round. Its average is *released* once the group has agreed on it, and the signed
-statements that show this are its *proof*. A member first sends a request (`Want`) without a session's id, and gets a
-proof. It then names that proof's session in a second request, and gets the values. A member's *place* is its position
-in the roster.
-
-Memory and traffic are bounded, whatever others send. Only two past and two future rounds are kept. And since a short
-request gets a long answer, each answer is charged to the asker's budget of messages (`Members.may_send`).
+Memory and traffic are bounded, whatever others send: only two past and two future rounds are kept, and since a short
+request gets a long answer, each answer is charged to the asker's budget.
 """
 
 from collections.abc import Iterable
@@ -46,7 +39,7 @@ BYTES_PER_COST = 1e5
 
 
 class SettledAverage(NamedTuple):
-    """The final average of a large consortium, which a single group, the *committee*, computes for all members.
+    """The final average of a large consortium, which a committee computes for all members.
 
     Attributes:
         released: its round, session and proof.

@@ -1,21 +1,13 @@
-"""Limits how far an average may move a peer's model, in case a member has contributed a false update.
-
-`adopter.py` and `syncing.py` pass each average through `Bounds.step` before the peer adopts it. The *base* is the
-last average that the peer has adopted. A round may average only a *part* of the model's values: `part.of(vector)`
-extracts these, and `part.put(vector, values)` returns a copy of the vector with them replaced.
+"""Limits how far an average may move a peer's model, against poisoned updates.
 
 An average beyond one of these limits is moved back, except as `NormBound.only_warns` and `NormBound.exempt` say:
 
-1. The *norm bound* limits its L2 distance from the base to a *radius* of a few honest updates (`gossip/norm_bound.py`).
-2. *Statistics*, the values that are measured and not trained, each have a limit of their own (`statistics_limits.py`).
-   A model may have *running statistics*, as for batch norm, or *table statistics*, which scale the columns of a table.
-   The latter arrive once, with the first average, and each is between -1 and 1.
-3. If updates are compressed to 8 bits, the vector ends with the *ranges* to which they are scaled. These are clipped.
-4. The *total bound* limits the distance from the initial model to what honest members can have reached by this round
-   (`gossip/total_bound.py`).
+1. The norm bound, a radius around the base (`gossip/norm_bound.py`).
+2. A limit for each statistic (`gossip/statistics_bound.py`).
+3. With 8-bit updates, a limit on the quantization ranges at the vector's end.
+4. The total bound, a radius around the initial model (`gossip/total_bound.py`).
 
-With gradient tracking, the vector also holds an average of gradients, the *tracker*. The algorithm would never forget a
-false one, so the tracker of an average beyond the norm bound is set to zero.
+Gradient tracking would never forget a false tracker, so that of an average beyond the norm bound is set to zero.
 """
 
 import math
@@ -246,7 +238,11 @@ def _total_bound_of(plan: GroupPlan, initial: Vector, masks: MaskTerms | None) -
 
 
 class _BaseAge:
-    """The age of one peer's base, in rounds."""
+    """The age of a peer's base in rounds; 1 if it has adopted the average of the round before.
+
+    An older base may move further, since the others have trained on. An average renews just one part, so the age holds
+    until all are renewed: with three parts, a peer that returns in round 10 with age 5 keeps it in rounds 11 and 12.
+    """
 
     def __init__(self, plan: GroupPlan) -> None:
         self._plan = plan
@@ -280,6 +276,10 @@ class _BaseAge:
 
 class _SumLimit:
     """The largest values that one peer can put into a sum.
+
+    A masked sum refuses a model with many values beyond `MaskTerms.clip`. False averages can push an honest model that
+    far, and cutting it off keeps that from ending the run. Without noise the trained model is cut. With noise, the
+    average that members train from must itself fit into a sum, so that is cut instead.
 
     Args:
         initial: the common initial model, float32 [parameters].
@@ -328,6 +328,8 @@ def _excess_count(vector: Vector, clip: float) -> int:
 
 class _StatisticsLimits:
     """How far one average may move each statistic of a peer's model.
+
+    Training repairs false running statistics, but never false table statistics.
 
     Args:
         bound: the plan's norm bound, which says where the statistics are; None if nothing is limited.

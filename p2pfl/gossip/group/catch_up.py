@@ -1,16 +1,10 @@
-"""How a peer that is behind fetches an average that a group has provably released. `syncing.py` drives it.
+"""Fetches a released average for a peer that is behind.
 
-A peer takes over an average only with its *proof*: enough members of one group signed who is in the sum, and the result
-of each chunk. It never takes over another peer's current model, which would contain steps of that one peer alone.
+The peer asks a few members for the proof of their newest average, downloads one, and checks it against its proof. If
+none comes, it asks once more, and then gives up. It never takes over another peer's current model, which would contain
+steps of that one peer alone.
 
-1. `begin` asks a few members for the proof of their newest average. `on_proven` takes the answers.
-2. If proved averages are new to this peer, `go_on` requests one; `average_requests.py` chooses from whom.
-3. The member offers its average. `refusal` checks the offer, and `accepted` grants the time for the transfer.
-4. `received` and `opened` check the average against its proof.
-5. If no average comes, the peer asks for proofs once more, and then gives up (`is_over`).
-
-Members are named by their `place` in the roster, and up to `plan.colluders` of them may lie. Throughout, `wanted` is
-the first round whose average would be new to this peer. The caller raises it when the peer adopts an average.
+Throughout, `wanted` is the first round whose average would be new to this peer. Adopting an average raises it.
 """
 
 import math
@@ -252,7 +246,14 @@ class _Request:
 
 
 class _AverageRequests:
-    """The members that were asked for their average, and their deadlines. Each has `answer_seconds` to answer."""
+    """The members that were asked for their average, and their deadlines. Each has `answer_seconds` to answer.
+
+    Usually only one is asked, for the newest average. But it may be slow, or stall on purpose:
+
+    - If it does not begin its transfer in time, the next one is asked.
+    - If the only transfer is slower than usual, a second begins beside it. A third would only crowd this peer's link.
+    - If a transfer has missed its deadline, all others are asked at once. Otherwise each liar could stall in turn.
+    """
 
     def __init__(self, answer_seconds: float) -> None:
         self._answer_seconds = answer_seconds

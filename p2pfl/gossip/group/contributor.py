@@ -1,12 +1,4 @@
-"""Hands this peer's model to the *session* of each round: its group's run of the protocol that sums the models.
-
-`rounds.py` calls `enter_round`, and then `on_trained` when the local steps are done. In the last rounds nobody trains,
-and it calls `offer_untrained` instead. `adopter.py` takes the average out of the session.
-
-Between rounds the model is in `state.carried`, as two vectors: the *base* is the last adopted average, and the *update*
-is what local steps have added and no sum has taken in yet. A round may average only a slice of the model, its *part*.
-In the first rounds, a model of a table computes the *statistics* of its columns instead (`first_statistics.py`).
-"""
+"""Hands this peer's model to the session of each round: after its local steps, or untrained while settling."""
 
 import math
 from dataclasses import dataclass, replace

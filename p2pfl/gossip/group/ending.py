@@ -1,12 +1,10 @@
-"""Decides when the rounds after training are over, so that all members leave with the same model.
+"""Decides when settling is over, and tracks which members provably hold the final average.
 
-During training, members average in small groups, so their models differ. After it they run further rounds until one
-gives the *common* average, that of all members. Usually all form one group for it. If they are too many
-(`GroupPlan.combines`), a *committee* is drawn for each round, and the others adopt its average. A peer that has the
-common average says goodbye (`goodbyes.py`). `phases.py` and the running round ask here whether to go on.
+A goodbye could be a lie, so it needs evidence. Once a member has sent a proof, that alone decides. Otherwise:
 
-Up to `GroupPlan.colluders` members may lie together, so a peer believes only what more than that many say. A *session*
-is the sum of one round.
+- If all members average in one group, the member's own signed `Adopted` statement is enough.
+- With a committee, a proof is needed.
+- The protocol of the first release has no `Adopted`. There it is enough that the member is in the sum.
 """
 
 from collections import Counter

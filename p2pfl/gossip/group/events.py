@@ -1,15 +1,4 @@
-"""Builds the trace events and the error texts of a peer that averages in groups. No function changes any state.
-
-The peer's state machine (`machine.py`) and its parts call these, so that the wording stays out of their logic. Members
-are given by their index in the roster (`who`), and `plan.names` has their names. The texts use these terms:
-
-    session     one group's run of the protocol that sums the members' models in a round
-    survivors   the members whose models are in that sum
-    star        on an overlay graph, the group that one member forms with its neighbors
-    committee   the one group that, after training, settles the last average for all other members
-    suspend     to leave a suspicious member out of the next few sessions
-    exclude     to leave a member out for good, because signatures prove that it lied (a `Conviction`)
-"""
+"""Builds the trace events and error texts of a peer that averages in groups. No function changes any state."""
 
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace

@@ -1,8 +1,4 @@
-"""Keeps the list of members that are excluded for lying, and passes the proofs on to the other members.
-
-A `Conviction` names the liar (`who`), and has the signed statements that prove the lie. A member is identified by its
-*place*, its index in the list of members. Methods do no I/O: they return effects, which the caller carries out.
-"""
+"""Keeps the list of excluded members, and passes the proofs against them on to the others."""
 
 from collections.abc import Iterable
 

@@ -1,16 +1,7 @@
-"""Checks that a training's settings for averaging can work with its members. The *charter* holds both.
+"""Checks that a charter's settings for averaging can work with its members. `topology_faults` is the entry point.
 
-Each `*_faults` function returns one line for each problem, and an empty list if there is none. So `a() or b()` gives
-the problems of the first check that fails. `topology_faults` is the entry point, and calls all the others.
-
-- Members average in *groups*, or on an *overlay*, a fixed graph. There, each member averages in a *star* with its
-  neighbors.
-- *Masks* hide each update within the sum of a group or star. *Colluders* are members that pool what they see, and
-  *survivors* are those whose updates end up in a sum.
-- The defense `norm-check` has members prove the length of their updates. `group-median` takes the median of the groups'
-  averages.
-- With `task.table.scaling = session`, all members first sum the statistics of their columns. `all_member_rounds` is
-  then 1, and otherwise 0.
+Each `*_faults` function returns one line for each problem, so `a() or b()` gives those of the first check that fails.
+`all_member_rounds` is 1 if all members first sum their table statistics (`task.table.scaling = session`), else 0.
 """
 
 import math

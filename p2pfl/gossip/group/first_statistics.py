@@ -1,14 +1,11 @@
-"""Prevents a member's column statistics from entering several sums with different members, which would reveal them.
+"""Keeps a member's table statistics out of several sums with different members (a differencing attack).
 
-A model of a table does not train in its first rounds. It *measures*: each member computes statistics of its columns,
-such as their means, and their masked sum says how to scale the columns. A member's statistics are the same in every
-round. So they follow from two sums that differ only by this member, or from one sum whose other terms are known. A liar
-can bring about either by spoiling the first sum.
+They are the same in every round. So they follow from two sums that differ only by this member, or from one sum whose
+other terms are known. A liar can bring about either by spoiling the first sum.
 
-A member measures only while its *base*, the model that it trains from, is the initial model, bit for bit; see
-`p2pfl.learning.trainers.ranges`. To stop it from measuring, `guard` *marks* the base: it changes one value a little.
-The other members then see that its base differs from theirs, and no longer rely on its statistics to hide their own. If
-no average with statistics ever arrives, the member trains without scaling. `contributor.py` and `adopter.py` call this.
+A member measures them only while its base is the initial model, bit for bit (`p2pfl.learning.trainers.ranges`). To stop
+that, `guard` *marks* the base: it changes one value a little. The others then see that its base differs, and no longer
+rely on its statistics to hide their own. If no average with statistics ever arrives, it trains without scaling.
 """
 
 from dataclasses import replace

@@ -1,15 +1,11 @@
-"""Takes the median of all groups' averages, so that liars in a minority of groups decide nothing.
+"""Takes the coordinate-wise median of all groups' averages, so that liars in a minority of groups decide nothing.
 
-After its own group's sum has ended, a peer fetches the other groups' averages chunk by chunk (`median_fetcher.py`). It
-takes the median of each value as soon as that is here from every group (`combined_average.py`).
+With `averaging.combine_groups` it takes the weighted mean, which is what one sum of all members would give. The result
+is written from front to back as chunks arrive, so the averages are never all in memory.
 
-A group *counts* until the peer gives up waiting for it. If a group is done just when that wait ends, it counts for some
-members and not for others. Their medians then differ, but lie between the honest groups' averages, and after the next
-round in which the same groups count for all, all have the same model again.
-
-The peer calls `begin`, then `advance` after each input until `is_over`, and then `end`. With
-`averaging.combine_groups`, the weighted mean is taken in place of the median. It is what one sum of all members would
-give.
+A group *counts* until the peer gives up waiting for it, so it may count for some members only. Their medians then
+differ, but lie between the honest groups' averages, and agree again after a round in which the same groups count for
+all.
 """
 
 from collections.abc import Sequence

@@ -1,11 +1,7 @@
 """Who averages with whom in a round: in groups, or in the stars of an overlay.
 
 Every member computes the same groups from the charter alone, without a message. Whether a member is online plays no
-part, because peers can differ about that. Members are named by their place in the roster.
-
-- The *beacon* is the charter's random value from which all draws follow.
-- A *cohort* is a set of members that are always in the same group. There are cohorts if `averaging.regroup` is never.
-- An *overlay* is a fixed graph of the members. On it, a group is a *star*: a center with all its neighbors.
+part, because peers can differ about that.
 """
 
 import hashlib

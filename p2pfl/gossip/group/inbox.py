@@ -1,14 +1,7 @@
-"""Checks what other members send, and passes it to the part of the machine that it concerns.
+"""Checks what other members send, and routes it. Nothing here begins or ends a round.
 
-Nothing here begins or ends a round. A member is named by its `place` in the roster, and its `claim` is the latest round
-that it has said to be in. Members send:
-
-* *statements*, which are signed. They go to the *session*, the sum of their round;
-* questions: `Have` lists the statements that the sender has, to get the rest, and `Want` asks for a payload or a proof;
-* *payloads*, the chunks of vectors (`inbox_payloads.py`), and *proofs* of a lie or of an average (`inbox_proofs.py`).
-
-Against flooding, each member has a rate limit, its *budget*. `Members.may_send` charges it, or says that it is used up.
-A comment that begins with the name of an attack says what the check below it prevents.
+Signature checks and long answers are charged to the sender's budget. An unwanted payload is refused by its header,
+before memory is allocated. A comment that begins with the name of an attack says what the check below it prevents.
 """
 
 from p2pfl.core.errors import Malformed, NotAMember, OutOfTurn, RemoteError, TooLarge, WrongCharter

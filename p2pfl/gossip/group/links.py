@@ -1,9 +1,4 @@
-"""Notes which members a peer has links with, keeps these links alive, and tells the members its round.
-
-`machine.py` reports links that come and go, and the timer of the *heartbeat*. At each heartbeat the peer sends a *ping*
-with its round over every link, and drops the links that have been silent for too long. Members are named by their
-*place* in the roster.
-"""
+"""Tracks a peer's links. Each heartbeat pings them with its round, and drops those that have been silent too long."""
 
 from p2pfl.core.ids import Round, Seconds
 from p2pfl.core.machine import DropLink, Effect, Send, SetTimer

@@ -1,19 +1,14 @@
 """The state machine of a peer that averages in groups, from its first link to its goodbye.
 
-The machine does no I/O. `handle` takes an input (a message, a timer, the result of some work), and returns the effects
-to carry out. This file only passes each input on, and then lets the peer do whatever has become possible:
+After an input, `_advance` does whatever has become possible. The peer goes through these phases:
 
-    state.py     what all parts share
-    inbox.py     checks what other members send
-    phases.py    decides what comes next: a round, catching up, or leaving. Read it first
-    rounds.py    takes the peer through one round
+    LINKING                waits for its links
+    TRAINING, AVERAGING    local steps, and then the sum in its group (`rounds.py`)
+    SETTLING               rounds without training, until all have the final average (`ending.py`)
+    SYNCING                between any two rounds, if it is behind: fetches the others' average (`syncing.py`)
+    LEAVING                has said goodbye, and still answers members that lack the final average
 
-Terms:
-
-* A *group* is the members that compute one average. Groups are drawn anew each round. If the charter links members by
-  a fixed graph, the *overlay*, each group is a *star*: a center and all its neighbors.
-* A *session* is one round's run of the protocol that sums a group's models. It *releases* the average if it succeeds.
-* The *base* is the last average that this peer has adopted. A member's *place* is its index in the roster.
+On an overlay, `star_machine.py` takes over after the training.
 """
 
 from p2pfl.core.errors import NotAMember, OutOfTurn, RemoteError, RoundFailed

@@ -1,14 +1,10 @@
-"""Fetches the averages of all groups in one round, so that `group_median.py` can take their median or mean.
+"""Downloads the averages of all groups in one round.
 
-For each group, the peer
+A group's members are asked in turn for its proof. The first to send a valid one is the *source* of the chunks. If it is
+late or sends a false chunk, another member sends the rest; without a source in time, the peer goes on without that
+group. Only a few chunks are in memory at a time:
 
-1. asks that group's members, one after the other, for the *proof* of their average: the signed digests of its chunks.
-   The first member to send a valid proof becomes the *source* (`source_search.py`);
-2. requests the chunks from the source, a few at a time (`group_average.py`);
-3. has a worker check each chunk against the proof.
-
-`group_median.py` has the requests sent, and takes the checked chunks out of `groups`. The inbox brings the answers: a
-proof to `on_proof`, and a chunk to `refusal`, `accepted` and `received`. A member's `place` is its index in the roster.
+    requested (`Transfer.coming`) > received (`Transfer.checking`) > verified (`GroupAverage.parts`) > combined, dropped
 """
 
 from collections import Counter

@@ -1,11 +1,4 @@
-"""What a peer knows of all other members: who is linked, in which round each is, and how much each may send.
-
-The machine of a peer that averages in groups keeps one `Members`, and asks it whom a round should wait for. A member is
-named by its *place*, its index in the charter's roster. `gossip/membership.py` defines two more terms:
-
-    claim       the latest round that a member has said it is in. It may lie; see `Members.front`
-    standing    whether a member is here, late, unreachable or has left, as this peer sees it in a given round
-"""
+"""What a peer knows of all other members: who is linked, in which round each is, and how much each may send."""
 
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence

@@ -1,11 +1,7 @@
-"""What a peer carries from one round into the next, and what becomes of it after each outcome of a round.
+"""The base and update that a peer carries into the next round, after each outcome of a round.
 
-A peer's model is the sum of two vectors. The *base* is the last average that the peer has adopted. The *update* is what
-its local training has added since then, and what has not gone into any average yet. `adopter.py` calls `after_round`
-to get both for the next round.
-
-An update must never be in two sums, so it is dropped as soon as it may be in one. A group *releases* a sum when its
-members get to see it. Vectors travel in chunks, so a peer may get only a part of an average.
+An update must never be in two sums, so it is dropped as soon as it may be in one. Vectors travel in chunks, so a peer
+may get only some of an average.
 """
 
 from dataclasses import dataclass, replace

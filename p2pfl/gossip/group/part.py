@@ -9,9 +9,9 @@ value of each run. k rounds are a *cycle*, in which each value has its *turn* on
 The part of turn 0 has the indices 2, 3, 7, 9 and 10. The last two are the *tail*, which is in every part. What training
 adds to the other values stays in the peer's update until their turn: nothing is lost, and nothing is in two sums.
 
-Each cycle draws new turns from the *beacon*, a random value that all members know. So they agree on the part without a
-message, and sum it like a shorter vector. Charters with the older key `averaging.parts` draw nothing: there the first
-value of each run has turn 0, the second turn 1, and so on. Any other way of drawing needs a new key in the charter.
+Each cycle draws new turns from the beacon. So members agree on the part without a message, and sum it like a shorter
+vector. Charters with the older key `averaging.parts` draw nothing: there the first value of each run has turn 0, the
+second turn 1, and so on. Any other way of drawing needs a new key in the charter.
 
 This is rand-k with error feedback (Stich, Cordonnier, Jaggi 2018, arXiv 1809.07599), but without replacement. So no
 value waits more than 2k - 1 rounds, which the bound on an update's norm relies on. And neighbors in a part are near
@@ -154,7 +154,7 @@ def _offsets_in_runs(seed: bytes, values: int, parts: int, turn: int) -> NDArray
 def after_part(before: ModelState, ended: SumResult, part: ModelPart, trained: Vector | None) -> ModelState:
     """Return a peer's state after a round that averaged a part.
 
-    The state has a *base*, the last average, and an *update*: what training has added since, or None for nothing.
+    An update of None means that training has added nothing.
     Inside the part, `after_round` changes both as if the part were the whole model. Outside, the base stays, and the
     update waits for its turn.
 

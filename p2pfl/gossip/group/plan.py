@@ -1,17 +1,10 @@
-"""What one peer derives from the charter to take part in rounds: who averages with whom, and by which rules.
-
-In each round the members are divided into small *groups*, and each group computes one average. If the charter links
-them by a fixed graph, the *overlay*, each group is a *star*: a center and its neighbors. The last average that a member
-has adopted is its *base*. The peer's machine asks the plan for each round's groups and `RoundConfig`.
+"""What one peer derives from the charter: who averages with whom in each round, and by which rules.
 
 Most rules depend on which of three periods a round is in:
 
-    first       below `all_member_rounds`, often none: all members agree on statistics, such as the scales of columns
+    first       below `all_member_rounds`, often none: all members agree on table statistics
     ordinary    from there up to `rounds`: members train, and average in their groups
-    settling    from `rounds` on: nobody trains, and members average their bases until all have the same
-
-In some rounds all members need the same average. Usually they then form one large group. If they are too many for that,
-the plan `combines` groups: each still sums alone, and every member takes the mean of all groups' averages.
+    settling    from `rounds` on
 """
 
 from collections.abc import Callable
@@ -231,7 +224,7 @@ class GroupPlan:
         return self.takes_median(round) or self.takes_mean(round)
 
     def has_committee(self, round: Round) -> bool:
-        """Return whether a round has a single group, the *committee*, which decides the final average for all."""
+        """Return whether a round has a single group, the committee."""
         return self.combines and round >= self.rounds
 
     def groups(self, round: Round) -> tuple[tuple[int, ...], ...]:

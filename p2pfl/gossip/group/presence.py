@@ -1,20 +1,7 @@
-"""Judges whom a peer's round should wait for.
+"""Judges whom a round should wait for. This is one peer's view, so it never decides who belongs to a group.
 
-In each round, members average in small groups. The peer's machine asks `Presence` whether the others of its group are
-there, and whether they have gone on to later rounds. All of this is one peer's view. It decides how long to wait, never
-who belongs to a group.
-
-Members are named by their *place* in the roster. A member's `claim` is the latest round that it has said it is in, and
-`Members.claiming(some, round)` counts the linked ones among `some` that claim this round or a later one. Up to
-`colluders` members may lie, so a round is believed to be reached only if more of them claim it. The latest such round
-is the `front`.
-
-Two kinds of federation have rules of their own:
-
-* On an *overlay* (`plan.graph`), members have links only along a fixed graph. A group is a *star*: a center, and its
-  neighbors as leaves.
-* A *large* federation (`plan.combines`) has too many members for one sum. In most rounds, they wait only for their own
-  group. Some groups may then be a few rounds ahead of others, although nothing is wrong.
+In most rounds of a large federation, members wait only for their own group. Some groups may then be a few rounds ahead
+of others, although nothing is wrong.
 """
 
 import math
@@ -41,7 +28,7 @@ class GroupStatus:
         lagging: those of `expected` that are late because their whole previous group is, perhaps as a member died.
         may_skip: whether enough others have reached this round, so that this peer may pass it without a sum.
         is_behind: whether the others have gone on to later rounds. This peer then gives up its round after a wait
-            (`falling_behind.py`), which the last three flags shorten or lengthen.
+            (`rounds.py`), which the last three flags shorten or lengthen.
         is_forgotten: whether the others are too far ahead to answer questions about this round, so waiting is useless.
         is_together: whether the group is still in this round, so that it may finish it and the wait is longer.
         is_overtaken: whether the others are two rounds ahead and past training. They will leave soon, and nobody would
@@ -173,7 +160,7 @@ class Presence:
     def _are_groups_fixed(self, group: tuple[int, ...], front: Round) -> bool:
         """Return whether groups never exchange members, and take no median of their averages: none needs another.
 
-        A *cohort* is a set of members that always stay together. So groups never change if each is a single cohort.
+        Groups never change if each is a single cohort.
         """
         plan = self._plan
         return group in plan.cohorts and not plan.has_median and set(plan.groups(front)) == set(plan.cohorts)

@@ -1,11 +1,7 @@
-"""Packs an average with its proof into bytes, so that a member that missed the end of a training can check it later.
+"""Packs an average with its proof, so that a member that missed the end of a training can check it later.
 
-A group *releases* an average when its *session*, the sum of one round, succeeds. The *proof* is the signed statements
-of the members that computed it. The bytes are an encoded `Proof` message, followed by the average's data. They are
-returned as separate *pieces*, which saves a copy of the model.
-
-A proof does not show that the average is harmless: a liar in the group may have sent a huge update. So the receiver
-must still apply its bound on the norm of an update.
+The bytes are an encoded `Proof` message and then the average's data, in separate pieces to save a copy of the model. A
+proven average may still be poisoned, so the receiver must apply its norm bound.
 """
 
 import numpy as np

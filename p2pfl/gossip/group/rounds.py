@@ -1,17 +1,12 @@
-"""Takes a peer through one round at a time. `phases.py` decides when a round begins, and which one.
+"""Takes a peer through one round at a time, by these methods of `Rounds`.
 
-A round goes through these methods:
-
-    begin                    opens its *session*, the sum in this peer's group, and asks for local steps
+    begin                    opens the session, and asks for local steps
     on_trained               gives the session their result
-    advance                  runs after each input (`running_round.py`). When the round is over, it adopts the average
-                             (`round_end.py`), and has a checkpoint written. Then the peer *pauses*
-    on_checkpoint_written    notes that the checkpoint is on the disk. Nothing follows from a round before that
-    may_close, close         end the pause, as soon as the neighbors are ready for the next round
+    advance                  runs the round. At its end, adopts the average, has a checkpoint written, and pauses
+    on_checkpoint_written    nothing follows from a round before its checkpoint is on the disk
+    may_close, close         end the pause; on an overlay, once the neighbors are ready
 
-Members either average in random groups, or with their neighbors on a fixed graph. Only on a graph does a peer have to
-wait for others between rounds; `StarPace` decides that. The rounds after training, in which a peer is *settling*, have
-no local steps.
+A round ends with its session, unless the peer then collects all groups' averages, or only waits for a committee.
 """
 
 import math
@@ -56,7 +51,7 @@ CHECKPOINT = "checkpoint/"
 
 
 class _MemberWait:
-    """Reports that too few members are there, and ends the run if that lasts too long.
+    """Reports that too few members are there, and ends the run after `deadlines.absent` in one round or pause.
 
     Attributes:
         fails_at: when the run ends; None if the peer does not wait, or waits without a limit.
@@ -197,8 +192,8 @@ class _RunningRound:
         self._give_up_if_in_vain(session, now)
         if session.training_ends is None:
             session.training_ends = self._training.latest_end(now)
-        # On a fixed graph a group is a *star*: a member and its neighbors. A peer skips the round if it is in no star,
-        # or in one that needs a suspended member. Then it must not offer to take part, or the others would wait for it.
+        # On an overlay, a peer skips the round if it is in no star, or in one that needs a suspended member. Then it
+        # must not offer to take part, or the others would wait for it.
         is_in_no_star = self._state.plan.graph is not None and len(session.terms.group) <= 1
         if is_in_no_star or session.needs_unready:
             return []
@@ -555,7 +550,12 @@ class Rounds:
         return effects + self._note_cut_values(contributed.cut_values), record
 
     def _choose_average(self, session: AggregationRound, outcome: Outcome) -> _Choice:
-        """Return the round's average, by the three cases above. `outcome` is that of the session."""
+        """Return the round's average: the first of these that exists. `outcome` is that of the session.
+
+        1. The base, if a committee has confirmed it: its members all had this base, and computed no sum.
+        2. The median or mean over all groups' averages, in rounds that take one.
+        3. The session's average.
+        """
         state = self._state
         choice = _Choice(session.output.average(), outcome, [])
         takes_median_or_mean = state.median.round is not None
@@ -593,6 +593,9 @@ class Rounds:
 
 class _FallingBehind:
     """Decides when a peer leaves a round that the others have finished.
+
+    More members than may collude must be ahead, so liars alone cannot drive it out. It waits briefly, and longer only
+    for a certified sum that may still be finished, or for the vote on an update that it has sent.
 
     Attributes:
         leave_at: the time at which the peer gives up; None while it has no reason to. It is woken at this time.

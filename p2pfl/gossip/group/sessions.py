@@ -1,9 +1,4 @@
-"""Opens the session of each round, and remembers what earlier sessions have shown about the other members.
-
-A *session* is one round's run of the protocol that sums a group's models. `rounds.py` calls `open` when a round begins,
-and `round_end.py` calls `note` when it has ended. A session leaves out members that are *excluded*, because a lie was
-proven, or *suspended*, because they seem to spoil sums (`suspension.py`).
-"""
+"""Opens each round's session without excluded and suspended members, and remembers what it shows of the others."""
 
 from p2pfl.core.ids import Seconds
 from p2pfl.core.machine import (

@@ -1,16 +1,7 @@
-"""The protocol of a peer that trains with masks on a fixed graph of neighbors.
+"""Training with secure aggregation on an overlay: `GroupMachine` trains in stars, and then `PeerMachine` settles.
 
-A *machine* does no I/O: `handle` takes an input, such as a message or a timer, and returns the effects to carry out.
-`StarMachine` runs two machines, one after the other, and passes each input to the right one:
-
-    rounds     `GroupMachine` trains. In each round a *star*, a peer and its neighbors, averages updates under masks.
-    settling   `PeerMachine` then averages the peers' models without masks, until all are within a tolerance.
-
-Settling starts from a peer's *base*: the last average of a star, or else the initial model. These are known already,
-so settling reveals nothing new about any member.
-
-Peers do not finish their rounds at the same moment. A peer that settles still answers neighbors that are in their
-rounds. A peer that is still in its rounds records what settling neighbors send, and replays it when it settles itself.
+Settling needs no masks: it starts from the bases, which are known already. A peer that settles still answers neighbors
+that are in their rounds. One that is still in its rounds records what settling neighbors send, and replays it later.
 """
 
 from dataclasses import dataclass, field, replace

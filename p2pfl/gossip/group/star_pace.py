@@ -1,16 +1,8 @@
-"""Keeps a peer in step with its neighbors when the members form a fixed graph.
+"""Keeps a peer in step with its neighbors on an overlay. It can be in no star in a round, so sums alone do not.
 
-On a graph, some peers are drawn as centers in each round. A center and its neighbors, the leaves, form a *star*, which
-computes one masked sum. A star is *complete* if its center and enough leaves are present. A peer can be in no star in
-a round, so the sums alone do not keep the peers in the same round. `GroupMachine` therefore asks `StarPace`:
-
-1. During a round: should this peer give up the round's sum (`sits_out`)? If its star is incomplete, it first waits
-   while neighbors are still in earlier rounds, and then for one more timeout.
-2. After a round: may it begin the next (`may_enter_next`)? It waits until its neighbors have entered the round that it
-   has just ended, or until a deadline.
-
-Members are identified by their index in the roster, and a member's `claim` is the round that it has last reported.
-Without a graph (`plan.graph` is None) nothing waits here, because every member is in a sum in every round.
+A star is *complete* if its center and enough leaves are present. Before a peer gives up an incomplete one, it waits
+while neighbors are in earlier rounds, and then for one more timeout. After a round, it waits until its neighbors have
+entered that round, or until a deadline. Without an overlay nothing waits here.
 """
 
 from typing import NamedTuple
@@ -40,7 +32,7 @@ class StarPace:
     Attributes:
         skip_at: when this peer gives up its incomplete star. None while it does not wait for one.
         enter_at: when this peer stops waiting for neighbors that are in earlier rounds. Both waits above use it.
-        unready: neighbors that have repeatedly kept stars from beginning (`unready.py`). This peer does not wait for
+        unready: neighbors that have repeatedly kept stars from beginning (`Unready`). This peer does not wait for
             them, or it could never make up for the delay that they cause.
     """
 

@@ -1,12 +1,4 @@
-"""The state of a peer that averages its model in groups.
-
-Two parts of the peer change this state: the state machine that runs its rounds, and the *inbox* that handles messages.
-Neither does I/O. They return *effects*, such as `Emit` or `Disconnect`, which the node carries out; the methods here
-build the effects that both need. A member is known by its *place*, its index in the roster.
-
-A run has `plan.rounds` rounds of training. Further rounds then give all members one *common* average, with which they
-leave. `carried.released` is the round of the latest average that this peer has.
-"""
+"""The state that the parts of a `GroupMachine` share, and the effects that several of them need."""
 
 from p2pfl.core.errors import P2pflError, RemoteError, RoundFailed
 from p2pfl.core.ids import PeerId, Round, Seconds

@@ -1,17 +1,11 @@
 """Suspends members that seem to disturb a group's sums, where nothing can be proved against them.
 
-A suspended member adds nothing to a sum, still adopts its average, and returns by itself. `sessions.py` asks
-`suspended` before each round, and calls `note` after it. There are four rules, each in a file of its own. This file
-tells each rule what it needs to know about a round, and turns its decisions into events for the trace:
+A suspended member adds nothing to a sum, still adopts its average, and returns by itself. There are four rules:
 
-    standstill.py          rounds fail, and nobody knows why
-    unready.py             the member has kept sessions from beginning
-    round/blame/losses.py  chunks, the pieces in which vectors are summed, were lost because of the member
-    common_cause.py        the member was in all sums that were *spoiled*: by a far average, or by false checksums
-
-A *session* is the sum of one round. Its members vote on its *survivors*, those whose vectors are in the sum. It is
-*released* if it gave a whole average. An average is *far* if it is much further from this peer's model than honest
-updates can explain (`gossip/norm_bound.py`). Members are named by their place in the roster.
+    Standstill     rounds fail, and nobody knows why
+    Unready        the member has kept sessions from beginning
+    Losses         chunks were lost because of the member (`round/blame/losses.py`)
+    CommonCause    the member was in all sums that were *spoiled*: by a far average, or by false checksums
 """
 
 import math
@@ -187,7 +181,16 @@ class Culprit(NamedTuple):
 
 
 class Standstill:
-    """Who is suspended, as one peer sees it."""
+    """Ends a series of failed rounds with an unknown cause, by suspending one member after the other.
+
+    A liar can time its messages so that honest members miss each other, and leave no proof. But nobody waits for a
+    suspended member, so the round without the liar succeeds. The turn follows from the round's number, so peers agree
+    on it. With several groups, those without the liar go on anyway, and this rule is off. Its phases:
+
+        counting   After `FAILURES` failed rounds in a row, the turns begin.
+        turns      Each round suspends another member. If the round succeeds, that one is the culprit.
+        culprit    It stays suspended for some rounds; then counting begins anew. A failure restarts the turns.
+    """
 
     def __init__(self) -> None:
         self._failures = 0.0
@@ -276,7 +279,14 @@ class _Record:
 
 
 class Unready:
-    """Whom one peer leaves out of the first attempt to enroll, and for how long."""
+    """Pauses members whose silence has made enrollments fail: they are left out of a round's first attempt.
+
+    Two failures give a pause of 4 rounds, each further one doubles it, and each sum forgives a part of a failure.
+    Silence cannot be proven, and a bad link looks the same, so nobody is accused. Peers need not agree: a pause takes
+    effect only if the session's leader and as many other members as may collude all have it.
+
+    A star's center can make any leaf look silent. So a leaf blames its center or the whole star, never another leaf.
+    """
 
     def __init__(self) -> None:
         self._records: dict[Cause, _Record] = {}
@@ -373,7 +383,12 @@ class Report(NamedTuple):
 
 
 class CommonCause:
-    """One peer's suspects. It forgets them if `FORGIVEN` sums after the end of a suspension were all good."""
+    """Finds a member that spoils sums under cover of the masks. The suspects are those that were in all of them.
+
+    Each round suspends one drawn suspect, who is cleared if that sum is spoiled too. After spoiled sums of {1, 2, 3}
+    and {3, 4, 5}, member 3 is suspended for 16 sums. This proves nothing, so suspensions end, and the suspects are
+    forgotten after `FORGIVEN` further good sums.
+    """
 
     def __init__(self) -> None:
         self._suspects: frozenset[int] = frozenset()

@@ -1,17 +1,8 @@
-"""Lets a peer that has missed rounds take over the model that the others have now.
+"""Gives a peer that has missed rounds a newer base: one group's proven average, or all groups' median or mean.
 
-The model that a peer trains from is its *base*, `state.carried.base`. There are two ways to get a newer one:
-
-- Usually the peer fetches the average of one group, with the signatures that prove it. `state.catch_up` does that.
-- In some rounds, all members *collect* the averages of all groups, and take their median or mean. To catch up with such
-  a round, the peer collects them as well. The collector is `state.median`, for means too.
-
-`phases.py` calls `begin` when the peer is behind, and then `go_on` after each input, until that returns another phase
-than SYNCING. There are two special situations at the end of a run:
-
-- After training, all members agree on one *final average* (`state.ending.common`). A peer that adopts it leaves.
-- In a large federation, a small *committee* computes the final average from its own models. A committee member that has
-  missed the last training round must therefore collect that round's mean first. `prepare` starts that.
+A committee that was mostly cut off during training would make an old model final. So a committee member that is
+*outdated*, without the last training round's mean, first collects that. If it gets none, it may *abstain* for a while,
+so that better informed members form the committee.
 """
 
 from dataclasses import replace

@@ -1,14 +1,11 @@
-"""Keeps track of a peer's local training steps, for `rounds.py` and `contributor.py`.
+"""Tracks a peer's local steps, which run outside the machine, between the effect `Train` and the input `Trained`.
 
-The steps run outside the machine. It requests them with the effect `Train`, and gets the input `Trained` when they are
-done. They begin from the *base*, the last average that the peer has adopted. If they outlast their round, the peer may
-have a newer base by then; `move` carries their result over to it.
+If they outlast their round, `move` carries their result over to the newer base.
 
 With `deadlines.training` a peer adverts once its update exists, so it never promises that of a script that has crashed.
 Without it, the peer adverts shortly before the steps are expected to end.
 
-Training can *stop early* when the loss no longer falls (`training.patience`). A member whose own data disagree can
-*veto* the stop, by a signal in its vector that reaches the others through the averages.
+A member can veto early stopping (`training.patience`) by a signal in its vector, which travels with the averages.
 """
 
 import math

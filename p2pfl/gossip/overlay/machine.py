@@ -1,15 +1,10 @@
-"""The protocol of one peer that averages with its neighbors on a fixed graph, as a machine without I/O.
+"""The state machine of a peer on an overlay: it links, trains, settles, and leaves once its neighbors do.
 
-A driver passes each input (a message, a timer, a finished computation) to `PeerMachine.handle`, and carries out the
-effects that it returns. The peer goes through four phases:
+In a round it trains, sends its model, waits for its neighbors' until a deadline, and averages. A neighbor that has lost
+its link, left, or missed a deadline is not awaited until its updates come in time again, so it costs at most one
+deadline. Its weight goes to the peer itself. A peer that is far behind the front jumps ahead.
 
-    LINKING    It waits for connections (*links*) to its neighbors (`start.py`).
-    TRAINING   In each round it trains, sends its model (an *update*), and averages with the neighbors' (`rounds.py`).
-    SETTLING   The same rounds without training, until all members' models agree.
-    LEAVING    It says goodbye, and stays until its neighbors have done so too.
-
-A neighbor that stays unreachable is *bypassed*: other members take its place (`neighborhood.py`). Messages carry their
-sender's round, which is kept as `neighbor.claim`. A peer that is far behind these rounds jumps ahead.
+Memory is allocated only for one update of each neighbor in this round and in each of the next `LOOKAHEAD`.
 """
 
 from enum import Enum, auto

@@ -1,11 +1,7 @@
-"""The members around one peer: what it knows of them, and with whom it averages while neighbors are unreachable.
+"""What a peer knows of the members around it, and with whom it averages while neighbors are unreachable.
 
-The *overlay* is a fixed graph of all members. In each round, a peer averages its model with those of its neighbors in
-that graph, each with a *mixing weight*. Each peer keeps one `Neighborhood` (`state.py`).
-
-A member that stays unreachable counts as *dead*, and adjacent dead members form a *gap*. The living members around a
-gap, its *rim*, link up as a ring until the gap closes, so that the overlay stays connected. These links are *bypasses*.
-In the chain A - B - C, for example, A and C average with each other while B is dead.
+A gap's rim links up as a ring until the gap closes, so that the overlay stays connected. In the chain A - B - C, A and
+C average with each other while B is dead.
 """
 
 from collections.abc import Iterator, Mapping

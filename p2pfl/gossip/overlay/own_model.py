@@ -1,7 +1,8 @@
-"""The model of a peer on a fixed graph: local steps and averages replace it, and checkpoints save it.
+"""The model of a peer on an overlay: its averages, their bounds, and its checkpoints.
 
-`rounds.py` calls `take_trained`, `averaging` and `adopt` in each round, in this order. An *update* is a neighbor's
-model for the round. After the rounds with training come *settling* rounds, in which the peers only average.
+Against poisoning, a training round's average is clipped to a ball around the present model. All averages of settling
+are clipped to one ball, around the model with which training ended. Distances are in radii of the ball, and only a
+vector's first `bound.values` values, the model's, are clipped.
 """
 
 from collections.abc import Mapping

@@ -1,7 +1,7 @@
 """Lets peers on an overlay graph find out together that their models agree, although each sees only its neighbors.
 
 After training, peers go on averaging with their neighbors until the *consensus distance* is small: the mean squared
-distance of all models to their mean. `rounds.py` gets an upper bound of it from `Settling`, and stops by that bound.
+distance of all models to their mean. `Settling` gives an upper bound of it.
 
 Rounds are grouped into *windows* of D + 1 rounds, where D is the diameter of the graph:
 

@@ -1,7 +1,4 @@
-"""What the parts of a peer on a fixed graph share: its phase, its round, and what it knows of the other members.
-
-`machine.py` describes the phases. The methods here build the effects that several parts need.
-"""
+"""The phase and round of a peer on an overlay, and what it knows of the other members."""
 
 from p2pfl.core.errors import (
     P2pflError,

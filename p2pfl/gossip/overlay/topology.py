@@ -1,10 +1,7 @@
-"""The overlay of a consortium: which members are neighbors. Nodes are 0 to n-1, in the order of the charter's roster.
+"""Builds overlays: connected, undirected graphs on the places 0 to n-1.
 
-The *charter* is the members' signed agreement, and its *roster* lists them. All builders take the number of nodes and a
-seed, so that they fit into `TOPOLOGIES`; only the random one uses the seed.
-
-All links are bidirectional. A graph that is not connected is refused. The first line of each builder's docstring is
-what `p2pfl topology` prints.
+All builders take a seed, to fit into `TOPOLOGIES`; only the random one uses it. The first line of each builder's
+docstring is what `p2pfl topology` prints.
 """
 
 import math

@@ -1,12 +1,7 @@
-"""The equations that colluders can combine, and the sets of colluders that can matter. `leakage.py` searches these.
+"""The equations that colluders can combine, and the sets of colluders that can matter.
 
-*Colluders* are peers that pool what they see, to compute an honest peer's update. Peers are numbered from 0. A `Sum` is
-a weighted sum of updates together with its *readers*, the peers that learn it; if `readers` is None, the sum is
-published to all.
-
-Each sum that a colluder reads is one linear equation in the peers' updates: a *row* of weights. Two things keep the
-number of sets small. A further colluder helps only if its rows share a summand with those of the others. And of
-*twins*, peers whose swap changes no sum, only the number among the colluders matters.
+Two things keep the number of sets small. A further colluder helps only if its rows share a summand with those of the
+others. And of *twins*, peers whose swap changes no sum, only the number among the colluders matters.
 """
 
 from collections import Counter

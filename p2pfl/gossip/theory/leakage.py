@@ -5,9 +5,6 @@ reads with their own updates. They know the update of an honest peer u exactly i
 of these rows. The analysis assumes no noise, no prior knowledge of updates, and participants that follow the protocol;
 `p2pfl.gossip.round.rules.max_colluders` covers participants that lie. Ways of averaging differ only in the sums that
 they produce, so one search covers all of them (`sums.py`). `equations.py` says what a given set of colluders knows.
-
-Colluders *isolate* an update if they can compute it exactly. A `Sum` has the `weights` of its summands, and its
-`readers`: the peers that see it, or None if it is published to all.
 """
 
 from collections.abc import Collection, Iterable, Sequence
