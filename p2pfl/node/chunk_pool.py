@@ -1,7 +1,6 @@
-"""Reuses the memory of chunks, the parts of a model's vector that members send each other in each round.
+"""A pool of buffers for model chunks, mapped and aligned to huge pages.
 
-The system clears new memory, which takes longer than encrypting it. So a running peer takes its chunks from a pool of
-mapped blocks, which are aligned to huge pages.
+The system zeroes new memory, which takes longer than encrypting it.
 """
 
 import math

@@ -1,11 +1,7 @@
-"""Runs a protocol machine under trio: passes it what happens, and carries out the effects that it returns.
+"""Runs a protocol machine (`p2pfl.core.machine`) under trio: feeds it inputs, and carries out its effects.
 
-All rules of the protocol are in the machine (see `p2pfl.core.machine`). *Inputs* come from the links, from timers and
-from worker threads, and wait in one queue. `feed` handles an input at once. `_feed_soon` leaves frequent ones to a
-task, which handles all that arrive in one turn of the loop together.
-
-The machine itself runs in the network loop, for microseconds at a time. Local steps, writes to the disk, and
-computations over large vectors run in worker threads; see `worker_threads.py`.
+Inputs from links, timers and worker threads share one queue. `feed` handles one at once; `_feed_soon` batches those of
+one turn of the loop. The machine runs in the network loop, for microseconds at a time.
 """
 
 from collections import deque

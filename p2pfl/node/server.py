@@ -1,13 +1,7 @@
-"""The *standing peer* of `p2pfl serve`: the process that a member of a consortium keeps running, to take part in jobs.
+"""The standing peer, `p2pfl serve`. It never imports torch, and changes to a new charter version without a restart.
 
-It owns the port and keeps the *ledger*, the log of proposals and approvals that all members share. Each job runs in a
-process of its own, so this one never imports torch. The *charter* is the members' signed agreement. It may describe a
-training itself, *the charter's own training*, which is no job but also gets a process. When the members sign a new
-*version* of the charter, the peer changes to it without a restart.
-
-Some parts last as long as the process: the *scheduler* starts the jobs, and the *stream router* lends their processes the
-connections. Others begin anew with each version: the connections, the exchange of the ledger with the *neighbors*, and
-the *services*, which watches for the next version. A part's method `keep` is its background task.
+The scheduler and the stream router last as long as the process. Connections, the ledger's exchange and `PeerServices`
+begin anew with each version.
 """
 
 import logging
@@ -289,5 +283,5 @@ class _StandingPeer:
 
 
 async def _no_lane(_: LaneKind, lane: IncomingLane) -> None:
-    """Refuse a stream (*lane*) that another member's training opens while the charter's own training is off here."""
+    """Refuse a lane that another member's training opens while the charter's own training is off here."""
     await lane.reset()

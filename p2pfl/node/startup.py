@@ -1,7 +1,4 @@
-"""What `p2pfl peer` and `p2pfl serve` share: one lock, and how they take up a version of the charter.
-
-Both also have an `PeerServices`. `peer` trains in its own process, takes no jobs, and ends with the training.
-"""
+"""What `p2pfl peer` and `p2pfl serve` share: one lock, and how they take up a version of the charter."""
 
 from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager

@@ -1,13 +1,7 @@
-"""Moves a member on to the next version of its charter when its peer starts, together with its models.
+"""Moves a starting peer on to the next version of its charter, if that binds it.
 
-The *charter* is the members' signed agreement. A next version *binds* a member once it has all signatures, and the
-member has signed it or was rightly removed (`p2pfl.node.disk.next_charter`). Each version has a *run folder* for its
-models and checkpoints. A `Home` is a member's folder with its `peer.toml`, which names the present version, and
-may name a next one. Only a charter of the class `Charter` has a training, and so has models.
-
-`begin_charter` works in two steps. If a next version binds the member, `peer.toml` is changed to it, and the models are
-taken along to its run folder. Then, if that version continues a training, the members agree on the average from which
-they go on.
+First `peer.toml` is changed, and the models are taken along to the new run folder. Then, if that version continues a
+training, the members agree on the average from which they go on.
 """
 
 from collections.abc import Callable, Collection

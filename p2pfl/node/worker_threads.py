@@ -1,8 +1,4 @@
-"""Does the slow work of a protocol in threads, so that the network loop stays free. `driver.py` hands it over.
-
-The protocol is a state machine without I/O. It asks for work by *effects*: `Train` for local training, `Persist` for a
-write to the disk, and `Compute` for a computation. Each outcome goes back to the machine as an *input*.
-"""
+"""Runs the effects `Train`, `Persist` and `Compute` in threads, so that the network loop stays free."""
 
 import os
 from collections.abc import Callable, Sequence

@@ -1,10 +1,7 @@
-"""Decides which of its stored averages a member sends to another that asks. It sends no other model on request.
+"""Decides which stored average a member may fetch, to begin a new version or after missing a training's end.
 
-The *charter* is the members' signed agreement on a training, and an *average* is the model that results from a round.
-A new version of the charter continues from the last average under the earlier one; each version has its own run folder.
-
-Others ask for an average when they begin under a new version of the charter, or have missed the end of a training. With
-the topology `groups` all members have the same average. On a graph each has its own, and shares it with neighbors only.
+No other model is sent on request. With the topology `groups` all members have the same average. On a graph each has its
+own, and shares it with neighbors only.
 """
 
 from functools import cached_property

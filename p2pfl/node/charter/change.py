@@ -1,11 +1,7 @@
-"""Proposes a change of the charter in force, the federation's contract. Peers switch to it once all have signed it.
+"""Proposes a change of the charter in force.
 
-A change is a *draft* of the charter's next version. `draft_change` makes one in memory, and `begin_change` stores it as
-this member's proposal. `Drafts` holds all drafts on the member's disk, each as a `Change`: the draft's charter, and who
-has proposed and signed it. A draft is *open* while it collects signatures. Each member may propose one open draft.
-
-Several drafts can be open at once, each with its own version number. A member signs only versions above all that it has
-signed before. So a new draft needs a number above all that its members have signed.
+Several drafts can be open at once, and a member signs only versions above all that it has signed before. So a new draft
+needs a number above all that its members have signed.
 """
 
 from collections.abc import Collection, Mapping

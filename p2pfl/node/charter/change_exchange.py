@@ -1,13 +1,7 @@
-"""Spreads the drafts of the next charter among the members, so that all see the same proposals and signatures.
+"""Synchronizes the drafts of the next charter among the members.
 
-The *charter* is the members' signed agreement, and several drafts of its next version can be open at once. A `Change`
-is one draft with its signatures and its *stances*: the signed statements that propose, withdraw or refuse it. It is
-"open" until it has all signatures and is "in force", or until it is closed, for example "replaced" by its proposer.
-
-Each member *visits* the others from time to time. The visitor asks for the list of the other's drafts, each with a
-digest. It fetches those whose digest differs from its own, merges them, and sends back those that still differ.
-
-Peers of release 0.1 speak an older protocol, which knows only one draft. `single_draft.py` chooses it for them.
+The visitor lists the other's drafts, fetches and merges those whose digest differs, and sends back those that still
+differ. Guests and peers of release 0.1 speak `protocol.py`, which has no draft ids; `SingleDraft` picks one for them.
 """
 
 import hashlib

@@ -1,8 +1,6 @@
-"""A draft of the next charter, with all that a member knows about it. `drafts` keeps these on the disk.
+"""A draft of the next charter, with all that a member knows about it.
 
-A draft's *kept* members are those of the present charter who stay in it with their keys. A *stance* is a member's
-signed response to a draft: it proposes, withdraws or refuses it. A draft's *id* is a hash of its terms and its kept
-members, so it stays the same while members join and sign.
+Its id is a hash of its terms and its kept members, so it stays the same while members join and sign.
 """
 
 from dataclasses import dataclass

@@ -1,13 +1,7 @@
-"""How a running peer takes part in a change of its charter, the signed agreement of all members.
+"""A running peer's part in a change of its charter. It never signs: a person does that, with `p2pfl sign`.
 
-A member proposes the next version as a *draft*. Every few seconds, the watcher does three things:
-
-1. It exchanges the drafts and their signatures with all connected members.
-2. It puts this member's *commitment* into each open draft. That is the hash of a secret random *salt*, from which
-   groups are drawn later. The watcher never signs: a person does that, with `p2pfl sign`.
-3. If a draft *binds* this member, it lets the peer stop at the end of its round, to go on under the new version or to
-   leave. A draft binds once all its members have signed it. If it removes this member, a majority of the present
-   members or this member itself must also have agreed; see `p2pfl.node.disk.next_charter.is_binding`.
+Every few seconds it exchanges drafts with all connected members, and adds this member's commitment to each open one.
+Once a draft binds this member, the peer stops at the end of its round, to switch versions or to leave.
 """
 
 from collections.abc import Callable, Collection

@@ -1,14 +1,7 @@
-"""The short connections with which commands pass a draft of a charter on, while this member's peer is not running.
+"""Short connections with which commands pass a draft on, while this member's peer is not running.
 
-A *charter* has a federation's terms and members. It is a *draft* until all have joined and signed it, and then it is
-*in force*. A connection *under* a charter admits only that charter's members. There are three situations:
-
-* A new member first asks the one who invited it (`ask_inviter`), with a key from the invitation; see
-  `p2pfl.crypto.charter.guest_keys`.
-* A member of a charter in force visits the others once (`visit_members`).
-* A member who was away while the others signed gets their signatures (`MissedSignatures`).
-
-The questions themselves are in `protocol`. Listening and waiting until all have joined or signed is in `meeting`.
+A connection under a charter admits only its members. A guest uses a key from its invitation
+(`p2pfl.crypto.charter.guest_keys`).
 """
 
 import math

@@ -1,9 +1,4 @@
-"""Answers other members' questions about a draft of the charter, and about this member's averaged models.
-
-The *charter* is the document in which the members agree on who takes part and what is trained. It is a *draft* until
-all have signed it, and then *in force*. Each member has a copy, whose *state* is a hash of its content. `protocol.py`
-lists the questions, and has the side that asks them. Each member may cause only so much work; see `RATE`.
-"""
+"""The server of `protocol.py`: answers requests for drafts and averages, with a rate limit for each member."""
 
 import os
 from functools import partial

@@ -1,4 +1,4 @@
-"""Applies options such as `--set training.rounds=20` to a draft of a charter, the contract of a federation."""
+"""Applies options such as `--set training.rounds=20` to a draft."""
 
 import tomllib
 from collections.abc import Mapping, Sequence

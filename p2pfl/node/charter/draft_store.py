@@ -1,12 +1,7 @@
-"""Keeps one draft of a charter on a member's disk, to which other members and commands may add at the same time.
+"""Stores one draft, to which other members and commands may add concurrently.
 
-A *charter* is the contract that all members sign, and a *draft* is one that is not complete yet. A *first draft* founds
-a consortium; a later one changes an earlier charter, whose hash it has in `continues`. Each member has a copy of the
-draft, and puts its own *entry* into it: name, key and addresses. Copies are merged until all have joined and signed.
-
-All members join a first draft through one of them, the *inviter*. If somebody has joined under a wrong name, the
-inviter can *free* that name: the entry is removed, and its key is remembered, so that merging an old copy does not
-bring it back. The other members notice that the entry is gone from the inviter's copy, and do the same.
+If somebody has joined a founding draft under a wrong name, the inviter can *free* it. The entry is removed and its key
+remembered, so that merging an old copy does not bring it back. The others follow the inviter's copy.
 """
 
 import fcntl

@@ -1,15 +1,7 @@
-"""The drafts of the next charter that a member has on its disk. Commands and the running peer use them at once.
+"""A member's drafts of the next charter, in folders `charter-VERSION`. Commands and the peer use them concurrently.
 
-A charter is the contract of a federation. To change it, a member proposes a *draft* of the next version, and peers send
-each other copies of it while they collect signatures. Each draft has a folder `charter-VERSION`. It is read into a
-`Change` (`change_record.py`), which has its `charter`, its files (`store`), its `state`, and a `record` of:
-
-    kept members    the members of the present charter who stay in the draft with the same keys
-    stances         the members' signed responses to the draft: propose, withdraw or refuse
-
-A draft is `open` until it has all signatures, and then `in force`. It can also end as `withdrawn`, `refused`, `lapsed`
-(another version came first) or `replaced`. Each member may have one open draft, so that none blocks another. Storing a
-draft commits this member to nothing; see `settle`.
+An `open` draft ends as `in force`, `withdrawn`, `refused`, `replaced` or `lapsed` (another version came first). Each
+member may have one open draft, so that none blocks another. Storing one commits this member to nothing; see `settle`.
 """
 
 import re

@@ -1,18 +1,8 @@
-"""Members who are online at the same time exchange a charter's draft, until all have joined it, or signed it.
+"""Lets commands such as `p2pfl sign` listen and visit other members, until all have joined or signed a draft.
 
-Commands such as `p2pfl sign` call `attend`, and say who is *awaited*: for example, those who have not signed. Each
-member listens, and *visits* the others again and again: it dials one, and both merge their copies of the draft (see
-`protocol`). The *state* of a copy is a hash of all that is in it. A meeting has two phases: it waits until nobody is
-awaited, and then stays a little, until the others have the same state.
-
-A member's long-running *peer* listens on the same port, and exchanges drafts too. So a meeting is held only while that
-peer is not running.
-
-There are two kinds of visits:
-
-* Usually the two members exchange just this one draft.
-* If both are members of a charter in force, and the draft is for its next version, they exchange all drafts of that
-  version, of which there may be several (`change_exchange`).
+A meeting waits until nobody is awaited, and then stays a little, until the others have the same state. It needs the
+peer's port, so it is held only while the peer is not running. Two members of a charter in force exchange all drafts of
+its next version; others exchange just this one.
 """
 
 from collections.abc import Callable, Mapping, Sequence

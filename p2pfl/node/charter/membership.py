@@ -1,7 +1,6 @@
-"""Changes who is in a charter, the contract of a federation: a member joins a draft, or leaves with the next version.
+"""Changes who is in a charter: a member joins a draft, or leaves with the next version.
 
-Members are put into random groups, which nobody must be able to choose. So the groups are drawn from one secret *salt*
-of each member. A member joins with a *commitment*, the hash of its salt, and *reveals* the salt when it signs.
+Nobody must be able to choose the groups, so a member commits to its salt when it joins, and reveals it when it signs.
 
 Once salts are revealed, a member could try new salts of its own until it likes the groups. Two rules prevent that:
 

@@ -1,12 +1,6 @@
-"""The messages with which members exchange drafts of a charter: what they ask each other, and what they answer.
+"""The messages with which members exchange drafts, their files, and averages.
 
-The *charter* is the terms of a training, and a *draft* is a charter that not all members have signed yet. Each member
-has a copy of the draft, and members merge their copies until each has all signatures. The *state* of a copy is a hash
-of everything in it, so that equal copies need not be sent. Members also ask each other for the files that a draft
-names, and for the averaged model with which their training begins or has ended.
-
-`kind` is a message's number on the wire; most answers have the number of their request. `protocol.py` sends these
-messages, and `p2pfl.node.network.requests` encodes them.
+`kind` is a message's number on the wire; most answers have the number of their request.
 """
 
 import re
@@ -123,8 +117,7 @@ class StartAnswer:
         return 0 <= rounds <= MAX_ROUND and re.fullmatch("[0-9a-f]{64}", self.start.sha256) is not None
 
 
-# The messages below are for members who have a signed charter, and want to replace it. A *change* is a draft of its
-# next version. There may be several at a time, so each has an id. `change_exchange.py` sends these messages.
+# The messages below are about changes. Several may be open at a time, so each has an id.
 
 
 @dataclass(frozen=True)

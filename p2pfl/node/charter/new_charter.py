@@ -1,15 +1,7 @@
-"""Drafts a new charter for a training, and changes such a draft before anybody has joined. Needs torch.
+"""Drafts a training's charter with its defaults and its initial model, before anybody has joined. Needs torch.
 
-The *charter* is the members' agreement on what to train and how. Its settings are called *terms*. It holds the hash of
-the initial model, which `initial_model.py` writes. So whatever changes the task also creates that model again
-(`redraw_model`).
-
-A draft gets some settings that the user has not chosen:
-
-* A task that reads a table gets training settings that suit it, among them early stopping (`training.patience`).
-* In groups, rounds wait for members that still train (`deadlines.training`).
-* If the members will average in several groups, they get *cohorts*: sets of members that always stay in one group.
-  Otherwise the averages of changing groups could be solved for a single member's updates (`cohorts.py`).
+The charter has the model's hash, so whatever changes the task must call `redraw_model`. If `[model]` names a seed, the
+weights follow from it alone: other members can draw them again, and see that nobody chose them.
 """
 
 from collections.abc import Callable, Mapping, Sequence

@@ -1,8 +1,7 @@
-"""Turns the option `--epsilon` into the settings of a training with differential privacy for each row (DP-SGD).
+"""Turns `--epsilon` into `[privacy.examples]`, the terms of record-level DP (DP-SGD). Loads no torch.
 
-The settings are in the *charter*, the TOML file that all members sign. Its `[privacy.examples]` has the budget epsilon
-and the noise; an *example* is one row. The noise is computed from epsilon and the steps in `[training]`, and never from
-anybody's data. `sections` are a charter's sections as nested dicts, not yet validated. This module loads no torch.
+The noise follows from epsilon and the steps in `[training]`, and never from anybody's data. `sections` are a charter's
+sections as nested dicts, not yet validated.
 """
 
 import math

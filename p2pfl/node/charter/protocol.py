@@ -1,13 +1,11 @@
 """The protocol by which members exchange a draft, and its client. The server is in `draft_server.py`.
 
-The *charter* is the document in which the members agree on who takes part and what is trained. It is a *draft* until
-all have signed it. Each member has a copy, to which it adds its entry and its signature. In `exchange`, the client
-fetches the server's copy, merges it into its own, and sends the result back. So every addition reaches all members,
-even if not all can reach each other. The *state* of a copy is a hash of its content; equal copies are not sent.
+The client fetches the server's copy, merges it into its own, and sends the result back. So every addition reaches all
+members, even if not all can reach each other.
 
     request         answer               purpose
     DraftRequest    DraftText            get the server's copy
-    DraftOffer      OfferReply              give the server a copy to merge
+    DraftOffer      OfferReply           give the server a copy to merge
     FileRequest     FileSize, the bytes  get a file that comes with the draft, or an averaged model
     StartRequest    StartAnswer          ask with which model the server's member begins a training
     ResultRequest   StartAnswer          ask with which model that member ended a training

@@ -1,9 +1,4 @@
-"""Checks a job before this member approves it: the privacy budget, the terms, the member's data, and who takes part.
-
-A person approves a job, or a *policy*, a rule in the member's settings. The result has notes and warnings for the
-approver, and *conditions*: values that go into the approval, which all members see. `proposing.py` and `approving.py`
-call the check.
-"""
+"""Checks a job before this member approves it: the privacy budget, the terms, the member's data, and who takes part."""
 
 from collections.abc import Callable
 from dataclasses import replace
@@ -54,8 +49,7 @@ def check_for_approval(file: LedgerFile, job: OwnJob[Any], *, is_by_policy: bool
     warnings += _member_warnings(job)
 
     conditions = dict(checked.conditions)
-    # Policies have a privacy limit of their own, and the *charge* is what this job takes of it. It is stored in the
-    # approval itself, so no approval can reach other members without having been counted.
+    # The charge is stored in the approval itself, so no approval can reach other members without having been counted.
     if is_by_policy and (divergences := kind.divergences(job.charter, CHARGED_ORDERS)):
         conditions[CHARGE] = divergences
     return replace(checked, notes=tuple(notes), warnings=tuple(warnings), conditions=conditions)

@@ -1,10 +1,4 @@
-"""Approves a job for this member, after a check of its own data. `decisions.py` lists all steps of a job.
-
-A person approves, or a *policy*, a rule in the member's settings. The approval is an entry in the *ledger*, the log of
-signed entries that all members share; `file` is this member's copy. It names the data set, and has *conditions*, which
-all members see. The approver's *options* stay in the job's folder. They may change until the job is about to run, when
-this member's peer *signs* it.
-"""
+"""Approves a job for this member, after a check of its own data. The options may change until its peer signs."""
 
 import json
 import time

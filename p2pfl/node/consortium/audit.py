@@ -1,14 +1,10 @@
-"""Checks a file that a member has given to an auditor, and reports what it proves. `audit` is the entry point.
+"""Verifies an exported ledger or passport, and reports what it proves. Needs no network and no member's folder.
 
-The file has either the member's whole *ledger*, the consortium's log of signed entries about jobs, or the *passport* of
-one job, an extract that travels with an exported model. `audit_file.py` writes and parses both. The check needs no
-network and no member's folder.
+A ledger is checked for missing and dishonest entries. A passport must show that all of the job's members signed its
+terms, and the exported files are compared with the result that they name.
 
-`audit_rules.py` looks for missing and dishonest entries, and `audit_passport.py` checks a passport's job and files.
-
-All signatures are checked against the keys in the file's own versions of the *charter*, the consortium's contract. But
-anybody can make up a charter. So the auditor must also get a version's *code*, a fingerprint of 24 digits, from a
-member, and compare it. And only a second member's copy shows that the newest entries are all there.
+Signatures are checked against the file's own charters, which anybody can make up. So the auditor must get a version's
+code from a member. And only a second member's copy shows that the newest entries are all there.
 """
 
 import hashlib

@@ -1,9 +1,5 @@
 """Writes and parses the file that a member gives to an auditor: its whole ledger, or the passport of one job.
 
-The *ledger* is the consortium's log of signed entries about jobs, and the *charter* is its contract, with all members'
-keys. A *passport* has only the entries that prove who signed one job's terms, and which result they report. It travels
-with an exported model. The member that writes a file *seals* it with a signature in the last line.
-
 The file is text. Each line is a word, a space, and a value:
 
     p2pfl ledger 1           or: p2pfl passport 1

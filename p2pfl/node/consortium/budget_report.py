@@ -1,11 +1,6 @@
-"""Reports how much of each data set's privacy budget is spent, and warns where that figure may be too low.
+"""Reports how much of each dataset's privacy budget is spent, and warns where that figure may be too low.
 
-A member runs jobs with differential privacy on its data sets. It first *approves* a job, by a person or by a *policy*
-(a rule in `peer.toml`), and then *signs* it. The *ledger*, the log of all jobs, records both, with the job's cost.
-
-`budgets.py` adds up these costs by the data set's name, and by its other names for the same file (`names_of`). That sum
-misses jobs without noise, and jobs under a name that can no longer be tied to any data set. The command line and the
-web page show `dataset_budgets`, and whoever approves a job reads the warnings.
+The sum misses jobs without DP, and jobs under a name that can no longer be tied to any dataset.
 """
 
 import math

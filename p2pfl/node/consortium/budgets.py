@@ -1,12 +1,7 @@
-"""What a member's data sets have spent of their privacy budgets, and whether a further job fits.
+"""What a member's datasets have spent of their privacy budgets, and whether a further job fits.
 
-A data set's *budget* is the epsilon that bounds all jobs that the member signs on it. Each signature records the job's
-*cost* in the *ledger*, the members' record of jobs. So spending outlives a deleted job, and comes back after a restore.
-
-A *version* of the consortium's charter may have a training of its own, which is no job. That is charged to the data set
-`default`. Rules that approve jobs automatically have a further limit; see `policy_total.py`.
-
-`file.derived(function, ...)` returns `function(ledger, ...)`, cached until the ledger changes.
+Costs are in the ledger, so they outlive a deleted job and come back after a restore. The charter's own training is
+charged to the dataset `default`. Policies have a further limit, in `policy_total.py`.
 """
 
 from collections.abc import Mapping

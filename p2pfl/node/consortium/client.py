@@ -1,12 +1,6 @@
 """`p2pfl.Consortium`: what the commands do, for notebooks and programs. It needs the member's folder and its key.
 
-A *consortium* is a fixed set of members that run *jobs* together, such as trainings and studies. One member proposes
-a job, and the others approve or refuse it. Each decision is a signed entry in the *ledger*, of which every member has
-a copy in its folder.
-
-`Consortium` lists and proposes jobs, and a `JobHandle` stands for one of them. Neither uses the network. They read and
-write the folder, and the member's *peer*, the process `p2pfl serve`, exchanges the entries and runs the jobs. So to
-wait for something means here to read the folder again and again.
+Nothing here uses the network. The standing peer exchanges the entries and runs the jobs, so waiting polls the folder.
 """
 
 import os

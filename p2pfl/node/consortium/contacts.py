@@ -1,8 +1,6 @@
-"""Members exchange their *contacts*: the text `contact` in `peer.toml`, which says whom to call at that member.
+"""Exchanges `contact` of `peer.toml`, whom to call at a member, whenever a link comes up or the setting changes.
 
-A contact names a person and changes with the staff, so it is not in the members' signed records, the charter and the
-ledger. A peer of `p2pfl serve` sends its contact whenever a link comes up or the setting changes. Peers of release 0.2
-do not know this protocol.
+It names a person and changes with the staff, so it is in no signed record. Peers of release 0.2 lack this protocol.
 """
 
 from collections.abc import Callable

@@ -1,9 +1,4 @@
-"""Chooses which of its data sets a member uses for a job.
-
-A member's settings have a default data set, the table `[data]`, and may have further ones by name. The member's
-approval of a job names one. Unless the operator chooses it, that is the one with the same name as the proposer's
-(`meant_dataset`), or else the member's default (`usual_dataset`).
-"""
+"""Chooses a member's dataset for a job: the operator's choice, else one named as the proposer's, else the default."""
 
 from p2pfl.core.config import DEFAULT_DATASET
 from p2pfl.core.errors import InvalidConfig

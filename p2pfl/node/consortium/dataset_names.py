@@ -1,7 +1,6 @@
-"""Finds all the names that a member's data set has, or has had, so that its spent privacy budget follows it.
+"""Finds all names that a dataset has or has had, so that a second name for a file gets no fresh privacy budget.
 
-The *ledger*, the members' record of jobs, knows a data set only by its name in `peer.toml`. A second name for the same
-file must not begin with a fresh budget. So `ledger/datasets.json` ties each name to the files that it has stood for.
+The ledger knows only names; `ledger/datasets.json` ties each to the files that it has stood for.
 """
 
 import hashlib

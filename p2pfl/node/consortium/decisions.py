@@ -1,9 +1,6 @@
 """What a member decides about jobs. Each function checks under the ledger's lock, and then adds entries.
 
-The *ledger* is the log of signed entries about jobs that all members share; `file` is always this member's copy on the
-disk. The member's *peer* is its running process.
-
-Commands, notebooks, the web page and the peer all come here, so every rule holds for all of them. A job's steps:
+Commands, notebooks, the web UI and the peer all come here, so every rule holds for all of them. A job's steps:
 
 1. One member proposes it (`proposing.py`). It can `withdraw` the proposal until the job runs.
 2. Each invited member approves it (`approving.py`), or calls `refuse`.

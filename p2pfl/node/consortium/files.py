@@ -1,8 +1,4 @@
-"""Transfers a job's files between members: the server's side is `serve_file`, and the client's `fetch_file`.
-
-There are two kinds of files. Those of a *proposal*, such as a task's code, are fetched by the members that are invited
-to the job. The job's *shared result* is fetched by a participant that was offline when the job ended. The ledger, the
-members' signed record of all jobs, decides who may have which file.
+"""Transfers a proposal's files to invited members, and a job's shared result to participants that missed its end.
 
 A stream carries one request, the file's size as the answer, and then the file's bytes.
 """

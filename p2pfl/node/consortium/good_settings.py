@@ -1,10 +1,6 @@
-"""Keeps a mistake in `peer.toml`, a member's settings, from ending the jobs that are running.
+"""Keeps a mistake in `peer.toml` from ending running jobs: their processes fall back to the last valid copy.
 
-The *standing peer* is the member's long-running process, `p2pfl serve`. An operator may edit `peer.toml` while it runs.
-The peer's `SettingsWatcher` checks each new version, and saves a copy of it if it is valid. The processes that the peer
-starts for jobs call `last_good_home`, which falls back to that copy while the file itself is invalid.
-
-The standing peer itself never starts from the copy: whoever starts it has to see the error.
+The standing peer itself never starts from the copy, since whoever starts it has to see the error.
 """
 
 import logging
@@ -19,7 +15,7 @@ from p2pfl.node.disk.home import Home, open_home
 from p2pfl.node.disk.store import write_quickly
 
 COPY_FILE = "last-good.toml"
-"""The name of the copy. It is in the folder of the ledger, the member's record of jobs."""
+"""The name of the copy. It is in the ledger's folder."""
 
 
 class SettingsWatcher:

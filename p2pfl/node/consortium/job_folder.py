@@ -1,8 +1,6 @@
 """Reads and writes a job's folder at a member, `jobs/ID`.
 
-A job is one training, study or vertical job; that is its *kind*. A member proposes it with its *terms*, the settings.
-Invited members approve it, and each that takes part runs it in a process of its own. What all members share about the
-job is in the ledger. What only this member needs is in the folder:
+It has what only this member needs; what all share is in the ledger.
 
     files/          the proposal's files
     options.json    what the approver gave beside the data set

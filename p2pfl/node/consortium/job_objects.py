@@ -1,8 +1,6 @@
 """Builds the objects that describe a job, from this member's copy of the ledger and from the job's folder.
 
-A job is one training, study or vertical job; that is its *kind*. A member proposes it with its *terms*, the settings.
-Invited members approve it, and those that take part sign its *charter*: the terms with the list of members. The
-*ledger* is the members' shared record of these steps. Each function builds on the one before:
+Each function builds on the one before:
 
     open_job        a `Job`: the terms, as every invited member sees them
     own_job         an `OwnJob`: also the data set and the options with which this member has approved it
@@ -220,7 +218,10 @@ def _ask(home: Home, charter: BaseCharter, member: str) -> AbstractAsyncContextM
 
 
 def _earlier_jobs(file: LedgerFile, present_job_id: str) -> tuple[EarlierJob, ...]:
-    """Return the jobs beside the present one that somebody has signed, and that have run or still may."""
+    """Return the jobs beside the present one that somebody has signed, and that have run or still may.
+
+    Disclosure controls need them, since two results together can show what neither shows alone.
+    """
     earlier = []
     for job in file.ledger.proposals():
         status = job_status(file.ledger, job, file.me)

@@ -1,12 +1,8 @@
 """Lets a job's process talk to other members through the connections of its member's standing peer.
 
-The *standing peer*, `p2pfl serve`, owns the port and all connections to other members. Each job runs in a process of
-its own, and uses a `JobTransport` in place of a network transport:
-
     job's process  <-- Unix socket -->  standing peer (`StreamRouter`)  <-- network -->  other member
 
-A *lane* carries a job's messages one way, to one member. A *stream* carries bytes both ways. Here both are a
-`SocketLane`: one Unix socket, whose bytes the standing peer forwards. Only the member's user can connect to the peer.
+Each lane or stream is one Unix socket, whose bytes the standing peer forwards. Only the member's user can connect.
 
 A socket begins with a request and its answer, each a length in four bytes and JSON. Then it carries the lane's bytes.
 

@@ -1,15 +1,14 @@
 """The ledger in a member's folder. Commands, notebooks and the peer all read it, and add to it under a file lock.
 
-The *ledger* is the members' common record of jobs. It consists of signed *entries*, such as a proposal, a member's
-signature for it, or its end. Each entry belongs to a *version* of the charter, the members' agreement. This file stores
-the ledger, and `p2pfl.gossip.consortium` interprets it.
-
-    ledger/entries          one line for each entry; it only grows. See `entries_file.py`
+    ledger/entries          one line for each entry
     ledger/versions/HASH    each version of the consortium's charter under which this member has taken part
     ledger/people/ID        the name of the person who decided the entry with this id; it goes to no other member
-    ledger/journals/JOB     what a study with noise has sent; see `disk/noise_journal.py`
+    ledger/journals/JOB     what a study with noise has sent
     ledger/not-restored     the marker: the id of this member's newest entry, or empty. Backups leave it out, so a
                             folder without it, or without that entry, may have been restored
+
+`entries` only grows. So its size tells whether there is news, and a backup is always a prefix of it. A last line
+without a line feed is unfinished, and no reader sees it.
 
 To add an entry of this member: inside `locked`, check what has to hold, sign it with `entry`, and `write` it. Entries
 from other members come through `keep`.
@@ -466,7 +465,11 @@ def _end_of_lines(path: Path) -> int:
 
 
 class _EntriesOnDisk:
-    """A list of entries (`p2pfl.gossip.consortium.ledger.Store`). Each stays in memory until `locate` is called."""
+    """A `p2pfl.gossip.consortium.ledger.Store` that saves memory: after `locate`, an entry is read on demand.
+
+    Places are in the order in which this process learned of the entries. The lines can have another order, because
+    other processes append too.
+    """
 
     def __init__(self, path: Path) -> None:
         self._path = path

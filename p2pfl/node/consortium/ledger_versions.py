@@ -1,8 +1,6 @@
-"""Stores the versions of the consortium's charter under which a member has taken part. `ledger_file.py` calls it.
+"""Stores each charter version under which this member has taken part, since entries refer to them.
 
-The *charter* is the members' agreement, and each change to it makes a new *version*. Entries about jobs belong to one
-version, so all versions are kept. Each is a file of JSON, named by its hash, with the charter and the time since when
-this member has had it.
+Each is a JSON file, named by its hash, with the charter and the time since when this member has had it.
 """
 
 import json

@@ -1,7 +1,6 @@
-"""The Prometheus metrics of `p2pfl serve`, a member's long-running process, which is called its *standing peer*.
+"""The standing peer's Prometheus metrics, merged with those that training processes write to files.
 
-Trainings run in processes of their own, and write their metrics to files. The standing peer serves those together with
-its own. They get the label `job`, except for the one training that the consortium's charter itself may define.
+The latter get the label `job`, except for the charter's own training.
 """
 
 import time

@@ -1,9 +1,7 @@
-"""Keeps this member's standing peer linked to those of the others, to synchronize the ledger and to fetch files.
+"""Links the standing peer to the others, to synchronize the ledger (`Exchange`) and to fetch the files of jobs.
 
-The *standing peer* is the process `p2pfl serve`. The *ledger* is the members' shared record of jobs, a set of signed
-*entries*. Peers compare their ledgers, and send each other what is missing. That protocol is the state machine
-`Exchange`, which does no I/O; a `Driver` runs it on the network. The files of a proposal and the results of jobs are
-not in the ledger, and are fetched from a member that has them.
+Running jobs share the one connection to each member. So the ledger only adds streams under its own protocol name, and
+leaves working connections open.
 """
 
 import time

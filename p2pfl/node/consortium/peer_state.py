@@ -1,8 +1,4 @@
-"""The file in which `p2pfl serve` tells other processes what it knows of the other members.
-
-That process, the *standing peer*, holds the connections to them. Commands and the web page have none, and read this
-file instead. The *ledger* is the members' log of signed entries about jobs, which standing peers exchange.
-"""
+"""The file in which the standing peer tells commands and the web UI what it knows of the other members."""
 
 from contextlib import suppress
 

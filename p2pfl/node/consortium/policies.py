@@ -1,15 +1,12 @@
-"""Which job a policy approves. A policy is a rule in `peer.toml` by which a peer approves jobs without a person.
+"""Approves jobs by policy.
 
-Policies are numbered from 1, in the file's order. The first that has no objection to a job, and whose check passes,
-approves it. If there is none, the job waits for a person.
+Policies are numbered from 1, in the file's order. The first that has no objection, and whose check passes, approves;
+otherwise the job waits for a person. An objection is a text, empty if there is none, so `a() or b()` is the first.
 
-A policy looks only at the job's terms, the ledger (the members' signed record of all jobs) and the names of columns.
-It never looks at rows: the proposer sees whether and when a job is approved, so it could find out a single value by
-proposing job after job. Checks that need the rows run only when the job starts, after all members have signed it. If
-such a check fails, that too tells something about the rows. So policies then approve no job on that data set until a
-person has approved one.
-
-An objection is a text, which is empty if there is none. `policy_terms.py` and `policy_history.py` find them.
+A policy looks at the terms, the ledger and the names of columns, and never at rows: the proposer sees whether and when
+a job is approved, and could find out a value by proposing job after job. Checks of rows run only after all have signed.
+Their failure leaks too, so policies then approve nothing on that dataset until a person has approved a job. Each answer
+tells something and each job spends privacy, so a policy also has a daily limit and a total.
 """
 
 import json

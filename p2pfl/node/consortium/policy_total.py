@@ -1,8 +1,6 @@
-"""The privacy limit on all trainings that a member's policies approve on one data set, and how much of it is used.
+"""The privacy limit on all trainings that policies approve on one dataset, and how much of it is used.
 
-A *policy* is a rule in `peer.toml` that approves jobs without a person. Its `training_epsilon` is this limit, the
-*total*. Each such approval records its *charge*: the training's Renyi divergences, which add up over jobs. Approvals
-are in the *ledger*, the members' record of jobs, so the charges outlive a deleted job and come back after a restore.
+Charges add up over jobs. They are in the ledger, so they outlive a deleted job and come back after a restore.
 """
 
 from collections.abc import Mapping

@@ -1,15 +1,9 @@
 """Starts the child processes in which a member works on jobs, and is the program that they run.
 
-The *standing peer* is the long-running `p2pfl serve` of a member. It calls `run_process` for each piece of `Work`, and
-the child process runs `main`:
-
     python -m p2pfl.node.consortium.process WORK CONFIG JOB
 
 The member's keys come through standard input, which then stays open: when it ends, the standing peer is gone. The child
 is no sandbox. A job's code runs in it with the member's rights and keys.
-
-Members record proposals, approvals and ends of jobs in a shared *ledger*. A *policy* is a member's rule for approving
-jobs without a person. A job's `Kind` (training, study or vertical job) implements the work itself.
 """
 
 import json
@@ -72,7 +66,7 @@ class Work(StrEnum):
     APPROVE = "approve"
     """Applies this member's policies to a proposal."""
     TRAIN = "train"
-    """Runs a training that is no job: one that is written into the *charter*, the members' signed agreement."""
+    """Runs the charter's own training."""
 
 
 async def run_process(work: Work, home: Home, job: str, signer: Signer, stop: trio.Event, patience: float) -> int:

@@ -1,8 +1,6 @@
-"""Proposes a job to the other members: drafts its terms, checks this member's data, and writes the proposal.
+"""Proposes a job: drafts its terms, checks this member's data, and writes the proposal with its own approval.
 
-A job's *kind*, such as a training, drafts its *terms*, the settings. The proposal goes into the *ledger*, the log of
-signed entries that all members share, together with the proposer's own approval; `file` is this member's copy. Until
-then the job is in a temporary folder, so a failure leaves nothing behind. `decisions.py` lists the steps that follow.
+Until then the job is in a temporary folder, so a failure leaves nothing behind.
 """
 
 import hashlib

@@ -1,10 +1,4 @@
-"""Supervises one approved job at this member until it has ended. The scheduler has a `Runner` for each such job.
-
-Ordinarily the runner starts the job's process, and the process writes its result into the job's folder. The runner then
-returns an `End`: the entry for the *ledger*, the log that all members share, which says how the job has ended here.
-
-A job that fails leaves two notes in its folder. The *problem* is a text for this member's operator. The *cause* is a
-coarse category, and is all that the other members learn (`failures.py`).
+"""Supervises one approved job at this member until it has ended.
 
 Whenever no process runs, the runner checks these cases, and the first that holds decides:
 

@@ -1,9 +1,4 @@
-"""A Unix socket between a job's process and its member's *standing peer*, `p2pfl serve`, which owns the network.
-
-The standing peer forwards the socket's bytes to and from one other member; such a channel is a *lane*. A socket begins
-with a request and its answer, each a length in four bytes and JSON. `job_transport.py` is the job's side, and lists the
-requests. `stream_router.py` is the standing peer's side.
-"""
+"""A Unix socket between a job's process and the standing peer. `job_transport.py` describes the protocol."""
 
 import json
 import os

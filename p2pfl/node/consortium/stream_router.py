@@ -1,20 +1,16 @@
 """A proxy that lets the processes of jobs talk to other members over the connections of the standing peer.
 
-The *standing peer* is the process `p2pfl serve`, which always runs and owns the connections to the other members. Each
-job runs in a process of its own, and reaches this proxy through `job_transport.py`:
-
     a job's process  <- Unix socket ->  StreamRouter  <- libp2p stream ->  another member
 
-A *lane* is one such byte channel. It has a socket and a stream of its own, and `_copy` joins the two. A lane comes
-about in one of two ways:
+Each lane has a socket and a stream of its own, which `_copy` joins:
 
 * Outward: the process connects a socket and says `open`, and `_call` opens the stream.
 * Inward: the process connects a socket and says `accept`. That socket waits in a queue until a member opens a stream
   of the same name, and `_receive` takes it from there.
 
 Lanes have names. Those named `control` and `bulk` (`LaneKind`) are one-way: only the opener writes, and it has one of
-each to a member. Lanes with any other name are two-way, and several may be open at once. On those named `ASK`, members
-send requests about a finished job, which a process called the *answerer* serves. It is started on demand.
+each to a member. Lanes with any other name are two-way, and several may be open at once. Those named `ASK` go to the
+answerer.
 
 A job is identified by the hash of its charter, in hexadecimal.
 """

@@ -1,11 +1,4 @@
-"""Sums up the ledger's entries about a job in a `JobView`, which commands, notebooks and the web page show.
-
-A member proposes a job, and invites others. The job is `WAITING` while they approve or refuse it. The proposer then
-starts it with those who have approved; it is `SIGNING` until all of these have signed its terms, and then `RUNNING`.
-A job has *lapsed* if it never came to run. The ledger is the signed record of all these steps.
-
-`file` is this member's copy of the ledger, and `file.me` the member's name. `job.of(Refuse)` yields a job's entries of
-one type, `job.first(End, name)` returns one member's first such entry, and `job.firsts(End)` that of each member.
+"""Sums up the ledger's entries about a job in a `JobView`, for commands, notebooks and the web UI.
 
 Titles, notes and reasons come from other members. Show them as plain text, and never as markup.
 """

@@ -1,8 +1,7 @@
-"""Checks a charter, the agreement that all members sign, and the files that it names, before a member signs it.
+"""Checks a charter and the files that it names, before a member signs it.
 
-The slow check is whether the initial model fits the *task*, the code that reads the data and defines the model: it
-loads torch. For built-in tasks there is a shortcut. When p2pfl creates the model's file, it records in it for which
-task, table and number of parameters. If the charter says the same, and all hashes match, the task need not be loaded.
+Checking that the initial model fits the task loads torch. Built-in tasks skip that if all hashes match, and the model's
+file records the same task, table and number of parameters as the charter.
 """
 
 import hashlib

@@ -1,4 +1,4 @@
-"""The format of a checkpoint's file, which holds a peer's model before a round. `checkpoints` keeps these files.
+"""The format of a checkpoint's file, which holds a peer's model before a round.
 
     magic | length of the head (4 bytes) | head, JSON | base | update | results | trainer | SHA-256 of all before
 

@@ -6,15 +6,12 @@
 Two guarantees hold. A record survives a crash of the machine once `Checkpoints.persist` has returned. And
 `Checkpoints.open` never accepts damaged state: it finds everything, or says in one line which file is wrong.
 
-If a crash cut the upload log's last record short (the log is *torn*), nobody knows which round it was for. The
-latest possible round then counts as uploaded: that costs one round of participation, where a second upload in one round
-could reveal the member's update.
+Nobody knows which round a torn record was for. The latest possible round then counts as uploaded: that costs one round
+of participation, where a second upload in one round could reveal the member's update.
 
 Each checkpoint holds the number of upload log records at that time, and the upload log holds the round of the newest
 checkpoint. So neither can be replaced by an older copy unnoticed. If both are replaced together, or the upload log is
 cut exactly between two records that are younger than every checkpoint, this peer cannot notice it.
-
-The two formats are in `upload_log_format` and `checkpoint_file`, and `recovery` finds where the peer goes on.
 """
 
 import fcntl

@@ -1,4 +1,4 @@
-"""Writes a member's settings as the text of a new `peer.toml`. `create_home` in `home.py` calls it."""
+"""Renders a member's settings as a new `peer.toml`."""
 
 from typing import Any
 

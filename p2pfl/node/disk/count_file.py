@@ -1,10 +1,7 @@
-"""Stores a member's number of examples with noise added (`p2pfl.core.example_privacy`), for all of a training.
+"""Stores a member's noisy count of examples (`p2pfl.core.example_privacy`) for all of a training.
 
-The privacy budget pays for one such count. If each restart drew a new one, the others could average the noise out. So
-the first count is kept, even if the data has changed.
-
-A training *has begun* once its run folder has an upload log (`upload_log.py`), without which a peer sends nothing. The
-count is stored before that log is created. `charter` is the hash of the members' agreement on the training.
+The budget pays for one count, and others could average the noise out of several. So the first is kept, even if the data
+changes. It is stored before the upload log is created, without which a peer sends nothing.
 """
 
 from pathlib import Path

@@ -1,8 +1,6 @@
-"""One of a member's data sets, as `peer.toml` describes it. `Home.dataset` reads it.
+"""One of a member's datasets, as `peer.toml` describes it.
 
-A data set is a section of that file with three kinds of keys: `TABLE_KEYS` say where its table of data is, the fields
-of `DatasetLimits` restrict what jobs may reveal of it, and any other key is passed on to the *task*, the code that
-defines a training's model and loads its data.
+`TABLE_KEYS` locate its table, `DatasetLimits` restrict what jobs may reveal, and any other key goes to the task.
 """
 
 import os

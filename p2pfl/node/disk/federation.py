@@ -1,10 +1,4 @@
-"""Opens the charter of a training, and checks it against the files that it names. Needs torch.
-
-A *charter* is the members' agreement on a training. It is *in force* once all have signed it. It names the *task*, the
-Python class that defines the model and reads the data, and the file of the initial model, each with its hash.
-
-`open_federation` raises at the first fault. `task_faults` lists faults instead, also for a charter that is not signed.
-"""
+"""Opens a training's charter, and checks it against its task and its initial model. Needs torch."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, replace

@@ -1,7 +1,6 @@
 """Finds the oldest release of p2pfl that can read a charter, so that members can be told whether they must upgrade.
 
-A *charter* is the TOML document in which the members agree on a training. A release refuses a charter with a key or a
-value that it does not know. So this file lists, section by section, all that the first release, 0.1, knows.
+A release refuses keys and values that it does not know. So this lists all that release 0.1 knows, and later terms.
 """
 
 import re

@@ -1,8 +1,4 @@
-"""A member's folder: the settings in `peer.toml`, the private keys, the data sets, and where everything else is.
-
-`open_home` reads a folder, and `create_home` makes one. The *charter* is the contract that all members sign, and a
-*draft* is one that still lacks signatures. A *task* is the code that defines a training's model and loads its data.
-"""
+"""A member's folder: the settings in `peer.toml`, the private keys, the datasets, and where everything else is."""
 
 from collections.abc import Callable, Mapping
 from contextlib import suppress

@@ -1,12 +1,7 @@
-"""Stores how each of a member's tables is to be parsed, so that this is guessed once and not in every job.
+"""Stores each table's guessed dialect. If each job guessed anew, one row could change how all others are read.
 
-To read a file, a reader must answer questions such as "which character separates the cells?". These *answers*
-(`p2pfl.tables.answers`) are guessed from many rows. If each job guessed anew, one row could change how all others are
-read. So the answers are guessed when they are first needed, and then *kept* in a JSON file in the member's `folder`.
-
-`data` is a data set's settings from `peer.toml`. Its key `reading` has the operator's options for parsing. There is a
-file of answers for each table and each value of `reading`. So a table is guessed again only if these options change, or
-if the operator asks for it.
+There is a JSON file for each table and each value of `reading` in `data`, the dataset's settings. So a table is guessed
+again only if these options change, or if the operator asks for it.
 """
 
 import hashlib

@@ -1,7 +1,6 @@
-"""Creates and reads the files of a member's private keys, and finds their passphrase.
+"""Creates and reads a member's private keys, Ed25519 and for some cipher suites SM2, and finds their passphrase.
 
-Each member has an Ed25519 key, its *identity*; some cipher suites also need an SM2 key. A key's file may be *sealed*:
-encrypted with a passphrase. Keys and passphrases that other users may read are refused.
+Keys and passphrases that other users may read are refused.
 """
 
 import getpass

@@ -1,11 +1,4 @@
-"""Which charter a member's `peer.toml` names, and when the next one takes its place.
-
-A *charter* is the agreement that all members sign: who they are, with their keys, and the terms. To change it, they
-sign a new version. `Home` is a member's folder with its settings.
-
-`peer.toml` has two settings for this: `charter` is the present one, and `next` a draft that the member has joined or
-signed. A peer changes to `next` when it starts, if that draft *binds* the member (`is_binding`).
-"""
+"""When `next` in `peer.toml`, a draft that the member has joined or signed, takes the place of `charter`."""
 
 import os
 from contextlib import suppress

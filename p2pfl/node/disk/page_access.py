@@ -1,4 +1,4 @@
-"""Stores who may use a member's web page, and with which roles. `p2pfl page` writes that, and `guard.py` reads it.
+"""Stores who may use a member's web UI, and with which roles.
 
 A *link* is a URL with a secret ticket, and lets one browser in. Opening it turns it into a *session*, which the browser
 proves with a cookie. Both belong to a named *person*, or to `UNNAMED`. A person's roles are read anew for each request.
@@ -16,7 +16,7 @@ Tickets and cookies appear only as hashes in these names, so reading the folder 
 Browsers send a cookie to all ports of a host, and so to other programs on the machine. Each session therefore also has
 a random URL path, which those programs do not know.
 
-Restoring a backup would bring back access that was revoked since. So `app.py` shows nothing in a restored folder, until
+Restoring a backup would bring back access that was revoked since. So a restored folder shows nothing, until
 `p2pfl ledger --confirm` has removed all people, links and sessions.
 """
 

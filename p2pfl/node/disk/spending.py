@@ -1,11 +1,6 @@
-"""Computes how much a member has spent of its budgets of differential privacy, for the commands that report it.
+"""Computes a member's spent epsilons from its upload logs, for the present charter version and for all together.
 
-A *charter* is the agreement under which members train, and members can replace it by a new *version*. It can have two
-budgets. Noise in the sums protects all of a *member's* data, and each upload of an update costs `rho`, in
-zero-concentrated DP (zCDP). Noise in the gradients protects a single *example*, and each local step costs.
-
-A peer records these costs in its *upload log* (`Spent`), and a budget's method `spent` converts a cost to an epsilon.
-Epsilons are reported for the present version, and for all versions together.
+Under member-level DP each upload costs `rho`, in zero-concentrated DP. Under record-level DP each local step costs.
 """
 
 import math

@@ -1,8 +1,7 @@
 """Prepares the model with which a peer begins, when the members continue a training under a new charter.
 
-A *charter* is the members' signed agreement on a training, and each has a *run folder* for its files. An *average* is
-the result of a round, which all members have in common. It lacks the tensors that are never averaged: integers, and
-*personal* tensors, which some algorithms leave to each member. So a member's model is an average plus its own tensors.
+An average lacks integer tensors, and the personal ones that some algorithms leave to each member. So a member's model
+is an average plus its own tensors.
 
 `carry_over` brings two files along to the new run folder. Once the members have agreed on a model, `write_start`
 makes a third:

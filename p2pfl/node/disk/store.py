@@ -1,7 +1,6 @@
 """Reads, writes and locks files, with errors that say what to do.
 
-Three functions replace a file *atomically*, so that readers see the old one or the new one. Two also do it *durably*,
-so that it survives a crash:
+Three functions replace a file atomically:
 
 * `write_atomic` is durable, and for commands: a failure is `InvalidConfig`.
 * `replace_durably` is durable, and for a running peer: a failure is `StoreFailed`.

@@ -1,7 +1,6 @@
-"""Writes and reads a peer's *trace*, its log with one JSON event on each line. Readers can follow it while it grows.
+"""Writes and reads a peer's trace. Readers can follow it while it grows.
 
-A trace is *rotated*: once the current file reaches its largest size, it replaces the older file, and a new one begins.
-So the trace of a long run lacks its first rounds; `trace_begins` says from which round on it is complete.
+It is rotated over two files, so a long run lacks its first rounds; `trace_begins` says from where it is complete.
 """
 
 import time

@@ -8,7 +8,12 @@ The upload log is a plain file and not an SQLite database. SQLite does not check
 round number would go unnoticed; and its journal is a second file, so a copy of the database alone silently lacks the
 latest records. All the upload log needs is to append a hundred bytes, and to be rewritten with each checkpoint.
 
-`upload_log_format` has the format. This file reads the log from the disk, and appends to it.
+After a magic line come frames. The first body is the *head*, which names the owner, and each other is one record:
+
+    length (4 bytes, little endian) | CRC-32 of the length | body, JSON | SHA-256 of the previous SHA-256 and this frame
+
+A torn end, the beginning of a frame or zeros, is cut off; any other mismatch is damage. Records from before the oldest
+checkpoint are pruned: the head keeps only their number, their steps and their privacy cost.
 """
 
 import hashlib

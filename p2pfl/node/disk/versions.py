@@ -1,8 +1,4 @@
-"""Finds the earlier versions of a member's charter, and the trainings that ran under them.
-
-The *charter* is the terms that all members have signed. Under each version, a peer writes into a new *run* folder, and
-`owner_of(run)` gives the hash of that version. A `Home` is a member's folder with its settings.
-"""
+"""Finds the earlier versions of a member's charter, and the trainings that ran under them."""
 
 import shutil
 from contextlib import suppress

@@ -1,9 +1,4 @@
-"""The last line of `p2pfl status` and other commands: what a member has to run next, or what it waits for.
-
-The advice follows the life of a *charter*, the terms of a federation. It begins as a draft, which members join and
-sign. Once all have signed, it is *in force*, and each member starts its peer: `p2pfl peer` for the charter's own
-training, or `p2pfl serve` to take jobs. Later the members may sign a next charter, which replaces it.
-"""
+"""The last line of `p2pfl status` and other commands: what a member has to run next, or what it waits for."""
 
 from datetime import datetime
 from pathlib import Path

@@ -1,9 +1,4 @@
-"""The parts of a member's status. `p2pfl.node.monitoring.status` fills them in, and `p2pfl status` prints them.
-
-A *charter* is the members' signed agreement, and a *draft* is a proposed next version of it. A member's *peer* is its
-running process. It writes its progress into a *status file*, its events into a *trace*, and what it sends into an
-*upload log*, from which the spent privacy budget is computed.
-"""
+"""The parts of a member's status, as `p2pfl status` prints them."""
 
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field, replace

@@ -1,10 +1,6 @@
 """The status of a member, from its folder alone: nothing here uses the network.
 
-`p2pfl status` shows it. A member's *peer* is its process, which either runs the one training in the *charter* (the
-signed agreement of all members), or stands by for jobs under `p2pfl serve`. A running process shows by its file locks:
-`is_held` tests the lock of a training's run folder, and `has_peer` that of either kind of peer.
-
-How the other members are doing is known only while the peer runs, from the status file that it keeps.
+A running peer shows by its file locks. How the others are doing is known only while it runs, from its status file.
 """
 
 import os

@@ -1,8 +1,6 @@
 """The status file of a running peer: what it is doing, whom it can reach, and how the last round went.
 
-The peer reports what happens as events, the same that go into its log, the *trace*. `fold` applies each event to the
-`Progress`, and `StatusWriter` writes that into the file, which `p2pfl status` and the metrics read. Of the other
-members it holds names and whether they are reachable, and no figures.
+Of the other members it holds names and whether they are reachable, and no figures.
 """
 
 import json

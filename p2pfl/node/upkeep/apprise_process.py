@@ -1,4 +1,4 @@
-"""The program that sends one notice through Apprise. `p2pfl.node.upkeep.sending` starts it.
+"""The program that sends one notice through Apprise.
 
 Its input is a line of JSON with `url`, `subject` and `text`. With only `url`, it checks that and sends nothing. Its
 exit code is its only answer. It imports nothing of p2pfl, so that it starts quickly.

@@ -1,14 +1,7 @@
-"""Removes what ended jobs have left in their folders: results, lists of ids, checkpoints and traces.
+"""Removes the leftovers of ended jobs: results, lists of ids, checkpoints and traces.
 
-`all_leftovers` lists what could be removed, and `remove` deletes it. The command `p2pfl clean` calls them, and so does
-a running peer when a job is older than the member's retention time (`retention.py`).
-
-Only the files in `REMOVED` are deleted, and those that came with the job's proposal, except for its terms and code.
-All else stays, such as the records that privacy checks and budgets need, and the evidence by which members pay each
-other.
-
-The *ledger* stays too. It is the members' shared log of signed entries about jobs, such as `End` and `Refuse`.
-`job.firsts(End)` has the earliest such entry of each member, by the member's name.
+Only the files in `REMOVED` are deleted, and those of the proposal except for its terms and code. All else stays: the
+ledger, the records that privacy checks and budgets need, and the evidence by which members pay each other.
 """
 
 import shutil

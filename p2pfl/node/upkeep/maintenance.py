@@ -1,9 +1,4 @@
-"""A background task of `p2pfl serve` that sends notices and cleans up old jobs. No error in it ends the peer.
-
-A *notice* tells the member's operator that something needs a person, such as a job that waits for approval. `NoticeMonitor`
-finds notices, and `Outbox` delivers them. The *leftovers* of an ended job are its files. When the operator's *retention
-time* is about to end for them, they are marked and announced, and a day later they are removed.
-"""
+"""The background task that sends notices and cleans up old jobs. No error in it ends the peer."""
 
 import logging
 import time

@@ -1,14 +1,10 @@
-"""Decides which notices to send to the person who operates a member's standing peer, the process `p2pfl serve`.
+"""Decides which notices are due.
 
-The peer calls `NoticeMonitor.news` from time to time; each call is a *look*. Jobs are read from the *ledger*, the members'
-shared list of signed entries, such as proposals and approvals.
+A job's end is announced once. A lasting condition, such as a nearly full disk, is announced when it begins, and again
+only after it has not held for a day. A member's absence is timed anew after each start.
 
-There are two sorts of news. The *end* of a job happens once. A *condition* lasts: a job waits, a member is away, the
-disk is nearly full. A condition is announced when it begins, and again only after it has not held for a day.
-
-What has been announced is kept in a file, so a restart goes on from its last look. The file is written before the
-notices reach the outbox: a kill between the two loses them. If the file is lost, conditions are announced again, and
-jobs that ended meanwhile are not. A member's absence is timed anew after each start.
+What was announced is stored before it reaches the outbox, so a kill between the two loses notices. If that file is
+lost, conditions are announced again, and jobs that ended meanwhile are not.
 """
 
 from collections.abc import Iterator
@@ -36,7 +32,7 @@ from p2pfl.node.upkeep.notices import Notice
 
 MEMORY_FILE = "announced.json"
 LAPSE_WARNING = 2 * DAY
-"""An approval *lapses*, or expires, if its job does not start in time. The warning comes so many seconds before."""
+"""An approval expires if its job does not start in time. The warning comes so many seconds before."""
 HOUR = 3600
 
 
@@ -113,7 +109,7 @@ class NoticeMonitor:
                 yield notices.approval_lapses(home, view, lapses_at)
 
     def _is_left_to_policy(self, job: JobEntries, view: JobView) -> bool:
-        """Return whether a *policy*, a rule of this member for automatic approval, may still approve the job.
+        """Return whether a policy may still approve the job.
 
         It will not if its check has failed, which sets `view.problem`, or if the folder was restored from a backup.
         """

@@ -1,4 +1,4 @@
-"""The file with the notices that targets have not taken yet. The peer writes it, and `p2pfl status` reads it."""
+"""The file of undelivered notices."""
 
 from collections.abc import Mapping
 from contextlib import suppress

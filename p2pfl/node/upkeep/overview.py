@@ -1,8 +1,4 @@
-"""Collects what `p2pfl status` shows of a member that takes part in jobs. It reads the member's folder, but no table.
-
-The member's *standing peer* is its long-running process, `p2pfl serve`. The *ledger* is the log of jobs that all
-members share; `file` is this member's copy, and also leads to its folder and its settings, `peer.toml`.
-"""
+"""Collects what `p2pfl status` shows of a member's jobs. It reads the member's folder, but no table."""
 
 import os
 from collections import Counter

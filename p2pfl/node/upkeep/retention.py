@@ -1,6 +1,6 @@
 """Which jobs a standing peer cleans by itself, under `[retention]` in `peer.toml`.
 
-Nothing goes unannounced. A day before a job's time is up, the peer *marks* it with a file, and tells the operator. It
+Nothing goes unannounced. A day before a job's time is up, the peer marks it with a file, and tells the operator. It
 removes only what has been marked for a day. So after a slip in the setting there is a day to correct it.
 """
 

@@ -1,4 +1,4 @@
-"""The targets of a member's notices. `p2pfl.node.upkeep.sending` hands notices to them."""
+"""The targets of a member's notices."""
 
 import hashlib
 import json
