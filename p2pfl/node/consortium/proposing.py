@@ -52,7 +52,7 @@ class JobRequest:
         continues: the beginning of the id of a job with whose model to begin.
         dataset: the proposer's data set; None for its usual one.
         options: the proposer's options as an approver.
-        like: the id of a job whose terms to take; `values` then has only what is to differ. See `proposing_again`.
+        like: the id of a job whose terms to take; `values` then has only what is to differ.
         unfinished: whether `continues` may be a training that has failed.
     """
 
