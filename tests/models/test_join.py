@@ -1,6 +1,7 @@
 """`p2pfl.join`: a script as a member."""
 
 import difflib
+import json
 import os
 import re
 import runpy
@@ -21,6 +22,7 @@ import p2pfl
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.trace import Evaluated, PeerStarted
 from p2pfl.gossip.group.events import moved_back
+from p2pfl.learning.starting_point import KINDS
 from p2pfl.node.disk.charter_file import load_charter
 from p2pfl.node.disk.federation import open_federation
 from p2pfl.node.disk.home import open_home
@@ -69,6 +71,19 @@ def test_another_model_is_refused_with_the_first_difference(tmp_path, model, tol
         pytest.raises(InvalidConfig, match=f"^the script's model {told}; "),
         p2pfl.join(banks(tmp_path, network())[0], model()),
     ):
+        pass
+
+
+@pytest.mark.parametrize("as_arrays", [False, True])
+@pytest.mark.parametrize(("buffers", "tied"), [(["weight"], {}), ([], {"weight": "running_var"})])
+def test_a_parameter_that_the_start_file_calls_a_buffer_is_refused(tmp_path, as_arrays, buffers, tied):
+    model = nn.BatchNorm1d(2)
+    state = model.state_dict()
+    kinds = {"buffers": [*dict(model.named_buffers()), *buffers], "tied": tied}
+    folder = banks(tmp_path, model, clip_norm=1.0)[0]
+    save_file(state, folder / "initial.safetensors", {KINDS: json.dumps(kinds)})
+    own = {key: tensor.numpy() for key, tensor in state.items()} if as_arrays else model
+    with pytest.raises(InvalidConfig, match="lists weight as a buffer"), p2pfl.join(folder, own):
         pass
 
 

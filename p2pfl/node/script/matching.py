@@ -44,6 +44,13 @@ def match(weights: Weights, terms: Terms) -> tuple[dict[str, str], list[str]]:
     if unmatched_names:
         name = unmatched_names[0]
         raise _differs(terms, f"lacks {name} {charter_shapes[name]}")
+    if charter.exempts_statistics:  # The proposer lists the buffers, and could so exempt weights from the norm bound.
+        buffers = [keys[name] for name in terms.buffers if name in keys]
+        if trained := weights.parameters_among(buffers):
+            raise InvalidConfig(
+                f"{terms.initial} lists {trained[0]} as a buffer, which can exempt it from the norm bound, but it is a "
+                "parameter of the script's model; agree on a start file that p2pfl.save_model wrote from this model"
+            )
     return keys, other_shapes
 
 

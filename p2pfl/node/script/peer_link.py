@@ -152,7 +152,11 @@ class PeerLink:
                 metadata = file.metadata() or {}
         except (OSError, SafetensorError) as error:
             raise InvalidConfig(f"{initial}: cannot read the charter's initial model; p2pfl doctor says why") from error
-        buffers = json.loads(metadata.get(KINDS, "{}")).get("buffers", [])
+        kinds = json.loads(metadata.get(KINDS, "{}"))
+        buffers = kinds.get("buffers", [])
+        for name, first in sorted(kinds.get("tied", {}).items()):  # The peer treats what is tied to a buffer as one.
+            if first in buffers:
+                buffers.append(name)
         return Terms(text, str(initial), shapes, buffers)
 
     def connect(self) -> bool:

@@ -75,6 +75,11 @@ class TorchWeights:
                 tied[key] = first_key
         return tied
 
+    def parameters_among(self, keys: Collection[str]) -> list[str]:
+        """Return those of the keys that are parameters. Frozen ones count, since the script may unfreeze them."""
+        state = self._state()
+        return [key for key in keys if isinstance(state[key], nn.Parameter) and state[key].is_floating_point()]
+
     def write(self, tensors: Mapping[str, RawTensor]) -> None:
         """Copy these values into the model."""
         state = self._state()

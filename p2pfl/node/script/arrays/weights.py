@@ -79,6 +79,13 @@ class ArrayWeights:
         """Return which keys share one array with another key. Only torch modules have such tied weights."""
         return {}
 
+    def parameters_among(self, keys: Collection[str]) -> list[str]:
+        """Return those of the keys that `save_model` would store as trained parameters."""
+        leaves = self._holder.leaves()
+        untrained = {*self._holder.buffers(), *self._holder.frozen()}
+        candidates = [key for key in keys if key not in untrained and not key.endswith("num_batches_tracked")]
+        return [key for key in candidates if values_of(leaves[key], key).is_floating]
+
     def write(self, tensors: Mapping[str, RawTensor]) -> None:
         """Copy these values into the model."""
         self._verify_shapes()
