@@ -125,6 +125,17 @@ def test_a_published_count_cannot_overrule_what_this_member_saw(counted_from, cl
     assert counted_from(events, stated).members["m2"] == Count(1, 2, 6)
 
 
+@pytest.mark.parametrize("misses", [0, 1, 2, 3])
+def test_a_self_reported_count_is_marked_and_excuses_only_one_miss(counted_from, misses):
+    events = rounds(*range(misses), heard=("m1",), absent={"m2": "late"})
+    events += rounds(*range(misses, 6), outcome="void")
+    claim = 6 - misses
+    counts = counted_from(events, {"m2": {"rounds.least": claim, "rounds.most": claim, "rounds.of": 6}})
+    assert f"m2 in {claim} of 6 rounds (self-reported)" in counts.lines()[0]
+    assert f"this member can confirm only: m2 in 0 to {claim} of 6 rounds" in counts.notes
+    assert any(f"m2 was missing in {misses} of {misses}" in line for line in counts.warnings) == (misses > 1)
+
+
 def test_rounds_after_an_early_stop_do_not_count(counted_from):
     trained = rounds(0, 1, heard=("m1",), absent={"m2": "late"})
     counts = counted_from([*trained, *rounds(2, 3, 4, steps=0), *rounds(6, settling=True)], patience=1)

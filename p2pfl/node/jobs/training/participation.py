@@ -1,12 +1,12 @@
 """In how many rounds each member took part in a training, and what was clipped, as shown beside the result.
 
 A peer sees only its own group or neighbors, and nothing while it is away, so a count is a range. In a job, each member
-signs its own count into the ledger. That narrows a range, but never overrules what this peer has seen.
+signs its own count into the ledger. That narrows a range, as self-reported, but never overrules what this peer saw.
 Clipping depends on a member's data, and is never published.
 """
 
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any
@@ -67,6 +67,7 @@ class Participation:
     Attributes:
         rounds: the training rounds that are counted. Rounds after an early stop and settling rounds are not.
         members: each member's count, with `least`, `most` and `rounds`.
+        self_reported: for each member whose count rests on its own word, the range that this member can confirm.
         without_average: the rounds that are known to have had no average at any member.
         missed: the other rounds that gave this member no average, as while it was away.
         clipped: in how many rounds this member's `updates` were scaled down to `clip_norm`, its `values` were clipped
@@ -76,6 +77,7 @@ class Participation:
 
     rounds: int
     members: dict[str, Count]
+    self_reported: dict[str, Count]
     without_average: int
     missed: int
     clipped: dict[str, int]
@@ -84,18 +86,19 @@ class Participation:
 
     def lines(self) -> list[str]:
         """Return the counts, with equal ones joined, and the notes."""
-        return [f"took part: {counts_text(self.members)}", *self.notes] if self.rounds else []
+        return [f"took part: {counts_text(self.members, self.self_reported)}", *self.notes] if self.rounds else []
 
     def to_json(self) -> dict[str, Any]:
         return asdict(self)
 
 
-def counts_text(counts: Mapping[str, Count]) -> str:
+def counts_text(counts: Mapping[str, Count], self_reported: Collection[str] = ()) -> str:
     """Return a text such as "a, b in 8 of 8 rounds; c in 1 of 8 rounds"."""
-    names: dict[Count, list[str]] = {}
+    names: dict[str, list[str]] = {}
     for name, count in counts.items():
-        names.setdefault(count, []).append(name)
-    return "; ".join(f"{', '.join(each)} {count}" for count, each in names.items())
+        text = f"{count} (self-reported)" if name in self_reported else str(count)
+        names.setdefault(text, []).append(name)
+    return "; ".join(f"{', '.join(each)} {text}" for text, each in names.items())
 
 
 def own_figures(run: Path, member: str) -> dict[str, float]:
@@ -129,7 +132,7 @@ def participation_in(
     if until is not None:
         rounds = min(rounds, until)
     facts = [each for round, each in log.items() if round < rounds]
-    members, warnings = _counts(header, facts, rounds, stated or {})
+    members, self_reported, warnings = _counts(header, facts, rounds, stated or {})
 
     everyone = (1 << len(header.members)) - 1
     me = 1 << header.members.index(header.member)
@@ -145,6 +148,8 @@ def participation_in(
         warnings.append(f"this member did not see when training stopped, so it counts only {counted(rounds, 'round')}")
 
     notes = []
+    if self_reported:
+        notes.append(f"this member can confirm only: {counts_text(self_reported)}")
     if any(count.least < count.most for count in members.values()):
         notes.append("a range means that this member did not see all sums of that member")
     marks = Counter(mark for round, each in log.items() if until is None or round < until for mark in set(each.marks))
@@ -153,7 +158,9 @@ def participation_in(
         if count:
             lines = warnings if key == "averages" else notes
             lines.append(_CLIPPING_TEXTS[key].format(rounds=counted(count, "round")))
-    return Participation(rounds, members, without_average, missed, clipped, tuple(notes), tuple(warnings))
+    return Participation(
+        rounds, members, self_reported, without_average, missed, clipped, tuple(notes), tuple(warnings)
+    )
 
 
 def _training_rounds(header: Header, log: Mapping[int, Facts]) -> tuple[int, bool]:
@@ -166,9 +173,10 @@ def _training_rounds(header: Header, log: Mapping[int, Facts]) -> tuple[int, boo
 
 def _counts(
     header: Header, facts: list[Facts], rounds: int, stated: Mapping[str, Figures]
-) -> tuple[dict[str, Count], list[str]]:
-    """Return each member's count, and the warnings about those that were in under half of their rounds."""
+) -> tuple[dict[str, Count], dict[str, Count], list[str]]:
+    """Return `members` and `self_reported` of a `Participation`, and warnings about those who were mostly absent."""
     counts = {}
+    self_reported = {}
     rare = {}
     warnings = []
     for place, name in enumerate(header.members):
@@ -176,13 +184,18 @@ def _counts(
         absent = sum(each.absent >> place & 1 for each in facts)
         unheard = sum(each.unheard >> place & 1 for each in facts)
         scheduled = rounds - sum(each.resting >> place & 1 for each in facts)
-        count = Count(present, scheduled - absent, rounds).narrowed(Count.stated_in(stated.get(name, {})))
+        seen = Count(present, scheduled - absent, rounds)
+        count = seen.narrowed(Count.stated_in(stated.get(name, {})))
         counts[name] = count
+        if count != seen:
+            self_reported[name] = seen
+        # Members of changing groups rarely meet, so one miss may be chance. A member's word excuses no more than that.
+        excused = 1 if 2 * count.least >= scheduled else 0
         if 2 * count.most < scheduled:
             rare[name] = count
-        elif unheard > present or (absent > present and 2 * count.least < scheduled):
+        elif unheard > present or absent - excused > present:
             shared = counted(present + absent + unheard, "round")
             warnings.append(f"the update of {name} was missing in {absent + unheard} of {shared} that this member saw")
     if rare:
         warnings.insert(0, f"took part in under half of the training: {counts_text(rare)}")
-    return counts, warnings
+    return counts, self_reported, warnings
