@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import numpy as np
 import pytest
-from safetensors.numpy import load_file
+from safetensors.numpy import load_file, save_file
 
 from p2pfl.commands.text.jobs import describe_job, job_json, list_jobs
 from p2pfl.commands.text.ledger import audit_lines
@@ -156,6 +156,19 @@ def test_a_killed_training_gives_its_last_and_its_best_average_only_on_request(t
     stored.unlink()
     with pytest.raises(InvalidConfig, match="export without --best"):
         training.export(file, unfinished=True, best=True)
+
+
+def test_an_unfinished_model_says_that_it_is_unjudged_or_rejected(training):
+    training.pump.finish()
+    training.kill(0, 4)
+    with pytest.warns(UserWarning, match="not judged.*--best"):
+        training.job.result(unfinished=True)
+    folder = training.own[0].folder / "run"
+    tensors = load_file(folder / "unfinished.safetensors")
+    for stopped_after, told in (("4", "clearly rejects it.*--best"), ("3", "not judged.*rejected an earlier")):
+        save_file(tensors, folder / "model.safetensors", {"rounds": stopped_after, "best_rounds": "2"})
+        with pytest.warns(UserWarning, match=told):
+            training.job.result(unfinished=True)
 
 
 @pytest.mark.parametrize(("rounds", "finding"), [(4, "is this member's last"), (3, "stopped in another round")])

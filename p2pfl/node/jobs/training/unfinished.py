@@ -46,6 +46,7 @@ def write_unfinished(home: Home, signer: Signer | None = None) -> Path:
     may_be_untrained = average_rounds(run) > charter.rounds and _lacks_average(run, first)  # It is from settling.
     if rounds <= first or may_be_untrained:
         raise InvalidConfig(f"{run}: no training round gave this member an average; ask another member, or train anew")
+    remarks += [_held_out_verdict(run), "p2pfl export --unfinished --best takes the best evaluated model"]
     base = run / MODEL_FILE
     if not base.exists():
         base = home.charter_path.parent / charter.model.file
@@ -57,6 +58,17 @@ def write_unfinished(home: Home, signer: Signer | None = None) -> Path:
     with privately():
         write_over(base, run / AVERAGE_FILE, run / UNFINISHED_FILE, metadata)
     return run / UNFINISHED_FILE
+
+
+def _held_out_verdict(run: Path) -> str:
+    """Return what is known of the last average's quality. A peer that stops records only a rejection."""
+    at_stop = metadata_in(run / MODEL_FILE)
+    unjudged = "it was not judged as a final model on this member's held-out data"
+    if "best_rounds" not in at_stop:
+        return unjudged
+    if int(at_stop.get("rounds", 0)) < average_rounds(run):  # The peer has trained on since that stop.
+        return f"{unjudged}, which clearly rejected an earlier average"
+    return "this member's held-out data clearly rejects it: a member may have cheated, or training went on too long"
 
 
 def _recover_average(home: Home, signer: Signer | None) -> list[str]:
