@@ -127,6 +127,14 @@ def test_two_tables_with_the_same_columns_get_the_same_answer(banks, kind, chang
     assert answer(banks, jobs[1]) == usual
 
 
+def test_a_policy_does_not_give_up_the_norm_bound(banks):
+    set_policy(banks, without_noise=True)
+    job = banks["bank-a"].propose(target="default", epsilon="none", averaging={"bounds": "agreed"}, tell=print)
+    banks.carry()
+    with pytest.raises(InvalidConfig, match="policy 1 does not approve it: no norm bound is set"):
+        answer(banks, job)
+
+
 def test_a_policy_approves_any_ranges_categories_and_classes(banks):
     set_policy(banks)
     assert answer(banks, training(banks, income=1.0, regions=["west"], classes=["a", "b"]))

@@ -1,5 +1,7 @@
 """Under `averaging.bounds`, honest members get the plain average, and the agreed bounds still hold."""
 
+from types import SimpleNamespace
+
 import numpy as np
 import pytest
 
@@ -9,7 +11,9 @@ from p2pfl.demo.credit_tables import write_credits
 from p2pfl.learning.credit import TABLE
 from p2pfl.learning.vector import assign
 from p2pfl.node.charter.new_charter import draft_charter
+from p2pfl.node.disk.charter_file import load_charter
 from p2pfl.node.disk.first_release import oldest_release
+from p2pfl.node.jobs.training.proposal_checks import dropped_bound_warnings
 from p2pfl.node.jobs.training.setup import Peer
 from tests.node.jobs.peers import Peers, found
 
@@ -145,6 +149,15 @@ def test_members_are_told_what_has_no_bound(tmp_path, clip_norm, said):
     (line,) = describe_defense(charter)
     assert said in line
     assert oldest_release(charter) == ("0.4.0", "it has averaging.bounds")
+
+
+@pytest.mark.parametrize(
+    ("task", "clip_norm", "warns"), [("Normed", 0.0, True), ("Normed", 1.0, False), ("Unequal", 0.0, False)]
+)
+def test_approvers_are_warned_if_a_task_loses_its_default_bound(tmp_path, task, clip_norm, warns):
+    path = homes(tmp_path, task, {"bounds": "agreed"}, clip_norm=clip_norm)[0].charter_path
+    job = SimpleNamespace(charter=load_charter(path), files=path.parent)
+    assert bool(dropped_bound_warnings(job)) == warns
 
 
 def test_built_in_tasks_need_no_new_term(tmp_path):

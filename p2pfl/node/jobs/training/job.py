@@ -45,6 +45,7 @@ from p2pfl.node.jobs.training.job_steps import JobSteps
 from p2pfl.node.jobs.training.participation import own_figures
 from p2pfl.node.jobs.training.proposal_checks import (
     continued_run,
+    dropped_bound_warnings,
     earlier_model_warnings,
     full_batch_warnings,
     initial_model_warnings,
@@ -172,9 +173,8 @@ class Training(Kind[Charter]):
             raise InvalidConfig(faults[0])
         if charter.contributions is not None:
             contributions.verify(job, charter.contributions)
-        return Checked(
-            warnings=(*small_weight_warnings(charter), *initial_model_warnings(job), *start_without_noise(job))
-        )
+        warnings = (*small_weight_warnings(charter), *initial_model_warnings(job), *start_without_noise(job))
+        return Checked(warnings=(*warnings, *dropped_bound_warnings(job)))
 
     def check(self, job: OwnJob[Charter]) -> Checked:
         """Check the terms, and read this member's data."""

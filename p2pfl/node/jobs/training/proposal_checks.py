@@ -24,7 +24,9 @@ from p2pfl.node.disk.store import sha256_of
 from p2pfl.node.disk.tensor_file import tensors_digest, tensors_in
 from p2pfl.node.jobs.kind_inputs import EarlierJob, Job, OwnJob
 from p2pfl.node.jobs.training import ending
+from p2pfl.node.jobs.training.summary import SCRIPT
 from p2pfl.node.jobs.training.unfinished import average_rounds
+from p2pfl.node.jobs.training.verdict import is_unbounded, missing_bound
 
 
 def verify_files(job: Job[Charter]) -> None:
@@ -75,6 +77,22 @@ def small_weight_warnings(charter: Charter) -> tuple[str, ...]:
         f"other members' weights may be as small as {averaging.alpha_min:g}, so a masked sum may nearly equal this "
         "member's update; a higher averaging.alpha_min prevents that",
     )
+
+
+def dropped_bound_warnings(job: Job[Charter]) -> tuple[str, ...]:
+    """Warn if the terms switch off the norm bound that the task has by default.
+
+    This imports a task's file, to see whether it is a loop. A policy gets here only if it lists that file's hash.
+    """
+    charter = job.charter
+    if not is_unbounded(charter) or charter.task.source == SCRIPT:
+        return ()
+    if charter.task.source not in BUILT_IN:
+        from p2pfl.learning.task import LoopTask, load_agreed_task  # noqa: PLC0415 - loads torch
+
+        if isinstance(load_agreed_task(charter, job.files).task, LoopTask):
+            return ()
+    return (missing_bound(charter),)
 
 
 def _continued_job(job: OwnJob[Charter]) -> EarlierJob | None:

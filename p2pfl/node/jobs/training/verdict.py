@@ -52,9 +52,14 @@ def has_several_groups(charter: Charter) -> bool:
     return group_count(max(1, charter.size), charter.averaging) > 1
 
 
+def is_unbounded(charter: Charter) -> bool:
+    """Return whether no norm bound limits an average, which is the default only for scripts and loops."""
+    return charter.averaging.bounds == "agreed" and not charter.training.clip_norm
+
+
 def missing_bound(charter: Charter) -> str:
     """Return a clause on what no norm bound protects from poisoning; empty if bounds cover the whole model."""
-    if charter.averaging.bounds == "agreed" and not charter.training.clip_norm:
+    if is_unbounded(charter):
         return "no norm bound is set (training.clip_norm), so one member can replace the model"
     if charter.exempts_statistics and charter.model.averaged is not None:
         return "the norm bound does not cover buffers, such as the statistics of batch norm"
