@@ -300,3 +300,10 @@ def test_judging_loads_no_torch():
 def test_the_approval_says_if_no_norm_bound_is_set(bounds, clip_norm, is_said):
     terms = merged(PLAIN, {"averaging": {"bounds": bounds}, "training": {"clip_norm": clip_norm}})
     assert ("no norm bound is set" in summary_of(Charter.model_validate(terms)).code) == is_said
+
+
+@pytest.mark.parametrize(("seconds", "is_said"), [(None, True), (7200.0, False)])
+def test_the_approval_says_if_rounds_do_not_wait_for_slow_members(seconds, is_said):
+    members = summary_of(Charter.model_validate(merged(PLAIN, {"deadlines": {"training": seconds}}))).members
+    assert ("fall out of rounds" in members) == is_said
+    assert "fall out" not in reword("zh", members)

@@ -30,7 +30,13 @@ def summarize(job: Job[Charter]) -> Summary:
     sends = _sends(charter, judgment)
     learns = _learns(charter, judgment)
     code = "; ".join(filter(None, (_code(job), missing_bound(charter))))
-    return Summary(_reads(charter), sends, learns, _noise(charter), code, job.who())
+    return Summary(_reads(charter), sends, learns, _noise(charter), code, _members(job))
+
+
+def _members(job: Job[Charter]) -> str:
+    if job.charter.averaging.topology == "groups" and job.charter.deadlines.training is None:
+        return f"{job.who()}; without deadlines.training, members that train slower than the others fall out of rounds"
+    return job.who()
 
 
 def _reads(charter: Charter) -> str:
