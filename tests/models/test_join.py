@@ -1,6 +1,7 @@
 """`p2pfl.join`: a script as a member."""
 
 import difflib
+import itertools
 import json
 import os
 import re
@@ -31,6 +32,7 @@ from p2pfl.node.jobs.training.recorder import Recorder
 from p2pfl.node.jobs.training.script_channel import Channel, listen
 from p2pfl.node.jobs.training.setup import Peer
 from p2pfl.node.monitoring.status import status_of
+from p2pfl.node.script.peer_link import LOOK_SECONDS, SILENT_SECONDS
 from p2pfl.report.run_folder import open_run
 from p2pfl.report.write import report
 from tests.living import living, make_consortium  # noqa: F401 - a fixture
@@ -144,7 +146,8 @@ def finish(home):
 def test_a_script_that_waits_long_says_so_once(tmp_path, act, monkeypatch, capsys):
     model = network()
     folder = banks(tmp_path, model)[0]
-    monkeypatch.setattr(Channel, "is_silent_for", lambda *_: True)
+    silences = itertools.cycle([True] * (2 * SILENT_SECONDS // LOOK_SECONDS) + [False])
+    monkeypatch.setattr(Channel, "is_silent_for", lambda *_: next(silences))
 
     def two_rounds(peer):
         trained = peer.trainer.train(peer.initial.take(), 0)
@@ -156,7 +159,7 @@ def test_a_script_that_waits_long_says_so_once(tmp_path, act, monkeypatch, capsy
             if number == 1:
                 break
             nn.init.normal_(model[4].bias)
-    assert capsys.readouterr().err.count(f"p2pfl status {folder} says who is missing") == 1
+    assert capsys.readouterr().err.count("for the next round, and waits on; p2pfl status says more") == 1
 
 
 def test_a_script_is_warned_of_an_average_that_was_moved_back(tmp_path, act):
