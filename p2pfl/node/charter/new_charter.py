@@ -212,9 +212,9 @@ def change_draft(folder: Path, draft: AnyCharter, values: Mapping[str, Any], cha
     changed: dict[str, Any] = {}
     if result.task != draft.task:
         redrawn = redraw_model(folder / CHARTER_FILE, result, result.model.seed or 0)
-        result = result.model_copy(update={"model": redrawn.model, "averaging": redrawn.averaging})
+        changed = {"model": redrawn.model, "averaging": redrawn.averaging}
     if _are_cohorts_undecided(draft, changes) and result.size > 0:
-        changed["averaging"] = with_cohorts(result, [result.size]).averaging
+        changed["averaging"] = with_cohorts(result.model_copy(update=changed), [result.size]).averaging
     return result.model_copy(update=changed)
 
 
