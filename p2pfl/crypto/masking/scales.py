@@ -139,7 +139,7 @@ def _model_units(base: Floats, range_count: int, first: int, last: int) -> Float
     return np.repeat(_decoded(stored_ranges[first_range:end_range]), values_per_range)
 
 
-def within(average: Floats, range_count: int, largest: float) -> Floats:
+def within(average: Floats, range_count: int, largest: float, exempt: NDArray[np.int64] | None = None) -> Floats:
     """Return an average with its ranges clipped to those that honest members can cause; the same object if they are.
 
     A range that a liar has moved far returns only slowly, and meanwhile all changes are rounded to zero or cut off.
@@ -148,14 +148,18 @@ def within(average: Floats, range_count: int, largest: float) -> Floats:
         average: float32 [n], whose last `range_count` values are ranges.
         range_count: how many ranges there are, at least 1.
         largest: a change that no honest member exceeds; may be infinite.
+        exempt: the positions of values that may change by any amount. `largest` does not apply to their spans.
     """
     initial_exponent = INITIAL_STORED_RANGE * EXPONENT_DIVISOR
     highest_exponent = min(_MAX_EXPONENT, max(initial_exponent, float(np.log2(largest))))
     # Both limits allow one factor of 2 more, for the rounding of honest sums.
     low = (_MIN_EXPONENT - 1) / EXPONENT_DIVISOR
-    high = (highest_exponent + 1) / EXPONENT_DIVISOR
+    high = np.full(range_count, (highest_exponent + 1) / EXPONENT_DIVISOR, np.float32)
     model, stored_ranges = average[:-range_count], average[-range_count:]
-    clipped = np.clip(stored_ranges, np.float32(low), np.float32(high))
+    if exempt is not None:
+        starts = _span_bounds(len(model), range_count, 0, range_count)
+        high[np.searchsorted(starts, exempt, side="right") - 1] = (_MAX_EXPONENT + 1) / EXPONENT_DIVISOR
+    clipped = np.clip(stored_ranges, np.float32(low), high)
     return average if np.array_equal(clipped, stored_ranges) else np.concatenate((model, clipped))
 
 

@@ -132,7 +132,8 @@ class Bounds:
             else:
                 average = limited
         if is_training and self._range_count:
-            average = within(average, self._range_count, self._largest_range(bound))
+            exempt = _positions(self._exempt, plan.part(round))
+            average = within(average, self._range_count, self._largest_range(bound), exempt)
         self._base_age.note_adopted(round)
         return self.within_common_limits(average, round), radii_away
 
@@ -155,11 +156,10 @@ class Bounds:
     def _largest_range(self, bound: NormBound | None) -> float:
         """Return the limit for the ranges, which must be the same at all members; infinity if there is none.
 
-        The charter's norm bound is such a limit. One that this peer has measured from its own updates is not. Exempt
-        statistics share their ranges with weights, and may change by any amount.
+        The charter's norm bound is such a limit. One that this peer has measured from its own updates is not.
         """
         is_from_charter = bound is self._plan.norm_bound
-        if bound is None or not is_from_charter or bound.exempt is not None:
+        if bound is None or not is_from_charter:
             return math.inf
         return bound.radius(self._plan.parts)
 

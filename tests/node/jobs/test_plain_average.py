@@ -1,5 +1,6 @@
 """Under `averaging.bounds`, honest members get the plain average, and the agreed bounds still hold."""
 
+from dataclasses import replace
 from types import SimpleNamespace
 
 import numpy as np
@@ -7,7 +8,14 @@ import pytest
 
 from p2pfl.commands.text.charter import describe_defense
 from p2pfl.core.trace import Bounded, Bounding
+from p2pfl.crypto.masking.scales import EXPONENT_DIVISOR
+from p2pfl.crypto.masking.sum_header import WEIGHT_ONE
 from p2pfl.demo.credit_tables import write_credits
+from p2pfl.gossip.group.bounds import Bounds
+from p2pfl.gossip.group.model_state import ModelState
+from p2pfl.gossip.norm_bound import NormBound
+from p2pfl.gossip.round.secure_sum import MaskTerms
+from p2pfl.gossip.statistics_bound import Statistics
 from p2pfl.learning.credit import TABLE
 from p2pfl.learning.vector import assign
 from p2pfl.node.charter.new_charter import draft_charter
@@ -171,3 +179,14 @@ def test_no_bound_is_reached_among_tables_of_very_different_sizes(tmp_path):
     data = [{"path": str(path)} for path in banks]
     pump = Peers(found(tmp_path, 3, "tabular", {"training": {"rounds": 4}}, TABLE, data)).finish()
     assert not any(reached(pump, place) for place in range(3))
+
+
+@pytest.mark.parametrize(("position", "exponents"), [(255, [20, 0, 0]), (256, [0, 20, 0]), (767, [0, 0, 20])])
+def test_with_8_bits_a_statistic_frees_only_its_own_range(tmp_path, position, exponents):
+    bound = NormBound(0.125, 768, exempt=Statistics(np.array([[position]]), np.ones(1)))
+    plan = replace(Peer.prepare(homes(tmp_path)[0]).plan, parameters=771, norm_bound=bound)
+    base, average = np.zeros((2, 771), np.float32)
+    average[-3:] = 20 / EXPONENT_DIVISOR
+    bounds = Bounds(plan, base, MaskTerms(None, 8, 64.0, None, ranges=3), WEIGHT_ONE)
+    adopted, _ = bounds.step(average, 0, ModelState(base))
+    assert list(adopted[-3:] * EXPONENT_DIVISOR) == exponents
