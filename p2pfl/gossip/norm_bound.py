@@ -22,7 +22,7 @@ from p2pfl.core.machine import Vector
 from p2pfl.core.statements import MAX_GROUP
 from p2pfl.crypto.masking.sum_header import WEIGHT_ONE
 from p2pfl.gossip.contribution import min_survivors, min_weight, noise_of
-from p2pfl.gossip.statistics_bound import Statistics
+from p2pfl.gossip.statistics_bound import Statistics, Variances
 from p2pfl.gossip.vectors import rough_distance, squared_distance, weighted_sum
 
 STEPS = 4
@@ -51,6 +51,7 @@ class NormBound:
         statistics: where the vector has bounded statistics, None if nowhere. `has_table_statistics` says of which kind.
         exempt: where it has running statistics that no bound changes (`Charter.exempts_statistics`); None if nowhere.
         only_warns: whether an average beyond this bound is adopted unchanged, and puts nobody under suspicion.
+        variances: those that never turn negative, even with `only_warns`; None without `averaging.bounds`.
     """
 
     step: float
@@ -61,6 +62,7 @@ class NormBound:
     statistics: Statistics | None = None
     exempt: Statistics | None = None
     only_warns: bool = False
+    variances: Variances | None = None
 
     @classmethod
     def of(cls, charter: Charter, step: float, values: int) -> "NormBound | None":

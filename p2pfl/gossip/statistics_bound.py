@@ -89,6 +89,31 @@ class Statistics:
         return self.replaced(initial, average)
 
 
+@dataclass(frozen=True, eq=False)
+class Variances(Statistics):
+    """Running variances. A single negative one makes all outputs of a model NaN.
+
+    Attributes:
+        offsets: what was subtracted from each before it was put into the vector, float32 [statistics].
+    """
+
+    offsets: Vector
+
+    def without_negative(self, average: Vector, last: Vector) -> Vector:
+        """Return an average with the last value of each variance that turned negative; the same object if none did."""
+        places = self.positions[:, self._are_negative(average) & ~self._are_negative(last)]
+        if not places.size:
+            return average
+        kept = average.copy()
+        kept[places] = last[places]
+        return kept
+
+    def _are_negative(self, vector: Vector) -> NDArray[np.bool_]:
+        terms = self.factors[:, None] * vector[self.positions]
+        # If places nearly cancel, the sign depends on the order in which the trainer adds them.
+        return np.asarray(terms.sum(0) + self.offsets < 2.0**-48 * np.abs(terms).sum(0))
+
+
 class Jumps:
     """Decides whether to follow a statistic whose average is beyond the bound.
 

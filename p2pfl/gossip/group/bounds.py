@@ -101,6 +101,7 @@ class Bounds:
             the norm bound does not apply or only warns, and infinite if the average is dropped.
         """
         adopted, radii_away = self._limited(average, round, before, at_most)
+        adopted = self._without_negative_variances(adopted, round, before.base)
         if adopted is not average:
             self._reached = [Bounded(round, Bounding.AVERAGE)]
         return adopted, radii_away
@@ -136,6 +137,16 @@ class Bounds:
             average = within(average, self._range_count, self._largest_range(bound), exempt)
         self._base_age.note_adopted(round)
         return self.within_common_limits(average, round), radii_away
+
+    def _without_negative_variances(self, average: Vector, round: Round, base: Vector) -> Vector:
+        """Keep the base's value of negative variances. This holds after training too: the model would be useless."""
+        bound = self._plan.norm_bound
+        if bound is None or bound.variances is None:
+            return average
+        part = self._plan.part(round)
+        whole = part.put(base, average)
+        kept = bound.variances.without_negative(whole, base)
+        return average if kept is whole else part.of(kept)
 
     def _within_norm_bound(
         self, average: Vector, before: ModelState, part: ModelPart, bound: NormBound, radius: float, at_most: float

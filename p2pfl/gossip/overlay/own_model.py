@@ -201,6 +201,9 @@ class Bounds:
                 self._far_neighbors.clear()
         if self._total_bound is not None:
             vector = self._total_bound.limit(vector, round, exempt=self._exempt)
+        planned = self._plan.norm_bound
+        if planned is not None and planned.variances is not None:
+            vector = planned.variances.without_negative(vector, own)
         if vector is not result.vector:
             return replace(result, vector=vector, bounding=Bounding.AVERAGE)
         return replace(result, bounding=Bounding.EXCEEDED) if is_exceeded else result

@@ -77,6 +77,8 @@ class MaskedTrainer:
         """With `measures_once`, what is sent of the initial model. Statistics are measured only from there."""
         self.places: Places | None = None
         """Where the statistics are in what is sent; known after `begin`, and None without statistics."""
+        self.center: Vector | None = None
+        """What is subtracted from the trainer's vector; known after `begin`, and None for nothing."""
         self.ranges = 0
         """How many ranges are at the end of what is sent; known after `begin`."""
         # The wrapper passes these on unchanged.
@@ -99,7 +101,7 @@ class MaskedTrainer:
 
     def begin(self, initial: Vector) -> Vector:
         """Return the vector that `train` takes in the first round; see `Trainer.begin`."""
-        statistics = self.shared_positions(_positions_of(self.model, float_buffers(self.model)))
+        statistics = self.shared_positions(positions_of(self.model, float_buffers(self.model)))
         if self._measures_once:
             self.places = Places(statistics[None], factors=np.ones(1))  # Unconverted, each statistic has one place.
         if self._converts:
@@ -121,8 +123,8 @@ class MaskedTrainer:
         large = np.abs(begun) > ROOM * self._averaging.clip
         large[statistics] = False
         # The conversion subtracts the center: the initial value of each large parameter, and 0 elsewhere.
-        center = np.where(large, begun, np.float32(0)) if large.any() else None
-        self._conversion = Conversion(self._averaging, self._trainer.fixed, statistics, center)
+        self.center = np.where(large, begun, np.float32(0)) if large.any() else None
+        self._conversion = Conversion(self._averaging, self._trainer.fixed, statistics, self.center)
         sent = self._conversion.sent(begun)
         if self._conversion.added_values > 0:
             self.places = self._conversion.places(len(sent))
@@ -223,7 +225,7 @@ def for_sums(trainer: Trainer, charter: Charter) -> Trainer | MaskedTrainer:
         buffers = float_buffers(trainer.model)
         if measures_once:  # The moments of a table's columns keep their bound: training would not repair false ones.
             buffers = [name for name in buffers if name.endswith(("running_mean", "running_var"))]
-        trainer.exempt = _positions_of(trainer.model, buffers)
+        trainer.exempt = positions_of(trainer.model, buffers)
     if charter.averaging.masks == "off":
         return trainer
     # With noise in each local step (`hides_examples`), failures need no hiding. That trainer copes with any example,
@@ -238,7 +240,7 @@ def for_sums(trainer: Trainer, charter: Charter) -> Trainer | MaskedTrainer:
     )
 
 
-def _positions_of(model: nn.Module, names: Collection[str]) -> NDArray[np.int64]:
+def positions_of(model: nn.Module, names: Collection[str]) -> NDArray[np.int64]:
     """Return where the values of these tensors are in the model's vector."""
     order = layout(model)
     is_named = np.array([name in names for name in order.names])

@@ -17,6 +17,7 @@ from p2pfl.gossip.norm_bound import NormBound
 from p2pfl.gossip.round.secure_sum import MaskTerms
 from p2pfl.gossip.statistics_bound import Statistics
 from p2pfl.learning.credit import TABLE
+from p2pfl.learning.tensor_names import running_variances
 from p2pfl.learning.vector import assign
 from p2pfl.node.charter.new_charter import draft_charter
 from p2pfl.node.disk.charter_file import load_charter
@@ -190,3 +191,28 @@ def test_with_8_bits_a_statistic_frees_only_its_own_range(tmp_path, position, ex
     bounds = Bounds(plan, base, MaskTerms(None, 8, 64.0, None, ranges=3), WEIGHT_ONE)
     adopted, _ = bounds.step(average, 0, ModelState(base))
     assert list(adopted[-3:] * EXPONENT_DIVISOR) == exponents
+
+
+@pytest.mark.parametrize("way", WAYS)
+@pytest.mark.parametrize("clip_norm", [0.0, 7.0])
+def test_a_negative_variance_is_not_adopted(tmp_path, way, clip_norm):
+    averaging = WAYS[way] | {"settle_rounds": 3}
+    pump = Peers(homes(tmp_path, averaging=averaging, clip_norm=clip_norm, variance=-7e10)).finish()
+    for place in (1, 2):
+        last = tensors(pump, place)
+        assert last["running_var"] == pytest.approx([1, 1], rel=1e-5)
+        assert last["bias"][0] == pytest.approx(ROUNDS * 6.002 / 3, rel=1e-5)
+        assert Bounding.AVERAGE in reached(pump, place)
+
+
+MOMENTS = [
+    ("bn.running_mean", "bn.running_var"),
+    ("1.moving_mean_2", "1.moving_variance_2"),
+    ("0.mean", "0.variance"),
+    ("batch_stats.layers_1.mean", "batch_stats.layers_1.var"),
+]
+
+
+@pytest.mark.parametrize(("mean", "variance"), MOMENTS)
+def test_variances_are_known_in_each_framework(mean, variance):
+    assert running_variances([mean, variance, "log_mean", "log_var", "other.var"]) == [variance]

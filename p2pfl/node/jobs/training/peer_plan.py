@@ -17,10 +17,12 @@ from p2pfl.core.ids import PeerId
 from p2pfl.gossip.group.plan import GroupPlan
 from p2pfl.gossip.norm_bound import NormBound
 from p2pfl.gossip.overlay.plan import Plan
-from p2pfl.gossip.statistics_bound import Statistics
+from p2pfl.gossip.statistics_bound import Statistics, Variances
+from p2pfl.learning.constants import float_buffers
 from p2pfl.learning.task import Task
+from p2pfl.learning.tensor_names import running_variances
 from p2pfl.learning.trainers.make_trainer import largest_step
-from p2pfl.learning.trainers.ranges import MaskedTrainer
+from p2pfl.learning.trainers.ranges import MaskedTrainer, positions_of
 from p2pfl.learning.trainers.step_size import honest_step
 from p2pfl.learning.trainers.trainer import Trainer
 from p2pfl.learning.training_terms import vectors_of
@@ -71,7 +73,27 @@ def _norm_bound_of(charter: Charter, task: Task, trainer: Trainer | MaskedTraine
     # The bound follows from the charter if that limits a step, and otherwise from the steps that this peer measures.
     bound = NormBound.of(charter, honest_step(task, charter), bounded_values)
     bound = bound or NormBound.by_own_steps(charter, bounded_values)
-    return None if bound is None else _with_statistics(bound, trainer)
+    if bound is None:
+        return None
+    if charter.averaging.bounds is not None:
+        bound = replace(bound, variances=_variances_of(trainer))
+    return _with_statistics(bound, trainer)
+
+
+def _variances_of(trainer: Trainer | MaskedTrainer) -> Variances | None:
+    """Return where the averaged vector has running variances; None if nowhere."""
+    names = running_variances(float_buffers(trainer.model))
+    if not names:
+        return None
+    shared = trainer.shared_positions(positions_of(trainer.model, names))
+    offsets = np.zeros(len(shared), np.float32)
+    if isinstance(trainer, MaskedTrainer):
+        if trainer.center is not None:
+            offsets = trainer.center[shared]
+        if trainer.places is not None:
+            positions, factors = trainer.places
+            return Variances(positions[:, np.isin(positions, shared).any(axis=0)], factors, offsets)
+    return Variances(shared[None], np.ones(1), offsets)
 
 
 def _with_statistics(bound: NormBound, trainer: Trainer | MaskedTrainer) -> NormBound:

@@ -25,7 +25,8 @@ from p2pfl.tables.notes import Note as TableNote
 SCRIPT_WARNINGS = {
     Bounding.AVERAGE: (
         "an average was beyond this member's norm bound, and was moved back, so the model may end untrained; if this "
-        'member trains far less than the others, set averaging.bounds = "agreed"; else one may have cheated'
+        'member trains far less than the others, set averaging.bounds = "agreed"; else one may have cheated, for '
+        "example with a negative running variance"
     ),
     Bounding.EXCEEDED: (
         "an average was beyond this member's norm bound, which only warns, and was adopted unchanged; that is normal "
