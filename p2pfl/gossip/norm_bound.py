@@ -49,9 +49,11 @@ class NormBound:
         has_tracker: whether the second half of a vector is a *tracker*, the estimate of the mean gradient that
             gradient tracking keeps. A false one would stay in that algorithm's corrections for ever.
         statistics: where the vector has bounded statistics, None if nowhere. `has_table_statistics` says of which kind.
-        exempt: where it has running statistics that no bound changes (`Charter.exempts_statistics`); None if nowhere.
+        exempt: the buffers that count in no norm of the vector (`Charter.exempts_statistics`); None if there are none.
+            No bound changes them, unless they are also among `statistics` or `buffers`.
         only_warns: whether an average beyond this bound is adopted unchanged, and puts nobody under suspicion.
         variances: those that never turn negative, even with `only_warns`; None without `averaging.bounds`.
+        buffers: those that C covers although they are spread over places. The radius applies to their decoded values.
     """
 
     step: float
@@ -63,6 +65,7 @@ class NormBound:
     exempt: Statistics | None = None
     only_warns: bool = False
     variances: Variances | None = None
+    buffers: Statistics | None = None
 
     @classmethod
     def of(cls, charter: Charter, step: float, values: int) -> "NormBound | None":

@@ -17,6 +17,8 @@ MAX_RELATIVE_STEP = 4.0
 factor of a thousand then agree within five rounds."""
 FADING = 0.5
 """A distance that falls below this share of what it was a round before is fading; see `Jumps`."""
+_ROUNDING = 2.0**-12
+"""A generous limit on the relative error of a value in a masked sum of 32 bits, which keeps about 19 of them."""
 _MAX_FIRST_STEP = 1.001
 """How far an honest first average can move a table's moments, which are scaled to 1, with room for rounding."""
 
@@ -66,6 +68,11 @@ class Statistics:
     def are_far(self, average: Vector, last: Vector, own: NDArray[np.float64], rounds: float, floor: float) -> bool:
         """Return whether an average moves any statistic by more than 1, and farther than `allowed`."""
         return bool((self.distances(average, last) > self.allowed(last, own, rounds, max(floor, 1.0))).any())
+
+    def are_within(self, average: Vector, center: NDArray[np.float64], radius: float) -> bool:
+        """Return whether the values are within an L2 distance of `center`, float64 [statistics], rounding aside."""
+        moves = np.maximum(np.abs(self.of(average) - center) - _ROUNDING * np.abs(center), 0.0)
+        return bool(np.square(moves).sum() <= radius**2)
 
     def limited(self, average: Vector, last: Vector, allowed: NDArray[np.float64]) -> Vector:
         """Return an average whose statistics are within `allowed` of the last ones; the same object if they were."""

@@ -78,8 +78,8 @@ class AveragingTerms(Settings):
             None: each group takes its own average, and updates can have any length.
         bounds: which norm bounds may change an average. `agreed`: only that of `training.clip_norm`; without it, a peer
             only warns of an average that is far beyond its own updates. `measured`: it also clips such an average. With
-            both, buffers such as the statistics of batch norm get the plain mean. None for the rules of release 0.3.0,
-            which are `measured` with bounds on buffers.
+            both, running statistics such as those of batch norm get the plain mean, and only `training.clip_norm`
+            bounds other buffers. None for the rules of release 0.3.0, which are `measured` with bounds on all buffers.
         combine_groups: how all members get the same average, as at the end of training. If true, each group makes its
             own sum, and these are combined. If None, or with fewer than `LARGE` members, all meet in one sum.
         tolerance: after training, peers go on averaging until their consensus distance is below this. The default is

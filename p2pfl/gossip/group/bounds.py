@@ -63,6 +63,8 @@ class Bounds:
         self._sum_limit = _SumLimit(initial, masks, weight)
         self._range_count = 0 if masks is None else masks.ranges
         self._exempt = None if plan.norm_bound is None else plan.norm_bound.exempt
+        buffers = None if plan.norm_bound is None else plan.norm_bound.buffers
+        self._initial_buffers = np.zeros(0) if buffers is None else buffers.of(initial)
         self._reached: list[Bounded] = []
 
     def note_update(self, trained: Trained, start: Vector, carried: ModelState) -> float:
@@ -126,12 +128,17 @@ class Bounds:
                 return bound.without_tracker(kept), math.inf
             limited, radii_away = self._within_norm_bound(average, before, part, bound, radius, at_most)
             limited = self._statistics.limited(limited, part, before, bound, age)
+            if bound.buffers is not None:
+                limited = _without_far(bound.buffers, limited, before.base, bound.buffers.of(before.base), radius)
             if limited is not average or self._statistics.are_exempt_far(average, part, before, bound, age):
                 self._reached = [Bounded(round, Bounding.EXCEEDED)]
             if bound.only_warns:
                 radii_away = 0.0
             else:
                 average = limited
+        elif bound is not None and bound.buffers is not None:  # The total bound does not see them.
+            radius = bound.radius(plan.rounds)
+            average = _without_far(bound.buffers, average, before.base, self._initial_buffers, radius)
         if is_training and self._range_count:
             exempt = _positions(self._exempt, plan.part(round))
             average = within(average, self._range_count, self._largest_range(bound), exempt)
@@ -190,6 +197,13 @@ class Bounds:
     def sendable(self, vector: Vector) -> tuple[Vector, int]:
         """Return a trained model, float32 [parameters], that fits into a masked sum, and how many values were cut."""
         return self._sum_limit.cut_model(vector)
+
+
+def _without_far(
+    buffers: Statistics, average: Vector, base: Vector, center: NDArray[np.float64], radius: float
+) -> Vector:
+    """Keep the base's buffers if the average's are beyond the radius: training would not undo even a clipped step."""
+    return average if buffers.are_within(average, center, radius) else buffers.replaced(average, base)
 
 
 def _is_false_table_average(average: Vector, base: Vector, part: ModelPart, bound: NormBound, radius: float) -> bool:

@@ -145,6 +145,11 @@ class Trainer:
         """Return the vector for the first call of `train`, given the values of the members' common initial model."""
         return initial
 
+    @property
+    def has_measure(self) -> bool:
+        """Whether the task overrides `Task.measure`, and so may write statistics into any buffer."""
+        return type(self._task).measure is not Task.measure
+
     def shared_positions(self, positions: NDArray[np.int64]) -> NDArray[np.int64]:
         """Return where these values of the model are in an averaged vector, without those that stay with the peer."""
         return positions

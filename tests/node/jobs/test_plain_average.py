@@ -17,7 +17,7 @@ from p2pfl.gossip.norm_bound import NormBound
 from p2pfl.gossip.round.secure_sum import MaskTerms
 from p2pfl.gossip.statistics_bound import Statistics
 from p2pfl.learning.credit import TABLE
-from p2pfl.learning.tensor_names import running_variances
+from p2pfl.learning.tensor_names import is_running_statistic, running_variances
 from p2pfl.learning.vector import assign
 from p2pfl.node.charter.new_charter import draft_charter
 from p2pfl.node.disk.charter_file import load_charter
@@ -47,6 +47,15 @@ class Unequal(LoopTask):
 
     def evaluate(self, model):
         return {}
+
+class Tabled(Unequal):
+    def model(self):
+        model = super().model()
+        model.register_buffer("table", torch.tensor([15.9, 1e6, 0.0]))
+        return model
+
+    def train(self, model, round):
+        model.table[0] += LARGE if self.is_large else 0.0
 
 class Normed(Task):
     # The second column is 0 except at member 0.
@@ -152,7 +161,9 @@ def test_the_norm_check_covers_the_statistics(tmp_path):
     assert (checked.exempts_statistics, checked.has_own_ranges) == (False, False)
 
 
-@pytest.mark.parametrize(("clip_norm", "said"), [(0.0, "no norm bound is set"), (1.0, "does not cover buffers")])
+@pytest.mark.parametrize(
+    ("clip_norm", "said"), [(0.0, "no norm bound is set"), (1.0, "does not cover buffers that hold statistics")]
+)
 def test_members_are_told_what_has_no_bound(tmp_path, clip_norm, said):
     charter = Peer.prepare(homes(tmp_path, averaging=WAYS["graph"], clip_norm=clip_norm)[0]).federation.charter
     (line,) = describe_defense(charter)
@@ -216,3 +227,28 @@ MOMENTS = [
 @pytest.mark.parametrize(("mean", "variance"), MOMENTS)
 def test_variances_are_known_in_each_framework(mean, variance):
     assert running_variances([mean, variance, "log_mean", "log_var", "other.var"]) == [variance]
+
+
+def test_running_statistics_are_known_in_each_framework():
+    assert all(is_running_statistic(name) for pair in MOMENTS for name in pair)
+    assert not any(map(is_running_statistic, ["pe", "rotary.inv_freq", "moving_block.table"]))
+
+
+@pytest.mark.parametrize("way", WAYS)
+@pytest.mark.parametrize(("clip_norm", "step"), [(0.4, 0.3), (1000.0, 900.0), (0.3, 900.0)])
+def test_other_buffers_get_the_mean_of_the_clipped_updates(tmp_path, way, clip_norm, step):
+    pump = Peers(homes(tmp_path, "Tabled", WAYS[way], clip_norm=clip_norm, large=step)).finish()
+    expected = [15.9 + ROUNDS * min(step, clip_norm) / 3, 1e6, 0]
+    assert tensors(pump, 1)["table"] == pytest.approx(expected, rel=1e-5)
+    assert Bounding.AVERAGE not in reached(pump, 1)
+
+
+@pytest.mark.parametrize("averaging", [*WAYS.values(), {"bits": 16}], ids=str)
+def test_the_agreed_bound_covers_other_buffers(tmp_path, averaging):
+    def lie(place, round, vector):
+        if place == 0:  # With masks, this is the place with the largest factor.
+            vector[-1] = 50.0 if "masks" in averaging else 0.01
+
+    pump = Peers(homes(tmp_path, "Tabled", averaging | {"settle_rounds": 3}, clip_norm=0.1, rounds=1), lie).finish()
+    assert abs(tensors(pump, 1)["table"][-1]) <= 0.11
+    assert Bounding.AVERAGE in reached(pump, 1)

@@ -77,7 +77,16 @@ def _norm_bound_of(charter: Charter, task: Task, trainer: Trainer | MaskedTraine
         return None
     if charter.averaging.bounds is not None:
         bound = replace(bound, variances=_variances_of(trainer))
-    return _with_statistics(bound, trainer)
+    bound = _with_statistics(bound, trainer)
+    places = trainer.places if isinstance(trainer, MaskedTrainer) else None
+    if places is None or not charter.exempts_statistics or bound.has_table_statistics:
+        return bound
+    # A value that changes its place makes a long step in the vector, so no place may count in the vector's norm.
+    bound = replace(bound, exempt=Statistics(*places))
+    averaging = charter.averaging
+    if averaging.max_change is not None or averaging.parts_key is not None:
+        return bound  # Compressed, such a change takes several rounds. Only the looser limit of statistics allows that.
+    return replace(bound, statistics=None, buffers=bound.statistics)
 
 
 def _variances_of(trainer: Trainer | MaskedTrainer) -> Variances | None:

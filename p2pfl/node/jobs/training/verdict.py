@@ -62,6 +62,8 @@ def missing_bound(charter: Charter) -> str:
     if is_unbounded(charter):
         return "no norm bound is set (training.clip_norm), so one member can replace the model"
     if charter.exempts_statistics and charter.model.averaged is not None:
+        if charter.training.clip_norm:
+            return "the norm bound does not cover buffers that hold statistics, as in batch norm"
         return "the norm bound does not cover buffers, such as the statistics of batch norm"
     return ""
 
