@@ -27,8 +27,7 @@ from p2pfl.learning.tasks.script import Script
 from p2pfl.node.charter.new_charter import draft_charter
 from p2pfl.node.disk.charter_file import save_charter
 from p2pfl.node.jobs.training.script_channel import Channel, connect
-from p2pfl.node.jobs.training.script_link import ScriptLink
-from p2pfl.node.jobs.training.script_task import JoinedScript
+from p2pfl.node.jobs.training.script_task import JoinedScript, ScriptLink
 from p2pfl.node.script.frameworks import weights_of
 from p2pfl.node.script.joined import Joined
 from p2pfl.node.script.peer_link import PeerLink

@@ -13,7 +13,7 @@ from p2pfl.core.terms import TrainingTerms
 from p2pfl.learning import copies, evaluation
 from p2pfl.learning.devices import CPU
 from p2pfl.learning.trainers.trainer import Trainer
-from p2pfl.node.jobs.training.local_training import LocalTraining
+from p2pfl.node.jobs.training.run import LocalTraining
 from tests.learning.stateful import ALGORITHMS, INITIAL, Measuring, Mine, trained
 from tests.learning.streaming_device import DEVICE, StreamingDevice
 

@@ -15,7 +15,7 @@ from p2pfl.learning.flower_stand_in import standing_in
 from p2pfl.learning.task import load_task, read_data
 from p2pfl.learning.trainers.make_trainer import make_trainer, verify_terms
 from p2pfl.learning.vector import initial
-from p2pfl.node.jobs.training.local_training import LocalTraining
+from p2pfl.node.jobs.training.run import LocalTraining
 from tests.models.members import EXAMPLES
 from tests.models.unusual import OwnLoop, clouds
 

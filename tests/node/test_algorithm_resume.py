@@ -15,7 +15,7 @@ from p2pfl.learning.trainers.make_trainer import make_trainer
 from p2pfl.learning.trainers.trainer import Trainer
 from p2pfl.learning.vector import initial
 from p2pfl.node.disk.checkpoints import Checkpoints
-from p2pfl.node.jobs.training.local_training import LocalTraining
+from p2pfl.node.jobs.training.run import LocalTraining
 
 INPUTS = torch.randn(40, 6, generator=torch.Generator().manual_seed(1))
 EXAMPLES = Examples(INPUTS, INPUTS[:, :3].argmax(1))

@@ -52,7 +52,7 @@ import types
 import numpy as np
 from pathlib import Path
 from p2pfl.node.memory import return_large_blocks
-from p2pfl.node.jobs.training.local_training import LocalTraining
+from p2pfl.node.jobs.training.run import LocalTraining
 
 def anonymous():
     _, resident, shared, *_ = map(int, Path("/proc/self/statm").read_text().split())

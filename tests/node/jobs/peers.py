@@ -11,7 +11,7 @@ from p2pfl.node.disk.charter_file import CHARTER_FILE, save_charter
 from p2pfl.node.disk.home import create_home
 from p2pfl.node.disk.store import make_folder
 from p2pfl.node.jobs.training.best_average import OwnBest
-from p2pfl.node.jobs.training.local_training import LocalTraining
+from p2pfl.node.jobs.training.run import LocalTraining
 from p2pfl.node.jobs.training.setup import Peer
 from tests.pump import Pump
 

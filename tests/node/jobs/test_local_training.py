@@ -16,7 +16,7 @@ from p2pfl.core.ids import PeerId, Round
 from p2pfl.core.machine import Vector
 from p2pfl.core.trace import Event, Note
 from p2pfl.node.disk.checkpoints import Checkpoints
-from p2pfl.node.jobs.training.local_training import SPENT, LocalTraining, pay_for_steps
+from p2pfl.node.jobs.training.run import SPENT, LocalTraining, pay_for_steps
 
 
 class Counting:

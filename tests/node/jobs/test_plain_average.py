@@ -22,7 +22,7 @@ from p2pfl.learning.vector import assign
 from p2pfl.node.charter.new_charter import draft_charter
 from p2pfl.node.disk.charter_file import load_charter
 from p2pfl.node.disk.first_release import oldest_release
-from p2pfl.node.jobs.training.proposal_checks import dropped_bound_warnings
+from p2pfl.node.jobs.training.job import dropped_bound_warnings
 from p2pfl.node.jobs.training.setup import Peer
 from tests.node.jobs.peers import Peers, found
 

@@ -12,7 +12,7 @@ from p2pfl.core.machine import LinkDown, LinkUp
 from p2pfl.core.terms import Deadlines
 from p2pfl.core.trace import LinkChanged, State, StateChanged, Waiting
 from p2pfl.node.driver import Driver, Hooks
-from p2pfl.node.jobs.training.awaited_neighbors import AwaitedNeighbors
+from p2pfl.node.jobs.training.driving import AwaitedNeighbors
 from p2pfl.node.jobs.training.script_absence import watch_script
 from p2pfl.node.monitoring.status_file import STATUS_FILE, StatusWriter
 from p2pfl.node.script.peer_link import PeerLink

@@ -12,6 +12,7 @@ A received average is stored by `write_over`, which writes a copy of the initial
 """
 
 import tempfile
+from collections import Counter
 from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
@@ -27,10 +28,12 @@ from p2pfl.node.charter.protocol import PROTOCOL, fetch_file
 from p2pfl.node.disk.home import Home
 from p2pfl.node.disk.run_files import OFFERED_FILE, PROOF_FILE, START_FILE
 from p2pfl.node.disk.run_owner import owner_of
-from p2pfl.node.disk.start_file import start_in, write_over, write_start
+from p2pfl.node.disk.start_file import Start, start_in, write_over, write_start
 from p2pfl.node.disk.versions import earlier_runs, home_of_run
-from p2pfl.node.jobs.training.start_answers import NO_AVERAGE, Answers, named_by_enough
 from p2pfl.node.network.transport import DuplexStream, PeerTransport
+
+NO_AVERAGE = Start()
+"""What a member names that has no average. It sorts before all averages."""
 
 PROOF_BYTES = 1 << 20
 """The bytes that a received file may have beyond its tensors, for signatures and metadata."""
@@ -45,6 +48,63 @@ async def stream_to(transport: PeerTransport, member: Member) -> AsyncIterator[D
         yield stream
     finally:
         await stream.reset()
+
+
+class Answers:
+    """The other members' answers so far.
+
+    Args:
+        charter: the new charter.
+        awaited: the members that may have a model, and whose answers are worth waiting for.
+        absent: the members that were away when this peer changed to the new charter.
+
+    Attributes:
+        by_peer: the average that each member has named, as far as it has answered.
+    """
+
+    def __init__(self, charter: Charter, awaited: set[PeerId], absent: set[PeerId]) -> None:
+        self._charter = charter
+        self._awaited = awaited
+        self._absent = absent
+        self.by_peer: dict[PeerId, Start] = {}
+
+    def with_average(self) -> dict[PeerId, Start]:
+        """Return the answers of the members that have an average."""
+        return {peer: start for peer, start in self.by_peer.items() if start != NO_AVERAGE}
+
+    def missing(self, *, has_own_average: bool) -> set[PeerId]:
+        """Return the members whose answer is awaited. A peer with an average does not wait for absent ones."""
+        silent = self._awaited - self.by_peer.keys()
+        return silent - self._absent if has_own_average else silent
+
+    def may_still_agree(self) -> bool:
+        """Return whether the members name different averages, and may yet come to name the same one.
+
+        Members that stopped in different rounds will agree once they have checked the proof of the latest average.
+        But if members average with their neighbors on a graph, and not in groups, their averages always differ.
+        """
+        return self._charter.averaging.topology == "groups" and len(set(self.with_average().values())) > 1
+
+    def allow_initial_model(self) -> bool:
+        """Return whether a peer without any trained model may begin with the initial one.
+
+        If others have trained models, the initial one would spoil the first sum. And for a table, this peer alone would
+        add its column statistics to that sum, which would reveal them. So it waits while others offer a model, unless
+        both of these hold:
+
+        * The offers are so few that they could all be lies.
+        * More members say that they have no average than could lie. Then an honest one has none either, and this peer
+          is not the only one without a trained model.
+        """
+        offers = self.with_average()
+        colluders = max(1, self._charter.averaging.colluders)
+        could_all_be_lies = len(offers) <= colluders
+        if self._charter.averaging.topology != "groups":
+            # On a graph only neighbors offer a model, so waiting brings no more; and no statistics are summed there.
+            return could_all_be_lies
+        members_without_average = len(self.by_peer) - len(offers)
+        an_honest_member_has_none = members_without_average > colluders
+        return not offers or (could_all_be_lies and an_honest_member_has_none)
 
 
 class AverageFetcher:
@@ -174,3 +234,15 @@ class AverageFetcher:
         write_over(model=self._initial, update=median, target=median, metadata=metadata)
         write_start(self._charter, median, self._home.run_path)
         self._tell(f"no two members have the same average; this peer begins with the median of {len(rounds_of_file)}")
+
+
+def named_by_enough(charter: Charter, own: Start, others: Mapping[PeerId, Start]) -> Start:
+    """Return the latest average that so many members name that an honest one is among them; `NO_AVERAGE` for none.
+
+    Where only two members train, the other one has half of every average anyway, so its word is enough for a member
+    without one.
+    """
+    votes = Counter([own, *others.values()])
+    one_is_enough = len(charter.members) == 2 and own == NO_AVERAGE
+    colluders = 0 if one_is_enough else max(1, charter.averaging.colluders)
+    return max([NO_AVERAGE, *(start for start, count in votes.items() if count > colluders)])

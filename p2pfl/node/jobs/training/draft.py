@@ -14,6 +14,7 @@ this budget, and not set by hand.
 """
 
 import shutil
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
@@ -22,23 +23,41 @@ from p2pfl.core.contribution_terms import ContributionTerms
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.settings import merged, validate
 from p2pfl.core.table_terms import TableTerms
+from p2pfl.core.terms import PrivacyTerms
 from p2pfl.learning.loading.built_in import BUILT_IN
 from p2pfl.learning.task import load_agreed_task, make_model
 from p2pfl.learning.vector import load_model
 from p2pfl.node.charter.cohorts import with_cohorts
 from p2pfl.node.charter.default_bounds import with_bounds
 from p2pfl.node.charter.new_charter import draft_charter, source_and_version
-from p2pfl.node.charter.noise_terms import COST_OF_NOISE, has_least_noise, with_epsilon, with_least_noise, with_noise
+from p2pfl.node.charter.noise_terms import (
+    COST_OF_NOISE,
+    EPSILON,
+    SCALES_ARE_SEEN,
+    Epsilon,
+    has_least_noise,
+    refuse_noise_beside,
+    setting_against_noise,
+    task_against_noise,
+    with_epsilon,
+    with_least_noise,
+    with_noise,
+)
 from p2pfl.node.charter.training_deadline import pace_advice, with_start_for_scripts, with_training_deadline
 from p2pfl.node.disk.charter_file import files_of
 from p2pfl.node.disk.run_files import AVERAGE_FILE
 from p2pfl.node.disk.start_file import metadata_in, write_over
 from p2pfl.node.disk.store import read_bytes, sha256_of, write_atomic
+from p2pfl.node.disk.tensor_file import tensors_in
 from p2pfl.node.jobs.kind_inputs import Job, Request, Values
-from p2pfl.node.jobs.training.draft_epsilon import epsilon_for
 from p2pfl.node.jobs.training.draft_releases import fitted_to_releases
-from p2pfl.node.jobs.training.draft_table import batch_for, table_terms_for
 from p2pfl.node.jobs.training.job_file import SECTIONS, JobFile, job_file_of
+from p2pfl.tables.draft import BATCH, draft_table, with_scales
+from p2pfl.tables.notes import Note
+from p2pfl.tables.read_options import options_of
+from p2pfl.tables.table import read_table
+
+MIN_BATCH = 8
 
 _NO_NOISE: Final = "none"
 """The epsilon that asks for a training without noise. An epsilon of None means that the proposer has not chosen."""
@@ -129,15 +148,15 @@ def _sections_and_table_terms(
 ) -> tuple[dict[str, Any], TableTerms | None]:
     """Return the given sections with defaults for noise and batch size; and the columns, if the task reads a table."""
     sections = given.sections()
-    epsilon = epsilon_for(request, given, source, version)
+    epsilon = _epsilon_for(request, given, source, version)
     if epsilon != _NO_NOISE:
         sections = with_noise(sections, epsilon)
     has_noise = "privacy" in sections  # The proposer may also have written that section by hand.
-    table_terms = table_terms_for(request, given, has_noise=has_noise)
+    table_terms = _table_terms_for(request, given, has_noise=has_noise)
     if source == "tabular" and table_terms is None:
         raise InvalidConfig("the job has no task; name the column to predict with --target, or a task in a job's file")
     if given.target is not None and not has_noise:  # Noise comes with a batch size of its own.
-        sections = merged({"training": {"batch_size": batch_for(request, given.target)}}, sections)
+        sections = merged({"training": {"batch_size": _batch_for(request, given.target)}}, sections)
     return sections, table_terms
 
 
@@ -212,3 +231,161 @@ def changed_terms(before: Charter, given: JobFile) -> dict[str, Any]:
         values = merged(values, {"privacy": {"examples": {"rate": None}}})
     noise_follows_from_terms = (asks_for_noise or has_least_noise(before)) and "noise" not in examples
     return with_least_noise(values) if noise_follows_from_terms else values
+
+
+def _epsilon_for(request: Request, given: JobFile, source: str, version: str | None) -> Epsilon:
+    """Return the epsilon for which a new training's `privacy` settings are to be drafted, or "none" to draft none.
+
+    Args:
+        request: the proposer's command.
+        given: the settings that the proposer has given. If they have a complete `privacy`, nothing is drafted.
+        source: the name of the task; "tabular" is the built-in one for tables.
+        version: the hash of the task's code; None for the newest.
+
+    Raises:
+        InvalidConfig: the proposer asks for noise, and names something that excludes it.
+    """
+    if given.epsilon == "none":
+        return "none"
+    if _has_own_privacy(given):
+        if given.epsilon is not None:
+            raise InvalidConfig("the job has both epsilon and its own privacy; remove one")
+        return "none"
+    # Single keys, such as `privacy.examples.clip`, ask for noise, too, and are laid over the drafted ones.
+    is_asked = given.epsilon is not None or bool(given.example_settings())
+    if not is_asked and source != "tabular":
+        return "none"
+    obstacle = setting_against_noise(given.sections()) or task_against_noise(source, version)
+    obstacle = obstacle or _key_against_noise(request, given)
+    if not obstacle:
+        return given.epsilon or EPSILON
+    if is_asked:
+        refuse_noise_beside(obstacle)
+    request.tell(f"this training has no noise, because that does not work with {obstacle}")
+    return "none"
+
+
+def _has_own_privacy(given: JobFile) -> bool:
+    """Return whether the job's `privacy` is meant as the whole table, and not as single keys over a drafted one."""
+    if given.privacy is None:
+        return False
+    with suppress(InvalidConfig):
+        validate(PrivacyTerms, given.privacy, "the job: privacy")
+        return True  # it is complete by itself
+    # It is incomplete or wrong. Only `privacy.examples` without `samples_min` can be completed by drafted keys.
+    # Anything else counts as the proposer's own terms, which are then refused with their error.
+    return not given.example_settings() or "samples_min" in given.example_settings()
+
+
+def _key_against_noise(request: Request, given: JobFile) -> str:
+    """Return what, outside the sections of a charter, excludes noise for each row; empty if nothing does."""
+    if given.contributions is not False:  # True, or a table of options: the job measures what each member adds.
+        return "contributions"
+    # With this scaling, members sum statistics of their rows. A model made for it has the tensor "scaling.measured".
+    if (given.task.table or {}).get("scaling") == "session":
+        return "task.table.scaling = session"
+    initial = given.start or (given.model or {}).get("file")
+    with suppress(InvalidConfig):  # loading the file says what is wrong with it
+        if isinstance(initial, str) and "scaling.measured" in tensors_in(request.beside / initial):
+            return f"the model {initial}, which has task.table.scaling = session"
+    return ""
+
+
+def _table_terms_for(request: Request, job_file: JobFile, *, has_noise: bool) -> TableTerms | None:
+    """Return the table's terms; None if the job does not train on a table."""
+    target = job_file.target
+    if target is None and job_file.columns is not None:
+        raise InvalidConfig("the job names columns, but not the one to predict; add --target")
+    if target is None and job_file.task.table is None:
+        return None
+    written = job_file.task.table or {}
+    drafted: dict[str, Any] = {}
+    review: tuple[Note, ...] = ()  # what the proposer should look at in the draft
+    if target is not None:
+        drafted, review = _drafted_table(request, target, job_file.columns)
+    terms = _overridden(drafted, written)
+
+    # Numbers are standardized with means and deviations. With "session", the members compute these together when the
+    # training begins. Noise would not cover those sums, so then they are fixed in the terms instead: "charter".
+    terms.setdefault("scaling", "charter" if has_noise else "session")
+    is_all_by_hand = target is None and "scaling" in written  # Then nothing is taken from the proposer's rows.
+    if terms["scaling"] == "charter" and not is_all_by_hand:
+        scaled = with_scales(terms, _path_of(request), options_of(request.dataset.data))
+        if scaled != terms:
+            review = (*review, Note("review", SCALES_ARE_SEEN))
+        terms = scaled
+
+    table = validate(TableTerms, terms, "the job: task.table")
+    _tell_review(request, review, drafted, terms)
+    if target is not None:
+        request.tell("the columns' ranges and values come from your table; all whom you invite will see them")
+    return table
+
+
+def _drafted_table(
+    request: Request, target: str, wanted: tuple[str, ...] | None
+) -> tuple[dict[str, Any], tuple[Note, ...]]:
+    """Return the target and the wanted columns as the proposer's table has them, and the lines to review."""
+    path = _path_of(request)
+    drafted = draft_table(path, target, options_of(request.dataset.data))
+    values = drafted.terms.model_dump(exclude={"scaling"}, exclude_none=True)
+    usable = values["columns"]
+    if unknown := sorted(set(wanted or ()) - usable.keys()):
+        raise InvalidConfig(
+            f"{path}: has no usable column {unknown[0]!r} beside the target; it has {', '.join(usable)}"
+        )
+    unused = set() if wanted is None else usable.keys() - set(wanted)
+    values["columns"] = {name: _tolerant(terms) for name, terms in usable.items() if name not in unused}
+    return values, tuple(note for note in drafted.review if note.column not in unused)
+
+
+def _tolerant(column: Values) -> dict[str, Any]:
+    """Return a column's terms so that they also fit other members' tables, with empty cells and unforeseen values."""
+    if column["kind"] == "number":
+        return {**column, "missing": "zero", "outside": "clip"}
+    return {**column, "missing": "zero", "other": True}  # Unlisted categories count as one further category.
+
+
+def _overridden(drafted: Values, written: Values) -> dict[str, Any]:
+    """Return the drafted terms, in which the written ones replace those with the same keys."""
+    terms = merged(drafted, written)
+    target = terms.get("target")
+    if drafted and isinstance(target, dict) and "classes" in target:
+        # A target with values such as 1, 2, 3 may have been drafted as a number with a range. If the proposer has
+        # written that these are classes, the drafted range must go.
+        range_keys = drafted["target"].keys() & {"low", "high", "outside", "notation"}
+        terms["target"] = {key: value for key, value in target.items() if key not in range_keys}
+    return terms
+
+
+def _tell_review(request: Request, review: tuple[Note, ...], drafted: Values, final: Values) -> None:
+    """Tell the proposer the notes on the draft, as far as they still hold for the final terms."""
+    before = _ranges(drafted)
+    after = _ranges(final)
+    changed_columns = {name for name in before if before[name] != after.get(name)}
+    for note in review:
+        # A note on values outside the drafted range is outdated if the proposer has written another range.
+        is_outdated = note.kind == "outside_draft" and note.column in changed_columns
+        if not is_outdated:
+            request.tell(f"- {note}")
+
+
+def _path_of(request: Request) -> Path:
+    path = request.dataset.data.get("path")
+    if not isinstance(path, str):
+        raise InvalidConfig(f"the data set {request.dataset.name} names no table; give it a path in peer.toml")
+    return Path(path)
+
+
+def _ranges(table: Values) -> dict[str, tuple[float | None, float | None]]:
+    """Return the lowest and highest value of each column and of the target, by name."""
+    if not table:
+        return {}
+    columns = {**table["columns"], table["target"]["column"]: table["target"]}
+    return {name: (terms.get("low"), terms.get("high")) for name, terms in columns.items()}
+
+
+def _batch_for(request: Request, target: str) -> int:
+    """Return the usual batch, or less for a small table: a batch of all rows would give an update no randomness."""
+    rows = len(read_table(_path_of(request), {}, options_of(request.dataset.data), texts=[target]))
+    return max(MIN_BATCH, min(BATCH, rows // 4))

@@ -6,8 +6,11 @@ members have signed; they may sign a next one while they train.
 """
 
 import math
+import signal
 import time
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
 from functools import partial
 from typing import NamedTuple
 
@@ -15,21 +18,25 @@ import trio
 
 from p2pfl.core.ids import PeerId, Round
 from p2pfl.core.machine import TimerFired, WorkFailed
+from p2pfl.core.trace import State, Waiting
 from p2pfl.gossip.group.machine import START
 from p2pfl.gossip.overlay.plan import Plan
 from p2pfl.node.disk.warnings_file import add_warning
 from p2pfl.node.driver import Driver, Hooks
-from p2pfl.node.jobs.training.awaited_neighbors import AwaitedNeighbors
 from p2pfl.node.jobs.training.recorder import Recorder
 from p2pfl.node.jobs.training.run_metrics import metrics_publisher
 from p2pfl.node.jobs.training.same_values import ComparingWorker, SameValues
 from p2pfl.node.jobs.training.script_absence import watch_script
 from p2pfl.node.jobs.training.script_task import link_of, same_of, warn_script
 from p2pfl.node.jobs.training.setup import Peer, TrainingMachine
-from p2pfl.node.jobs.training.stop_signals import stop_on_signal
+from p2pfl.node.monitoring.status_file import StatusWriter
 from p2pfl.node.network.discovery import address_signer
 from p2pfl.node.peer_services import PeerServices
 from p2pfl.node.worker_threads import Worker
+
+POLL_SECONDS = 1.0
+
+STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 
 class Ended(NamedTuple):
@@ -93,7 +100,7 @@ async def drive(
     stop_asked = trio.Event()
     publish_metrics = await metrics_publisher(peer, recorder.metrics)
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(stop_on_signal, driver, config.stop_seconds, stop_asked)
+        nursery.start_soon(_stop_on_signal, driver, config.stop_seconds, stop_asked)
         if publish_metrics is not None:
             nursery.start_soon(publish_metrics)
 
@@ -130,6 +137,54 @@ def _warn_operator_and_script(peer: Peer, warning: str) -> None:
     warn_script(peer.federation.task.task, warning)
 
 
+@dataclass(frozen=True)
+class AwaitedNeighbors:
+    """Whom a peer awaits, and how long. Times are in seconds.
+
+    Attributes:
+        names: its neighbors.
+        round: its first round.
+        alone: how long its machine waits while no neighbor is there.
+        in_company: how long it waits otherwise.
+        after_first: the wait is ended so long after the first neighbor has come; infinite if the machine decides.
+        quiet: a shorter wait is not reported.
+    """
+
+    names: tuple[str, ...]
+    round: int
+    alone: float
+    in_company: float
+    after_first: float
+    quiet: float
+
+    async def watch(
+        self,
+        status: StatusWriter,
+        record: Callable[[Waiting], None],
+        begin: Callable[[], None],
+        dropped_out: Callable[[], set[str]],
+    ) -> None:
+        """Record who is missing whenever that changes. Call `begin` if time is up, or none of them will ever come."""
+        began = alone_at = trio.current_time()
+        reported: tuple[str, ...] = ()
+        while True:
+            await trio.sleep(POLL_SECONDS)
+            if status.progress.state not in (State.STARTING, State.LINKING):
+                return
+            now = trio.current_time()
+            missing = tuple(name for name in self.names if status.progress.members.get(name) != "reachable")
+            if missing == self.names:
+                alone_at = now
+                deadline = began + self.alone
+            else:
+                deadline = min(began + self.in_company, alone_at + self.after_first)
+            if now >= alone_at + self.after_first or (missing and set(missing) <= dropped_out()):
+                begin()
+            elif missing != reported and began + self.quiet <= now < deadline:
+                reported = missing
+                record(Waiting(self.round, missing, needed=0, seconds=deadline - now))
+
+
 def _awaited_neighbors(peer: Peer, first_round: Round) -> AwaitedNeighbors:
     agreed = peer.federation.charter.deadlines
     start = peer.plan.deadlines.start  # `Peer.prepare` lengthens it for a script.
@@ -150,3 +205,31 @@ def _neighbors_of(peer: Peer) -> Collection[PeerId]:
     if isinstance(plan, Plan):  # Averaging over a graph: the plan has a weight for each neighbor.
         return plan.weights
     return {plan.roster[place] for place in plan.neighbors}
+
+
+async def _stop_on_signal(driver: Driver, patience: float, asked: trio.Event) -> None:
+    """Let the peer leave at the end of its round; at a second signal, or after `patience` seconds, at once."""
+    try:
+        with trio.open_signal_receiver(*STOP_SIGNALS) as signals:
+            await anext(signals)
+            asked.set()
+            driver.stop()
+            with trio.move_on_after(patience):
+                await anext(signals)
+            driver.stop()
+            await trio.sleep_forever()
+    finally:
+        # The model is saved next, and a signal must not interrupt that.
+        for each in STOP_SIGNALS:
+            signal.signal(each, signal.SIG_IGN)
+
+
+@contextmanager
+def restoring_signal_handlers() -> Iterator[None]:
+    """Put the handlers of `STOP_SIGNALS` back when the context ends: `_stop_on_signal` leaves the signals ignored."""
+    before = {each: signal.getsignal(each) for each in STOP_SIGNALS}
+    try:
+        yield
+    finally:
+        for each, handler in before.items():
+            signal.signal(each, handler)

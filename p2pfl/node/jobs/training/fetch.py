@@ -24,8 +24,7 @@ from p2pfl.node.disk.run_files import AVERAGE_FILE, CARRIED_FILE, FETCHED, FINIS
 from p2pfl.node.disk.start_file import Start, write_over
 from p2pfl.node.disk.store import make_folder, write_atomic
 from p2pfl.node.disk.tracefile import TRACE_FILE, TraceWriter
-from p2pfl.node.jobs.training.average_fetcher import PROOF_BYTES, stream_to
-from p2pfl.node.jobs.training.start_answers import NO_AVERAGE, named_by_enough
+from p2pfl.node.jobs.training.average_fetcher import NO_AVERAGE, PROOF_BYTES, named_by_enough, stream_to
 from p2pfl.node.monitoring.status_file import STATUS_FILE
 
 RECEIVED_FILE = "received.safetensors"

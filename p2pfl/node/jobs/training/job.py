@@ -7,57 +7,60 @@ It runs as `p2pfl peer` would, in a member's folder of its own: the job's folder
 `draft`, judged in `verdict`, and checked in `proposal_checks` and `data_check`; `run` trains.
 """
 
+import codecs
+import json
 import os
+import re
 import time
+import tokenize
 from collections.abc import Collection, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from p2pfl.core.causes import Cause
 from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig, RoundFailed
 from p2pfl.core.example_privacy import ORDERS
-from p2pfl.core.ledger import RESERVED_FILE
-from p2pfl.core.text import quoted
+from p2pfl.core.ledger import RESERVED_FILE, TERMS_FILE
+from p2pfl.core.table_terms import TableTerms
+from p2pfl.core.terms import AveragingTerms
+from p2pfl.core.text import counted, quoted
 from p2pfl.core.upkeep_config import NoticesConfig
 from p2pfl.core.verdict import SAFE_DELTA, Judgment, Verdict
 from p2pfl.crypto.keyring import Signer
 from p2pfl.gossip.round.rules import min_masked
 from p2pfl.learning.loading.built_in import BUILT_IN
 from p2pfl.learning.starting_point import carried_digest
-from p2pfl.node.disk.charter_file import render_charter
+from p2pfl.node.charter.noise_terms import few_rows_notes
+from p2pfl.node.disk.charter_file import files_of, render_charter
 from p2pfl.node.disk.config_text import render_config
 from p2pfl.node.disk.home import CONFIG_FILE, Home
 from p2pfl.node.disk.kept_answers import with_kept_answers
 from p2pfl.node.disk.run_files import AVERAGE_FILE, MODEL_FILE, RUN_FOLDER
 from p2pfl.node.disk.run_owner import has_finished
-from p2pfl.node.disk.store import KEY_MODE, write_atomic
-from p2pfl.node.disk.tensor_file import tensors_digest
+from p2pfl.node.disk.store import KEY_MODE, sha256_of, write_atomic
+from p2pfl.node.disk.tensor_file import tensors_digest, tensors_in
 from p2pfl.node.disk.tracefile import TRACE_FILE
 from p2pfl.node.jobs.kind import Family, JobFailed, Kind, data_valuation
-from p2pfl.node.jobs.kind_inputs import Job, OwnJob, Request, Runtime, Values
+from p2pfl.node.jobs.kind_inputs import EarlierJob, Job, OwnJob, Request, Runtime, Values
 from p2pfl.node.jobs.kind_outputs import Checked, Result, Scope, Summary
 from p2pfl.node.jobs.training import ending
 from p2pfl.node.jobs.training.contributions import terms as contributions
-from p2pfl.node.jobs.training.data_check import data_report, table_of
 from p2pfl.node.jobs.training.job_steps import JobSteps
 from p2pfl.node.jobs.training.participation import own_figures
-from p2pfl.node.jobs.training.proposal_checks import (
-    continued_run,
-    dropped_bound_warnings,
-    earlier_model_warnings,
-    full_batch_warnings,
-    initial_model_warnings,
-    small_weight_warnings,
-    start_without_noise,
-    verify_files,
-)
 from p2pfl.node.jobs.training.round_log import begin_log
 from p2pfl.node.jobs.training.summary import SCRIPT, summarize
-from p2pfl.node.jobs.training.verdict import judge_training
+from p2pfl.node.jobs.training.unfinished import average_rounds
+from p2pfl.node.jobs.training.verdict import is_unbounded, judge_training, missing_bound
 from p2pfl.node.monitoring.advice import result_step
 from p2pfl.node.monitoring.status_file import STATUS_FILE, WAITS_FOR_SCRIPT, read_progress
+
+SHOWN_FAULTS = 3
+WIDER_RANGE = "correct them, or have the job proposed again with a wider range"
+HELD_OUT = 5
+"""Without a `test_path`, one row in so many is held out."""
 
 
 class Training(Kind[Charter]):
@@ -97,7 +100,7 @@ class Training(Kind[Charter]):
     def scope(self, job: Job[Charter]) -> Scope:
         """Return its size, and the columns of its table, or the hash of another task's file, which can read all."""
         charter = job.charter
-        table = table_of(job.charter)
+        table = _table_of(job.charter)
         steps = charter.rounds * charter.training.local_steps
         scope = Scope(rounds=charter.rounds, steps=steps, parameters=charter.model.parameters)
         if charter.contributions is not None:
@@ -130,7 +133,7 @@ class Training(Kind[Charter]):
 
     def gives_settings_to_task(self, charter: Charter) -> bool:
         """Return whether the task is another than `tabular`."""
-        return table_of(charter) is None
+        return _table_of(charter) is None
 
     def cost(self, charter: Charter) -> Mapping[str, float]:
         """Return the epsilon of all rounds, by what the noise protects: `member` or `example`.
@@ -163,7 +166,7 @@ class Training(Kind[Charter]):
         from p2pfl.node.disk.charter_check import terms_faults  # noqa: PLC0415
 
         charter = job.charter
-        verify_files(job)
+        _verify_files(job)
         if charter.averaging.topology == "edges" and job.min_members < len(charter.members):
             raise InvalidConfig("averaging.edges names all members, so all must take part; remove min_members")
         for count in range(job.min_members, len(charter.members)):
@@ -173,15 +176,15 @@ class Training(Kind[Charter]):
             raise InvalidConfig(faults[0])
         if charter.contributions is not None:
             contributions.verify(job, charter.contributions)
-        warnings = (*small_weight_warnings(charter), *initial_model_warnings(job), *start_without_noise(job))
+        warnings = (*_small_weight_warnings(charter), *_initial_model_warnings(job), *start_without_noise(job))
         return Checked(warnings=(*warnings, *dropped_bound_warnings(job)))
 
     def check(self, job: OwnJob[Charter]) -> Checked:
         """Check the terms, and read this member's data."""
         of_terms = self.check_terms(job)
-        report = data_report(job)
-        warnings = (*report.warnings, *full_batch_warnings(job.charter, report.examples), *of_terms.warnings)
-        warnings += earlier_model_warnings(job)
+        report = _data_report(job)
+        warnings = (*report.warnings, *_full_batch_warnings(job.charter, report.examples), *of_terms.warnings)
+        warnings += _earlier_model_warnings(job)
         return Checked(report.notes, warnings)
 
     def verify_members(self, job: OwnJob[Charter]) -> None:
@@ -312,5 +315,278 @@ def _published(job: OwnJob[Charter], result: Result, **costs: float) -> Result:
 
 def _carry_best(job: OwnJob[Charter], home: Home) -> None:
     """If this job continues an earlier one, take over that one's best average as the model to beat."""
-    if (earlier_run := continued_run(job)) is not None:
+    if (earlier_run := _continued_run(job)) is not None:
         ending.carry_best(earlier_run, home.run_path)
+
+
+def _verify_files(job: Job[Charter]) -> None:
+    """Check that the proposal has the charter's files and no other: a task could import one that nobody has read."""
+    task = job.charter.task
+    hashes = files_of(job.charter)
+    names = {path.name for path in job.files.iterdir() if path.is_file()} - {TERMS_FILE}
+    if differing := names ^ hashes.keys():
+        raise InvalidConfig(f"the proposal's files are not those that its terms name: {min(differing)}; refuse it")
+    for name, sha256 in hashes.items():
+        if sha256_of(job.files / name, "a file of the proposal") != sha256:
+            raise InvalidConfig(f"the proposal's file {name} is not the one that its terms name; refuse it")
+    task_file, _, _ = task.source.rpartition(":")  # A user's task is given as file.py:ClassName.
+    if task.source not in BUILT_IN and not _is_utf8(job.files / task_file):
+        raise InvalidConfig(
+            f"{task_file}: Python would not read it as UTF-8, so it may run other code than people see; its proposer "
+            "must save it as UTF-8, with LF or CRLF, and without a line that names another coding"
+        )
+
+
+def _is_utf8(path: Path) -> bool:
+    """Return whether Python reads a file as UTF-8. Under `# coding: utf-7`, a comment can hide a line of code."""
+    # Python ends a line at a lone CR. `tokenize` would miss a coding after it, and a terminal hides the code before it.
+    if re.search(rb"\r(?!\n)", path.read_bytes()):
+        return False
+    with suppress(SyntaxError), path.open("rb") as opened:
+        return codecs.lookup(tokenize.detect_encoding(opened.readline)[0]).name in ("utf-8", "utf-8-sig", "ascii")
+    return False
+
+
+def _full_batch_warnings(charter: Charter, examples: int) -> tuple[str, ...]:
+    """Warn if one batch has all of this member's `examples`, in a training without noise."""
+    if charter.privacy is not None or charter.training.batch_size < examples or not examples:
+        return ()
+    return (
+        f"a batch has all {examples} training examples of this member, so its update has no randomness: two such "
+        "trainings from one model, with and without this member, reveal its first update; a lower training.batch_size "
+        "prevents that",
+    )
+
+
+def _small_weight_warnings(charter: Charter) -> tuple[str, ...]:
+    """Warn if the least weight of a member, `alpha_min`, is below its default. A sum then hides an update poorly."""
+    averaging = charter.averaging
+    if averaging.weights != "samples" or averaging.alpha_min >= AveragingTerms().alpha_min:
+        return ()
+    return (
+        f"other members' weights may be as small as {averaging.alpha_min:g}, so a masked sum may nearly equal this "
+        "member's update; a higher averaging.alpha_min prevents that",
+    )
+
+
+def dropped_bound_warnings(job: Job[Charter]) -> tuple[str, ...]:
+    """Warn if the terms switch off the norm bound that the task has by default.
+
+    This imports a task's file, to see whether it is a loop. A policy gets here only if it lists that file's hash.
+    """
+    charter = job.charter
+    if not is_unbounded(charter) or charter.task.source == SCRIPT:
+        return ()
+    if charter.task.source not in BUILT_IN:
+        from p2pfl.learning.task import LoopTask, load_agreed_task  # noqa: PLC0415 - loads torch
+
+        if isinstance(load_agreed_task(charter, job.files).task, LoopTask):
+            return ()
+    return (missing_bound(charter),)
+
+
+def _continued_job(job: OwnJob[Charter]) -> EarlierJob | None:
+    """Return the job that this one continues; None if it continues none, or this member does not know it."""
+    if job.continues is None:
+        return None
+    return next((each for each in job.earlier() if each.id == job.continues), None)
+
+
+def _continued_run(job: OwnJob[Charter]) -> Path | None:
+    """Return this member's run folder of the job that this one continues; None if there is no such job."""
+    earlier = _continued_job(job)
+    return None if earlier is None else earlier.folder / RUN_FOLDER
+
+
+def _earlier_model_warnings(job: OwnJob[Charter]) -> tuple[str, ...]:
+    """Repeat the warning that this member got about the final model of the continued job, if it got one."""
+    if job.continues is None or (earlier_run := _continued_run(job)) is None:
+        return ()
+    warning = ending.model_warning(earlier_run)
+    return (f"it begins with the last average of job {job.continues[:8]}, where {warning}",) if warning else ()
+
+
+def _initial_model_warnings(job: OwnJob[Charter]) -> tuple[str, ...]:
+    """Warn if the initial model may not be the continued job's result, or if it goes to members outside that job."""
+    if job.continues is None:
+        return ()
+    earlier = _continued_job(job)
+    job_id = job.continues[:8]
+    if earlier is None or not (average := earlier.folder / RUN_FOLDER / AVERAGE_FILE).exists():
+        return (f"this member has no result of job {job_id}, and cannot tell whether this one begins with it",)
+    averaged_names = tensors_in(average).keys()  # The initial model may have further tensors, which are not compared.
+    initial_digest = tensors_digest(job.files / job.charter.model.file, averaged_names)
+    warnings: tuple[str, ...] = ()
+    if earlier.result is None:
+        own = f"this member's last average, after {counted(average_rounds(average.parent), 'round')}"
+        if initial_digest == tensors_digest(average):
+            warnings = (f"job {job_id} is unfinished, and the initial model is {own}",)
+        else:
+            warnings = (
+                f"job {job_id} is unfinished, and the initial model is not {own}; {job.proposer} may have stopped in "
+                "another round or group, which this member cannot check",
+            )
+    elif initial_digest != earlier.result:
+        return (f"the initial model is not this member's result of job {job_id}",)
+    earlier_members = earlier.datasets.keys()
+    newcomers = ", ".join(name for name in job.charter.names() if name not in earlier_members)
+    if not newcomers:
+        return warnings
+    return (*warnings, f"{newcomers} took no part in job {job_id}, and with this proposal gets its model")
+
+
+def start_without_noise(job: OwnJob[Charter]) -> tuple[str, ...]:
+    """Warn if a job with differential privacy continues one without it, whose model its guarantee does not cover."""
+    if job.continues is None or job.charter.privacy is None:
+        return ()
+    earlier = _continued_job(job)
+    if earlier is None:
+        return ()
+    try:
+        has_noise = "privacy" in json.loads((earlier.folder / "files" / TERMS_FILE).read_bytes())["terms"]
+    except (OSError, ValueError, KeyError, TypeError):
+        return (f"the terms of job {earlier.id[:8]} are not here, so its model may have had no noise",)
+    if has_noise:
+        return ()
+    return (f"the model of job {earlier.id[:8]} had no noise, and this job's epsilon does not cover what it shows",)
+
+
+class _DataReport(NamedTuple):
+    """How a data set fits a training.
+
+    Attributes:
+        examples: how many the member trains on; 0 if the task does not tell.
+        notes: how the data was read.
+        warnings: what may spoil the model, such as numbers that were clipped or may have another unit.
+    """
+
+    examples: int
+    notes: tuple[str, ...]
+    warnings: tuple[str, ...] = ()
+
+
+def _table_of(charter: Charter) -> TableTerms | None:
+    """Return the terms of a training's table if p2pfl's own code reads it; else None."""
+    return charter.task.table if charter.task.source == "tabular" else None
+
+
+def _data_report(job: OwnJob[Charter]) -> _DataReport:
+    """Read this member's data. That runs a task's file, if the job has one.
+
+    Raises:
+        InvalidConfig: the data does not fit.
+    """
+    charter = job.charter
+    if charter.task.source == SCRIPT:
+        note = "this job trains in a script of yours, which calls p2pfl.join with its id once you have approved"
+        return _DataReport(0, (note,))
+    table = _table_of(charter)
+    if table is None:
+        report = _task_report(job)
+    elif charter.task.is_tabular_3:
+        report = _translated_report(job, table)
+    else:
+        report = _checked_report(job, table)
+    _verify_enough_examples(job, report)
+    return report
+
+
+def _verify_enough_examples(job: OwnJob[Charter], report: _DataReport) -> None:
+    """Refuse a data set that is smaller than the job's noise for single examples assumes, if it has such noise."""
+    privacy = job.charter.privacy
+    if privacy is None or privacy.examples is None or privacy.examples.samples_min is None:
+        return
+    samples_min = privacy.examples.samples_min
+    # The report on a table only estimates how many rows are held out, so there the task must count the examples.
+    examples = report.examples if _table_of(job.charter) is None else _task_report(job).examples
+    if 0 < examples < samples_min:
+        raise InvalidConfig(
+            f"the data set {job.dataset.name} has {examples} training examples, fewer than "
+            f"privacy.examples.samples_min = {samples_min}, so the noise would not protect them; refuse the job"
+        )
+
+
+def _task_report(job: OwnJob[Charter]) -> _DataReport:
+    """Let the task's own code read the data set."""
+    from p2pfl.learning.loading.members import task_of_member  # noqa: PLC0415 - loads torch
+    from p2pfl.learning.task import load_agreed_task, read_data  # noqa: PLC0415 - loads torch
+
+    charter = job.charter
+    dataset = job.dataset
+    task = task_of_member(load_agreed_task(charter, job.files).task, charter, dataset.data)
+    examples = len(read_data(task, dataset.data).train)
+    notes = [f"the data set {dataset.name} has {examples} training examples", *few_rows_notes(charter, examples)]
+    if not examples:  # A task with its own training loop need not say how many examples it has.
+        notes = [f"the task has opened the data set {dataset.name}"]
+    if keys := dataset.task_keys():
+        notes.append(f"the task gets these keys of the data set, which limit nothing: {', '.join(keys)}")
+    return _DataReport(examples, tuple(notes))
+
+
+def _translated_report(job: OwnJob[Charter], table: TableTerms) -> _DataReport:
+    """Read a table as version 3 of `tabular` does: a cell that does not fit gives a note, and is no error."""
+    from p2pfl.node.disk.kept_answers import notes_on_answers, with_kept_answers  # noqa: PLC0415
+    from p2pfl.tables.read_options import options_of  # noqa: PLC0415
+    from p2pfl.tables.translate import encode_rows  # noqa: PLC0415
+
+    dataset = job.dataset
+    # The "kept answers" are stored decisions on how to read the file, such as which line is its header.
+    options = options_of(with_kept_answers(job.home.path, dataset.data))
+    notes = [*notes_on_answers(job.home.path, dataset.data)]
+    training_path = dataset.table_path()
+    test_path = _test_path(job)
+    try:
+        translated = encode_rows(training_path, table, options)
+        rows = len(translated.targets)
+        notes += translated.notes
+        if test_path is not None:
+            notes += [note.after(test_path.name) for note in encode_rows(test_path, table, options).notes]
+    except InvalidConfig as error:
+        raise InvalidConfig(f"the data set {dataset.name} does not fit the job: {error}") from error
+    warnings = [str(note) for note in notes if note.is_warning]
+    if not rows:
+        warnings.append(f"no row has a usable {table.target.column}, so this member adds nothing to the model")
+    fits = f"the data set {dataset.name} fits: {training_path}, {rows} rows"
+    read = (f"read: {note}" for note in notes if not note.is_warning)
+    return _DataReport(_training_rows(job, rows), (fits, *read, *few_rows_notes(job.charter, rows)), tuple(warnings))
+
+
+def _checked_report(job: OwnJob[Charter], table: TableTerms) -> _DataReport:
+    """Read a table as versions 1 and 2 of `tabular` do: a cell that does not fit is an error."""
+    training_path = job.dataset.table_path()
+    rows, notes = _check_file(job, table, training_path)
+    if (test_path := _test_path(job)) is not None:
+        _, test_notes = _check_file(job, table, test_path)
+        notes += test_notes
+    fits = f"the data set {job.dataset.name} fits: {training_path}, {rows} rows"
+    return _DataReport(_training_rows(job, rows), (fits, *notes))
+
+
+def _check_file(job: OwnJob[Charter], table: TableTerms, path: Path) -> tuple[int, list[str]]:
+    """Return a file's number of rows, and notes on how it was read. Raise `InvalidConfig` if it does not fit."""
+    from p2pfl.tables.check import check_table  # noqa: PLC0415 - loads Arrow
+    from p2pfl.tables.read_options import options_of  # noqa: PLC0415
+
+    checked = check_table(path, table, options_of(job.dataset.data), with_inputs=False)
+    if faults := checked.problems:
+        # Show several at once. A job's terms cannot be edited, so each fault found later may cost a new proposal.
+        shown = ". Also: ".join(
+            f"{fault.problem}; {WIDER_RANGE}" if fault.needs_wider_range else fault.line
+            for fault in faults[:SHOWN_FAULTS]
+        )
+        more = f" (and {len(faults) - SHOWN_FAULTS} more)" if len(faults) > SHOWN_FAULTS else ""
+        raise InvalidConfig(f"the data set {job.dataset.name} does not fit the job: {shown}{more}")
+    notes = [f"read: {note}" for note in checked.notes]
+    notes += [f"check this: {line}" for profile in checked.profiles for line in profile.warnings]
+    return checked.rows, notes
+
+
+def _test_path(job: OwnJob[Charter]) -> Path | None:
+    """Return the data set's separate file of held-out rows, if it has one."""
+    test_path = job.dataset.data.get("test_path")
+    return None if test_path is None else Path(test_path)
+
+
+def _training_rows(job: OwnJob[Charter], rows: int) -> int:
+    """Return about how many of the `rows` in the training file are trained on, and not held out."""
+    return rows - rows // HELD_OUT if _test_path(job) is None else rows

@@ -10,22 +10,30 @@ I/O, the *machine*. This file connects it to local training and to the checkpoin
 3. `_end` chooses the model to end with, and saves it; see `final_model.py`.
 """
 
-from collections.abc import Callable, Iterator
+import math
+import os
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
+from typing import BinaryIO, NamedTuple
 
 import numpy as np
 import torch
 import trio
 
 from p2pfl.core.errors import InvalidConfig, P2pflError, StoreFailed
+from p2pfl.core.example_privacy import ExampleBudget
 from p2pfl.core.ids import PeerId, Round
-from p2pfl.core.machine import Vector
-from p2pfl.core.trace import Event, PeerFinished, Refused
-from p2pfl.core.upload_log import Checkpoint, Record
+from p2pfl.core.machine import Trained, Vector
+from p2pfl.core.trace import Bounded, Bounding, Evaluated, Event, Note, PeerFinished, Refused
+from p2pfl.core.upload_log import Checkpoint, Record, Stepped
 from p2pfl.gossip.group.plan import GroupPlan
+from p2pfl.learning.task import make_model
+from p2pfl.learning.trainers.ranges import MaskedTrainer
+from p2pfl.learning.trainers.trainer import Trainer
+from p2pfl.learning.vector import assign, save_model, share_the_rest
 from p2pfl.node.chunk_pool import reusing_chunks
 from p2pfl.node.disk.checkpoint_file import MappedCheckpoint
 from p2pfl.node.disk.checkpoints import Checkpoints, Opened
@@ -39,21 +47,25 @@ from p2pfl.node.disk.warnings_file import add_warning
 from p2pfl.node.driver import Hooks
 from p2pfl.node.jobs.training.best_average import Chosen, OwnBest
 from p2pfl.node.jobs.training.contributors import Contributors
-from p2pfl.node.jobs.training.driving import Ended, drive
+from p2pfl.node.jobs.training.driving import Ended, drive, restoring_signal_handlers
 from p2pfl.node.jobs.training.ending import NoAverage, why_no_average
-from p2pfl.node.jobs.training.final_model import choose_model, save_chosen
 from p2pfl.node.jobs.training.kept_split import keep_record
 from p2pfl.node.jobs.training.last_average import save_average
-from p2pfl.node.jobs.training.latest_model import LatestModel, open_history
-from p2pfl.node.jobs.training.local_training import LocalTraining, pay_for_steps
 from p2pfl.node.jobs.training.recorder import Recorder
 from p2pfl.node.jobs.training.round_log import RoundLog
 from p2pfl.node.jobs.training.run_metrics import metrics_of, traffic
 from p2pfl.node.jobs.training.setup import Peer, TrainingMachine
-from p2pfl.node.jobs.training.stop_signals import restoring_signal_handlers
-from p2pfl.node.memory import mapped, return_large_blocks
+from p2pfl.node.memory import keeping_blocks, mapped, return_large_blocks
 from p2pfl.node.monitoring.logs import logging_to
 from p2pfl.node.monitoring.status_file import STATUS_FILE, StatusWriter
+
+SPENT = (
+    "the privacy budget for examples is spent, because rounds that were repeated after a restart count twice: this "
+    "member makes no more local steps, and averages what the others learn"
+)
+
+BEFORE_RUN = -1
+"""The `after_round` of the state that the run began with."""
 
 
 def run_peer(peer: Peer) -> bool:
@@ -100,6 +112,52 @@ def _verify_unfinished(path: Path, charter: bytes) -> None:
         )
 
 
+class _LatestModel:
+    """Keeps the latest model in memory, and writes a copy to the history file every few rounds.
+
+    The copies are raw little-endian float32. For rounds in which the peer adopted nothing, the file repeats the model
+    that it had then.
+
+    Args:
+        vector: the current model, float32 [parameters].
+        rounds: the number of rounds before it.
+        history: the history file from `_open_history`; None to write none.
+        every: the number of rounds between two copies.
+    """
+
+    def __init__(self, vector: Vector, rounds: int, history: BinaryIO | None, every: int) -> None:
+        self.vector = vector
+        self.rounds = rounds
+        self._history = history
+        self._every = every
+        self._copies = 0 if history is None else history.tell() // vector.nbytes
+        self._write_copies()
+
+    def adopt(self, round: Round, vector: Vector) -> None:
+        """Replace the model by the one after `round`.
+
+        Raises:
+            StoreFailed: the history file cannot be written.
+        """
+        # First the copies for the rounds in which the peer adopted nothing, which get the model that it had.
+        self.rounds = round
+        self._write_copies()
+        self.vector, self.rounds = vector, round + 1
+        self._write_copies()
+
+    def _write_copies(self) -> None:
+        """Write the copies that are due up to now."""
+        if self._history is None:
+            return
+        try:
+            while self._copies * self._every <= self.rounds:
+                self._history.write(self.vector.astype("<f4", copy=False).data)
+                self._copies += 1
+            self._history.flush()
+        except OSError as error:
+            raise StoreFailed(f"{self._history.name}: cannot be written: {error.strerror}; make room") from error
+
+
 @dataclass
 class _Run:
     """The open files and the state of one run.
@@ -120,7 +178,7 @@ class _Run:
     peer: Peer
     checkpoints: Checkpoints
     machine: TrainingMachine
-    latest: LatestModel
+    latest: _LatestModel
     trainer_state: bytes | None
     remarks: tuple[str, ...]
     best: OwnBest
@@ -156,10 +214,10 @@ class _Run:
         checkpoint = Checkpoint(Round(0), initial, None) if opened.resume is None else opened.resume.checkpoint
         model = _model_at(checkpoint, peer)
         every = config.history_every  # The history keeps the model of one in so many rounds.
-        history = files.enter_context(open_history(run_path / HISTORY_FILE, every, model.nbytes, checkpoint.round))
+        history = files.enter_context(_open_history(run_path / HISTORY_FILE, every, model.nbytes, checkpoint.round))
         status = StatusWriter(run_path / STATUS_FILE)
         machine = peer.machine(initial, opened.resume)
-        latest = LatestModel(model, checkpoint.round, history, every)
+        latest = _LatestModel(model, checkpoint.round, history, every)
 
         metrics = metrics_of(peer, status, opened.checkpoints)
         best = OwnBest(peer)
@@ -249,15 +307,40 @@ class _Run:
         if is_training:  # A thread still uses the trainer's model, so no model can be evaluated.
             chosen = Chosen(self.latest.vector, earlier=None, warnings=())
         else:
-            chosen = choose_model(peer, self.latest, self.best, self.recorder, is_done=is_done)
+            chosen = self._choose_model(is_done=is_done)
         warning = "; ".join(filter(None, (finished.reason, *chosen.warnings)))
-        save_chosen(peer, chosen, self.latest.rounds, self.recorder.contributors, warning)
+        self._save_chosen(chosen, warning)
         save_average(peer, self.machine.last_average)
         if is_done:
             write_atomic(peer.home.run_path / FINISHED_FILE, f"{peer.plan.charter.hex()}\n".encode())
         # `agreed` says that this member ends with the same model as the others. An earlier round's model is not that.
         has_common_model = finished.agreed and chosen.earlier is None
         self.recorder.record(replace(finished, agreed=has_common_model, reason=warning))
+
+    def _choose_model(self, *, is_done: bool) -> Chosen:
+        """Return the model to end with, and record its metrics. `is_done` says whether all rounds were made."""
+        metrics = self.peer.trainer.evaluate(self.latest.vector)
+        chosen = self.best.choose(self.latest.vector, metrics.get("loss"), is_done=is_done)
+        if chosen.earlier is not None:  # The model of an earlier round replaces the last one.
+            metrics = self.peer.trainer.evaluate(chosen.model)
+        self.recorder.record(Evaluated(self.latest.rounds, metrics))
+        return chosen
+
+    def _save_chosen(self, chosen: Chosen, warning: str) -> None:
+        """Write the chosen model into the run folder. `warning` may be empty."""
+        # A new model, because a thread may still train the trainer's.
+        model = make_model(self.peer.federation.task.task)
+        share_the_rest(self.peer.trainer.model, model)
+        assign(model, chosen.model)
+        rounds = self.latest.rounds
+        metadata = {"charter": self.peer.plan.charter.hex(), "member": self.peer.started.member, "rounds": str(rounds)}
+        rounds_in_model = rounds if chosen.earlier is None else chosen.earlier
+        metadata["contributors"] = ",".join(self.recorder.contributors.before(rounds_in_model))
+        if warning:
+            metadata["warning"] = warning
+        if chosen.earlier is not None:
+            metadata["best_rounds"] = str(chosen.earlier)
+        save_model(self.peer.home.run_path / MODEL_FILE, model, metadata)
 
 
 def _model_at(checkpoint: Checkpoint, peer: Peer) -> Vector:
@@ -288,3 +371,149 @@ def _private(run: Path) -> Iterator[None]:
             with suppress(PermissionError):  # it belongs to another user, who lets this one write there
                 run.chmod(FOLDER_MODE)
         yield
+
+
+@contextmanager
+def _open_history(path: Path, every: int, size: int, rounds: int) -> Iterator[BinaryIO | None]:
+    """Open a history file for appending, and remove the copies of rounds that will be repeated.
+
+    Args:
+        path: the file.
+        every: the number of rounds between two copies; 0 for no file, which yields None.
+        size: the size of a copy in bytes.
+        rounds: the number of rounds that the peer resumes after.
+    """
+    if not every:
+        yield None
+        return
+    kept_copies = math.ceil(rounds / every) if path.exists() else 0
+    if kept_copies and path.stat().st_size >= kept_copies * size:
+        with path.open("r+b") as file:
+            file.truncate(kept_copies * size)
+            file.seek(0, os.SEEK_END)
+            yield file
+        return
+    path.unlink(missing_ok=True)  # a new file: another program may still read the one of the previous run
+    with path.open("wb") as file:
+        yield file
+
+
+class _Snapshot(NamedTuple):
+    """The trainer's state after a round.
+
+    Attributes:
+        after_round: that round.
+        fetch: returns the state's bytes. It waits for the copy from a GPU, which runs while the peers average.
+    """
+
+    after_round: int
+    fetch: Callable[[], bytes | None]
+
+
+class LocalTraining:
+    """The `p2pfl.node.worker_threads.Worker` of a peer.
+
+    Args:
+        trainer: makes the local steps.
+        evaluate_every: the number of rounds between two evaluations.
+        state: the trainer's state from the checkpoint that the peer resumed from.
+        pay: charges the privacy budget for a round's steps before they are made, and returns whether the budget allowed
+            them; see `pay_for_steps`. None without noise in the gradients.
+        threads: the number of torch's threads. Set in each call, because torch and its libraries keep the number per
+            calling thread.
+        best: keeps the best model so far. It sees each evaluated one, and the one before the last round.
+        warn: is given the trainer's notes, which the operator should also see beside the result.
+    """
+
+    def __init__(
+        self,
+        trainer: Trainer | MaskedTrainer,
+        evaluate_every: int,
+        state: bytes | None = None,
+        pay: Callable[[Round], bool] | None = None,
+        threads: int = 1,
+        best: OwnBest | None = None,
+        warn: Callable[[str], None] = lambda _: None,
+    ) -> None:
+        self._threads = threads
+        self._best = best
+        self._snapshots: tuple[_Snapshot, ...] = (_Snapshot(BEFORE_RUN, lambda: state),)
+        """The trainer's states after the last two rounds with training, the older one first."""
+        self._trainer = trainer
+        self._evaluate_every = evaluate_every
+        self._pay = pay
+        self._warn = warn
+        self._reported_spent = False
+
+    def train(self, round: Round, vector: Vector, seconds: float, mixed: bool) -> tuple[Trained, Sequence[Event]]:
+        """Make a round's local steps; see `p2pfl.node.worker_threads.Worker`.
+
+        Args:
+            round: the round.
+            vector: the model to start from.
+            seconds: the time after which no further step begins.
+            mixed: whether the last averaging succeeded, so that `vector` includes this peer's last update.
+        """
+        torch.set_num_threads(self._threads)
+        with keeping_blocks():  # The allocator reuses freed memory, which makes steps faster.
+            return self._train(round, vector, seconds, mixed)
+
+    def _train(self, round: Round, vector: Vector, seconds: float, mixed: bool) -> tuple[Trained, Sequence[Event]]:
+        events = self._evaluate(round, vector, mixed)
+        if self._pay is not None and not self._pay(round):
+            if not self._reported_spent:
+                events.append(Note(SPENT))
+            self._reported_spent = True
+            return Trained(round, vector.copy(), loss=None, steps=0), events
+        trained = self._trainer.train(vector, round, seconds, mixed)
+        if trained.clipped:
+            events.append(Bounded(round, Bounding.UPDATE))
+        if trained.note:
+            events.append(Note(trained.note))
+            self._warn(trained.note)
+        self._take_snapshot(round)
+        # The loss is computed without noise, so it is not reported if the gradients have noise.
+        loss = trained.loss if self._pay is None and not math.isnan(trained.loss) else None
+        return Trained(round, trained.vector, loss, trained.steps, trained.ended_in), events
+
+    def _take_snapshot(self, round: Round) -> None:
+        """Begin to copy the trainer's state after this round, and keep the previous snapshot beside it."""
+        previous = self._snapshots[-1]
+        previous.fetch()  # This finishes its copy from the GPU and frees the buffer, before the next copy begins.
+        # One assignment, because `state_before` runs in another thread.
+        self._snapshots = (previous, _Snapshot(round, self._trainer.begin_state()))
+
+    def _evaluate(self, round: Round, vector: Vector, mixed: bool) -> list[Event]:
+        """Evaluate the model before a round, and show it to `best`, if either is due; return events for the trace."""
+        is_due = round % self._evaluate_every == 0
+        best_needs_it = self._best is not None and round == self._best.last_round
+        if not is_due and not best_needs_it:
+            return []
+        model = self._trainer.model_after(vector, mixed)  # Some algorithms keep more than the model in the vector.
+        metrics = self._trainer.evaluate(model)
+        if self._best is not None:
+            self._best.see(round, model, metrics.get("loss"))
+        return [Evaluated(round, metrics)] if is_due else []
+
+    def state_before(self, round: int) -> bytes | None:
+        """Return the trainer's state at the start of `round`, for a checkpoint that is written while it runs."""
+        snapshots = self._snapshots
+        for snapshot in reversed(snapshots):
+            if snapshot.after_round < round:
+                return snapshot.fetch()
+        oldest = snapshots[0]  # The state before so early a round is no longer kept, and this one is the closest.
+        return oldest.fetch()
+
+
+def pay_for_steps(budget: ExampleBudget, checkpoints: Checkpoints, round: Round) -> bool:
+    """Record a round's local steps in the upload log, if the privacy budget allows them; return whether it does.
+
+    Called before the steps are made, so that a crash cannot leave steps that were not counted.
+
+    Raises:
+        StoreFailed: the upload log cannot be written.
+    """
+    if not budget.allows(checkpoints.steps + budget.steps):
+        return False
+    checkpoints.persist(Stepped(round, budget.steps))
+    return True

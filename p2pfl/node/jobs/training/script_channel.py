@@ -12,19 +12,29 @@ has made new shared memory, the zero byte carries its file descriptor. This modu
 """
 
 import json
+import mmap
 import os
 import selectors
 import socket
 import struct
+import tempfile
 import weakref
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
+import numpy as np
+
 from p2pfl.core.errors import InvalidConfig
+from p2pfl.learning.raw_tensor import RawTensor
 from p2pfl.node.disk.run_files import SOCKET_FILE
-from p2pfl.node.jobs.training.shared_tensors import SharedTensors, layout_of, new_memory
+
+_ALIGNMENT = 64
+"""In bytes. Each tensor starts at a multiple of it."""
+
+Layout = dict[str, dict[str, Any]]
+"""For each tensor's name its `dtype` and `shape`, and the `start` and `end` of its bytes in the memory."""
 
 SCRIPT = "P2PFL_SCRIPT"
 """A script that starts its peer passes its own process id in this environment variable."""
@@ -46,7 +56,7 @@ class Channel:
     def __init__(self, connection: socket.socket) -> None:
         connection.settimeout(None)  # whatever default the script has set
         self._socket = connection
-        self._shared = SharedTensors()
+        self._shared = _SharedTensors()
         weakref.finalize(self, connection.close)
 
     def send(self, message: Mapping[str, Any]) -> None:
@@ -54,9 +64,9 @@ class Channel:
         values = dict(message)
         tensors = values.pop("tensors", {})
         kept_parts = values.pop("kept", [])
-        layout, size = layout_of(tensors)
+        layout, size = _layout_of(tensors)
         head = json.dumps(values | {"tensors": layout}).encode()
-        descriptor = None if self._shared.suits(size) else new_memory(size)
+        descriptor = None if self._shared.suits(size) else _new_memory(size)
         try:
             if descriptor is not None:
                 self._shared.map(descriptor)
@@ -92,7 +102,7 @@ class Channel:
     def close(self) -> None:
         """End the connection, and give up the shared memory."""
         self._socket.close()
-        self._shared = SharedTensors()
+        self._shared = _SharedTensors()
 
     def _send_zero_byte(self, descriptor: int | None) -> None:
         """Send the first byte of a message, and with it the descriptor of new shared memory, if there is any."""
@@ -159,3 +169,52 @@ def _address(folder: Path) -> Iterator[str]:
         yield f"/proc/self/fd/{descriptor}/{SOCKET_FILE}"
     finally:
         os.close(descriptor)
+
+
+def _layout_of(tensors: Mapping[str, RawTensor]) -> tuple[Layout, int]:
+    """Return where these tensors go, and how many bytes they need."""
+    layout = {}
+    size = 0
+    for name, tensor in tensors.items():
+        layout[name] = {"dtype": tensor.dtype, "shape": tensor.shape, "start": size, "end": size + tensor.data.size}
+        padding = -tensor.data.size % _ALIGNMENT
+        size += tensor.data.size + padding
+    return layout, size
+
+
+def _new_memory(size: int) -> int:
+    """Return the descriptor of new memory of so many bytes. The caller closes it."""
+    if hasattr(os, "memfd_create"):  # Unlike /dev/shm, this has no small limit in containers.
+        descriptor = os.memfd_create("p2pfl-model")
+    else:
+        with tempfile.TemporaryFile() as file:
+            descriptor = os.dup(file.fileno())
+    os.ftruncate(descriptor, size)
+    return descriptor
+
+
+class _SharedTensors:
+    """One process's view of the memory. It has none until `map` is called."""
+
+    def __init__(self) -> None:
+        self._memory = np.empty(0, np.uint8)
+
+    def suits(self, size: int) -> bool:
+        """Return whether the memory can be reused for `size` bytes: they fit, and fill at least half of it."""
+        return size == 0 or size <= self._memory.size <= 2 * size
+
+    def map(self, descriptor: int) -> None:
+        """Use this memory from now on."""
+        self._memory = np.frombuffer(mmap.mmap(descriptor, 0), np.uint8)
+
+    def write(self, tensors: Mapping[str, RawTensor], layout: Layout) -> None:
+        """Copy tensors to their places."""
+        for name, place in layout.items():
+            self._memory[place["start"] : place["end"]] = tensors[name].data
+
+    def read(self, layout: Layout) -> dict[str, RawTensor]:
+        """Return the tensors at these places, without a copy."""
+        return {
+            name: RawTensor(place["dtype"], tuple(place["shape"]), self._memory[place["start"] : place["end"]])
+            for name, place in layout.items()
+        }
