@@ -21,8 +21,7 @@ from p2pfl.core.text import datasets_text, quoted
 
 if TYPE_CHECKING:
     from p2pfl.node.consortium.client import JobHandle
-    from p2pfl.node.jobs.kind_inputs import OwnJob
-    from p2pfl.node.jobs.kind_outputs import Checked
+    from p2pfl.node.jobs.kind import Checked, OwnJob
 
 
 answering_app = typer.Typer()

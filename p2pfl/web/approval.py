@@ -11,7 +11,7 @@ from typing import Any
 from p2pfl.node.consortium.client import Consortium
 from p2pfl.node.consortium.job_folder import JobFolder
 from p2pfl.node.consortium.job_objects import with_own_part
-from p2pfl.node.jobs.kind_inputs import Job
+from p2pfl.node.jobs.kind import Job
 from p2pfl.studies.job.history import exposed_members
 from p2pfl.web import forms
 from p2pfl.web.fields import Field, Filled

@@ -26,8 +26,7 @@ from starlette.responses import Response
 from p2pfl.core.errors import InvalidConfig, P2pflError
 from p2pfl.node.consortium.client import JobHandle
 from p2pfl.node.consortium.job_folder import JobFolder
-from p2pfl.node.jobs.kind_inputs import OwnJob
-from p2pfl.node.jobs.kind_outputs import Checked
+from p2pfl.node.jobs.kind import Checked, OwnJob
 from p2pfl.web import content, mere_proposer
 from p2pfl.web.families import page_of
 from p2pfl.web.fields import values_of

@@ -21,7 +21,7 @@ from p2pfl.node.consortium.budget_report import dataset_budgets
 from p2pfl.node.consortium.client import Consortium, JobHandle
 from p2pfl.node.consortium.job_objects import open_job
 from p2pfl.node.consortium.views import JobView
-from p2pfl.node.jobs.kind_inputs import Job
+from p2pfl.node.jobs.kind import Job
 from p2pfl.web.families import scores_after_end
 
 if TYPE_CHECKING:

@@ -8,8 +8,7 @@ from dataclasses import replace
 from typing import Any
 
 from p2pfl.node.consortium.client import Consortium, JobHandle
-from p2pfl.node.jobs.kind import Family, family_of, kind_named
-from p2pfl.node.jobs.kind_inputs import Job, Values
+from p2pfl.node.jobs.kind import Family, Job, Values, family_of, kind_named
 from p2pfl.studies import Cox, MetaAnalysis, Mixed, Regression, Scorecard, Trees
 from p2pfl.web import approval, forms, outcomes, verdict
 from p2pfl.web.fields import Field

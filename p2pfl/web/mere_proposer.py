@@ -13,9 +13,7 @@ from typing import Any
 
 from p2pfl.core.errors import P2pflError
 from p2pfl.core.verdict import Verdict
-from p2pfl.node.jobs.kind import judgment_of
-from p2pfl.node.jobs.kind_inputs import OwnJob
-from p2pfl.node.jobs.kind_outputs import Checked
+from p2pfl.node.jobs.kind import Checked, OwnJob, judgment_of
 from p2pfl.web import content
 from p2pfl.web.families import page_of
 from p2pfl.web.visit import NotAllowed

@@ -22,7 +22,7 @@ from p2pfl.node.consortium.job_folder import JobFolder
 from p2pfl.node.disk.data_digests import notes_on_change, warnings_on_starts
 from p2pfl.node.disk.run_files import MODEL_FILE, RUN_FOLDER
 from p2pfl.node.disk.tracefile import TRACE_FILE, TraceReader
-from p2pfl.node.jobs.kind_inputs import OwnJob
+from p2pfl.node.jobs.kind import OwnJob
 from p2pfl.node.jobs.training.contributions.statement import Statement
 from p2pfl.node.jobs.training.ending import result_warnings
 from p2pfl.studies.answer import Answer, Table

@@ -14,9 +14,7 @@ from typing import Any
 from p2pfl.core.charter import Charter
 from p2pfl.core.verdict import SAFE_DELTA, SAFE_EPSILON, Judgment, Verdict
 from p2pfl.learning.loading.built_in import BUILT_IN
-from p2pfl.node.jobs.kind import judgment_of, kind_named
-from p2pfl.node.jobs.kind_inputs import Job
-from p2pfl.node.jobs.kind_outputs import Summary
+from p2pfl.node.jobs.kind import Job, Summary, judgment_of, kind_named
 
 A_MODEL = "a shared model"
 A_STATISTICAL_MODEL = "a statistical model of all members' data"

@@ -12,8 +12,7 @@ from p2pfl.commands.text.charter import describe_charter
 from p2pfl.core.charter import BaseCharter, Charter
 from p2pfl.core.settings import merged, settings_from
 from p2pfl.core.verdict import Verdict
-from p2pfl.node.jobs.kind import Kind, kind_named, kind_names
-from p2pfl.node.jobs.kind_inputs import Job
+from p2pfl.node.jobs.kind import Job, Kind, kind_named, kind_names
 from p2pfl.node.jobs.training.verdict import TABLE_TRAINING, judge_training
 from p2pfl.studies.catalog import STUDIES, study_of
 from p2pfl.studies.study import Study

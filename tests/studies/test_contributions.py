@@ -17,7 +17,7 @@ from p2pfl.core.settings import validate
 from p2pfl.mpc.study import NoAnswer
 from p2pfl.node.consortium.client import Consortium
 from p2pfl.node.consortium.job_objects import own_job
-from p2pfl.node.jobs.kind_inputs import EarlierJob
+from p2pfl.node.jobs.kind import EarlierJob
 from p2pfl.node.jobs.training.contributions.record import FOLDER, note
 from p2pfl.node.jobs.training.contributions.statement import statement_of
 from p2pfl.node.jobs.training.job import KIND

@@ -11,9 +11,7 @@ from p2pfl.core.config import Policy
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.upload_log import Answered
 from p2pfl.node.consortium.policies import _against_terms
-from p2pfl.node.jobs.kind import JobFailed
-from p2pfl.node.jobs.kind_inputs import EarlierJob
-from p2pfl.node.jobs.kind_outputs import Result
+from p2pfl.node.jobs.kind import EarlierJob, JobFailed, Result
 from p2pfl.studies.job.kind import KIND, StudyOptions
 from p2pfl.studies.job.model import StudyModel
 from p2pfl.studies.job.run import keep_ending, study_machine

@@ -20,7 +20,7 @@ from p2pfl.node.consortium.client import JobEnded
 from p2pfl.node.consortium.job_folder import JobFolder
 from p2pfl.node.consortium.job_objects import own_job
 from p2pfl.node.jobs import machine_job
-from p2pfl.node.jobs.kind_inputs import EarlierJob
+from p2pfl.node.jobs.kind import EarlierJob
 from p2pfl.vertical.crypto.tag_table import table_cells
 from p2pfl.vertical.evaluation.metrics import metrics_of
 from p2pfl.vertical.inference import scoring

@@ -26,7 +26,7 @@ from p2pfl.node.consortium.client import Consortium
 from p2pfl.node.consortium.job_folder import JobFolder
 from p2pfl.node.disk.page_access import SECONDS, Place
 from p2pfl.node.disk.store import exclusive
-from p2pfl.node.jobs.kind_outputs import Checked
+from p2pfl.node.jobs.kind import Checked
 from p2pfl.studies.job.kind import KIND
 from p2pfl.web import buttons, guard, mere_proposer
 from p2pfl.web.app import application

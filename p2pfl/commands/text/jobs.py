@@ -20,8 +20,7 @@ from p2pfl.node.consortium.job_folder import JobFolder
 from p2pfl.node.consortium.views import SHORT, JobView, first_job_views, job_views
 from p2pfl.node.disk.data_digests import notes_on_change, warnings_on_starts
 from p2pfl.node.disk.run_files import RUN_FOLDER
-from p2pfl.node.jobs.kind import Family, family_of
-from p2pfl.node.jobs.kind_outputs import Summary
+from p2pfl.node.jobs.kind import Family, Summary, family_of
 from p2pfl.node.jobs.training.unfinished import may_have_average
 from p2pfl.node.monitoring.advice import script_step
 

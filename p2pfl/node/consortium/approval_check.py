@@ -15,9 +15,7 @@ from p2pfl.node.consortium.budget_report import (
 from p2pfl.node.consortium.budgets import verify_budget_covers
 from p2pfl.node.consortium.ledger_file import LedgerFile
 from p2pfl.node.consortium.policy_total import CHARGE, CHARGED_ORDERS
-from p2pfl.node.jobs.kind import kind_named
-from p2pfl.node.jobs.kind_inputs import OwnJob
-from p2pfl.node.jobs.kind_outputs import Checked
+from p2pfl.node.jobs.kind import Checked, OwnJob, kind_named
 
 Confirm = Callable[[OwnJob[Any], Checked], None]
 """Shows a person what the check of the data found, before anything is signed. It raises to call that off."""

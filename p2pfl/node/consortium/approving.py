@@ -22,7 +22,7 @@ from p2pfl.node.consortium.job_folder import JobFolder
 from p2pfl.node.consortium.job_objects import open_job, with_own_part
 from p2pfl.node.consortium.ledger_file import LedgerFile
 from p2pfl.node.disk.dataset import Dataset
-from p2pfl.node.jobs.kind_outputs import Checked
+from p2pfl.node.jobs.kind import Checked
 
 RESERVE = 100
 """A member may write only so many entries a day. This many are kept for the peer, to sign and end the open jobs."""

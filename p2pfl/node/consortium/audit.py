@@ -35,9 +35,7 @@ from p2pfl.node.consortium.job_folder import terms_in
 from p2pfl.node.consortium.job_objects import job_charter
 from p2pfl.node.disk.store import read_bytes
 from p2pfl.node.disk.tensor_file import tensors_digest
-from p2pfl.node.jobs.kind import judgment_of, kind_named
-from p2pfl.node.jobs.kind_inputs import Job
-from p2pfl.node.jobs.kind_outputs import Summary
+from p2pfl.node.jobs.kind import Job, Summary, judgment_of, kind_named
 from p2pfl.node.jobs.training.participation import Count
 
 MAX_BYTES = 1 << 30

@@ -47,9 +47,7 @@ from p2pfl.node.disk.port_lock import has_peer
 from p2pfl.node.disk.run_files import RUN_FOLDER
 from p2pfl.node.disk.start_file import metadata_in
 from p2pfl.node.disk.store import read_text, write_atomic
-from p2pfl.node.jobs.kind import Kind, judgment_of, kind_named
-from p2pfl.node.jobs.kind_inputs import Job, OwnJob
-from p2pfl.node.jobs.kind_outputs import Checked, Summary
+from p2pfl.node.jobs.kind import Checked, Job, Kind, OwnJob, Summary, judgment_of, kind_named
 from p2pfl.node.jobs.training.contributions.statement import Statement, statement_of
 from p2pfl.node.jobs.training.participation import Figures, Participation, participation_in
 from p2pfl.node.jobs.training.unfinished import write_unfinished

@@ -18,8 +18,7 @@ from p2pfl.core.errors import P2pflError, StoreFailed, TransportError
 from p2pfl.core.extras import missing_extra
 from p2pfl.core.verdict import Verdict
 from p2pfl.node.consortium.policies import absent_columns
-from p2pfl.node.jobs.kind import judgment_of, kind_named
-from p2pfl.node.jobs.kind_inputs import OwnJob
+from p2pfl.node.jobs.kind import OwnJob, judgment_of, kind_named
 
 _DISK_ERRORS = (errno.ENOSPC, errno.EDQUOT, errno.EROFS)
 

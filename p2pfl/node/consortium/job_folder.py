@@ -34,7 +34,7 @@ from p2pfl.core.text import printable
 from p2pfl.node.disk.home import Home
 from p2pfl.node.disk.run_files import RUN_FOLDER
 from p2pfl.node.disk.store import KEY_MODE, make_folder, read_bytes, write_atomic, write_quickly
-from p2pfl.node.jobs.kind_outputs import Result
+from p2pfl.node.jobs.kind import Result
 from p2pfl.node.monitoring.status_file import WAITS_FOR_SCRIPT, Progress, progress_in
 
 LEAST_SECONDS = 20.0
@@ -52,7 +52,7 @@ PROGRESS_SECONDS = 0.5
 
 
 class Step(NamedTuple):
-    """How far a job's process is; see `p2pfl.node.jobs.kind_inputs.Progress`. `seconds_left` is an estimate, if any."""
+    """How far a job's process is; see `p2pfl.node.jobs.kind.Progress`. `seconds_left` is an estimate, if any."""
 
     text: str
     done: int

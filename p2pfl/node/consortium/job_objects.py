@@ -33,8 +33,7 @@ from p2pfl.node.consortium.ledger_file import LedgerFile
 from p2pfl.node.disk.dataset import Dataset
 from p2pfl.node.disk.home import Home
 from p2pfl.node.disk.run_files import RUN_FOLDER
-from p2pfl.node.jobs.kind import Family, family_of, kind_named
-from p2pfl.node.jobs.kind_inputs import EarlierJob, Job, OwnJob
+from p2pfl.node.jobs.kind import EarlierJob, Family, Job, OwnJob, family_of, kind_named
 from p2pfl.node.jobs.training.unfinished import ADVICE, may_have_average
 from p2pfl.node.network.transport import DuplexStream
 

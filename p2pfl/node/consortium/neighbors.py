@@ -30,8 +30,7 @@ from p2pfl.node.consortium.ledger_file import LedgerFile
 from p2pfl.node.consortium.releases import Releases
 from p2pfl.node.disk.store import make_folder, sync_folder
 from p2pfl.node.driver import Driver, Hooks
-from p2pfl.node.jobs.kind import kind_named
-from p2pfl.node.jobs.kind_inputs import OwnJob
+from p2pfl.node.jobs.kind import OwnJob, kind_named
 from p2pfl.node.libp2p.host import Libp2pTransport
 from p2pfl.node.libp2p.host_factory import OPEN_DEADLINE
 from p2pfl.node.libp2p.lanes import MuxedDuplexStream

@@ -32,9 +32,7 @@ from p2pfl.node.consortium.ledger_file import LedgerFile
 from p2pfl.node.consortium.policy_total import CHARGED_ORDERS, policy_total
 from p2pfl.node.disk.home import Home
 from p2pfl.node.disk.store import KEY_MODE, read_bytes, write_atomic
-from p2pfl.node.jobs.kind import judgment_of, kind_named, kind_names
-from p2pfl.node.jobs.kind_inputs import Job, OwnJob
-from p2pfl.node.jobs.kind_outputs import Checked, Scope
+from p2pfl.node.jobs.kind import Checked, Job, OwnJob, Scope, judgment_of, kind_named, kind_names
 
 FAILED_CHECKS_FILE = "failed-checks.json"
 """In the ledger's folder: for each job whose check has failed in the last day, the policy's number and the time."""

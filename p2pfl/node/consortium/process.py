@@ -39,9 +39,7 @@ from p2pfl.node.disk.charter_file import load_charter
 from p2pfl.node.disk.data_digests import keep_used_data
 from p2pfl.node.disk.home import Home
 from p2pfl.node.disk.store import exclusive, write_quickly
-from p2pfl.node.jobs.kind import JobFailed, kind_named
-from p2pfl.node.jobs.kind_inputs import OwnJob, Runtime
-from p2pfl.node.jobs.kind_outputs import Result
+from p2pfl.node.jobs.kind import JobFailed, OwnJob, Result, Runtime, kind_named
 from p2pfl.node.network.transport import DuplexStream, StreamHandler
 
 FAILED = 1

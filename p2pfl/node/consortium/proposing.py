@@ -29,8 +29,7 @@ from p2pfl.node.consortium.job_objects import finished_job, is_unfinished, open_
 from p2pfl.node.consortium.ledger_file import LedgerFile
 from p2pfl.node.consortium.peer_state import read_peer_state
 from p2pfl.node.disk.store import KEY_MODE, make_folder, sync_folder, write_atomic
-from p2pfl.node.jobs.kind import kind_named
-from p2pfl.node.jobs.kind_inputs import OwnJob, Request
+from p2pfl.node.jobs.kind import OwnJob, Request, kind_named
 from p2pfl.node.jobs.training.unfinished import write_unfinished
 
 _NO_ID_YET = "0" * 64
@@ -43,7 +42,7 @@ class JobRequest:
 
     Attributes:
         kind: the kind of job.
-        values: its settings; see `p2pfl.node.jobs.kind_inputs.Request`.
+        values: its settings; see `p2pfl.node.jobs.kind.Request`.
         beside: the folder of the files that they name.
         title: None for the kind's own.
         note: the proposer's words for the others; None if not given.

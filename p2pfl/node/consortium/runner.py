@@ -33,9 +33,7 @@ from p2pfl.node.consortium.failures import has_noise
 from p2pfl.node.consortium.job_folder import JobFolder
 from p2pfl.node.consortium.process import FAILED, FINAL, Work, run_process
 from p2pfl.node.disk.data_digests import read_used_data
-from p2pfl.node.jobs.kind import kind_named
-from p2pfl.node.jobs.kind_inputs import OwnJob
-from p2pfl.node.jobs.kind_outputs import Result
+from p2pfl.node.jobs.kind import OwnJob, Result, kind_named
 
 RESTARTS = 3
 """How often a job's process is started again after it has died, while the standing peer stays up."""

@@ -1,13 +1,6 @@
 """The contract for a kind of job. A new kind is one file with a subclass of `Kind`, and a line in `_KINDS`.
 
-A *job* is one training, study or vertical job in a consortium. A member proposes it, and each invited member approves
-it: a person does that, or a *policy*, the member's rule for approving without a person. The *start* then fixes who
-takes part, and each of these members signs the job and runs it in a process of its own.
-
-A job's *terms* are the settings that members approve. With the list of members they form the job's own *charter*. Each
-member's *standing peer* is the process that always runs. It keeps the *ledger*, the shared record of all these steps.
-
-What the methods are given is in `kind_inputs.py`, and what they return in `kind_outputs.py`.
+A proposal is drafted from a `Request`. From then on it is a `Job`, and at a member that approves it an `OwnJob`.
 
 | who calls | what |
 |---|---|
@@ -25,7 +18,9 @@ methods that other processes call. Terms come from another member: the charter's
 """
 
 from abc import ABC, abstractmethod
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager
+from dataclasses import dataclass, field
 from enum import Enum
 from importlib import import_module
 from pathlib import Path
@@ -34,13 +29,21 @@ from typing import Any, ClassVar, Generic, NamedTuple, Protocol
 from p2pfl.core.charter import AnyCharter, Charter
 from p2pfl.core.errors import InvalidConfig, P2pflError
 from p2pfl.core.extras import missing_extra
+from p2pfl.core.ids import PeerId
 from p2pfl.core.settings import Settings, validate
 from p2pfl.core.verdict import Judgment, Verdict
 from p2pfl.crypto.keyring import Signer
+from p2pfl.node.disk.dataset import Dataset
 from p2pfl.node.disk.home import Home
-from p2pfl.node.jobs.kind_inputs import Job, OwnJob, Request, Runtime, Values
-from p2pfl.node.jobs.kind_outputs import Checked, Result, Scope, Summary
-from p2pfl.node.network.transport import StreamHandler
+from p2pfl.node.network.transport import DuplexStream, PeerTransport, StreamHandler
+
+Values = Mapping[str, Any]
+"""Plain values, as JSON has them."""
+
+_STUDIES = (
+    "describe", "crosstab", "compare", "correlation", "regression", "survival", "cox",
+    "mixed", "meta", "iv", "scorecard", "balance", "evaluate", "trees",
+)  # fmt: skip
 
 
 class JobFailed(P2pflError):
@@ -64,6 +67,236 @@ class Family(Enum):
     TRAINING = "training"
     STUDY = "study"
     VERTICAL = "vertical job"
+
+
+@dataclass(frozen=True)
+class Request:
+    """What a proposer asks for.
+
+    Attributes:
+        kind: its name in `kind_names()`.
+        values: the job's file, or the command's options, without the keys that all kinds have.
+        beside: the folder in which to look for files that `values` names.
+        files: an empty folder. All plain files that `Kind.draft` writes there go to the invited members.
+        home: the proposer.
+        dataset: its data set.
+        options: as in `OwnJob`. A proposer approves its own job.
+        invited: the names of all who are invited, the proposer too.
+        continues: the job with whose model this one begins; None for none.
+        tell: prints a line for the proposer.
+        min_members: the fewest members with which the job may start.
+        maybe_0_2: the invited members that may still run release 0.2 of p2pfl, and so lack newer features. A member
+            counts as such until its peer has contacted this one with a later release.
+        releases: the release of p2pfl that each member has last named; members that were never reached are missing.
+    """
+
+    kind: str
+    values: Values
+    beside: Path
+    files: Path
+    home: Home
+    dataset: Dataset
+    options: Any
+    invited: tuple[str, ...]
+    continues: "Job[Any] | None"
+    tell: Callable[[str], None]
+    min_members: int
+    maybe_0_2: tuple[str, ...] = ()
+    releases: Mapping[str, str] = field(default_factory=dict)
+
+
+@dataclass(frozen=True)
+class Job(Generic[AnyCharter]):
+    """A job as every invited member sees it.
+
+    Attributes:
+        id: the hash of its proposal, in hexadecimal.
+        kind: its name in `kind_names()`.
+        charter: before the start, a draft with all who are invited; after it, with those who take part.
+        proposer: the name of the member that proposed it. It always takes part.
+        min_members: the fewest members with which it can run; after the start, their number.
+        continues: the id of the job with whose model it begins; None for none.
+        folder: the job's own folder at this member. The proposal's files are in `files`.
+        datasets: the members that take part, each with its own name for the data set that it gives; empty before the
+            start.
+    """
+
+    id: str
+    kind: str
+    charter: AnyCharter
+    proposer: str
+    min_members: int
+    continues: str | None
+    folder: Path
+    datasets: Mapping[str, str] = field(default_factory=dict, kw_only=True)
+
+    @property
+    def files(self) -> Path:
+        """The folder with the files that `Kind.draft` wrote. Their hashes were checked when they arrived."""
+        return self.folder / "files"
+
+    def who(self) -> str:
+        """Return who takes part, for `Summary.members`: "at least 2 of bank (proposes), shop, clinic"."""
+        names = self.charter.names()
+        listed = ", ".join(f"{name} (proposes)" if name == self.proposer else name for name in names)
+        return listed if self.min_members == len(names) else f"at least {self.min_members} of {listed}"
+
+
+@dataclass(frozen=True)
+class EarlierJob:
+    """Another job that somebody has signed, under any version of the consortium's charter.
+
+    Attributes:
+        id: the hash of its proposal.
+        kind: its name in `kind_names()`.
+        datasets: its members, each with its own name for the data set that it gave.
+        is_own: whether this member has signed it. If not, its folder may not exist.
+        folder: its folder at this member.
+        result: its `Result.digest` as this member has reported it, or else as most others have; None if nobody has.
+        is_forgotten: whether this member has signed it, and its folder was deleted or is from a backup made before the
+            job ran. A guard that counts on that folder must then assume the worst.
+        is_noisy_study: whether this member has approved it as a study with noise.
+    """
+
+    id: str
+    kind: str
+    datasets: Mapping[str, str]
+    is_own: bool
+    folder: Path
+    result: str | None = None
+    is_forgotten: bool = False
+    is_noisy_study: bool = False
+
+
+@dataclass(frozen=True)
+class OwnJob(Job[AnyCharter]):
+    """A job with what this member brings to it.
+
+    Attributes:
+        home: the member.
+        dataset: the data set that the approver chose.
+        options: what else the approver gave, as an instance of `Kind.options`. It stays with this member.
+        earlier: returns the other jobs that somebody has signed, in the order in which this member learned of them.
+        is_open: given a job's id, returns whether that job runs at this member, or may still start.
+        ask: `async with job.ask("shop") as stream` reaches that member's `Kind.answerer` after the job has ended. Both
+            members' peers must be up; else it raises `Unreachable`.
+        first_version: the version of the consortium's charter with which this member's ledger begins. `earlier` knows
+            no job from before it.
+        has_refused: reads the ledger, and returns whether a member has refused this job. Any thread may call it.
+    """
+
+    home: Home
+    dataset: Dataset
+    options: Any
+    earlier: Callable[[], tuple[EarlierJob, ...]]
+    is_open: Callable[[str], bool]
+    ask: Callable[[str], AbstractAsyncContextManager[DuplexStream]]
+    first_version: int = 1
+    has_refused: Callable[[str], bool] = lambda _: False
+
+    @property
+    def member(self) -> str:
+        """The name of this member."""
+        return self.home.config.name
+
+    def addresses(self) -> dict[PeerId, tuple[str, ...]]:
+        """Return the other members with their addresses, as `p2pfl.node.driver.Driver` takes them."""
+        return {PeerId(each.peer_id): each.addresses for each in self.charter.members if each.name != self.member}
+
+
+class Progress(Protocol):
+    """Says how far a job is, for `p2pfl jobs` and the page. It is cheap, and may be called from any thread."""
+
+    def __call__(self, text: str, done: int = 0, total: int = 0) -> None:
+        """Note what the job does now, and that `done` of `total` steps are made; 0 if the total is unknown."""
+
+
+@dataclass(frozen=True)
+class Runtime:
+    """What a job's process gets from the standing peer.
+
+    Attributes:
+        transport: connections to the job's members. They go through the standing peer, which listens for the job, so
+            call `transport.run` without addresses.
+        signer: the member's keys.
+        progress: see `Progress`.
+        second_transport: a separate set of such connections, for a job that runs two protocols in a row.
+        dropped_out: reads the ledger, and returns the members whose part in the job has ended without a result.
+    """
+
+    transport: PeerTransport
+    signer: Signer
+    progress: Progress
+    second_transport: PeerTransport | None = None
+    dropped_out: Callable[[], set[str]] = set
+
+
+class Summary(NamedTuple):
+    """The six lines that a person reads before approving. Each is a plain sentence or two, without its heading."""
+
+    reads: str
+    sends: str
+    others_learn: str
+    noise: str
+    code: str
+    members: str
+
+
+@dataclass(frozen=True)
+class Scope:
+    """What a policy must list to approve a job.
+
+    Attributes:
+        columns: the columns that the job reads; None if it may read anything.
+        tasks: the SHA-256 of each file of code that it runs.
+        expressions: its filters, groupings and cuts, word for word.
+        needs_person: why no policy may approve it, whatever its verdict; empty if one may.
+        rounds, steps, parameters: a training's rounds, its local steps in all of them, and the size of its model.
+        epsilon: the privacy budget of a study with noise; None for any other job. Such a study reads its table by
+            stricter rules.
+    """
+
+    columns: tuple[str, ...] | None = None
+    tasks: tuple[str, ...] = ()
+    expressions: tuple[str, ...] = ()
+    needs_person: str = ""
+    rounds: int = 0
+    steps: int = 0
+    parameters: int = 0
+    epsilon: float | None = None
+
+
+@dataclass(frozen=True)
+class Checked:
+    """What the check of a member's own data found.
+
+    Attributes:
+        notes: lines for the approver, such as the number of rows.
+        warnings: lines that a person must read. With any from `Kind.check_terms`, no policy approves.
+        conditions: goes into the approval, so **every member of the consortium sees it**, and from there into
+            `Kind.charter`. At most 4 KiB as JSON.
+    """
+
+    notes: tuple[str, ...] = ()
+    warnings: tuple[str, ...] = ()
+    conditions: Values = field(default_factory=dict)
+
+
+@dataclass(frozen=True)
+class Result:
+    """How a job ended well at one member. All of it goes into the ledger, where every member sees it.
+
+    Attributes:
+        digest: names the result: 32 bytes, in hexadecimal. Members with the same result give the same.
+        rounds: how many rounds, sums or steps it took.
+        figures: at most 16 numbers that this member publishes.
+        digests: at most 3 further hashes that it publishes.
+    """
+
+    digest: str
+    rounds: int = 0
+    figures: Mapping[str, float] = field(default_factory=dict)
+    digests: Mapping[str, str] = field(default_factory=dict)
 
 
 class Kind(ABC, Generic[AnyCharter]):
@@ -265,10 +498,6 @@ class _Entry(NamedTuple):
     module: str  # defines `KIND`
 
 
-_STUDIES = (
-    "describe", "crosstab", "compare", "correlation", "regression", "survival", "cox",
-    "mixed", "meta", "iv", "scorecard", "balance", "evaluate", "trees",
-)  # fmt: skip
 _KINDS = {
     "training": _Entry(Family.TRAINING, "p2pfl.node.jobs.training.job"),
     "vertical": _Entry(Family.VERTICAL, "p2pfl.vertical.job.kind"),

@@ -10,7 +10,7 @@ from p2pfl.core.machine import Machine
 from p2pfl.core.trace import Event, Note, Waiting
 from p2pfl.core.upload_log import Record
 from p2pfl.node.driver import Driver, Hooks
-from p2pfl.node.jobs.kind_inputs import OwnJob, Runtime
+from p2pfl.node.jobs.kind import OwnJob, Runtime
 
 
 class _NoTraining:

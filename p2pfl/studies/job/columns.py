@@ -16,7 +16,7 @@ from pathlib import Path
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.node.disk.dataset import Dataset
 from p2pfl.node.disk.home import Home
-from p2pfl.node.jobs.kind_inputs import OwnJob
+from p2pfl.node.jobs.kind import OwnJob
 from p2pfl.studies.catalog import StudyCharter
 from p2pfl.studies.job.history import JOBS_FOLDER
 from p2pfl.studies.models.fitted import Fitted

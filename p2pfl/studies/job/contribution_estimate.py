@@ -36,7 +36,7 @@ from p2pfl.mpc.study import NoAnswer, StudyMember, SumRequest, Sums
 from p2pfl.node.disk.federation import open_federation
 from p2pfl.node.disk.home import Home
 from p2pfl.node.disk.store import KEY_MODE, make_folder, privately, sha256_of, write_atomic
-from p2pfl.node.jobs.kind_inputs import OwnJob, Runtime
+from p2pfl.node.jobs.kind import OwnJob, Runtime
 from p2pfl.node.jobs.machine_job import run_machine
 from p2pfl.node.jobs.training.contributions.record import BASIS_FILE, FOLDER, MODEL_FILE, note, read_record
 from p2pfl.studies.contributions import above_chance, made_up_rows, pooled_products

@@ -8,7 +8,7 @@ from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.ledger import TERMS_FILE
 from p2pfl.node.disk.home import Home
-from p2pfl.node.jobs.kind_inputs import OwnJob, Runtime
+from p2pfl.node.jobs.kind import OwnJob, Runtime
 from p2pfl.studies.job.history import exposed_members
 
 

@@ -14,7 +14,7 @@ from p2pfl.core.privacy import rho_for
 from p2pfl.core.table_terms import ColumnTerms
 from p2pfl.node.charter.noise_terms import epsilon_from
 from p2pfl.node.disk.store import write_atomic
-from p2pfl.node.jobs.kind_inputs import Request, Values
+from p2pfl.node.jobs.kind import Request, Values
 from p2pfl.studies.answer import MODEL_FILE
 from p2pfl.studies.catalog import fits_release_0_2, study_of
 from p2pfl.studies.job.columns import answer_folder, declarations

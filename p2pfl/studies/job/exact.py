@@ -18,9 +18,7 @@ from pydantic import Field
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.settings import Settings, validate
-from p2pfl.node.jobs.kind import CannotStart
-from p2pfl.node.jobs.kind_inputs import OwnJob, Values
-from p2pfl.node.jobs.kind_outputs import Checked
+from p2pfl.node.jobs.kind import CannotStart, Checked, OwnJob, Values
 from p2pfl.studies.catalog import StudyCharter
 from p2pfl.studies.column_names import Levels, Name
 from p2pfl.studies.job.columns import notes_and_warnings, propensity_model, verify_declared

@@ -24,7 +24,7 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.settings import Settings, validate
 from p2pfl.core.text import quoted
 from p2pfl.node.disk.store import KEY_MODE, read_bytes, write_atomic
-from p2pfl.node.jobs.kind_inputs import EarlierJob, OwnJob
+from p2pfl.node.jobs.kind import EarlierJob, OwnJob
 from p2pfl.studies.catalog import STUDIES, StudyCharter
 from p2pfl.studies.overlap import Sketch, closest
 

@@ -22,9 +22,20 @@ from p2pfl.core.errors import InvalidConfig, RoundFailed
 from p2pfl.core.settings import Settings, merged
 from p2pfl.core.verdict import Judgment
 from p2pfl.node.disk.store import read_bytes, write_atomic
-from p2pfl.node.jobs.kind import Family, JobFailed, Kind
-from p2pfl.node.jobs.kind_inputs import Job, OwnJob, Request, Runtime, Values
-from p2pfl.node.jobs.kind_outputs import Checked, Result, Scope, Summary
+from p2pfl.node.jobs.kind import (
+    Checked,
+    Family,
+    Job,
+    JobFailed,
+    Kind,
+    OwnJob,
+    Request,
+    Result,
+    Runtime,
+    Scope,
+    Summary,
+    Values,
+)
 from p2pfl.studies.answer import ANSWER_FILE, Answer
 from p2pfl.studies.catalog import StudyCharter
 from p2pfl.studies.column_names import Names

@@ -33,7 +33,7 @@ from p2pfl.tables.read_options import NO_OPTIONS, ReadOptions, options_of
 from p2pfl.tables.table import Table, read_table
 
 if TYPE_CHECKING:
-    from p2pfl.node.jobs.kind_inputs import OwnJob
+    from p2pfl.node.jobs.kind import OwnJob
 
 MAX_EFFECTS = 1 << 22
 """The number of effects that are computed at a time: 32 MiB of float64."""

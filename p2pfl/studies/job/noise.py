@@ -26,9 +26,7 @@ from p2pfl.crypto.suite import suite
 from p2pfl.gossip.consortium.costs import HONEST, RHO, Cost
 from p2pfl.mpc.study import StudyMember, Sums
 from p2pfl.node.disk.dataset import Dataset
-from p2pfl.node.jobs.kind import JobFailed
-from p2pfl.node.jobs.kind_inputs import OwnJob, Values
-from p2pfl.node.jobs.kind_outputs import Checked
+from p2pfl.node.jobs.kind import Checked, JobFailed, OwnJob, Values
 from p2pfl.studies.answer import Answer
 from p2pfl.studies.catalog import StudyCharter
 from p2pfl.studies.job.columns import notes_and_warnings

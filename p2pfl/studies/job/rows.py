@@ -18,8 +18,7 @@ from pathlib import Path
 from p2pfl.core.causes import Cause, caused_by
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.node.disk.dataset import Dataset
-from p2pfl.node.jobs.kind import JobFailed
-from p2pfl.node.jobs.kind_inputs import OwnJob
+from p2pfl.node.jobs.kind import JobFailed, OwnJob
 from p2pfl.studies.answer import MODEL_FILE
 from p2pfl.studies.catalog import StudyCharter
 from p2pfl.studies.job.columns import propensity_model

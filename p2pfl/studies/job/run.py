@@ -23,8 +23,7 @@ from p2pfl.core.upload_log import Answered, Record
 from p2pfl.crypto.suite import suite
 from p2pfl.mpc.study import NoAnswer, StudyMember, Sums
 from p2pfl.node.disk.store import write_atomic
-from p2pfl.node.jobs.kind import JobFailed
-from p2pfl.node.jobs.kind_inputs import OwnJob, Runtime
+from p2pfl.node.jobs.kind import JobFailed, OwnJob, Runtime
 from p2pfl.studies.answer import Answer
 from p2pfl.studies.catalog import StudyCharter
 from p2pfl.studies.job.noise import OwnSums, noisy_sums

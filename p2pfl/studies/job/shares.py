@@ -13,8 +13,7 @@ from pathlib import Path
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.mpc.shares.gates import Roles, roles_among
 from p2pfl.node.disk.store import KEY_MODE, write_atomic
-from p2pfl.node.jobs.kind import JobFailed
-from p2pfl.node.jobs.kind_inputs import Job
+from p2pfl.node.jobs.kind import Job, JobFailed
 from p2pfl.studies.catalog import StudyCharter
 from p2pfl.studies.disclosure import fewest_members
 from p2pfl.studies.job.history import read_own_rows

@@ -9,8 +9,7 @@ import re
 from collections.abc import Mapping
 from typing import Any
 
-from p2pfl.node.jobs.kind_inputs import Job
-from p2pfl.node.jobs.kind_outputs import Summary
+from p2pfl.node.jobs.kind import Job, Summary
 from p2pfl.studies.catalog import StudyCharter
 from p2pfl.studies.disclosure import fewest_members
 from p2pfl.studies.job import noise

@@ -26,7 +26,7 @@ from p2pfl.core.text import printable
 from p2pfl.crypto.curves import POINT_BYTES
 from p2pfl.crypto.suite import suite
 from p2pfl.node.disk.store import replace_durably
-from p2pfl.node.jobs.kind_inputs import OwnJob
+from p2pfl.node.jobs.kind import OwnJob
 from p2pfl.node.network.transport import DuplexStream
 from p2pfl.vertical.crypto.matching import Key
 from p2pfl.vertical.inference.scoring import ScoringTable

@@ -13,8 +13,7 @@ only scores. With `--consent trees` it gets *open leaves*, and a partner's answe
 from typing import TYPE_CHECKING
 
 from p2pfl.core.text import elapsed_text
-from p2pfl.node.jobs.kind_inputs import OwnJob
-from p2pfl.node.jobs.kind_outputs import Checked
+from p2pfl.node.jobs.kind import Checked, OwnJob
 from p2pfl.vertical.job.score_limits import counted_scores
 from p2pfl.vertical.terms import VerticalCharter
 

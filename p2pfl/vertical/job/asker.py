@@ -21,7 +21,7 @@ import trio
 from p2pfl.core.errors import OwnPeerDown, P2pflError, RemoteError, TransportError
 from p2pfl.crypto.draws import Array
 from p2pfl.models.deadline import Deadline
-from p2pfl.node.jobs.kind_inputs import OwnJob
+from p2pfl.node.jobs.kind import OwnJob
 from p2pfl.vertical.inference.scoring import Answers
 from p2pfl.vertical.job.connection import DUMMY_ID_BYTES, Connection, Partner
 from p2pfl.vertical.job.lookups import ping

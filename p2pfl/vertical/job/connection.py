@@ -23,7 +23,7 @@ from p2pfl.crypto.curves import POINT_BYTES
 from p2pfl.crypto.draws import Array
 from p2pfl.crypto.suite import suite
 from p2pfl.node.disk.store import write_atomic
-from p2pfl.node.jobs.kind_inputs import OwnJob
+from p2pfl.node.jobs.kind import OwnJob
 from p2pfl.node.network.transport import DuplexStream
 from p2pfl.vertical.alignment.curve_matching import pieces
 from p2pfl.vertical.crypto.homomorphic.entries import EntryReader

@@ -13,7 +13,7 @@ import math
 from functools import cache, partial
 
 from p2pfl.core.settings import validate
-from p2pfl.node.jobs.kind_inputs import Request, Values
+from p2pfl.node.jobs.kind import Request, Values
 from p2pfl.vertical import summary
 from p2pfl.vertical.job.own_table import people_in
 from p2pfl.vertical.terms import MAX_IDS, VerticalTerms, usual_tags

@@ -13,7 +13,7 @@ import numpy as np
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.crypto.draws import Array
-from p2pfl.node.jobs.kind_inputs import OwnJob
+from p2pfl.node.jobs.kind import OwnJob
 from p2pfl.tables.read_options import options_of
 from p2pfl.tables.table import read_table
 from p2pfl.vertical.inference.monitoring import Counts, Reference, Stability, reference_of, rows_in

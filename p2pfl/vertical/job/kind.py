@@ -23,9 +23,19 @@ from p2pfl.core.ids import PeerId
 from p2pfl.core.settings import merged
 from p2pfl.core.verdict import Judgment
 from p2pfl.node.disk.store import replace_durably
-from p2pfl.node.jobs.kind import Family, JobFailed, Kind
-from p2pfl.node.jobs.kind_inputs import Job, OwnJob, Request, Runtime, Values
-from p2pfl.node.jobs.kind_outputs import Checked, Result, Summary
+from p2pfl.node.jobs.kind import (
+    Checked,
+    Family,
+    Job,
+    JobFailed,
+    Kind,
+    OwnJob,
+    Request,
+    Result,
+    Runtime,
+    Summary,
+    Values,
+)
 from p2pfl.node.network.transport import StreamHandler
 from p2pfl.vertical import summary
 from p2pfl.vertical.job.approval_notes import VALUED, notes_and_warnings

@@ -19,7 +19,7 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.models.importance import Importances
 from p2pfl.models.predictions import Predictions, PredictOptions
 from p2pfl.models.quality import Measured, Quality
-from p2pfl.node.jobs.kind_inputs import OwnJob
+from p2pfl.node.jobs.kind import OwnJob
 from p2pfl.tables.read_options import options_of
 from p2pfl.vertical.job.files import load_held_out
 from p2pfl.vertical.job.quality import importances_on, measured_on, metric_lines, shares_of_part

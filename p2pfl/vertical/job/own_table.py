@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 from p2pfl.core.causes import Cause, caused_by
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.node.disk.dataset import Dataset
-from p2pfl.node.jobs.kind_inputs import OwnJob
+from p2pfl.node.jobs.kind import OwnJob
 from p2pfl.vertical.terms import Choices, VerticalCharter, VerticalTerms, with_picked_columns
 
 if TYPE_CHECKING:

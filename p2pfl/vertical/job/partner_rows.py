@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from p2pfl.node.jobs.kind_inputs import OwnJob
+from p2pfl.node.jobs.kind import OwnJob
 from p2pfl.tables.read_options import options_of
 from p2pfl.tables.table import Table, read_table
 from p2pfl.vertical.inference.monitoring import MIN_ROWS, mostly_clipped

@@ -17,7 +17,7 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.models.deadline import Deadline
 from p2pfl.node.disk.store import write_atomic
 from p2pfl.node.disk.table_files import Table
-from p2pfl.node.jobs.kind_inputs import OwnJob
+from p2pfl.node.jobs.kind import OwnJob
 from p2pfl.studies.boosting.xgboost_file import exported, file_content
 from p2pfl.tables.files.given_rows import GIVEN_ROWS, decimal_points
 from p2pfl.vertical.inference.reasons import Reason

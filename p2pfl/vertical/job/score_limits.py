@@ -13,7 +13,7 @@ from pathlib import Path
 
 from p2pfl.core.errors import InvalidConfig, RoundFailed
 from p2pfl.node.disk.store import replace_durably
-from p2pfl.node.jobs.kind_inputs import OwnJob
+from p2pfl.node.jobs.kind import OwnJob
 from p2pfl.vertical.terms import USUAL_STEPS, VerticalCharter
 
 STEPS = "steps.json"

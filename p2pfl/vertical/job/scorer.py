@@ -15,7 +15,7 @@ import numpy as np
 from p2pfl.crypto.draws import Array
 from p2pfl.models.deadline import Deadline
 from p2pfl.node.disk.table_files import Table
-from p2pfl.node.jobs.kind_inputs import OwnJob
+from p2pfl.node.jobs.kind import OwnJob
 from p2pfl.tables.files.given_rows import Records
 from p2pfl.tables.read_options import options_of, with_answers
 from p2pfl.tables.table import read_table

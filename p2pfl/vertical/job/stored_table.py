@@ -22,7 +22,7 @@ from p2pfl.core.text import quoted
 from p2pfl.crypto.draws import Array
 from p2pfl.crypto.suite import suite
 from p2pfl.node.disk.store import replace_durably
-from p2pfl.node.jobs.kind_inputs import OwnJob
+from p2pfl.node.jobs.kind import OwnJob
 from p2pfl.vertical.crypto.homomorphic.ring_lwe import N
 from p2pfl.vertical.crypto.matching import Key
 from p2pfl.vertical.inference.scoring import SALT_BYTES, ScoringTable, keys_and_cells, scoring_table

@@ -11,8 +11,7 @@ from p2pfl.core.verdict import Judgment, Verdict
 from p2pfl.gossip.consortium.duties import Duty, next_duty
 from p2pfl.node.consortium import decisions
 from p2pfl.node.consortium.job_folder import JobFolder
-from p2pfl.node.jobs.kind import Family, Kind
-from p2pfl.node.jobs.kind_outputs import Checked, Scope, Summary
+from p2pfl.node.jobs.kind import Checked, Family, Kind, Scope, Summary
 from tests.living import Living
 
 

@@ -21,7 +21,7 @@ from p2pfl.node.consortium.failures import cause_of_error
 from p2pfl.node.consortium.job_folder import JobFolder
 from p2pfl.node.consortium.job_objects import own_job
 from p2pfl.node.disk.data_digests import read_used_data
-from p2pfl.node.jobs.kind_outputs import Result
+from p2pfl.node.jobs.kind import Result
 from tests.node.consortium import offline
 from tests.node.consortium.dishonest import scheduler_of
 

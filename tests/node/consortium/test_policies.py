@@ -18,8 +18,7 @@ from p2pfl.node.consortium.budgets import charge_own_training
 from p2pfl.node.consortium.policies import against_job, apply_policies, verify_policies
 from p2pfl.node.consortium.policy_total import PolicyTotal, policy_total
 from p2pfl.node.doctor.policy_checks import policy_findings
-from p2pfl.node.jobs.kind import JobFailed
-from p2pfl.node.jobs.kind_inputs import EarlierJob, Job
+from p2pfl.node.jobs.kind import EarlierJob, Job, JobFailed
 from p2pfl.node.jobs.training.job import KIND, start_without_noise
 from tests.node.verdict_terms import BOUNDED, NOISY_SUMS, PLAIN, SAFE, outside
 

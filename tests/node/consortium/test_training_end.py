@@ -11,7 +11,7 @@ from p2pfl.gossip.consortium.status import job_status
 from p2pfl.learning.vector import assign, flatten, load_model, save_model
 from p2pfl.node.consortium import decisions, process, runner
 from p2pfl.node.disk.run_files import AVERAGE_FILE, BEST_FILE, MODEL_FILE
-from p2pfl.node.jobs.kind_outputs import Result
+from p2pfl.node.jobs.kind import Result
 from p2pfl.node.jobs.training.best_average import OwnBest
 from p2pfl.node.jobs.training.job import KIND, home_of
 from p2pfl.node.jobs.training.setup import Peer

@@ -12,8 +12,7 @@ from p2pfl.core.errors import InvalidConfig, OutOfTurn
 from p2pfl.mpc.study import NoAnswer
 from p2pfl.node.consortium import failures, policies
 from p2pfl.node.consortium.job_objects import job_in_force
-from p2pfl.node.jobs.kind import judgment_of
-from p2pfl.node.jobs.kind_outputs import Checked
+from p2pfl.node.jobs.kind import Checked, judgment_of
 from p2pfl.studies import Evaluate, noisy
 from p2pfl.studies.boosting import forest, nodes
 from p2pfl.studies.job import noise as study_noise

@@ -49,7 +49,7 @@ from p2pfl.node.disk.run_files import AVERAGE_FILE
 from p2pfl.node.disk.start_file import metadata_in, write_over
 from p2pfl.node.disk.store import read_bytes, sha256_of, write_atomic
 from p2pfl.node.disk.tensor_file import tensors_in
-from p2pfl.node.jobs.kind_inputs import Job, Request, Values
+from p2pfl.node.jobs.kind import Job, Request, Values
 from p2pfl.node.jobs.training.draft_releases import fitted_to_releases
 from p2pfl.node.jobs.training.job_file import SECTIONS, JobFile, job_file_of
 from p2pfl.tables.draft import BATCH, draft_table, with_scales

@@ -17,7 +17,7 @@ from p2pfl.node.charter.cohorts import with_cohorts
 from p2pfl.node.charter.new_charter import draft_charter
 from p2pfl.node.disk.charter_file import files_of
 from p2pfl.node.disk.store import sha256_of
-from p2pfl.node.jobs.kind_inputs import Job, Request, Values
+from p2pfl.node.jobs.kind import Job, Request, Values
 from p2pfl.node.jobs.training.draft import changed_terms, continued_training, finished_draft, title_of
 from p2pfl.node.jobs.training.job_file import SECTIONS, JobFile, job_file_of
 

@@ -5,7 +5,7 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.settings import validate
 from p2pfl.learning.loading.built_in import BUILT_IN
 from p2pfl.node.disk.first_release import NEW_TERMS, NewTerm, is_older, oldest_release
-from p2pfl.node.jobs.kind_inputs import Request
+from p2pfl.node.jobs.kind import Request
 from p2pfl.node.jobs.training.verdict import has_several_groups
 
 

@@ -43,9 +43,22 @@ from p2pfl.node.disk.run_owner import has_finished
 from p2pfl.node.disk.store import KEY_MODE, sha256_of, write_atomic
 from p2pfl.node.disk.tensor_file import tensors_digest, tensors_in
 from p2pfl.node.disk.tracefile import TRACE_FILE
-from p2pfl.node.jobs.kind import Family, JobFailed, Kind, data_valuation
-from p2pfl.node.jobs.kind_inputs import EarlierJob, Job, OwnJob, Request, Runtime, Values
-from p2pfl.node.jobs.kind_outputs import Checked, Result, Scope, Summary
+from p2pfl.node.jobs.kind import (
+    Checked,
+    EarlierJob,
+    Family,
+    Job,
+    JobFailed,
+    Kind,
+    OwnJob,
+    Request,
+    Result,
+    Runtime,
+    Scope,
+    Summary,
+    Values,
+    data_valuation,
+)
 from p2pfl.node.jobs.training import ending
 from p2pfl.node.jobs.training.contributions import terms as contributions
 from p2pfl.node.jobs.training.job_steps import JobSteps

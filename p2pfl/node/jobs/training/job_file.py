@@ -12,7 +12,7 @@ from p2pfl.core.settings import Settings, validate
 from p2pfl.core.terms import Names, SecurityTerms, Sha256
 from p2pfl.node.charter.noise_terms import Epsilon, epsilon_from
 from p2pfl.node.disk.charter_file import load_any_charter
-from p2pfl.node.jobs.kind_inputs import Request
+from p2pfl.node.jobs.kind import Request
 
 SECTIONS = ("training", "averaging", "privacy", "deadlines")
 """The tables of a charter that a job may set."""

@@ -3,14 +3,14 @@
 import time
 
 from p2pfl.core.trace import Event, State
-from p2pfl.node.jobs import kind_inputs
+from p2pfl.node.jobs import kind
 from p2pfl.node.monitoring.status_file import Progress, fold
 
 
 class JobSteps:
     """Calls `show` with each new step of a training of so many `rounds`."""
 
-    def __init__(self, show: kind_inputs.Progress, rounds: int) -> None:
+    def __init__(self, show: kind.Progress, rounds: int) -> None:
         self._show = show
         self._rounds = rounds
         self._progress = Progress(written_at=0.0, started_at=0.0)

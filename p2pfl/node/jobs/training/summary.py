@@ -13,8 +13,7 @@ from p2pfl.core.verdict import Judgment, Verdict
 from p2pfl.gossip.contribution import min_survivors
 from p2pfl.learning.loading.built_in import BUILT_IN
 from p2pfl.learning.starting_point import carried_digest
-from p2pfl.node.jobs.kind_inputs import Job
-from p2pfl.node.jobs.kind_outputs import Summary
+from p2pfl.node.jobs.kind import Job, Summary
 from p2pfl.node.jobs.training.verdict import has_several_groups, judge_training, missing_bound
 
 SCRIPT = "script"

@@ -16,7 +16,7 @@ from p2pfl.core.charter import Charter
 from p2pfl.core.contribution_terms import ContributionTerms, settle
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.ledger import End
-from p2pfl.node.jobs.kind_inputs import OwnJob
+from p2pfl.node.jobs.kind import OwnJob
 from p2pfl.node.jobs.training.contributions.record import Record, read_record
 from p2pfl.node.monitoring.status_file import STATUS_FILE, read_progress
 

@@ -20,9 +20,7 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.trace import RoundEnded
 from p2pfl.node.disk.store import sha256_of
 from p2pfl.node.disk.tracefile import TraceReader
-from p2pfl.node.jobs.kind import data_valuation
-from p2pfl.node.jobs.kind_inputs import Job, OwnJob
-from p2pfl.node.jobs.kind_outputs import Result, Summary
+from p2pfl.node.jobs.kind import Job, OwnJob, Result, Summary, data_valuation
 from p2pfl.node.jobs.training.contributions.record import BASIS_FILE, FOLDER, note, read_record
 
 MAX_MEMBERS = 64
