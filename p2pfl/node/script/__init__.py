@@ -1,6 +1,9 @@
-"""A training script as a member: `p2pfl.join`.
+"""A user's training script as a member: `p2pfl.join`. Read `joined.py` first.
 
-The peer is a process of its own, so the script's signals, threads and allocator stay as they are. It is an ordinary
-peer whose local steps consist in sending the model to the script, over a socket in the run folder: see
-`p2pfl.node.jobs.training.script_task`.
+The peer is a process of its own, so the script's signals, threads and allocator stay as they are. Its local steps
+consist in a *request* to the script, which sends an *answer*; see `p2pfl.node.jobs.training.script_task`.
+
+* A tensor has a *name* in the charter's initial model, and a *key* in the script's model. *Tied* keys share one tensor.
+* The *kept state* is the state of the optimizers and other objects in `join(keep=...)`. The peer stores it for a
+  restart, and never averages it.
 """

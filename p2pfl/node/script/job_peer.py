@@ -1,8 +1,4 @@
-"""Connects a user's training script, which has called `p2pfl.join`, to a job that `p2pfl serve` runs.
-
-If a job's task is `script`, its process does not train by itself, but waits for a script to connect. A job is *open*
-until it has ended, and *in force* once all its members have signed it.
-"""
+"""Connects a script to a job that `p2pfl serve` runs."""
 
 import sys
 import time

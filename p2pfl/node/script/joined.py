@@ -1,16 +1,7 @@
-"""The script's side of `p2pfl.join`, with which a user's own training loop becomes a member of a federation.
+"""The script's side of `p2pfl.join`. It reaches the model only through `Weights`, and so imports no framework.
 
-The *peer* is another process, which talks to the other members. The script exchanges dicts with it over a `Link`:
-
-    script -> peer    a first message that describes the script (`_hello`)
-    peer -> script    a request with the model's `tensors`: to train if it has a `round`, and otherwise to evaluate
-    script -> peer    the answer: the trained tensors (`_trained`), or the metrics
-
-Requests and answers alternate until the peer ends. `Joined` turns each request to train into one pass of the user's
-`for` loop. It reaches the model only through `Weights`, and so imports no framework.
-
-Messages name each tensor as the charter's initial model does. The script's model may have another *key* for it, as with
-a prefix from `DataParallel`. A *personal* tensor is not averaged, and may have another shape at each member.
+After the script's hello, requests and answers alternate on a `Link` until the peer ends. A request with a `round`
+becomes one pass of the user's `for` loop; any other asks for metrics. Messages have tensors by name, never by key.
 """
 
 import warnings

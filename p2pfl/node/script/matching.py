@@ -1,9 +1,4 @@
-"""Finds the charter's tensors in a script's model.
-
-A tensor has a *name* in the charter's initial model, and a *key* in the script's model. They can differ, because
-wrappers such as `DataParallel` or Opacus put something before all names, and others insert parts. A *personal* tensor
-is not averaged, and so may have another shape at each member.
-"""
+"""Finds the charter's tensors in a script's model, where wrappers such as `DataParallel` or Opacus change the keys."""
 
 import itertools
 from collections.abc import Collection, Mapping

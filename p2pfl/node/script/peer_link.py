@@ -1,11 +1,4 @@
-"""Connects a user's training script, which has called `p2pfl.join`, to the member's peer and folder.
-
-The script trains the model. The *peer* is another process, which averages models with the other members. The two speak
-in turns: the script greets, and from then on the peer sends a *request*, such as to train from an average, and the
-script answers it. The *charter* is the file with the settings that all members have signed.
-
-A script may run as several processes, called *ranks*, as under torchrun. Only the first rank then has a `PeerLink`.
-"""
+"""Connects a script to its member's peer and folder. Of several ranks, only the first has a `PeerLink`."""
 
 import fcntl
 import json

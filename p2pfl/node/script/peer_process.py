@@ -1,8 +1,6 @@
-"""Finds or starts the peer for a user's script that has called `p2pfl.join`.
+"""Finds the running peer of a script, or starts one as a child and stops it at the end.
 
-The script trains, and a peer in another process talks to the other members. If the user runs that peer already, with
-`p2pfl peer` or `p2pfl serve`, the script only connects to it. Otherwise it starts one as its child, and stops it at the
-end. It does so at most once: a peer that ends before its last round is an error, and is not started again.
+It starts at most one: a peer that ends before its last round is an error.
 """
 
 import os

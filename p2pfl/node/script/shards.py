@@ -1,10 +1,4 @@
-"""Reads, writes and stores the tensors of a model that a user's training script has spread over several processes.
-
-torch's `fully_shard` (FSDP) divides each tensor among the processes, the *ranks*. Such a tensor is a `DTensor`, and a
-rank's part is its *shard*. Its `device_mesh` lists the ranks, and its `placements` say how it is cut. `p2pfl.join`
-needs whole tensors to average them with other members. The functions also take ordinary tensors, which are their only
-shard.
-"""
+"""Reads, writes and stores the `DTensor`s of `fully_shard` (FSDP). An ordinary tensor counts as its only shard."""
 
 import functools
 import math

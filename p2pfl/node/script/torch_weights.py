@@ -1,11 +1,4 @@
-"""Gives `p2pfl.join` access to a user's `torch.nn.Module`: it writes each average into it, and reads it after training.
-
-Tensors are named by their *keys* in the model's `state_dict`. `keep` is the argument of `p2pfl.join` with the objects,
-such as optimizers, whose states are to survive a restart. Together these states are the *kept state*.
-
-A script may run in several processes, its *ranks*, and each of these may hold only a *shard* of each tensor. Only the
-first rank talks to the peer.
-"""
+"""The `Weights` of a `torch.nn.Module`, which may be sharded. Its keys are those of the `state_dict`."""
 
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext

@@ -1,9 +1,4 @@
-"""What `p2pfl.join` needs of a script's model, whatever its framework. Each framework has a file that implements it.
-
-A *script* is a user's own training loop. In each round, `join` reads the model's tensors, has the member's *peer*
-process average them with other members, and writes the average back. A *key* is the model's name for one of its
-tensors. *Tied* tensors are one tensor under several keys.
-"""
+"""What `p2pfl.join` needs of a script's model, whatever its framework."""
 
 from collections.abc import Callable, Collection, Mapping
 from contextlib import AbstractContextManager

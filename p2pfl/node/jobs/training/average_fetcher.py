@@ -1,14 +1,7 @@
-"""Fetches the last averaged model of an earlier training from other members. `start_model.py` calls it.
+"""Fetches the last average of an earlier training from other members, who may lie.
 
-Members can continue a training under a new *charter*, their signed agreement. A peer that stopped early, or is new,
-then lacks the last average. It has asked the others for theirs, and each has answered with a `Start`: the number of
-rounds behind its average, and the file's hash. Members may lie, so there are only three ways to take an average:
-
-- `take_named`: more members name the same `Start` than the charter assumes may collude.
-- `take_proven`: it comes with a *proof*, the signatures of the group that computed it.
-- `take_median`: no two are equal, and the peer begins with the median of several.
-
-A received average is stored by `write_over`, which writes a copy of the initial model with the average's tensors in it.
+An average is taken only if more than `colluders` members name it (`take_named`), or if it has a proof (`take_proven`).
+If no two are equal, the peer takes the median of several (`take_median`).
 """
 
 import tempfile

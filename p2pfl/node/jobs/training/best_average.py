@@ -1,15 +1,8 @@
-"""Protects a member from a ruined final model, by keeping the average that was best on its own held-out data.
+"""Protects a member from a ruined final model, by keeping the average that was best on its held-out data.
 
-In each round of a training, the members' models are averaged. Among three to eight members, neither a median nor a
-limit on updates stops a member that lies, and one lie in the last round can ruin the model. So a member ends with its
-best earlier average if its data rejects the last one. This needs no message. It finds no backdoor.
-
-To *judge* a model is to measure its `Losses` on the held-out rows, together with those of a *blank* model that knows
-nothing, as a yardstick. The data *rejects* a model whose losses are clearly above those of the best one. A peer calls
-`OwnBest.see` during the rounds, and `OwnBest.choose` at their end.
-
-A training may continue an earlier job, or an earlier version of the members' agreement, the charter. The best model
-from there is *carried* over, and competes with the new averages.
+Among three to eight members, neither a median nor a norm bound stops poisoning, and one false update in the last round
+can ruin the model. So a member ends with its best earlier or carried average if its data rejects the last one. A blank
+model, which knows nothing, gives the scale of the losses. This needs no message, and finds no backdoor.
 """
 
 import math

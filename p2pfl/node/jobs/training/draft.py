@@ -1,16 +1,10 @@
-"""Drafts the terms of a training from what its proposer asks for. Needs torch, to create the initial model.
+"""Drafts the terms of a new or continued training from the proposer's settings, `given`. Loads torch.
 
-A member of a consortium proposes a training as a *job*, and the others approve its *terms*. These have the form of a
-`Charter`, whose TOML tables, such as `[training]`, are its *sections*. Two arguments occur throughout:
+A table's terms are drafted from the proposer's own table, unless `task.table` overrides them. All invited members see
+them, so the proposer is told what they reveal.
 
-    request   who proposes and who is invited. It has two folders: files that the proposer names are looked up in
-              `request.beside`, and what is written to `request.files` goes to the invited members
-    given     the settings that the proposer gave, in a file or as options (`job_file.py`)
-
-A training's *task* is the code of its model and loss. The default task, `tabular`, predicts a column of a data table.
-A training is new, or continues an earlier job with that job's terms and last average. *Noise* is that of differential
-privacy, with the budget *epsilon*. A draft has the *least noise* if its noise was computed as the smallest that keeps
-this budget, and not set by hand.
+A training on a table gets differential privacy by default, with the least noise that keeps epsilon. A setting that
+excludes noise is an error if the proposer asked for noise; else the training gets none, and the proposer is told why.
 """
 
 import shutil

@@ -1,8 +1,6 @@
-"""Drafts the proposal of a training that repeats an earlier one, for `p2pfl propose --like`. Needs torch.
+"""Drafts a training that repeats an earlier one, for `p2pfl propose --like`. Loads torch.
 
-A training's settings are a `Charter`. The new one keeps the earlier task and initial model. The proposer may change the
-privacy budget `epsilon`, the charter's sections such as `[training]`, and the description of the table, such as a
-column's range. The `Request` has these changes, the invited members, and the folder for the new proposal's files.
+The task and the initial model stay. Epsilon, the charter's sections and the table's terms may change.
 """
 
 import shutil

@@ -1,8 +1,6 @@
-"""Runs the protocol of a training peer on the network, together with the peer's background tasks.
+"""Runs a training peer's machine on the network, with its background tasks and the wait for its neighbors.
 
-The protocol is a state machine without I/O, the *machine*. A `Driver` connects it to the network and to the *worker*,
-which does the local training. `run.py` prepares these, and calls `drive`. The *charter* is the settings that all
-members have signed; they may sign a next one while they train.
+A signal stops the peer at the end of its round, or at once, but never while it saves its model.
 """
 
 import math

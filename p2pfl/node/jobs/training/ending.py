@@ -1,10 +1,7 @@
-"""Reads and writes the files with which a member ends a training: its final model, and the warnings about it.
+"""Reads and writes a member's final model and the warnings about it, without torch, which `serve` must not load.
 
-After a training, `best_average.py` checks the last average on the member's held-out data. It writes its *verdict* into
-the metadata of the model's file: a `warning`, and `best_rounds` if it has chosen an earlier, better average. A member
-that has missed the end of a training *fetches* the last average from the others.
-
-Unlike `best_average.py`, this file needs no torch, so the long-running process of `p2pfl serve` can import it.
+The verdict of the held-out data is in the file's metadata: `warning`, and `best_rounds` if an earlier average was
+chosen.
 """
 
 from pathlib import Path

@@ -1,8 +1,6 @@
 """Lets a member that has missed the end of a training fetch the final model from the others.
 
-The members that have the model run `offer_result`, and the one that lacks it runs `take_result`. That asks each member
-which average it ended with. The answer is a `Start`: the number of rounds, and the hash of the average's file. A member
-may lie, so an average is accepted only if more members report it than can be colluding; see `named_by_enough`.
+An average is accepted only if more members name it than may collude.
 """
 
 from collections.abc import Callable

@@ -1,10 +1,7 @@
-"""A training as a job. A member's long-running peer drafts, checks and runs every job through the interface `Kind`.
+"""The `Kind` of a training, with a member's checks of the proposal and of its own dataset.
 
-`Training` implements it. A job's terms are its *charter*. With the option `contributions`, the job also measures what
-each member's data is worth. Noise protects either one *example* (a row) or a member's whole data, each with a budget.
-
-It runs as `p2pfl peer` would, in a member's folder of its own: the job's folder (`home_of`). The terms are drafted in
-`draft`, judged in `verdict`, and checked in `proposal_checks` and `data_check`; `run` trains.
+The job runs as `p2pfl peer` would, with the job's folder as its home. The report on the dataset may quote cells, so
+only the member's own operator sees it.
 """
 
 import codecs

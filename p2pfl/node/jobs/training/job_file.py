@@ -1,7 +1,4 @@
-"""The settings that a member gives when it proposes a training, in a TOML file or as options, and checks on them.
-
-`draft.py` turns them into the job's *charter*, the complete terms that all members sign.
-"""
+"""The settings that a member gives when it proposes a training, in a TOML file or as options, and their checks."""
 
 from typing import Annotated, Any
 

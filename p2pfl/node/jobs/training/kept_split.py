@@ -1,14 +1,8 @@
-"""Keeps a member's split into training rows and held-out rows stable when its table changes.
+"""Keeps a member's split into training and held-out rows stable when its table changes.
 
-A task splits the table anew each time it reads it, often by position, into `data.train` and `data.test`. If the member
-has exported the table again since, most of the new test rows may be ones that the model was trained on, and the model
-would look too good. So a run keeps a *record*, with a hash of each row on either *side*: trained, or held out.
-
-* A training calls `for_training` to restore the recorded split, and then `keep_record` to add the new rows.
-* Whatever evaluates a trained model calls `for_measuring`.
-
-Sometimes the split cannot be restored: the member has a separate test file (`test_path`), or its data set is read
-lazily, so that rows cannot be hashed. The task's new split then stays, and the member gets a warning.
+Tasks often split by position, so a new export would leak trained rows into the test set. A run therefore records a hash
+of each row on either side. With `test_path` or a lazy dataset the split cannot be restored: the new one stays, with a
+warning.
 
 The record must not leave the run folder: whoever has it can test whether a row is in the table.
 """

@@ -1,12 +1,7 @@
-"""Writes the files with a peer's last average, which it may hand to other members, and checks those of others.
+"""Writes a peer's last average and its proof, which other members may fetch, and checks those of others.
 
-When a training goes on under a new charter, a member that lacks the last average fetches it from another one. That
-member must not send its `model.safetensors`: it can contain local training that was never averaged, and tensors that
-are never shared, and both tell about its data. So each peer also writes two files:
-
-* `AVERAGE_FILE`: the last average that it has adopted, with only the tensors that members share.
-* `PROOF_FILE`: the average with signed statements which show that a group has computed it. So the receiver need not
-  trust the sender.
+`AVERAGE_FILE` has only shared tensors. `model.safetensors` must never be sent instead: it can have local training that
+was never averaged, and personal tensors. With `PROOF_FILE` the receiver need not trust the sender.
 """
 
 from collections.abc import Iterator, Sequence
@@ -121,7 +116,7 @@ def write_proven(peer: Peer, content: bytes, path: Path) -> int:
 def _is_beyond_norm_bound(peer: Peer, plan: GroupPlan, masks: MaskTerms | None, average: Vector, round: Round) -> bool:
     """Return whether an average is farther from this member's last one than honest updates can have moved it.
 
-    That limit is the *norm bound*. This restores the `Bounds` with which the member's run checked each average, and
+    That limit is the norm bound. This restores the `Bounds` with which the member's run checked each average, and
     lets them measure this one.
     """
     initial = peer.initial.take()

@@ -1,8 +1,4 @@
-"""Reads a member's examples, and makes what depends on them: its trainer, and its weight in the average.
-
-The *charter* is the settings of the training, which all members have signed; the *task* is the code that defines the
-model and reads the data. `setup.py` calls these functions for a peer, and `p2pfl doctor` to try them beforehand.
-"""
+"""Reads a member's examples, and makes what depends on them: its trainer, and its weight in the average."""
 
 import os
 from dataclasses import replace

@@ -1,8 +1,4 @@
-"""Passes each event of a training peer to all that record it.
-
-These are the *trace*, which is the file of all events; the status file, which `p2pfl status` reads; the metrics; and
-the log. `run.py` creates one `Recorder` for each run of the peer.
-"""
+"""Passes each event of a training peer to the trace, the status file, the metrics and the logs."""
 
 import time
 from collections.abc import Callable, Sequence

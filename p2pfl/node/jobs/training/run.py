@@ -1,13 +1,7 @@
 """One run of a training peer, from its start or restart until the last round, a signal, or an error.
 
-The *charter* is the settings of the training, which all members have signed. The protocol is a state machine without
-I/O, the *machine*. This file connects it to local training and to the checkpoints in the member's run folder.
-
-`run_charter` locks that folder, and then a `_Run` goes through three steps:
-
-1. `begin` opens the files, and finds out from the checkpoints where the peer goes on.
-2. `_take_part` runs the machine on the network; see `driving.py`.
-3. `_end` chooses the model to end with, and saves it; see `final_model.py`.
+Under the lock of the run folder, `_Run` resumes from the checkpoints, drives the machine, and chooses and saves the
+final model. `LocalTraining` runs in a worker thread: it evaluates, pays the privacy budget, and makes the local steps.
 """
 
 import math

@@ -1,7 +1,6 @@
-"""The metrics of a training peer for Prometheus: where their values come from, and how they are published.
+"""Collects and publishes the Prometheus metrics of a training peer.
 
-A peer that runs alone (`p2pfl peer`) serves them on a port. If it runs as a job of `p2pfl serve`, that process has the
-port, and reads this peer's metrics from a file. `run.py` creates the metrics, and `driving.py` starts the publisher.
+`p2pfl peer` serves them on a port. A job writes them to a file, because `p2pfl serve` has the port.
 """
 
 from collections.abc import Awaitable, Callable

@@ -1,14 +1,13 @@
-"""Carries messages between a member's peer and its training script, over a Unix socket that only their user can open.
+"""Carries messages between a peer and its script, over a Unix socket that only their user can open. No torch.
 
-A member may train with a script of its own, which calls `p2pfl.join`. The peer is a separate process, which talks to
-the other members. The two send messages in turns. A message is a dict of JSON values, with two special entries:
+The two send in turns. A message is a dict of JSON values, with two special entries:
 
-    tensors   a `RawTensor` by name. Their data is in memory that both processes share (`shared_tensors.py`)
-    kept      bytes that the peer keeps for the script, such as its optimizer's state. The sender gives a list of
-              parts, which spares it a copy, and the receiver gets them in one piece
+* `tensors`: a `RawTensor` by name, in shared memory, which spares the copies through the kernel. The memory has no
+  name: only a process that gets its descriptor can map it, and it is freed when both have ended.
+* `kept`: the script's kept state. It is sent as a list of parts, which spares a copy, and received in one piece.
 
-On the socket, a message is one zero byte, then `_SIZES`, the JSON with the tensors' layout, and `kept`. If the sender
-has made new shared memory, the zero byte carries its file descriptor. This module needs no torch.
+On the socket, a message is one zero byte, `_SIZES`, the JSON with the tensors' layout, and `kept`. The zero byte
+carries the descriptor of any new shared memory.
 """
 
 import json

@@ -1,14 +1,7 @@
 """The peer's side of `p2pfl.join`: a task whose training loop runs in a user's script, in another process.
 
-The script connects to the peer (`script_link.py`), and first sends a *hello* that describes its model and data. From
-then on the peer's task is a `JoinedScript`, which sends the model to the script to be trained or evaluated. The
-script's side is `p2pfl.node.script.joined`.
-
-Two arguments of `p2pfl.join` matter here. `keep` has objects, such as an optimizer, whose states the peer stores so
-that they survive a restart. `same` has values that must be equal at all members, such as the list of classes.
-
-A model's *constants* are tensors that training never changes. Its *personal* tensors stay with one member, and may have
-other shapes than in the charter's model.
+A script connects to the socket in the run folder, sends its hello, and then answers requests to train or evaluate. If
+it ends, the peer waits for the next one, which takes its place.
 """
 
 import os

@@ -1,8 +1,6 @@
-"""Builds a `Peer` from a member's folder: it loads and checks the charter, keys, data, trainer and transport.
+"""Builds a `Peer` from a member's folder: loads and checks the charter, keys, data, trainer and transport.
 
-`p2pfl.node.jobs.training.run.run_peer` then runs it. The *charter* is the settings of the training, which all members
-have signed. Its topology and masks decide which protocol, or *machine*, the peer gets; see `Peer.machine`. A *plan* is
-what that protocol needs to know of the charter.
+Groups and secure aggregation get a `GroupPlan`, and plain gossip on a fixed graph gets a `Plan`.
 """
 
 import os

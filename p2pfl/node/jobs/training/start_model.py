@@ -1,13 +1,7 @@
-"""Finds the model with which a peer begins when a training continues under a new *charter*, the members' agreement.
+"""Finds the model with which a peer begins when a training continues under a new charter.
 
-An *average* is the model that results from a round. Ordinarily all members have stopped in the same round, and each
-begins with its own last average. But some may have stopped earlier, and new members have no average at all. So each
-peer asks the others for their last one. They answer with a `Start`: the average's number of rounds, and its hash.
-
-Members may lie. So the peer fetches a later average only if more members report it than may collude, or if it comes
-with a *proof*: the signatures of the group that computed it. `_Source` lists what the peer can begin with in the end.
-
-Three files in the run folder play a part:
+Members may have stopped in different rounds, and new ones have no average, so each asks the others for their last.
+It fetches a later one only if more members name it than may collude, or if it has a proof. In the run folder:
 
     OFFERED_FILE   the latest average that this peer has, which others may fetch
     CARRIED_FILE   this member's own last model under the earlier charter, which never leaves it

@@ -1,12 +1,4 @@
-"""Writes the six lines that a member reads before it approves a proposed training.
-
-They say what the training reads, what it sends, what others learn, which noise it has, whose code runs, and who takes
-part. They follow from the job's terms, its *charter*, and never from anybody's data.
-
-In each round a member sends its *update*, the change that its local training has made to the model. *Masks* hide the
-update, so that others see only the average of a group. `judge_training` says what can still be learned of one person:
-its verdict is `BOUNDED` if enough noise limits that, and `weaker` lists the settings that turn off a protection.
-"""
+"""Writes the six lines that a member reads before it approves a training. They never depend on anybody's data."""
 
 from p2pfl.core.charter import Charter
 from p2pfl.core.verdict import Judgment, Verdict

@@ -1,10 +1,7 @@
-"""Scripts whose model is no `torch.nn.Module`: a nest of arrays, a module of Flax's NNX, or a Keras model.
+"""Scripts whose model is no torch module, but arrays, a module of Flax's NNX, or a Keras model.
 
-    leaves    reads and writes one array of any library
-    nests     finds the arrays in dicts, lists, tuples and JAX's pytrees
-    holders   one class for each kind of object that has arrays
-    kept      the states of such a script's optimizer and the like
-    weights   puts these together for `p2pfl.join`
+Read `weights.py` first. A *nest* is a pytree: dicts, lists and tuples inside each other. A *leaf* is an array or number
+in it, and its key is its dotted path, such as `layers.0.bias`. A *holder* adapts one kind of object that has leaves.
 
-None of them imports a framework. They take it from `sys.modules`: whoever has one of its objects has imported it.
+No file imports a framework. They take it from `sys.modules`: whoever has one of its objects has imported it.
 """

@@ -1,12 +1,7 @@
-"""Lets `p2pfl.join` read and write the arrays of models and optimizers that are not torch's, all in the same way.
+"""Reads and writes the arrays of nests, and of the models and optimizers of Flax and Keras, in one way.
 
-A *holder* wraps one such object: a *nest*, which is dicts, lists or tuples with arrays in them; an object of Flax's
-NNX; or a Keras model or optimizer. `holder_of` chooses the class for a model. Each array, or *leaf*, has a *key* such
-as `layers.0.bias`. A holder returns its `leaves`, and can `write` new values. A model's holder also lists:
-
-* `buffers`: the arrays that are statistics and not parameters, as in batch norm. Their values can be much larger, so
-  the fixed-point numbers of a masked sum give them a wider range.
-* `frozen`: the arrays that are never trained, and therefore never sent.
+A model's holder also lists its `buffers`, which get a wider fixed-point range in secure aggregation, and its `frozen`
+arrays, which are never sent.
 """
 
 import sys

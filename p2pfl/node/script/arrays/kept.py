@@ -1,12 +1,7 @@
-"""Saves and restores the objects that a user's script wants to keep over a restart, such as its optimizer.
+"""Encodes and restores the kept state of a script without torch, as safetensors.
 
-The script lists them as `p2pfl.join(model, keep=[...])`. This file serves scripts whose model is no torch module. It
-turns the objects' states into the bytes of a safetensors file, which the peer stores. There are two sorts of objects:
-
-- Objects with arrays: dicts and lists, objects of Flax, and Keras optimizers. A *holder* (`holders.py`) lists the
-  arrays of each by key. In the file, the array `mu.bias` of `keep[1]` has the name `1.mu.bias`.
-- *Plain* objects, whose state JSON can hold: numpy's random generators, and anything with `load_state_dict`. Their
-  states are in the file's metadata, beside the class names of all objects.
+The array `mu.bias` of `keep[1]` has the name `1.mu.bias`. The metadata has all class names, and as JSON the states of
+plain objects: numpy's generators, and anything with `load_state_dict`.
 """
 
 import json

@@ -1,11 +1,4 @@
-"""Reads and writes one array of a user's model, whether it belongs to numpy, JAX or torch, or is a single number.
-
-A script may give `p2pfl.join` its model as nested dicts and lists. Each array or number in them is a *leaf*, and its
-*key* is its path, such as `layers.0.bias`. The peer exchanges the values as `RawTensor`s, which need no framework.
-
-JAX and torch are optional and slow to load, so they are only used here if the script has imported them. A random key of
-JAX is a leaf, too: its values are the integers of its state.
-"""
+"""Reads and writes one number, or one array of numpy, JAX or torch. A JAX random key counts as its integer state."""
 
 import sys
 from typing import Any

@@ -1,7 +1,6 @@
-"""Finds and replaces the arrays in a *nest*: dicts, lists, tuples and JAX's pytrees inside each other.
+"""Finds and replaces the leaves of a nest.
 
-The *key* of an array is the way to it, with dots: `{"layers": [{"bias": array}]}` has the key `layers.0.bias`. So a
-dict of numpy's arrays, a `FrozenDict` of Flax and a torch module can be members of one training.
+Keys are dotted as in a `state_dict`, so members with numpy, Flax and torch can train together.
 """
 
 import sys

@@ -1,11 +1,4 @@
-"""Gives the peer access to the model of a user's training script, if that model is no torch module.
-
-A script calls `p2pfl.join(model, keep=...)` and trains in its own loop. Before each round the average is written into
-its model, and after the round the trained values are read. The model may be nested dicts and lists of arrays, a module
-of Flax's NNX, or a Keras model. A *holder* (`holders.py`) hides the difference, and lists the model's arrays by key.
-
-`keep` lists other objects, such as an optimizer, whose state is not averaged but must survive a restart (`kept.py`).
-"""
+"""The `Weights` of a model that is no torch module."""
 
 import copy
 import warnings

@@ -1,9 +1,4 @@
-"""The callback with which a script that uses Lightning's `Trainer` takes part in a federated training.
-
-The callback counts the trainer's steps. After each round's share of them, `TrainerRounds` hands the model to the
-member's *peer*, a separate process that averages it with the other members' models, and loads the average. The peer
-also stores the state of the optimizers and the like, and gives it back if the script or the peer is restarted.
-"""
+"""The callback that makes Lightning's `Trainer` a member, by connecting its hooks to `TrainerRounds`."""
 
 import math
 import sys

@@ -1,15 +1,8 @@
-"""Lets the ranks of a distributed training script share one connection to their member's peer.
+"""Lets the ranks of a script share rank 0's connection to the peer.
 
-The *peer* is the process that averages models with the other members. It sends the script a *request*, such as to train
-a round, and gets an *answer*. Only rank 0 is connected to it, and passes each request on to the other ranks. Requests
-and answers are dicts, and this file touches three of their keys:
-
-    tensors   the model. All ranks load that of a request. Only rank 0's goes into the answer
-    loss      in the answer after training. The peer gets the mean over the ranks
-    kept      the *kept state*: the encoded state of optimizers and the like, which the peer stores for a restart.
-              If it differs between ranks, the peer gets all of them, packed under the key `OF_RANKS`
-
-Ranks run different branches of most methods. A broadcast sends at rank 0, and receives at all others.
+All ranks load a request's tensors. The answer has rank 0's tensors and the mean loss. Kept states that differ between
+ranks are all sent, under `OF_RANKS`. Ranks run different branches of most methods: a broadcast sends at rank 0, and
+receives at all others.
 """
 
 import struct

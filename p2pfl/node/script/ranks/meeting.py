@@ -1,10 +1,7 @@
-"""Connects the *ranks* of a training script, its processes under `torchrun`, when they call `p2pfl.join`.
+"""The rendezvous of a script's ranks in `p2pfl.join`, through the store of `torch.distributed`.
 
-Ordinarily all ranks train for one member. Then rank 0 talks to that member's *peer*, the process that averages models
-with the other members, and passes everything on to the other ranks (`link.py`). A rank connects to a peer by itself in
-two cases: if the ranks name the folders of different members, or if no other rank calls `p2pfl.join`.
-
-The ranks find out which case it is through the store of `torch.distributed`, a key-value table that all of them reach.
+Ordinarily they form one member. A rank connects to a peer by itself if the ranks name different members' folders, or if
+no other rank calls `p2pfl.join`.
 """
 
 import itertools

@@ -1,8 +1,6 @@
 """Stores a member's progress in estimating how much it has contributed to a training, so that it survives a restart.
 
-For that estimate (`studies/job/contribution_estimate.py`), each member trains a model on its data alone. The members
-then pool some statistics in a masked sum, from which each computes the *value* of its contribution. The job's folder
-has, in `contributions/`:
+The job's folder has, in `contributions/`:
 
     alone.safetensors   the model that this member has trained alone
     basis.json          the hashes of all members' such models, and the pooled sums; the same at all members

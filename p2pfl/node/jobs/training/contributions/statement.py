@@ -1,11 +1,6 @@
 """The statement of account of a training: what each member has contributed, and what it receives or pays.
 
-A member's *value* measures its data: it is how far a model that the member has trained alone beats guessing (see
-`studies/job/contribution_estimate.py`). When a member has finished a job, it signs an `End` entry into the *ledger*,
-the log that all members share. That entry reports its value, and the number of rounds in which its update was summed.
-
-The statement follows from these entries and the agreed terms. Each member pays a fee into a pool. The pool pays a price
-for each round, and the rest is divided in proportion to value times rounds.
+It follows from the terms, and from the value and number of rounds that each member reports in its signed `End`.
 """
 
 from collections.abc import Mapping

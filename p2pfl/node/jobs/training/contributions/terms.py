@@ -1,12 +1,7 @@
-"""The steps that `[contributions]` adds to a training job: its summary, its checks, and the figures of its result.
+"""What `[contributions]` adds to a training job: its summary, its checks, and the figures of its result.
 
-With this option, members are paid for what they contribute. Each pays a *fee* into a pool, and gets a *price* for each
-round in which its update is summed. The rest is divided by each member's *value*: how well a model that is trained on
-its rows alone predicts the held-out rows of all.
-
-To find the values, the members first compute masked sums of the products of each pair of columns, over their held-out
-rows. These sums are part of the *basis* (`studies/job/contribution_estimate.py`). They reveal more than training does,
-hence the checks here.
+The basis has sums of the products of each pair of columns, over the held-out rows. These reveal more than training
+does, hence the checks.
 """
 
 from collections import Counter
