@@ -11,9 +11,8 @@ from p2pfl.learning.task import Data, Examples, Task
 from p2pfl.learning.tensor_codec import decode, encode
 from p2pfl.learning.trainers.shared_losses import VETO
 from p2pfl.learning.trainers.stopping_rule import Stopping
-from p2pfl.learning.trainers.stopping_trainer import StoppingTrainer
+from p2pfl.learning.trainers.stopping_trainer import OBJECTS, VETOED, StoppingTrainer, Veto
 from p2pfl.learning.trainers.validation_curve import ValidationCurve
-from p2pfl.learning.trainers.veto import OBJECTS, VETOED, Veto
 
 ROUNDS, PATIENCE, MEMBERS = 60, 5, 4
 BEST = 0.5

@@ -6,7 +6,7 @@ import pytest
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.terms import AveragingTerms, TrainingTerms
 from p2pfl.demo import terms as demo_terms
-from p2pfl.learning.trainers.fading import ALARM, FADES
+from p2pfl.learning.trainers.algorithm_trainer import ALARM, FADES
 from p2pfl.learning.trainers.make_trainer import make_trainer
 from tests.gossip.group.demo_peers import Demo
 from tests.learning.overfitting import Overfitting

@@ -12,8 +12,7 @@ from p2pfl.core.terms import AveragingTerms
 from p2pfl.crypto.masking.ring import Ring
 from p2pfl.learning.seeding import seeded
 from p2pfl.learning.task import Data, Examples, Task
-from p2pfl.learning.trainers.range_conversion import Conversion, places_for
-from p2pfl.learning.trainers.ranges import MaskedTrainer
+from p2pfl.learning.trainers.ranges import Conversion, MaskedTrainer, places_for
 from p2pfl.learning.trainers.trainer import Trainer
 
 TERMS = {32: AveragingTerms(), 16: AveragingTerms(bits=16)}

@@ -196,7 +196,7 @@ class AveragingTerms(Settings):
         """The largest absolute change of a parameter that is represented; None if whole models are averaged.
 
         With `bits = 8`, the range of a sum adapts to the changes. This value then only scales buffers, such as those of
-        batch norm; see `p2pfl.learning.trainers.range_conversion`.
+        batch norm; see `p2pfl.learning.trainers.ranges`.
         """
         if self.bits == 32:
             return None

@@ -1,44 +1,45 @@
 """Runs a decentralized algorithm, such as DiLoCo or gradient tracking, on one peer.
 
-An `Algorithm` has two halves in each round: `propose` does the local work and returns vectors to average, and `apply`
-takes their average. A `Trainer` has only `train`. So each call of `train` first ends the last round with the average
-that it gets (`_state_after`), and then begins the next (`_propose`). In between, the algorithm's state is in
-`_proposed`; its entry "x" is the model. If the peer's vector did not get into the average, the round was *missed*, and
-the argument `mixed` is false.
+Each call of `train` applies the last round's average, and then proposes the next vector:
 
-The vector that is averaged has up to three sections:
-
-1. The *shared* values of the model: all but those of *personal* tensors, which stay with the peer (`shared_part.py`).
-2. For gradient tracking and K-GT, the *tracker*: a mean gradient, from which each member corrects its own gradients.
-3. With a tracker, and if the charter asks for it, one more value: the *alarm*. It tells all members to let their
-   corrections *fade*, because one of them suspects a false update (`fading.py`).
-
-The suspicion arises if an average moves the model further than honest training could. The peer's protocol then
-*clears* the tracker in that average, that is sets it to zero, before it calls `train`.
+    the model without personal tensors | the tracker, if any | the alarm, if the charter asks for it
 """
 
 import math
+from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Any
+from itertools import accumulate
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
 from torch import Tensor, nn
 
-from p2pfl.learning.algorithms import Algorithm, State
-from p2pfl.learning.algorithms.engine import Request
+from p2pfl.core.errors import OutOfTurn
+from p2pfl.learning.algorithms import Algorithm, PartialSharing, State
+from p2pfl.learning.algorithms.engine import Request, Steps
 from p2pfl.learning.algorithms.tracking import faded
 from p2pfl.learning.seeding import seeded
 from p2pfl.learning.space import Block, Space
 from p2pfl.learning.task import Data, Task, make_model
-from p2pfl.learning.trainers.fading import FADES, FADING, Fading
-from p2pfl.learning.trainers.round_work import LocalModel, RoundWork
-from p2pfl.learning.trainers.shared_part import SharedPart, positions, to_tensor, to_vector
 from p2pfl.learning.trainers.task_steps import verify_finite
 from p2pfl.learning.trainers.trainer import Trained, Trainer, round_seed
-from p2pfl.learning.vector import Vector, assign, flatten, layout
+from p2pfl.learning.vector import Vector, assign, flatten, layout, lost_by_rounding
+
+FADING = 0.25
+"""The share by which corrections fade in each round. Resetting them once would not do: they must sum to zero over all
+members, so all would have to reset them in the same round."""
+ALARM = 2.0**-10
+"""The last value of a member's vector once its corrections fade: small beside a step, large beside a sum's rounding."""
+_FAINTEST_ALARM = ALARM / 1024
+"""What is left of one member's alarm in an average of a thousand members."""
+FADES = (
+    "an average was beyond a member's norm bound, so from now on the algorithm's corrections fade; a false update "
+    "would stay in them for ever"
+)
+"""The note for the user when the corrections begin to fade."""
 
 
 @dataclass(frozen=True)
@@ -56,6 +57,107 @@ class _Proposed:
     vectors: tuple[Tensor, ...]
     lr: float
     count: int
+
+
+class _LocalModel(NamedTuple):
+    """A peer's model, and its trainable parameters, each with its place in a flat vector."""
+
+    module: nn.Module
+    trainable: list[tuple[nn.Parameter, slice]]
+
+
+class _RoundWork:
+    """The local work of a round. The algorithm calls `gradient` or `steps`; the trainer then reads `count` and `loss`.
+
+    Args:
+        model: is overwritten with each `x`.
+        backward: `backward(again)` computes the model's gradients on the next minibatch, or with `again` on the last
+            one. It returns the loss.
+        run_steps: `run_steps(hook)` makes the optimizer's steps of this round. In each, it calls `hook()` after the
+            backward pass. It returns the mean loss and the number of steps, which a deadline may have cut short.
+
+    Attributes:
+        lr: the learning rate.
+        count: the planned number of steps. `gradient` and `steps` replace it with the number that they made.
+        loss: the mean loss of these steps; nan before them.
+    """
+
+    def __init__(
+        self,
+        model: _LocalModel,
+        backward: Callable[[bool], float],
+        run_steps: Callable[[Callable[[], None]], tuple[float, int]],
+        lr: float,
+        count: int,
+    ) -> None:
+        self.lr = lr
+        self.count = count
+        self.loss = math.nan
+        self._model = model
+        self._backward = backward
+        self._run_steps = run_steps
+
+    def gradient(self, x: Tensor, *, again: bool = False) -> Tensor:
+        """Return the gradient at `x` over the next minibatch, or `again` over the last one."""
+        assign(self._model.module, _to_vector(x))
+        self._model.module.train()
+        self.loss = self._backward(again)
+        self.count = 1
+        gradient = torch.zeros_like(x)
+        for parameter, place in self._model.trainable:
+            if parameter.grad is not None:
+                gradient[place] = parameter.grad.reshape(-1).to(torch.float32)
+        return gradient
+
+    def steps(
+        self,
+        x: Tensor,
+        *,
+        correction: Tensor | None = None,
+        prox: float = 0.0,
+        anchor: Tensor | None = None,
+        momentum: Tensor | None = None,
+        beta: float = 0.0,
+        nesterov: bool = False,
+        out: Tensor | None = None,
+    ) -> Steps:
+        """Make the round's steps from `x`. All tensors are flat, [size]. `out` is ignored.
+
+        Before each step of the optimizer, the gradient g is changed as follows. A line applies if its tensor is given.
+
+            g = g + correction
+            g = g + prox * (model - anchor)
+            momentum = beta * momentum + g   (in place)
+            g = g + beta * momentum with `nesterov`, else g = momentum
+        """
+        del out
+        if prox and anchor is None:
+            raise ValueError("prox has no anchor")
+        pull = anchor if prox else None  # the model toward which the proximal term pulls
+
+        def change_gradients() -> None:
+            if correction is None and pull is None and momentum is None:
+                return
+            for parameter, place in self._model.trainable:
+                gradient = torch.zeros_like(parameter) if parameter.grad is None else parameter.grad
+                if correction is not None:
+                    gradient = gradient + _shaped_like(correction[place], parameter)
+                if pull is not None:
+                    gradient = gradient + prox * (parameter.detach() - _shaped_like(pull[place], parameter))
+                if momentum is not None:
+                    momentum[place].mul_(beta).add_(gradient.reshape(-1).to(momentum))
+                    m = _shaped_like(momentum[place], parameter)
+                    gradient = gradient + beta * m if nesterov else m.clone()
+                parameter.grad = gradient
+
+        start = _to_vector(x)
+        assign(self._model.module, start)
+        # A model in 16 bits cannot hold `start` exactly. What it loses is added back after the steps.
+        lost = lost_by_rounding(self._model.module, start)
+        self.loss, self.count = self._run_steps(change_gradients)
+        trained = flatten(self._model.module)
+        moved = torch.from_numpy(trained if lost is None else trained + lost)
+        return Steps(moved, torch.tensor([self.loss]), momentum)
 
 
 class AlgorithmTrainer(Trainer):
@@ -83,11 +185,11 @@ class AlgorithmTrainer(Trainer):
         self._space = _space(self._model)  # the layout of the model's tensors in a flat vector
         self._initial = torch.from_numpy(flatten(self._model))
         algorithm.init(self._initial, self._space)  # raises if the algorithm does not fit the model
-        self._shared = SharedPart(algorithm, self._space)
+        self._shared = _SharedPart(algorithm, self._space)
         self._trainable = _trainable(self._model, self._space)
         self._is_shared_buffer = self._shared_buffers()
         self._proposed: _Proposed | None = None
-        self._fading = Fading(has_alarm and algorithm.vectors > 1)  # The second vector is the tracker.
+        self._fading = _Fading(has_alarm and algorithm.vectors > 1)  # The second vector is the tracker.
 
     def _shared_buffers(self) -> Tensor | None:
         """Return which values are averaged but not trained, bool [size]; None if there are none."""
@@ -118,7 +220,7 @@ class AlgorithmTrainer(Trainer):
 
     def begin(self, initial: Vector) -> Vector:
         """Return the vector that `train` takes in the first round: the shared part of `initial`, followed by zeros."""
-        self._initial = to_tensor(initial)
+        self._initial = _to_tensor(initial)
         return self._join((self._initial,))
 
     def shared_positions(self, positions: NDArray[np.int64]) -> NDArray[np.int64]:
@@ -128,7 +230,7 @@ class AlgorithmTrainer(Trainer):
 
     def model_after(self, vector: Vector, mixed: bool) -> Vector:
         """Return the model, float32 [size], of a peer whose state is `vector`."""
-        return to_vector(self._state_after(vector, mixed)["x"])
+        return _to_vector(self._state_after(vector, mixed)["x"])
 
     def train(self, vector: Vector, round: int, seconds: float = math.inf, mixed: bool = True) -> Trained:
         """Apply the result of the last round, do the local work of this one, and return the vector to average.
@@ -152,7 +254,7 @@ class AlgorithmTrainer(Trainer):
             note = FADES
         if self._fading.is_on:
             state = faded(state, FADING)
-        assign(self._model, to_vector(state["x"]))
+        assign(self._model, _to_vector(state["x"]))
         try:
             if self._writes_statistics(round):
                 return self._propose_statistics(state, round)
@@ -171,8 +273,8 @@ class AlgorithmTrainer(Trainer):
         Some tasks use their first rounds to measure their data, such as the means of a table's columns. The task has
         just written these statistics into the model.
         """
-        measured = self._without_steps(round, to_vector(state["x"]))
-        model = to_tensor(measured.vector)
+        measured = self._without_steps(round, _to_vector(state["x"]))
+        model = _to_tensor(measured.vector)
         self._proposed = _Proposed({**state, "x": model}, vectors=(), lr=math.nan, count=0)
         return replace(measured, vector=self._join((model,)))
 
@@ -180,7 +282,7 @@ class AlgorithmTrainer(Trainer):
         """Let the algorithm do its local work, and clip the model that it wants averaged."""
         start = self._shared.masked(state["x"])  # a copy, which the steps cannot overwrite; personal values are 0
         local = self._round_work(round, until, self._work.rate, self._local_steps)
-        with seeded(round_seed(self._seed, round), self._device), self._constant_check.during(round):
+        with seeded(round_seed(self._seed, round), self._device), self._checking_constants(round):
             state, request = self._algorithm.propose(state, local, self._space)
         model, *trackers = request.vectors
         if self._is_shared_buffer is not None:  # Algorithms move only parameters. Buffers are sent as they are now.
@@ -200,7 +302,7 @@ class AlgorithmTrainer(Trainer):
         self._proposed = _Proposed(state, vectors, local.lr, local.count)
         return Trained(self._join(vectors), local.loss, norm, clipped=clipped, steps=local.count)
 
-    def _round_work(self, round: int, until: float, lr: float, count: int) -> RoundWork:
+    def _round_work(self, round: int, until: float, lr: float, count: int) -> _RoundWork:
         """Return the object through which the algorithm computes gradients and makes local steps.
 
         The first step is always made, and further ones only before the clock time `until`.
@@ -209,8 +311,8 @@ class AlgorithmTrainer(Trainer):
         def backward(reuses_minibatch: bool) -> float:
             return self._task_steps.backward(round, again=reuses_minibatch)
 
-        model = LocalModel(self._model, self._trainable)
-        return RoundWork(model, backward, partial(self._steps, round, until), lr, count)
+        model = _LocalModel(self._model, self._trainable)
+        return _RoundWork(model, backward, partial(self._steps, round, until), lr, count)
 
     def _join(self, vectors: tuple[Tensor, ...]) -> Vector:
         """Return the vector to average, with the sections that the top of this file lists."""
@@ -288,9 +390,129 @@ def _space(model: nn.Module) -> Space:
 
 def _trainable(model: nn.Module, space: Space) -> list[tuple[nn.Parameter, slice]]:
     """Return the trainable parameters with their positions in the vector."""
-    places = positions(space)
+    places = _slices(space)
     return [(p, places[name]) for name, p in model.named_parameters() if p.requires_grad]
 
 
 def _norm(vector: Tensor) -> float:
     return float(torch.linalg.vector_norm(vector, dtype=torch.float64))
+
+
+@dataclass
+class _Fading:
+    """Whether one member's corrections shrink in each round. A false update would otherwise stay in them for ever.
+
+    The protocol clears the tracker of an average beyond the norm bound. A trainer that finds a cleared tracker or an
+    alarm lets its corrections fade, and sets the alarm in its own vectors. So soon all members do.
+
+    Attributes:
+        has_alarm: whether vectors end in the alarm.
+        is_on: whether corrections fade. It is never turned off again.
+    """
+
+    has_alarm: bool
+    is_on: bool = False
+
+    @property
+    def width(self) -> int:
+        """The number of values that the alarm takes in a vector."""
+        return int(self.has_alarm)
+
+    def is_alarm_in(self, vector: Vector) -> bool:
+        """Return whether some member has set the alarm in an average."""
+        return self.has_alarm and bool(abs(vector[-1]) > _FAINTEST_ALARM)
+
+    def write_alarm(self, vector: Vector) -> None:
+        """Set the alarm in this member's vector, in place, if its corrections fade."""
+        if self.has_alarm and self.is_on:
+            vector[-1] = ALARM
+
+    def without_alarm(self, vector: Vector) -> Vector:
+        """Return a view of a vector's model and tracker."""
+        return vector[:-1] if self.has_alarm else vector
+
+
+def _shaped_like(flat: Tensor, parameter: Tensor) -> Tensor:
+    """Return flat values in the shape and dtype of a parameter, and on its device."""
+    return flat.view(parameter.shape).to(parameter)
+
+
+class _SharedPart:
+    """The values of a model that an algorithm averages: all of them, except those of personal tensors.
+
+    Peers send a single vector, which holds the shared values of each of the algorithm's vectors one after another, the
+    model first.
+
+    Attributes:
+        indices: the positions of the shared values in a model's vector, int64 [m]; None if all are shared.
+        width: the number of shared values, m.
+    """
+
+    def __init__(self, algorithm: Algorithm, space: Space) -> None:
+        self._algorithm = algorithm
+        self._size = space.size
+        self.indices = _indices(algorithm, space)
+        self.width = space.size if self.indices is None else len(self.indices)
+
+    def join(self, vectors: tuple[Tensor, ...], spare: int = 0) -> Vector:
+        """Return the vector that is sent.
+
+        Args:
+            vectors: the algorithm's vectors. If there are fewer than it averages, zeros stand for the rest.
+            spare: the number of zeros to append, which the caller may overwrite with a signal to the other peers.
+        """
+        joined = np.zeros(self._algorithm.vectors * self.width + spare, np.float32)
+        for number, each in enumerate(vectors):
+            shared = each if self.indices is None else each[self.indices]
+            joined[number * self.width : (number + 1) * self.width] = _to_vector(shared)
+        return joined
+
+    def split(self, vector: Vector) -> tuple[Tensor, ...]:
+        """Return the vectors that were joined, each of the model's size, with zeros where nothing is shared.
+
+        Raises:
+            OutOfTurn: the vector has another length or dtype.
+        """
+        if vector.dtype != np.float32 or vector.shape != (self._algorithm.vectors * self.width,):
+            raise OutOfTurn(f"a vector of {vector.dtype} {list(vector.shape)} for {self._algorithm.name}")
+        parts = _to_tensor(vector).split(self.width)
+        if self.indices is None:
+            return tuple(parts)
+        return tuple(torch.zeros(self._size).index_copy_(0, self.indices, part) for part in parts)
+
+    def merge(self, own: Tensor, shared: Tensor) -> Tensor:
+        """Return a new vector with the shared values of `shared` and all others of `own`."""
+        if self.indices is None:
+            return shared.clone()
+        return own.clone().index_copy_(0, self.indices, shared[self.indices])
+
+    def masked(self, x: Tensor) -> Tensor:
+        """Return a new vector with the shared values of `x`, and 0 in place of the personal ones."""
+        return self.merge(torch.zeros_like(x), x)
+
+
+def _slices(space: Space) -> dict[str, slice]:
+    """Return the position of each tensor of the model in its vector, by name."""
+    starts = list(accumulate((block.size for block in space.blocks), initial=0))
+    return {block.name: slice(start, start + block.size) for block, start in zip(space.blocks, starts, strict=False)}
+
+
+def _to_tensor(vector: Vector) -> Tensor:
+    """Return a copy of a vector as a tensor, because received vectors may be read-only."""
+    return torch.from_numpy(vector.copy())
+
+
+def _to_vector(tensor: Tensor) -> Vector:
+    """Return a tensor as a vector that shares its memory."""
+    vector: Vector = tensor.detach().numpy()
+    return vector
+
+
+def _indices(algorithm: Algorithm, space: Space) -> Tensor | None:
+    """Return the positions of the values that are not personal; None if the algorithm has no personal tensors."""
+    if not isinstance(algorithm, PartialSharing):
+        return None
+    shared = [
+        torch.arange(place.start, place.stop) for name, place in _slices(space).items() if not algorithm.stays(name)
+    ]
+    return torch.cat(shared)

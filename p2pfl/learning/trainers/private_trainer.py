@@ -13,6 +13,7 @@ import math
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
+from operator import itemgetter
 
 import numpy as np
 import torch
@@ -27,14 +28,18 @@ from p2pfl.crypto.masking.gaussian import Gaussian
 from p2pfl.crypto.masking.session_keys import SEED_BYTES
 from p2pfl.crypto.suite import Suite, suite
 from p2pfl.learning.devices import CPU
-from p2pfl.learning.task import Data, Task, blame
+from p2pfl.learning.examples import classes_in
+from p2pfl.learning.nested import Nested, call, on_tensors
+from p2pfl.learning.task import Data, Examples, Task, blame
 from p2pfl.learning.tasks.tabular_3 import Tabular3
 from p2pfl.learning.trainers.example_gradients import ExampleGradients, verify_layers
-from p2pfl.learning.trainers.loss_check import is_loss_a_mean
 from p2pfl.learning.trainers.noisy_sum import DEVIATION, verify_rounding, with_noise
 from p2pfl.learning.trainers.table_gradients import TableGradients
 from p2pfl.learning.trainers.trainer import Trained, Trainer
 from p2pfl.learning.vector import Vector, assign
+
+_SAMPLE_SIZE = 64
+"""The test uses this many random examples, and one each of at most this many classes. A guess."""
 
 MIN_DIVISOR = 256
 """The least that a step's sum is divided by, unless `batch_size` is smaller. Otherwise the noise of one member with 25
@@ -208,7 +213,7 @@ class PrivateTrainer(Trainer):
         """Warn the operator if the task's loss is not a mean over examples, as gradients of single examples assume."""
         try:
             batch_size = max(2, math.ceil(self._divisor))
-            is_a_mean = is_loss_a_mean(self._task, self._model, self._data.train, self._device, batch_size, seed)
+            is_a_mean = _is_loss_a_mean(self._task, self._model, self._data.train, self._device, batch_size, seed)
         except Exception:  # noqa: BLE001 - no example may end a training, and the steps note those that fail
             return
         if not is_a_mean:
@@ -267,3 +272,40 @@ def verify_model(model: nn.Module, terms: ExampleTerms, task: str) -> None:
     verify_layers(model, task)
     size = sum(parameter.numel() for parameter in model.parameters() if parameter.requires_grad)
     verify_rounding(terms.noise, terms.clip, size)
+
+
+def _is_loss_a_mean(
+    task: Task, model: nn.Module, examples: Examples, device: torch.device, batch_size: int, seed: int
+) -> bool:
+    """Return whether a batch's loss is the mean of its examples' losses, on a sample. Non-finite losses are ignored.
+
+    DP-SGD computes one example's loss at a time, which silently changes any other loss: class weights that are divided
+    by their sum in the batch cancel out. The model is left in evaluation mode. Errors of the task's code are passed on.
+    """
+
+    def loss_of(batch: tuple[Nested, Nested]) -> float:
+        inputs, targets = batch
+        return float(task.loss(call(model, inputs), targets))
+
+    sample = _sample_of(examples, seed)
+    model.eval()
+    for rows in sample.split(batch_size):
+        with torch.no_grad():
+            batch = on_tensors(lambda tensor: tensor.to(device), examples.take(rows))
+            singles = [on_tensors(itemgetter(slice(row, row + 1)), batch) for row in range(len(rows))]
+            of_batch = loss_of(batch)
+            mean = sum(map(loss_of, singles)) / len(singles)
+        if math.isfinite(of_batch) and not math.isclose(of_batch, mean, rel_tol=1e-3, abs_tol=1e-6):
+            return False
+    return True
+
+
+def _sample_of(examples: Examples, seed: int) -> torch.Tensor:
+    """Return the indices of one example of each class, since class weights are the usual fault, and random ones."""
+    generator = torch.Generator().manual_seed(seed)
+    at_random = torch.randperm(len(examples), generator=generator)[:_SAMPLE_SIZE]
+    classes = classes_in(examples) if examples.is_plain else None
+    if classes is None:
+        return at_random
+    _, first_of_class = np.unique(classes.numpy(), return_index=True)
+    return torch.cat([torch.from_numpy(first_of_class[:_SAMPLE_SIZE]), at_random])

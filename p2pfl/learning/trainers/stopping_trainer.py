@@ -1,22 +1,19 @@
-"""Early stopping for a whole federation: ends training once the held-out loss no longer falls.
+"""Federated early stopping, by the members' mean held-out loss, which arrives one round after its model.
 
-In each round a member trains, and the members' vectors are averaged. They have to stop in the same round, so each
-appends its held-out loss to its vector (`shared_losses.py`), and all read the same mean losses in the average. When the
-lowest is `patience` rounds old, each member *stops*: it sends its copy of that round's model in place of a trained one,
-and sets an *end mark* in its vector. The next average is then that model again.
+When the lowest loss is `patience` rounds old, each member sends its copy of that round's model, with an end mark.
 
-Any member can falsify the shared losses. So each checks the decision against its own held-out examples. If they
-contradict it, the member has an *objection*, and writes a *veto* into its vectors (`veto.py`). Once a veto is in the
-average, all members train to the last round, and there each sends the model that was best on its own examples.
+Any member can falsify the losses. One whose own examples contradict a stop writes a veto, and all that see it repeat
+it, so that a liar cannot take it out. All then train to the last round, and there each sends its own best average.
 
 A member must never train alone, because the average of one changed vector and unchanged ones reveals its update. So
-whether it trains depends only on the average and the round, and not on what it remembers: a liar could show a stop or
-a veto to some members only, and remove it from the next average.
+whether it trains depends only on the average and the round, and not on what it remembers: a liar could show a stop or a
+veto to some members only, and remove it from the next average.
 """
 
 import math
-from dataclasses import replace
-from typing import Any, Protocol
+import secrets
+from dataclasses import dataclass, field, replace
+from typing import Any, NamedTuple, Protocol
 
 import numpy as np
 import torch
@@ -26,13 +23,17 @@ from p2pfl.core.errors import InvalidConfig, RoundFailed
 from p2pfl.learning.evaluation import forward, has_one_output
 from p2pfl.learning.examples import classes_in
 from p2pfl.learning.task import Data, Task, blame
-from p2pfl.learning.trainers.kept_averages import KeptAverages
-from p2pfl.learning.trainers.shared_losses import SharedLosses
+from p2pfl.learning.trainers.shared_losses import VETO, SharedLosses
 from p2pfl.learning.trainers.stopping_rule import Stopping
 from p2pfl.learning.trainers.trainer import Trained, Trainer
 from p2pfl.learning.trainers.validation_curve import ValidationCurve
-from p2pfl.learning.trainers.veto import Veto
 from p2pfl.learning.vector import Vector, assign
+
+OBJECTS = "this member objects to the end of training: the members' mean loss contradicts what it has seen itself"
+VETOED = (
+    "a member has vetoed the end of training: all rounds train, and in the last each member contributes the average "
+    "that was best on its own held-out examples; either a member cheats, or the members' data differ widely"
+)
 
 
 class OwnLosses(Protocol):
@@ -74,7 +75,7 @@ class StoppingTrainer(Trainer):
         self._stopping = stopping
         self._shared = SharedLosses(self.size, stopping.clip)
         """Reads and writes the losses and the end mark, which follow the model in a vector."""
-        self._averages = KeptAverages()
+        self._averages = _KeptAverages()
         """Copies of the best and of the latest average, and whether this member has stopped."""
         self._veto = Veto(self._shared, stopping.clip)
         self._own_losses = self._new_curve()
@@ -302,3 +303,121 @@ def _can_compare_losses(task: Task, model: nn.Module, data: Data) -> bool:
         return False
     with blame(task, "model"):
         return has_one_output(model, data.test)
+
+
+class Veto:
+    """Whether this member vetoes the stop. Once either attribute is set, it stays set.
+
+    Attributes:
+        has_objection: whether this member itself has found a reason for a veto.
+        was_seen: whether an average has shown a veto.
+
+    Args:
+        shared: reads the values behind the model in a vector.
+        clip: the largest absolute value that a masked sum can represent.
+    """
+
+    def __init__(self, shared: SharedLosses, clip: float) -> None:
+        self.has_objection = False
+        self.was_seen = False
+        self._shared = shared
+        self._clip = clip
+        self._sent = 0.0
+        """The value that this member last wrote at `VETO`."""
+
+    @property
+    def is_raised(self) -> bool:
+        """Whether this member has to write a veto into every vector."""
+        return self.has_objection or self.was_seen
+
+    def read(self, vector: Vector, mixed: bool) -> bool:
+        """Return whether the vector has a veto that the other members see too, and remember if it has."""
+        # If the last round gave no average (not `mixed`), this member gets its own vector back. A veto that it wrote
+        # there has reached nobody.
+        is_undelivered = not mixed and not self.was_seen and math.isclose(vector[VETO], self._sent, rel_tol=1e-5)
+        has_veto = self._shared.has_veto(vector) and not is_undelivered
+        self.was_seen |= has_veto
+        return has_veto
+
+    def write(self, vector: Vector) -> None:
+        """Write a veto into a vector, in place."""
+        # The value is random, so that a liar cannot cancel it by adding the opposite.
+        self._sent = self._clip * secrets.SystemRandom().uniform(0.05, 0.25)
+        vector[VETO] = self._sent
+
+    def notes(self) -> list[str]:
+        """Return what the operator should know, the more important first."""
+        return [note for note, applies in ((VETOED, self.was_seen), (OBJECTS, self.has_objection)) if applies]
+
+
+class _Snapshot(NamedTuple):
+    """A model, float32 [size], and the number of rounds that it had been trained for."""
+
+    rounds: int
+    model: Vector
+
+
+@dataclass
+class _KeptAverages:
+    """The latest and the best average, and whether this member has gone back to the best.
+
+    Attributes:
+        last: the average with which the latest round began. It stays as it is while this member is stopped.
+        best: the average with the lowest mean loss of all members, among those that this member has seen.
+        has_stopped: whether this member has gone back to `best`.
+    """
+
+    last: _Snapshot | None = field(default=None, repr=False)
+    best: _Snapshot | None = field(default=None, repr=False)
+    has_stopped: bool = False
+
+    def keep(self, round: int, model: Vector, losses: dict[int, float]) -> None:
+        """Keep a copy of this round's model. The previous one, whose mean loss has arrived now, may become the best."""
+        if _loss_of(self.last, losses) < _loss_of(self.best, losses):
+            self.best = self.last
+        self.last = _Snapshot(round, model.copy())
+
+    def stop(self) -> str:
+        """Record the stop. Return a note for the operator, which is empty if this member had stopped before."""
+        if self.has_stopped:
+            return ""
+        self.has_stopped = True
+        note = "training has ended, because the held-out loss no longer falls"
+        if self.best is not None:
+            note += f"; the model after {self.best.rounds} rounds was the best, and stays"
+        return note
+
+    def resume(self, average: Vector) -> Vector:
+        """Undo a stop. Return the model to train on: the one that was left at the stop, or without a stop `average`."""
+        model = self.last.model if self.has_stopped and self.last is not None else average
+        self.has_stopped = False
+        return model
+
+    def state(self) -> dict[str, object]:
+        """Return the entries for a checkpoint."""
+        key_of_last = "stopped" if self.has_stopped else "last"
+        return {"best": _encoded(self.best), key_of_last: _encoded(self.last)}
+
+    def restored(self, values: dict[str, Any], size: int) -> "_KeptAverages":
+        """Return a copy with the entries of `state`. Raise `ValueError` if their models do not have this size."""
+        best = _decoded(values["best"], size)
+        at_stop = _decoded(values.get("stopped"), size)  # older states have only the best model
+        last = _decoded(values.get("last"), size)  # It may turn out to be the best in the next round.
+        return _KeptAverages(at_stop or last or self.last, best, has_stopped=at_stop is not None)
+
+
+def _loss_of(snapshot: _Snapshot | None, losses: dict[int, float]) -> float:
+    return math.inf if snapshot is None else losses.get(snapshot.rounds, math.inf)
+
+
+def _encoded(snapshot: _Snapshot | None) -> list[object] | None:
+    return None if snapshot is None else [snapshot.rounds, torch.from_numpy(snapshot.model)]
+
+
+def _decoded(state: list[Any] | None, size: int) -> _Snapshot | None:
+    if state is None:
+        return None
+    rounds, model = state
+    if model.shape != (size,) or model.dtype != torch.float32:
+        raise ValueError("the best model belongs to another task")
+    return _Snapshot(int(rounds), model.numpy())

@@ -17,7 +17,8 @@ The optimizer steps are made by `TaskSteps`, or by `LoopSteps` for a task with a
 
 import math
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any
 
@@ -27,19 +28,18 @@ from numpy.typing import NDArray
 from torch import Tensor, nn
 
 from p2pfl.core.errors import InvalidConfig, RoundFailed
+from p2pfl.learning.constants import constants_of, fingerprints
 from p2pfl.learning.devices import CPU, moved
 from p2pfl.learning.evaluation import score
 from p2pfl.learning.loading.task_loader import EVALUATION_BATCH, is_built_in
 from p2pfl.learning.loop_task import LoopData, LoopTask
 from p2pfl.learning.seeding import seeded
-from p2pfl.learning.task import Data, Task, make_model
+from p2pfl.learning.task import Data, Task, blame, make_model
 from p2pfl.learning.tensor_codec import DECODE_ERRORS, Encoding, decode
-from p2pfl.learning.trainers.constant_check import ConstantCheck
 from p2pfl.learning.trainers.kept_state import HeldTensors
 from p2pfl.learning.trainers.loop_steps import LoopSteps, refusal
-from p2pfl.learning.trainers.statistics_round import write_statistics
 from p2pfl.learning.trainers.task_steps import TaskSteps, verify_finite
-from p2pfl.learning.vector import Vector, assign, flatten, layout, lost_by_rounding
+from p2pfl.learning.vector import Vector, assign, flatten, layout, lost_by_rounding, share_the_rest
 
 STATE_FORMAT = 1
 
@@ -119,7 +119,8 @@ class Trainer:
         """The positions in the model's vector that `clip_norm` neither counts nor scales."""
         self._held_tensors = HeldTensors(task, self._model)
         """The model's tensors that are not averaged, such as integer counters. `state` must save them."""
-        self._constant_check = ConstantCheck(task, self._model)
+        self._checksums: dict[str, int] | None = None
+        """Those of the constant tensors before the first steps."""
         self._work: TaskSteps | LoopSteps
         """Makes the optimizer steps and the evaluations, and owns the optimizer."""
         if isinstance(task, LoopTask) and isinstance(data.train, LoopData):
@@ -193,7 +194,7 @@ class Trainer:
                 return self._without_steps(round, vector)
             # A model in half precision rounds the vector. The difference is added back after the steps.
             rounding_error = lost_by_rounding(self._model, vector)
-            with seeded(round_seed(self._seed, round), self._device), self._constant_check.during(round):
+            with seeded(round_seed(self._seed, round), self._device), self._checking_constants(round):
                 loss, steps = self._steps(round, until)
             trained = flatten(self._model)
             if rounding_error is not None:
@@ -283,9 +284,25 @@ class Trainer:
             raise InvalidConfig(f"round {round}: the time to train is {seconds}; it must be a number of seconds")
         return self._clock() + seconds
 
+    @contextmanager
+    def _checking_constants(self, round: int) -> Iterator[None]:
+        """Raise `RoundFailed` at the end of the context if a constant tensor has changed: it is never averaged."""
+        names = constants_of(self._task)
+        if self._checksums is None:
+            self._checksums = fingerprints(self._model, names)
+        yield
+        after = fingerprints(self._model, names)
+        changed = [name for name in names if self._checksums[name] != after[name]]
+        if changed:
+            raise RoundFailed(
+                f"round {round}: training changes {changed[0]}, which stays as in the initial model under this "
+                "charter; make it a buffer if it is a frozen parameter, name it in the task's changing_buffers, and "
+                "draw the model again: p2pfl charter model"
+            )
+
     def _writes_statistics(self, round: int) -> bool:
         """Let the task write statistics into the model; return whether it did."""
-        return self.may_measure and write_statistics(self._task, self._model, self._data, self._device, round)
+        return self.may_measure and _write_statistics(self._task, self._model, self._data, self._device, round)
 
     def _without_steps(self, round: int, vector: Vector) -> Trained:
         """Return the model with the statistics that the task wrote into its buffers."""
@@ -341,3 +358,27 @@ def _distance(new: Vector, old: Vector, exempt: NDArray[np.int64]) -> float:
         difference = torch.from_numpy(new - old)
     difference[exempt] *= 0  # Unlike an assignment, this keeps values that are not finite visible.
     return float(torch.linalg.vector_norm(difference, dtype=torch.float64))
+
+
+def _write_statistics(task: Task, model: nn.Module, data: Data, device: torch.device, round: int) -> bool:
+    """Call `Task.measure` with the training examples. Return whether it has written into the model on `device`.
+
+    Raises:
+        RoundFailed: the task fails.
+    """
+    if type(task).measure is Task.measure:
+        return False
+    on_cpu = model
+    if device != CPU:  # The examples are on the CPU, so the task gets a copy of the model there.
+        on_cpu = make_model(task)
+        _copy(model, on_cpu)
+    with blame(task, "measure", RoundFailed, f"round {round}: "), torch.no_grad():
+        has_written = task.measure(on_cpu, data.train)
+    if on_cpu is not model:
+        _copy(on_cpu, model)
+    return has_written
+
+
+def _copy(source: nn.Module, target: nn.Module) -> None:
+    assign(target, flatten(source))
+    share_the_rest(source, target)  # the tensors that are in no vector
