@@ -1,16 +1,17 @@
-"""Lets users train with the client code that they wrote for Flower, a framework for federated learning.
-
-Flower has two kinds of client. A `NumPyClient` has the methods `fit` and `evaluate`, and does not need the package
-`flwr` here. A `ClientApp` answers messages, and is called through `FlowerApp`. `FlowerTask` adapts either to a
-`LoopTask`, a task that runs its own training loop while p2pfl averages the model between rounds.
-"""
+"""Adapts a `NumPyClient` or `ClientApp` of Flower to a `LoopTask`. Only the latter needs the package `flwr`."""
 
 import importlib.util
+import io
+import logging
 import sys
 from abc import abstractmethod
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
+from dataclasses import dataclass
+from importlib.abc import Loader, MetaPathFinder
+from importlib.machinery import ModuleSpec
 from numbers import Real
+from types import ModuleType
 from typing import Any
 
 import numpy as np
@@ -19,8 +20,9 @@ from numpy.typing import NDArray
 from torch import Tensor, nn
 
 from p2pfl.learning.flower_app import FlowerApp, is_client_app
-from p2pfl.learning.flower_stand_in import standing_in
 from p2pfl.learning.loop_task import LoopTask
+
+_ADVICE = "needs the package flwr, which is not installed; run pip install flwr"
 
 
 class FlowerTask(LoopTask):
@@ -58,8 +60,8 @@ class FlowerTask(LoopTask):
     def imports() -> Iterator[None]:
         """Let a client's code import from `flwr` within this context, even if it is not installed.
 
-        Flower pins other versions of some packages than p2pfl does. A `NumPyClient` needs little of it; see
-        `p2pfl.learning.flower_stand_in`.
+        Flower pins other versions of some packages than p2pfl does. Without it, the base class, the log, the records
+        and the conversion of parameters work. Any other class only holds its arguments, and any other function refuses.
         """
         is_missing = "flwr" not in sys.modules and importlib.util.find_spec("flwr") is None
         with standing_in() if is_missing else nullcontext():
@@ -126,3 +128,93 @@ def _tensor_of(array: NDArray[Any]) -> Tensor:
     """Return a copy of any array. torch takes neither negative strides nor another order of bytes."""
     array = np.asarray(array)
     return torch.from_numpy(np.array(array, array.dtype.newbyteorder("="), order="C"))
+
+
+@contextmanager
+def standing_in() -> Iterator[None]:
+    """Let imports from `flwr` succeed within this context."""
+    importer = _Importer()
+    sys.meta_path.insert(0, importer)
+    try:
+        yield
+    finally:
+        sys.meta_path.remove(importer)
+        for name in [name for name, module in sys.modules.items() if isinstance(module, _Module)]:
+            del sys.modules[name]
+
+
+class _Importer(MetaPathFinder, Loader):
+    def find_spec(self, fullname: str, *_: object, **__: object) -> ModuleSpec | None:
+        return ModuleSpec(fullname, self, is_package=True) if fullname.partition(".")[0] == "flwr" else None
+
+    def create_module(self, spec: ModuleSpec) -> ModuleType:
+        return _Module(spec.name)
+
+    def exec_module(self, module: ModuleType) -> None:
+        """Do nothing: the module makes up its names when it is asked for them."""
+
+
+class _Module(ModuleType):
+    """A module or a function of `flwr`: a name in lower case may be either."""
+
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith("_"):
+            raise AttributeError(name)
+        if name in _WORKING:
+            return _WORKING[name]
+        if name[0].isupper():
+            return type(name, (_Object,), {})
+        return _Module(f"{self.__name__}.{name}")
+
+    def __call__(self, *_: object, **__: object) -> None:
+        raise ImportError(f"{self.__name__} {_ADVICE}")
+
+
+class _Object:
+    """Has its keyword arguments as attributes, as a `Context` does."""
+
+    def __init__(self, *_: object, **attributes: object) -> None:
+        vars(self).update(attributes)
+
+    def __getattr__(self, name: str) -> Any:
+        raise AttributeError(f"{type(self).__name__}.{name} {_ADVICE}")
+
+
+class _NumPyClient:
+    def evaluate(self, *_: object) -> tuple[float, int, dict[str, float]]:
+        return 0.0, 0, {}
+
+    def to_client(self) -> "_NumPyClient":
+        return self
+
+
+@dataclass
+class _Parameters:
+    """Arrays, each as the bytes of a .npy file."""
+
+    tensors: list[bytes]
+    tensor_type: str
+
+
+def _to_parameters(arrays: Sequence[NDArray[Any]]) -> _Parameters:
+    tensors = []
+    for array in arrays:
+        file = io.BytesIO()
+        np.save(file, array, allow_pickle=False)
+        tensors.append(file.getvalue())
+    return _Parameters(tensors, "numpy.ndarray")
+
+
+def _to_arrays(parameters: _Parameters) -> list[NDArray[Any]]:
+    return [np.load(io.BytesIO(tensor), allow_pickle=False) for tensor in parameters.tensors]
+
+
+_WORKING: dict[str, Any] = {
+    "NumPyClient": _NumPyClient,
+    "log": logging.getLogger("flwr").log,
+    "Parameters": _Parameters,
+    "ndarrays_to_parameters": _to_parameters,
+    "parameters_to_ndarrays": _to_arrays,
+    **dict.fromkeys(("ConfigRecord", "ConfigsRecord", "MetricRecord", "MetricsRecord", "RecordDict"), dict),
+}
+"""By name, in whichever module of `flwr` they are looked for."""

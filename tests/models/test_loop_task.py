@@ -11,7 +11,7 @@ from torch import nn
 import p2pfl
 from p2pfl.core.errors import InvalidConfig, RoundFailed
 from p2pfl.core.terms import AveragingTerms, TrainingTerms
-from p2pfl.learning.flower_stand_in import standing_in
+from p2pfl.learning.flower import standing_in
 from p2pfl.learning.task import load_task, read_data
 from p2pfl.learning.trainers.make_trainer import make_trainer, verify_terms
 from p2pfl.learning.vector import initial
