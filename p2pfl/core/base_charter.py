@@ -1,11 +1,7 @@
 """What every charter has, whatever its job: the members, their signatures, and its hash.
 
-A *charter* is everything on which all members must agree before they work together. They sign its hash, and every
-message between peers carries it. A *draft* is a charter that some members have not signed yet. `p2pfl.core.charter`
-adds the terms of a training.
-
-Members average in random groups, which none of them may be able to choose. So the randomness, the *beacon*, comes from
-a *salt* of each member: it commits to its salt when it joins the draft, and reveals it when it signs.
+Members sign the hash, and every message carries it. No member may be able to choose the groups, so each commits to its
+salt when it joins the draft, and reveals it when it signs.
 """
 
 import hashlib

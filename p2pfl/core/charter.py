@@ -1,9 +1,4 @@
-"""The charter of a training: everything on which all members must agree, and which they sign, before round 0.
-
-`BaseCharter` lists the members, and `Charter` adds the terms of the training. Each section of the terms checks itself
-(`p2pfl.core.terms`); the validators here refuse settings of different sections that do not work together. A *draft* is
-a charter that some members have not signed yet. What concerns only one peer is in `p2pfl.core.config`.
-"""
+"""The charter of a training. Its validators refuse settings of different sections that do not work together."""
 
 from typing import Self
 

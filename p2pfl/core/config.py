@@ -1,9 +1,5 @@
 """The settings in `peer.toml`, which concern only one peer. Paths are relative to the file's folder.
 
-What all members must agree on is in the *charter* instead. A peer either runs the charter's one training, or stays up
-(`p2pfl serve`) and takes *jobs* that members propose: trainings, and *studies*, which compute statistics of all
-members' rows. The *ledger* records the proposals and approvals. Epsilon is that of differential privacy.
-
 The docstrings of these classes are also the text of docs/reference/settings.md.
 """
 

@@ -1,8 +1,7 @@
 """Computes who pays whom after a training, if the members have agreed to be paid for their contributions.
 
-Each member pays a *fee* into a pot. From the pot, each gets its *cost* back: a fixed price for each round in which its
-update was part of the average. The rest of the pot is divided by *shares*, which grow with the value of a member's data
-and with its rounds. `node/jobs/training/contributions` measures these values, and calls `settle`.
+Each member pays a fee into a pot, and gets a fixed cost back for each round in which its update was in the average. The
+rest is divided by shares, which grow with the value of a member's data and with its rounds.
 """
 
 import math

@@ -1,8 +1,4 @@
-"""What each level of `averaging.protection` turns on. Nothing else compares the levels.
-
-This is a table to look things up in. The words are those of `p2pfl.gossip.round.session`: members upload their vectors
-in chunks, an aggregator sums each chunk to its result, and the members vote on the survivors, who are in the sum.
-"""
+"""What each level of `averaging.protection` turns on. Nothing else compares the levels."""
 
 from functools import cache
 from typing import NamedTuple

@@ -5,7 +5,7 @@ An entry is a member's signed statement about a job, such as a training or a stu
     Propose            one member proposes it, and invites others. It may take that back with `Withdraw`
     Approve, Refuse    each invited member answers
     Start              the proposer chooses the approvals with which the job runs
-    Sign               each of those members signs the job's *charter*, the contract that fixes its members and terms
+    Sign               each of those members signs the job's charter
     End                each member reports how the job ended for it
 
 An entry's line is `ID SIGNATURE BODY`: the body is JSON, the id its SHA-256, and id and signature are hexadecimal. The
@@ -100,7 +100,7 @@ class Approve(Settings):
     """A member agrees to take part.
 
     Attributes:
-        commitment: the hash of a random *salt*, which the member reveals in its `Sign`. The salts of all members seed
+        commitment: the hash of a random salt, which the member reveals in its `Sign`. The salts of all members seed
             the job's random draws, so no member can choose these.
         dataset: the member's name for the data set that it gives.
         conditions: what it adds to the job's charter; the kind of job says what that means.

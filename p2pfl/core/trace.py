@@ -1,10 +1,6 @@
 """The events of a peer's trace, and their encoding: one JSON object on each line.
 
-The *trace* is the file in which a peer records what happens during a training. The live view, the report and the tests
-read only the trace. Events refer to members by their names in the *charter*, the terms that all members have signed.
-
-In each round, a peer trains locally and then averages its model with others. It does so either with its neighbors in a
-graph, or *in groups*, where those who enroll in a *session* compute one sum together.
+The live view and the report read only the trace. Events refer to members by their names in the charter.
 """
 
 import json

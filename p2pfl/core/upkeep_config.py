@@ -1,4 +1,4 @@
-"""The tables `[notices]` and `[retention]` of `peer.toml`. `p2pfl.node.upkeep` acts on them."""
+"""The tables `[notices]` and `[retention]` of `peer.toml`."""
 
 from typing import Annotated, Literal, get_args
 

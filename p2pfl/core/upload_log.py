@@ -1,12 +1,8 @@
-"""The records that a peer must keep over a crash: what it sent, what it signed, and its model.
+"""The write-ahead records that a peer must keep over a crash: what it sent, what it signed, and its model.
 
-In a round, the members of a group *upload* their masked updates to be summed; one run of that protocol is a *session*.
-Then they vote on the *survivors*, the members whose updates are in the sum. Two sums that differ by one member would
-reveal that member's update. So even after restarts, a peer uploads at most one vector in a round, and votes for at most
-one set of survivors. For that, it writes a record to disk before it sends the first byte or the signature.
-
-Local steps are recorded before they are made, because they use up the privacy budget of single examples. Studies and
-the consortium's ledger have a record each, too. State machines decide what to record; `p2pfl.node.disk` decides how.
+Two sums that differ by one member would reveal that member's update. So even after restarts, a peer uploads at most one
+vector in a round, and votes for at most one set of survivors: it writes a record before it sends the first byte or the
+signature. Local steps are recorded before they are made, because they use up the budget of record-level DP.
 """
 
 from collections.abc import Sequence

@@ -1,6 +1,9 @@
 """What members sign while their group sums its vectors.
 
-A signature proves who made a statement, so any member may pass it on.
+A signature proves who made a statement, so any member may pass it on. Read `summing.py` first.
+
+In each statement, `kind` is its number in the encoding and `session` the id of the sum. Its *signer* is the member that
+makes it, and members are named by their places. `p2pfl.gossip.round` defines the protocol's other words.
 
     enrolling.py   members agree to begin a sum
     summing.py     they upload their vectors, vote on who is in the sum, and adopt the average

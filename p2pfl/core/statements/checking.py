@@ -1,20 +1,10 @@
-"""The signed statements by which members check a sum of their vectors before they adopt it.
+"""The statements by which members check a sum before they adopt it.
 
-Each member has *uploaded* its vector in *chunks*. Two members get all uploads of a chunk: its *aggregator*, and a
-*deputy* in case that one fails. One of the two signs their sum as the chunk's *result*. The *survivors* are the members
-whose vectors are in the sum. Uploads may be hidden by random *masks*, which come off only in the sum (`masking.py`).
-
-Three things are checked:
-
-1. Is each result the sum of its uploads? Random checksums show that cheaply (`Challenge`, `Products`). If they do not,
-   members add the uploads up again (`Recount`, `FalseSum`). A false result is replaced, and the new one is checked with
-   the kinds that begin with `Second`.
-2. Has each member sent a right *header*? That is a few numbers, such as its weight, with which each masked chunk
-   begins, and which are summed with it (`Headers`, `Opening`).
-3. Is a member's update too long (`Projection`, `Mismatch`)?
-
-The member that makes a statement is its *signer*, and `kind` is the statement's number in the encoding. `session` is
-the id of the sum.
+* Is each result the sum of its uploads? Random checksums show that cheaply (`Challenge`, `Products`). If they do not,
+  members add the uploads up again (`Recount`, `FalseSum`). A false result is replaced, and the new one is checked with
+  the kinds that begin with `Second`.
+* Has each member sent a right header, such as its weight, at the start of each masked chunk (`Headers`, `Opening`)?
+* Is a member's update too long (`Projection`, `Mismatch`)?
 """
 
 from dataclasses import dataclass

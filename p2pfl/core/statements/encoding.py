@@ -1,8 +1,7 @@
 """A signed statement, and how its content becomes bytes and back.
 
-The *content* of a statement is an instance of one of the classes in `kinds.py`. Its *body* is a msgpack array of the
-kind's number and the content's fields, and has exactly one valid encoding. The signature covers the body and the hash
-of the charter, the terms that all members have signed.
+The body is a msgpack array of the kind's number and the content's fields, and has exactly one valid encoding. The
+signature covers the body and the charter's hash.
 """
 
 import hashlib

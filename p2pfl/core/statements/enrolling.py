@@ -1,11 +1,7 @@
-"""The statements by which the members of a group begin a *session*, which is one sum of their vectors.
+"""The statements that begin a session.
 
-Each member announces itself (`Advert`). One of them proposes who takes part (`Enrollment`), and all of these confirm
-it (`Ready`). If that fails, they make another *attempt*. The member that makes a statement is its *signer*, and `kind`
-is the statement's number in the encoding.
-
-A member's *place* is its index in the sorted list of members. Its *base* is the average that it adopted last. Members
-with the same base may send only their changes from it.
+Each member announces itself (`Advert`). One proposes who takes part (`Enrollment`), and all of these confirm it
+(`Ready`). If that fails, they make another attempt. Members with the same base may send only their changes from it.
 """
 
 from dataclasses import dataclass

@@ -1,11 +1,6 @@
-"""Which values the fields of a received statement may have.
+"""The types and sizes that the fields of a received statement may have, since any peer may send one.
 
-A *statement* is a signed message of the protocol by which a group sums its members' vectors. Any peer may send one, so
-`decode_statement` passes each field through its check in `CHECKS`, which limits its type and size. Fields with the same
-name have the same check in all kinds of statement. Their meaning is explained with the classes in this package.
-
-A vector is summed in *chunks*, at most one for each member. A member's *place* is its index in the sorted list of all
-members. Random *masks* hide the single vectors.
+Fields with the same name have the same check in all kinds. A vector has at most one chunk for each member.
 """
 
 from collections.abc import Callable

@@ -1,17 +1,8 @@
-"""The statements about *masks*, which hide each member's vector in a sum, as in secure aggregation.
+"""The statements that set up and remove the masks of secure aggregation.
 
-A member adds one mask for each other member, drawn from their *pair key*, and these cancel in the sum. It also adds a
-*self mask*, drawn from a seed. Pair keys come from the members' *mask keys* by Diffie-Hellman.
-
-1. Before it sends its vector, each member *deals* secret shares of its seed and its private mask key to the others
-   (`Deal`). They are encrypted by means of a second key pair, its *wrap key*. Who gets a wrong share makes a
-   `Complaint`.
-2. The members vote on the *survivors*, those whose vectors are in the sum.
-3. The masks that do not cancel are removed (`Reveal`), also those of members that fell silent (`ReturnedShares`).
-
-If survivors turn out to have lied, the members vote again, and repeat step 3 with the kinds that begin with `Second`.
-The member that makes a statement is its *signer*, and `kind` is the statement's number in the encoding. `session` is
-the id of the sum.
+Before it uploads, a member deals secret shares of its self mask's seed and its private mask key, encrypted by means of
+its wrap key (`Deal`, `Complaint`). After the vote on the survivors, the masks that do not cancel are removed (`Reveal`,
+`ReturnedShares`). If survivors have lied, vote and removal are repeated with the kinds that begin with `Second`.
 """
 
 from dataclasses import dataclass

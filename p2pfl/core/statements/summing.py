@@ -1,14 +1,4 @@
-"""The statements by which the members of a group sum their vectors, in the order in which they are made.
-
-1. Each member cuts its vector into *chunks*, and *uploads* each to the member that sums it: `Commitments`,
-   `Acknowledged`.
-2. The members vote on the *survivors*, those whose vectors are in the sum: `Proposal`, `Vote`.
-3. The sum of each chunk is its `Result`.
-4. The members check the results (`checking.py`), and adopt the average: `Adopted`.
-
-The member that makes a statement is its *signer*, and `kind` is the statement's number in the encoding. `session` is
-the id of the sum. Members are named by their index in the sorted list of all members.
-"""
+"""The statements of a sum in their order: uploads, the vote on the survivors, results, and adoption."""
 
 from dataclasses import dataclass
 from typing import ClassVar

@@ -1,4 +1,4 @@
-"""The sections of a *charter*, the TOML file that all members sign before they train together.
+"""The sections of a training's charter. Read `training.py` first.
 
     task.py        what is trained, and from which initial model
     training.py    what each member does in a round

@@ -1,10 +1,7 @@
-"""The section `[averaging]` of a charter, the TOML file that all members sign before they train together.
+"""The charter's section `[averaging]`.
 
-In each *round*, every member trains on its own data, and then averages its model with a group of others. *Masks* are
-random numbers that hide each member's vector, and cancel in the group's sum.
-
-A charter is signed by its hash. So keys that a later release added default to None, which leaves the hashes of older
-charters as they are. New drafts set such keys explicitly, for example to `WEIGHT_CLASSES` and `PROTECTION`.
+Keys of later releases default to None. New drafts set them explicitly, for example to `WEIGHT_CLASSES` and
+`PROTECTION`.
 """
 
 from typing import Annotated, Literal

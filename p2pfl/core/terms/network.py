@@ -1,7 +1,4 @@
-"""The sections `[security]` and `[deadlines]` of a charter: how peers encrypt, and how long they wait for each other.
-
-A *charter* is the TOML file that all members sign before they train together.
-"""
+"""The charter's sections `[security]` and `[deadlines]`: encryption and timeouts."""
 
 from typing import Annotated, Literal
 

@@ -1,8 +1,4 @@
-"""The section `[privacy]` of a charter, the TOML file that all members sign before they train together.
-
-Noise gives differential privacy at two levels, which can be combined. `PrivacyTerms` protects all the data of a member,
-by noise in the sums of the members' updates. `ExampleTerms`, its table `examples`, protects each single example.
-"""
+"""The charter's section `[privacy]`: member-level and record-level differential privacy, which can be combined."""
 
 from typing import Annotated
 

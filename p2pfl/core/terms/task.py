@@ -1,8 +1,4 @@
-"""The sections `[task]` and `[model]` of a charter: what is trained, and from which initial model.
-
-A *charter* is the TOML file that all members sign before they train together. It names files by their hashes, so that
-every member can check that it has the same.
-"""
+"""The charter's sections `[task]` and `[model]`. They name files by hash, so each member can check its copies."""
 
 from pathlib import PurePosixPath
 from typing import Annotated, Literal

@@ -1,8 +1,4 @@
-"""The section `[training]` of a charter, the TOML file that all members sign before they train together.
-
-In each *round*, every member makes *local steps* on its own data, and then averages its model with others. Its *update*
-is the change that these steps make.
-"""
+"""The charter's section `[training]`: the local work of a round."""
 
 from collections.abc import Mapping
 from types import MappingProxyType

@@ -7,6 +7,8 @@
     decoding.py       from bytes to a message, with all checks
 
 A link between two peers has one-way streams, its *lanes*. Messages with a payload have a lane of their own.
+In each message, `kind` is its number in the encoding, and `charter` the charter's hash. A message with a `length` is
+followed by a *payload* of so many bytes. Read `frames.py` first.
 """
 
 from p2pfl.core.wire.decoding import decode_header, header_length

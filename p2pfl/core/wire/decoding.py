@@ -1,8 +1,7 @@
-"""Turns the header of a received frame into a message, or refuses it. `frames.py` says what a frame consists of.
+"""Turns the header of a received frame into a message, or refuses it.
 
-Any peer can send any bytes. So each field is checked against its limit, before any memory is allocated for a payload,
-and only the one encoding that `encode_header` gives is accepted. `p2pfl.node.network.framing` calls `header_length`,
-reads so many bytes, and calls `decode_header`.
+Any peer can send any bytes. So each field is checked against its limit before any memory is allocated for a payload,
+and only the one encoding that `encode_header` gives is accepted.
 """
 
 from typing import Any

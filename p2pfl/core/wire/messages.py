@@ -1,9 +1,4 @@
-"""The messages by which peers keep a link, find each other, average with their neighbors, and run other jobs.
-
-`Message` lists these and the messages of a group's sum, which are in `sum_messages.py`. In each message, `kind` is its
-number in the encoding, and `charter` the hash of the terms that all members have signed. A message with a `length` is
-followed by a *payload* of so many bytes.
-"""
+"""The messages by which peers keep a link, find each other, average with their neighbors, and run other jobs."""
 
 from dataclasses import dataclass
 from typing import ClassVar

@@ -1,12 +1,7 @@
-"""The messages by which a group of members sums its vectors. One such sum is a *session*.
+"""The messages of a session.
 
-1. The members agree on each step by signed *statements*: `StatementMessage`, and `Have` to get the missing ones.
-2. Each member cuts its vector into *chunks*, and *uploads* each to the member that sums that chunk. That member
-   sends back the sum, the chunk's *result*. Both travel as a `Chunk`, and `Want` asks for a missing one.
-3. When all results are there, the average is *released*. A `Proof` shows that to members who were not in the session.
-
-In each message, `kind` is its number in the encoding, and `charter` the hash of the terms that all members have signed.
-A member's *place* is its index in the sorted list of members.
+Statements travel as `StatementMessage`, and uploads and results as `Chunk`; `Have` and `Want` fetch missing ones. A
+`Proof` shows a released average to members that were not in the session.
 """
 
 from dataclasses import dataclass
