@@ -1,15 +1,7 @@
-"""Keeps track of the tensors that training does not change, so that no peer sends them.
+"""Keeps a model's constants out of its vector, and equal in all models of a task.
 
-Peers exchange a model as one *vector* of its floating point tensors (`p2pfl.learning.vector`). Frozen parameters and
-constant buffers, the *constants*, are left out of it. Every model of a task must still have the same constants:
-
-1. Once, `store_constants` stores the constants of the initial model in the task.
-2. For each new model, `make_model` calls `apply_constants`. The model then shares the memory of the stored constants,
-   and carries their names, so that its vector leaves them out.
-
-Integer tensors are in no vector either, and their initial values are stored and handed on in the same way.
-
-Tasks and models are users' objects, so all this is kept in attributes of theirs that begin with `_p2pfl`.
+The task stores the constants of the initial model. Each new model shares their memory, and carries their names. The
+initial values of integer tensors, which are in no vector either, are handed on in the same way.
 """
 
 from collections.abc import Iterable, Mapping

@@ -1,12 +1,4 @@
-"""Evaluates a model on examples, and predicts classes for inputs. The model is not changed.
-
-`forward` gives a model's outputs, `predict` its classes, and `score` the task's own loss and metrics. `evaluate` and
-`measure` add what reports show of a classifier. All of them run the model batch by batch, in `_batches`. Inputs,
-outputs and targets may be `Nested`: dicts and tuples of tensors.
-
-A `Task` is the user's code, with the model, the loss and the metrics. `with blame(task, "loss")` turns an exception in
-that code into an error message that names the faulty part.
-"""
+"""Evaluates a model on examples, and predicts classes for inputs, batch by batch. The model is not changed."""
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

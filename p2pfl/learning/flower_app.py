@@ -1,8 +1,4 @@
-"""Calls a `ClientApp` of Flower with the messages that Flower's strategy FedAvg would send it.
-
-`p2pfl.FlowerTask` and `p2pfl.join_flower` both use it. It needs the package `flwr`, which whoever has an app has
-imported. It was written against version 1.42.
-"""
+"""Calls a `ClientApp` of Flower with the messages that its strategy FedAvg would send. Written for `flwr` 1.42."""
 
 import base64
 import sys

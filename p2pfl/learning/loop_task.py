@@ -1,8 +1,4 @@
-"""`LoopTask`, which users subclass to train with a loop of their own. Importing this module does not load torch.
-
-With an ordinary `Task`, p2pfl holds the examples and runs the training steps. A `LoopTask` does both itself, and p2pfl
-only averages its model between rounds. `LoopData` stands in where the rest of p2pfl expects a task's examples.
-"""
+"""`LoopTask`, which users subclass to train with a loop of their own. Importing this module does not load torch."""
 
 from __future__ import annotations
 

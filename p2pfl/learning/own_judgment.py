@@ -1,16 +1,10 @@
-"""Tests whether one model is clearly worse than another on a member's held-out examples.
+"""Tests whether one model is clearly worse than another, by a paired t-test over blocks of held-out examples.
 
-A member that cheats can ruin the averaged model with a small change, for example by negating the last layer, so limits
-on the size of updates do not prevent it. Therefore each member compares the averages on its own data, and can go back
-to an earlier one (`p2pfl.node.jobs.training.best_average`). Nothing that is computed here leaves the member.
+A small change, such as a negated last layer, can ruin a model, so norm bounds do not prevent poisoning. Each member
+therefore compares the averages on its own data. Nothing that is computed here leaves the member.
 
-The examples are divided into blocks, and two models are compared block by block, by a paired t-test. The terms are:
-
-* The *plain* loss is the ordinary one.
-* The *fitted* loss is measured after the bias of the outputs was fitted to these examples. So a model is not blamed if
-  the classes are more or less frequent at this member than at the others.
-* A *blank* model knows nothing: it predicts all classes alike, or the mean of the targets.
-* What a model has *learned* is how far its fitted loss is below that of the blank model.
+A model has *learned* as much as its fitted loss is below that of a *blank* one, which predicts all classes alike, or
+the mean of the targets.
 """
 
 import math

@@ -1,7 +1,6 @@
 """Writes a model to a safetensors file, and reads it back. Nothing is unpickled.
 
-A file has all tensors of the model, also those that peers do not average. *Tied weights* are one tensor under several
-names. Here such a tensor goes by its first name.
+A file also has the tensors that peers do not average. Tied weights go by their first name.
 """
 
 import json

@@ -1,16 +1,12 @@
-"""Finds the checkpoint from which a task's training starts, and carries that checkpoint's small files along.
+"""Finds the checkpoint from which a training starts: a safetensors file, or a folder from `save_pretrained`.
 
-A *task* is the user's class with the model and its data. Its checkpoint is a safetensors file, or a folder that Hugging
-Face's `save_pretrained` has written. Such a folder has small files beside the weights: the configuration and the
-tokenizer. Members need them to build the model, but exchange only one safetensors file.
-
-So these files are *carried* in the metadata of every model file that is made from the checkpoint:
+Members exchange only one file. So a folder's configuration and tokenizer are carried in the metadata of each model
+file:
 
     {"carried.file.config.json": "<the file, compressed with zlib, in base64>", ...}
 
-Thus the hash of the initial model, which all members sign, covers them, and an export can write them again.
-
-Importing this module does not load torch.
+Thus the signed hash of the initial model covers them, and an export can write them again. Importing this module does
+not load torch.
 """
 
 import base64

@@ -1,7 +1,5 @@
 """Which training algorithm a charter asks for, and whether the charter's other terms allow it.
 
-The *charter* is the contract that all members sign, and its *terms* are its settings.
-
 Importing this module does not load torch. Only charters with another algorithm than `d-psgd`, the default, need it.
 """
 

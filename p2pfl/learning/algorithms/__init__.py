@@ -1,8 +1,11 @@
-"""Decentralized training algorithms, written once for simulated and for real peers.
+"""Decentralized training algorithms, written once for simulated and for real peers. Read `algorithm.py` first.
 
-An algorithm consists of pure functions of a state, which can be saved. They work on as many peers at once as their
-tensors hold. Epidemic learning is `LocalSgd` on a random graph. `AdPsgd` has no rounds, and needs an engine with a
-clock.
+* An *engine* runs an algorithm for n peers at once: all in the simulator, and one in a real peer.
+* Unless a shape is given, a tensor is *flat*: it has all n models in one dimension, as its `Space` lays them out.
+* A *request* has the vectors to average, and the *reply* their averages. A peer without a reply has *missed* the round.
+* In formulas, x are the models, g their gradients, m the momentum, and W is the mixing matrix.
+
+Epidemic learning is `LocalSgd` on a random graph. `AdPsgd` has no rounds, and needs an engine with a clock.
 """
 
 from collections.abc import Mapping

@@ -1,11 +1,6 @@
-"""The interface of all algorithms: a state, a proposal from local work, and what follows from the average.
+"""The interface of all algorithms: `init` once, then in each round `propose`, and `apply` or `missed`.
 
-An engine, which is the simulator or the trainer of a real peer, calls `init` once. In each round it calls `propose`,
-which trains through the engine's `LocalWork` (gradients and SGD steps), and returns a `Request`: the vectors to average
-with other peers. The engine then calls `apply` with the averages, or `missed` if the averaging has failed.
-
-An algorithm keeps nothing between calls. Everything that outlives a round is in the state. A *flat* tensor holds the
-vectors of all n peers that the engine computes at once; its `Space` knows the layout.
+An algorithm keeps nothing between calls. Everything that outlives a round is in the state, which can be saved.
 """
 
 import dataclasses

@@ -1,8 +1,6 @@
 """CHOCO-SGD: compressed averaging that still converges, as peers compress only what others do not know yet.
 
-There are n peers, whose models x have P parameters. C is a lossy compressor, and W the mixing matrix, by which each
-peer averages with its neighbors. In each round the simulator calls `propose`, averages the requested vectors, and calls
-`apply`; or `missed` for a peer that was not in the average.
+In formulas, C is a lossy compressor, and P the number of parameters.
 """
 
 from collections.abc import Callable

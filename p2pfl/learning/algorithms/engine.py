@@ -1,11 +1,4 @@
-"""The interface between a training algorithm and the *engine* that runs it: the simulator, or a real peer.
-
-In each round the algorithm has the engine train on local data (`LocalWork`), and then asks it to average some vectors
-with other peers (`Request`).
-
-An algorithm computes for n peers at once: all peers in the simulator, and one in a real peer. Unless a shape is given,
-a tensor is *flat*: it has the values of all n models in one dimension, as `p2pfl.learning.space` lays them out.
-"""
+"""What an algorithm asks of its engine: training on local data (`LocalWork`), and averaging (`Request`)."""
 
 from dataclasses import dataclass
 from typing import Protocol

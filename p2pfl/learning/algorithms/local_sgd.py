@@ -1,10 +1,4 @@
-"""Local steps followed by averaging: the basic algorithm, and a variant that limits how far local steps drift.
-
-In formulas, x are the peers' models, and W is the mixing matrix: W x gives each peer a weighted mean of its neighbors.
-
-In a round, an engine calls `propose` for the local steps, averages the requested vectors, and passes the averages to
-`apply`. A peer has a *missed round* if it gets no average; each class says what then becomes of its state.
-"""
+"""Local steps followed by averaging: the basic algorithm, and a variant that limits how far local steps drift."""
 
 from dataclasses import dataclass
 

@@ -1,10 +1,4 @@
-"""Two algorithms that take their momentum from the progress of all peers in a round, not from a peer's own gradients.
-
-In each round, a peer calls `propose`, which makes the local steps and returns a `Request` with the model to average.
-`apply` then gets the average as the reply. If the averaging fails, the round is *missed*, and `missed` is called.
-
-In formulas, x are the peers' models, g their gradients, m the momentum, and W is the mixing matrix.
-"""
+"""Two algorithms that take their momentum from the progress of all peers, not from a peer's own gradients."""
 
 from dataclasses import dataclass
 

@@ -1,10 +1,4 @@
-"""Averages some of the model's tensors, while each peer keeps its own version of the others, the *personal* ones.
-
-`PartialSharing` wraps another algorithm. In each round, an algorithm's `propose` trains and returns a *request*: the
-vectors that are to be averaged with other peers. Its `apply` then gets the *reply*, the averages. The wrapper takes the
-personal values out of the request, and puts them back into the reply. A vector is all tensors of the model, flattened;
-its `Space` knows which *block* of it is which tensor.
-"""
+"""Wraps an algorithm: takes the personal tensors out of its request, and puts them back into the reply."""
 
 from dataclasses import dataclass
 from typing import Any

@@ -1,9 +1,8 @@
 """Algorithms that converge to the optimum of the sum of all peers' losses, however different the peers' data is.
 
-In formulas, x are the peers' models and W is the mixing matrix. Each peer adds a *correction* to its gradients, which
-estimates how the mean gradient of all peers differs from its own. The corrections sum to 0 over all peers, as long as W
-is doubly stochastic. If a single peer reset its correction, that sum would be wrong forever. So a missed round keeps
-it.
+Each peer adds a *correction* to its gradients, which estimates how the mean gradient of all peers differs from its own.
+The corrections sum to 0 over all peers, as long as W is doubly stochastic. If a single peer reset its correction, that
+sum would be wrong forever. So a missed round keeps it.
 
 A crash or a false update leaves an error in that sum, which no peer can see. Adding up the corrections to find it would
 leak: if one peer is absent, the others' sum is minus its correction. With `decay`, all corrections shrink in each

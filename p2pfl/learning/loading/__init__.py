@@ -1,1 +1,1 @@
-"""Loads tasks and other classes from users' files, and turns their errors into one line."""
+"""Loads tasks and other classes from users' files, with errors of one line. Read `task_loader.py` first."""

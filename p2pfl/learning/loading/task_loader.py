@@ -1,11 +1,5 @@
 """Loads a task from its file, and calls its methods with checks on what they return.
 
-A *task* is the class, built in or a user's, that gives a training its model and its data. `load_task` loads it, and
-`load_agreed_task` also applies the terms of a *charter*, on which the members have agreed. `make_model` and `read_data`
-are the checked calls of `Task.model` and `Task.data`. A `LoopTask` has its own training loop, and keeps its data to
-itself. Users' code runs inside `blame`, which turns its exceptions into one line. What p2pfl notes about a task or a
-model is kept in attributes of theirs that begin with `_p2pfl`.
-
 The file is read once: the bytes whose hash is compared with the charter are the bytes that are executed.
 """
 

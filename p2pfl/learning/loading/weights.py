@@ -1,8 +1,7 @@
 """Reads an existing checkpoint into a model, as people really have them: renamed by wrappers, or with another head.
 
-A *wrapper*, such as `DataParallel`, `torch.compile` or an adapter of `peft`, adds parts to the names of a model's
-tensors. So `load_checkpoint` first matches the checkpoint's names with the model's. Then it loads the tensors whose
-shapes agree. The others, usually the *head*, which is the last layer, keep their untrained values.
+Names are matched despite `DataParallel`, `torch.compile` or `peft`. Tensors of another shape keep their untrained
+values.
 """
 
 import re

@@ -1,12 +1,7 @@
-"""Saves and restores the parts of a peer's training state that a checkpoint would otherwise miss.
+"""Saves and restores what an exact restart needs beside the vector and the optimizer.
 
-A checkpoint has the optimizer's state and the model's *vector*: the floating-point tensors that peers average. To go on
-exactly after a restart, a trainer also needs:
-
-* the model's tensors that change but are not in the vector (`HeldTensors`);
-* the state of the *task*, the user's object that defines the model and its training, and of the task's learning-rate
-  schedules (`task_state` and `restore_task`);
-* the state of other objects of the user's, such as random generators (`state_of` and `load_into`).
+That is the tensors that change but are not averaged, the task's state and learning-rate schedules, and other objects of
+the user's, such as random generators.
 """
 
 import gc

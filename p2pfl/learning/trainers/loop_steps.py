@@ -1,9 +1,5 @@
 """The local work of a `LoopTask`, a task with a training loop of its own: calls that loop, and keeps its state.
 
-A *task* is the user's class that defines the model and the data. For most tasks p2pfl makes the steps itself
-(`TaskSteps`). A `Trainer` uses `LoopSteps` in its place if the task has its own loop. Each call into the user's code
-stands in `blame`, which turns an exception into one line that names the user's file and method.
-
 p2pfl does not know what such a task needs after a restart. So a checkpoint has three parts, under these keys:
 
     loop    what the task's `state_dict` returns

@@ -1,12 +1,9 @@
-"""Local steps with differential privacy for single examples: DP-SGD (Abadi et al. 2016, arXiv 1607.00133).
+"""Local steps with record-level DP: DP-SGD with Poisson sampling (Abadi et al. 2016, arXiv 1607.00133).
 
-In each step, every example is included at random with the same probability (Poisson sampling). The gradient of each
-included example is computed separately and clipped. Noise is added to their sum, and only then does the task's
-optimizer see it. The members agree on clipping, noise and budget in the charter's `privacy.examples`, the *terms*.
-`p2pfl.core.example_privacy` computes how much of the budget the steps spend, and the caller of `train` keeps count.
+The task's optimizer sees only noisy gradients. The caller of `train` keeps count of the budget.
 
 Other members can see whether a training fails, and that could reveal that a certain example is there. So an example
-never causes an error. If something fails on it, only this member's operator is told, in a *note*.
+never causes an error, only a note.
 """
 
 import math

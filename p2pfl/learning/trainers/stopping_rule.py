@@ -1,7 +1,6 @@
 """When a federation stops training early: once the members' mean held-out loss has not fallen for some rounds.
 
-`StoppingTrainer` asks this in each round. `losses` is always the members' mean held-out loss, by the number of rounds
-that the model had been trained for. All members read the same losses from their average, and so decide alike.
+`losses` has that loss by the number of rounds trained. All members read the same from their average, and decide alike.
 """
 
 from dataclasses import dataclass

@@ -1,9 +1,4 @@
-"""Makes the local training steps of a peer: take a minibatch, compute the task's loss, and step the optimizer.
-
-A *task* is the user's class that provides the model, the data, the loss and the optimizer. `Trainer` uses `TaskSteps`
-for every task that has no training loop of its own. Each call into the task's code stands inside `with blame(task,
-method)`, which turns an exception there into a one-line error that names the method.
-"""
+"""Makes the local steps of a `Task`: take a minibatch, compute the loss, and step the optimizer."""
 
 import math
 from collections.abc import Callable

@@ -1,8 +1,7 @@
 """Trains one peer's model on its own data for one round: takes a vector, and returns the trained and clipped vector.
 
-A *vector* is the flat float32 array that peers average. A trainer owns the model, the state of the optimizer and the
-order of the examples, and can save and restore them. It knows nothing of other peers: its caller decides which vector
-comes next. Vectors are on the CPU; the model, and what it computes, may be on another device.
+A trainer owns the model, the state of the optimizer and the order of the examples, and can save and restore them.
+Vectors are on the CPU; the model, and what it computes, may be on another device.
 
 In `Trainer`, a vector holds just the model's values. Subclasses (see `make_trainer.py`) append extra values, such as a
 tracked gradient. So callers convert between the two with methods that are trivial here:

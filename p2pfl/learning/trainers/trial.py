@@ -4,8 +4,7 @@
 * `verify_copies` checks that the model's `state_dict` determines its outputs. If it does not, members who have the same
   average still have different models.
 
-An ordinary `Task` gives p2pfl its examples. A `LoopTask` has a training loop of its own, so p2pfl can neither make a
-single step of it nor see its examples.
+Of a `LoopTask`, p2pfl can neither make a single step nor see the examples.
 """
 
 import torch

@@ -1,14 +1,7 @@
-"""Tracks the loss of each round's averaged model on one member's held-out examples. No value may leave the member.
+"""Tracks the loss of each average on one member's held-out examples. No value may leave the member.
 
-Members stop a training early by losses that they report to each other, and any of them may lie. So `StoppingTrainer`
-calls `add` in each round. When the others want to stop, it checks their decision with `still_falls` and `rejects`.
-
-Each model gets two losses. The *plain* loss is the ordinary one. The *fitted* loss is measured after adding a constant
-to each output, the *bias*, chosen to suit this member's examples. Members differ in their shares of the classes, or in
-the mean of the target. So an honest average can have a poor plain loss here, and the fitted loss forgives that.
-
-To tell a difference from chance, the examples are divided into *blocks*, and two models are compared block by block.
-So the `losses` of a model are always a tensor [2, blocks], with the rows `FITTED` and `PLAIN`.
+It checks decisions to stop, which rest on losses that any member may falsify. To tell a difference from chance, models
+are compared over blocks of examples. So `losses` is always a tensor [2, blocks], with the rows `FITTED` and `PLAIN`.
 """
 
 import math
