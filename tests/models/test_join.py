@@ -21,8 +21,7 @@ from torch import nn
 
 import p2pfl
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.core.trace import Evaluated, PeerStarted
-from p2pfl.gossip.group.events import moved_back
+from p2pfl.core.trace import Bounded, Bounding, Evaluated, PeerStarted
 from p2pfl.learning.starting_point import KINDS
 from p2pfl.node.disk.charter_file import load_charter
 from p2pfl.node.disk.federation import open_federation
@@ -166,7 +165,7 @@ def test_a_script_is_warned_of_an_average_that_was_moved_back(tmp_path, act):
     model = network()
 
     def one_round(peer):
-        Recorder.record(Mock(peer=peer), moved_back(0))
+        Recorder.record(Mock(peer=peer), Bounded(0, Bounding.AVERAGE))
         peer.trainer.train(peer.initial.take(), 1)
 
     act(one_round)
