@@ -89,14 +89,18 @@ def describe(event: Event) -> tuple[int, str, dict[str, Any]] | None:
         case Note(text):
             return logging.WARNING if isinstance(event, ScriptLost) else logging.INFO, text, {}
         case PeerFinished(outcome, round, agreed, reason):
-            level = logging.WARNING if reason else logging.INFO
-            if outcome == "failed":
-                level = logging.ERROR
-            text = f"{outcome} after {round} rounds"
-            if reason:
-                text += f": {reason}"
-            return level, text, {"outcome": outcome, "round": round, "agreed": agreed, "reason": reason}
+            return _describe_end(outcome, round, reason, agreed=agreed)
     return None
+
+
+def _describe_end(outcome: str, round: int, reason: str, *, agreed: bool) -> tuple[int, str, dict[str, Any]]:
+    level = logging.WARNING if reason else logging.INFO
+    if outcome == "failed":
+        level = logging.ERROR
+    text = f"{outcome} after {round} rounds"
+    if reason:
+        text += f": {reason}"
+    return level, text, {"outcome": outcome, "round": round, "agreed": agreed, "reason": reason}
 
 
 def _describe_round(ended: RoundEnded) -> tuple[int, str, dict[str, Any]]:
