@@ -54,6 +54,7 @@ class NormBound:
         only_warns: whether an average beyond this bound is adopted unchanged, and puts nobody under suspicion.
         variances: those that never turn negative, even with `only_warns`; None without `averaging.bounds`.
         buffers: those that C covers although they are spread over places. The radius applies to their decoded values.
+            If they are also `statistics`, as under compression, it applies only after training.
     """
 
     step: float

@@ -19,6 +19,8 @@ FADING = 0.5
 """A distance that falls below this share of what it was a round before is fading; see `Jumps`."""
 _ROUNDING = 2.0**-12
 """A generous limit on the relative error of a value in a masked sum of 32 bits, which keeps about 19 of them."""
+_NEARLY_ZERO = 1e-4
+"""A variance that is negative by less than this counts as a rounded zero."""
 _MAX_FIRST_STEP = 1.001
 """How far an honest first average can move a table's moments, which are scaled to 1, with room for rounding."""
 
@@ -105,6 +107,15 @@ class Variances(Statistics):
     """
 
     offsets: Vector
+
+    def rounded_to_zero(self, average: Vector) -> Vector:
+        """Return an average with zero for each variance that is barely negative; the same object if none is."""
+        barely = self._are_negative(average) & (self.of(average) > -_NEARLY_ZERO) & (self.offsets == 0)
+        if not barely.any():
+            return average
+        rounded = average.copy()
+        rounded[self.positions[:, barely]] = 0
+        return rounded
 
     def without_negative(self, average: Vector, last: Vector) -> Vector:
         """Return an average with the last value of each variance that turned negative; the same object if none did."""

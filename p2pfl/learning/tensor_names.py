@@ -5,7 +5,8 @@ from collections.abc import Collection
 
 _VARIANCE = re.compile(r"((?:^|\.)(?:running_|moving_)?)var(?:iance)?(_\d+)?$")
 """torch has `running_var`, Flax `var`, Keras `moving_variance` and `variance`. Equal keys of Keras get numbers."""
-_RUNNING = re.compile(r"(^|\.)(batch_stats\.|(running|moving)_\w+$|mean(_\d+)?$)")
+_RUNNING = re.compile(r"(^|\.)(batch_stats\.|(running|moving)_\w+$)")
+_BARE = re.compile(r"(^|\.)(?:mean|var)(_\d+)?$")
 _WRAPPERS = ("_orig_mod", "base_layer")
 """Parts of names that `torch.compile` and the adapters of `peft` insert anywhere."""
 
@@ -22,10 +23,15 @@ def is_within(name: str, part: str) -> bool:
 
 def running_variances(buffers: Collection[str]) -> list[str]:
     """Return the buffers that hold the variances of normalization layers, and so cannot be negative."""
-    # Without a mean beside it, `var` may be any variable.
-    return [name for name in buffers if _VARIANCE.search(name) and _VARIANCE.sub(r"\1mean\2", name) in buffers]
+    running = set(running_statistics(buffers))  # Outside these, `var` may be any variable.
+    return [name for name in buffers if _VARIANCE.search(name) and (name in running or not _BARE.search(name))]
 
 
-def is_running_statistic(buffer: str) -> bool:
-    """Return whether a buffer's name is that of a statistic of the data, which training writes anew."""
-    return bool(_RUNNING.search(buffer) or _VARIANCE.search(buffer))
+def running_statistics(buffers: Collection[str]) -> list[str]:
+    """Return the buffers whose names are those of statistics of the data, which training writes anew."""
+    return [name for name in buffers if _RUNNING.search(name) or _is_of_pair(name, buffers)]
+
+
+def _is_of_pair(name: str, buffers: Collection[str]) -> bool:
+    """Return whether this is `mean` or `var` of a layer with both, as in Flax. Alone, either may be a constant."""
+    return bool(_BARE.search(name)) and all(_BARE.sub(twin, name) in buffers for twin in (r"\1mean\2", r"\1var\2"))

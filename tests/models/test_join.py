@@ -12,6 +12,7 @@ import subprocess
 import sys
 import threading
 from contextlib import ExitStack
+from types import SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
@@ -31,6 +32,8 @@ from p2pfl.node.jobs.training.recorder import Recorder
 from p2pfl.node.jobs.training.script_channel import Channel, listen
 from p2pfl.node.jobs.training.setup import Peer
 from p2pfl.node.monitoring.status import status_of
+from p2pfl.node.script.arrays.weights import ArrayWeights
+from p2pfl.node.script.matching import match
 from p2pfl.node.script.peer_link import LOOK_SECONDS, SILENT_SECONDS
 from p2pfl.report.run_folder import open_run
 from p2pfl.report.write import report
@@ -75,8 +78,10 @@ def test_another_model_is_refused_with_the_first_difference(tmp_path, model, tol
         pass
 
 
-@pytest.mark.parametrize("as_arrays", [False, True])
-@pytest.mark.parametrize(("buffers", "tied"), [(["weight"], {}), ([], {"weight": "running_var"})])
+@pytest.mark.parametrize(
+    ("as_arrays", "buffers", "tied"),
+    [(False, ["weight"], {}), (False, [], {"weight": "running_var"}), (True, [], {"weight": "running_var"})],
+)
 def test_a_parameter_that_the_start_file_calls_a_buffer_is_refused(tmp_path, as_arrays, buffers, tied):
     model = nn.BatchNorm1d(2)
     state = model.state_dict()
@@ -86,6 +91,28 @@ def test_a_parameter_that_the_start_file_calls_a_buffer_is_refused(tmp_path, as_
     own = {key: tensor.numpy() for key, tensor in state.items()} if as_arrays else model
     with pytest.raises(InvalidConfig, match="lists weight as a buffer"), p2pfl.join(folder, own):
         pass
+
+
+@pytest.mark.parametrize(
+    ("bounds", "clip_norm", "prefix", "is_refused"),
+    [
+        ("agreed", 1.0, "", False),
+        ("agreed", 1.0, "batch_stats.", True),
+        ("agreed", 0.0, "batch_stats.", False),
+        ("measured", 0.0, "", True),
+    ],
+)
+def test_arrays_are_refused_only_if_they_would_escape_a_bound(tmp_path, bounds, clip_norm, prefix, is_refused):
+    charter = load_charter(banks(tmp_path, nn.BatchNorm1d(2), clip_norm=clip_norm)[0] / "charter.toml")
+    charter = charter.model_copy(update={"averaging": charter.averaging.model_copy(update={"bounds": bounds})})
+    arrays = {key: torch.ones(2).numpy() for key in ("pe", "bn.mean", "bn.var")}
+    shapes = {prefix + key: [2] for key in arrays}
+    terms = SimpleNamespace(charter=charter, initial="start", shapes=shapes, buffers=list(shapes), tied={})
+    if is_refused:
+        with pytest.raises(InvalidConfig, match="pe as a buffer"):
+            match(ArrayWeights(arrays, ()), terms)
+    else:
+        assert match(ArrayWeights(arrays, ()), terms) == ({prefix + key: key for key in arrays}, [])
 
 
 def test_what_cannot_be_kept_is_refused(tmp_path):

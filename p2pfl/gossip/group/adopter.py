@@ -74,7 +74,7 @@ class Adopter:
         state.carried = after_part(state.carried, result, part, contributed.whole_model)
         contributed.whole_model = None  # to free its memory
 
-        notes: list[Effect] = [] if bounded is received else [Emit(events.moved_back(state.round))]
+        notes: list[Effect] = [Emit(events.moved_back(state.round))] if self._bounds.has_moved_back else []
         is_suspicious = relative_distance > FAR and self._may_own_group_be_at_fault(session)
         return notes + self._bounds.take_events(), received if is_suspicious else None
 

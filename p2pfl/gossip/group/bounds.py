@@ -63,8 +63,8 @@ class Bounds:
         self._sum_limit = _SumLimit(initial, masks, weight)
         self._range_count = 0 if masks is None else masks.ranges
         self._exempt = None if plan.norm_bound is None else plan.norm_bound.exempt
-        buffers = None if plan.norm_bound is None else plan.norm_bound.buffers
-        self._initial_buffers = np.zeros(0) if buffers is None else buffers.of(initial)
+        guarded = () if plan.norm_bound is None else (plan.norm_bound.buffers, plan.norm_bound.variances)
+        self._initial_values = [(each.positions, initial[each.positions]) for each in guarded if each is not None]
         self._reached: list[Bounded] = []
 
     def note_update(self, trained: Trained, start: Vector, carried: ModelState) -> float:
@@ -88,8 +88,7 @@ class Bounds:
     ) -> tuple[Vector, float]:
         """Apply all limits to an average.
 
-        In the rounds after training only the total bound applies. The other limits depend on a peer's own base, and all
-        members must end with the same bits.
+        After training no limit may depend on a peer's own base, because all members must end with the same bits.
 
         Args:
             average: the round's average, float32 [values of the part].
@@ -102,11 +101,16 @@ class Bounds:
             The vector to adopt; and how many radii of the norm bound the average was away from the base. That is 0 if
             the norm bound does not apply or only warns, and infinite if the average is dropped.
         """
+        self._reached = []
         adopted, radii_away = self._limited(average, round, before, at_most)
-        adopted = self._without_negative_variances(adopted, round, before.base)
         if adopted is not average:
             self._reached = [Bounded(round, Bounding.AVERAGE)]
-        return adopted, radii_away
+        return self._without_negative_variances(adopted, round, before.base), radii_away
+
+    @property
+    def has_moved_back(self) -> bool:
+        """Whether the last `step` changed its average by more than rounding. Ask before `take_events`."""
+        return any(event.how is Bounding.AVERAGE for event in self._reached)
 
     def take_events(self) -> list[Effect]:
         """Return, once, the trace event for a bound that the last `step` has reached."""
@@ -128,8 +132,8 @@ class Bounds:
                 return bound.without_tracker(kept), math.inf
             limited, radii_away = self._within_norm_bound(average, before, part, bound, radius, at_most)
             limited = self._statistics.limited(limited, part, before, bound, age)
-            if bound.buffers is not None:
-                limited = _without_far(bound.buffers, limited, before.base, bound.buffers.of(before.base), radius)
+            if bound.buffers is not None and bound.statistics is None:
+                limited = _without_far(bound.buffers, limited, before.base, radius)
             if limited is not average or self._statistics.are_exempt_far(average, part, before, bound, age):
                 self._reached = [Bounded(round, Bounding.EXCEEDED)]
             if bound.only_warns:
@@ -138,21 +142,33 @@ class Bounds:
                 average = limited
         elif bound is not None and bound.buffers is not None:  # The total bound does not see them.
             radius = bound.radius(plan.rounds)
-            average = _without_far(bound.buffers, average, before.base, self._initial_buffers, radius)
+            average = _without_far(bound.buffers, average, self._fallback(round, before.base), radius)
         if is_training and self._range_count:
             exempt = _positions(self._exempt, plan.part(round))
             average = within(average, self._range_count, self._largest_range(bound), exempt)
         self._base_age.note_adopted(round)
         return self.within_common_limits(average, round), radii_away
 
+    def _fallback(self, round: Round, base: Vector) -> Vector:
+        """Return what replaces false buffers and variances: the base, but after training with their initial values."""
+        if round < self._plan.rounds:
+            return base
+        common = base.copy()
+        for positions, values in self._initial_values:
+            common[positions] = values
+        return common
+
     def _without_negative_variances(self, average: Vector, round: Round, base: Vector) -> Vector:
-        """Keep the base's value of negative variances. This holds after training too: the model would be useless."""
+        """Replace negative variances. This holds after training too: the model would be useless."""
         bound = self._plan.norm_bound
         if bound is None or bound.variances is None:
             return average
         part = self._plan.part(round)
         whole = part.put(base, average)
-        kept = bound.variances.without_negative(whole, base)
+        rounded = bound.variances.rounded_to_zero(whole)
+        kept = bound.variances.without_negative(rounded, self._fallback(round, base))
+        if kept is not rounded:
+            self._reached = [Bounded(round, Bounding.AVERAGE)]
         return average if kept is whole else part.of(kept)
 
     def _within_norm_bound(
@@ -199,11 +215,9 @@ class Bounds:
         return self._sum_limit.cut_model(vector)
 
 
-def _without_far(
-    buffers: Statistics, average: Vector, base: Vector, center: NDArray[np.float64], radius: float
-) -> Vector:
+def _without_far(buffers: Statistics, average: Vector, base: Vector, radius: float) -> Vector:
     """Keep the base's buffers if the average's are beyond the radius: training would not undo even a clipped step."""
-    return average if buffers.are_within(average, center, radius) else buffers.replaced(average, base)
+    return average if buffers.are_within(average, buffers.of(base), radius) else buffers.replaced(average, base)
 
 
 def _is_false_table_average(average: Vector, base: Vector, part: ModelPart, bound: NormBound, radius: float) -> bool:

@@ -203,7 +203,10 @@ class Bounds:
             vector = self._total_bound.limit(vector, round, exempt=self._exempt)
         planned = self._plan.norm_bound
         if planned is not None and planned.variances is not None:
-            vector = planned.variances.without_negative(vector, own)
+            rounded = planned.variances.rounded_to_zero(vector)
+            if vector is result.vector:  # Rounding is no reason to warn.
+                result = replace(result, vector=rounded)
+            vector = planned.variances.without_negative(rounded, own)
         if vector is not result.vector:
             return replace(result, vector=vector, bounding=Bounding.AVERAGE)
         return replace(result, bounding=Bounding.EXCEEDED) if is_exceeded else result

@@ -25,7 +25,7 @@ from p2pfl.core.errors import RoundFailed
 from p2pfl.core.terms import AveragingTerms
 from p2pfl.crypto.masking.scales import INITIAL_STORED_RANGE, ranges_for
 from p2pfl.learning.constants import float_buffers
-from p2pfl.learning.tensor_names import is_running_statistic
+from p2pfl.learning.tensor_names import running_statistics
 from p2pfl.learning.trainers.trainer import Trained, Trainer
 from p2pfl.learning.vector import Vector, layout
 
@@ -228,7 +228,7 @@ def for_sums(trainer: Trainer, charter: Charter) -> Trainer | MaskedTrainer:
         if measures_once:  # The moments of a table's columns keep their bound: training would not repair false ones.
             buffers = [name for name in buffers if name.endswith(("running_mean", "running_var"))]
         elif charter.training.clip_norm and not trainer.has_measure:  # Nor would it repair a positional table.
-            buffers = [name for name in buffers if is_running_statistic(name)]
+            buffers = running_statistics(buffers)
         trainer.exempt = positions_of(trainer.model, buffers)
     if charter.averaging.masks == "off":
         return trainer

@@ -5,7 +5,7 @@ from collections.abc import Collection, Mapping
 
 from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.learning.tensor_names import bare, is_within
+from p2pfl.learning.tensor_names import bare, is_within, running_statistics
 from p2pfl.node.script.peer_link import Terms
 from p2pfl.node.script.weights import Weights
 
@@ -39,14 +39,30 @@ def match(weights: Weights, terms: Terms) -> tuple[dict[str, str], list[str]]:
     if unmatched_names:
         name = unmatched_names[0]
         raise _differs(terms, f"lacks {name} {charter_shapes[name]}")
-    if charter.exempts_statistics:  # The proposer lists the buffers, and could so exempt weights from the norm bound.
-        buffers = [keys[name] for name in terms.buffers if name in keys]
-        if trained := weights.parameters_among(buffers):
-            raise InvalidConfig(
-                f"{terms.initial} lists {trained[0]} as a buffer, which can exempt it from the norm bound, but it is a "
-                "parameter of the script's model; agree on a start file that p2pfl.save_model wrote from this model"
-            )
+    if charter.exempts_statistics and (charter.training.clip_norm or charter.averaging.bounds == "measured"):
+        _verify_buffers(weights, terms, keys)
     return keys, other_shapes
+
+
+def _verify_buffers(weights: Weights, terms: Terms, keys: Mapping[str, str]) -> None:
+    """Refuse a start file whose names, ties or list of buffers would exempt other tensors from the norm bound."""
+    buffers = {name: keys[name] for name in terms.buffers if name in keys}
+    are_all_exempt = not terms.charter.training.clip_norm
+    advice = "agree on a start file that p2pfl.save_model wrote from this model"
+    if trained := weights.parameters_among(list(buffers.values()), guess=are_all_exempt):
+        raise InvalidConfig(
+            f"{terms.initial} lists {trained[0]} as a buffer, which can exempt it from the norm bound, but it is a "
+            f"parameter of the script's model; {advice}"
+        )
+    exempt = {terms.tied.get(name, name) for name in running_statistics(terms.buffers)}
+    own_ties = weights.tied()
+    own = {own_ties.get(key, key) for key in running_statistics(weights.shapes())}
+    for name, key in buffers.items():
+        if terms.tied.get(name, name) in exempt and own_ties.get(key, key) not in own:
+            raise InvalidConfig(
+                f"{terms.initial} lists {name} as a buffer with running statistics, which exempts it from the norm "
+                f"bound, but the script's {key} holds none; {advice}"
+            )
 
 
 def _unmatched_keys(keys: Collection[str], matched: Collection[str], tied: Mapping[str, str]) -> set[str]:

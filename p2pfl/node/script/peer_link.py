@@ -6,7 +6,7 @@ import sys
 import warnings
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
 from typing import Any, Protocol
@@ -52,12 +52,14 @@ class Terms:
         initial: the path of the initial model, for messages.
         shapes: the shapes of its tensors, by name.
         buffers: the names of the tensors that are not trained, such as the statistics of batch norm.
+        tied: for each further name of a tied buffer, its first name.
     """
 
     charter_text: str
     initial: str
     shapes: dict[str, list[int]]
     buffers: list[str]
+    tied: dict[str, str] = field(default_factory=dict)
 
     @cached_property
     def charter(self) -> Charter:
@@ -147,10 +149,12 @@ class PeerLink:
             raise InvalidConfig(f"{initial}: cannot read the charter's initial model; p2pfl doctor says why") from error
         kinds = json.loads(metadata.get(KINDS, "{}"))
         buffers = kinds.get("buffers", [])
+        tied: dict[str, str] = {}
         for name, first in sorted(kinds.get("tied", {}).items()):  # The peer treats what is tied to a buffer as one.
             if first in buffers:
                 buffers.append(name)
-        return Terms(text, str(initial), shapes, buffers)
+                tied[name] = tied.get(first, first)
+        return Terms(text, str(initial), shapes, buffers, tied)
 
     def connect(self) -> bool:
         """Connect to the peer. Return False if it has completed all rounds."""

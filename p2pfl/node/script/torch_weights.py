@@ -68,7 +68,7 @@ class TorchWeights:
                 tied[key] = first_key
         return tied
 
-    def parameters_among(self, keys: Collection[str]) -> list[str]:
+    def parameters_among(self, keys: Collection[str], *, guess: bool) -> list[str]:  # noqa: ARG002 - torch knows
         """Return those of the keys that are parameters. Frozen ones count, since the script may unfreeze them."""
         state = self._state()
         return [key for key in keys if isinstance(state[key], nn.Parameter) and state[key].is_floating_point()]

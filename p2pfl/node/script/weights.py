@@ -24,8 +24,11 @@ class Weights(Protocol):
     def tied(self) -> dict[str, str]:
         """Return, for each further key of a tied tensor, its first key."""
 
-    def parameters_among(self, keys: Collection[str]) -> list[str]:
-        """Return those of the keys that are trainable parameters, and so no buffers."""
+    def parameters_among(self, keys: Collection[str], *, guess: bool) -> list[str]:
+        """Return those of the keys that are trainable parameters, and so no buffers.
+
+        Plain arrays do not tell. With `guess` their names decide, and otherwise none is returned.
+        """
 
     def write(self, tensors: Mapping[str, RawTensor]) -> None:
         """Copy these values into the model, by key. Keep no reference to them, and convert their dtypes."""

@@ -17,7 +17,7 @@ from p2pfl.gossip.norm_bound import NormBound
 from p2pfl.gossip.round.secure_sum import MaskTerms
 from p2pfl.gossip.statistics_bound import Statistics
 from p2pfl.learning.credit import TABLE
-from p2pfl.learning.tensor_names import is_running_statistic, running_variances
+from p2pfl.learning.tensor_names import running_statistics, running_variances
 from p2pfl.learning.vector import assign
 from p2pfl.node.charter.new_charter import draft_charter
 from p2pfl.node.disk.charter_file import load_charter
@@ -227,11 +227,13 @@ MOMENTS = [
 @pytest.mark.parametrize(("mean", "variance"), MOMENTS)
 def test_variances_are_known_in_each_framework(mean, variance):
     assert running_variances([mean, variance, "log_mean", "log_var", "other.var"]) == [variance]
+    assert running_variances([variance]) == [variance]
 
 
 def test_running_statistics_are_known_in_each_framework():
-    assert all(is_running_statistic(name) for pair in MOMENTS for name in pair)
-    assert not any(map(is_running_statistic, ["pe", "rotary.inv_freq", "moving_block.table"]))
+    running = [*MOMENTS[0], *MOMENTS[1], *MOMENTS[3], "bn.mean", "bn.var"]
+    constants = ["pe", "rotary.inv_freq", "moving_block.table", "mean", "other.var", "0.mean", "0.variance"]
+    assert running_statistics(running + constants) == running
 
 
 @pytest.mark.parametrize("way", WAYS)
@@ -252,3 +254,39 @@ def test_the_agreed_bound_covers_other_buffers(tmp_path, averaging):
     pump = Peers(homes(tmp_path, "Tabled", averaging | {"settle_rounds": 3}, clip_norm=0.1, rounds=1), lie).finish()
     assert abs(tensors(pump, 1)["table"][-1]) <= 0.11
     assert Bounding.AVERAGE in reached(pump, 1)
+
+
+@pytest.mark.parametrize("averaging", [{"bounds": "agreed"}, {"bounds": "measured", "clip": 1e9}], ids=str)
+def test_a_clip_norm_too_large_to_bind_counts_as_none(tmp_path, averaging):
+    path = homes(tmp_path, "Normed", averaging, clip_norm=1e6)[0].charter_path
+    assert dropped_bound_warnings(SimpleNamespace(charter=load_charter(path), files=path.parent))
+
+
+COMPRESSED = [{"bits": 16}, {"bits": 8}, {"parts": 2}]
+
+
+@pytest.mark.parametrize("averaging", COMPRESSED, ids=str)
+def test_compressed_buffers_end_with_the_mean(tmp_path, averaging):
+    pump = Peers(homes(tmp_path, "Tabled", averaging, clip_norm=0.4, large=0.3)).finish()
+    assert tensors(pump, 1)["table"] == pytest.approx([16.1, 1e6, 0], rel=1e-3)
+    assert Bounding.AVERAGE not in reached(pump, 1)
+
+
+@pytest.mark.parametrize("averaging", [{}, *COMPRESSED], ids=str)
+@pytest.mark.parametrize("kind", ["buffers", "variances"])
+def test_after_training_false_values_give_way_to_common_ones(tmp_path, averaging, kind):
+    plan = Peer.prepare(homes(tmp_path, "Tabled", averaging, clip_norm=0.1)[0]).plan
+    initial, base, average = np.zeros((3, plan.parameters), np.float32)
+    positions = getattr(plan.norm_bound, kind).positions
+    base[positions], average[positions] = 1e-3, -1.0
+    bounds = Bounds(plan, initial, None, WEIGHT_ONE)
+    adopted, _ = bounds.step(average, plan.rounds, ModelState(base))
+    assert np.array_equal(adopted, initial)
+    assert bounds.has_moved_back
+
+
+@pytest.mark.parametrize("way", WAYS)
+def test_a_barely_negative_variance_becomes_zero_in_silence(tmp_path, way):
+    pump = Peers(homes(tmp_path, averaging=WAYS[way], variance=-2.00003)).finish()
+    assert tensors(pump, 1)["running_var"][0] == 0
+    assert Bounding.AVERAGE not in reached(pump, 1)

@@ -297,11 +297,11 @@ def _norm_bound_of(charter: Charter, task: Task, trainer: Trainer | MaskedTraine
     if places is None or not charter.exempts_statistics or bound.has_table_statistics:
         return bound
     # A value that changes its place makes a long step in the vector, so no place may count in the vector's norm.
-    bound = replace(bound, exempt=Statistics(*places))
+    bound = replace(bound, exempt=Statistics(*places), buffers=bound.statistics)
     averaging = charter.averaging
     if averaging.max_change is not None or averaging.parts_key is not None:
         return bound  # Compressed, such a change takes several rounds. Only the looser limit of statistics allows that.
-    return replace(bound, statistics=None, buffers=bound.statistics)
+    return replace(bound, statistics=None)
 
 
 def _variances_of(trainer: Trainer | MaskedTrainer) -> Variances | None:

@@ -12,6 +12,7 @@ row activates a neuron, the update of that neuron's weights is a multiple of the
 of each setting whether it is harmless or bounded.
 """
 
+import math
 from collections.abc import Iterator
 from functools import partial
 
@@ -54,7 +55,12 @@ def has_several_groups(charter: Charter) -> bool:
 
 def is_unbounded(charter: Charter) -> bool:
     """Return whether no norm bound limits an average, which is the default only for scripts and loops."""
-    return charter.averaging.bounds == "agreed" and not charter.training.clip_norm
+    averaging, clip_norm = charter.averaging, charter.training.clip_norm
+    if not clip_norm:
+        return averaging.bounds == "agreed"
+    # Any clip_norm replaces the measured bound, even one too large to bind. The proposer also chooses `clip`.
+    largest_value = min(averaging.clip, AveragingTerms().clip)
+    return averaging.bounds is not None and clip_norm > largest_value * math.sqrt(charter.model.parameters)
 
 
 def missing_bound(charter: Charter) -> str:

@@ -10,7 +10,7 @@ from typing import Any
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.learning.raw_tensor import RawTensor
-from p2pfl.node.script.arrays.holders import holder_of
+from p2pfl.node.script.arrays.holders import Nest, holder_of
 from p2pfl.node.script.arrays.kept import Kept
 from p2pfl.node.script.arrays.leaves import has_fractions, shape_of, values_of
 from p2pfl.node.script.weights import Evaluate, Parts
@@ -72,8 +72,10 @@ class ArrayWeights:
         """Return which keys share one array with another key. Only torch modules have such tied weights."""
         return {}
 
-    def parameters_among(self, keys: Collection[str]) -> list[str]:
+    def parameters_among(self, keys: Collection[str], *, guess: bool) -> list[str]:
         """Return those of the keys that `save_model` would store as trained parameters."""
+        if isinstance(self._holder, Nest) and not guess:
+            return []
         leaves = self._holder.leaves()
         untrained = {*self._holder.buffers(), *self._holder.frozen()}
         candidates = [key for key in keys if key not in untrained and not key.endswith("num_batches_tracked")]
