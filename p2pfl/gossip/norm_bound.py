@@ -1,12 +1,12 @@
 """The norm bound: no average takes a peer farther from its last one than a few honest steps.
 
-Let C be the largest L2 norm of an honest member's update in a round, and L = 4 C the *norm bound* of a round. A peer
+Let C be the largest L2 norm of an honest member's update in a round, and L = 4 C the norm bound of a round. A peer
 whose last average b is k rounds old adopts
 
     b + min(1, k L / |a - b|) (a - b)
 
 in place of an average a. So whatever members contribute or sign, they move its model by at most L in a round. An
-average that is more than four bounds away is *far*: it is almost certainly false, and moves the model by only k L / 16.
+average that is more than four bounds away is far: it is almost certainly false, and moves the model by only k L / 16.
 
 See also `own_steps.py` (if the charter gives no C), `statistics_bound.py`, and `total_bound.py` (for a whole run).
 """
@@ -46,8 +46,8 @@ class NormBound:
         values: how many values at the start of a vector are the model. Others, such as losses, are not limited.
         has_table_statistics: whether the vector has table statistics.
         local_steps: the number of training steps in a round, for `OwnSteps`; 0 if the charter gives C.
-        has_tracker: whether the second half of a vector is a *tracker*, the estimate of the mean gradient that
-            gradient tracking keeps. A false one would stay in that algorithm's corrections for ever.
+        has_tracker: whether the second half of a vector is a tracker. A false one would stay in gradient tracking's
+            corrections for ever.
         statistics: where the vector has bounded statistics, None if nowhere. `has_table_statistics` says of which kind.
         exempt: the buffers that count in no norm of the vector (`Charter.exempts_statistics`); None if there are none.
             No bound changes them, unless they are also among `statistics` or `buffers`.

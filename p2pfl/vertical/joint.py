@@ -1,8 +1,8 @@
 """What the label holder, the member with the target, has at the end of a vertical training.
 
-A regression (`regression.py`) and trees (`joint_trees/`) both end with a `Joint`. `measuring.py` compares its
-predictions for the held-out rows with those of the model that the label holder has trained *alone*, on its own columns.
-A *margin* is a prediction before the logistic function, if there is one.
+A regression (`linear/regression.py`) and trees (`joint_trees/`) both end with a `Joint`. `evaluation/measuring.py`
+compares its predictions for the held-out rows with those of the model that the label holder has trained *alone*, on its
+own columns. A *margin* is a prediction before the logistic function, if there is one.
 """
 
 from dataclasses import dataclass, field

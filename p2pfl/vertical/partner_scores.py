@@ -2,7 +2,7 @@
 
 In vertical learning, members have different columns about the same people. The *label holder* has the target, and each
 other member is a *partner*. A partner's *score* is the weighted sum of its own columns `x`, [columns, rows].
-`models.py` uses these functions to predict, and `partner_regression.py` to train.
+`models.py` uses these functions to predict, and `linear/partner_regression.py` to train.
 """
 
 import numpy as np

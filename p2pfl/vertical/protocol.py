@@ -3,7 +3,7 @@
 In a *vertical* job, members have different columns about the same people. The *label holder* has the column to predict,
 and the others are its *partners*. The protocol has three steps:
 
-1. The members greet each other, and privately find the *common* people, whom all of them have (`matching.py`).
+1. The members greet each other, and privately find the *common* people, whom all have (`alignment/matching.py`).
 2. If the job has a target, they train a model (`training.py`) or rate the columns (`value.py`). Other jobs stop after
    matching; the action `count` keeps only the number of common people.
 3. Each member stores its `Outcome`.

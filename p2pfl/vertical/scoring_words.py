@@ -2,8 +2,9 @@
 
 To predict with a vertical model, the member with the target (the *label holder*) needs something of each other member
 (a *partner*) about the person: a score in a linear model, or the *answers* to the splits of trees. The partner puts
-these into a table (`scoring.py`), in which the label holder looks people up. If the trees' leaves stay secret shares,
-the answers are packed into encrypted *entries* (`shared_scoring.py`). Both sides compute the table's width here.
+these into a table (`inference/scoring.py`), in which the label holder looks people up. If the trees' leaves stay secret
+shares, the answers are packed into encrypted *entries* (`inference/shared_scoring.py`). Both sides compute the table's
+width here.
 """
 
 import math

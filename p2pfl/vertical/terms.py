@@ -44,7 +44,7 @@ If a class had one person, the ratings would reveal that person's data."""
 Action = Literal["count", "match", "value", "train", "transfer"]
 Keep = Literal["spaces", "case", "zeros"]
 _ID_RULE = re.compile(rf"(?:([1-8]):)?(\+[1-9][0-9]{{0,2}}|date|{'|'.join(HASHES)})")
-"""The number of a column of the id, and the rule for it; see `id_rules.py`."""
+"""The number of a column of the id, and the rule for it; see `rows/id_rules.py`."""
 
 
 class VerticalTerms(Settings):

@@ -4,10 +4,10 @@ One member, the *label holder*, has the target; the others are its *partners*. T
 have in common. `learn` then chooses by this member's role: the label holder *leads* the training of a joint model, and
 a partner *follows*. In a *transfer* there is no joint model: the label holder teaches each partner one of its own.
 
-The protocols are in `regression.py`, `joint_trees/` and `transfer.py`. This file turns their results into the model
-that a member stores, and into its report. The functions are *scripts*: generators that yield messages and do no I/O.
-`computed(f, ...)` lets the caller run the slow `f(...)`. `Side` has the job's terms and this member's role, `People`
-its table, and a `Sample` some rows of that table.
+The protocols are in `linear/regression.py`, `joint_trees/` and `linear/transfer.py`. This file turns their results into
+the model that a member stores, and into its report. The functions are *scripts*: generators that yield messages and do
+no I/O. `computed(f, ...)` lets the caller run the slow `f(...)`. `Side` has the job's terms and this member's role,
+`People` its table, and a `Sample` some rows of that table.
 
 Each member stores its piece of a joint model: the label holder a `Model`, and a partner a `Part`. In a regression, a
 partner's piece gives a *score*, the weighted sum of its columns. In trees, it answers *questions*, such as "age < 40?".

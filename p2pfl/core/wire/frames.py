@@ -5,7 +5,7 @@ A message travels as a *frame* of up to four parts:
 1. the length of the header: 2 bytes, big endian;
 2. the *header*: a msgpack array of the protocol version, the message's kind, the charter's hash, the round, and the
    fields of that kind;
-3. a *payload*, such as a model, if the header announces one;
+3. a payload, such as a model, if the header announces one;
 4. the payload's BLAKE3 hash, where `has_digest` says so. It detects mistakes in putting a payload together; the
    encrypted channel below authenticates all bytes anyway.
 """

@@ -99,8 +99,8 @@ class Adopter:
     ) -> tuple[Vector | None, float]:
         """Return the average, moved toward the base if it is too far, and its *relative distance* before that.
 
-        That is its distance from the base divided by the *norm bound*, the longest step that one average may make. An
-        average within all bounds is returned as the same object.
+        That is its distance from the base divided by the norm bound. An average within all bounds is returned as the
+        same object.
         """
         if average is None:
             return None, 0.0

@@ -239,8 +239,7 @@ def _combining_faults(charter: Charter) -> list[str]:
     """Return why the groups are too large, in a training that has too many members for one sum and combines groups.
 
     Combining allows groups of up to twice `averaging.group_size`. Larger ones arise only with `regroup = never`, which
-    builds each group from *cohorts*, fixed sets of members that cannot be split. And the *committee* that computes the
-    final average must be large enough for a sum.
+    builds each group from whole cohorts. And the committee must be large enough for a sum.
     """
     size = charter.averaging.group_size
     _, largest = group_sizes(len(charter.members), charter.averaging)

@@ -235,8 +235,7 @@ class Bounds:
                 near[peer], _ = step_toward(vector, own, radius, bound.values, self._exempt)
             mean = average(own, near, weights).vector
         if radii_away > 1:
-            # The algorithm gradient tracking keeps a running sum of gradients, the *tracker*, in the vector's second
-            # half. False values would stay in it for ever, so it is reset to zeros.
+            # False values would stay in the tracker for ever, so it is reset to zeros.
             return bound.without_tracker(mean)
         return mean
 

@@ -5,7 +5,7 @@ distance of all models to their mean. `Settling` gives an upper bound of it.
 
 Rounds are grouped into *windows* of D + 1 rounds, where D is the diameter of the graph:
 
-1. In the first round, each peer measures the largest squared distance to a neighbor's model, its *spread*.
+1. In the first round, each peer measures the largest squared distance to a neighbor's model, its spread.
 2. In each of the next D rounds, it sends the largest spread that it knows to its neighbors, and takes the maximum.
 3. Now all peers have the same number d, the largest spread of all. Any two peers are at most D links apart, so their
    models were within D sqrt(d), and the consensus distance was at most D^2 d. Averaging only decreases it.

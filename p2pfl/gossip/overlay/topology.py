@@ -168,8 +168,8 @@ def diameter(graph: nx.Graph) -> int:
 def gaps(graph: nx.Graph, me: int, dead: Collection[int]) -> list[tuple[tuple[int, ...], tuple[int, ...]]]:
     """Return the gaps that dead nodes leave beside the node `me`, each as a pair: its dead nodes, and its rim.
 
-    A *gap* is a connected component of the dead nodes that contains a neighbor of `me`. Its *rim* are the living nodes
-    that have a link into it. In the path 0-1-2-3 with 1 and 2 dead, node 0 has the one gap ((1, 2), (0, 3)).
+    Only gaps that contain a neighbor of `me` count. In the path 0-1-2-3 with 1 and 2 dead, node 0 has the one gap
+    ((1, 2), (0, 3)).
 
     Peers use this to repair the overlay. If the nodes of each rim are joined, all living nodes stay connected, because
     a path through a gap enters and leaves it over its rim.

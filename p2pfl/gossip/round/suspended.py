@@ -10,8 +10,8 @@ class Suspended:
     Attributes:
         for_mismatch: members that are left out to find out who lies about the length of its update; see `Elimination`.
         for_standstill: the member whose turn it is to pause, after several rounds without a sum; see
-            `p2pfl.gossip.group.standstill`.
-        unready: the member that has kept earlier sessions from beginning; see `p2pfl.gossip.group.unready`.
+            `p2pfl.gossip.group.suspension`.
+        unready: the member that has kept earlier sessions from beginning.
         follows_failure: whether the last round of this peer gave it no whole average.
         for_losses: members that may have caused the loss of chunks. This peer does not acknowledge their uploads; see
             `p2pfl.gossip.round.blame.losses`.

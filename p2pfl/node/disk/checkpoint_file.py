@@ -2,9 +2,8 @@
 
     magic | length of the head (4 bytes) | head, JSON | base | update | results | trainer | SHA-256 of all before
 
-*Base* is the last average that the peer adopted, and *update* its own change of that, if there is one. *Results* are
-the signed chunks of that average, and *trainer* is the state of local training; `p2pfl.core.upload_log.Checkpoint` has
-the details. Vectors are float32 in little endian. Nothing is unpickled, so a file from elsewhere cannot run code.
+`p2pfl.core.upload_log.Checkpoint` describes the parts. Vectors are float32 in little endian. Nothing is unpickled,
+so a file from elsewhere cannot run code.
 """
 
 import hashlib

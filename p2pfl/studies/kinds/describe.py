@@ -7,7 +7,8 @@ showing any member's part. A figure is *hidden* if few rows stand behind it, or 
 2. `summarize` computes the figures of each column in each group, and hides those with few rows.
 3. The same is done for all rows together, except where subtracting the groups from them would reveal a hidden figure.
 
-These two functions are in `column_summaries.py`. `table_one.py` lays the result out as the "Table 1" of a paper.
+These two functions are in `descriptive/column_summaries.py`. `descriptive/table_one.py` lays the result out as the
+"Table 1" of a paper.
 """
 
 from collections.abc import Mapping

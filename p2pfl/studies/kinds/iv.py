@@ -1,4 +1,4 @@
-"""The study "iv": weights of evidence and information values. `binning.py` finds the bins.
+"""The study "iv": weights of evidence and information values. `scorecards/binning.py` finds the bins.
 
 Credit scoring ranks columns by their information value (IV). A bin's weight of evidence (WoE) compares its share of
 the rows without the event with its share of those with it, and the IV is a weighted sum of a column's WoE.

@@ -1,4 +1,4 @@
-"""Who takes part in a study, as one member sees it. The machines of `study/` and `shares/` are made from a `Party`.
+"""Who takes part in a study, as one member sees it. Both machines of this package are made from a `Party`.
 
 A *study* is a statistical analysis of all members' rows, of which the members learn only the answer.
 """

@@ -1,4 +1,4 @@
-"""Tells a member why ids may not have matched, from what the members have said about their forms (`id_forms.py`)."""
+"""Tells a member why ids may not have matched, from what members have said about their forms (`rows/id_forms.py`)."""
 
 from p2pfl.vertical.alignment.matching import Size
 from p2pfl.vertical.rows.id_forms import advice_for, shares_in, unmatched_forms

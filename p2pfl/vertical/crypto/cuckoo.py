@@ -1,7 +1,7 @@
 """Cuckoo hashing without a stash: puts each id into a bin of its own, for a private set intersection.
 
 The table of bins has three equal parts, its *thirds*. An id has one possible bin in each third, which the caller,
-`transfer_matching.py`, gets from hashing the id.
+`alignment/transfer_matching.py`, gets from hashing the id.
 """
 
 import math
