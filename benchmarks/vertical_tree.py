@@ -12,19 +12,25 @@ import time
 from collections.abc import Generator
 from importlib import import_module
 from importlib.util import find_spec
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 from scipy.special import expit
 
 from p2pfl.core.table_terms import ColumnTerms
 from p2pfl.crypto.suite import suite
-from p2pfl.mpc.runtime.script import Write
 from p2pfl.vertical import trees
 from p2pfl.vertical.rehearsal import run_scripts, sides_of
-from p2pfl.vertical.rows.people import People
-from p2pfl.vertical.rows.sample import sample_of
 from p2pfl.vertical.terms import MAX_IDS, VerticalTerms
+
+if TYPE_CHECKING or find_spec("p2pfl.vertical.rows"):
+    from p2pfl.mpc.runtime.script import Write
+    from p2pfl.vertical.rows.people import People
+    from p2pfl.vertical.rows.sample import sample_of
+else:  # Before release 0.4.0.
+    from p2pfl.gossip.vertical.script import Write
+    from p2pfl.vertical.people import People
+    from p2pfl.vertical.sample import sample_of
 
 TREES, COLUMNS = 30, 30
 Script = Generator[Any, Any, Any]
