@@ -32,6 +32,7 @@ TINY = {
     "scoring": "--people 600 --columns 5 --requests 8 --clients 4 --trees 2",
     "script_passing": "--megabytes 4 --rounds 2",
     "secure_round": "--parameters 0.01 --rounds 2 --only 4_peers_aes_masked.*dropouts$",
+    "sites": "--seeds 1 --rounds 1",
     "startup": "--repeats 3",
     "studies": "--scale 50 --tables progression --splits 2",
     "study_kinds": "--rows 20000",

@@ -28,6 +28,7 @@ def cases() -> Iterator[tuple[str, Case]]:
     yield "unmasked", Case(1, masked=False, rounds=2)
     yield "16 bits", Case(1, bits=16, rounds=2)
     yield "norm check", Case(1, measured=True, clip_norm=1.0, rounds=2)
+    yield "unequal speeds", Case(1, "unequal", peers=4, rounds=2)
 
 
 if __name__ == "__main__":

@@ -26,6 +26,8 @@ from p2pfl.simulation.faults import (
 
 LONGEST = 3.0
 """How long a fault lasts at most, in multiples of the horizon."""
+UNEQUAL_STRETCH = 8
+"""About how many times as long a run takes among members of unequal speed."""
 _WEIGHTS = {
     "Crash": 6,
     "Freeze": 3,
@@ -81,8 +83,8 @@ def hostile_mix(seed: int, peers: int, horizon: float) -> Schedule:
 
 
 def unequal_mix(seed: int, peers: int, horizon: float) -> Schedule:
-    """Draw the faults of `standard_mix` for members of unequal speed, whose run takes about eight times as long."""
-    return standard_mix(seed, peers, 8 * horizon)
+    """Draw the faults of `standard_mix` for members of unequal speed, spread over their longer run."""
+    return standard_mix(seed, peers, UNEQUAL_STRETCH * horizon)
 
 
 def no_faults(seed: int, peers: int, horizon: float) -> Schedule:

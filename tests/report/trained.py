@@ -39,7 +39,9 @@ def trained_model(folder: Path, terms: TableTerms = TERMS, data: dict[str, objec
     task_terms = SimpleNamespace(source="tabular", table=terms)
     charter = SimpleNamespace(task=task_terms, hash=lambda: b"\1" * 32)
     home = SimpleNamespace(data=data or {}, run_path=folder, config=SimpleNamespace(seed=0))
-    peer = SimpleNamespace(home=home, name="ant", outcome=SimpleNamespace(rounds=3, agreed=True, reason=""))
+    peer = SimpleNamespace(
+        home=home, name="ant", outcome=SimpleNamespace(kind="done", rounds=3, agreed=True, reason="")
+    )
     width = next(layer for layer in model.modules() if isinstance(layer, torch.nn.Linear)).in_features
     inputs = torch.rand(200, width) * 2 - 1
     inputs[:, 2:] = (inputs[:, 2:] > 0).float()

@@ -35,7 +35,7 @@ from p2pfl.simulation.faults import (
     encode_schedule,
 )
 from p2pfl.simulation.in_words import tell
-from p2pfl.simulation.mixes import MIXES, standard_mix
+from p2pfl.simulation.mixes import MIXES, UNEQUAL_STRETCH, standard_mix
 from p2pfl.simulation.replay import run_mix, run_traced
 from p2pfl.simulation.shrink import shrink
 from p2pfl.simulation.soak import (
@@ -189,7 +189,7 @@ def test_drawn_schedules_can_be_kept_and_end(seed: int, mix: str) -> None:
     drawn = MIXES[mix](seed, 8, HORIZON)
     assert decode_schedule(json.loads(json.dumps(encode_schedule(drawn)))) == drawn
     assert drawn == MIXES[mix](seed, 8, HORIZON)
-    assert drawn.healed_at <= 4 * HORIZON
+    assert drawn.healed_at <= 4 * HORIZON * (UNEQUAL_STRETCH if mix == "unequal" else 1)
     gone = {fault.peer for fault in drawn.faults if isinstance(fault, Crash) and fault.restart_after is None}
     assert len(gone | drawn.liars) <= 2
 

@@ -87,7 +87,9 @@ class StandIn:
 
 def _charter(local_steps=2, **training):
     return SimpleNamespace(
-        training=TrainingTerms(local_steps=local_steps, **training), task=SimpleNamespace(source="script")
+        training=TrainingTerms(local_steps=local_steps, **training),
+        task=SimpleNamespace(source="script"),
+        exempts_statistics=False,
     )
 
 
