@@ -16,15 +16,15 @@ LOOPS = EXAMPLES / "loops"
 BANKS = ("bank-0", "bank-1", "bank-2")
 
 
-def banks(path, model, **training):
+def banks(path, model, averaging=None, **training):
     """Return three members' folders under a signed charter of the task `script`, with masks."""
     p2pfl.save_model(model, path / "start.safetensors")
-    return banks_from_file(path, **training)
+    return banks_from_file(path, averaging, **training)
 
 
-def banks_from_file(path, **training):
+def banks_from_file(path, averaging=None, **training):
     """The same, for the model in `path`/start.safetensors."""
-    terms = {"training": {"rounds": 3} | training}
+    terms = {"training": {"rounds": 3} | training, "averaging": averaging or {}}
     charter = draft_charter(path / "draft", "banks", "script", terms, start=path / "start.safetensors")
     (path / "start.safetensors").unlink()
     folders = make_consortium(path, BANKS, charter)
