@@ -153,6 +153,20 @@ class Charter(BaseCharter):
         return self.model_copy(update={"averaging": self.averaging.model_copy(update={"combine_groups": True})})
 
     @property
+    def start_timeout(self) -> float:
+        """Seconds that a peer waits for all members before round 0.
+
+        `deadlines.training` replaces the default of `deadlines.start`, and not a value that the members have chosen.
+        Scripts get the longer of the two, because people and batch queues start them.
+        """
+        deadlines = self.deadlines
+        if deadlines.training is None:
+            return deadlines.start
+        if deadlines.start == Deadlines().start:
+            return deadlines.training
+        return max(deadlines.start, deadlines.training) if self.task.source == "script" else deadlines.start
+
+    @property
     def budget(self) -> Budget | None:
         """The privacy budget of a member's whole data; None if sums have no noise."""
         privacy = self.privacy

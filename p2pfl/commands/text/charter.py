@@ -97,7 +97,10 @@ def _describe_training(charter: Charter) -> Iterator[str]:
         )
     waits = f"{deadlines.start:g} s for all to start, {deadlines.round:g} s for a round"
     if deadlines.training is not None:
-        waits = f"{deadlines.training:g} s for a member to start or to train, {deadlines.round:g} s for messages"
+        waits = (
+            f"{charter.start_timeout:g} s for all to start, {deadlines.training:g} s for a member to train, "
+            f"{deadlines.round:g} s for messages"
+        )
     yield (
         f"deadlines {waits}; a heartbeat every "
         f"{deadlines.heartbeat:g} s, and a member counts as gone after {deadlines.silence:g} s without one"

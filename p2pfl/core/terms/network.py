@@ -8,6 +8,10 @@ from p2pfl.core.settings import Settings
 
 ABSENT = 86_400.0
 """The `deadlines.absent` of new charters, in seconds: a day, in which most machines are repaired. A guess."""
+OWN_CODE_SECONDS = 7200.0
+"""The `deadlines.training` of new scripts and own tasks, whose round may be an epoch of a large model. A guess."""
+BUILT_IN_SECONDS = 600.0
+"""The same for built-in tasks, whose round is a few steps of a small model. A guess."""
 
 
 class SecurityTerms(Settings):
@@ -28,7 +32,8 @@ class Deadlines(Settings):
     """How long a peer waits, in seconds. The defaults are guesses for organizations that start their peers by hand.
 
     Attributes:
-        start: how long a peer waits for its neighbors before round 0.
+        start: how long a peer waits for its neighbors before round 0. `training` replaces its default, and for scripts
+            any shorter value.
         round: how long a peer waits for its neighbors' updates of a round, after it has sent its own.
         heartbeat: the time between messages on a link that is otherwise quiet.
         silence: the time without any message after which a link counts as dead.

@@ -524,7 +524,7 @@ class GroupMachine:
     def _start_timeout(self) -> float:
         """Seconds to wait for all. Before round 0, a member's script may still be in a batch queue."""
         if self._state.round == 0 and self._training_timeout:
-            return self._training_timeout
+            return self._plan.start_timeout or self._training_timeout
         return self._plan.deadlines.start
 
     def _await_links(self, now: Seconds) -> Effect:

@@ -72,6 +72,7 @@ class GroupPlan:
         protection: the level of protection against dishonest members, from 1; see `guards`.
         has_median: whether the charter asks for the median over all groups' averages.
         gather: seconds after which this peer starts without absent members, if that is before `deadlines.start`.
+        start_timeout: seconds to wait for all before round 0, in place of `deadlines.training`.
         parts: to save bandwidth, the vector is cut into so many parts, of which each round averages one.
         draws_parts: whether these parts are random, drawn from the beacon.
         are_measured: whether members prove that their updates are not longer than `max_step`.
@@ -112,6 +113,7 @@ class GroupPlan:
     is_audited: bool = True
     stops_together: bool = False
     combines: bool = False
+    start_timeout: float | None = None
 
     @classmethod
     def for_peer(cls, charter: Charter, me: PeerId) -> "GroupPlan":

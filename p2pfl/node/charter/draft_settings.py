@@ -48,7 +48,7 @@ def with_settings(
     if follows_topology and isinstance(changed["deadlines"], dict):
         changed["deadlines"]["training"] = None
     result = validate(type(draft), changed, "draft")
-    if follows_topology and isinstance(result, Charter):
+    if follows_topology and isinstance(result, Charter) and result.continues is None:
         result = result.model_copy(update={"deadlines": with_training_deadline(result).deadlines})
     return result if is_set("averaging.combine_groups") else result.grown(draft.size)
 

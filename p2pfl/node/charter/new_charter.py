@@ -106,7 +106,8 @@ def draft_charter(
         "averaging": {"weight_classes": WEIGHT_CLASSES, "protection": PROTECTION, **terms.get("averaging", {})},
     }
     draft = validate(Charter, values, "draft").grown()  # adds the settings that a large number of members needs
-    if "training" not in terms.get("deadlines", {}):
+    is_for_older_release = version is not None  # That is why a task's version is named.
+    if "training" not in terms.get("deadlines", {}) and not is_for_older_release:
         draft = with_training_deadline(draft)
     is_size_known = bool(draft.invited)  # `invited` lists the names of all future members.
     sets_regroup = "regroup" in terms.get("averaging", {})  # the setting that turns cohorts on or off

@@ -2,12 +2,8 @@
 
 from p2pfl.core.charter import Charter
 from p2pfl.core.terms import Deadlines
+from p2pfl.core.terms.network import BUILT_IN_SECONDS, OWN_CODE_SECONDS
 from p2pfl.learning.loading.built_in import BUILT_IN
-
-OWN_CODE_SECONDS = 7200.0
-"""For scripts and members' own tasks, whose round may be an epoch of a large model. A guess."""
-BUILT_IN_SECONDS = 600.0
-"""For built-in tasks, whose round is a few steps of a small model. A guess."""
 
 
 def with_training_deadline(draft: Charter) -> Charter:

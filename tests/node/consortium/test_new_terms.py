@@ -11,6 +11,7 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.node.charter.draft_settings import with_settings
 from p2pfl.node.charter.new_charter import draft_charter
 from p2pfl.node.consortium.peer_state import PeerState, write_peer_state
+from p2pfl.node.disk.charter_file import parse_charter, render_charter
 from p2pfl.node.disk.first_release import is_older, oldest_release
 from p2pfl.node.jobs.training.draft_releases import fitted_to_releases
 from p2pfl.node.jobs.training.summary import summarize
@@ -47,6 +48,24 @@ def script(tmp_path):
 )
 def test_the_default_of_a_built_in_task(tmp_path, terms, seconds):
     assert draft_charter(tmp_path, "x", "quadratics", terms).terms()["deadlines"].get("training") == seconds
+
+
+@pytest.mark.parametrize(("start", "task_waits", "script_waits"), [(300, 600, 600), (30, 30, 600), (3600, 3600, 3600)])
+def test_a_chosen_wait_for_the_start_holds(tmp_path, start, task_waits, script_waits):
+    draft = with_settings(draft_charter(tmp_path, "x", "quadratics", {}), {}, [f"deadlines.start={start}"])
+    for_script = draft.model_copy(update={"task": draft.task.model_copy(update={"source": "script"})})
+    assert (draft.start_timeout, for_script.start_timeout) == (task_waits, script_waits)
+
+
+def test_a_draft_can_be_edited_to_a_fixed_graph(tmp_path):
+    ring = render_charter(draft_charter(tmp_path, "x", "quadratics", {})).replace('"groups"', '"ring"')
+    assert parse_charter(ring, "draft").deadlines.training is None
+    with pytest.raises(InvalidConfig, match="set it to 0"):
+        parse_charter(ring.replace("training = 600.0", "training = 900.0"), "draft")
+
+
+def test_a_draft_with_a_task_s_version_suits_older_releases(tmp_path):
+    assert is_older(oldest_release(draft_charter(tmp_path, "x", "quadratics@1", {})).release, "0.4.0")
 
 
 def test_an_own_task_gets_two_hours(tmp_path):

@@ -186,7 +186,7 @@ class AwaitedNeighbors:
 def _awaited_neighbors(peer: Peer, first_round: Round) -> AwaitedNeighbors:
     agreed = peer.federation.charter.deadlines
     start = peer.plan.deadlines.start  # `Peer.prepare` lengthens it for a script.
-    alone = agreed.training if agreed.training is not None and first_round == 0 else start
+    alone = peer.federation.charter.start_timeout if agreed.training is not None and first_round == 0 else start
     return AwaitedNeighbors(
         names=tuple(peer.started.neighbors),
         round=first_round,

@@ -251,6 +251,8 @@ def _plan_for(
     """Return a peer's plan with all that depends on its task, for an averaged vector of `size` values."""
     plan = _plan_of(charter, me, size, trainer.fixed, largest_step(task, charter))
     plan = replace(plan, norm_bound=_norm_bound_of(charter, task, trainer, size))
+    if isinstance(plan, GroupPlan):
+        plan = replace(plan, start_timeout=charter.start_timeout)
     return plan if charter.continues is None else replace(plan, gather=GATHER_SECONDS)
 
 
