@@ -1,5 +1,5 @@
 # make demo   eight peers train together on this machine
-# make test   everything that is checked before a change lands, in 10 to 16 minutes on two cores
+# make test   everything that is checked before a change lands, in 10 to 17 minutes on two cores
 # make check  the fast part of that: format, lint, types, imports
 # make test-protocol  all cases of the simulated protocols; run it after a change in gossip/ or crypto/
 # make test-addons  the long tests of studies and vertical learning; run it if they or what they import change
