@@ -30,6 +30,12 @@ settings.load_profile("seeded")
 # typer builds all commands anew for each call, which takes longer than most commands.
 typer.main.get_command = cache(typer.main.get_command)
 
+# Only a loss of power shows a missing fsync, and the tests of that bring their own. A bad descriptor still fails.
+os.fsync = os.fstat
+
+# Simulated networks make millions of small objects; by default the collector runs after every 700.
+gc.set_threshold(20_000)
+
 
 def pytest_configure(config):
     config.pluginmanager.register(Budget())

@@ -126,6 +126,7 @@ def test_the_demo_shows_that_together_is_better(tmp_path):
     assert sum("each bank has the same answer" in line for line in lines) == 3
 
 
+@pytest.mark.long
 def test_peers_weigh_by_their_own_copies_of_a_propensity_model(living, files, tmp_path):  # noqa: F811
     reading = {"derive": {"nodes": "cut(pnodes, c(0, 3, Inf))"}}
     for name, path in zip(BANKS, files, strict=True):

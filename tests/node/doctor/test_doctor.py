@@ -440,6 +440,7 @@ def waiting(banks: Banks, name: str, told: Callable[[str], None], reports: dict[
     return thread
 
 
+@pytest.mark.long
 def test_doctors_that_wait_meet_each_other_before_the_first_round(banks: Banks) -> None:
     reports: dict[str, Report] = {}
     begun = threading.Event()
