@@ -21,6 +21,7 @@ from p2pfl.node.script.batches import Batches
 from p2pfl.node.script.digests import digests_of
 from p2pfl.node.script.frameworks import link_for, weights_of
 from p2pfl.node.script.matching import match
+from p2pfl.node.script.opening import folder_and_job
 from p2pfl.node.script.peer_link import Link
 from p2pfl.node.script.progress_watch import FALLEN_BACK, TRAINS_ALONE, ProgressWatch
 from p2pfl.node.script.unchanged import UnchangedModel, is_unchanged
@@ -32,8 +33,8 @@ Batch = TypeVar("Batch")
 
 @contextmanager
 def join(
-    folder: str | Path,
-    model: Any,
+    folder: str | Path | None = None,
+    model: Any = None,
     *,
     keep: Sequence[Any] = (),
     evaluate: Evaluate | None = None,
@@ -52,7 +53,7 @@ def join(
     `torchrun`, every rank calls it, after `init_process_group`; together they are one member.
 
     Args:
-        folder: the member's folder, with a charter that all have signed.
+        folder: the member's folder, with a charter that all have signed. None: `p2pfl run` provides it.
         model: a model of torch, Keras or Flax's NNX, or a nest of arrays; see `Joined.model`. It has the names and
             shapes of the charter's initial model, and may be on any device.
         keep: optimizers, schedules and other objects with `state_dict`, whose states survive a restart. Without
@@ -69,10 +70,12 @@ def join(
         InvalidConfig: the folder, the charter, the model or a value of `same` does not fit.
         RoundFailed: the peer has ended before the last round, or another rank has failed.
     """
+    if model is None:
+        raise InvalidConfig("p2pfl.join: the model is missing; write p2pfl.join(model=model)")
     keep = list(keep) if isinstance(keep, list | tuple) else [keep]
     weights = weights_of(model, keep)
     digests = digests_of(same)
-    with link_for(weights, Path(folder), job) as link:
+    with link_for(weights, *folder_and_job(folder, job)) as link:
         yield Joined(link, weights, evaluate, examples, digests)
 
 
