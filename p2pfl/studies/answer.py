@@ -11,7 +11,7 @@ import itertools
 import json
 import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 from importlib.util import find_spec
 from typing import Any
 
@@ -32,10 +32,24 @@ class Hidden(str):
     __slots__ = ()
 
 
+class Caution(str):
+    """A note that is a warning: with these rows or terms, the answer may be wrong, or lack a part of the question."""
+
+    __slots__ = ()
+
+
+def note_about(subject: str, note: str) -> str:
+    """Return the note `SUBJECT: NOTE`. A warning stays one."""
+    text = f"{subject}: {note}"
+    return Caution(text) if isinstance(note, Caution) else text
+
+
 HIDDEN = Hidden("hidden")
 """The cell that stands in place of a hidden number."""
 ANSWER_FILE = "answer.json"
 MODEL_FILE = "model.json"
+WARNINGS_FILE = "WARNINGS.txt"
+OWN_WARNINGS_FILE = "OWN-WARNINGS.txt"
 FORMAT = "p2pfl-answer/1"
 _HEADED_BY_DATA = ("correlations", "covariance", "counts")
 """The tables whose headings are columns or levels of the data, so that "p" is no p-value there."""
@@ -142,13 +156,14 @@ class Answer:
     """What a study has found. `answer["coefficients"]` is one of its tables.
 
     Attributes:
-        notes: what a reader must know to read the tables, a line each.
+        notes: what a reader must know to read the tables, a line each. They begin with the `warnings`.
         models: the content of each model's file, by the file's name.
         title: the question.
         members: whose rows it is about.
         sums: how many masked sums it took.
         chain: the hash over all of them, which is the same at all members; empty in a rehearsal.
         datasets: each member's own name for the data set that it gave; empty in a rehearsal.
+        own_warnings: about this member's table. They may quote cells, so they are neither sent nor in `answer.json`.
     """
 
     tables: Sequence[Table] = ()
@@ -160,6 +175,24 @@ class Answer:
     sums: int = 0
     chain: str = ""
     datasets: Mapping[str, str] = field(default_factory=dict)
+    own_warnings: Sequence[str] = ()
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "notes", [*self.warnings, *self.plain_notes])
+
+    @property
+    def warnings(self) -> list[str]:
+        """The notes that say why this answer may be wrong or incomplete. Most answers have none."""
+        return [note for note in self.notes if isinstance(note, Caution)]
+
+    @property
+    def plain_notes(self) -> list[str]:
+        """The notes that are no warnings."""
+        return [note for note in self.notes if not isinstance(note, Caution)]
+
+    def with_own_warnings(self, warnings: Iterable[str]) -> "Answer":
+        """Return the answer with further `own_warnings`, each once."""
+        return replace(self, own_warnings=tuple(dict.fromkeys([*self.own_warnings, *warnings])))
 
     def __getitem__(self, name: str) -> Table:
         """Return a table by its name."""
@@ -178,7 +211,9 @@ class Answer:
         values = vars(self) | {"tables": tables, "plots": [*map(asdict, self.plots)]}
         if not self.datasets:  # as in a rehearsal
             del values["datasets"]
-        return {"format": FORMAT, **values, "models": self.models if models else {}}
+        if not self.own_warnings:
+            del values["own_warnings"]
+        return {"format": FORMAT, "warnings": self.warnings, **values, "models": self.models if models else {}}
 
     @classmethod
     def from_json(cls, values: Any) -> "Answer":
@@ -192,6 +227,9 @@ class Answer:
                 parts = {key: value for key, value in values.items() if key != "format"}
                 parts["tables"] = [_table_of(table) for table in values["tables"]]
                 parts["plots"] = [_plot_of(plot) for plot in values["plots"]]
+                warnings = set(parts.pop("warnings", ()))  # Releases before 0.4 marked none.
+                parts["notes"] = [Caution(note) if note in warnings else note for note in parts.get("notes", ())]
+                parts["own_warnings"] = tuple(parts.get("own_warnings", ()))
                 return cls(**parts)
         except (LookupError, TypeError, ValueError):
             pass
@@ -199,6 +237,9 @@ class Answer:
 
     def files(self, *, plots: bool = True) -> Iterator[tuple[str, bytes]]:
         """Yield the name and content of each file, the JSON last. Plots need the extra `report`."""
+        for name, warnings in ((OWN_WARNINGS_FILE, self.own_warnings), (WARNINGS_FILE, self.warnings)):
+            if warnings:
+                yield name, "".join(f"{printable(warning)}\n" for warning in warnings).encode()
         for table in self.tables:
             yield f"{table.name}.csv", table.to_csv().encode("utf-8-sig")
         for name, model in self.models.items():
@@ -206,18 +247,20 @@ class Answer:
         if plots and find_spec("matplotlib"):
             for plot in self.plots:
                 yield f"{plot.name}.png", draw(plot, "png")
-        yield ANSWER_FILE, json.dumps(self.to_json(), indent=1, allow_nan=False).encode()
+        shared = replace(self, own_warnings=())
+        yield ANSWER_FILE, json.dumps(shared.to_json(), indent=1, allow_nan=False).encode()
 
     def lines(self) -> list[str]:
         """Return the answer for a terminal."""
         lines = [printable(self.title)]
+        lines += [f"warning: {printable(warning)}" for warning in (*self.own_warnings, *self.warnings)]
         if self.datasets:
             lines.append(printable(datasets_text(self.datasets)))
         for table in self.tables:
             if table.is_shown:
                 lines += ["", *table.lines()]
-        if self.notes:
-            lines += ["", *(f"- {printable(note)}" for note in self.notes)]
+        if self.plain_notes:
+            lines += ["", *(f"- {printable(note)}" for note in self.plain_notes)]
         return lines
 
     def __repr__(self) -> str:
@@ -226,12 +269,16 @@ class Answer:
 
     def _repr_html_(self) -> str:
         tables = [table._repr_html_() for table in self.tables if table.is_shown]
-        notes = [f"<li>{html.escape(note)}</li>" for note in self.notes]
+        notes = [f"<li>{html.escape(note)}</li>" for note in self.plain_notes]
+        warnings = [
+            f'<p role="alert"><mark><b>warning:</b></mark> {html.escape(warning)}</p>'
+            for warning in (*self.own_warnings, *self.warnings)
+        ]
         if self.datasets:
             notes.insert(0, f"<li>{html.escape(datasets_text(self.datasets))}</li>")
         drawn = [draw(plot, "svg").decode() for plot in self.plots if find_spec("matplotlib")]
         plots = [each[each.index("<svg") :] for each in drawn]
-        return "".join([f"<h4>{html.escape(self.title)}</h4>", *tables, "<ul>", *notes, "</ul>", *plots])
+        return "".join([f"<h4>{html.escape(self.title)}</h4>", *warnings, *tables, "<ul>", *notes, "</ul>", *plots])
 
 
 def _table_of(values: Any) -> Table:

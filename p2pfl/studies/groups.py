@@ -14,7 +14,7 @@ import numpy as np
 
 from p2pfl.mpc.small_cells import has_rows, small_cells
 from p2pfl.mpc.study import NoAnswer, StudyMember, Sums
-from p2pfl.studies.answer import MODEL_FILE, Answer, Table
+from p2pfl.studies.answer import MODEL_FILE, Answer, Caution, Table, note_about
 from p2pfl.studies.disclosure import LOWER_MIN_ROWS, few_rows_differ, small_cells_of
 from p2pfl.studies.rows import Column, Rows, count, take
 
@@ -35,7 +35,7 @@ def answer_by_group(
     """
     groups, notes = yield from large_groups(member, rows, by)
     if rare:
-        notes.append(f"Left out of all groups for too few rows: {', '.join(rare)}.")
+        notes.append(Caution(f"Left out of all groups for too few rows: {', '.join(rare)}."))
     answers = {}
     # Derive 32 bytes for each group from the member's secret seed, so that no group repeats another's random draws.
     secrets = np.frombuffer(member.expand(member.secret, 32 * len(groups)), np.uint8).reshape(-1, 32)
@@ -43,7 +43,7 @@ def answer_by_group(
         try:
             answers[level] = yield from compute(replace(member, secret=secret.tobytes()), group)
         except NoAnswer as error:  # The other groups still get their answers.
-            notes.append(f"No answer for {by} = {level}: {error}.")
+            notes.append(Caution(f"No answer for {by} = {level}: {error}."))
     if not answers:
         raise NoAnswer(" ".join(notes))
     return side_by_side(by, answers, notes)
@@ -63,9 +63,11 @@ def large_groups(member: StudyMember, rows: Rows, by: str) -> Sums[tuple[dict[st
     if not is_used.any():
         raise NoAnswer(f"each value of {by!r} has too few rows; leave --by out, or {LOWER_MIN_ROWS}")
     groups = {level: take(rows, column.values == at) for at, level in enumerate(column.levels) if is_used[at]}
-    notes = []
+    notes: list[str] = []
     if is_small.any():
-        notes.append(f"Left out for too few rows: {by} = {', '.join(itertools.compress(column.levels, is_small))}.")
+        notes.append(
+            Caution(f"Left out for too few rows: {by} = {', '.join(itertools.compress(column.levels, is_small))}.")
+        )
     return groups, notes
 
 
@@ -115,7 +117,7 @@ def side_by_side(by: str, answers: Mapping[str, Answer], notes: Sequence[str]) -
     models = {}
     for number, (level, answer) in enumerate(answers.items(), 1):
         group = f"{by} = {level}"
-        notes += [f"{group}: {note}" for note in answer.notes if note not in common_notes]
+        notes += [note_about(group, note) for note in answer.notes if note not in common_notes]
         plots += [replace(plot, name=f"{plot.name}-{number}", title=f"{plot.title}, {group}") for plot in answer.plots]
         if answer.models:
             models[f"model-{number}.json"] = answer.models[MODEL_FILE]

@@ -18,7 +18,7 @@ from p2pfl.core.table_terms import ColumnTerms
 from p2pfl.mpc.shares.clear import run_in_clear
 from p2pfl.mpc.shares.gates import Circuit, Gate, Open
 from p2pfl.mpc.study import Array, StudyMember, SumRequest
-from p2pfl.studies.answer import Answer, Table
+from p2pfl.studies.answer import Answer, Caution, Table, note_about
 from p2pfl.studies.models.fitted import Fitted
 from p2pfl.studies.propensity import load_propensity_model
 from p2pfl.studies.rows import OTHER, Rows, first_few
@@ -79,11 +79,11 @@ def rehearse_rows(study: Study, tables: Mapping[str, Rows], tell: Tell = _silent
     members = rehearsal_members([*tables], study.min_rows, tell)
     running = [study.run(member, own) for member, own in zip(members, prepared, strict=True)]
     answers = run_together(running, lambda label, _: labels.append(label))
-    first = answers[0]
+    first = replace(answers[0], own_warnings=())  # Whoever rehearses has all tables, and gets the warnings of each.
     warnings = [
-        f"{name}: {warning}."
-        for name, own in zip(tables, prepared, strict=True)
-        for warning in study.warnings(own.rows)
+        Caution(f"{name}: {warning.removesuffix('.')}.")
+        for name, own, answer in zip(tables, prepared, answers, strict=True)
+        for warning in dict.fromkeys([*answer.own_warnings, *study.warnings(own.rows)])
     ]
     notes = [*first.notes, *warnings]
     return replace(first, tables=_tables_of_all(answers), notes=notes, members=[*tables], sums=len(labels))
@@ -170,7 +170,8 @@ def _draft_and_read(study: Study, names: Sequence[str], paths: Sequence[Path], o
         rows, notes = read_study_rows(study, path, schema, options, _propensity_model(study, name))
         rows_by_member[name] = rows
         # Values that count as other are named in `rare_notes`, or the study's `levels` leave them out on purpose.
-        reading_notes += [f"{name}: {note}" for note in notes if note.kind != "other"]
+        marked = [Caution(note) if note.is_warning else note for note in notes if note.kind != "other"]
+        reading_notes += [note_about(name, note) for note in marked]
     rare_notes = _rare_notes(study, schema, rows_by_member, paths, options)
     return _Drafted(study, rows_by_member, draft_notes, rare_notes, reading_notes)
 
@@ -193,14 +194,16 @@ def lacking_outcomes(study: Study, tables: Mapping[str, Rows]) -> list[str]:
 
     That often means that tables code the outcome differently: one as 0 and 1, and another as 1 and 2.
     """
-    notes = []
+    notes: list[str] = []
     for name in study.needs().outcomes:
         for table, rows in tables.items():
             outcome = rows[name]
             listed_counts = outcome.counts()[:-1]  # The last count is that of `OTHER`.
             lacking = [level for level, count in zip(outcome.listed_levels, listed_counts, strict=True) if not count]
             if len(outcome.values) and lacking:
-                notes.append(f"{table} has no row with {name} = {lacking[0]}; check that all tables code it alike.")
+                notes.append(
+                    Caution(f"{table} has no row with {name} = {lacking[0]}; check that all tables code it alike.")
+                )
     return notes
 
 

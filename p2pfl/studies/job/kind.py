@@ -36,7 +36,7 @@ from p2pfl.node.jobs.kind import (
     Summary,
     Values,
 )
-from p2pfl.studies.answer import ANSWER_FILE, Answer
+from p2pfl.studies.answer import ANSWER_FILE, OWN_WARNINGS_FILE, WARNINGS_FILE, Answer
 from p2pfl.studies.catalog import StudyCharter
 from p2pfl.studies.column_names import Names
 from p2pfl.studies.job import exact, noise
@@ -66,6 +66,8 @@ class StudyOptions(Settings):
 def save_answer(answer: Answer, folder: Path, *, plots: bool = True) -> list[Path]:
     """Write an answer's files into a folder, and return them."""
     folder.mkdir(parents=True, exist_ok=True)
+    for name in (WARNINGS_FILE, OWN_WARNINGS_FILE):  # They may be those of an earlier answer.
+        (folder / name).unlink(missing_ok=True)
     written = []
     for name, content in answer.files(plots=plots):
         write_atomic(folder / name, content)
