@@ -5,6 +5,7 @@ as other words for yes and no. If the terms allow other values, these share the 
 """
 
 from collections import Counter
+from collections.abc import Mapping
 from typing import NamedTuple
 
 import numpy as np
@@ -12,6 +13,7 @@ from numpy.typing import NDArray
 
 from p2pfl.core.table_terms import ColumnTerms
 from p2pfl.core.text import counted
+from p2pfl.tables.advice import label_advice
 from p2pfl.tables.cells.numerals import NO, YES
 from p2pfl.tables.columns import Columns, NoText, TextColumn
 from p2pfl.tables.faults import QUOTED_VALUES, Fault, listed, missing_advice, quoted, subject
@@ -78,6 +80,25 @@ def codes_of_rows(columns: Columns, column: TextColumn, terms: ColumnTerms) -> t
         rows = columns.where(is_other)
         notes.append(Note("other", f"a value that is not listed counts as other in {rows}"))
     return code_of_row, notes
+
+
+def with_label_advice(
+    notes: list[Note],
+    name: str,
+    column: TextColumn,
+    codes: NDArray[np.int64],
+    terms: ColumnTerms,
+    derive: Mapping[str, str],
+) -> list[Note]:
+    """Return a column's notes with the line that maps its unlisted labels, if the last note is about these."""
+    if not notes or notes[-1].kind != "other":
+        return notes
+    values = terms.values or ()
+    is_unlisted = (codes == UNKNOWN_CODE) | (codes == len(values))
+    labels = {column.values[index] for index in np.unique(column.codes[is_unlisted])}
+    labels |= {values[code] for code in np.unique(codes) if 0 <= code < len(values)}
+    advice = label_advice(name, labels, values, derive)
+    return [*notes[:-1], Note("other", f"{notes[-1]}; {advice}")] if advice else notes
 
 
 def _notes_on_marks(

@@ -115,7 +115,7 @@ def _read_and_encode(
     places = places_of(terms)
 
     def encode_and_release(read: ReadColumn) -> tuple[ReadColumn, ColumnProfile]:
-        profile = profile_of(read.name, read.column, is_target=read.name == target)
+        profile = profile_of(read.name, read.column, table.options.derive, is_target=read.name == target)
         if read.name == target:
             return read, profile
         if inputs is not None:

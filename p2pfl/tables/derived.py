@@ -6,16 +6,29 @@ words "the derived column 'name'".
 """
 
 import math
-from collections.abc import Callable, Collection, Iterable, Sequence
-from functools import reduce
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from dataclasses import replace
+from functools import cache, reduce
 from typing import Any, NamedTuple, Protocol
 
 import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.core.errors import InvalidConfig
+from p2pfl.tables.cells.labels import category_labels
 from p2pfl.tables.cells.units import Doubt
-from p2pfl.tables.expressions import COMPARISONS, Call, Constant, Expression, Reference, declarations_for
+from p2pfl.tables.columns import Columns, TextColumn
+from p2pfl.tables.expressions import (
+    COMPARISONS,
+    Call,
+    Constant,
+    Expression,
+    Reference,
+    declarations_for,
+    is_replaced,
+    parse_expression,
+)
+from p2pfl.tables.kept_reading import shown_texts
 from p2pfl.tables.matching import folded
 from p2pfl.tables.missing import ALL_MISSING
 from p2pfl.tables.notes import Note
@@ -64,15 +77,72 @@ class File(Protocol):
         """Return, for a message, why the numbers of a column cannot be read with certainty."""
 
 
-def derived_cells(file: File, names: Collection[str]) -> tuple[dict[str, Any], list[Note]]:
-    """Return the derived columns among `names` as Arrow arrays, and notes on how their sources were read.
+def with_derived_whole(file: Columns, wanted: Collection[str]) -> Columns:
+    """Return a file's columns with the derived ones among the wanted, and with notes on how their sources were read.
 
     Raises:
         InvalidConfig: the file lacks a source, or its cells do not fit the expression.
     """
     notes: list[Note] = []
-    cells = _Evaluation(file, _WholeColumns(file, notes), notes).cells(names)
-    return cells, list(dict.fromkeys(notes))
+    derived = _with_columns(file, wanted, _Evaluation(file, _WholeColumns(file, notes), notes))
+    return replace(derived, notes=(*file.notes, *dict.fromkeys(notes)))
+
+
+def with_derived_by_row(file: Columns, wanted: Collection[str], numbers: Callable[[str], Numbers]) -> Columns:
+    """Return a file's columns with the derived ones among the wanted. No row's value depends on another row.
+
+    `numbers` reads a column of the file cell by cell: float64 [rows], nan where a cell is no number.
+
+    Raises:
+        InvalidConfig: an expression does not fit the header. The content of a cell never causes an error.
+    """
+
+    def text(name: str) -> TextColumn:
+        texts, codes = shown_texts(file.cells(name))
+        labels = category_labels(file.labels_of(name), ())
+        return TextColumn(tuple(labels.get(each, each) for each in texts), codes)
+
+    return _with_columns(file, wanted, _Evaluation(file, _SingleCells(file, cache(numbers), cache(text)), notes=[]))
+
+
+def written_as(name: str, derive: Mapping[str, str]) -> str | None:
+    """Return the file's column that has the cells of `name`: itself, or the one that it renames. None if computed."""
+    if name not in derive:
+        return name
+    expression = parse_expression(derive[name])
+    return expression.name if isinstance(expression, Reference) and expression.name not in derive else None
+
+
+def _with_columns(file: Columns, wanted: Collection[str], evaluation: "_Evaluation") -> Columns:
+    """Return the file with each derived column in the place of the one that it replaces, or else at the end."""
+    derived = evaluation.cells(wanted)
+    if not derived:
+        return file
+    names = (*file.names, *(name for name in derived if name not in file.names))
+    table = file.table
+    labels = dict(file.labels)
+    in_percent = set(file.shown_in_percent)
+    declared = dict(file.options.columns)
+    for name, computed in derived.items():
+        place = names.index(name)
+        source = written_as(name, file.options.derive)
+        if name in file.names:  # What is known of the file's cells, such as codes, does not hold for the new ones.
+            table = table.drop([str(place)])
+            labels.pop(place, None)
+            in_percent.discard(place)
+            declared[name] = file.options.of(name).model_copy(update={"missing": ()})
+        elif source is not None:  # A renamed column is read as if the header had the new name.
+            labels[place] = file.labels_of(source)
+            if file.names.index(source) in in_percent:
+                in_percent.add(place)
+            of_source, own = file.options.of(source), file.options.of(name)
+            changes = own.model_dump(exclude_defaults=True) | {"missing": (*of_source.missing, *own.missing)}
+            declared[name] = of_source.model_copy(update={"kind": None} | changes)
+        table = table.append_column(str(place), computed if source is None else file.cells(source))
+    options = file.options.model_copy(update={"columns": declared})
+    return replace(
+        file, names=names, table=table, labels=labels, shown_in_percent=frozenset(in_percent), options=options
+    )
 
 
 def derived_by_row(table: Any, names: Collection[str]) -> dict[str, Any]:
@@ -83,7 +153,7 @@ def derived_by_row(table: Any, names: Collection[str]) -> dict[str, Any]:
     Raises:
         InvalidConfig: an expression does not fit the header. The content of a cell never causes an error.
     """
-    return _Evaluation(table, _SingleCells(table), notes=[]).cells(names)
+    return _Evaluation(table, _SingleCells(table, table.numbers, table.text), notes=[]).cells(names)
 
 
 class _Texts(NamedTuple):
@@ -100,6 +170,7 @@ class _WholeColumns:
         self._file = file
         self._notes = notes
         self._numbers_read: dict[str, Numbers] = {}
+        self.text = file.text
 
     def holds_text(self, name: str) -> bool:
         """Return whether some cell of a column holds text."""
@@ -132,10 +203,12 @@ class _WholeColumns:
 
 
 class _SingleCells:
-    """Reads from a `StrictTable`. Under DP, a cell must neither cause an error nor change how other rows are read."""
+    """Reads cell by cell. Under DP, a cell must neither cause an error nor change how other rows are read."""
 
-    def __init__(self, table: Any) -> None:
-        self._table = table
+    def __init__(self, file: File, numbers: Callable[[str], Numbers], text: Callable[[str], TextColumn]) -> None:
+        self._file = file
+        self._numbers = numbers
+        self.text = text
 
     def holds_text(self, name: str) -> bool:  # noqa: ARG002
         """Return true: without a look at the other rows, any column may hold text."""
@@ -143,7 +216,7 @@ class _SingleCells:
 
     def numbers(self, name: str) -> Numbers:
         """Return a column as numbers. A cell with text becomes missing."""
-        return np.asarray(self._table.numbers(_verified(self._table, name)))
+        return self._numbers(_verified(self._file, name))
 
     def finite(self, derived: Numbers) -> Numbers:
         """Return the numbers of a derived column. An infinite one becomes missing."""
@@ -158,7 +231,7 @@ class _Evaluation:
 
     Args:
         file: the table.
-        sources: reads its columns as numbers.
+        sources: reads its columns.
         notes: gets a note for each text in an expression that may be misspelled.
     """
 
@@ -180,9 +253,10 @@ class _Evaluation:
         return {name: _arrow(column) for name, column in self._derived.items() if name in names}
 
     def _column(self, name: str, expression: Expression) -> Numbers | _Texts:
-        if name in self._file.names:
+        if name in self._file.names and not is_replaced(name, self._file.options.derive):
             raise InvalidConfig("has the name of a column of the table; give it a new name")
-        if self._is_text(expression) or self._is_text_in_file(expression):
+        is_renamed = written_as(name, self._file.options.derive) is not None  # Its use decides if it holds numbers.
+        if is_renamed or self._is_text(expression) or self._is_text_in_file(expression):
             return self._texts(expression)
         return self._sources.finite(self._numbers(expression))
 
@@ -191,26 +265,33 @@ class _Evaluation:
         if isinstance(expression, Constant):
             return isinstance(expression.value, str)
         if isinstance(expression, Reference):
-            return isinstance(self._derived.get(expression.name), _Texts)
+            return self._source_of(expression) is None and isinstance(self._derived.get(expression.name), _Texts)
         if expression.function in _CHOICES:
             return any(self._is_text(each) for each in _alternatives(expression))
         return expression.function in ("cut", "as.character")
 
     def _is_text_in_file(self, expression: Expression) -> bool:
         """Return whether an expression is just the name of a column of the file that holds text."""
-        if not isinstance(expression, Reference) or expression.name in self._derived:
-            return False
-        return self._sources.holds_text(expression.name)
+        source = self._source_of(expression)
+        return source is not None and self._sources.holds_text(source)
+
+    def _source_of(self, expression: Expression) -> str | None:
+        """Return the file's column that an expression just names, perhaps by a new name; else None."""
+        if not isinstance(expression, Reference):
+            return None
+        name = expression.name
+        return written_as(name, self._file.options.derive) if name in self._derived else name
 
     def _numbers(self, expression: Expression) -> Numbers:
         """Evaluate an expression as numbers, nan where missing. One that gives text is refused."""
+        if source := self._source_of(expression):
+            return self._sources.numbers(source)
         if self._is_text(expression):
             raise InvalidConfig("has a text where it needs a number; compare texts with ==, != or %in%")
         if isinstance(expression, Constant):
             return np.full(len(self._file), math.nan if expression.value is None else expression.value)
         if isinstance(expression, Reference):
-            name = expression.name
-            return np.asarray(self._derived[name]) if name in self._derived else self._sources.numbers(name)
+            return np.asarray(self._derived[expression.name])
         function = expression.function
         arguments = expression.arguments
         if function in COMPARISONS:
@@ -230,8 +311,8 @@ class _Evaluation:
 
     def _texts(self, expression: Expression) -> _Texts:
         """Evaluate an expression as texts. One that gives numbers is written out, as by R's `as.character`."""
-        if isinstance(expression, Reference) and expression.name not in self._derived:
-            return _source_texts(self._file, expression.name)
+        if source := self._source_of(expression):
+            return _source_texts(self._file, source, self._sources.text)
         if not self._is_text(expression):
             return _as_texts(self._numbers(expression))
         if isinstance(expression, Constant):
@@ -313,9 +394,9 @@ def _arrow(column: Numbers | _Texts) -> Any:
     return pa.chunked_array([pa.array(column.values, pa.string()).take(codes)])
 
 
-def _source_texts(file: File, name: str) -> _Texts:
+def _source_texts(file: File, name: str, read: Callable[[str], TextColumn]) -> _Texts:
     """Return a column as texts, for either way of reading. Marks such as "n/a" and the member's codes are missing."""
-    text = file.text(_verified(file, name))
+    text = read(_verified(file, name))
     options = file.options.of(name)
     usual_marks = {mark for mark in ALL_MISSING if mark.casefold() not in _MISSING_AMONG_NUMBERS}
     marks = usual_marks - set(options.values)  # The member may declare that a mark is a real value.

@@ -106,10 +106,11 @@ def references(expression: Expression) -> Iterator[str]:
 def declarations_for(names: Iterable[str], derive: Mapping[str, str]) -> dict[str, Expression]:
     """Return the expressions of the derived columns that `names` include or need, each after those that it needs.
 
-    `derive` has the text of each derived column's expression, by the column's name.
+    `derive` has the text of each derived column's expression, by the column's name. Within its own expression, that
+    name means the file's column, which the derived one replaces.
 
     Raises:
-        InvalidConfig: one is no expression, or is made from itself.
+        InvalidConfig: one is no expression, or several are made from each other.
     """
     expressions: dict[str, Expression] = {}
     waiting = [name for name in names if name in derive]
@@ -122,7 +123,8 @@ def declarations_for(names: Iterable[str], derive: Mapping[str, str]) -> dict[st
         except InvalidConfig as error:
             raise InvalidConfig(f"the derived column {name!r} {error}") from error
         waiting += [source for source in references(expressions[name]) if source in derive]
-    sorter = graphlib.TopologicalSorter({name: [*references(each)] for name, each in expressions.items()})
+    needs = {name: [source for source in references(each) if source != name] for name, each in expressions.items()}
+    sorter = graphlib.TopologicalSorter(needs)
     try:
         return {name: expressions[name] for name in sorter.static_order() if name in expressions}
     except graphlib.CycleError as error:
@@ -133,7 +135,12 @@ def declarations_for(names: Iterable[str], derive: Mapping[str, str]) -> dict[st
 def sources_of(names: Collection[str], derive: Mapping[str, str]) -> list[str]:
     """Return the columns that a file must have for these: themselves, or what they are derived from."""
     used = [source for expression in declarations_for(names, derive).values() for source in references(expression)]
-    return [name for name in dict.fromkeys([*names, *used]) if name not in derive]
+    return [name for name in dict.fromkeys([*names, *used]) if name not in derive or is_replaced(name, derive)]
+
+
+def is_replaced(name: str, derive: Mapping[str, str]) -> bool:
+    """Return whether a file's column is replaced by one that is derived from it, as by `income = "income / 100"`."""
+    return name in derive and name in references(parse_expression(derive[name]))
 
 
 def _call(function: str, *arguments: Expression) -> Call:

@@ -46,13 +46,15 @@ class Note(str):
         kind: what it is about.
         text: the line without the column's name.
         column: the column that it is about; None for the whole file, or for several columns.
+        columns: all columns that it is about, also those that only its text names.
         setting: the option that it advises to set, if any: a key of `reading` under `[data]` in `peer.toml`.
     """
 
-    __slots__ = ("column", "kind", "setting", "text")
+    __slots__ = ("column", "columns", "kind", "setting", "text")
     kind: NoteKind
     text: str
     column: str | None
+    columns: tuple[str, ...]
     setting: str | None
 
     def __new__(cls, kind: NoteKind, text: str, column: str | None = None, setting: str | None = None) -> "Note":
@@ -61,6 +63,7 @@ class Note(str):
         note.kind = kind
         note.text = text
         note.column = column
+        note.columns = () if column is None else (column,)
         note.setting = setting
         return note
 
@@ -79,7 +82,13 @@ class Note(str):
 
     def after(self, place: str) -> "Note":
         """Return the note `PLACE: LINE`, where `place` names a file or some columns. The new note has no `column`."""
-        return Note(self.kind, f"{place}: {self}", None, self.setting)
+        return Note(self.kind, f"{place}: {self}", None, self.setting).concerning(*self.columns)
+
+    def concerning(self, *columns: str) -> "Note":
+        """Return the same line with these `columns`."""
+        note = Note(self.kind, self.text, self.column, self.setting)
+        note.columns = columns
+        return note
 
 
 def merged(notes: Iterable[Note]) -> tuple[Note, ...]:
@@ -89,8 +98,8 @@ def merged(notes: Iterable[Note]) -> tuple[Note, ...]:
         alike.setdefault(note.text, []).append(note)
     lines = []
     for text, group in alike.items():
-        names = listed(tuple(note.column or "" for note in group))
-        lines.append(Note(group[0].kind, text, None, group[0].setting).after(names))
+        names = tuple(note.column or "" for note in group)
+        lines.append(Note(group[0].kind, text, None, group[0].setting).concerning(*names).after(listed(names)))
     return tuple(lines)
 
 

@@ -3,12 +3,13 @@
 Profiles quote the table, so they never leave the owner's machine.
 """
 
-from collections.abc import Sequence
-from dataclasses import dataclass
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
 
 import numpy as np
 from numpy.typing import NDArray
 
+from p2pfl.tables.advice import unit_advice
 from p2pfl.tables.identifiers import is_key
 from p2pfl.tables.notes import Note
 from p2pfl.tables.special_codes import code_warning
@@ -47,14 +48,18 @@ class ColumnProfile:
     warnings: tuple[Note, ...]
 
 
-def profile_of(name: str, column: Column, *, is_target: bool) -> ColumnProfile:
-    """Describe a column."""
+def profile_of(name: str, column: Column, derive: Mapping[str, str], *, is_target: bool) -> ColumnProfile:
+    """Describe a column. `derive` has the member's derived columns, on which advice builds."""
     missing = float(column.missing.mean()) if len(column.missing) else 0.0
-    describe = _number_profile if column.terms.kind == "number" else _category_profile
-    return describe(name, column, "target" if is_target else column.terms.kind, missing)
+    kind = "target" if is_target else column.terms.kind
+    if column.terms.kind == "number":
+        profile = _number_profile(name, column, kind, missing, derive)
+    else:
+        profile = _category_profile(name, column, kind, missing)
+    return replace(profile, warnings=tuple(warning.concerning(name) for warning in profile.warnings))
 
 
-def _number_profile(name: str, column: Column, kind: str, missing: float) -> ColumnProfile:
+def _number_profile(name: str, column: Column, kind: str, missing: float, derive: Mapping[str, str]) -> ColumnProfile:
     terms = column.terms
     present = np.asarray(column.values[np.isfinite(column.values)], np.float64)
     if not len(present):
@@ -70,7 +75,8 @@ def _number_profile(name: str, column: Column, kind: str, missing: float) -> Col
         warnings.append(Note("suspect", text))
     elif _hardly_varies(present, high - low):
         problem = f"{name!r} hardly varies within the charter's range, {low:.15g} to {high:.15g}"
-        warnings.append(Note("unit", f"{problem}; is the unit the same, or a thousand times as large?"))
+        advice = unit_advice(name, present, (low, high), derive)
+        warnings.append(Note("unit", f"{problem}, so its unit may differ; {advice}"))
     notation = f" ({terms.notation})" if terms.notation else ""
     return ColumnProfile(name, kind, missing, None, f"{least:.6g} to {most:.6g}{notation}", tuple(warnings))
 
@@ -97,6 +103,8 @@ def _category_profile(name: str, column: Column, kind: str, missing: float) -> C
         warnings = [Note("suspect", line) for line in _rare_classes(name, counts, values)]
     else:
         order = np.argsort(-counts, kind="stable").tolist()  # The most frequent values come first.
+        if missing == 1:
+            warnings.append(Note("suspect", f"{name!r} has no values in this file"))
         if other_share is not None and other_share > MAX_OTHER:
             text = f"{name!r}: {other_share:.0%} of the rows count as other; are its values written differently?"
             warnings.append(Note("suspect", text))

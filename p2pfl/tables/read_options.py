@@ -63,7 +63,8 @@ class ReadOptions(Settings):
         quotes: false if quotes in a text file are plain text; true if quoted cells may hold lines that look like rows.
         line_breaks: whether a quoted cell may go on in the next line, where each row is read by itself.
         columns: answers for single columns, by name.
-        derive: further columns for studies, each with its expression as in R: `bmi = "weight / height^2"`.
+        derive: columns that are computed from others, each with its expression as in R: `bmi = "weight / height^2"`.
+            One that names itself replaces the file's column: `income = "income / 100"`.
         kept: how each file is read, by its path, as guessed once and then stored. p2pfl fills this in, not the member.
     """
 

@@ -10,7 +10,7 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.tables.arrow import is_text
 from p2pfl.tables.cells.numerals import PROBE, decimal_mark
 from p2pfl.tables.columns import Columns, columns_of, columns_of_named, matched_names
-from p2pfl.tables.derived import derived_cells
+from p2pfl.tables.derived import with_derived_whole
 from p2pfl.tables.expressions import sources_of
 from p2pfl.tables.faults import UnclearReading
 from p2pfl.tables.files.database import read_query
@@ -73,13 +73,9 @@ def with_derived_columns(path: Path, file: Columns, wanted: Collection[str]) -> 
     """
     file = file.named_as(sources_of(wanted, file.options.derive))
     try:
-        cells, notes = derived_cells(file, wanted)
+        return with_derived_whole(file, wanted)
     except InvalidConfig as error:
         raise InvalidConfig(f"{path}: {error}") from error
-    table = file.table
-    for place, column in enumerate(cells.values(), len(file.names)):
-        table = table.append_column(str(place), column)
-    return replace(file, names=(*file.names, *cells), table=table, notes=(*file.notes, *notes))
 
 
 def _positions_to_read(path: Path, wanted: Collection[str] | None, names: Sequence[str]) -> list[int]:

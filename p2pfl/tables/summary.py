@@ -25,6 +25,7 @@ from p2pfl.tables.cells.limits import advice_on_limits, are_limits
 from p2pfl.tables.cells.number_reader import NumberColumn
 from p2pfl.tables.cells.numerals import ANSWERS, is_number
 from p2pfl.tables.columns import Columns, NoText, TextColumn
+from p2pfl.tables.expressions import is_replaced
 from p2pfl.tables.faults import UnclearReading, listed
 from p2pfl.tables.files.header import looks_like_data
 from p2pfl.tables.identifiers import are_persons, is_key, names_codes
@@ -32,7 +33,7 @@ from p2pfl.tables.matching import folded, plain_text
 from p2pfl.tables.missing import ALL_MISSING, MARKS
 from p2pfl.tables.notes import Note, NoteKind
 from p2pfl.tables.read_options import NO_OPTIONS, ColumnOptions, ReadOptions, setting
-from p2pfl.tables.reader import read_columns
+from p2pfl.tables.reader import read_columns, with_derived_columns
 from p2pfl.tables.special_codes import code_warning
 
 MIN_COUNT = 10
@@ -137,6 +138,10 @@ def describe_table(
     requested_names = names or ([target] if target else [])
     columns = read_columns(path, names, options).named_as(requested_names)
     _verify_table(path, columns, names)
+    if names is None:  # A draft must see a column as jobs will read it.
+        columns = with_derived_columns(
+            path, columns, [each for each in options.derive if is_replaced(each, options.derive)]
+        )
     notes = [note.after(path.name) for note in columns.notes]
     summaries: dict[str, ColumnSummary] = {}
     for name in dict.fromkeys(names or columns.names):
@@ -153,7 +158,9 @@ def describe_table(
         except NoText as error:
             column, column_notes = _unused(f"cannot be read: {error.holds}; {error.advice}")
         if column.kind != "unused":
-            column = column.model_copy(update={"codes": options.of(name).missing})  # codes for missing values, as -99
+            column = column.model_copy(
+                update={"codes": columns.options.of(name).missing}
+            )  # codes for missing values, as -99
         summaries[name] = column
         notes += [note.about(name) for note in column_notes]
     if not 0 < len(summaries) <= MAX_COLUMNS:

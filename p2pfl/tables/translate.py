@@ -15,13 +15,15 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.core.table_terms import ColumnTerms, TableTerms
+from p2pfl.core.table_terms import ColumnTerms, Notation, TableTerms
 from p2pfl.core.text import counted
 from p2pfl.tables.answers import ColumnFormat, FileDialect
-from p2pfl.tables.categories import MISSING_CODE, UNKNOWN_CODE, codes_of_rows, unknown_text
+from p2pfl.tables.categories import MISSING_CODE, UNKNOWN_CODE, codes_of_rows, unknown_text, with_label_advice
 from p2pfl.tables.cells.labels import category_labels
 from p2pfl.tables.check import targets_of
 from p2pfl.tables.columns import Columns, TextColumn, matched_names
+from p2pfl.tables.derived import with_derived_by_row, written_as
+from p2pfl.tables.expressions import sources_of
 from p2pfl.tables.faults import listed, rows_text
 from p2pfl.tables.guess import guess_answers, misfit_warnings
 from p2pfl.tables.input_layout import InputLayout, encode, places_of
@@ -32,7 +34,7 @@ from p2pfl.tables.read_options import ReadOptions
 from p2pfl.tables.reading_context import current_options, remember_file
 from p2pfl.tables.shape_faults import name_faults
 from p2pfl.tables.table import Column, own_terms, target_column
-from p2pfl.tables.translate_numbers import translate_numbers
+from p2pfl.tables.translate_numbers import LARGEST, translate_numbers
 
 
 @dataclass(frozen=True)
@@ -107,8 +109,8 @@ def encode_rows(
         if with_inputs:
             encode(_imputed(column), inputs, input_positions)
         column_notes += [*cell_notes, *_notes_on_imputation(columns, name, column)]
-        profiles.append(profile_of(name, column, is_target=False))
-    profiles.append(profile_of(terms.target.column, target, is_target=True))
+        profiles.append(profile_of(name, column, options.derive, is_target=False))
+    profiles.append(profile_of(terms.target.column, target, options.derive, is_target=True))
 
     notes = [*file_notes, *row_notes, *merged(column_notes)]
     if len(columns):
@@ -116,7 +118,8 @@ def encode_rows(
     remarks = [note for note in notes if not note.is_warning]
     warnings = [note for note in notes if note.is_warning]
     remember_file(path.name, remarks, warnings)  # to be shown to the operator later
-    unread = tuple(name for name in columns.names if name not in terms.columns and name != terms.target.column)
+    read = {*wanted, *sources_of(wanted, options.derive)}
+    unread = tuple(name for name in columns.names if name not in read)
     targets = targets_of(target, clips=clips_target)
     return TranslatedTable(np.ascontiguousarray(inputs), targets, tuple(notes), tuple(profiles), unread)
 
@@ -129,14 +132,35 @@ def _read_columns(
     path: Path, wanted: list[str], answers: FileDialect, options: ReadOptions
 ) -> tuple[Columns, list[Note]]:
     """Return the cells of the wanted columns, and notes about the file as a whole."""
-    columns = read_kept(path, answers, frozenset(wanted), options)
-    if fault := next(name_faults(columns.names, wanted), None):
+    sources = sources_of(wanted, options.derive)
+    columns = read_kept(path, answers, frozenset(sources), options)
+    if fault := next(name_faults(columns.names, sources), None):
         raise InvalidConfig(f"{path}: {fault.problem}", advice=f"{fault.advice} ({GUESS_AGAIN})")
     notes = [*misfit_warnings(path, answers, options), *columns.notes]
     if columns.ragged:
         problem = f"cells do not fit the header in {rows_text(columns.ragged)}, which is left out"
         notes.append(Note("row_left_out", f"{problem}; correct it, or {GUESS_AGAIN}"))
-    return columns, notes
+    try:
+        columns, source_notes = with_derived_cells(columns, wanted, answers)
+    except InvalidConfig as error:
+        raise InvalidConfig(f"{path}: {error}") from error
+    return columns, [*notes, *merged(source_notes)]
+
+
+def with_derived_cells(columns: Columns, wanted: Collection[str], answers: FileDialect) -> tuple[Columns, list[Note]]:
+    """Return the columns with the derived ones among the wanted, and notes on how their sources were read."""
+    notes: list[Note] = []
+    as_written = replace(columns, options=columns.options.model_copy(update={"derive": {}}))
+
+    def numbers(name: str) -> NDArray[np.float64]:
+        # No terms describe a source, so it has no range, and 12% is 0.12 as in a draft.
+        notation: Notation | None = "fraction" if _kept_answers(name, answers).percent else None
+        terms = ColumnTerms(kind="number", low=-LARGEST, high=LARGEST, notation=notation)
+        column, cell_notes = _translated(as_written, name, terms, answers, is_target=False)
+        notes.extend(cell_notes)
+        return np.asarray(column.values, np.float64)
+
+    return with_derived_by_row(columns, wanted, numbers), notes
 
 
 def absent_columns(path: Path, wanted: Collection[str], options: ReadOptions | None = None) -> tuple[str, ...]:
@@ -159,7 +183,8 @@ def _answers_about(path: Path, options: ReadOptions) -> FileDialect:
 def _column_answers(columns: Columns, name: str, answers: FileDialect) -> ColumnFormat:
     """Return a column's decimal mark and order of dates. What the member has declared overrides the kept answers."""
     options = columns.options
-    column = _kept_answers(name, answers)
+    source = written_as(name, options.derive)
+    column = ColumnFormat() if source is None else _kept_answers(source, answers)
     declared = options.of(name)
     decimal = declared.decimal or options.decimal or column.decimal or answers.decimal
     return column.model_copy(update={"decimal": decimal, "dates": declared.dates or options.dates or column.dates})
@@ -192,6 +217,7 @@ def _translated(
         effect = "cannot be a target" if is_target else "is read as missing"
         problem = f"{unknown_text(columns, text, is_unknown)} {effect}; the terms have {listed(terms.values or ())}"
         notes.append(Note("other", problem))
+    notes = with_label_advice(notes, name, text, indices, terms, columns.options.derive)
     column = Column(terms, indices.clip(min=MISSING_CODE), missing=indices < 0)
     return column, [note.about(name) for note in notes]
 

@@ -12,6 +12,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.core.table_terms import ColumnTerms
+from p2pfl.tables.advice import unit_advice
 from p2pfl.tables.answers import ColumnFormat
 from p2pfl.tables.arrow import flags, floats, is_numeric, matches, replaced, text_array
 from p2pfl.tables.cells.dates import as_years, is_of_years, may_hold_years, read_dates
@@ -20,7 +21,7 @@ from p2pfl.tables.cells.labels import number_labels
 from p2pfl.tables.cells.limits import limit_factors, without_signs
 from p2pfl.tables.cells.number_column import DATES_NOTE, PERCENT_NOTES, YES_NO_NOTE, currency_notes
 from p2pfl.tables.cells.numerals import AMBIGUOUS, NO, YES, Numerals, is_coded, read_numerals
-from p2pfl.tables.cells.units import MAX_PERCENT, PERCENT_POINTS, Span, other_unit
+from p2pfl.tables.cells.units import MAX_PERCENT, PERCENT_POINTS, Span
 from p2pfl.tables.columns import Columns
 from p2pfl.tables.kept_reading import GUESS_AGAIN, cell_texts
 from p2pfl.tables.missing import ALL_MISSING
@@ -111,7 +112,7 @@ def translate_numbers(
     for misfit in cells.misfits:
         rows = np.append(misfit.cells, False)[cell_of_row]
         notes.append(_misfit_note(columns, misfit, rows))
-    notes += _range_notes(columns, values, _span_of(terms))
+    notes += _range_notes(columns, name, values, _span_of(terms))
     return values, list(dict.fromkeys(notes))
 
 
@@ -283,7 +284,7 @@ def _misfit_note(columns: Columns, misfit: _Misfit, rows: Flags) -> Note:
     return Note(misfit.kind, f"{text}; {misfit.advice}" if misfit.advice else text, setting=misfit.setting)
 
 
-def _range_notes(columns: Columns, values: Floats, span: Span) -> list[Note]:
+def _range_notes(columns: Columns, name: str, values: Floats, span: Span) -> list[Note]:
     """Return a note on values outside the range. If at least half are, the column probably has another unit."""
     low, high = span
     outside = (values < low) | (values > high)
@@ -293,6 +294,5 @@ def _range_notes(columns: Columns, values: Floats, span: Span) -> list[Note]:
     present = values[~np.isnan(values)]
     if 2 * outside.sum() < len(present):
         return [Note("clipped", text)]
-    if factor := other_unit(present, span):
-        text += f"; they would fit if they were {factor}"
-    return [Note("unit", f"{text}; is the unit the same? Another unit spoils the model")]
+    advice = unit_advice(name, present, span, columns.options.derive)
+    return [Note("unit", f"{text}; is the unit the same? Another unit spoils the model; {advice}")]

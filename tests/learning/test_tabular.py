@@ -323,7 +323,9 @@ def test_a_file_with_faults_is_refused_with_the_first_and_their_number(tmp_path:
     with pytest.raises(InvalidConfig) as caught:
         read_data(version_2, {"path": str(path)})
     assert str(caught.value) == (
-        f"{path}: there is no column 'age'; add it (and 1 more; `p2pfl data check CHARTER {path}` lists them)"
+        f"{path}: there is no column 'age'; add it, or if it has another name here, "
+        'set reading.derive.age = "ITS_NAME" '
+        f"(and 1 more; `p2pfl data check CHARTER {path}` lists them)"
     )
 
 

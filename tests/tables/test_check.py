@@ -107,9 +107,17 @@ def test_classes_that_are_numbers_are_the_same_text_in_both_formats(tmp_path: Pa
 @pytest.mark.parametrize(
     ("was", "becomes", "line"),
     [
-        ("age,", "Ages ,", "there is no column 'age'; is it 'Ages'?"),
-        ("age,", "x,", "there is no column 'age'; add it"),
-        ("default", "defualt", "there is no column 'default'; is it 'defualt'?"),
+        ("age,", "Ages ,", "there is no column 'age'; is it 'Ages'? Then set reading.derive.age = \"Ages\""),
+        (
+            "age,",
+            "x,",
+            "there is no column 'age'; add it, or if it has another name here, set reading.derive.age = \"ITS_NAME\"",
+        ),
+        (
+            "default",
+            "defualt",
+            "there is no column 'default'; is it 'defualt'? Then set reading.derive.default = \"defualt\"",
+        ),
         ("income,", "age,", "column 'age' occurs twice; rename one"),
         (
             "\n18,",

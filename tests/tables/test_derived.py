@@ -41,7 +41,7 @@ BEYOND_R = {
     "coalesce(x, y, 7)": [-2, 0, 1, 2.5, 40, 0],
     "coalesce(s, 'unknown')": ["a", "b", "unknown", "c", "a", "none"],
     "x > 0 and not s in c('A') or `y` == 1": [1, None, 1, 1, 0, None],
-    "s": ["a", "b", None, "c", "a", "none"],
+    "as.character(s)": ["a", "b", None, "c", "a", "none"],
 }
 
 
@@ -98,7 +98,7 @@ def test_a_text_that_no_row_has_gets_a_note(path):
         ("z = cut(x, 40, 60)", "two or more ascending breaks"),
         ("z = cut(x, c(0, 1, 2), 'low')", "2 labels"),
         ("z = x %in% y", "constants after %in%"),
-        ("z = z + 1", "made from itself"),
+        ("z = z + 1", "needs a column 'z', which the table lacks"),
         ("z = w", "needs a column 'w', which the table lacks"),
         ("z = s + 1", "needs numbers in 's', which has text in 4 rows"),
         ("z = s < 'b'", "cannot compare texts by <"),
@@ -118,3 +118,13 @@ def test_a_bad_declaration_is_refused(path, declaration, problem):
 def test_a_derived_column_cannot_hide_one_of_the_table(path):
     with pytest.raises(InvalidConfig, match="has the name of a column of the table"):
         derived(path, "z = y", "y = x")
+
+
+def test_columns_cannot_be_made_from_each_other(path):
+    with pytest.raises(InvalidConfig, match="made from itself"):
+        derived(path, "z = w + 1", "w = z + 1")
+
+
+def test_other_expressions_see_a_replaced_or_renamed_column_as_jobs_do(path):
+    columns = derived(path, "z = x + w", "x = x * 10", "w = y")
+    assert columns.cells("z").to_pylist() == [-19, None, 10, 27, 403, None]
