@@ -10,6 +10,11 @@ from p2pfl.tables.faults import listed
 Decimal = Literal[".", ","]
 DateOrder = Literal["day-first", "month-first"]
 
+DP_LEAD = 20
+"""Under DP, a guess needs so many more proving rows than its rival, so that no lone row decides it. A convention."""
+OPEN_CURRENCY = "?"
+"""The currency of a column whose signs lack that lead. It equals no sign, so amounts with one are missing."""
+
 # The values of `TextAnswers.spare`.
 ONLY_HEADER = -1
 """The header ends with a spare separator, and the rows do not."""
@@ -69,7 +74,7 @@ class ColumnFormat(Settings):
         decimal: the decimal mark, if it is not that of the file.
         dates: whether the day or the month comes first in a date such as 01/02/2024.
         percent: whether the numbers have a percent sign.
-        currency: the currency whose sign they have.
+        currency: the currency whose sign they have, or `OPEN_CURRENCY`.
         yes_no: whether the cells are words for yes and no, which are read as numbers.
     """
 
@@ -94,6 +99,8 @@ class FileDialect(Settings):
         no_rows: the lines to skip because they hold no data, such as a line of totals. Each is recognized by some of
             its cells, which are given by column: {"name": "Total"}.
         stamp: the file's size and modification time when the answers were guessed, if the answers are stored.
+        lead: how many more proving rows than its rival each decimal mark, order of dates and currency needed.
+        lacks_lead: whether a plain majority of the rows might give another dialect.
     """
 
     format: str
@@ -105,6 +112,8 @@ class FileDialect(Settings):
     columns: dict[str, ColumnFormat] = Field(default_factory=dict)
     no_rows: Annotated[tuple[dict[str, str], ...], Field(strict=False)] = ()
     stamp: str | None = None
+    lead: Annotated[int, Field(ge=1)] = 1
+    lacks_lead: bool = False
 
 
 def described(answers: FileDialect) -> list[str]:
@@ -157,7 +166,9 @@ def _phrases(column: ColumnFormat) -> list[str]:
         phrases.append(f"dates {column.dates}")
     if column.percent:
         phrases.append("percent signs")
-    if column.currency:
+    if column.currency == OPEN_CURRENCY:
+        phrases.append("too few rows prove a currency")
+    elif column.currency:
         phrases.append(f"amounts in {column.currency}")
     if column.yes_no:
         phrases.append("yes and no")

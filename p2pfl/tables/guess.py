@@ -11,7 +11,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.tables.answers import ColumnFormat, DateOrder, Decimal, FileDialect, described
+from p2pfl.tables.answers import ONLY_ROWS, OPEN_CURRENCY, ColumnFormat, DateOrder, Decimal, FileDialect, described
 from p2pfl.tables.arrow import is_numeric, matches
 from p2pfl.tables.cells.dates import read_dates
 from p2pfl.tables.cells.numerals import ANSWERS as YES_NO_WORDS
@@ -38,18 +38,24 @@ MIN_YES_NO_SHARE = 0.9
 Choice = TypeVar("Choice")
 
 
-def guess_answers(path: Path, options: ReadOptions) -> FileDialect:
+def guess_answers(path: Path, options: ReadOptions, lead: int = 1) -> FileDialect:
     """Return how a file is written. What `options` say about its encoding and layout is taken as given.
+
+    A decimal mark, order of dates or currency stays open unless `lead` more rows prove it than its rival. Under DP,
+    pass `DP_LEAD`.
 
     Raises:
         InvalidConfig: the file cannot be read, or holds no table.
     """
     with opened(path) as source:
-        answers, columns = _layout(path, source, options)
+        answers, columns = _layout(path, source, options, lead)
     by_column = {}
+    # A spare separator may have been accepted against a few rows.
+    lacks_lead = lead > 1 and answers.text is not None and answers.text.spare == ONLY_ROWS
     for name in dict.fromkeys(columns.names):
         if not is_numeric(columns.cells(name)):
-            by_column[name] = _column_answers(columns.cells(name))
+            by_column[name], by_majority = _column_answers(columns.cells(name), (lead, 1))
+            lacks_lead = lacks_lead or by_column[name] != by_majority
     decimal_marks = {column.decimal for column in by_column.values()} - {None}
     decimal = decimal_marks.pop() if len(decimal_marks) == 1 else None
     if decimal is not None:  # The columns agree, so the mark is kept once, for the file.
@@ -60,6 +66,8 @@ def guess_answers(path: Path, options: ReadOptions) -> FileDialect:
             "decimal": decimal,
             "columns": {name: column for name, column in by_column.items() if column != ColumnFormat()},
             "no_rows": _no_rows(columns, options.skip),
+            "lead": lead,
+            "lacks_lead": lacks_lead,
         }
     )
 
@@ -79,7 +87,7 @@ def misfit_warnings(path: Path, kept: FileDialect, options: ReadOptions) -> list
     if kept.stamp and kept.stamp == stamp_of(path):  # The file has not changed.
         return []
     try:
-        now = guess_answers(path, options)
+        now = guess_answers(path, options, kept.lead)
     except Exception as error:  # noqa: BLE001 - a guess depends on all rows, so it must never end a job
         reason = error.problem if isinstance(error, InvalidConfig) else type(error).__name__
         return [Note("misfit", f"cannot be compared with the kept answers on how it is read: {reason}")]
@@ -94,11 +102,11 @@ def misfit_warnings(path: Path, kept: FileDialect, options: ReadOptions) -> list
     return [Note("misfit", f"{problem}; {GUESS_AGAIN}")]
 
 
-def _layout(path: Path, source: Source, options: ReadOptions) -> tuple[FileDialect, Columns]:
+def _layout(path: Path, source: Source, options: ReadOptions, lead: int) -> tuple[FileDialect, Columns]:
     """Return the answers that say where the table is in a file, and all its columns."""
     file, kind = source.file, source.format
     if kind == "text":
-        return _text_layout(path, file, options)
+        return _text_layout(path, file, options, lead)
     if kind == "workbook":
         sheet = read_sheet(file, options)
         return FileDialect(format=kind, names=(), sheet=sheet.answers), columns_of(sheet.names, sheet.table)
@@ -114,11 +122,11 @@ def _layout(path: Path, source: Source, options: ReadOptions) -> tuple[FileDiale
     return answers, read_source(source, answers, partial(_all_columns, path), options)
 
 
-def _text_layout(path: Path, file: Path, options: ReadOptions) -> tuple[FileDialect, Columns]:
+def _text_layout(path: Path, file: Path, options: ReadOptions, lead: int) -> tuple[FileDialect, Columns]:
     """Do `_layout` for delimited text, such as CSV. `file` has the content, and `path` is what errors call it."""
     encoding = usual_encoding(file, options.encoding)
     head = codecs.getincrementaldecoder(encoding)("replace").decode(read_head(file))
-    text = layout_of(path, head, encoding, options).text
+    text = layout_of(path, head, encoding, options, odd_rows=lead - 1).text
     # `line_breaks` says whether a quoted cell may go on in the next line. If the member has not said (None), allow
     # it for this reading, and keep it in the answers only if the file has such a cell.
     text = text.model_copy(update={"line_breaks": options.line_breaks is not False})
@@ -136,8 +144,8 @@ def _all_columns(path: Path, names: Sequence[str]) -> list[int]:
     return list(range(len(names)))
 
 
-def _column_answers(cells: Any) -> ColumnFormat:
-    """Return how most of a column's numbers are written. Each different text votes with the rows that have it."""
+def _column_answers(cells: Any, leads: Sequence[int]) -> list[ColumnFormat]:
+    """Return how a column's numbers are written, for each lead. Each different text votes with its rows."""
     sample = cells.take(np.arange(0, len(cells), 1 + len(cells) // SAMPLE_ROWS))
     texts, codes = cell_texts(sample)  # the distinct texts, and each row's index among them; -1 for a null
     words = texts.to_pylist()
@@ -146,31 +154,38 @@ def _column_answers(cells: Any) -> ColumnFormat:
     numerals = read_numerals(texts)
     is_number = ~np.isnan(numerals.values["."])  # `values` has the parsed numbers for each decimal mark.
     percent_votes = votes[numerals.has_percent & is_number].sum()
-    return ColumnFormat(
-        decimal=_decimal_mark(words, numerals, votes),
-        dates=_date_order(numerals, votes),
-        percent=bool(2 * percent_votes > votes[is_number].sum()),
-        currency=_most_usual({name: numerals.currency == name for name in numerals.currencies}, votes),
-        yes_no=_are_yes_and_no(words, votes),
-    )
+    marks = _decimal_votes(words, numerals, votes)
+    orders = _date_votes(numerals, votes)
+    currencies = _tally({name: numerals.currency == name for name in numerals.currencies}, votes)
+    yes_no = _are_yes_and_no(words, votes)
+    return [
+        ColumnFormat(
+            decimal=_leader(marks, lead),
+            dates=_leader(orders, lead),
+            percent=bool(2 * percent_votes > votes[is_number].sum()),
+            currency=_leader(currencies, lead) or (OPEN_CURRENCY if currencies and lead > 1 else None),
+            yes_no=yes_no,
+        )
+        for lead in leads
+    ]
 
 
-def _decimal_mark(words: list[str], numerals: Numerals, votes: NDArray[np.int64]) -> Decimal | None:
-    """Return the decimal mark that most cells prove. 1,5 proves the comma, while 1,500 could have either mark."""
+def _decimal_votes(words: list[str], numerals: Numerals, votes: NDArray[np.int64]) -> Counter[Decimal]:
+    """Count the rows that prove each decimal mark. 1,5 proves the comma, while 1,500 could have either mark."""
     # `cell_texts` writes binary numbers with a point and the suffix `STORED`. That point says nothing about the file.
     was_text = np.array([not word.endswith(STORED) for word in words], np.bool_)
     proofs: dict[Decimal, NDArray[np.bool_]] = {".": numerals.proves["."] & was_text, ",": numerals.proves[","]}
-    return _most_usual(proofs, votes)
+    return _tally(proofs, votes)
 
 
-def _date_order(numerals: Numerals, votes: NDArray[np.int64]) -> DateOrder | None:
+def _date_votes(numerals: Numerals, votes: NDArray[np.int64]) -> Counter[DateOrder]:
     may_be_date = matches(numerals.written, r"^\d\d?[-/]\d\d?[-/]")
     dates = read_dates(numerals.written.filter(may_be_date).to_pylist())
     proofs: dict[DateOrder, NDArray[np.bool_]] = {
         "day-first": dates.proves_day_first,
         "month-first": dates.proves_month_first,
     }
-    return _most_usual(proofs, votes[may_be_date])
+    return _tally(proofs, votes[may_be_date])
 
 
 def _are_yes_and_no(words: list[str], votes: NDArray[np.int64]) -> bool:
@@ -181,14 +196,19 @@ def _are_yes_and_no(words: list[str], votes: NDArray[np.int64]) -> bool:
     return has_words and bool(votes[is_yes_or_no].sum() >= MIN_YES_NO_SHARE * votes.sum())
 
 
-def _most_usual(proofs: Mapping[Choice, NDArray[np.bool_]], votes: NDArray[np.int64]) -> Choice | None:
-    """Return the choice with the most votes of the texts that prove it; None if there is none, or a tie."""
-    counts = Counter({choice: int(votes[proves].sum()) for choice, proves in proofs.items()}).most_common()
+def _tally(proofs: Mapping[Choice, NDArray[np.bool_]], votes: NDArray[np.int64]) -> Counter[Choice]:
+    """Return for each choice the votes of the texts that prove it."""
+    return Counter({choice: int(votes[proves].sum()) for choice, proves in proofs.items()})
+
+
+def _leader(tally: Counter[Choice], lead: int) -> Choice | None:
+    """Return the choice that has at least `lead` votes more than any other; None if there is none."""
+    counts = tally.most_common()
     if not counts:
         return None
     choice, most = counts[0]
     second_most = max((count for _, count in counts[1:]), default=0)
-    return choice if most > second_most else None
+    return choice if most - second_most >= lead else None
 
 
 def _no_rows(columns: Columns, skip: Sequence[int]) -> tuple[dict[str, str], ...]:

@@ -10,12 +10,14 @@ The first of these that applies decides:
 
 import codecs
 import re
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from p2pfl.core.errors import InvalidConfig
+from p2pfl.tables.answers import DP_LEAD
 from p2pfl.tables.faults import UnclearReading
 from p2pfl.tables.notes import Note
 
@@ -123,7 +125,17 @@ def usual_encoding(path: Path, declared: str | None) -> str:
         return declared if declared is not None and is_like_ascii(declared) else "utf-8"
     if utf8_count >= len(other_lines):
         return "utf-8"
-    return encoding_of_texts(other_lines, declared, otherwise="utf-8").encoding
+    encoding = encoding_of_texts(other_lines, declared, otherwise="utf-8").encoding
+    if declared is None and encoding == "utf-8":  # One damaged line can keep a code page from fitting them all.
+        return _code_page_of_most(other_lines[:SAMPLE_LINES]) or encoding
+    return encoding
+
+
+def _code_page_of_most(lines: Sequence[bytes]) -> str | None:
+    """Return the code page that nearly all lines suggest, each by itself; None if there is none."""
+    guesses = Counter(detected.encoding for detected in map(_guessed_code_page, lines) if detected)
+    needed = max(MIN_VOTES * len(lines), len(lines) - DP_LEAD + 1)
+    return next((encoding for encoding, votes in guesses.items() if votes >= needed), None)
 
 
 def encoding_of_texts(texts: Sequence[bytes], declared: str | None, *, otherwise: str) -> Detected:

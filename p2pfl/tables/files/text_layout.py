@@ -97,8 +97,10 @@ def _encoding(path: Path, head: bytes, options: ReadOptions) -> tuple[str, list[
     return encoding_of(path, options.encoding) if has_zero_bytes else ("utf-8", [])
 
 
-def layout_of(path: Path, head: str, encoding: str, options: ReadOptions) -> Layout:
+def layout_of(path: Path, head: str, encoding: str, options: ReadOptions, odd_rows: int = 0) -> Layout:
     """Find the separator and the header in the start of a file.
+
+    Up to `odd_rows` rows, and a tenth at most, may contradict a spare separator or row names.
 
     Raises:
         InvalidConfig: the file is empty.
@@ -121,7 +123,7 @@ def layout_of(path: Path, head: str, encoding: str, options: ReadOptions) -> Lay
         lines_above += rows[titles - 1].last_line
 
     below = [row.cells for row in rows[titles + 1 :]]
-    names, spare, row_names = _match_header_to_rows(header, below, text, delimiter)
+    names, spare, row_names = _match_header_to_rows(header, below, text, delimiter, min(odd_rows, len(below) // 10))
     if row_names:
         notes.append(Note("layout", "the first cell of each row has no column, and is its name, as R writes"))
     answers = TextAnswers(
@@ -158,7 +160,7 @@ class _Row(NamedTuple):
     last_line: int
 
 
-def _match_header_to_rows(header: _Row, below: list[list[str]], text: str, delimiter: str) -> _Columns:
+def _match_header_to_rows(header: _Row, below: list[list[str]], text: str, delimiter: str, odd_rows: int) -> _Columns:
     """Return the columns of a table, and explain it if the rows `below` the header have one cell more or less."""
     names = tuple(map(name_of, header.cells))
     if not below:
@@ -167,22 +169,22 @@ def _match_header_to_rows(header: _Row, below: list[list[str]], text: str, delim
     if usual_width == len(names) - 1 and not names[-1]:
         return _Columns(names[:-1], spare=ONLY_HEADER)
     if usual_width == len(names) + 1:
-        is_last_cell_empty = not any(row[-1].strip() for row in below if len(row) == usual_width)
-        if is_last_cell_empty:
+        filled_last_cells = sum(bool(row[-1].strip()) for row in below if len(row) == usual_width)
+        if filled_last_cells <= odd_rows:
             return _Columns(names, spare=ONLY_ROWS)
-        if _has_row_names(text, header.last_line, delimiter, below):
+        if _has_row_names(text, header.last_line, delimiter, below, odd_rows):
             return _Columns(("", *names), has_row_names=True)
     return _Columns(names)
 
 
-def _has_row_names(text: str, header_lines: int, delimiter: str, rows: list[list[str]]) -> bool:
+def _has_row_names(text: str, header_lines: int, delimiter: str, rows: list[list[str]], odd_rows: int) -> bool:
     """Return whether rows that are one cell longer than the header begin with a unique name, as R writes them."""
-    lines_through_first_row = text.splitlines()[: header_lines + 1]
-    header_and_first_row = lines_through_first_row[-2:]
+    header, *first_lines = text.splitlines()[header_lines - 1 : header_lines + 1 + 2 * odd_rows]
+    unquoted = sum(not line.startswith('"') for line in first_lines)
     # In a file with commas, an unquoted decimal comma would add a cell as well. But R puts quotes around names.
-    rules_out_decimal_commas = delimiter != "," or all(line.startswith('"') for line in header_and_first_row)
+    rules_out_decimal_commas = delimiter != "," or (header.startswith('"') and unquoted <= odd_rows)
     first_cells = {row[0] for row in rows}
-    return rules_out_decimal_commas and len(first_cells) == len(rows)
+    return rules_out_decimal_commas and len(first_cells) >= len(rows) - odd_rows
 
 
 class _Fit(NamedTuple):
