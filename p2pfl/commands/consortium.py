@@ -79,6 +79,20 @@ def propose(
     task: Annotated[
         str | None, typer.Option(help="A built-in task, a version of it such as tabular@2, or file.py:ClassName.")
     ] = None,
+    rounds: Annotated[int | None, typer.Option(min=0, help="How many rounds to train.")] = None,
+    start: Annotated[
+        Path | None,
+        typer.Option(help="The initial weights, as from p2pfl.save_model. Without a task, members train in scripts."),
+    ] = None,
+    weighted: Annotated[
+        int | None,
+        typer.Option(
+            min=0,
+            metavar="MAX",
+            help="Weight members by their training examples, of which none has more than MAX. This reveals their "
+            "numbers, and hides a large member's update poorly. 0, the default of a new job: equal weights.",
+        ),
+    ] = None,
     epsilon: EpsilonOption = None,
     contributions: Annotated[
         bool, typer.Option("--contributions", help="End with each member's share. Fees: --set contributions.fee=100.")
@@ -116,6 +130,9 @@ def propose(
         "target": target,
         "columns": column_names,
         "task": None if task is None else {"source": task},
+        "training": None if rounds is None else {"rounds": rounds},
+        "start": None if start is None else str(start.absolute()),
+        "weighted": weighted,
         "epsilon": epsilon,
         "contributions": {} if contributions else None,
     }

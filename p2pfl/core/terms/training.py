@@ -24,12 +24,17 @@ MAX_WITH_PATIENCE = 10_000
 rounds, which take 80 kB at this limit."""
 
 
+def stored_algorithm(name: object) -> object:
+    """Return an algorithm's name as charters have it. FedAvg is `d-psgd`, which every release reads."""
+    return "d-psgd" if isinstance(name, str) and name.lower() == "fedavg" else name
+
+
 class TrainingTerms(Settings):
     """What each peer does in a round. The defaults are the settings with which the task `digits` was measured.
 
     Attributes:
-        algorithm: `d-psgd` makes local steps with the task's optimizer, then averages. The others are in
-            `p2pfl.learning.algorithms`.
+        algorithm: `d-psgd` makes local steps with the task's optimizer, then averages; `fedavg` is another name for
+            it. The others are in `p2pfl.learning.algorithms`.
         options: the algorithm's options, by name.
         rounds: how many rounds have local steps.
         local_steps: the steps of a peer in a round.
@@ -57,7 +62,7 @@ class TrainingTerms(Settings):
     def _check_algorithm(cls, name: object) -> object:
         if name in NOT_FOR_PEERS:
             raise ValueError(NOT_FOR_PEERS[str(name)])
-        return name
+        return stored_algorithm(name)
 
     @field_validator("options")
     @classmethod
@@ -81,7 +86,7 @@ def can_stop(values: Mapping[str, Any]) -> bool:
     """Return whether a charter with these settings can have `training.patience`."""
     training = values.get("training", {})
     averaging = values.get("averaging", {})
-    if training.get("algorithm", "d-psgd") != "d-psgd":
+    if stored_algorithm(training.get("algorithm", "d-psgd")) != "d-psgd":
         return False
     rounds = training.get("rounds", 0)  # not validated yet, so it may be anything
     if isinstance(rounds, int) and rounds > MAX_WITH_PATIENCE:

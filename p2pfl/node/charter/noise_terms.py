@@ -14,6 +14,7 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.example_privacy import least_noise
 from p2pfl.core.settings import Settings, merged, validate
 from p2pfl.core.terms import MAX_EPSILON, MAX_WITH_PATIENCE, TABULAR_3, ExampleTerms, TrainingTerms, can_stop
+from p2pfl.core.terms.training import stored_algorithm
 
 Epsilon = float | Literal["none"]
 """What a user asks for: a budget, or no noise."""
@@ -66,7 +67,7 @@ def setting_against_noise(sections: Mapping[str, Any]) -> str:
     training = sections.get("training") or {}
     if training.get("patience") is not None:
         return "training.patience"
-    if training.get("algorithm", "d-psgd") != "d-psgd":
+    if stored_algorithm(training.get("algorithm", "d-psgd")) != "d-psgd":
         return f"training.algorithm = {training['algorithm']}"
     return ""
 

@@ -225,6 +225,7 @@ class Consortium:
             unfinished: let `continues` be a training that has failed, and begin with its last average here.
             **keys: further keys of a job's file, such as `target="default"` or `training={"rounds": 20}`. A training
                 on a table has noise for each row at `epsilon=3`; give another number, or `epsilon="none"`.
+                `weighted=50_000` weights members by their training examples, of which none has more than that.
 
         Raises:
             InvalidConfig: a setting is wrong, this member's data does not fit, or a limit is reached.

@@ -14,6 +14,7 @@ from pydantic import Field, ValidationInfo, field_validator, model_validator
 
 from p2pfl.core.settings import Settings
 from p2pfl.core.terms import MAX_EPSILON, AveragingTerms, TrainingTerms
+from p2pfl.core.terms.training import stored_algorithm
 from p2pfl.lab.settings.rates import RATES
 from p2pfl.lab.settings.tables.names import Name, checked_name, checked_options
 from p2pfl.lab.theory.compress import COMPRESSORS
@@ -36,7 +37,7 @@ class Training(TrainingTerms):
 
     Attributes:
         algorithm: one of the algorithms that `p2pfl scenario explain` lists, or your own `p2pfl.lab.Algorithm` as
-            `FILE.py:CLASS`. `d-psgd`, the charter's name, is `local-sgd` without options.
+            `FILE.py:CLASS`. `d-psgd`, the charter's name, and `fedavg` are `local-sgd` without options.
         options: the algorithm's options, as listed there.
         learning_rate: the learning rate of plain SGD, which then replaces the task's own optimizer. 0: keep the task's
             optimizer.
@@ -60,7 +61,7 @@ class Training(TrainingTerms):
     @classmethod
     def _check_algorithm(cls, name: object) -> object:
         # This switches off the base class's validator of the same name, which allows only algorithms of real peers.
-        return name
+        return stored_algorithm(name)
 
     @field_validator("schedule")
     @classmethod

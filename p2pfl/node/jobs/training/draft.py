@@ -156,7 +156,8 @@ def _sections_and_table_terms(
 
 def _task_source(request: Request, given: JobFile) -> str:
     """Return the task's name: `tabular`, `tabular@2` or `file.py:Class`. A task's file is copied into the job."""
-    source = given.task.source or "tabular"
+    has_only_weights = given.start is not None and given.target is None and given.task.table is None
+    source = given.task.source or ("script" if has_only_weights else "tabular")
     # A built-in task has a hash for each of its versions, which are numbered from 1.
     for version, sha256 in enumerate(BUILT_IN.get(source, ()), start=1):
         if sha256 == given.task.sha256:
@@ -184,7 +185,7 @@ def _with_given_model(request: Request, draft: Charter, model: Values) -> Charte
 
 def continued_training(request: Request, earlier: Job[Charter], given: JobFile) -> Charter:
     """Return an earlier job's terms with other settings, and with its last average as the initial model."""
-    changeable = {"name", "epsilon", "security", "version", *SECTIONS}
+    changeable = {"name", "epsilon", "weighted", "security", "version", *SECTIONS}
     if fixed := sorted(given.model_fields_set - changeable):
         raise InvalidConfig(f"the job: {fixed[0]} does not apply with --continue, which keeps the task and the model")
     before = earlier.charter

@@ -54,7 +54,7 @@ def _upgrade_notice(request: Request, draft: Charter, release: str, names: list[
     line = f"{', '.join(names)} must run p2pfl {release} or later to approve; p2pfl doctor shows who has to upgrade"
     if any(term.is_in(draft) for term in NEW_TERMS):
         line += ". Once this member's peer has reached an older one, a new proposal leaves the newer settings out"
-    if request.continues is None and draft.task.source in BUILT_IN:
+    if request.maybe_0_2 and request.continues is None and draft.task.source in BUILT_IN:
         version = 2 if draft.task.source == "tabular" else 1  # the task's newest version in release 0.2.0
         line += f". For members with 0.2.0, propose --task {draft.task.source}@{version} --epsilon none"
     return line

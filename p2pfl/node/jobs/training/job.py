@@ -31,6 +31,7 @@ from p2pfl.gossip.round.rules import min_masked
 from p2pfl.learning.loading.built_in import BUILT_IN
 from p2pfl.learning.starting_point import carried_digest
 from p2pfl.node.charter.noise_terms import few_rows_notes
+from p2pfl.node.charter.weighting import count_fault, weight_warnings
 from p2pfl.node.disk.charter_file import files_of, render_charter
 from p2pfl.node.disk.config_text import render_config
 from p2pfl.node.disk.home import CONFIG_FILE, Home
@@ -195,6 +196,7 @@ class Training(Kind[Charter]):
         report = _data_report(job)
         warnings = (*report.warnings, *_full_batch_warnings(job.charter, report.examples), *of_terms.warnings)
         warnings += _earlier_model_warnings(job)
+        warnings += weight_warnings(job.charter.averaging, report.examples)
         return Checked(report.notes, warnings)
 
     def verify_members(self, job: OwnJob[Charter]) -> None:
@@ -498,7 +500,21 @@ def _data_report(job: OwnJob[Charter]) -> _DataReport:
     else:
         report = _checked_report(job, table)
     _verify_enough_examples(job, report)
+    _verify_weight(job, report)
     return report
+
+
+def _verify_weight(job: OwnJob[Charter], report: _DataReport) -> None:
+    """Refuse a data set for which the peer would find no weight. A count that noise hides is cut off instead."""
+    if job.charter.averaging.weights == "equal" or job.charter.hides_examples:
+        return
+    if fault := count_fault(job.charter.averaging, _exact_examples(job, report)):
+        raise InvalidConfig(fault)
+
+
+def _exact_examples(job: OwnJob[Charter], report: _DataReport) -> int:
+    # The report on a table only estimates how many rows are held out, so there the task must count the examples.
+    return report.examples if _table_of(job.charter) is None else _task_report(job).examples
 
 
 def _verify_enough_examples(job: OwnJob[Charter], report: _DataReport) -> None:
@@ -507,8 +523,7 @@ def _verify_enough_examples(job: OwnJob[Charter], report: _DataReport) -> None:
     if privacy is None or privacy.examples is None or privacy.examples.samples_min is None:
         return
     samples_min = privacy.examples.samples_min
-    # The report on a table only estimates how many rows are held out, so there the task must count the examples.
-    examples = report.examples if _table_of(job.charter) is None else _task_report(job).examples
+    examples = _exact_examples(job, report)
     if 0 < examples < samples_min:
         raise InvalidConfig(
             f"the data set {job.dataset.name} has {examples} training examples, fewer than "

@@ -2,12 +2,13 @@
 
 from typing import Annotated, Any
 
-from pydantic import PlainValidator
+from pydantic import Field, PlainValidator
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.settings import Settings, validate
 from p2pfl.core.terms import Names, SecurityTerms, Sha256
 from p2pfl.node.charter.noise_terms import Epsilon, epsilon_from
+from p2pfl.node.charter.weighting import weighting_terms
 from p2pfl.node.disk.charter_file import load_any_charter
 from p2pfl.node.jobs.kind import Request
 
@@ -28,6 +29,7 @@ class JobFile(Settings):
         target: the column to predict. The table's terms are then drafted from the proposer's data set.
         columns: the columns to predict it from; None for all that are usable.
         epsilon: the differential privacy budget of each row, or `none`. By default only the task `tabular` has noise.
+        weighted: weights members by their training examples, of which none has more than this; 0 for equal weights.
         name: a title.
         contributions: true, or the keys of `ContributionTerms`, to estimate what each member has contributed.
         seed: of the initial model.
@@ -39,6 +41,7 @@ class JobFile(Settings):
     target: str | None = None
     columns: Names | None = None
     epsilon: Annotated[Epsilon | None, PlainValidator(epsilon_from)] = None
+    weighted: Annotated[int, Field(ge=0, le=2**53)] | None = None
     task: _Task = _Task()
     name: str | None = None
     contributions: bool | dict[str, Any] = False
@@ -53,8 +56,11 @@ class JobFile(Settings):
     version: int = 1
 
     def sections(self) -> dict[str, Any]:
-        """Return the tables of a charter that the job's file has."""
-        return {key: getattr(self, key) for key in SECTIONS if getattr(self, key) is not None}
+        """Return the tables of a charter that the job's file has, with the keys that `weighted` stands for."""
+        sections = {key: getattr(self, key) for key in SECTIONS if getattr(self, key) is not None}
+        if self.weighted is not None:
+            sections["averaging"] = weighting_terms(self.weighted) | (self.averaging or {})
+        return sections
 
     def example_settings(self) -> dict[str, Any]:
         """Return the keys that the job's file has in `privacy.examples`."""
@@ -67,7 +73,13 @@ def job_file_of(request: Request) -> JobFile:
     values = dict(request.values)
     if isinstance(values.get("task"), str):
         values["task"] = {"source": values["task"]}
+    if isinstance(values.get("weighted"), bool):
+        raise InvalidConfig(
+            "the job: weighted is a number; give the most training examples that a member has, or 0 for equal weights"
+        )
     given = validate(JobFile, values, "the job")
+    if given.weighted is not None and (twice := {"weights", "samples_max"} & {*(given.averaging or {})}):
+        raise InvalidConfig(f"the job has both weighted and averaging.{min(twice)}; remove one")
     if given.version != 1 or given.security not in (None, load_any_charter(request.home.charter_path).security):
         raise InvalidConfig("the job: version and security belong to the consortium's charter; remove them")
     if given.start is not None and given.model is not None:

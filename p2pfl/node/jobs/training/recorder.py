@@ -7,6 +7,7 @@ from dataclasses import dataclass, replace
 from p2pfl.core.ids import Round
 from p2pfl.core.trace import Bounded, Bounding, Event, Note, PeerFinished, RoundEnded
 from p2pfl.learning.vector import notes
+from p2pfl.node.charter.weighting import weight_warnings
 from p2pfl.node.disk.tracefile import TraceWriter
 from p2pfl.node.disk.warnings_file import add_warning
 from p2pfl.node.jobs.training.contributors import Contributors
@@ -85,6 +86,10 @@ class Recorder:
         about_model = notes(peer.trainer.model)
         for text in (*about_data, *about_model, *remarks):
             self.record_text(text)
+        for warning in weight_warnings(peer.federation.charter.averaging, peer.started.examples):
+            self.record_text(warning)
+            add_warning(peer.home.run_path, warning)
+            warn_script(peer.federation.task.task, warning)
         for note in peer.notes:
             if isinstance(note, TableNote) and note.is_warning:
                 add_warning(peer.home.run_path, note)

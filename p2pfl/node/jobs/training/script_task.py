@@ -20,6 +20,7 @@ from torch import Tensor, nn
 
 from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.terms import AveragingTerms
 from p2pfl.learning.constants import OWN_SHAPES, constants_of, tensors_of
 from p2pfl.learning.loop_task import ScriptLoop
 from p2pfl.learning.raw_tensor import RawTensor
@@ -28,6 +29,7 @@ from p2pfl.learning.task import Task
 from p2pfl.learning.tasks.script import Script
 from p2pfl.learning.tensor_codec import decode, encode
 from p2pfl.learning.trainers.make_trainer import verify_terms
+from p2pfl.node.charter.weighting import count_fault
 from p2pfl.node.disk.run_files import SOCKET_FILE
 from p2pfl.node.disk.run_owner import has_finished
 from p2pfl.node.disk.store import KEY_MODE, is_held, make_folder, read_bytes, write_atomic
@@ -66,7 +68,7 @@ def with_script(task: Task, charter: Charter, run: Path, *, trains: bool) -> Tas
     is_locked_by_another_peer = is_held(run)
     if is_locked_by_another_peer or has_finished(run, charter):
         return task  # The run will refuse to begin, and say why.
-    link = _wait_for_script(run, script_pid)
+    link = _wait_for_script(run, script_pid, charter.averaging)
     joined.accept_hello(link.hello, link)
     return joined
 
@@ -84,7 +86,8 @@ class ScriptLink:
         needs_kept_state: whether it has not yet been sent the stored states, such as that of the optimizer.
     """
 
-    def __init__(self, run: Path) -> None:
+    def __init__(self, run: Path, averaging: AveragingTerms | None = None) -> None:
+        self._averaging = averaging or AveragingTerms()
         self._listener = listen(run)
         weakref.finalize(self, self._listener.close)
         weakref.finalize(self, (run / SOCKET_FILE).unlink, missing_ok=True)  # programs for backups stumble over it
@@ -118,7 +121,10 @@ class ScriptLink:
     def _greet(self, channel: Channel) -> None:
         """Read a script's hello, and either accept the script or tell it why not."""
         hello = channel.receive()
-        if self.same is None:
+        if self.same is None:  # This is the first script, whose count gives the member's weight.
+            if fault := count_fault(self._averaging, hello["examples"]):
+                channel.send({"refusal": f"p2pfl.join: {fault}"})
+                return
             self.same = hello["same"]
         # The other members have compared their values with those of the first script, so these must not change.
         if differences := hello["same"].items() ^ self.same.items():
@@ -146,14 +152,14 @@ class ScriptLink:
             return None
 
 
-def _wait_for_script(run: Path, script_pid: str | None) -> ScriptLink:
+def _wait_for_script(run: Path, script_pid: str | None, averaging: AveragingTerms) -> ScriptLink:
     """Return the link once a script has connected, and store its hello. A peer that a script started ends with it."""
     if script_pid is None:
         sys.stderr.write("waiting for a script that calls p2pfl.join\n")
     else:
         threading.Thread(target=_end_with, args=(int(script_pid),), daemon=True).start()
     make_folder(run)
-    link = ScriptLink(run)
+    link = ScriptLink(run, averaging)
     write_atomic(run / HELLO_FILE, encode(link.hello, "the script's model"), KEY_MODE)
     return link
 

@@ -19,6 +19,8 @@ def summarize(job: Job[Charter]) -> Summary:
     charter = job.charter
     judgment = judge_training(charter)
     sends = _sends(charter, judgment)
+    if (most := charter.averaging.samples_max) is not None:
+        sends += f"; your update is weighted by your number of training examples, at most {most}"
     learns = _learns(charter, judgment)
     code = "; ".join(filter(None, (_code(job), missing_bound(charter))))
     return Summary(_reads(charter), sends, learns, _noise(charter), code, _members(job))

@@ -178,10 +178,9 @@ def _unusual_settings(charter: Charter) -> Iterator[Weakness]:
         yield _without_noise("model.seed", "the proposer chose the initial model, which can be built to show rows")
     table = charter.task.table
     usual = TrainingTerms() if table is None else TABLE_TRAINING
-    settings = [
-        (f"training.{key}", getattr(charter.training, key), getattr(usual, key))
-        for key in ("batch_size", "local_steps", "rounds")
-    ]
+    # A script chooses its own batches and steps, so there is no usual training to compare it with.
+    keys = () if charter.task.source == "script" else ("batch_size", "local_steps", "rounds")
+    settings = [(f"training.{key}", getattr(charter.training, key), getattr(usual, key)) for key in keys]
     settings.append(("averaging.group_size", charter.averaging.group_size, AveragingTerms().group_size))
     if charter.training.learning_rate is not None:
         settings.append(("training.learning_rate", charter.training.learning_rate, "the task's own"))
