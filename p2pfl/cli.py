@@ -36,6 +36,7 @@ from p2pfl.commands.scoring import scoring_app
 from p2pfl.commands.script_link import script_link_app
 from p2pfl.commands.service import service_app
 from p2pfl.commands.suites import suites_app
+from p2pfl.commands.text.short_help import MAIN_COMMANDS, short_help
 from p2pfl.commands.topology import topology_app
 from p2pfl.core.errors import P2pflError
 from p2pfl.core.extras import ADD_ON_PACKAGES, OPTIONAL_PACKAGES, missing_extra
@@ -54,8 +55,6 @@ proposes a training or a study, and the others approve it.
 
 Every command has --help. Add --debug to see the traceback of an error.
 """
-FIRST_DAY = ("demo", "invite", "join", "sign", "doctor", "serve", "propose", "study", "jobs", "approve", "evaluate")
-"""The commands at the top of the help, in the order in which a new member needs them."""
 MEMBER = "More for members"
 JOBS = "More about jobs"
 MODEL = "Use a model"
@@ -112,21 +111,34 @@ def _value_in_help(option: TyperOption, ctx: Any) -> str | None:
     return option.metavar or re.sub(r"list\[(.*)]", r"\1", option.display_type(ctx))
 
 
-class _FirstDayFirst(TyperGroup):
-    """The root command. Its help begins with `FIRST_DAY`; typer orders headings by their first command."""
+class _Root(TyperGroup):
+    """The root command. Its help has only `MAIN_COMMANDS`, and `--help-all` begins with them."""
+
+    def format_help(self, ctx: Any, formatter: Any) -> None:
+        if ctx.meta.get("help_all"):
+            super().format_help(ctx, formatter)
+        else:
+            typer.echo(short_help(self.commands))
 
     def list_commands(self, ctx: Any) -> list[str]:
-        first = [name for name in FIRST_DAY if name in self.commands]
-        for name in first:
-            self.commands[name].rich_help_panel = "A first day"  # type: ignore[attr-defined]
-        return first + [name for name in super().list_commands(ctx) if name not in first]
+        # typer orders headings by their first command.
+        first = {name: heading for heading, names in MAIN_COMMANDS.items() for name in names if name in self.commands}
+        for name, heading in first.items():
+            self.commands[name].rich_help_panel = heading  # type: ignore[attr-defined]
+        return [*first, *(name for name in super().list_commands(ctx) if name not in first)]
 
 
 def _root_app() -> typer.Typer:
     """Return the root command, with the commands of all `GROUPS`."""
     try_it = "Try it on this machine: p2pfl demo\n\n" if HAS_SIMULATORS else ""
     help_text = _unwrapped(HELP.format(try_it=try_it))
-    root = typer.Typer(cls=_FirstDayFirst, help=help_text, no_args_is_help=True, pretty_exceptions_enable=False)
+    root = typer.Typer(
+        cls=_Root,
+        context_settings={"help_option_names": ["--help", "-h"]},
+        help=help_text,
+        no_args_is_help=True,
+        pretty_exceptions_enable=False,
+    )
     for group, name, heading in GROUPS:
         for command in group.registered_commands:
             command.help = _unwrapped(command.callback.__doc__ if command.callback else None)
@@ -153,13 +165,23 @@ def _show_version(wanted: bool) -> None:
         raise typer.Exit
 
 
+def _show_all_commands(context: typer.Context, wanted: bool) -> None:
+    if wanted:
+        context.meta["help_all"] = True
+        typer.echo(context.get_help())
+        raise typer.Exit
+
+
 @app.callback()
 def _root(
     version: Annotated[
         bool, typer.Option("--version", callback=_show_version, is_eager=True, help="Print the version and exit.")
     ] = False,
+    help_all: Annotated[
+        bool, typer.Option("--help-all", callback=_show_all_commands, is_eager=True, help="List all commands.")
+    ] = False,
 ) -> None:
-    del version
+    del version, help_all
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
@@ -202,10 +224,30 @@ def _explain(error: Exception, arguments: Sequence[str]) -> tuple[str, int]:
     if format_message is not None:
         if arguments and arguments[0] in _left_out_commands():
             return f"this installation leaves out p2pfl {arguments[0]}: use a complete one, such as pip makes", 2
-        message = format_message()
+        message = _misplaced_argument(error) or format_message()
         line = f"{message.rstrip('.')}; see {_command(arguments)} --help" if message else ""
         return line, 2
     return f"a bug in p2pfl: {type(error).__name__}: {error}; run again with --debug and report it", 1
+
+
+def _misplaced_argument(error: Exception) -> str:
+    """Return how a command is written, if one of several arguments is missing or was given as an option; else ""."""
+    context = getattr(error, "ctx", None)
+    if context is None:
+        return ""
+    arguments = [each for each in context.command.params if each.param_type_name == "argument"]
+    names = [(each.metavar or each.name).strip("[]").upper() for each in arguments]
+    required = [name for name, each in zip(names, arguments, strict=True) if each.required]
+    # Without its folder, `approve JOB` seems to lack the job. typer does not export the classes of its errors.
+    if type(error).__name__ == "MissingParameter" and getattr(error, "param", None) in arguments and len(required) > 1:
+        return f"Missing argument; write {context.command_path} {' '.join(required)}"
+    option = getattr(error, "option_name", "") if type(error).__name__ == "NoSuchOption" else ""
+    meant = ("FOLDER", "RUN") if option in ("--config", "-c", "--folder") else (option.lstrip("-").upper(),)
+    for count, name in enumerate(names, start=1):
+        if name in meant:
+            usage = " ".join(names[: max(count, len(required))])
+            return f"No such option: {option}; write {context.command_path} {usage}"
+    return ""
 
 
 def _end(line: str, code: int) -> NoReturn:

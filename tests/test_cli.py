@@ -68,9 +68,13 @@ def test_every_command_explains_itself_and_says_what_comes_next(p2pfl: Commands,
     assert f"Usage: p2pfl {' '.join(command)}".rstrip() in text
     match command:
         case []:
-            assert "--debug" in text
-            first = text.partition("A first day")[2].partition("More for members")[0]
-            assert re.findall(r"│ ([a-z]+) [A-Z]", first)[: len(cli.FIRST_DAY)] == list(cli.FIRST_DAY)
+            screen = p2pfl.well("-h").splitlines()
+            assert len(screen) <= 24
+            assert max(map(len, screen)) <= 80
+            assert "--help-all" in text
+            everything = p2pfl.well("--help-all")
+            assert "--debug" in everything
+            assert {each[0] for each in COMMANDS if each} <= set(re.findall(r"│ ([a-z-]+) ", everything))
         case ["charter"]:
             assert "the settings and members that all members agree on" in text
         case ["scenario"]:

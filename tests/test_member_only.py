@@ -87,7 +87,7 @@ def test_a_member_uses_its_jobs_and_rehearses_a_study(folder):
 
 @pytest.mark.long
 def test_what_is_left_out_is_not_offered_or_says_so(folder):
-    offered = output(folder, "-m", "p2pfl.cli", "--help")
+    offered = output(folder, "-m", "p2pfl.cli", "--help-all")
     assert "serve" in offered
     assert "p2pfl demo" not in offered
     assert "sweep" not in offered
@@ -147,8 +147,8 @@ def test_what_needs_an_add_on_is_refused_in_one_line(training_only, command):
 @pytest.mark.long
 def test_without_the_add_ons_their_commands_are_not_offered_and_the_ledger_opens(training_only):
     offered = output(training_only, "-m", "p2pfl", "--help")
-    assert "│ propose" in offered
-    assert "│ study" not in offered
+    assert "  propose" in offered
+    assert "  study" not in offered
     listed = output(training_only, "-m", "p2pfl", "jobs", "bank-a", "--json")
     assert all(line.split()[1] in listed for line in (training_only / "jobs.txt").read_text().splitlines())
     assert output(training_only, "-m", "p2pfl", "ledger", "bank-a", "--confirm", "--yes")

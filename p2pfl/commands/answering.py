@@ -77,6 +77,10 @@ def approve(
     waits_only_for_proposer = view.waits_for == (view.proposer,)
     status = "all have answered" if waits_only_for_proposer else view.status()
     say(f"approved job {handle.id[:8]}; {status}")
+    if not is_interactive and not yes:
+        say(
+            f"approved without asking, as there is no terminal; to leave: p2pfl refuse {quoted(folder)} {handle.id[:8]}"
+        )
     say(datasets_text(view.datasets))
     warn_if_peer_is_down(handle)
 

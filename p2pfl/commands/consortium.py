@@ -177,7 +177,13 @@ def jobs(
     folder: MemberFolder = Path(),
     job: Annotated[str | None, typer.Argument(metavar="[JOB]", help="Show this job: its id, or its beginning.")] = None,
     every: Annotated[bool, typer.Option("--all", help="List all jobs that have ended, not only the last 20.")] = False,
-    wait: Annotated[bool, typer.Option("--wait", help="With JOB: wait for its end. Fails unless it is done.")] = False,
+    wait: Annotated[
+        bool,
+        typer.Option(
+            "--wait",
+            help="Wait for the end of JOB, or of the only open job, and show each round. Fails unless it is done.",
+        ),
+    ] = False,
     as_json: AsJson = False,
 ) -> None:
     """List the jobs, first those that wait for you; or show what one job does, and whom it waits for.
@@ -188,9 +194,9 @@ def jobs(
     from p2pfl.node.consortium.client import Consortium
 
     consortium = Consortium(folder)
+    if job is None and wait:
+        job = _only_open_job(consortium)
     if job is None:
-        if wait:
-            raise InvalidConfig("--wait needs a job; name its id after the folder")
         if as_json:
             _emit_job_list(consortium)
         else:
@@ -205,9 +211,16 @@ def jobs(
     if as_json:
         emit(job_json(handle))
     else:
-        say_all(describe_job(handle))
+        say_all(describe_job(handle, with_terms=not wait))
     if wait and handle.view().state != "done":
         raise typer.Exit(1)
+
+
+def _only_open_job(consortium: "Consortium") -> str:
+    own = [view for view in consortium.views() if view.state.is_open and consortium.name in view.approved]
+    if len(own) != 1:
+        raise InvalidConfig("--wait needs a job; name its id after the folder")
+    return own[0].id
 
 
 def _emit_job_list(consortium: "Consortium") -> None:

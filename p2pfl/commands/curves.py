@@ -7,6 +7,8 @@ from typing import Annotated
 import typer
 
 from p2pfl.commands.common import RunFolder, say
+from p2pfl.commands.job_models import chosen_job, newest_training
+from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.text import counted
 
 curves_app = typer.Typer()
@@ -22,11 +24,23 @@ def curves(
         Path | None, typer.Option("--output", "-o", help="The folder to write. Default: `curves` in the run's folder.")
     ] = None,
     follow: Annotated[bool, typer.Option("--follow", help="Go on until Ctrl-C, for peers that still run.")] = False,
+    job: Annotated[
+        str | None,
+        typer.Option(help="A training job, which may still run. Default: the charter's own training, or the newest."),
+    ] = None,
 ) -> None:
     """Write the losses and metrics of each round as curves. They stay on this machine."""
+    from p2pfl.node.jobs.kind import Family
+    from p2pfl.node.jobs.training.job import home_of
     from p2pfl.report.trackers import Curves
 
-    folder = (run / "curves" if output is None else output) / to
+    usual_output = run / "curves"
+    if handle := chosen_job(run, job or newest_training(run, ("running", "done", "failed"))):
+        if handle.implementation.family is not Family.TRAINING:
+            raise InvalidConfig(f"job {handle.id[:8]} is of the kind {handle.kind}; this command needs a training")
+        usual_output = handle.consortium.file.home.path / "curves" / handle.id[:8]
+        run = home_of(handle.in_force()).path
+    folder = (output or usual_output) / to
     sent = Curves(run, to, folder)
     count = 0
     try:

@@ -1,7 +1,7 @@
 """What the commands for a model share: `--job`, `--applicant` and `--passport`."""
 
 import tempfile
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -10,13 +10,21 @@ import typer
 
 from p2pfl.commands.common import say
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.core.text import quoted
+from p2pfl.core.text import printable, quoted
 
 if TYPE_CHECKING:
     from p2pfl.node.consortium.client import JobHandle
 
 ChosenJob = Annotated[
     str | None, typer.Option("--job", help="Use the model of this job, from p2pfl jobs. RUN is the member's folder.")
+]
+JobOrNewest = Annotated[
+    str | None,
+    typer.Option(
+        "--job",
+        help="Use the model of this job; RUN is the member's folder. Default: the charter's own training, or else the "
+        "newest finished one.",
+    ),
 ]
 
 
@@ -27,6 +35,53 @@ def chosen_job(folder: Path, job: str | None) -> "JobHandle | None":
     from p2pfl.node.consortium.client import Consortium
 
     return Consortium(folder).job(job)
+
+
+def newest_training(folder: Path, states: Collection[str] = ("done",)) -> str | None:
+    """Return the id of a member's newest training job in one of these states, and name it on stderr.
+
+    None if `folder` is no member's, or its charter has a training of its own, which is then what a command means.
+
+    Raises:
+        InvalidConfig: the member has no such job.
+    """
+    from p2pfl.commands.text.jobs import in_quotes
+    from p2pfl.node.consortium.client import Consortium
+    from p2pfl.node.jobs.kind import Family, family_of
+
+    if not _has_only_jobs(folder):
+        return None
+    consortium = Consortium(folder)
+    own = [
+        view
+        for view in consortium.views()
+        if family_of(view.kind) is Family.TRAINING and consortium.name in view.members
+    ]
+    # By arrival in the ledger, because proposers' clocks differ.
+    ledger = consortium.file.ledger
+    own.sort(key=lambda view: ledger.place(view.id) or 0, reverse=True)
+    chosen = next((view for view in own if view.state in states), None)
+    if chosen is None:
+        raise InvalidConfig(
+            f"{folder}: has no training job in the state {' or '.join(states)}; "
+            f"p2pfl jobs {quoted(folder)} lists the jobs, and --job names one"
+        )
+    which = "the newest training" if chosen is own[0] else f"not the newer {own[0].id[:8]} ({own[0].state})"
+    typer.echo(
+        printable(f"using job {chosen.id[:8]} {in_quotes(chosen.title)}, {which}; --job names another"), err=True
+    )
+    return chosen.id
+
+
+def _has_only_jobs(folder: Path) -> bool:
+    from p2pfl.core.charter import Charter
+    from p2pfl.node.disk.charter_file import load_any_charter
+    from p2pfl.node.disk.home import CONFIG_FILE, open_home
+
+    if folder.name != CONFIG_FILE and not (folder / CONFIG_FILE).is_file():
+        return False
+    path = open_home(folder).charter_path
+    return path.is_file() and not isinstance(load_any_charter(path), Charter)
 
 
 def run_folder(folder: Path, job: str | None) -> Path:

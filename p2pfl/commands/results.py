@@ -7,7 +7,15 @@ from typing import Annotated
 import typer
 
 from p2pfl.commands.common import RunFolder, say, show
-from p2pfl.commands.job_models import ChosenJob, applicant_cells, chosen_job, rows_to_score, run_folder, write_passport
+from p2pfl.commands.job_models import (
+    JobOrNewest,
+    applicant_cells,
+    chosen_job,
+    newest_training,
+    rows_to_score,
+    run_folder,
+    write_passport,
+)
 from p2pfl.commands.reading import ReadAnswers
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.text import counted, datasets_text, printable
@@ -39,7 +47,7 @@ def alone(
     member: Annotated[
         str | None, typer.Option("--member", help="Whose data to train on. Default: the first member's.")
     ] = None,
-    job: ChosenJob = None,
+    job: JobOrNewest = None,
 ) -> None:
     """Train this member's own model on its data alone, as the charter says, to compare the common model with.
 
@@ -47,6 +55,7 @@ def alone(
     """
     from p2pfl.models.opening import is_study
 
+    job = job or newest_training(run)
     if is_study(run, chosen_job(run, job)):
         raise InvalidConfig(
             "p2pfl alone is for a training, and this is a study; for your own model, run the same study with "
@@ -70,7 +79,7 @@ def finetune(
     only: Annotated[
         list[str] | None, typer.Option(metavar="LAYER", help="Train only this layer, such as the head. Repeatable.")
     ] = None,
-    job: ChosenJob = None,
+    job: JobOrNewest = None,
 ) -> None:
     """Adapt the common model to this member's data, and show it beside the common one and the one trained alone.
 
@@ -78,6 +87,7 @@ def finetune(
     """
     from p2pfl.models import finetuning
 
+    job = job or newest_training(run)
     with progress_bar("rounds") as watch:
         adapted = finetuning.finetune(run_folder(run, job), member, rounds, only or (), watch)
     say(f"{adapted.path}: the common model after {counted(adapted.rounds, 'more round')} on {adapted.member}'s data")
@@ -95,7 +105,7 @@ def evaluate(
         Path | None,
         typer.Option("--output", "-o", help="Write curves of calibration and gains, and their table, to this folder."),
     ] = None,
-    job: ChosenJob = None,
+    job: JobOrNewest = None,
 ) -> None:
     """Measure a run's model: accuracy, AUC, KS, the confusion matrix, and for two classes calibration and gains.
 
@@ -104,7 +114,7 @@ def evaluate(
     from p2pfl.models.opening import open_model
     from p2pfl.models.quality_text import render_quality
 
-    handle = chosen_job(run, job)
+    handle = chosen_job(run, job or newest_training(run))
     measured = open_model(run, handle, member).evaluate(data)
     if handle is not None:
         _tell(f"the model's {datasets_text(handle.datasets)}")
@@ -118,12 +128,12 @@ def evaluate(
 
 
 @results_app.command(epilog="Next: p2pfl predict RUN FILE --reasons 3, for the reasons of each score.")
-def importance(run: RunFolder, data: LabelledFile = None, member: ChosenMember = None, job: ChosenJob = None) -> None:
+def importance(run: RunFolder, data: LabelledFile = None, member: ChosenMember = None, job: JobOrNewest = None) -> None:
     """Show how much a table's model needs each column: how far its AUC falls if the column's cells are shuffled."""
     from p2pfl.models.opening import open_model
     from p2pfl.models.quality_text import render_importances
 
-    model = open_model(run, chosen_job(run, job), member)
+    model = open_model(run, chosen_job(run, job or newest_training(run)), member)
     with progress_bar("columns") as watch:
         importances = model.importance(data, watch)
     _show_notes(importances.notes)
@@ -153,7 +163,7 @@ def predict(
     reasons: Annotated[
         int, typer.Option(min=0, help="Name so many columns that speak most for each label, with their effects.")
     ] = 0,
-    job: ChosenJob = None,
+    job: JobOrNewest = None,
     read: ReadAnswers = None,
     applicant: Annotated[
         list[str] | None,
@@ -179,7 +189,7 @@ def predict(
     cells = applicant_cells(applicant or ())
     if output is not None:
         verify_output(output, data)
-    model = open_model(run, chosen_job(run, job), member)
+    model = open_model(run, chosen_job(run, job or newest_training(run)), member)
     end = None if deadline is None else Deadline.after(deadline)
     with rows_to_score(data, cells) as file:
         predictions = model.predict(file, PredictOptions(keep or (), cutoff, reasons, read or (), _tell, end))
@@ -233,7 +243,7 @@ def export(
     ],
     member: ChosenMember = None,
     finetuned: Annotated[bool, typer.Option("--finetuned", help="Write the model from p2pfl finetune.")] = False,
-    job: ChosenJob = None,
+    job: JobOrNewest = None,
     passport: Annotated[
         bool, typer.Option("--passport", help="With --job: also write who approved the job, and who names this model.")
     ] = False,
@@ -248,6 +258,7 @@ def export(
     """Save a run's model for other programs: as safetensors for PyTorch, or as ONNX with its preprocessing."""
     from p2pfl.models.opening import open_model
 
+    job = job or newest_training(run, ("done", "failed") if unfinished else ("done",))
     handle = chosen_job(run, job)
     if passport and (handle is None or finetuned):
         raise InvalidConfig("--passport is for the model that a job's members name; add --job, and not --finetuned")
@@ -280,11 +291,12 @@ class _Comparison:
 
 
 @results_app.command(epilog="Next: p2pfl evaluate RUN.")
-def report(run: RunFolder, job: ChosenJob = None) -> None:
+def report(run: RunFolder, job: JobOrNewest = None) -> None:
     """Compute a run's tables and plots again. Needs the extra `report`."""
     from p2pfl.node.disk.simulated_run import is_simulated_run
     from p2pfl.node.jobs.kind import Family
 
+    job = job or newest_training(run)
     handle = chosen_job(run, job)
     if handle is not None and handle.implementation.family is not Family.TRAINING:
         _say_written(handle.implementation.report(handle.finished(), None))

@@ -5,6 +5,7 @@ Unknown keys and wrong types are errors. Every error is one line that names the 
 
 import copy
 import re
+import shlex
 import tomllib
 import unicodedata
 from collections.abc import Iterable, Mapping
@@ -43,6 +44,10 @@ def parse_toml(text: str, where: str) -> dict[str, Any]:
     except tomllib.TOMLDecodeError as error:
         with suppress(tomllib.TOMLDecodeError, RecursionError):
             return tomllib.loads(_without_copied_marks(text))
+        if where.lower().endswith(".py"):
+            raise InvalidConfig(
+                f"{where}: is a Python file, not TOML; for a training script, use: p2pfl run {shlex.quote(where)}"
+            ) from error
         raise InvalidConfig(f"{where}: not valid TOML: {error}") from error
     except RecursionError as error:
         raise InvalidConfig(f"{where}: tables or lists are nested too deeply") from error

@@ -42,6 +42,15 @@ def _carries_files(trained: TrainedModel) -> bool:
 
 
 def export_lines(path: Path, trained: TrainedModel) -> list[str]:
+    """Return the lines about an exported model: whose it is, and how to load it if its name hides the format."""
+    lines = _origin_lines(path, trained)
+    if path.is_file() and path.suffix.lower() not in (".safetensors", ".onnx"):
+        load = f"model.load_state_dict(safetensors.torch.load_file({str(path)!r}))"
+        lines.append(f"the format is safetensors, which torch.load rejects; load it with: {load}")
+    return lines
+
+
+def _origin_lines(path: Path, trained: TrainedModel) -> list[str]:
     """Return the lines that say whose model was written, with a warning unless it is known to be that of all."""
     member = trained.peer.name
     if trained.is_finetuned:

@@ -44,7 +44,7 @@ def words_of(line: str) -> list[str]:
         if word in SHELL_OPERATORS:
             break
         words.append(word)
-    return [word for word in cli._with_values(words) if word not in ("--debug", "--help")]
+    return [word for word in cli._with_values(words) if word not in ("--debug", "--help", "--help-all")]
 
 
 def refusal_of(line: str, is_whole: bool) -> str | None:

@@ -116,14 +116,15 @@ def _peer_warnings(consortium: Consortium) -> list[str]:
     return lines
 
 
-def describe_job(job: JobHandle) -> list[str]:
+def describe_job(job: JobHandle, *, with_terms: bool = True) -> list[str]:
     """Return all about one job: what it does, each member's answer, and its result."""
     view = job.view()
     lines = heading(view)
-    try:
-        lines += terms_lines(job)
-    except P2pflError as error:
-        lines.append(f"what it does cannot be shown: {error}")
+    if with_terms:
+        try:
+            lines += terms_lines(job)
+        except P2pflError as error:
+            lines.append(f"what it does cannot be shown: {error}")
     status = view.status()
     lines.append(f"state: {view.state}; {status}" if status else f"state: {view.state}")
     width = max(map(len, view.invited))

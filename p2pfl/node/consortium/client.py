@@ -7,10 +7,12 @@ import os
 import time
 import warnings
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig, P2pflError
 from p2pfl.core.ledger import TERMS_FILE, Approve, End
 from p2pfl.core.settings import Settings, merged, parse_toml, validate
@@ -47,10 +49,12 @@ from p2pfl.node.disk.port_lock import has_peer
 from p2pfl.node.disk.run_files import RUN_FOLDER
 from p2pfl.node.disk.start_file import metadata_in
 from p2pfl.node.disk.store import read_text, write_atomic
+from p2pfl.node.disk.tracefile import TRACE_FILE
 from p2pfl.node.jobs.kind import Checked, Job, Kind, OwnJob, Summary, judgment_of, kind_named
 from p2pfl.node.jobs.training.contributions.statement import Statement, statement_of
 from p2pfl.node.jobs.training.participation import Figures, Participation, participation_in
 from p2pfl.node.jobs.training.unfinished import write_unfinished
+from p2pfl.node.monitoring.round_lines import RoundLines
 
 PROGRESS_SECONDS = 5.0
 """The shortest time between two lines of `JobHandle.wait` about the same step."""
@@ -386,12 +390,21 @@ class JobHandle:
     def wait(self, timeout: float | None = None, tell: Tell = silently) -> "JobHandle":
         """Wait until the job has ended for this member, in whatever way. `tell` is called with what it waits for.
 
+        For a training, it also gets a line for each round, with this member's loss and metrics.
+
         Raises:
             TimeoutError: it has not ended after `timeout` seconds. The job goes on.
         """
         began = time.monotonic()
         progress = _ProgressFilter()
-        while (view := self.view()).state.is_open:
+        rounds: RoundLines | None = None
+        while True:
+            view = self.view()
+            if tell is not silently and (rounds := rounds or self._round_lines()):
+                for line in rounds.new(has_ended=not view.state.is_open):
+                    tell(printable(line))
+            if not view.state.is_open:
+                return self
             now = time.monotonic()
             status = view.problem or view.status()
             if not self.consortium.peer.is_serving:
@@ -403,7 +416,14 @@ class JobHandle:
             if timeout is not None and now - began > timeout:
                 raise TimeoutError(printable(f"job {self.id[:SHORT]} is still {view.state}: {status}"))
             time.sleep(POLL_SECONDS)
-        return self
+
+    def _round_lines(self) -> RoundLines | None:
+        """Return a reader of the job's rounds; None unless it is a training that has begun here."""
+        trace = JobFolder.of(self.consortium.file.home, self.id).path / RUN_FOLDER / TRACE_FILE
+        with suppress(InvalidConfig):  # The job's state says what is wrong with its terms.
+            if trace.exists() and isinstance(charter := self.terms().charter, Charter):
+                return RoundLines(trace, charter.rounds)
+        return None
 
     def in_force(self) -> OwnJob[Any]:
         """Return the job with this member's part, once all its members have signed.
@@ -573,7 +593,8 @@ def _request_like(file: LedgerFile, original: JobEntries, changes: JobRequest) -
         members = tuple(name for name in proposal.invited if name in file.charter.names())
     if min_members is None and proposal.min_members < len(proposal.invited):
         min_members = min(proposal.min_members, len({file.me, *members}))
-    options = JobFolder.of(file.home, original.id).options
+    folder = JobFolder.of(file.home, original.id)
+    options = folder.options
     options.pop("consent", None)  # It was given for that job, and perhaps by another person.
     return replace(
         changes,
@@ -583,7 +604,7 @@ def _request_like(file: LedgerFile, original: JobEntries, changes: JobRequest) -
         min_members=min_members,
         continues=proposal.continues,
         unfinished=proposal.continues is not None,
-        dataset=changes.dataset or approval.dataset,
+        dataset=changes.dataset or (approval.dataset if folder.uses_dataset else None),
         options={**options, **changes.options},
         like=original.id,
     )

@@ -1,5 +1,6 @@
 """Chooses a member's dataset for a job: the operator's choice, else one named as the proposer's, else the default."""
 
+from p2pfl.core.charter import BaseCharter, Charter
 from p2pfl.core.config import DEFAULT_DATASET
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.ledger import Approve
@@ -50,3 +51,8 @@ def other_name(job: JobEntries, dataset: str) -> str:
     if proposed in (None, dataset):
         return ""
     return f"{job.proposer} has proposed it on its data set {proposed}, and this member gives {dataset}"
+
+
+def reads_own_data(charter: BaseCharter, named_dataset: str | None) -> bool:
+    """Return whether a job's data is unknown to the peer: a script reads it, and the operator has named no data set."""
+    return not named_dataset and isinstance(charter, Charter) and charter.task.source == "script"

@@ -4,6 +4,7 @@ It has what only this member needs; what all share is in the ledger.
 
     files/          the proposal's files
     options.json    what the approver gave beside the data set
+    own-data        is there if a script reads data of its own choice, and the approver has named no data set
     begun           is there once the job's process has been started
     cleaned         is there once its result has been removed
     progress.json   how far it is
@@ -140,6 +141,15 @@ class JobFolder:
     def keep_options(self, options: Mapping[str, Any]) -> None:
         """Write the options of this member's approval."""
         write_atomic(self.path / "options.json", json.dumps(options).encode(), KEY_MODE)
+
+    @property
+    def uses_dataset(self) -> bool:
+        """Whether the job is known to train or compute on the data set that this member's approval names."""
+        return not (self.path / "own-data").exists()
+
+    def note_own_data(self) -> None:
+        """Note that nothing ties the job to a data set, so that no digest claims it."""
+        write_atomic(self.path / "own-data", b"", KEY_MODE)
 
     @property
     def has_begun(self) -> bool:

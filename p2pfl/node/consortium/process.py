@@ -204,7 +204,8 @@ def _run(file: LedgerFile, job: OwnJob[Any], runtime: Runtime) -> None:
     folder = JobFolder(job.folder)
     try:
         folder.note_problem("")
-        keep_used_data(job.folder, job.dataset.data)
+        if folder.uses_dataset:
+            keep_used_data(job.folder, job.dataset.data)
         _verify_rows(file, job)
         folder.keep_result(kind_named(job.kind).run(job, runtime))
     except Exception as error:

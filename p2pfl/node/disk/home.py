@@ -201,9 +201,24 @@ def open_home(config_path: Path) -> Home:
     """
     if config_path.is_dir():
         config_path = config_path / CONFIG_FILE
-    values = parse_toml(read_text(config_path, "this peer's settings"), str(config_path))
+    try:
+        text = read_text(config_path, "this peer's settings")
+    except InvalidConfig as error:
+        if isinstance(error.__cause__, FileNotFoundError):
+            raise InvalidConfig(f"{error}; {_folder_advice(config_path.parent)}") from error
+        raise
+    values = parse_toml(text, str(config_path))
     config = validate(PeerConfig, values, str(config_path))
     return Home(config_path.parent, with_multiaddresses(config, str(config_path)), config_path.name)
+
+
+def _folder_advice(place: Path) -> str:
+    """Return how to name a member's folder, with a few of those that are in `place`."""
+    if (place / CONFIG_FILE).is_file():
+        return f"name a member's folder, such as '{place}'"
+    if nearby := sorted(str(file.parent) for file in place.glob(f"*/{CONFIG_FILE}")):
+        return f"name a member's folder, such as {' or '.join(nearby[:3])}"
+    return "name a member's folder, which p2pfl invite or p2pfl join creates"
 
 
 def with_multiaddresses(config: PeerConfig, where: str) -> PeerConfig:

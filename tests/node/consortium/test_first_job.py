@@ -1,10 +1,16 @@
 """What a newcomer types and reads, from proposing a training to exporting its model."""
 
+from pathlib import Path
+
 import pytest
 from torch import nn
 
 from p2pfl import save_model
+from p2pfl.commands.job_models import newest_training
 from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.trace import Entry, Evaluated, RoundEnded, encode_entry
+from p2pfl.node.disk.tracefile import TRACE_FILE
+from p2pfl.node.monitoring.round_lines import RoundLines
 
 
 @pytest.fixture
@@ -24,6 +30,7 @@ def test_a_weighted_script_job_needs_no_file_and_says_what_it_reveals(banks, p2p
     for words in ("examples, at most 5000", "your number of rows", "a sum nearly equals your update"):
         assert words in shown
     assert "in place of" not in shown
+    assert "approved without asking" in shown
     for changes, most in (({}, 5000), ({"weighted": 9000}, 9000), ({"weighted": 0}, None)):
         again = banks["bank-a"].propose(like=job, tell=print, **changes)
         assert again.terms().charter.averaging.samples_max == most
@@ -48,3 +55,76 @@ def test_fedavg_keeps_the_default_noise_and_a_bound_that_distorts_weights_is_nam
     assert job.terms().charter.training.algorithm == "d-psgd"
     assert job.terms().charter.privacy is not None
     assert any("count as 1000000" in line for line in told)
+
+
+def approved(banks, start):
+    job = banks["bank-a"].propose(start=start, training={"rounds": 2}, tell=print)
+    banks.carry()
+    for name in ("bank-b", "bank-c"):
+        banks[name].job(job.id).approve(tell=print)
+    banks.carry()
+    return job
+
+
+def ended(round, loss, heard=("bank-b",)):
+    return RoundEnded(round, 1.0, heard, {}, loss, 0.0, False)
+
+
+def append(trace, *events):
+    trace.parent.mkdir(exist_ok=True)
+    with trace.open("a") as file:
+        file.writelines(encode_entry(Entry(event=event, at=1.0, bytes_in=0, bytes_out=0)) + "\n" for event in events)
+
+
+def test_each_round_has_one_line_with_the_metrics_of_its_average(tmp_path):
+    trace = tmp_path / TRACE_FILE
+    lines = RoundLines(trace, 3)
+    append(trace, Evaluated(0, {"loss": 9.0}), ended(0, 2.0))
+    assert lines.new() == []
+    append(trace, Evaluated(1, {"loss": 1.5}), ended(1, None, heard=()), ended(2, 1.0), ended(3, None))
+    assert lines.new() == ["round 1 of 3; training loss 2; held-out loss 1.5", "round 2 of 3; no average"]
+    assert lines.new(has_ended=True) == ["round 3 of 3; training loss 1"]
+
+
+def test_waiting_and_curves_show_the_learning_and_the_terms_are_not_repeated(banks, p2pfl, start):
+    job = banks.run(approved(banks, start))
+    folder = banks.folders["bank-a"]
+    append(job.terms().folder / "run" / TRACE_FILE, ended(1, 0.5), Evaluated(3, {"accuracy": 0.75}))
+    told = []
+    job.wait(tell=told.append)
+    assert told == ["round 2 of 2; training loss 0.5; held-out accuracy 0.75"]
+    assert "it sends" in p2pfl("jobs", folder, job.id)
+    assert "it sends" not in p2pfl("jobs", folder, job.id, "--wait")
+    assert f"{job.id[:8]}/tensorboard: 4 points" in p2pfl("curves", folder, "--job", job.id)
+
+
+def test_the_default_job_is_the_newest_finished_training_and_is_named(banks, p2pfl, start, capsys):
+    folder = banks.folders["bank-a"]
+    for command in (["evaluate", folder], ["export", folder, folder / "model.pt"]):
+        assert "has no training job in the state done" in p2pfl(*command, code=2)
+    banks.run(approved(banks, start))
+    newest = banks.run(approved(banks, start))
+    banks.run(banks.propose(approvers=("bank-b", "bank-c")))
+    begun = approved(banks, start)
+    banks.step("bank-a", begun)
+    assert newest_training(folder) == newest.id
+    assert f'using job {newest.id[:8]} "train script", not the newer {begun.id[:8]}' in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("line", "advice"),
+    [
+        ("propose bank-a train.py", "p2pfl run train.py"),
+        ("simulate train.py", "p2pfl run train.py"),
+        ("approve 3f2a", "write p2pfl approve FOLDER JOB"),
+        ("status --config bank-a", "write p2pfl status FOLDER"),
+        ("jobs bank-a --job 3f2a", "write p2pfl jobs FOLDER JOB"),
+        ("export --config bank-a model.pt", "write p2pfl export RUN OUTPUT"),
+        ("jobs bank-x", "such as bank-a or bank-b"),
+        ("status", "such as bank-a or bank-b"),
+    ],
+)
+def test_a_mistake_is_answered_with_what_to_type(banks, p2pfl, monkeypatch, line, advice):
+    monkeypatch.chdir(banks.folders["bank-a"].parent)
+    Path("train.py").write_text("import torch\n")
+    assert advice in p2pfl(*line.split(), code=2)

@@ -277,7 +277,8 @@ def test_a_folder_without_its_files_says_which(own: Folders) -> None:
     assert "the private key cannot be read" in fault(home.identity)
     (home.path / "peer.toml").unlink()
     assert fault(lambda: open_home(home.path)) == (
-        f"{home.path / 'peer.toml'}: this peer's settings cannot be read: No such file or directory"
+        f"{home.path / 'peer.toml'}: this peer's settings cannot be read: No such file or directory; "
+        "name a member's folder, which p2pfl invite or p2pfl join creates"
     )
     assert "the charter cannot be read" in fault(lambda: load_charter(own.path / "other.toml"))
 
