@@ -22,7 +22,7 @@ from p2pfl.crypto.suite import suite
 from p2pfl.studies.drafting import draft
 from p2pfl.studies.files import read_study_rows
 from p2pfl.studies.noisy.catalog import noisy_of
-from p2pfl.studies.noisy.files import draft_noisy, read_strictly
+from p2pfl.studies.noisy.files import draft_noisy, read_noisy
 from p2pfl.studies.noisy.gate import Gate
 from p2pfl.studies.rehearsal import rehearse_rows, run_together
 from p2pfl.studies.study import Study
@@ -79,7 +79,7 @@ def with_noise(study: Study, paths: Sequence[Path]) -> Work:
     def work() -> int:
         parts = []
         for path in paths:
-            rows, persons = read_strictly(study, path, schema, OPTIONS, None)
+            rows, persons, _ = read_noisy(study, path, schema, OPTIONS, None)
             journal: dict[int, bytes] = {}
             gate = Gate(
                 rho_for(EPSILON),

@@ -57,7 +57,6 @@ def data_describe(
     it.
     """
     from p2pfl.node.disk.summary_file import save_summary
-    from p2pfl.tables.strict_losses import strict_losses
     from p2pfl.tables.summary import describe_table
 
     path = output or _default_summary_path(data)
@@ -72,10 +71,6 @@ def data_describe(
         say(f"- {note}")
     if any(note.setting for note in described.notes):  # A note suggests a setting, so say how to give one.
         say(READ_HINT)
-    # Studies with noise may not refuse a table. They skip the lines and cells that they cannot read.
-    losses = strict_losses(data, described.summary.columns, options)
-    for loss in losses or ["all lines and cells can be read"]:
-        say(f"for studies with noise: {loss}")
     columns = described.summary.columns.values()
     unused = sum(column.kind == "unused" for column in columns)
     say(f"{path}: {counted(len(columns), 'column')}, {len(columns) - unused} that a model can use")
@@ -113,43 +108,32 @@ def data_reading(
     dataset: Annotated[str, typer.Option(help="The data set, by its name in peer.toml.")] = "default",
     again: Annotated[bool, typer.Option("--again", help="Guess again, from the tables as they are now.")] = False,
 ) -> None:
-    """Show how a member's tables are read in trainings with noise: encoding, delimiter, decimal marks and more.
+    """Show and confirm how trainings and DP studies read a member's tables: delimiter, decimal mark and more.
 
     These answers are guessed once and kept, so that no row changes how another one is read.
     """
     from p2pfl.node.disk.home import open_home
-    from p2pfl.node.disk.kept_answers import guess_again, kept_answers, tables_of
-    from p2pfl.tables.answers import described
+    from p2pfl.node.disk.kept_answers import dialects_of
     from p2pfl.tables.guess import misfit_warnings
     from p2pfl.tables.read_options import options_of
 
     home = open_home(folder)
     data = home.dataset(dataset).data
     options = options_of(data)
-    tables = tables_of(data)
-    if not tables:
+    dialects = dialects_of(home.path, data)
+    if not dialects:
         raise InvalidConfig(f"the data set {dataset} names no table; give it a path in peer.toml")
-    for table in tables:
-        answers = guess_again(home.path, table, options) if again else kept_answers(home.path, table, options)
-        say(f"{table}: {counted(len(answers.names), 'column')}")
-        for line in described(answers):
+    for kept in dialects:
+        if again:
+            kept.guess_again()
+        kept.recount()
+        dialect = kept.dialect()
+        say(f"{kept.table}: {counted(len(dialect.names), 'column')}")
+        for line in kept.lines():
             say(f"  {line}")
-        for line in _overruled(options):
-            say(f"  overruled by {line}")
-        for warning in misfit_warnings(table, answers, options):
+        for warning in misfit_warnings(kept.table, dialect, options):
             say(f"warning: {warning}")
-
-
-def _overruled(options: "ReadOptions") -> Iterator[str]:
-    """Yield the member's own answers that overrule guessed ones, as lines of peer.toml."""
-    from p2pfl.tables.read_options import setting
-
-    for key in ("decimal", "dates"):
-        if answer := getattr(options, key):
-            yield f'reading.{key} = "{answer}"'
-        for name, column in options.columns.items():
-            if answer := getattr(column, key):
-                yield setting(name, key, f'"{answer}"')
+        kept.confirm()
 
 
 def _check_strictly(path: Path, terms: "TableTerms", options: "ReadOptions") -> None:
@@ -170,12 +154,12 @@ def _check_leniently(path: Path, terms: "TableTerms", options: "ReadOptions", co
     If `config` names a member's folder, the table is read with the answers that are kept there.
     """
     from p2pfl.node.disk.home import open_home
-    from p2pfl.node.disk.kept_answers import kept_answers
+    from p2pfl.node.disk.kept_answers import KeptDialect
     from p2pfl.tables.translate import encode_rows
 
     if config is not None:
         folder = open_home(config).path
-        options = options.model_copy(update={"kept": {str(path): kept_answers(folder, path, options)}})
+        options = options.model_copy(update={"kept": {str(path): KeptDialect(folder, path, options).dialect()}})
     table = encode_rows(path, terms, options, with_inputs=False)
     warnings = [note for note in table.notes if note.is_warning]
     notes = [note for note in table.notes if not note.is_warning]

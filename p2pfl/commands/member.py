@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from p2pfl.commands.common import AsJson, CharterFile, ConfigFile, MemberFolder, emit, say
-from p2pfl.commands.membership.new_member import MemberOptions, create_member, with_member_options
+from p2pfl.commands.membership.new_member import MemberOptions, confirm_dialect, create_member, with_member_options
 from p2pfl.core.errors import InvalidConfig, P2pflError
 from p2pfl.core.text import quoted
 
@@ -54,6 +54,8 @@ def init(
         return
     say(f"{name} has peer id {identity.peer_id}")
     say(f"its private key and its settings are in {home.path}")
+    if given.data is not None:
+        confirm_dialect(home)
     if not given.announce:
         say(f"write the address at which others reach this peer into {home.path / CONFIG_FILE}, for example:")
         say('  announce = ["/dns/YOUR-HOST/tcp/4001"]')

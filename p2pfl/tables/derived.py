@@ -9,14 +9,13 @@ import math
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import cache, reduce
-from typing import Any, NamedTuple, Protocol
+from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.tables.cells.labels import category_labels
-from p2pfl.tables.cells.units import Doubt
 from p2pfl.tables.columns import Columns, TextColumn
 from p2pfl.tables.expressions import (
     COMPARISONS,
@@ -32,7 +31,6 @@ from p2pfl.tables.kept_reading import shown_texts
 from p2pfl.tables.matching import folded
 from p2pfl.tables.missing import ALL_MISSING
 from p2pfl.tables.notes import Note
-from p2pfl.tables.read_options import ReadOptions
 
 Numbers = NDArray[np.float64]
 COMPARE = dict(
@@ -48,33 +46,6 @@ _MISSING_AMONG_NUMBERS = frozenset({"none", "nil", "无"})
 
 _CHOICES = ("ifelse", "coalesce")
 """The functions that return one of their arguments, and so give text if one of these does."""
-
-
-class File(Protocol):
-    """The table on which expressions are evaluated. `Columns` in `columns.py` implements this."""
-
-    @property
-    def names(self) -> tuple[str, ...]:
-        """The names of all its columns."""
-
-    @property
-    def options(self) -> ReadOptions:
-        """The member's settings for reading the file, which include the expressions."""
-
-    def __len__(self) -> int:
-        """Return the number of rows."""
-
-    def text(self, name: str) -> Any:
-        """Return a column as a `TextColumn`: its different `values`, and each row's index into them, `codes`."""
-
-    def numbers(self, name: str) -> Any:
-        """Return a column as a `NumberColumn`. Its `values` are nan where a cell is `empty` or holds text."""
-
-    def where(self, rows: NDArray[np.bool_]) -> str:
-        """Return the numbers of the rows that a mask selects, as text for a message."""
-
-    def problem_of(self, doubt: Doubt) -> str:
-        """Return, for a message, why the numbers of a column cannot be read with certainty."""
 
 
 def with_derived_whole(file: Columns, wanted: Collection[str]) -> Columns:
@@ -145,17 +116,6 @@ def _with_columns(file: Columns, wanted: Collection[str], evaluation: "_Evaluati
     )
 
 
-def derived_by_row(table: Any, names: Collection[str]) -> dict[str, Any]:
-    """Return the derived columns among `names` as Arrow arrays, such that no row's value depends on another row.
-
-    Studies with differential privacy need this; `table` is their `StrictTable` (`strict.py`).
-
-    Raises:
-        InvalidConfig: an expression does not fit the header. The content of a cell never causes an error.
-    """
-    return _Evaluation(table, _SingleCells(table, table.numbers, table.text), notes=[]).cells(names)
-
-
 class _Texts(NamedTuple):
     """A column of text. Row i holds `values[codes[i]]`, or is missing if its code is `NO_CODE`."""
 
@@ -166,7 +126,7 @@ class _Texts(NamedTuple):
 class _WholeColumns:
     """Judges each column by all its cells, refuses one that does not fit its use, and notes how it was read."""
 
-    def __init__(self, file: File, notes: list[Note]) -> None:
+    def __init__(self, file: Columns, notes: list[Note]) -> None:
         self._file = file
         self._notes = notes
         self._numbers_read: dict[str, Numbers] = {}
@@ -205,7 +165,7 @@ class _WholeColumns:
 class _SingleCells:
     """Reads cell by cell. Under DP, a cell must neither cause an error nor change how other rows are read."""
 
-    def __init__(self, file: File, numbers: Callable[[str], Numbers], text: Callable[[str], TextColumn]) -> None:
+    def __init__(self, file: Columns, numbers: Callable[[str], Numbers], text: Callable[[str], TextColumn]) -> None:
         self._file = file
         self._numbers = numbers
         self.text = text
@@ -235,7 +195,7 @@ class _Evaluation:
         notes: gets a note for each text in an expression that may be misspelled.
     """
 
-    def __init__(self, file: File, sources: _WholeColumns | _SingleCells, notes: list[Note]) -> None:
+    def __init__(self, file: Columns, sources: _WholeColumns | _SingleCells, notes: list[Note]) -> None:
         self._file = file
         self._sources = sources
         self._notes = notes
@@ -394,7 +354,7 @@ def _arrow(column: Numbers | _Texts) -> Any:
     return pa.chunked_array([pa.array(column.values, pa.string()).take(codes)])
 
 
-def _source_texts(file: File, name: str, read: Callable[[str], TextColumn]) -> _Texts:
+def _source_texts(file: Columns, name: str, read: Callable[[str], TextColumn]) -> _Texts:
     """Return a column as texts, for either way of reading. Marks such as "n/a" and the member's codes are missing."""
     text = read(_verified(file, name))
     options = file.options.of(name)
@@ -406,7 +366,7 @@ def _source_texts(file: File, name: str, read: Callable[[str], TextColumn]) -> _
     return _Texts(text.values, np.where(is_missing, NO_CODE, text.codes))
 
 
-def _verified(file: File, name: str) -> str:
+def _verified(file: Columns, name: str) -> str:
     """Return the name, after checking that the file has exactly one such column."""
     if name not in file.names:
         raise InvalidConfig(f"needs a column {name!r}, which the table lacks; correct it, or put a text in quotes")

@@ -8,6 +8,8 @@ import unicodedata
 from collections.abc import Collection
 from functools import cache
 
+LONGEST_FOLDED = 1000
+"""Longer texts are compared as they are. Normalizing can take quadratic time, so one cell could hold up a job."""
 _ZEROS = re.compile(r"([+-]?(?:0|[1-9]\d*))[.,]0{1,2}")
 """A whole number with needless decimals, such as 1.0 or 1,00. Group 1 is the number without them."""
 _MIDNIGHT = re.compile(r"(\d{4}-\d\d-\d\d)[ t]00:00:00(?:\.0{1,9})?")
@@ -38,6 +40,8 @@ def folded(text: str) -> str:
     * zero decimals of a whole number: pandas writes 1 as 1.0 if a cell of the column is empty;
     * the time 00:00:00 after a date, which Parquet and JSON add.
     """
+    if len(text) > LONGEST_FOLDED:
+        return text
     text = unicodedata.normalize("NFKC", plain_text(text)).casefold().translate(_TYPESET)
     text = text.removesuffix(".") or text
     padded = _ZEROS.fullmatch(text) or _MIDNIGHT.fullmatch(text)

@@ -22,6 +22,7 @@ NoteKind = Literal[
     "row_left_out",
     "unit",  # the numbers may have another unit than the agreed range
     "misfit",  # the file does not fit the stored decisions on how to read it, such as its encoding
+    "unconfirmed",  # no person has seen how the file is read
     "changed",  # the rows are not those with which a model was trained
     "suspect",  # anything else that looks wrong
     # What a member should review after the columns of a new job were drafted from its table.
@@ -32,7 +33,7 @@ NoteKind = Literal[
     "review",
 ]
 WARNINGS: frozenset[NoteKind] = frozenset(
-    {"clipped", "other", "unreadable", "row_left_out", "unit", "misfit", "changed", "suspect"}
+    {"clipped", "other", "unreadable", "row_left_out", "unit", "misfit", "unconfirmed", "changed", "suspect"}
 )
 """The kinds that a person should see before a job is approved, and beside its result."""
 

@@ -34,6 +34,7 @@ class ColumnOptions(Settings):
         notation: what its numbers mean, in place of the charter's.
         decimal: the column's decimal mark. Unlike that of the whole file, it holds whatever the cells suggest.
         dates: whether the day or the month comes first in the column's dates.
+        currency: the sign or code of its amounts, such as `EUR`. In trainings and DP studies, others are missing.
         limits: what a cell such as <0.2 counts as: half the limit, or the limit. One such as >90 counts as the limit.
         missing: cells that stand for a missing value, beside the usual marks and the charter's `missing_codes`.
         values: texts that a draft lists as values as they are written, also if they are rare or look like a mark
@@ -44,6 +45,7 @@ class ColumnOptions(Settings):
     notation: Notation | None = None
     decimal: Decimal | None = None
     dates: DateOrder | None = None
+    currency: Annotated[str, Field(min_length=1, max_length=4)] | None = None
     limits: Literal["half", "limit"] | None = None
     missing: Codes = ()
     values: Codes = ()
@@ -62,6 +64,7 @@ class ReadOptions(Settings):
         skip: rows that are not part of the table, as messages count them.
         quotes: false if quotes in a text file are plain text; true if quoted cells may hold lines that look like rows.
         line_breaks: whether a quoted cell may go on in the next line, where each row is read by itself.
+        guess: false if trainings and DP studies are to guess nothing: what is not declared here has a fixed default.
         columns: answers for single columns, by name.
         derive: columns that are computed from others, each with its expression as in R: `bmi = "weight / height^2"`.
             One that names itself replaces the file's column: `income = "income / 100"`.
@@ -77,6 +80,7 @@ class ReadOptions(Settings):
     skip: Annotated[tuple[Annotated[int, Field(ge=1, le=1 << 40)], ...], Field(strict=False)] = ()
     quotes: bool | None = None
     line_breaks: bool | None = None
+    guess: bool = True
     columns: dict[str, ColumnOptions] = Field(default_factory=dict)
     derive: dict[str, str] = Field(default_factory=dict, max_length=MAX_DERIVED)
     kept: dict[str, FileDialect] = Field(default_factory=dict)

@@ -18,10 +18,13 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.table_terms import ColumnTerms, Notation, TableTerms
 from p2pfl.core.text import counted
 from p2pfl.tables.answers import ColumnFormat, FileDialect
+from p2pfl.tables.arrow import text_array
 from p2pfl.tables.categories import MISSING_CODE, UNKNOWN_CODE, codes_of_rows, unknown_text, with_label_advice
 from p2pfl.tables.cells.labels import category_labels
+from p2pfl.tables.cells.numerals import read_numerals
 from p2pfl.tables.check import targets_of
 from p2pfl.tables.columns import Columns, TextColumn, matched_names
+from p2pfl.tables.declared import declared_dialect
 from p2pfl.tables.derived import with_derived_by_row, written_as
 from p2pfl.tables.expressions import sources_of
 from p2pfl.tables.faults import listed, rows_text
@@ -86,13 +89,13 @@ def encode_rows(
         InvalidConfig: the file as a whole cannot be read, or its header lacks a column.
     """
     options = options or current_options()
-    answers = _answers_about(path, options)
+    answers = answers_about(path, options)
     wanted = [*terms.columns, terms.target.column]
-    columns, file_notes = _read_columns(path, wanted, answers, options)
+    columns, file_notes = read_by_row(path, wanted, answers, options)
 
     # The target comes first, because rows without a usable one are left out.
     target_terms = target_column(terms.target)
-    all_targets, column_notes = _translated(columns, terms.target.column, target_terms, answers, is_target=True)
+    all_targets, column_notes = translated_column(columns, terms.target.column, target_terms, answers, is_target=True)
     is_used = ~all_targets.missing
     row_notes = _notes_on_unused_rows(columns, is_used, wanted)
     target = Column(all_targets.terms, all_targets.values[is_used], all_targets.missing[is_used])
@@ -105,7 +108,7 @@ def encode_rows(
     inputs = np.zeros((width, len(columns)), np.float32).T  # filled column by column
     profiles = []
     for name, input_positions in places_of(terms).items():
-        column, cell_notes = _translated(columns, name, terms.columns[name], answers, is_target=False)
+        column, cell_notes = translated_column(columns, name, terms.columns[name], answers, is_target=False)
         if with_inputs:
             encode(_imputed(column), inputs, input_positions)
         column_notes += [*cell_notes, *_notes_on_imputation(columns, name, column)]
@@ -128,7 +131,7 @@ translate_table = encode_rows
 """The name that the task `tabular` imports, so that users' copies of that file load under older releases too."""
 
 
-def _read_columns(
+def read_by_row(
     path: Path, wanted: list[str], answers: FileDialect, options: ReadOptions
 ) -> tuple[Columns, list[Note]]:
     """Return the cells of the wanted columns, and notes about the file as a whole."""
@@ -156,7 +159,7 @@ def with_derived_cells(columns: Columns, wanted: Collection[str], answers: FileD
         # No terms describe a source, so it has no range, and 12% is 0.12 as in a draft.
         notation: Notation | None = "fraction" if _kept_answers(name, answers).percent else None
         terms = ColumnTerms(kind="number", low=-LARGEST, high=LARGEST, notation=notation)
-        column, cell_notes = _translated(as_written, name, terms, answers, is_target=False)
+        column, cell_notes = translated_column(as_written, name, terms, answers, is_target=False)
         notes.extend(cell_notes)
         return np.asarray(column.values, np.float64)
 
@@ -171,13 +174,16 @@ def absent_columns(path: Path, wanted: Collection[str], options: ReadOptions | N
     Raises:
         InvalidConfig: the file cannot be opened.
     """
-    names = header_names(path, _answers_about(path, options or current_options()))
+    names = header_names(path, answers_about(path, options or current_options()))
     counts = Counter(matched_names(names, wanted))
     return tuple(name for name in wanted if counts[name] != 1)
 
 
-def _answers_about(path: Path, options: ReadOptions) -> FileDialect:
-    return options.kept.get(str(path)) or guess_answers(path, options)
+def answers_about(path: Path, options: ReadOptions, lead: int = 1) -> FileDialect:
+    """Return a file's kept dialect; else the declared one if the options forbid a guess; else a guess with `lead`."""
+    if str(path) in options.kept:
+        return options.kept[str(path)]
+    return guess_answers(path, options, lead) if options.guess else declared_dialect(path, options)
 
 
 def _column_answers(columns: Columns, name: str, answers: FileDialect) -> ColumnFormat:
@@ -186,6 +192,9 @@ def _column_answers(columns: Columns, name: str, answers: FileDialect) -> Column
     source = written_as(name, options.derive)
     column = ColumnFormat() if source is None else _kept_answers(source, answers)
     declared = options.of(name)
+    if declared.currency:  # The grammar knows that EUR is the same as its sign.
+        names = read_numerals(text_array([f"1 {declared.currency}"])).currencies
+        column = column.model_copy(update={"currency": next(iter(names), declared.currency)})
     decimal = declared.decimal or options.decimal or column.decimal or answers.decimal
     return column.model_copy(update={"decimal": decimal, "dates": declared.dates or options.dates or column.dates})
 
@@ -199,7 +208,7 @@ def _kept_answers(name: str, answers: FileDialect) -> ColumnFormat:
     return ColumnFormat()
 
 
-def _translated(
+def translated_column(
     columns: Columns, name: str, terms: ColumnTerms, answers: FileDialect, *, is_target: bool
 ) -> tuple[Column, list[Note]]:
     """Return the values of a column, and notes about it. A cell that does not fit the terms is missing."""

@@ -25,6 +25,7 @@ from starlette.responses import Response
 
 from p2pfl.core.errors import InvalidConfig, P2pflError
 from p2pfl.node.consortium.client import JobHandle
+from p2pfl.node.consortium.dialects import unconfirmed_dialects
 from p2pfl.node.consortium.job_folder import JobFolder
 from p2pfl.node.jobs.kind import Checked, OwnJob
 from p2pfl.web import content, mere_proposer
@@ -197,13 +198,14 @@ def _verify_same_approval(visit: Visit, job: JobHandle, dataset: str, options: d
 
 def _confirm_approval(visit: Visit, job: OwnJob[Any], checked: Checked) -> None:
     visit.verify_approver()
-    if checked.warnings:
+    if checked.warnings or unconfirmed_dialects(job):
         _verify_read(visit, job, checked)
 
 
 def _confirm_proposal(visit: Visit, job: OwnJob[Any], checked: Checked) -> None:
     visit.verify_proposer()
     if not visit.person().may_approve:
+        checked = mere_proposer.without_rows(job, checked)
         mere_proposer.verify_job(job, checked)
     _verify_read(visit, job, checked)
 

@@ -9,11 +9,14 @@ Such a *mere proposer* could otherwise get at the member's data in two ways:
 
 from collections.abc import Iterator
 from contextlib import contextmanager
+from dataclasses import replace
 from typing import Any
 
 from p2pfl.core.errors import P2pflError
 from p2pfl.core.verdict import Verdict
-from p2pfl.node.jobs.kind import Checked, OwnJob, judgment_of
+from p2pfl.node.consortium.dialects import unconfirmed_dialects
+from p2pfl.node.jobs.kind import Checked, OwnJob, judgment_of, kind_named
+from p2pfl.tables.notes import Note
 from p2pfl.web import content
 from p2pfl.web.families import page_of
 from p2pfl.web.visit import NotAllowed
@@ -53,6 +56,21 @@ def hidden_errors() -> Iterator[None]:
         raise
     except P2pflError as error:
         raise NotAllowed(f"This job was refused, and the reason may quote a cell; {BOTH_ROLES}") from error
+
+
+def without_rows(job: OwnJob[Any], checked: Checked) -> Checked:
+    """Return the check of a DP study without what it says of rows. With chosen levels, a warning would query them.
+
+    Raises:
+        NotAllowed: proposing would confirm a guessed format, and so widen what this member's DP studies depend on.
+    """
+    if kind_named(job.kind).scope(job).epsilon is None:
+        return checked
+    if unconfirmed_dialects(job):
+        raise NotAllowed(f"Nobody has confirmed the format of this table yet; {BOTH_ROLES}")
+    notes = tuple(line for line in checked.notes if not isinstance(line, Note))
+    warnings = tuple(line for line in checked.warnings if not isinstance(line, Note))
+    return replace(checked, notes=notes, warnings=warnings)
 
 
 def verify_job(job: OwnJob[Any], checked: Checked) -> None:

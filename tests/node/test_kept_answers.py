@@ -1,22 +1,34 @@
 """How a member's tables are read is guessed once, kept in its folder, and shown to its operator."""
 
+import hashlib
+import json
 import shutil
 import tomllib
 
 import pytest
 from typer.testing import CliRunner
 
+from p2pfl.cli import app
 from p2pfl.commands.data import data_app
 from p2pfl.core.config import PeerConfig
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.table_terms import TableTerms
 from p2pfl.node.disk.config_text import render_config
-from p2pfl.node.disk.home import open_home
-from p2pfl.node.disk.kept_answers import FOLDER, notes_on_answers, with_kept_answers
+from p2pfl.node.disk.home import change_settings, open_home
+from p2pfl.node.disk.kept_answers import (
+    FOLDER,
+    dialects_of,
+    notes_on_answers,
+    unconfirmed_notes,
+    with_confirmed_answers,
+    with_kept_answers,
+)
+from p2pfl.tables.guess import stamp_of
 from p2pfl.tables.read_options import options_of
 from p2pfl.tables.translate import encode_rows
 
-COMMAS, POINTS = "x;y\n1,5;a\n1.234;b\nTotal;\n", "x;y\n1.5;a\n1.234;b\nTotal;\n"
+COMMAS = "x;y\n" + "1,5;a\n" * 20 + "1.234;b\nTotal;\n"
+POINTS = COMMAS.replace(",", ".")
 
 
 @pytest.fixture
@@ -85,3 +97,61 @@ def test_damaged_answers_are_not_replaced_silently(folder):
     with pytest.raises(InvalidConfig, match="--again"):
         answers_in(folder)
     assert CliRunner().invoke(data_app, ["reading", str(folder), "--again"]).exit_code == 0
+
+
+def kept_with(folder, **data):
+    home = change_settings(open_home(folder), {"data": {"path": "a.csv", **data}})
+    return dialects_of(folder, home.data)[0]
+
+
+def test_another_path_or_option_overlays_the_dialect_and_guesses_nothing(folder):
+    answers_in(folder)
+    (folder / "b.csv").write_text("title\n" + POINTS.replace(";", "|").replace("y", "z"))
+    dialect = kept_with(folder, path="b.csv", reading={"delimiter": "|", "header": 2, "skip": [21]}).dialect()
+    assert (dialect.decimal, dialect.names, dialect.no_rows[-1]) == (",", ("x", "z"), {"x": "1.234", "z": "b"})
+    assert kept_with(folder).dialect().no_rows == ({"x": "Total"},)
+
+
+def test_each_dataset_and_table_has_its_own_dialect(folder):
+    (folder / "b.csv").write_text(POINTS)
+    answers_in(folder)
+    home = change_settings(open_home(folder), {"datasets": {"other": {"path": "b.csv", "test_path": "a.csv"}}})
+    assert [each.dialect().decimal for each in dialects_of(folder, home.dataset("other").data)] == [".", ","]
+
+
+def test_without_noise_a_majority_decides(folder):
+    (folder / "a.csv").write_text("x;y\n1,5;a\n1.234;b\n")
+    kept = kept_with(folder)
+    assert (kept.dialect().decimal, kept.dialect(has_noise=False).decimal) == (None, ",")
+
+
+def test_a_dp_study_uses_a_guess_only_once_it_is_confirmed(folder):
+    def state():
+        (dialect,) = with_confirmed_answers(folder, folder / "a.csv", options_of({})).kept.values()
+        return dialect.decimal, len(unconfirmed_notes(folder, open_home(folder).data))
+
+    answers_in(folder)
+    assert state() == (None, 1)
+    CliRunner().invoke(data_app, ["reading", str(folder)])
+    assert state() == (",", 0)
+    assert kept_with(folder, reading={"guess": False}).dialect().decimal is None
+
+
+def test_setting_up_shows_and_confirms_the_dialect(folder, monkeypatch):
+    monkeypatch.chdir(folder)
+    assert "decimal mark: ','" in CliRunner().invoke(app, ["init", "new", "--data", "a.csv"]).output
+    assert not unconfirmed_notes(folder / "new", open_home(folder / "new").data)
+
+
+def test_a_record_of_version_1_opens_whole_and_is_recounted_before_a_person_confirms_it(folder):
+    (folder / "a.csv").write_text("x;y\n1,5;a\n1.234;b\n")
+    answers = {"format": "text", "names": ["x", "y"], "encoding": "utf-8", "text": {"delimiter": ";"}, "decimal": ","}
+    answers["stamp"] = stamp_of(folder / "a.csv")
+    (folder / FOLDER).mkdir()
+    name = hashlib.sha256(b'a.csv\0{"dates":"day-first"}').hexdigest()[:16]
+    (folder / FOLDER / f"{name}.json").write_text(json.dumps({"version": 1, "answers": answers}))
+    kept = kept_with(folder, reading={"dates": "day-first"})
+    assert kept.dialect().model_dump(mode="json", exclude_defaults=True) == answers
+    assert not kept.is_confirmed()
+    CliRunner().invoke(data_app, ["reading", str(folder)])
+    assert (kept.is_confirmed(), kept.dialect().decimal) == (True, None)

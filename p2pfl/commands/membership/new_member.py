@@ -8,6 +8,7 @@ import inspect
 import os
 import sys
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, fields, replace
 from functools import wraps
 from pathlib import Path
@@ -152,10 +153,30 @@ def open_member(path: Path, given: MemberOptions) -> "Home":
     if not given.announce and (home is None or not home.config.announce):
         question = "address at which the others reach this peer, e.g. /dns/peer.bank-a.example/tcp/4001"
         given = replace(given, announce=[answered(None, question, "--announce")])
-    if home is not None:
-        return _updated_member(home, path, given)
-    created, _ = create_member(path, given)
-    return created
+    if home is None:
+        home, _ = create_member(path, given)
+    else:
+        home = _updated_member(home, path, given)
+    if given.data is not None:
+        confirm_dialect(home)
+    return home
+
+
+def confirm_dialect(home: "Home") -> None:
+    """Print how the member's table is read, which confirms that. Data that is no table is passed over."""
+    from p2pfl.node.disk.kept_answers import dialects_of
+    from p2pfl.tables.guess import misfit_warnings
+    from p2pfl.tables.read_options import options_of
+
+    with suppress(InvalidConfig):  # A task may read any file. A job that needs a table says what is wrong with it.
+        for kept in dialects_of(home.path, home.data):
+            if not kept.table.is_file():
+                continue
+            kept.recount()
+            say(f"{kept.table.name} is read with {'; '.join(kept.lines())}")
+            for warning in misfit_warnings(kept.table, kept.dialect(), options_of(home.data)):
+                say(f"warning: {warning}")
+            kept.confirm()
 
 
 def _updated_member(home: "Home", path: Path, given: MemberOptions) -> "Home":
@@ -247,7 +268,9 @@ def with_table(home: "Home") -> "Home":
     table = Path(answered(None, "the file with this member's table", "--data")).expanduser()
     if not table.exists():
         raise InvalidConfig(f"{table}: there is no such file; run the same command again")
-    return change_settings(home, {"data": {**home.config.data, "path": data_path(home.path, table)}})
+    home = change_settings(home, {"data": {**home.config.data, "path": data_path(home.path, table)}})
+    confirm_dialect(home)
+    return home
 
 
 def verify_table(home: "Home", charter: Path, remedy: str) -> None:

@@ -13,6 +13,7 @@ from p2pfl.node.consortium.budget_report import (
     unseen_jobs_without_noise,
 )
 from p2pfl.node.consortium.budgets import verify_budget_covers
+from p2pfl.node.consortium.dialects import unconfirmed_dialects
 from p2pfl.node.consortium.ledger_file import LedgerFile
 from p2pfl.node.consortium.policy_total import CHARGE, CHARGED_ORDERS
 from p2pfl.node.jobs.kind import Checked, OwnJob, kind_named
@@ -30,6 +31,9 @@ def check_for_approval(file: LedgerFile, job: OwnJob[Any], *, is_by_policy: bool
     kind = kind_named(job.kind)
     cost = kind.cost(job.charter)
     verify_budget_covers(file, job.dataset, cost, is_proposer=job.member == job.proposer)
+    if not is_by_policy:
+        for dialect in unconfirmed_dialects(job):
+            dialect.recount()
     checked = kind.check_terms(job) if is_by_policy else kind.check(job)
     if not kind.gives_settings_to_task(job.charter):
         job.dataset.verify_keys()  # Refuses settings of the data set that this job would silently ignore.

@@ -18,6 +18,7 @@ from p2pfl.node.consortium.approval_check import Confirm, check_for_approval
 from p2pfl.node.consortium.dataset_choice import dataset_for, other_name
 from p2pfl.node.consortium.dataset_names import remember_datasets
 from p2pfl.node.consortium.decisions import verify_open_jobs
+from p2pfl.node.consortium.dialects import unconfirmed_dialects
 from p2pfl.node.consortium.job_folder import JobFolder
 from p2pfl.node.consortium.job_objects import open_job, with_own_part
 from p2pfl.node.consortium.ledger_file import LedgerFile
@@ -72,6 +73,9 @@ def approve(
         # The proposer's data set has another name. That is common, so it is only a note: a warning would stop a policy.
         checked = replace(checked, notes=(difference, *checked.notes))
     confirm(job_with_data, checked)
+    if not is_by_policy:
+        for dialect in unconfirmed_dialects(job_with_data):
+            dialect.confirm()
     approval = approval_of(job.id, signer, job_with_data.dataset, checked, policy)
     _write_approval(file, signer, job, approval, options)
 

@@ -137,20 +137,19 @@ def _objection(file: LedgerFile, job: JobEntries, policy: Policy, number: int, *
 
 def absent_columns(home: Home, dataset: str, scope: Scope) -> tuple[str, ...]:
     """Return a job's columns that the header of a data set's table lacks. A derived column needs its sources."""
-    from p2pfl.node.disk.kept_answers import with_kept_answers  # noqa: PLC0415 - the peer itself reads no tables
-    from p2pfl.tables import strict, translate  # noqa: PLC0415
+    from p2pfl.node.disk.kept_answers import with_confirmed_answers, with_kept_answers  # noqa: PLC0415
+    from p2pfl.tables import translate  # noqa: PLC0415 - the peer itself reads no tables
     from p2pfl.tables.expressions import sources_of  # noqa: PLC0415
     from p2pfl.tables.read_options import options_of  # noqa: PLC0415
 
     if not scope.columns:
         return ()
     path = home.dataset(dataset).table_path()
-    # The "kept answers" say how to read the file, such as which line is the header. They were guessed from the rows, so
-    # a job with differential privacy must not depend on them.
-    if scope.epsilon is not None:
-        options = options_of(home.dataset(dataset).data)
-        return tuple(strict.absent_from(strict.strict_names(path, options), scope.columns, options))
-    options = options_of(with_kept_answers(home.path, home.dataset(dataset).data))
+    data = home.dataset(dataset).data
+    if scope.epsilon is not None:  # A DP study depends on a guess only once a person has confirmed it.
+        options = with_confirmed_answers(home.path, path, options_of(data))
+    else:
+        options = options_of(with_kept_answers(home.path, data))
     return translate.absent_columns(path, sources_of(scope.columns, options.derive), options)
 
 

@@ -24,6 +24,7 @@ from p2pfl.node.consortium.approval_check import Confirm, check_for_approval
 from p2pfl.node.consortium.approving import approval_of, verify_daily_entries
 from p2pfl.node.consortium.dataset_choice import usual_dataset
 from p2pfl.node.consortium.dataset_names import remember_datasets
+from p2pfl.node.consortium.dialects import unconfirmed_dialects
 from p2pfl.node.consortium.job_folder import JOBS_FOLDER, JobFolder
 from p2pfl.node.consortium.job_objects import finished_job, is_unfinished, open_job, with_own_part
 from p2pfl.node.consortium.ledger_file import LedgerFile
@@ -113,6 +114,8 @@ def propose(
         job_with_data = with_own_part(file, job, dataset.name, request.options)
         checked = check_for_approval(file, job_with_data)
         confirm(job_with_data, checked)  # shows the result to the user, and raises if they decline
+        for dialect in unconfirmed_dialects(job_with_data):
+            dialect.confirm()
         folder.keep_options(request.options)
 
         with file.locked():

@@ -18,6 +18,7 @@ from p2pfl.node.jobs.kind import Request, Values
 from p2pfl.studies.answer import MODEL_FILE
 from p2pfl.studies.catalog import fits_release_0_2, study_of
 from p2pfl.studies.job.columns import answer_folder, declarations
+from p2pfl.studies.job.noise import proposed_options
 from p2pfl.studies.job.rows import table_path, with_model_in
 from p2pfl.studies.job.shares import ENGINE
 from p2pfl.studies.models.fitted import Fitted, load_fitted
@@ -48,7 +49,7 @@ def draft_study(request: Request) -> tuple[str, Values]:
 
     paths = [table_path(request.dataset)]
     if study.epsilon is not None:
-        study, columns = draft_noisy(study, paths, options_of(request.dataset.data))
+        study, columns = draft_noisy(study, paths, proposed_options(request.home.path, request.dataset))
     else:
         study, columns, notes = draft(study, paths, options_of(request.dataset.data), propensity)
         for note in notes:

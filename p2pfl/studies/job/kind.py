@@ -143,8 +143,7 @@ class StudyKind(Kind[StudyCharter]):
     def check(self, job: OwnJob[StudyCharter]) -> Checked:
         """Check the terms and this member's rows, for a person who decides on the approval."""
         if _has_noise(job.charter):
-            # The decision must not depend on the rows: the others see a refusal, and no noise protects that.
-            return self.check_terms(job)
+            return noise.check_noisy_rows(job)
         return exact.check_terms_and_rows(job)
 
     @caused_by(Cause.TABLE)

@@ -8,11 +8,13 @@ A `job` has the study's terms in `job.charter`, and this member's table in `job.
 job (`check_noisy`) and *approves* it, with conditions on the noise. Once it has started, each calls `noisy_sums`.
 
 Others see whether, when and how a member approves, and how its job ends, so none of that may depend on a row. Hence
-only `noisy_sums` reads rows, and there no row can cause an error. For the same reason, rows are not compared with those
-of earlier studies, as they are for studies without noise.
+a policy reads no row, and no row can cause an error: it only warns the own operator. For the same reason, rows are not
+compared with those of earlier studies, as they are for studies without noise.
 """
 
 from collections.abc import Callable, Mapping
+from dataclasses import replace
+from pathlib import Path
 from typing import Annotated, NamedTuple
 
 from pydantic import Field
@@ -26,6 +28,7 @@ from p2pfl.crypto.suite import suite
 from p2pfl.gossip.consortium.costs import HONEST, RHO, Cost
 from p2pfl.mpc.study import StudyMember, Sums
 from p2pfl.node.disk.dataset import Dataset
+from p2pfl.node.disk.kept_answers import KeptDialect, notes_on_answers, with_confirmed_answers
 from p2pfl.node.jobs.kind import Checked, JobFailed, OwnJob, Values
 from p2pfl.studies.answer import Answer
 from p2pfl.studies.catalog import StudyCharter
@@ -35,7 +38,7 @@ from p2pfl.studies.job.rows import with_model_in
 from p2pfl.studies.noisy.catalog import noisy_of
 from p2pfl.studies.noisy.gate import Gate
 from p2pfl.studies.protocol.machine import MAX_STARTS
-from p2pfl.tables.read_options import key_of
+from p2pfl.tables.read_options import KEPT, ReadOptions, key_of, options_of
 
 
 class _Conditions(Settings):
@@ -117,15 +120,43 @@ def person_column(dataset: Dataset) -> str | None:
     return dataset.limits.person if isinstance(dataset.limits.person, str) else None
 
 
-def check_noisy(job: OwnJob[StudyCharter]) -> Checked:
+def proposed_options(folder: Path, dataset: Dataset) -> ReadOptions:
+    """Return a dataset's options with the dialect that a person is about to see, and confirms by going on."""
+    options = options_of(dataset.data)
+    kept = KeptDialect(folder, dataset.table_path(), options)
+    return options.model_copy(update={KEPT: {str(kept.table): kept.dialect()}})
+
+
+def _confirmed_options(job: OwnJob[StudyCharter]) -> ReadOptions:
+    return with_confirmed_answers(job.home.path, job.dataset.table_path(), options_of(job.dataset.data))
+
+
+def check_noisy_rows(job: OwnJob[StudyCharter]) -> Checked:
+    """Do `check_noisy` for a person, who also sees the dialect, and is warned of what cannot be read."""
+    from p2pfl.studies.noisy.files import read_noisy  # noqa: PLC0415 - an idle peer should not load the table readers
+
+    person = person_column(job.dataset)
+    options = proposed_options(job.home.path, job.dataset)
+    checked = check_noisy(job, options)
+    study = with_model_in(job.charter.study, job.files)
+    read = read_noisy(study, job.dataset.table_path(), job.charter.columns, options, person)
+    dialect = [note.after("read") for note in notes_on_answers(job.home.path, _without_test_table(job.dataset))]
+    warnings = [note for note in read.notes if note.is_warning]
+    return replace(checked, notes=(*dialect, *checked.notes), warnings=(*warnings, *checked.warnings))
+
+
+def _without_test_table(dataset: Dataset) -> Values:
+    return {key: value for key, value in dataset.data.items() if key != "test_path"}
+
+
+def check_noisy(job: OwnJob[StudyCharter], options: ReadOptions | None = None) -> Checked:
     """Check the terms, the data set's settings and the file's header; return notes, and the approval's conditions."""
-    from p2pfl.tables.read_options import options_of  # noqa: PLC0415 - an idle peer should not load the table readers
-    from p2pfl.tables.strict import verify_header  # noqa: PLC0415
+    from p2pfl.studies.noisy.files import verify_header  # noqa: PLC0415
 
     person = person_column(job.dataset)
     columns = job.charter.columns
     needed_names = [*columns, person] if person else [*columns]
-    verify_header(job.dataset.table_path(), needed_names, options_of(job.dataset.data))
+    verify_header(job.dataset.table_path(), needed_names, options or _confirmed_options(job))
     noisy_of(with_model_in(job.charter.study, job.files)).verify_terms(columns)
     conditions = {"rho": job.charter.rho, "colluders": max(job.charter.study.colluders, job.dataset.limits.colluders)}
     notes, warnings = notes_and_warnings(job)
@@ -155,14 +186,13 @@ def noisy_sums(job: OwnJob[StudyCharter], rho: float) -> OwnSums:
     The rows may have changed since an earlier start. That reveals nothing: the *journal* on the disk keeps each noisy
     sum that was sent, and the gate sends the same again.
     """
-    from p2pfl.studies.noisy.files import read_strictly  # noqa: PLC0415 - an idle peer should not load the table readers
-    from p2pfl.tables.read_options import options_of  # noqa: PLC0415
+    from p2pfl.studies.noisy.files import read_noisy  # noqa: PLC0415 - an idle peer should not load the table readers
 
     charter = job.charter
     study = noisy_of(with_model_in(charter.study, job.files))
-    options = options_of(job.dataset.data)
+    options = _confirmed_options(job)
     person = person_column(job.dataset)
-    rows, persons = read_strictly(study.terms, job.dataset.table_path(), charter.columns, options, person)
+    rows, persons, _ = read_noisy(study.terms, job.dataset.table_path(), charter.columns, options, person)
     is_row_used = study.takes_part(rows, persons)  # bool [rows], with at most one row of each person
     journal = NoiseJournal(job.home.path, job.id)
     start = journal.count_start()

@@ -3,13 +3,15 @@
 1. `draft_noisy`, when a member proposes the study. Other members see the draft, so it uses only the file's header, and
    no row. A column is a category if people have listed its values, in `--levels` or under `reading` in the member's
    settings. All other columns are numbers.
-2. `read_strictly`, when the study runs. Noise hides what one row adds to a sum, but not what it does to other rows. So
-   this uses the *strict* reader, which guesses no encoding or number format from the rows.
+2. `read_noisy`, with the training's reader: a row's values follow from that row, the terms and the dialect.
 """
 
 from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
-from typing import NoReturn
+from typing import NamedTuple, NoReturn
+
+import numpy as np
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.table_terms import ColumnTerms
@@ -18,9 +20,33 @@ from p2pfl.studies.levels import Schema, listing
 from p2pfl.studies.noisy.catalog import noisy_of
 from p2pfl.studies.rows import NUMBER, Column, Rows
 from p2pfl.studies.study import Study
+from p2pfl.tables.answers import DP_LEAD, FileDialect
+from p2pfl.tables.arrow import text_array
+from p2pfl.tables.columns import Columns, columns_of, matched_names
+from p2pfl.tables.declared import declares_line_breaks
+from p2pfl.tables.expressions import sources_of
+from p2pfl.tables.guess import misfit_warnings
+from p2pfl.tables.kept_reading import header_names, shown_texts
+from p2pfl.tables.matching import folded
+from p2pfl.tables.notes import Note, merged
+from p2pfl.tables.persons import NO_KEY, person_ids
 from p2pfl.tables.read_options import ReadOptions
-from p2pfl.tables.strict import read_strict_table, verify_header
-from p2pfl.tables.strict_cells import keys_in, places_in
+from p2pfl.tables.shape_faults import name_faults
+from p2pfl.tables.translate import answers_about, read_by_row, translated_column, with_derived_cells
+
+
+class NoisyRows(NamedTuple):
+    """A member's table as a noisy study reads it.
+
+    Attributes:
+        rows: all readable rows.
+        persons: int64 [rows], equal for the rows of one person; None if each row is a person.
+        notes: how cells were read, and what was lost. They depend on the rows, so only the own operator gets them.
+    """
+
+    rows: Rows
+    persons: Array | None
+    notes: list[Note]
 
 
 def draft_noisy(study: Study, paths: Sequence[Path], options: ReadOptions) -> tuple[Study, Schema]:
@@ -71,35 +97,96 @@ def _column_terms(study: Study, name: str, options: ReadOptions) -> ColumnTerms:
     return NUMBER.model_copy(update={"notation": declared.notation})
 
 
-def read_strictly(
-    study: Study, path: Path, schema: Schema, options: ReadOptions, person: str | None
-) -> tuple[Rows, Array | None]:
+def verify_header(path: Path, wanted: Sequence[str], options: ReadOptions) -> None:
+    """Check all that could keep `read_noisy` from reading these columns. With a kept dialect, no row is looked at.
+
+    Raises:
+        InvalidConfig: a column is absent or cannot be derived, or the options tie rows together.
+    """
+    import pyarrow as pa  # noqa: PLC0415 - takes a while to load, and few commands read tables
+
+    dialect = answers_about(path, options, DP_LEAD)
+    if options.skip:  # Removing one person shifts the rows below, so the same numbers would skip other people.
+        raise InvalidConfig(
+            f"{path}: a study with noise cannot skip rows by their number; remove them, and reading.skip"
+        )
+    # Joining lines would let one change how others are read. Taken singly, one person's text could pass for many.
+    if dialect.text is not None and declares_line_breaks(options):
+        raise InvalidConfig(
+            f"{path}: a study with noise cannot read cells with line breaks; export Parquet, or remove them and "
+            "set reading.line_breaks = false"
+        )
+    sources = sources_of(wanted, options.derive)
+    names = matched_names(header_names(path, dialect), sources)
+    if fault := next(name_faults(names, sources), None):
+        raise InvalidConfig(f"{path}: {fault.problem}", advice=fault.advice)
+    # Deriving the columns of a table without rows raises the errors of their formulas.
+    no_cells = pa.table({str(names.index(name)): text_array([]) for name in sources})
+    with_derived_cells(replace(columns_of(names, no_cells), options=options), wanted, dialect)
+
+
+def read_noisy(study: Study, path: Path, schema: Schema, options: ReadOptions, person: str | None) -> NoisyRows:
     """Return all rows of a file, and whose they are, so that each person can be limited to one row.
 
     Args:
         study: the study that reads the file.
         path: the file.
         schema: the type of each column to read.
-        options: the member's settings under `reading`.
+        options: the member's settings under `reading`. Without a kept dialect, one is guessed, as in a dry run.
         person: the column that says whose row it is; None if each row is a person.
 
-    Returns:
-        The rows, and int64 [rows] that are equal for the rows of one person; None in its place without `person`.
-
     Raises:
-        InvalidConfig: the header does not fit, or the file as a whole is damaged.
+        InvalidConfig: see `verify_header`; or the file as a whole is damaged. No line or cell is a reason.
     """
-    table = read_strict_table(path, [*schema, person] if person else [*schema], options)
+    kept = answers_about(path, options, DP_LEAD)
+    wanted = [*schema, person] if person else [*schema]
+    verify_header(path, wanted, options.model_copy(update={"kept": {str(path): kept}}))
+    dialect, untied_notes = _untied(kept)
+    columns, file_notes = read_by_row(path, wanted, dialect, options)
     target = getattr(study, "target", "")  # Only some kinds of study have this setting.
     outcomes = (*study.needs().outcome_names(), target)
     rows = {}
+    column_notes = []
     for name, terms in schema.items():
-        if terms.values:  # A category: each row gets the index of its value in that list.
-            values = places_in(table.text(name), terms.values, options.of(name))
-        else:
-            values = table.numbers(name, terms.notation)
-        column = Column(name, values, terms)
+        read, notes = translated_column(columns, name, _with_own_codes(columns, name, terms), dialect, is_target=False)
+        column = Column(name, np.where(read.missing, np.nan, read.values), terms)
         # A value that is not listed counts as missing in an outcome, and as "(other)" in any other column.
         rows[name] = column.without_unlisted() if name in outcomes else column
-    persons = keys_in(table.text(person), options.of(person)) if person else None
-    return rows, persons
+        column_notes += notes
+    persons = person_ids(columns, person).codes if person else None
+    if persons is not None and (persons == NO_KEY).any():
+        column_notes.append(
+            Note("row_left_out", f"no id in {columns.where(persons == NO_KEY)}, which is left out", person)
+        )
+    return NoisyRows(
+        rows, persons, [*misfit_warnings(path, kept, options), *untied_notes, *file_notes, *merged(column_notes)]
+    )
+
+
+def _untied(dialect: FileDialect) -> tuple[FileDialect, list[Note]]:
+    """Return a dialect without the guesses that join or skip lines, and warnings. A refusal would show rows."""
+    text, sheet = dialect.text, dialect.sheet
+    problems = []
+    if text is not None and text.line_breaks:
+        text = text.model_copy(update={"line_breaks": False})
+        problems.append(
+            "cells have line breaks, and a DP study reads each line by itself; remove them, or export Parquet"
+        )
+    if sheet is not None and sheet.merged:
+        sheet = sheet.model_copy(update={"merged": False})
+        problems.append("in a DP study, a merged cell counts only for its first row; fill in the others")
+    if dialect.no_rows:
+        problems.append("a DP study reads a line of totals, units or remarks as a row; remove it")
+    # Without a stamp, the reader does not take these changes for changes of the file.
+    untied = dialect.model_copy(update={"text": text, "sheet": sheet, "no_rows": (), "stamp": None})
+    return untied, [Note("misfit", problem) for problem in problems]
+
+
+def _with_own_codes(columns: Columns, name: str, terms: ColumnTerms) -> ColumnTerms:
+    """Return a category's terms with each spelling of the member's codes for a missing value, such as 99.0 for 99."""
+    codes = {folded(code) for code in columns.options.of(name).missing}
+    if not terms.values or not codes:
+        return terms
+    texts, _ = shown_texts(columns.cells(name))
+    spellings = [text for text in texts if folded(text) in codes]
+    return terms.model_copy(update={"missing_codes": (*(terms.missing_codes or ()), *spellings)})

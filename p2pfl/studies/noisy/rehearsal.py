@@ -19,19 +19,21 @@ from p2pfl.core.privacy import rho_for
 from p2pfl.crypto.suite import suite
 from p2pfl.mpc.shares.clear import run_in_clear
 from p2pfl.mpc.study import Array
-from p2pfl.studies.answer import Answer, Table
+from p2pfl.studies.answer import Answer, Caution, Table
 from p2pfl.studies.kinds.survival import Survival
 from p2pfl.studies.levels import Schema
 from p2pfl.studies.noisy.catalog import noisy_of
 from p2pfl.studies.noisy.comparison import comparison_table, with_other_reference
-from p2pfl.studies.noisy.files import draft_noisy, read_strictly
+from p2pfl.studies.noisy.files import draft_noisy, read_noisy
 from p2pfl.studies.noisy.gate import Gate
 from p2pfl.studies.noisy.needs import TooNoisy
 from p2pfl.studies.noisy.regression_limits import OF_ROWS
 from p2pfl.studies.noisy.study import NoisyStudy
 from p2pfl.studies.rows import Rows, count, take
 from p2pfl.studies.study import Study
+from p2pfl.tables.answers import DP_LEAD, described
 from p2pfl.tables.read_options import ReadOptions
+from p2pfl.tables.translate import answers_about
 
 _RehearseExact = Callable[[Study, Mapping[str, Rows]], Answer]
 
@@ -69,12 +71,17 @@ def rehearse_noisy(
     Raises:
         InvalidConfig: the terms do not fit, or there is no noisy answer.
     """
+    dialects = {str(path): answers_about(path, options, DP_LEAD) for path in paths.values()}
+    options = options.model_copy(update={"kept": dialects})
     study, schema = draft_noisy(study, list(paths.values()), options)  # The schema has the columns' types and levels.
     noisy = noisy_of(study)
     members = []
+    warnings = []
     notes = []
     for name, path in paths.items():
-        rows, persons = read_strictly(study, path, schema, options, person)
+        rows, persons, reading_notes = read_noisy(study, path, schema, options, person)
+        notes.append(f"{name} is read with {'; '.join(described(dialects[str(path)]))}.")
+        warnings += [Caution(f"{name}: {note}.") for note in reading_notes if note.is_warning]
         takes_part = noisy.takes_part(rows, persons)
         members.append(_Member(name, rows, takes_part))
         if not takes_part.all():
@@ -84,8 +91,9 @@ def rehearse_noisy(
     try:
         answer = _noisy_answer(noisy, members, study.colluders)
     except TooNoisy as error:
-        if empty_columns:
-            raise TooNoisy(_advice_to_list(empty_columns)) from error
+        causes = [_advice_to_list(empty_columns)] if empty_columns else [str(error)]
+        if empty_columns or warnings:
+            raise TooNoisy("; ".join([*causes, *warnings[:1]]).removesuffix(".")) from error
         raise
     if empty_columns:
         notes.append(f"All values are missing, because {_advice_to_list(empty_columns)}.")
@@ -96,7 +104,9 @@ def rehearse_noisy(
         "A rehearsal draws new noise each time. Keep it secret, and choose epsilon on tables whose people need no "
         "protection: terms that are tuned on real rows tell of them."
     )
-    return replace(answer, tables=[*answer.tables, *comparison], notes=[*answer.notes, *notes], members=list(paths))
+    return replace(
+        answer, tables=[*answer.tables, *comparison], notes=[*warnings, *answer.notes, *notes], members=list(paths)
+    )
 
 
 def _noisy_answer(noisy: NoisyStudy[Any], members: Sequence[_Member], colluders: int) -> Answer:

@@ -85,7 +85,7 @@ def encoding_of(path: Path, declared: str | None) -> Detected:
     if sample is None:
         return Detected("utf-8", [])
     if declared is not None:
-        return Detected(_verified_name(declared), [])
+        return Detected(verified_name(declared), [])
     whole_lines = sample[: sample.rfind(b"\n") + 1]  # The sample may end within a character.
     if detected := _guessed_code_page(whole_lines or sample):
         return detected
@@ -143,7 +143,7 @@ def encoding_of_texts(texts: Sequence[bytes], declared: str | None, *, otherwise
     if texts and all(_decodes(text, "utf-8") for text in texts):
         return Detected("utf-8", [])
     if declared is not None:
-        return Detected(_verified_name(declared), [])
+        return Detected(verified_name(declared), [])
     if not texts:
         return Detected("utf-8", [])
     if detected := _guessed_code_page(b"\n".join(texts[:SAMPLE_LINES])):
@@ -155,11 +155,12 @@ def encoding_of_texts(texts: Sequence[bytes], declared: str | None, *, otherwise
 def is_like_ascii(encoding: str) -> bool:
     """Return whether an encoding writes letters, separators and the ends of lines as ASCII does; UTF-16 does not."""
     with suppress(UnicodeError):
-        return b"a,1\n".decode(_verified_name(encoding)) == "a,1\n"
+        return b"a,1\n".decode(verified_name(encoding)) == "a,1\n"
     return False
 
 
-def _verified_name(declared: str) -> str:
+def verified_name(declared: str) -> str:
+    """Return the name of an encoding; raise `InvalidConfig` if Python does not know it."""
     try:
         "a".encode(declared)
     except (LookupError, ValueError) as error:

@@ -9,7 +9,7 @@ import pytest
 from p2pfl.mpc.study import NoAnswer
 from p2pfl.studies import Evaluate, Regression, Scorecard, Survival
 from p2pfl.studies.answer import MODEL_FILE
-from p2pfl.studies.noisy.files import draft_noisy, read_strictly
+from p2pfl.studies.noisy.files import draft_noisy, read_noisy
 from p2pfl.studies.noisy.gate import Gate
 from p2pfl.studies.noisy.study import NoisyStudy
 from p2pfl.tables.read_options import options_of
@@ -97,7 +97,7 @@ def faults(study, folder, persons, scripts):
         path = folder / "table.csv"
         path.write_bytes(b"".join([HEADER, *content]))
         completed, schema = draft_noisy(study, [path], OPTIONS)
-        return completed, *read_strictly(completed, path, schema, OPTIONS, "id")
+        return completed, *read_noisy(completed, path, schema, OPTIONS, "id")[:2]
 
     without = read(*lines)
     neighbors = [(read(*lines[:17], PERSONS[name], *lines[17:]), read(PERSONS[name])) for name in persons]

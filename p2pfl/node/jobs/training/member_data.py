@@ -28,8 +28,9 @@ def data_of(home: Home, charter: Charter, task: Task) -> Data:
     if not charter.task.is_tabular_3:
         return read_data(task, home.data)
     # Version 3 of the task `tabular` guesses a file's format only once. The guesses, or *answers*, are then stored.
-    data = read_data(task, with_kept_answers(home.path, home.data))
-    return replace(data, notes=(*notes_on_answers(home.path, home.data), *data.notes))
+    has_noise = charter.privacy is not None
+    data = read_data(task, with_kept_answers(home.path, home.data, has_noise=has_noise))
+    return replace(data, notes=(*notes_on_answers(home.path, home.data, has_noise=has_noise), *data.notes))
 
 
 def noisy_count(home: Home, charter: Charter, data: Data) -> int | None:

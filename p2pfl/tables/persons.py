@@ -1,0 +1,29 @@
+"""Reads the ids that say which rows are one person's, for DP. Each id follows from its own cell."""
+
+import numpy as np
+
+from p2pfl.tables.columns import Columns, TextColumn
+from p2pfl.tables.kept_reading import NO_TEXT, shown_texts
+from p2pfl.tables.missing import MISSING
+
+NO_KEY = -1
+"""The code of a row that names nobody."""
+LONGEST_ID = 999
+"""In characters. A longer cell names nobody."""
+
+
+def person_ids(columns: Columns, name: str) -> TextColumn:
+    """Return the different ids in a column as trimmed texts, and each row's index among them, or `NO_KEY`.
+
+    An empty id names nobody. Nor does one with unreadable letters, since two persons may share it. Adding one of them
+    could then displace the other's row, and so change a sum by two rows, where the noise hides only one.
+    """
+    texts, codes = shown_texts(columns.cells(name))
+    # Unlike values of a category, ids are not `folded`, nor are their missing codes: "x1" and "X1" may be two persons.
+    missing = {*MISSING, *columns.options.of(name).missing}
+    ids = dict.fromkeys(
+        text for text in texts if text not in missing and NO_TEXT not in text and len(text) <= LONGEST_ID
+    )
+    key_of_id = {text: key for key, text in enumerate(ids)}
+    keys = [key_of_id.get(text, NO_KEY) for text in texts]
+    return TextColumn(tuple(ids), np.array([*keys, NO_KEY], np.int64)[codes])  # A null's code selects the last.
