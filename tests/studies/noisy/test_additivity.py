@@ -50,7 +50,7 @@ WITH_OPTIONS = {
     "given cuts": Scorecard(target="y", columns=["age", "income"], cuts={"age": [45, 55]}, epsilon=3),
 }
 POPULATION = people(2500, np.random.default_rng(0))
-OPTIONS = options_of({"reading": {}})
+OPTIONS = options_of({"reading": {"guess": False}})
 
 
 def lines_of(rows):
