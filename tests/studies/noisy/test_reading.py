@@ -50,8 +50,8 @@ def studied(path, schema=X, **reading):
     return np.array([column.values for column in read(path, schema, **reading).rows.values()]).T
 
 
-def trained(path, columns, target, **reading):
-    terms = TableTerms.model_validate({"target": target, "columns": columns})
+def trained(path, inputs, target, **reading):
+    terms = TableTerms.model_validate({"target": target, "columns": inputs})
     table = encode_rows(path, terms, ReadOptions(**reading))
     return np.c_[table.inputs, table.targets]
 

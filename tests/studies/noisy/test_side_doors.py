@@ -11,7 +11,9 @@ from p2pfl.commands.text.jobs import summary_lines
 from p2pfl.core.errors import InvalidConfig, OutOfTurn
 from p2pfl.mpc.study import NoAnswer
 from p2pfl.node.consortium import failures, policies
+from p2pfl.node.consortium.approving import approve
 from p2pfl.node.consortium.job_objects import job_in_force
+from p2pfl.node.disk.kept_answers import unconfirmed_notes
 from p2pfl.node.jobs.kind import Checked, judgment_of
 from p2pfl.studies import Evaluate, noisy
 from p2pfl.studies.boosting import forest, nodes
@@ -23,6 +25,7 @@ from p2pfl.studies.noisy.catalog import NOISY, noisy_of
 from p2pfl.studies.noisy.study import NoisyStudy
 from p2pfl.studies.rehearsal import run_together
 from p2pfl.studies.rows import NUMBER, Column, category
+from p2pfl.web import mere_proposer
 from tests.studies.noisy.banks import EACH, HEADER, NAMES, loans, noticed, offline_banks, signed, started
 
 TABLE = loans(0)
@@ -43,13 +46,14 @@ class CalledOff(Exception):
 
 
 def before_approval(banks, study):
-    """Return all that the proposer's command prints and would sign, and what a policy would answer."""
+    """Return what the proposer would sign, and what a policy would answer."""
     seen = []
 
     def confirm(job, checked):
         terms = job.charter.model_dump_json(exclude={"name", "members"})
         absent = policies.absent_columns(job.home, "loans", KIND.scope(job))
-        seen.extend([terms, summary_lines(KIND.summary(job)), judgment_of(job), checked, KIND.check_terms(job), absent])
+        seen.extend([terms, summary_lines(KIND.summary(job)), judgment_of(job), KIND.check_terms(job), absent])
+        seen.append(checked.conditions)
         seen.append(KIND.verify_rows(job))
         raise CalledOff
 
@@ -109,6 +113,39 @@ def test_neighboring_tables_give_the_same_proposal_approval_and_ending(tmp_path,
     study = EACH[kind].changed(where=where)
     check_proposals_and_approvals_are_equal(tmp_path / "1", study)
     check_endings_are_equal(tmp_path / "2", study)
+
+
+def test_a_person_sees_and_confirms_the_dialect_and_a_policy_does_not(tmp_path):
+    banks = offline_banks(tmp_path)
+    for folder in banks.folders.values():
+        (folder / "loans.csv").write_bytes(TABLE.replace(b",", b";").replace(b".", b",") + b"1;2\n")
+
+    def confirmed():
+        homes = [banks[name].file.home for name in NAMES]
+        return [not unconfirmed_notes(home.path, home.dataset("loans").data) for home in homes]
+
+    before_approval(banks, EACH["crosstab"])
+    assert confirmed() == [False, False, False]
+    told = []
+    job = banks["bank-a"].propose(EACH["crosstab"], tell=told.append)
+    banks.carry()
+    banks["bank-b"].job(job.id).approve(tell=told.append)
+    bank = banks["bank-c"]
+    approve(bank.file, bank.signer, bank.file.find(job.id), "loans", {}, lambda _, seen: told.extend(seen.warnings), 1)
+    assert confirmed() == [True, True, False]
+    assert sum("decimal mark: ','" in line for line in told) == sum("row 401" in line for line in told) == 2
+    assert not (banks.folders["bank-c"] / "reading").exists()
+
+
+def test_a_mere_proposer_confirms_no_dialect_and_learns_nothing_of_rows(tmp_path):
+    banks = offline_banks(tmp_path, NAMES[:2])
+    (banks.folders["bank-a"] / "loans.csv").write_bytes(TABLE + ODD_PERSON)
+    with pytest.raises(mere_proposer.NotAllowed, match="confirmed the format"):
+        banks["bank-a"].propose(EACH["crosstab"], confirm=mere_proposer.without_rows)
+    seen = []
+    banks["bank-a"].propose(EACH["crosstab"], confirm=lambda job, checked: seen.extend([job, checked]))
+    assert seen[1].warnings
+    assert not mere_proposer.without_rows(*seen).warnings
 
 
 def test_only_the_gate_makes_requests():

@@ -295,7 +295,9 @@ def home_of(job: OwnJob[Charter]) -> Home:
     config = job.home.config
     seed = 0  # a secret one for each job, whatever the member has set; see `p2pfl.node.disk.seed_file`
     log = config.logging.model_copy(update={"file": Path(config.logging.file).name})
-    data = with_kept_answers(job.home.path, job.dataset.data) if job.charter.task.is_tabular_3 else job.dataset.data
+    data = job.dataset.data
+    if job.charter.task.is_tabular_3:
+        data = with_kept_answers(job.home.path, data, has_noise=job.charter.privacy is not None)
     values = {
         "charter": f"files/{RESERVED_FILE}",
         "next": "",
@@ -556,8 +558,9 @@ def _translated_report(job: OwnJob[Charter], table: TableTerms) -> _DataReport:
 
     dataset = job.dataset
     # The "kept answers" are stored decisions on how to read the file, such as which line is its header.
-    options = options_of(with_kept_answers(job.home.path, dataset.data))
-    notes = [*notes_on_answers(job.home.path, dataset.data)]
+    has_noise = job.charter.privacy is not None
+    options = options_of(with_kept_answers(job.home.path, dataset.data, has_noise=has_noise))
+    notes = [*notes_on_answers(job.home.path, dataset.data, has_noise=has_noise)]
     training_path = dataset.table_path()
     test_path = _test_path(job)
     try:
