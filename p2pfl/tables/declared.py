@@ -25,6 +25,8 @@ def declared_dialect(path: Path, options: ReadOptions) -> FileDialect:
     Raises:
         InvalidConfig: the file cannot be opened, or is neither text nor Parquet.
     """
+    if options.skip and not options.guess:
+        raise InvalidConfig(f"{path}: cannot skip rows by their number without a guess; remove them, and reading.skip")
     with opened(path) as source:
         if source.format == "text":
             dialect = _text_dialect(source.file, options)
