@@ -28,7 +28,8 @@ from p2pfl.crypto.suite import suite
 from p2pfl.gossip.consortium.costs import HONEST, RHO, Cost
 from p2pfl.mpc.study import StudyMember, Sums
 from p2pfl.node.disk.dataset import Dataset
-from p2pfl.node.disk.kept_answers import KeptDialect, notes_on_answers, with_confirmed_answers
+from p2pfl.node.disk.kept_answers import KeptDialect, notes_on_answers, unconfirmed_notes, with_confirmed_answers
+from p2pfl.node.disk.table_warnings import keep_table_warnings
 from p2pfl.node.jobs.kind import Checked, JobFailed, OwnJob, Values
 from p2pfl.studies.answer import Answer
 from p2pfl.studies.catalog import StudyCharter
@@ -192,7 +193,8 @@ def noisy_sums(job: OwnJob[StudyCharter], rho: float) -> OwnSums:
     study = noisy_of(with_model_in(charter.study, job.files))
     options = _confirmed_options(job)
     person = person_column(job.dataset)
-    rows, persons, _ = read_noisy(study.terms, job.dataset.table_path(), charter.columns, options, person)
+    rows, persons, notes = read_noisy(study.terms, job.dataset.table_path(), charter.columns, options, person)
+    keep_table_warnings(job.folder, [*unconfirmed_notes(job.home.path, _without_test_table(job.dataset)), *notes])
     is_row_used = study.takes_part(rows, persons)  # bool [rows], with at most one row of each person
     journal = NoiseJournal(job.home.path, job.id)
     start = journal.count_start()

@@ -14,6 +14,7 @@ from p2pfl.node.consortium import failures, policies
 from p2pfl.node.consortium.approving import approve
 from p2pfl.node.consortium.job_objects import job_in_force
 from p2pfl.node.disk.kept_answers import unconfirmed_notes
+from p2pfl.node.disk.table_warnings import table_warnings
 from p2pfl.node.jobs.kind import Checked, judgment_of
 from p2pfl.studies import Evaluate, noisy
 from p2pfl.studies.boosting import forest, nodes
@@ -135,6 +136,12 @@ def test_a_person_sees_and_confirms_the_dialect_and_a_policy_does_not(tmp_path):
     assert confirmed() == [True, True, False]
     assert sum("decimal mark: ','" in line for line in told) == sum("row 401" in line for line in told) == 2
     assert not (banks.folders["bank-c"] / "reading").exists()
+    banks.carry()
+    for name in NAMES:
+        banks.step(name, job)
+    started(banks, "bank-c", job)
+    own = job_in_force(bank.file, bank.file.find(job.id))
+    assert [note.kind for note in table_warnings(own.folder)] == ["unconfirmed", "row_left_out"]
 
 
 def test_a_mere_proposer_confirms_no_dialect_and_learns_nothing_of_rows(tmp_path):
