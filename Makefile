@@ -1,4 +1,5 @@
 # make demo   eight peers train together on this machine
+# make install  p2pfl and its requirements, in .venv; `make venv` adds the tools for development
 # make test   everything that is checked before a change lands, in 10 to 17 minutes on two cores
 # make check  the fast part of that: format, lint, types, imports
 # make test-protocol  all cases of the simulated protocols; run it after a change in gossip/ or crypto/
@@ -19,25 +20,46 @@
 PYTHON ?= python3
 VENV ?= .venv
 BIN := $(VENV)/bin
+# PyTorch's build: cpu, default (with CUDA on Linux), or auto, which is cpu unless there is an NVIDIA GPU.
+TORCH ?= auto
+# Marks an environment with the tools for development.
 STAMP := $(VENV)/.installed
-# Set PIP_EXTRA_INDEX_URL to PyTorch's CPU index to avoid its CUDA packages; pip reads it from the environment.
-export PIP_EXTRA_INDEX_URL
+# Marks one without them.
+PLAIN_STAMP := $(VENV)/.installed-plain
+EITHER_STAMP := $(or $(wildcard $(STAMP)),$(PLAIN_STAMP))
+INSTALLED_FROM := pyproject.toml constraints.txt setup.py p2pfl/crypto/_loops.c p2pfl/studies/boosting/_histogram.c
 export PIP_DISABLE_PIP_VERSION_CHECK = 1
 
-.PHONY: demo docs docs-packages rehearsal test test-quick test-protocol test-addons test-accountants test-long test-gpu coverage guards check fingerprint fuzz soak matrix bench venv clean interop-packages table-packages
+.PHONY: demo install docs docs-packages rehearsal test test-quick test-protocol test-addons test-accountants test-long test-gpu coverage guards check fingerprint fuzz soak matrix bench venv clean interop-packages table-packages
 .DEFAULT_GOAL := demo
+
+define install_editable
+@sh tools/system-packages.sh $(PYTHON)
+test -x $(BIN)/pip -a -x $(BIN)/python || $(PYTHON) -m venv $(VENV)
+@$(BIN)/python tools/install.py --torch $(TORCH) --editable '$(1)'
+@$(BIN)/python -m pip install --quiet --no-deps --constraint constraints.txt --only-binary :all: gmssl-pyx 2>/dev/null || \
+    echo "no wheel of gmssl-pyx for this machine: the suite gm is left out, and its tests are skipped"
+endef
+# Some packages have files for other versions of Python, which do not compile.
+COMPILE = $(BIN)/python -W ignore -m compileall -qq -j 0 $(VENV)/lib || true
+
+$(PLAIN_STAMP): $(INSTALLED_FROM)
+	$(call install_editable,.)
+	@touch $@
+
+$(STAMP): $(INSTALLED_FROM)
+	$(call install_editable,.[dev])
+	$(COMPILE)
+	@touch $@
+
+install: $(EITHER_STAMP)
+	$(COMPILE)
 
 venv: $(STAMP)
 
-$(STAMP): pyproject.toml constraints.txt setup.py p2pfl/crypto/_loops.c p2pfl/studies/boosting/_histogram.c
-	@sh tools/system-packages.sh $(PYTHON)
-	$(PYTHON) -m venv $(VENV)
-	$(BIN)/python -m pip install --quiet --constraint constraints.txt --editable '.[dev]'
-	@$(BIN)/python -m pip install --quiet --constraint constraints.txt --only-binary gmssl_pyx --editable '.[gm]' || \
-	    echo "no wheel of gmssl-pyx for this machine: the suite gm is left out, and its tests are skipped"
-	@touch $@
-
-demo: venv
+# The demo imports few of the installed modules. It compiles only those, and stores their bytecode for its peers.
+demo: export PYTHONDONTWRITEBYTECODE =
+demo: $(EITHER_STAMP)
 	$(BIN)/p2pfl demo $(ARGS)
 
 rehearsal: venv

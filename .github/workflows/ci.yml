@@ -15,9 +15,6 @@ jobs:
     container:
       image: python:3.11-bookworm  # .ci/run installs Debian's packages.
       options: --init --shm-size 1g
-    env:
-      # Set this variable of the repository to PyTorch's CPU index, to avoid its CUDA packages.
-      PIP_EXTRA_INDEX_URL: ${{ vars.PIP_EXTRA_INDEX_URL }}
     steps:
       - uses: actions/checkout@v6
         with:
