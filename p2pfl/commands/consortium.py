@@ -57,9 +57,8 @@ def serve(
     tell = (lambda _: None) if quiet else typer.echo
     services = []
     if page:
-        from p2pfl.web.process import keep_page, verify_installed
+        from p2pfl.web.process import keep_page
 
-        verify_installed()
         services.append(partial(keep_page, page_port, tell))
     elif page_port is not None:
         raise InvalidConfig("--page-port applies only with --page; add that")

@@ -73,10 +73,7 @@ def simulate(
     ] = False,
     tensorboard: TensorBoard = False,
 ) -> None:
-    """Simulate the training of a scenario. Bytes and seconds come from a model of the network, not from sockets.
-
-    Needs the extra `report`.
-    """
+    """Simulate the training of a scenario. Bytes and seconds come from a model of the network, not from sockets."""
     from p2pfl.lab.results.comparison import compare as compare_runs
     from p2pfl.lab.results.comparison import draw_run
     from p2pfl.lab.settings.scenario_files import load
@@ -127,7 +124,7 @@ def sweep(
 ) -> None:
     """Run every combination of a scenario's lists of values, and compare the runs.
 
-    Combinations that have a finished run are not run again. Needs the extra `report`.
+    Combinations that have a finished run are not run again.
     """
     from p2pfl.lab.results.comparison import compare as compare_runs
     from p2pfl.lab.results.comparison import save_comparison
@@ -168,10 +165,7 @@ def compare(
         "runs/comparison"
     ),
 ) -> None:
-    """Compare simulated runs: their settings, their final results, and how fast they reach them.
-
-    Needs the extra `report`.
-    """
+    """Compare simulated runs: their settings, their final results, and how fast they reach them."""
     from p2pfl.lab.results.comparison import compare as compare_runs
     from p2pfl.lab.results.comparison import save_comparison
     from p2pfl.lab.results.runs import open_all

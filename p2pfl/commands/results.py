@@ -292,7 +292,7 @@ class _Comparison:
 
 @results_app.command(epilog="Next: p2pfl evaluate RUN.")
 def report(run: RunFolder, job: JobOrNewest = None) -> None:
-    """Compute a run's tables and plots again. Needs the extra `report`."""
+    """Compute a run's tables and plots again."""
     from p2pfl.node.disk.simulated_run import is_simulated_run
     from p2pfl.node.jobs.kind import Family
 

@@ -6,7 +6,6 @@ the same people. One member then scores, and asks the others, its *partners*, fo
 """
 
 from dataclasses import asdict
-from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -51,9 +50,6 @@ def score(
 
     The scores are those of p2pfl predict. /openapi.json describes the service; /health and /metrics are for monitors.
     """
-    for module in ("starlette", "hypercorn"):
-        if find_spec(module) is None:
-            raise InvalidConfig(f"the service needs {module}, which is not installed: pip install 'p2pfl-mesh[page]'")
     import trio
 
     from p2pfl.models.opening import open_model

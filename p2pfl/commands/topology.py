@@ -63,7 +63,7 @@ def topology(
     as_json: Annotated[bool, typer.Option("--json", help="Print JSON instead of tables.")] = False,
     plot: Annotated[
         Path | None,
-        typer.Option(help="Draw the graph or the first rounds to this PNG file. Needs the extra `report`."),
+        typer.Option(help="Draw the graph or the first rounds to this PNG file."),
     ] = None,
 ) -> None:
     """Show what a topology costs, how fast it mixes, and how many colluders can learn one member's update.

@@ -1,10 +1,9 @@
 """Optional dependencies, and how they are installed."""
 
-REPORT = "pip install 'p2pfl-mesh[report]'"
 ONNX = "pip install 'p2pfl-mesh[onnx]'"
 NOTICES = "pip install 'p2pfl-mesh[notices]'"
 TORCH = "pip install torch"
-_EXTRAS = {"matplotlib": REPORT, "pandas": REPORT, "PIL": REPORT, "onnx": ONNX, "torch": TORCH}
+_EXTRAS = {"onnx": ONNX, "torch": TORCH}
 """What installs a module that an installation may lack. A member that only does studies may leave out torch."""
 OPTIONAL_PACKAGES = ("p2pfl.lab", "p2pfl.simulation", "p2pfl.demo")
 """The simulators and the demos. No member needs them, so an installation may leave all three out."""

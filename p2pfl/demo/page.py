@@ -19,7 +19,6 @@ from p2pfl.learning.credit import SEGMENTS, draw_credits
 from p2pfl.node.consortium.client import Consortium
 from p2pfl.node.disk.page_access import Access
 from p2pfl.node.disk.store import is_held
-from p2pfl.web.process import verify_installed
 
 BANKS = {"bank-a": 2700, "bank-b": 4500, "bank-c": 1800, "bank-d": 2400}
 """The banks, with their numbers of loans."""
@@ -42,7 +41,6 @@ def run_demo(path: Path, suite: str, seed: int, say: Callable[[str], None]) -> N
     Raises:
         P2pflError: a peer has failed.
     """
-    verify_installed()
     found_consortium(path, suite, _made_up_tables(seed))
     you, *others = (Consortium(path / name) for name in BANKS)
     access = Access(path / you.name)  # makes the links that sign a browser in

@@ -1,4 +1,4 @@
-"""The curves of calibration and gains. Needs the extra `report`."""
+"""The curves of calibration and gains."""
 
 from pathlib import Path
 from typing import NamedTuple

@@ -1,4 +1,4 @@
-"""How figures look and are written: colors, sizes, places on a circle, PNG files. Needs the extra `report`.
+"""How figures look and are written: colors, sizes, places on a circle, PNG files.
 
 Colors are those of Okabe and Ito ("Color Universal Design", 2008), which people with any color vision tell apart;
 what a color says, a line's style or a marker says too.

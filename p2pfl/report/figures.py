@@ -1,4 +1,4 @@
-"""The figures of a run: accuracy, consensus, the overlay and who averaged with whom. Needs the extra `report`.
+"""The figures of a run: accuracy, consensus, the overlay and who averaged with whom.
 
 Each function returns a figure. Nothing here computes results or changes matplotlib's global settings.
 """

@@ -12,7 +12,6 @@ import json
 import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
-from importlib.util import find_spec
 from typing import Any
 
 import numpy as np
@@ -236,7 +235,7 @@ class Answer:
         raise InvalidConfig(f"{ANSWER_FILE}: is damaged, or from a later release; run the study again")
 
     def files(self, *, plots: bool = True) -> Iterator[tuple[str, bytes]]:
-        """Yield the name and content of each file, the JSON last. Plots need the extra `report`."""
+        """Yield the name and content of each file, the JSON last."""
         for name, warnings in ((OWN_WARNINGS_FILE, self.own_warnings), (WARNINGS_FILE, self.warnings)):
             if warnings:
                 yield name, "".join(f"{printable(warning)}\n" for warning in warnings).encode()
@@ -244,7 +243,7 @@ class Answer:
             yield f"{table.name}.csv", table.to_csv().encode("utf-8-sig")
         for name, model in self.models.items():
             yield name, file_content(model)
-        if plots and find_spec("matplotlib"):
+        if plots:
             for plot in self.plots:
                 yield f"{plot.name}.png", draw(plot, "png")
         shared = replace(self, own_warnings=())
@@ -276,7 +275,7 @@ class Answer:
         ]
         if self.datasets:
             notes.insert(0, f"<li>{html.escape(datasets_text(self.datasets))}</li>")
-        drawn = [draw(plot, "svg").decode() for plot in self.plots if find_spec("matplotlib")]
+        drawn = [draw(plot, "svg").decode() for plot in self.plots]
         plots = [each[each.index("<svg") :] for each in drawn]
         return "".join([f"<h4>{html.escape(self.title)}</h4>", *warnings, *tables, "<ul>", *notes, "</ul>", *plots])
 

@@ -48,7 +48,7 @@ class Plot:
 
 
 def draw(plot: Plot, form: Literal["png", "svg"]) -> bytes:
-    """Return a plot as a picture. Needs the extra `report`."""
+    """Return a plot as a picture."""
     from matplotlib import rc_context  # noqa: PLC0415
     from matplotlib.figure import Figure  # noqa: PLC0415
 

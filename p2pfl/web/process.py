@@ -14,7 +14,6 @@ import socket
 import subprocess
 import sys
 from collections.abc import Callable
-from importlib.util import find_spec
 from pathlib import Path
 
 import trio
@@ -33,13 +32,6 @@ FIRST_PAUSE, LONGEST_PAUSE = 1.0, 30.0
 """Seconds before the page is started again. The pause doubles each time."""
 READ_SECONDS = 30
 """How long an idle connection stays open."""
-
-
-def verify_installed() -> None:
-    """Raise `InvalidConfig` unless the extra `page` is installed."""
-    for module in ("starlette", "jinja2", "hypercorn"):
-        if find_spec(module) is None:
-            raise InvalidConfig(f"the page needs {module}, which is not installed: pip install 'p2pfl-mesh[page]'")
 
 
 async def keep_page(port: int | None, tell: Callable[[str], None], home: Home, signer: Signer) -> None:

@@ -1,6 +1,5 @@
 """Commands that train nothing start without torch, studies work without it, and a peer needs no library for plots."""
 
-import re
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -31,7 +30,7 @@ OTHER_USES = ("evaluate model a.csv", "importance model a.csv", "export model co
 WITH_TORCH = ("charter new other", "evaluate ant", "alone ant", "report ant", "export ant model.safetensors")
 HEAVY = ("torch", "libp2p", "trio", "sklearn", "pandas", "matplotlib", "networkx")
 REPORTS = ("matplotlib", "PIL", "pandas")
-"""Top-level modules of the extra `report`, which the programs below do not find."""
+"""Top-level modules for reports, which the programs below do not find."""
 
 LOADED = """
 import sys
@@ -140,12 +139,3 @@ def test_a_member_needs_no_library_for_plots(folder: Path) -> None:
     )
     ended = python(program.replace("main(sys.argv[1:])", imports), folder=folder)
     assert ended.returncode == 0, ended.stderr
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("command", ["report ant", "demo --rounds 1", "topology ring --peers 4 --plot ring.png"])
-def test_without_the_extra_a_report_says_how_to_install_it(folder: Path, command: str) -> None:
-    ended = python(BLOCKED.format(modules=REPORTS), *command.split(), folder=folder)
-    assert ended.returncode == 2
-    line = r"error: this needs (matplotlib|pandas), which is not installed: pip install 'p2pfl-mesh\[report\]'\n"
-    assert re.fullmatch(line, ended.stderr)

@@ -12,7 +12,7 @@ from tests.packaging.sources import copy_source, run
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(3600)]
 
-EXTRAS = ("gm", "notices", "onnx", "page", "paillier", "report", "sql", "stats")
+EXTRAS = ("gm", "notices", "onnx", "paillier", "sql", "stats")
 """The extras for trackers and other frameworks are left out: their users bring a version of their own."""
 TEST_TOOLS = ("pytest", "pytest-timeout", "hypothesis", "onnxruntime", "openpyxl", "statsmodels", "lifelines")
 TESTS = (

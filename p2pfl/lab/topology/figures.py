@@ -1,4 +1,4 @@
-"""The pictures of `p2pfl topology`. They need the extra `report`.
+"""The pictures of `p2pfl topology`.
 
 `topology_figure` shows a weakness: peers that pool what they see, the *colluders*, can work out the update of another
 peer, the *victim*. `schedule_figure` shows who sends to whom in a topology that changes from round to round.
