@@ -48,6 +48,15 @@ class Judgment:
     weaker: tuple[Weakness, ...] = ()
     only_rare_combinations: bool = False
 
+    @property
+    def headline(self) -> str:
+        """The verdict for people to read. It is narrower than `verdict` if only rare values can show."""
+        return (
+            "can show only people with a rare combination of values"
+            if self.only_rare_combinations
+            else self.verdict.value
+        )
+
     def to_json(self) -> dict[str, Any]:
         """Return the verdict, its reason and the weaknesses as plain values."""
         return {"verdict": self.verdict.value, "reason": self.reason, "weaker": [asdict(each) for each in self.weaker]}

@@ -28,7 +28,7 @@ class FamilyPage(ABC):
 
     @abstractmethod
     def result(self, job: JobHandle, *, with_ids: bool) -> Outcome:
-        """Return the result of a job that is done. `with_ids` also offers files that list people."""
+        """Return the result of a job that is done. `with_ids` also offers what can name people or quote cells."""
 
     @abstractmethod
     def again_fields(self, job: Job[Any], me: str) -> tuple[Field, ...]:
@@ -81,7 +81,7 @@ class _StudyPage(FamilyPage):
         return verdict.plain_verdict(job, what, verdict.limits_of_noisy_study(job))
 
     def result(self, job: JobHandle, *, with_ids: bool) -> Outcome:
-        return outcomes.of_study(job.result())
+        return outcomes.of_study(job.result(), with_own_warnings=with_ids)
 
     def again_fields(self, job: Job[Any], me: str) -> tuple[Field, ...]:
         return forms.INVITE, forms.NOTE, forms.FEWEST, forms.EXPOSED

@@ -148,10 +148,13 @@ def of_training(job: JobHandle, own_job: OwnJob[Any]) -> Outcome:
     return outcome
 
 
-def of_study(answer: Answer) -> Outcome:
+def of_study(answer: Answer, *, with_own_warnings: bool) -> Outcome:
+    if not with_own_warnings:  # They may quote cells.
+        answer = replace(answer, own_warnings=())
     files = {name: partial(bytes, content) for name, content in answer.files(plots=False)}
     tables = [_without_repeated_limits(table) for table in answer.tables if table.is_shown]
-    return Outcome(tables=tables, plots=[*answer.plots], notes=[*answer.notes], files={**files})
+    warnings = [*answer.own_warnings, *answer.warnings]
+    return Outcome(tables=tables, plots=[*answer.plots], notes=answer.plain_notes, files={**files}, warnings=warnings)
 
 
 def _without_repeated_limits(table: Table) -> Table:

@@ -37,6 +37,7 @@ SENTENCES = {
     Verdict.TOTALS: "The others will learn {what}; this job does not normally reveal any single person.",
     Verdict.PEOPLE: "The others will learn {what}; this job can reveal facts about a single person.",
 }
+RARE_SENTENCE = "The others will learn {what}; this job can reveal a person only by a rare combination of values."
 VERTICAL_SENTENCE = "{what}; this job can reveal facts about a single person."
 NOISE_IS_A_LIMIT = "Noise sets a mathematical limit on what anybody can find out about one row. The limit is not zero."
 NOISE_LIMITS_A_PERSON = "Noise sets a mathematical limit on what anybody can find out about one person. It is not zero."
@@ -53,7 +54,7 @@ class PlainVerdict:
     """What the page says of a job's terms.
 
     Attributes:
-        sentence: one of `SENTENCES`, or `VERTICAL_SENTENCE`.
+        sentence: one of `SENTENCES`, `RARE_SENTENCE` or `VERTICAL_SENTENCE`.
         what: what is learned, for `{what}` in the sentence.
         limits: sentences on when it does not hold.
         judgment: the verdict with its technical reasons, which the page shows as details.
@@ -79,6 +80,8 @@ def plain_verdict(job: Job[Any], what: str, limits_of_noise: tuple[str, ...] = (
     columns = None if has_own_code(job) else kind.scope(job).columns
     limits = {Verdict.BOUNDED: limits_of_noise, Verdict.TOTALS: (EXCEPTIONS_OF_TOTALS,), Verdict.PEOPLE: ()}
     verdict = judgment.verdict
+    if judgment.only_rare_combinations:
+        return PlainVerdict(RARE_SENTENCE, what, (EXCEPTIONS_OF_TOTALS,), judgment, kind.summary(job), columns)
     return PlainVerdict(SENTENCES[verdict], what, limits[verdict], judgment, kind.summary(job), columns)
 
 

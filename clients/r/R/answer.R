@@ -13,6 +13,7 @@ new_answer <- function(json, judgment, folder = NULL, job = NULL) {
     tables = tables,
     titles = vapply(json$tables, `[[`, "", "title"),
     is_shown = vapply(json$tables, `[[`, TRUE, "is_shown"),
+    warnings = as.character(c(json$own_warnings, json$warnings)),
     notes = as.character(json$notes),
     judgment = judgment,
     plots = json$plots,
@@ -49,7 +50,7 @@ as.data.frame.p2pfl_answer <- function(x, ...) {
 
 summary.p2pfl_answer <- function(object, ...) {
   answer <- answer_of(object)
-  parts <- c(answer$tables, answer[c("notes", "judgment", "about")])
+  parts <- c(answer$tables, answer[c("warnings", "notes", "judgment", "about")])
   structure(parts, answer = answer, class = "summary.p2pfl_answer")
 }
 
@@ -67,7 +68,7 @@ print.summary.p2pfl_answer <- function(x, digits = 4, ...) {
 }
 
 print_answer <- function(answer, shown, digits) {
-  print_lines(answer$about$title)
+  print_lines(c(answer$about$title, sprintf("warning: %s", answer$warnings)))
   for (at in shown) {
     print_lines(c("", answer$titles[at]))
     print(answer$tables[[at]], digits = digits)
@@ -75,7 +76,7 @@ print_answer <- function(answer, shown, digits) {
   others <- names(answer$tables)[!seq_along(answer$tables) %in% shown]
   print_lines(c(
     "",
-    sprintf("- %s", answer$notes),
+    sprintf("- %s", setdiff(answer$notes, answer$warnings)),
     verdict_lines(answer$judgment),
     if (length(others)) paste("further tables, as summary(x)$NAME:", toString(others))
   ))
@@ -83,5 +84,13 @@ print_answer <- function(answer, shown, digits) {
 
 verdict_lines <- function(judgment) {
   weaker <- vapply(judgment$weaker, function(each) sprintf("WEAKER: %s (%s)", each$consequence, each$setting), "")
-  c(sprintf("verdict: %s. %s", judgment$verdict, judgment$reason), weaker)
+  c(sprintf("verdict: %s. %s", headline_of(judgment), judgment$reason), weaker)
+}
+
+# The JSON has one verdict for all jobs that can show people. These reasons begin those that show only rare values.
+RARE_REASONS <- c("Only a person with a rare combination", "A spline, or three functions", "The sums can show how often")
+
+headline_of <- function(judgment) {
+  is_rare <- any(startsWith(judgment$reason, RARE_REASONS))
+  if (is_rare) "can show only people with a rare combination of values" else judgment$verdict
 }

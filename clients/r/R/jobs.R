@@ -27,7 +27,12 @@ p2pfl_job <- function(folder, id, wait = TRUE) {
   if (!file.exists(path)) {
     refuse("job ", short_id(job$id), " has no answer here; name a study in which this member took part")
   }
-  new_answer(jsonlite::read_json(path), job$judgment, folder = dirname(path), job = job$id)
+  json <- jsonlite::read_json(path)
+  own_warnings <- file.path(dirname(path), "OWN-WARNINGS.txt")
+  if (file.exists(own_warnings)) {
+    json$own_warnings <- readLines(own_warnings, encoding = "UTF-8")
+  }
+  new_answer(json, job$judgment, folder = dirname(path), job = job$id)
 }
 
 seconds_to_wait <- function(wait) {

@@ -5,7 +5,7 @@
 \alias{plot.p2pfl_answer}
 \title{The Answer of a Study}
 \description{
-  An answer is the data frame of the study's first table. It prints with its notes, and with the verdict on what the
+  An answer is the data frame of the study's first table. It prints below its warnings, with its notes, and with the verdict on what the
   study can show of a person. Models also have \code{coef}, \code{vcov}, \code{nobs}, \code{logLik} and \code{AIC}.
 }
 \usage{
@@ -25,7 +25,7 @@
   front. \code{vcov} is \code{NA} where the study has no covariance: between groups, and in a meta-analysis.
 }
 \value{
-  \code{summary} returns a list with each table as a data frame, by its name, and with \code{notes}, \code{judgment}
+  \code{summary} returns a list with each table as a data frame, by its name, and with \code{warnings}, \code{notes}, \code{judgment}
   (the verdict) and \code{about} (the title, the members, the job's id, and the folder with the files).
   \code{confint} returns Wald's intervals, with Student's t where the table of coefficients has it.
   With noise, a regression is the fit of the rows within limits; the results of \code{coef} and \code{confint} name these

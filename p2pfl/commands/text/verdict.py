@@ -9,7 +9,7 @@ from p2pfl.node.jobs.training.verdict import judge_training
 
 def verdict_lines(judgment: Judgment) -> list[str]:
     """Return the verdict with its reason, and a WEAKER line for each term that loses a guard."""
-    lines = [f"verdict   {judgment.verdict}. {judgment.reason}"]
+    lines = [f"verdict   {judgment.headline}. {judgment.reason}"]
     return lines + [f"WEAKER    {each.consequence} ({each.setting})" for each in judgment.weaker]
 
 

@@ -14,7 +14,7 @@ import numpy as np
 
 from p2pfl.mpc.study import Array
 from p2pfl.studies.algebra import times, whitening_basis
-from p2pfl.studies.answer import Answer, Table, table_of_columns
+from p2pfl.studies.answer import Answer, Caution, Table, table_of_columns
 from p2pfl.studies.distributions import chi_squared_p, critical_value, f_p, two_sided_p
 from p2pfl.studies.plots import Plot, Series
 
@@ -76,7 +76,9 @@ class Coefficients:
             table = combined.table()
             tables.append(Table("contrasts", "Contrasts", ["contrast", *table.columns[1:]], table.rows))
             if unestimated := ", ".join(itertools.compress(contrasts, ~combined.is_estimated)):
-                notes.append(f"No estimate for the contrast {unestimated}: join terms that have one, as in 2 * a - b.")
+                notes.append(
+                    Caution(f"No estimate for the contrast {unestimated}: join terms that have one, as in 2 * a - b.")
+                )
         return Answer(tables, notes, [self.plot()])
 
     def table(self) -> Table:
@@ -112,7 +114,7 @@ class Coefficients:
         if self.is_estimated.all():
             return []
         left_out = ", ".join(itertools.compress(self.names, ~self.is_estimated))
-        return [f"No estimate for {left_out}: constant, or collinear with earlier columns."]
+        return [Caution(f"No estimate for {left_out}: constant, or collinear with earlier columns.")]
 
     def joint_test(self, names: Collection[str]) -> tuple[float, int, float]:
         """Return the statistic, df and p of Wald's test that all these coefficients are 0; NaN if it has no value.

@@ -13,7 +13,7 @@ from pydantic import Field
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.mpc.study import NoAnswer, StudyMember, Sums
-from p2pfl.studies.answer import Answer, Table
+from p2pfl.studies.answer import Answer, Caution, Table
 from p2pfl.studies.column_names import Name, Names, Needs
 from p2pfl.studies.disclosure import few_rows_differ
 from p2pfl.studies.kinds.describe import Describe
@@ -73,7 +73,9 @@ class Balance(Study):
         ]
         notes = list(dict.fromkeys([*before.notes, *after.notes]))
         if unbalanced := _unbalanced_columns(after["differences"]):
-            notes.append(f"After weighting, the groups differ by more than {BALANCED} in {', '.join(unbalanced)}.")
+            notes.append(
+                Caution(f"After weighting, the groups differ by more than {BALANCED} in {', '.join(unbalanced)}.")
+            )
         return Answer(tables, notes)
 
     def _weighted(self) -> Describe:

@@ -13,7 +13,7 @@ import numpy as np
 from pydantic import Field
 
 from p2pfl.mpc.study import Array, NoAnswer, StudyMember, Sums
-from p2pfl.studies.answer import HIDDEN, Answer, Table, has_hidden, shown
+from p2pfl.studies.answer import HIDDEN, Answer, Caution, Table, has_hidden, shown
 from p2pfl.studies.column_names import Name, Names, Needs, Usable, only_numbers
 from p2pfl.studies.disclosure import HIDDEN_COUNT, LOWER_MIN_ROWS, few_rows_differ
 from p2pfl.studies.distributions import chi_squared_p, critical_value, f_p, two_sided_p
@@ -96,8 +96,7 @@ class Compare(Study):
         hidden_lines = filter(has_hidden, described.rows)
         hidden = [f"{column} for {self.by} = {level}" for column, level, *_ in hidden_lines]
         if hidden:
-            notes.append(f"Hidden groups enter no test: {', '.join(hidden)}.")
-        notes.append(f"Tests of ranks are approximate: about {2 * member.min_rows} neighboring rows count as tied.")
+            notes.append(Caution(f"Hidden groups enter no test: {', '.join(hidden)}."))
         if len(group_rows) == 2:
             notes.append("The difference is the first group's mean less the second's.")
         return Answer([tests, described], notes)

@@ -14,7 +14,7 @@ from pydantic import Field
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.table_terms import ColumnTerms
 from p2pfl.mpc.study import Array, NoAnswer, StudyMember, Sums
-from p2pfl.studies.answer import Answer, Table, table_of_columns
+from p2pfl.studies.answer import Answer, Caution, Table, table_of_columns
 from p2pfl.studies.column_names import Names, Needs, Usable, only_numbers
 from p2pfl.studies.fitting.formula_checks import MAX_WIDTH
 from p2pfl.studies.fitting.whitening import is_constant, rows_and_means
@@ -69,9 +69,9 @@ class Correlation(Study):
         if len(names) < 2:
             raise NoAnswer(f"{constants} has the same value in all rows; name other columns")
 
-        notes = [f"Of {pooled_rows:,} rows. The components are those of the standardized columns."]
+        notes = [f"Of {pooled_rows:,} rows."]
         if constants:
-            notes.append(f"Left out, because it is constant: {constants}.")
+            notes.append(Caution(f"Left out, because it is constant: {constants}."))
         if len(names) > MAX_COLUMNS_SHOWN:
             notes.append("Correlations and loadings are too wide to show; see their files.")
         return Answer(_tables(names, covariances[varies][:, varies]), notes)

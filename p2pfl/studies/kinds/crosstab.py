@@ -21,7 +21,7 @@ from pydantic import Field
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.table_terms import ColumnTerms
 from p2pfl.mpc.study import Array, NoAnswer, StudyMember, Sums
-from p2pfl.studies.answer import HIDDEN, Answer, Cell, Table, shown, table_of_figures
+from p2pfl.studies.answer import HIDDEN, Answer, Caution, Cell, Table, shown, table_of_figures
 from p2pfl.studies.column_names import Names, Needs
 from p2pfl.studies.disclosure import HIDDEN_COUNT, LOWER_MIN_ROWS, counts_shown, small_cells_of
 from p2pfl.studies.distributions import chi_squared_p
@@ -117,11 +117,11 @@ def _independence_test(tested: _Grid, listed: _Grid) -> tuple[list[Table], list[
         hidden_test = _test_table(statistic=HIDDEN, df=(height - 1) * (width - 1), p=HIDDEN)
         return [hidden_test], ["The test is hidden: it would give a hidden cell away."]
     expected = np.multiply.outer(observed.sum(1) / observed.sum(), observed.sum(0))
-    notes = []
+    notes: list[str] = []
     if observed.shape != listed.counts.shape:
-        notes.append("The test leaves out the values that are hidden.")
+        notes.append(Caution("The test leaves out the values that are hidden."))
     if expected.min() < LEAST_EXPECTED:
-        notes.append(f"The p-value is rough, because some cells expect fewer than {LEAST_EXPECTED} rows.")
+        notes.append(Caution(f"The p-value is rough, because some cells expect fewer than {LEAST_EXPECTED} rows."))
     return [_pearson_test(observed, expected)], notes
 
 

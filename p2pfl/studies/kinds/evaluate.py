@@ -15,7 +15,7 @@ from pydantic import Field
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.mpc.study import Array, StudyMember, Sums
-from p2pfl.studies.answer import Answer
+from p2pfl.studies.answer import Answer, Caution
 from p2pfl.studies.column_names import MaybeName, Names, Needs, Positive, Usable
 from p2pfl.studies.metrics import binary_metrics, multiclass_metrics, number_metrics
 from p2pfl.studies.models.fitted import load_fitted
@@ -155,7 +155,9 @@ class Evaluate(Study):
             notes.append(f"The event is {self.target} = {classes[1]}.")
         if self.score and answer["metrics"]["AUC"][0] < 0.5:
             change = "remove" if self.higher_is_safer else "add"
-            notes.append(f"An AUC below 0.5 means that {self.score} runs the other way; {change} --higher-is-safer.")
+            notes.append(
+                Caution(f"An AUC below 0.5 means that {self.score} runs the other way; {change} --higher-is-safer.")
+            )
         if about and about.held_out and not self.all_rows:
             notes.append(f"Of the {about.held_out:.0%} of rows that the model held out; --all-rows takes all.")
         elif about:

@@ -84,10 +84,7 @@ def further_answer(study: FormulaStudy, family: str, member: StudyMember, rows: 
         answer = yield from _answer_for_classes(study, family, member, rows, design)
     else:
         answer = yield from _answer_for_counts(study, member, rows, design)
-    notes = [*answer.notes, *design.notes]
-    if member.members > 1:
-        notes.append("The model ignores which member has a row. If members differ, add a column that names them.")
-    return replace(answer, notes=notes)
+    return replace(answer, notes=[*answer.notes, *design.notes])
 
 
 def _answer_for_counts(study: FormulaStudy, member: StudyMember, rows: Rows, design: Design) -> Sums[Answer]:

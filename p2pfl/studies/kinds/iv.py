@@ -15,7 +15,7 @@ from pydantic import Field
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.mpc.study import StudyMember, Sums
-from p2pfl.studies.answer import HIDDEN, Answer, Cell, Table
+from p2pfl.studies.answer import HIDDEN, Answer, Caution, Cell, Table
 from p2pfl.studies.column_names import MAX_COLUMNS, Name, Names, Needs, Positive
 from p2pfl.studies.disclosure import LOWER_MIN_ROWS
 from p2pfl.studies.models.additive import Finite
@@ -119,11 +119,13 @@ class InformationValue(Study):
 
 def _notes_on_losses(binnings: Mapping[str, Binning]) -> list[str]:
     """Return which columns have lost information, by small cells or by monotone bins."""
-    notes = []
+    notes: list[str] = []
     if hidden := ", ".join(name for name, each in binnings.items() if each.is_hidden):
         notes.append(
-            f"The information value of {hidden} is hidden, and may be high: it rests on a small cell. "
-            f"To see it, {LOWER_MIN_ROWS}."
+            Caution(
+                f"The information value of {hidden} is hidden, and may be high: it rests on a small cell. "
+                f"To see it, {LOWER_MIN_ROWS}."
+            )
         )
     if joined := ", ".join(name for name, each in binnings.items() if each.has_joined and not each.is_hidden):
         notes.append(
@@ -134,8 +136,10 @@ def _notes_on_losses(binnings: Mapping[str, Binning]) -> list[str]:
     for name, each in binnings.items():
         if each.free_value is not None:  # the IV before the bins were made monotone, if that is clearly higher
             notes.append(
-                f"The rate of events rises and falls with {name}, so monotone bins lose information. "
-                f"With --not-monotone {name} its IV is {each.free_value:.3f}."
+                Caution(
+                    f"The rate of events rises and falls with {name}, so monotone bins lose information. "
+                    f"With --not-monotone {name} its IV is {each.free_value:.3f}."
+                )
             )
     return notes
 

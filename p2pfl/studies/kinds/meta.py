@@ -17,7 +17,7 @@ from pydantic import Field
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.mpc.study import Array, NoAnswer, StudyMember, Sums
 from p2pfl.studies.alone import run_alone
-from p2pfl.studies.answer import HIDDEN, Answer, Table, table_of_columns
+from p2pfl.studies.answer import HIDDEN, Answer, Caution, Table, table_of_columns
 from p2pfl.studies.column_names import Names, Needs, Positive, Usable
 from p2pfl.studies.distributions import chi_squared_p, critical_value, two_sided_p
 from p2pfl.studies.fitting.own_fit import own_fit
@@ -231,14 +231,27 @@ class MetaAnalysis(Study):
         label = f"log of the {RATIOS[self.family]}" if self.family in RATIOS else "estimate"
         return Plot("forest", "Estimates with 95 % intervals", "forest", label, "", series)
 
+    def _joint_study(self) -> str:
+        """Return the study that fits one such model to all rows, with a baseline for each member."""
+        if self.family == "cox":
+            return "cox"
+        if self.family == "negative-binomial":  # That family has no intercepts of members.
+            return "regression --member-intercepts --family poisson --robust"
+        return f"regression --member-intercepts --family {self.family}"
+
     def _notes(self, member: StudyMember, names: list[str], counts: Array) -> Iterator[str]:
-        yield f"Each member has fitted its own model. Tau squared is estimated by {self.method}."
         if (counts < member.members).any():
             yield "Not every member has every estimate. Each finds its own reason in the table own, and nobody else."
         fewest = self._fewest_fits(member)
+        # A fit fails where a group has no events, so the members that drop out are no random ones.
+        if partial := ", ".join(itertools.compress(names, (counts >= fewest) & (counts < member.members))):
+            yield Caution(
+                f"The pooled estimate of {partial} leaves out members, and may be biased: those with the strongest "
+                f"effect or the fewest events drop out first. To use all members, run {self._joint_study()}."
+            )
         if unpooled := ", ".join(itertools.compress(names, counts < fewest)):
             advice = "use fewer terms" if self.show_members else "use fewer terms, or add --show-members"
-            yield f"Fewer than {fewest} members have an estimate of {unpooled}, so it is not pooled; {advice}."
+            yield Caution(f"Fewer than {fewest} members have an estimate of {unpooled}, so it is not pooled; {advice}.")
 
 
 def _interval(estimates: Array, variances: Array) -> tuple[Array, Array]:

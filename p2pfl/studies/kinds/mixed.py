@@ -19,7 +19,7 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.mpc.study import Array, NoAnswer, StudyMember, Sums
 from p2pfl.studies.algebra import times
 from p2pfl.studies.alone import only, run_alone
-from p2pfl.studies.answer import MODEL_FILE, Answer, Table, table_of_figures
+from p2pfl.studies.answer import MODEL_FILE, Answer, Caution, Table, table_of_figures
 from p2pfl.studies.column_names import Needs
 from p2pfl.studies.disclosure import any_member_has, is_small_count
 from p2pfl.studies.fitting.coefficients import INTERCEPT, Coefficients, covariance_of
@@ -31,6 +31,9 @@ from p2pfl.studies.fitting.whitening import Outcome, Whitened, rows_and_means, t
 from p2pfl.studies.models.fitted import Fitted, about
 from p2pfl.studies.rows import Rows, count, verify_size
 from p2pfl.studies.sums import total_of
+
+FEW_CLUSTERS = 30
+"""Tests use the normal distribution. With fewer clusters, Student's intervals would be over 4 % wider."""
 
 
 class Mixed(FormulaStudy):
@@ -110,7 +113,7 @@ class Mixed(FormulaStudy):
         inputs = [factor.column for factor in formula.inputs()]
         body = design.additive("identity", estimates, columns.means)
         model = Fitted(about("regression", rows, inputs, part_of(formula.outcome[0])), body)
-        notes = [*answer.notes, *design.notes, *self._notes(fit)]
+        notes = [*answer.notes, *design.notes, *self._notes(fit, cluster_count)]
         return replace(answer, tables=tables, notes=notes, models={MODEL_FILE: model.to_json()})
 
     def _outcome(self, rows: Rows) -> Outcome:
@@ -184,10 +187,10 @@ class Mixed(FormulaStudy):
         }
         return table_of_figures("fit", f"Fit by {self.method}", figures)
 
-    def _notes(self, fit: Profile) -> Iterator[str]:
-        if not self.member_clusters:
-            yield "A cluster lies within one member: the same value at two members means two clusters."
+    def _notes(self, fit: Profile, cluster_count: int) -> Iterator[str]:
         if not fit.ratio:
-            yield "The variance of the clusters is estimated as 0, so the coefficients are those of a plain regression."
-        yield "Tests and intervals use the normal distribution. With few clusters they are too confident."
-        yield "The model predicts for a new cluster, whose own intercept is unknown."
+            yield Caution(
+                "The variance of the clusters is estimated as 0, so the coefficients are those of a plain regression."
+            )
+        if cluster_count < FEW_CLUSTERS:
+            yield Caution(f"With only {cluster_count} clusters, tests and intervals are too confident.")

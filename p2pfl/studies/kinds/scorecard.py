@@ -17,7 +17,7 @@ import numpy as np
 from pydantic import Field
 
 from p2pfl.mpc.study import Array, NoAnswer, StudyMember, Sums
-from p2pfl.studies.answer import MODEL_FILE, Answer, Table
+from p2pfl.studies.answer import MODEL_FILE, Answer, Caution, Table
 from p2pfl.studies.disclosure import LOWER_MIN_ROWS
 from p2pfl.studies.fitting.families import LOGISTIC
 from p2pfl.studies.fitting.formula_checks import MAX_WIDTH
@@ -135,8 +135,10 @@ def _notes_on_columns(binnings: Mapping[str, Binning], used: list[str], slopes: 
     if weak := ", ".join(name for name in left_out if not binnings[name].is_hidden):
         notes.append(f"Left out for a low information value: {weak}.")
     if hidden := ", ".join(name for name in left_out if binnings[name].is_hidden):
-        notes.append(f"Left out for a small cell: {hidden}.")
+        notes.append(Caution(f"Left out for a small cell: {hidden}."))
     # A high weight of evidence means few events, so slopes should be negative. A column alone has the slope -1.
     if wrong_sign := ", ".join(name for name, slope in zip(used, slopes, strict=True) if slope > 0):
-        notes.append(f"Beside the other columns, the points of {wrong_sign} run against its own evidence; review it.")
+        notes.append(
+            Caution(f"Beside the other columns, the points of {wrong_sign} run against its own evidence; review it.")
+        )
     return notes

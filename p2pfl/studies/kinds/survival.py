@@ -16,7 +16,7 @@ from pydantic import BeforeValidator, Field
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.mpc.study import Array, NoAnswer, StudyMember, Sums
-from p2pfl.studies.answer import HIDDEN, Answer, Table
+from p2pfl.studies.answer import HIDDEN, Answer, Caution, Table
 from p2pfl.studies.column_names import Levels, Name, Needs, Positive
 from p2pfl.studies.disclosure import HIDDEN_COUNT, counts_shown, is_small_count
 from p2pfl.studies.fitting.terms import pooled_weights, verify_own_weights
@@ -226,17 +226,14 @@ class Survival(Study):
         if self.competing:
             notes.append("The test compares the hazards of the event, with competing events as censored.")
         if len(tested) < len(groups):
-            notes.append("The test leaves out groups whose events are hidden.")
+            notes.append(Caution("The test leaves out groups whose events are hidden."))
         return [Table("test", title, head, [["log-rank", *test]])], notes
 
     def _notes_on_curves(self, member: StudyMember, levels: list[str], estimates: Mapping[str, Estimate]) -> list[str]:
-        notes = []
+        notes: list[str] = []
         if without_curve := [level for level in levels if level not in estimates]:
-            notes.append(f"Too few events for a curve: {self.by} = {', '.join(without_curve)}.")
+            notes.append(Caution(f"Too few events for a curve: {self.by} = {', '.join(without_curve)}."))
         if not self.every_event:
-            notes.append("The curves have a point for each interval with enough events, and are close to Kaplan-Meier.")
-            if any(cell not in (None, HIDDEN) for each in estimates.values() for cell in each.medians):
-                notes.append("Medians are estimated within an interval, and are rough where a curve is flat.")
             if not all(each.is_complete for each in estimates.values()):
                 notes.append("A curve ends before its last events if they are few, or lie among mostly censored rows.")
             if self.start:

@@ -14,7 +14,7 @@ from pydantic import Field
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.mpc.shares.gates import Circuit, roles_among
 from p2pfl.mpc.study import NoAnswer, StudyMember
-from p2pfl.studies.answer import MODEL_FILE, Answer, Table
+from p2pfl.studies.answer import MODEL_FILE, Answer, Caution, Table
 from p2pfl.studies.boosting.bins import MAX_BINS
 from p2pfl.studies.boosting.forest import Forest
 from p2pfl.studies.boosting.growth import GrowthRules
@@ -205,14 +205,16 @@ class Trees(Study):
 
     def _notes(self, classes: list[str], rules: GrowthRules, objective: Objective, trained: Trained) -> list[str]:
         predicted = f"the classes {','.join(classes[:MAX_CLASSES_NAMED])}" if classes else "a number"
-        notes = [f"The model predicts {predicted}.", "The loss is rounded, by less than 1 %."]
+        notes = [f"The model predicts {predicted}."]
         if not _has_held_out_rows(trained):
             notes.append("No rows were held out, so the loss looks better than it is; see --patience and --held-out.")
         if not trained.has_room:  # The rows are few compared with `floor`, the least size of a leaf.
             notes.append(
-                f"Many splits are blocked, because they would leave fewer than {rules.floor} rows of other members in "
-                "a leaf. Rows with a nearly certain target hardly count. "
-                "A lower --leaf-rows allows more splits, and shows more."
+                Caution(
+                    f"Many splits are blocked, because they would leave fewer than {rules.floor} rows of other members in "
+                    "a leaf. Rows with a nearly certain target hardly count. "
+                    "A lower --leaf-rows allows more splits, and shows more."
+                )
             )
         if (l2 := rules.l2 * objective.weight_scale) > self.l2:
             notes.append(f"l2 is raised to {l2:g}, about a quarter of a row's mean weight.")

@@ -10,6 +10,7 @@ function. Only for these can the advice be `--levels`, which makes a column a ca
 
 from collections.abc import Collection, Mapping
 
+from p2pfl.studies.answer import Caution
 from p2pfl.studies.noisy.survey import BELOW_ZERO, Histogram
 
 LONG_TAIL = 8
@@ -68,7 +69,7 @@ def notes_on_long_tails(histograms: Mapping[str, Histogram], plain: Collection[s
     if not long_tails:
         return []
     problem = f"A long tail can give other estimates than without noise: {', '.join(long_tails)}"
-    return [f"{problem}. {advice_on_far_rows(long_tails, plain)}."]
+    return [Caution(f"{problem}. {advice_on_far_rows(long_tails, plain)}.")]
 
 
 def _rare_flags(histograms: Mapping[str, Histogram], plain: Collection[str]) -> list[str]:

@@ -12,7 +12,7 @@ import numpy as np
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.mpc.study import Array, Sums
-from p2pfl.studies.answer import Answer, Table, table_of_figures
+from p2pfl.studies.answer import Answer, Caution, Table, table_of_figures
 from p2pfl.studies.distributions import chi_squared_p
 from p2pfl.studies.kinds.crosstab import MAX_CELLS, Crosstab
 from p2pfl.studies.levels import Schema
@@ -21,7 +21,7 @@ from p2pfl.studies.noisy.gate import Gate
 from p2pfl.studies.noisy.needs import at_least, verify_needs
 from p2pfl.studies.noisy.study import NoisyStudy
 from p2pfl.studies.noisy.survey import Cells, noisy_counts
-from p2pfl.studies.rows import OTHER, Rows
+from p2pfl.studies.rows import Rows
 
 LEAST_TOTAL = 10
 """The study is refused unless the total of the table is at least this many times the deviation of its noise."""
@@ -61,7 +61,7 @@ class NoisyCrosstab(NoisyStudy[Crosstab]):
         across_levels = across.levels if stands_out_across[-1] else across.listed_levels
         listed = counts[: len(down_levels), : len(across_levels)]
         tables = [_counts_table(f"{down.name} \\ {across.name}", down_levels, across_levels, listed)]
-        notes = [count_note(deviation, "each cell"), f"{OTHER} is shown only if it stands out of the noise."]
+        notes = [count_note(deviation, "each cell")]
 
         tested = counts[stands_out_down][:, stands_out_across]
         if min(tested.shape) < 2 or tested.sum() <= 0:
@@ -72,7 +72,7 @@ class NoisyCrosstab(NoisyStudy[Crosstab]):
         ]
         if untested_levels:
             names = ", ".join(untested_levels)
-            notes.append(f"The test leaves out values that do not stand out of the noise: {names}.")
+            notes.append(Caution(f"The test leaves out values that do not stand out of the noise: {names}."))
         return Answer([*tables, _independence_test(tested, deviation)], notes)
 
     def _verify_enough_rows(self, counts: Array, deviation: float) -> None:

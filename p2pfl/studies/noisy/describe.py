@@ -20,7 +20,7 @@ from typing import NamedTuple
 import numpy as np
 
 from p2pfl.mpc.study import Array, Sums
-from p2pfl.studies.answer import Answer, Cell, Table
+from p2pfl.studies.answer import Answer, Caution, Cell, Table
 from p2pfl.studies.descriptive.column_summaries import Key
 from p2pfl.studies.descriptive.table_one import ALL, CategorySummary, LevelSummary, NumberSummary, Summary, percent
 from p2pfl.studies.kinds.describe import Describe
@@ -40,7 +40,7 @@ from p2pfl.studies.noisy.survey import (
     rounded,
     survey,
 )
-from p2pfl.studies.rows import OTHER, Column, Rows
+from p2pfl.studies.rows import Column, Rows
 
 SURVEY_SHARE = 0.12
 """The share of the privacy budget for the survey."""
@@ -159,17 +159,15 @@ class NoisyDescribe(NoisyStudy[Describe]):
         return quantiles
 
     def _notes(self, groups: Groups, noise: float, limits: Mapping[str, Limits], beyond_limits: list[str]) -> list[str]:
-        notes = [
-            f"{count_note(noise)} So counts do not add up, and none is shown below 0.",
-            f"Missing values and {OTHER} count only if they stand out of the noise. An empty cell drowns in it.",
-        ]
+        notes = [f"{count_note(noise)} So counts do not add up, and none is shown below 0."]
         if groups.left_out:
-            notes.append(f"Too few rows for the noise: {self.terms.by} = {', '.join(groups.left_out)}.")
+            notes.append(Caution(f"Too few rows for the noise: {self.terms.by} = {', '.join(groups.left_out)}."))
         if limits:
-            notes.append("Means and deviations are those of limited values. A few rows far out can move the true ones.")
-            notes.append("Quantiles come from a histogram, and need not be values that occur.")
+            notes.append("Means and deviations are those of limited values.")
         if beyond_limits:
-            notes.append(f"Many values of {', '.join(beyond_limits)} lie beyond the limits, so rely on the quantiles.")
+            notes.append(
+                Caution(f"Many values of {', '.join(beyond_limits)} lie beyond the limits, so rely on the quantiles.")
+            )
         if len(groups.sizes) > 2:  # With all rows as one entry, there are at least two groups to compare.
             notes.append("Noise makes SMD larger, and it has no interval. It is the mean over all pairs of groups.")
         return notes

@@ -18,7 +18,7 @@ import numpy as np
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.mpc.study import Array, Sums
-from p2pfl.studies.answer import Answer, table_of_figures
+from p2pfl.studies.answer import Answer, Caution, table_of_figures
 from p2pfl.studies.boosting.forest import Forest
 from p2pfl.studies.kinds.evaluate import Evaluate
 from p2pfl.studies.levels import Schema
@@ -188,7 +188,9 @@ class NoisyEvaluate(NoisyStudy[Evaluate]):
         if auc.value >= 0.5:
             return []
         change = "remove" if self.terms.higher_is_safer else "add"
-        return [f"An AUC below 0.5 means that {self.terms.score} runs the other way; {change} --higher-is-safer."]
+        return [
+            Caution(f"An AUC below 0.5 means that {self.terms.score} runs the other way; {change} --higher-is-safer.")
+        ]
 
 
 def _rows_to_advise(least: float, present: float) -> float:

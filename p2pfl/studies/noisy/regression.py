@@ -20,7 +20,7 @@ import numpy as np
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.mpc.study import Array, Sums
-from p2pfl.studies.answer import MODEL_FILE, Answer, table_of_figures
+from p2pfl.studies.answer import MODEL_FILE, Answer, Caution, table_of_figures
 from p2pfl.studies.fitting.coefficients import INTERCEPT, Coefficients
 from p2pfl.studies.kinds.regression import Regression
 from p2pfl.studies.levels import Schema
@@ -163,7 +163,7 @@ class NoisyRegression(NoisyStudy[Regression]):
         note = "The standard errors are robust, and include the noise."
         if why_no_errors:
             covariance = np.full_like(covariance, np.nan)
-            note = f"This fit has no standard errors or intervals, and can be far off: {why_no_errors}."
+            note = Caution(f"This fit has no standard errors or intervals, and can be far off: {why_no_errors}.")
         coefficients = Coefficients(
             [INTERCEPT, *names], np.ones(len(estimates), bool), estimates, covariance, ratio="odds ratio"
         )

@@ -16,6 +16,7 @@ import numpy as np
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.mpc.study import Array
+from p2pfl.studies.answer import Caution
 from p2pfl.studies.expressions.formula import Factor
 from p2pfl.studies.fitting.design import reference_note
 from p2pfl.studies.fitting.factor_parts import Indicators, level_indicators, part_of
@@ -193,7 +194,7 @@ def design_of(inputs: Inputs, surveyed: Survey, levels: Sequence[LevelCounts]) -
 def _dropped_note(factor: Factor) -> str:
     """Return the note on a category that has no common level beside its reference."""
     problem = f"{factor} is dropped from the model, because fewer than two of its values have enough rows for the noise"
-    return f"{problem}. A coefficient takes more rows, or a higher epsilon."
+    return Caution(f"{problem}. A coefficient takes more rows, or a higher epsilon.")
 
 
 def _indicator_columns(

@@ -69,11 +69,7 @@ def with_limits_named(answer: Answer, limits: Mapping[str, Limits]) -> Answer:
     if not limits:
         return answer
     ranges = {name: f"{name} in [{low:.15g}, {high:.15g}]" for name, (low, high) in limits.items()}
-    notes = [
-        f"The fit is that of the rows with {', '.join(ranges.values())}.",
-        "These limits are wide on purpose, so they can include impossible values. They change with each run's noise.",
-        "Rows beyond them are left out. Even a few such rows can move an exact fit by more than a standard error.",
-    ]
+    notes = [f"The fit is that of the rows with {', '.join(ranges.values())}."]
     return replace(
         answer,
         tables=[_table_with_ranges(table, ranges) for table in answer.tables],

@@ -14,7 +14,7 @@ from typing import NamedTuple
 import numpy as np
 
 from p2pfl.mpc.study import Array, Sums
-from p2pfl.studies.answer import Table
+from p2pfl.studies.answer import Caution, Table
 from p2pfl.studies.noisy.errors import Estimate, estimate_of, rising
 from p2pfl.studies.noisy.gate import Gate
 from p2pfl.studies.noisy.survey import BELOW_ZERO, Cells, Histogram, noisy_counts
@@ -105,7 +105,9 @@ def notes_on_ties(counts: Array, auc: Estimate) -> list[str]:
     if tied > MANY_TIES or likely_bias > NOTABLE_BIAS * auc.error:
         most = tied / 2
         return [
-            f"{tied:.0%} of the pairs share a band. Unless their scores are equal, the AUC can be off by {most:.2g}."
+            Caution(
+                f"{tied:.0%} of the pairs share a band. Unless their scores are equal, the AUC can be off by {most:.2g}."
+            )
         ]
     return []
 

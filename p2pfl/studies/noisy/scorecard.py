@@ -21,7 +21,7 @@ from dataclasses import replace
 import numpy as np
 
 from p2pfl.mpc.study import Array, Sums
-from p2pfl.studies.answer import MODEL_FILE, Answer, Table
+from p2pfl.studies.answer import MODEL_FILE, Answer, Caution, Table
 from p2pfl.studies.fitting.coefficients import INTERCEPT, Coefficients
 from p2pfl.studies.kinds.scorecard import Scorecard
 from p2pfl.studies.levels import Schema
@@ -90,7 +90,7 @@ class NoisyScorecard(NoisyStudy[Scorecard]):
 
         answer = self._answer_of(rows, ranked, used, estimates, round(surveyed.rows), deviation)
         if without_range := [name for name, histogram in surveyed.histograms.items() if not histogram.rows.any()]:
-            note = f"Too few values to find the bins of {', '.join(without_range)}; give them with --cuts."
+            note = Caution(f"Too few values to find the bins of {', '.join(without_range)}; give them with --cuts.")
             return replace(answer, notes=[*answer.notes, note])
         return answer
 
@@ -187,7 +187,9 @@ class NoisyScorecard(NoisyStudy[Scorecard]):
         if weak := ", ".join(name for name in ranked if name not in used):
             notes.append(f"Left out for a low information value: {weak}.")
         if turned := ", ".join(name for name, slope in zip(used, slopes, strict=True) if slope > 0):
-            notes.append(f"Beside the other columns, the points of {turned} run against its own evidence; review it.")
+            notes.append(
+                Caution(f"Beside the other columns, the points of {turned} run against its own evidence; review it.")
+            )
         tables = [card, *(replace(table, is_shown=False) for table in for_programs)]
         plot = Plot("evidence", "Weights of evidence", "bars", "WoE", "", series)
         return Answer(tables, notes, [plot], {MODEL_FILE: model.to_json()})

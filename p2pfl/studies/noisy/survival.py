@@ -15,7 +15,7 @@ import math
 import numpy as np
 
 from p2pfl.mpc.study import Array, Sums
-from p2pfl.studies.answer import Answer, Cell, Table
+from p2pfl.studies.answer import Answer, Caution, Cell, Table
 from p2pfl.studies.kinds.survival import Survival
 from p2pfl.studies.levels import Schema
 from p2pfl.studies.noisy.cells import groups_of, labels_of, no_rows, numbers_of
@@ -102,7 +102,7 @@ class NoisySurvival(NoisyStudy[Survival]):
             *answer.notes,
         ]
         if small := [level for level in levels[:-1] if level not in life_tables]:  # The last level is all other values.
-            notes.append(f"Too few rows for a curve: {terms.by} = {', '.join(small)}.")
+            notes.append(Caution(f"Too few rows for a curve: {terms.by} = {', '.join(small)}."))
         return Answer(answer.tables, notes, answer.plots)
 
     def _choose_intervals(self, gate: Gate, time: Array, endings: Cells, groups: Cells) -> Sums[tuple[Array, Survey]]:
@@ -153,10 +153,7 @@ class NoisySurvival(NoisyStudy[Survival]):
         }
         tables = [curves_table(terms.by, survival), self._groups_table(life_tables, with_any_event)]
         plots = [terms.plot("survival", "Survival", survival, beginning=1)]
-        notes = [
-            "The curves are life tables. Each ends where few rows are at risk, and may so lack its median.",
-            "At risk at a time are the rows of the interval that ends there, with all its events.",
-        ]
+        notes = []
         if terms.times:
             head = [terms.by or "group", "time", "at risk", "survival", *ESTIMATE_HEAD]
             lines = [[level, *line] for level, curve in survival.items() for line in self._at_times(curve)]
