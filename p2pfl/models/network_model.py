@@ -97,6 +97,10 @@ class NetworkModel:
         """Encode the rows as in training. Those that the charter accepts have a prediction."""
         return self._inputs_of(to_inputs(table, without=self.target)), dict(table.problems)
 
+    def learned_missing(self) -> set[str]:
+        """Return no column: a network's weights do not show what the members' rows lacked."""
+        return set()
+
     def predict(self, inputs: Inputs) -> Array:
         """Return probabilities or numbers.
 

@@ -11,14 +11,16 @@ from pathlib import Path
 
 import numpy as np
 
+from p2pfl.core.text import counted
 from p2pfl.models.cutoffs import Cutoff, choose_cutoff
 from p2pfl.models.deadline import Deadline
 from p2pfl.models.reasons import reason_columns
 from p2pfl.models.table_model import Array, Inputs, TableModel
 from p2pfl.node.disk.table_files import Column
 from p2pfl.tables.files.given_rows import Records
+from p2pfl.tables.notes import Note, merged
 from p2pfl.tables.read_options import with_answers
-from p2pfl.tables.table import read_table
+from p2pfl.tables.table import Table, read_table
 
 
 @dataclass(frozen=True)
@@ -105,7 +107,22 @@ def predict_file(
             f"reasons speak for a row's label, so with the label {model.classes[0]} they are its strengths; "
             "for reasons to decline, add your --cutoff, or --cutoff 0 to get them for every row"
         )
-    return Predictions(kept | answers, len(table), len(problems), table.notes, cutoff, advice=advice)
+    notes = (*_missing_warnings(model, table, usable_rows), *table.notes)
+    return Predictions(kept | answers, len(table), len(problems), notes, cutoff, advice=advice)
+
+
+def _missing_warnings(model: TableModel, table: Table, scored_rows: Array) -> tuple[Note, ...]:
+    """Warn of scored rows that lack a value, as after a broken feed, unless the model has learned what that means."""
+    lacking = {name: int(table[name].missing[scored_rows].sum()) for name in model.columns}
+    if not any(lacking.values()):
+        return ()
+    learned = model.learned_missing()
+    warnings = []
+    for name, rows in lacking.items():
+        if rows and name not in learned:
+            where = f"missing in {counted(rows, 'scored row')}"
+            warnings.append(Note("suspect", f"{where}; training may have had no such row, so check these scores", name))
+    return merged(warnings)
 
 
 def labels_of(probabilities: Array, cutoff: Cutoff | None) -> Array:

@@ -89,6 +89,9 @@ class TableModel(Protocol):
     def encode(self, table: Table) -> tuple[Inputs, dict[int, str]]:
         """Return all rows of a table as inputs, and why some have no prediction, by their position."""
 
+    def learned_missing(self) -> set[str]:
+        """Return the columns of which the model shows that training rows lacked them."""
+
     def predict(self, inputs: Inputs) -> Array:
         """Return the probabilities of the classes, float64 [rows, classes], or the predicted numbers [rows]."""
 

@@ -14,6 +14,7 @@ from p2pfl.models.model import TableModelAdapter
 from p2pfl.models.predictions import PredictOptions
 from p2pfl.studies import Regression
 from p2pfl.studies.job.model import StudyModel
+from p2pfl.tables.read_options import options_of
 from p2pfl.vertical.job.model import VerticalModel
 from p2pfl.web.scoring import service as service_file
 from p2pfl.web.scoring.limits import MAX_BODY, Limits, RateLimit, Refusal
@@ -146,7 +147,6 @@ def test_only_health_needs_no_token(network, authorization):
         ("/score", lambda: json.dumps({"job": "x" * 1001}), 400, "at most 1,000"),
         ("/score", "[]", 400, "/scores"),
         ("/scores", "[]", 400, "one or more"),
-        ("/scores", '[{}, {"visits": [1]}]', 400, "applicant 2: 'visits'"),
         ("/scores", lambda: json.dumps([{}] * 61), 413, "--max-rows"),
         ("/score", lambda: " " * (MAX_BODY + 1), 413, "4 MiB"),
         ("/score", lambda: iter([b" " * MAX_BODY, b" "]), 413, "4 MiB"),
@@ -162,6 +162,24 @@ def test_a_bad_request_is_refused_in_one_line(network, route, body, status, said
     answer = client_of(network).post(route, content=body() if callable(body) else body)
     assert answer.status_code == status
     assert said in answer.json()["error"]
+
+
+def test_no_applicant_and_no_further_key_costs_a_sound_applicant_its_score(network):
+    client = client_of(network)
+    (expected,) = client.post("/scores", json=[PATIENT]).json()["scores"]
+    sound = PATIENT | {"address": {"town": "Bern"}, "remark": "x" * 2000, "ratio": float("nan")}
+    faulty = [None, *(PATIENT | {"visits": cell} for cell in ([], float("nan"), "x" * 2000, "many", "01/02/2024"))]
+    first, *others, last = client.post("/scores", content=json.dumps([sound, *faulty, sound])).json()["scores"]
+    assert first == pytest.approx(expected)
+    assert last == pytest.approx(expected)
+    assert all(row["problem"] for row in others)
+
+
+def test_a_cell_that_a_derived_column_refuses_costs_only_its_own_score():
+    fitted = model_of(answer_of(Regression("religious ~ age"), survey()))
+    model = StudyModel(fitted, options=options_of({"reading": {"derive": {"age": "1 / x"}}}))
+    scored = row_model_of(TableModelAdapter(model)).score([{"x": x} for x in ("2", "0", "4", "many", "5")])
+    assert [bool(row["problem"]) for row in scored.rows] == [False, True, False, True, False]
 
 
 def test_the_rate_counts_applicants_and_recovers():

@@ -96,6 +96,16 @@ class StudyModel:
                 _add_problem(problems, is_affected, reason)
         return inputs, problems
 
+    def learned_missing(self) -> set[str]:
+        """Return the columns whose missing values have a bin with rows, or a way of their own in a tree."""
+        body = self.fitted.body
+        if isinstance(body, ClassModel):
+            return set()
+        if isinstance(body, Additive):
+            return {part.column for term in body.terms for part in term.parts if part.missing and term.mean > 0}
+        # Without missing values in training, every split sends them right.
+        return {body.names[node.column] for tree in body.trees for node in tree if node.missing_left}
+
     def predict(self, inputs: Inputs) -> Array:
         """Return probabilities or numbers."""
         return self.fitted.from_margins(self.fitted.margins(inputs.columns, inputs.rows))

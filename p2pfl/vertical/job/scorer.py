@@ -85,6 +85,9 @@ class Scorer:
         scores = score(model, x, ids, table.problems, partial(self.asker.look_up, tell=tell, deadline=deadline))
         for row, notes in value_notes(table, model.columns).items():
             add_note(scores, [row], "; ".join(notes))
+        for name in self._complete_in_training():
+            lacking = [row for row in np.flatnonzero(table[name].missing).tolist() if row not in table.problems]
+            add_note(scores, lacking, f"{name}: missing, which it never was in training")
         rows_with_problems = list(table.problems)
         self._monitor_rows(np.delete(x, rows_with_problems, axis=1), tell)  # x is [columns, rows]
 
@@ -98,6 +101,13 @@ class Scorer:
         # The ids come first. An id column is renamed if a column of the results has its name.
         id_columns = {f"{name} (id)" if name in results else name: cells for name, cells in as_read.texts.items()}
         return {**id_columns, **results}
+
+    def _complete_in_training(self) -> list[str]:
+        """Return the columns that no training row lacked; none for a model of release 0.2.0, which kept no counts."""
+        reference = self.monitor.reference
+        if reference is None:
+            return []
+        return [name for name, bins in reference.columns.items() if not bins.counts[-1]]
 
     def _monitor_rows(self, x: Array, tell: Callable[[str], None]) -> None:
         if shifted := self.monitor.record(x):

@@ -6,6 +6,7 @@ The URL's query has the options, such as `?reasons=3&deadline=2`.
 
 import json
 import math
+from collections.abc import Collection
 from contextlib import aclosing
 from dataclasses import dataclass
 from http import HTTPStatus
@@ -15,7 +16,7 @@ import trio
 from starlette.requests import ClientDisconnect, Request
 
 from p2pfl.web.scoring.limits import BODY_SECONDS, MAX_BODY, MAX_DEADLINE, MAX_REASONS, MAX_VALUE, Limits, Refusal
-from p2pfl.web.scoring.row_model import Row
+from p2pfl.web.scoring.row_model import Row, Unreadable
 
 
 @dataclass(frozen=True)
@@ -53,7 +54,7 @@ async def content_of(request: Request) -> Any:
             body,
             parse_int=str,
             parse_float=str,
-            parse_constant=_refuse_constant,
+            parse_constant=_constant,
             object_pairs_hook=_dict_of_unique_keys,
         )
     except json.JSONDecodeError as error:
@@ -62,26 +63,26 @@ async def content_of(request: Request) -> Any:
         _refuse("the body is not JSON in UTF-8, or is nested too deeply")
 
 
-def one_applicant(content: Any) -> Row:
-    """Return an object as a row."""
+def one_applicant(content: Any, columns: Collection[str]) -> Row:
+    """Return an object as a row. Keys other than the model's `columns` are not looked at."""
     if not isinstance(content, dict):
         _refuse("an applicant is an object with a value for each column; a list of them goes to /scores")
-    return {name: _cell(name, value) for name, value in content.items()}
+    return {name: _cell(name, value) for name, value in content.items() if name in columns}
 
 
-def batch_of(content: Any, limits: Limits) -> list[Row]:
-    """Return a list of objects as rows."""
+def batch_of(content: Any, columns: Collection[str], limits: Limits) -> list[Row | Unreadable]:
+    """Return a list of objects as rows. A faulty one does not keep the others from being scored."""
     if not isinstance(content, list) or not content:
         _refuse("the body must be a list of one or more applicants; a single one goes to /score")
     if len(content) > limits.rows:
         message = f"a request may have {limits.rows:,} applicants; split these {len(content):,}, or raise --max-rows"
         raise Refusal(HTTPStatus.REQUEST_ENTITY_TOO_LARGE, message)
-    rows = []
-    for place, applicant in enumerate(content, 1):
+    rows: list[Row | Unreadable] = []
+    for applicant in content:
         try:
-            rows.append(one_applicant(applicant))
+            rows.append(one_applicant(applicant, columns))
         except Refusal as refusal:
-            _refuse(f"applicant {place}: {refusal}")
+            rows.append(Unreadable(str(refusal)))
     return rows
 
 
@@ -103,21 +104,23 @@ async def _body_of(request: Request) -> bytes:
 
 
 def _dict_of_unique_keys(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
-    values = dict(pairs)
-    if len(values) < len(pairs):
-        _refuse("an applicant names a column twice; leave one out")
+    values: dict[str, Any] = {}
+    for key, value in pairs:
+        values[key] = Unreadable("is named twice; leave one out") if key in values else value
     return values
 
 
-def _refuse_constant(word: str) -> NoReturn:
-    """Refuse NaN and Infinity, which Python's parser would accept."""
-    _refuse(f"the body is not JSON: it has {word}; write null for a missing value")
+def _constant(word: str) -> Unreadable:
+    """Mark NaN and Infinity, which Python's parser would take for numbers."""
+    return Unreadable(f"{word} is not JSON; write null for a missing value")
 
 
 def _cell(name: str, value: Any) -> str | None:
     """Return a value of JSON as a cell of a table."""
     if value is None:
         return None
+    if isinstance(value, Unreadable):
+        _refuse(f"{name[:100]!r}: {value.problem}")
     if isinstance(value, bool):
         return json.dumps(value)
     if not isinstance(value, str) or len(value) > MAX_VALUE or not _is_unicode(value):

@@ -37,6 +37,13 @@ directly: an id, or one from which its inputs are computed."""
 
 
 @dataclass(frozen=True)
+class Unreadable:
+    """Stands in place of a row or a value that a request has in a wrong form."""
+
+    problem: str
+
+
+@dataclass(frozen=True)
 class ScoredRows:
     """The result for some rows.
 
@@ -69,25 +76,43 @@ class RowModel:
     classes: tuple[str, ...]
     scorer: Scorer | None = None
 
-    def score(self, rows: Sequence[Row], reasons: int = 0, deadline: Deadline | None = None) -> ScoredRows:
+    def score(self, rows: Sequence[Row | Unreadable], reasons: int = 0, deadline: Deadline | None = None) -> ScoredRows:
         """Score rows. One that lacks a column is not scored, so that a misspelled name is not read as a missing value.
 
         Raises:
             InvalidConfig: no row can be read, or the model gives no reasons.
         """
-        results: list[dict[str, Any]] = [{"problem": self._absent_fields(row)} for row in rows]
-        complete = [place for place, result in enumerate(results) if not result["problem"]]
-        if not complete:
-            return ScoredRows(results, [])
+        results: dict[int, dict[str, Any]] = {}
+        records = {}
+        for place, row in enumerate(rows):
+            if isinstance(row, Unreadable):
+                results[place] = {"problem": row.problem}
+            elif problem := self._absent_fields(row):
+                results[place] = {"problem": problem}
+            else:
+                records[place] = {name: row[name] for name in self.fields}
+        scored = self._scored(list(records.values()), reasons, deadline) if records else ScoredRows([], [])
+        if scored.rows and all(row.keys() == {"problem"} for row in scored.rows):
+            raise InvalidConfig(scored.rows[0]["problem"])
+        results.update(zip(records, scored.rows, strict=True))
+        return ScoredRows([results[place] for place in range(len(rows))], scored.messages)
 
-        records = [{name: rows[place][name] for name in self.fields} for place in complete]
-        predictions = self.predict(records, reasons, deadline)
+    def _scored(self, records: Records, reasons: int, deadline: Deadline | None) -> ScoredRows:
+        """Score complete rows. One cell can make the reader refuse a column, so refused rows are tried in halves."""
+        try:
+            predictions = self.predict(records, reasons, deadline)
+        except InvalidConfig as error:
+            if not str(error).startswith(str(GIVEN_ROWS)):  # It is not the reader's, so partners may have been asked.
+                raise
+            if len(records) == 1:
+                return ScoredRows([{"problem": str(error)}], [])
+            half = len(records) // 2
+            first, second = (self._scored(part, reasons, deadline) for part in (records[:half], records[half:]))
+            return ScoredRows(first.rows + second.rows, list(dict.fromkeys(first.messages + second.messages)))
         columns = dict(predictions.table)
-        columns.setdefault("problem", [""] * len(complete))
-        cells = {name: _plain_cells(column) for name, column in columns.items()}
-        for position, place in enumerate(complete):
-            results[place] = {name: column[position] for name, column in cells.items()}
-        return ScoredRows(results, list(predictions.notes))
+        columns.setdefault("problem", [""] * len(records))
+        cells = zip(*map(_plain_cells, columns.values()), strict=True)
+        return ScoredRows([dict(zip(columns, row, strict=True)) for row in cells], list(predictions.notes))
 
     def _absent_fields(self, row: Row) -> str:
         """Return the problem of a row that lacks fields; empty if it has all."""

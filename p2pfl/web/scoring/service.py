@@ -25,7 +25,7 @@ from p2pfl.web.scoring.applicants import batch_of, content_of, one_applicant, qu
 from p2pfl.web.scoring.limits import MAX_REQUESTS, Limits, RateLimit, Refusal
 from p2pfl.web.scoring.metrics import Metrics
 from p2pfl.web.scoring.openapi import description_of
-from p2pfl.web.scoring.row_model import Row, RowModel, ScoredRows
+from p2pfl.web.scoring.row_model import Row, RowModel, ScoredRows, Unreadable
 from p2pfl.web.scoring.token import has_token
 
 Handler = Callable[[Request], Awaitable[Response]]
@@ -99,19 +99,19 @@ class Service:
             self._open_requests -= 1
 
     async def _score_one(self, request: Request) -> Response:
-        scored = await self._score(request, [one_applicant(await content_of(request))])
+        scored = await self._score(request, [one_applicant(await content_of(request), self._model.fields)])
         (row,) = scored.rows
         if row["problem"]:
             raise Refusal(HTTPStatus.UNPROCESSABLE_ENTITY, f"the applicant cannot be scored: {row['problem']}")
         return JSONResponse({**row, "messages": scored.messages})
 
     async def _score_batch(self, request: Request) -> Response:
-        rows = batch_of(await content_of(request), self._limits)
+        rows = batch_of(await content_of(request), self._model.fields, self._limits)
         self._rate.take(len(rows) - 1)  # The first has been counted with the request.
         scored = await self._score(request, rows)
         return JSONResponse({"scores": scored.rows, "messages": scored.messages})
 
-    async def _score(self, request: Request, rows: list[Row]) -> ScoredRows:
+    async def _score(self, request: Request, rows: list[Row | Unreadable]) -> ScoredRows:
         query = query_of(request, self._limits)
         deadline = Deadline(query.deadline, at=request.state.arrival + query.deadline)
         scored = await trio.to_thread.run_sync(self._model.score, rows, query.reasons, deadline, limiter=self._threads)
