@@ -115,14 +115,16 @@ def side_by_side(by: str, answers: Mapping[str, Answer], notes: Sequence[str]) -
     notes = [*notes, *common_notes]
     plots = []
     models = {}
+    own_warnings = []
     for number, (level, answer) in enumerate(answers.items(), 1):
         group = f"{by} = {level}"
         notes += [note_about(group, note) for note in answer.notes if note not in common_notes]
+        own_warnings += [f"{group}: {warning}" for warning in answer.own_warnings]
         plots += [replace(plot, name=f"{plot.name}-{number}", title=f"{plot.title}, {group}") for plot in answer.plots]
         if answer.models:
             models[f"model-{number}.json"] = answer.models[MODEL_FILE]
             notes.append(f"The model for {group} is model-{number}.json.")
-    return Answer(_stacked_tables(by, answers), notes, plots, models)
+    return Answer(_stacked_tables(by, answers), notes, plots, models).with_own_warnings(own_warnings)
 
 
 def _stacked_tables(by: str, answers: Mapping[str, Answer]) -> list[Table]:

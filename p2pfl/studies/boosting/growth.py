@@ -131,6 +131,7 @@ class Growth:
         self._binned = binned
         self._candidates = candidates
         self._growing: list[_GrowingRound] = []  # the oldest first
+        self.made_splits: set[Candidate] = set()
         self._steps = 0
         self._shifts_drawn = 0
         """How often `_public_shifts` was called. All members count alike, so this serves as a common seed."""
@@ -243,6 +244,7 @@ class Growth:
 
     def _children(self, leaf: _Leaf, split: Candidate) -> list[_Leaf]:
         """Turn a leaf into a split, and return its left and right child."""
+        self.made_splits.add(split)
         cuts = self._binned.cuts[split.column]
         leaf.node.split_at(split.column, split.bin, cuts, len(leaf.tree), missing_left=split.missing_left)
         bins = self._binned.by_column[split.column].take(leaf.rows)

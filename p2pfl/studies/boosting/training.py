@@ -16,6 +16,7 @@ import numpy as np
 
 from p2pfl.mpc.shares.gates import Circuit, Roles
 from p2pfl.mpc.study import Array, StudyMember
+from p2pfl.studies.boosting.blocked import blocked_columns
 from p2pfl.studies.boosting.candidates import Candidates
 from p2pfl.studies.boosting.comparisons import is_below, rough_total
 from p2pfl.studies.boosting.floor import has_room
@@ -61,7 +62,7 @@ class TrainingTerms:
 
 
 class Trained(NamedTuple):
-    """The result of a training. All members get the same, but for `own_losses`.
+    """The result of a training. All members get the same, but for `own_losses` and `blocked`.
 
     Attributes:
         trees: each as a list of nodes, with values in the units of the target.
@@ -69,12 +70,14 @@ class Trained(NamedTuple):
         own_losses: the loss on this member's held-out rows after 0, 1, ... rounds. The entries are None if it has no
             such rows, and the list is empty if no member has any.
         has_room: whether the first tree's root has ten times the rows of the floor. If not, many splits are blocked.
+        blocked: see `blocked_columns`.
     """
 
     trees: list[list[Node]]
     loss: float
     own_losses: list[float | None]
     has_room: bool
+    blocked: dict[int, int]
 
 
 class _HeldOut:
@@ -123,12 +126,13 @@ def train(
     held_out = _HeldOut(objective, examples)
     rounds = yield from _kept_rounds(member, roles, terms, growth, held_out)
     trees = objective.in_target_units([tree for of_round in rounds for tree in of_round])
+    blocked = blocked_columns(binned, predictions.slopes(), growth.made_splits, terms.rules.floor, training_rows)
     # Only a rounded total is revealed. The exact one has so many digits that it could give away two dozen rows' labels.
     if held_rows:
         total = yield from rough_total(roles, "last loss", held_out.losses[len(rounds)])
-        return Trained(trees, objective.mean_loss(total, held_weight), held_out.mean_losses(), root_has_room)
+        return Trained(trees, objective.mean_loss(total, held_weight), held_out.mean_losses(), root_has_room, blocked)
     total = yield from rough_total(roles, "last loss", predictions.loss())
-    return Trained(trees, objective.mean_loss(total, training_weight), [], root_has_room)
+    return Trained(trees, objective.mean_loss(total, training_weight), [], root_has_room, blocked)
 
 
 def _kept_rounds(

@@ -148,7 +148,19 @@ class Trees(Study):
         described = about("trees", rows, self.columns, target, classes=classes, held_out=self._held_out_share())
         tables, plots = self._figures(member, forest, objective, trained)
         notes = self._notes(classes, terms.rules, objective, trained)
-        return Answer(tables, notes, plots, {MODEL_FILE: Fitted(described, forest).to_file()})
+        answer = Answer(tables, notes, plots, {MODEL_FILE: Fitted(described, forest).to_file()})
+        return answer.with_own_warnings(self._blocked_warnings(trained.blocked, member.min_rows))
+
+    def _blocked_warnings(self, blocked: dict[int, int], min_rows: int) -> list[str]:
+        if not blocked:
+            return []
+        names = ", ".join(self.columns[column] for column in sorted(blocked))
+        problem = f"Rare values of {names} say much about the target here, but have too few rows for a leaf"
+        counted = min(blocked.values())
+        if self.leaf_rows > min_rows and counted > min_rows:
+            return [f"{problem}. With --leaf-rows {min_rows} the trees can use them, and show more."]
+        floor = max(min(counted, min_rows) // 2, 1)
+        return [f"{problem}. With --leaf-rows {floor} --min-rows {floor} the trees can use them, and show more."]
 
     def _held_out_share(self) -> float:
         if self.patience and not self.held_out:
@@ -211,8 +223,8 @@ class Trees(Study):
         if not trained.has_room:  # The rows are few compared with `floor`, the least size of a leaf.
             notes.append(
                 Caution(
-                    f"Many splits are blocked, because they would leave fewer than {rules.floor} rows of other members in "
-                    "a leaf. Rows with a nearly certain target hardly count. "
+                    f"Many splits are blocked, because they would leave fewer than {rules.floor} rows of "
+                    "other members in a leaf. Rows with a nearly certain target hardly count. "
                     "A lower --leaf-rows allows more splits, and shows more."
                 )
             )
