@@ -70,6 +70,23 @@ class LifeTable(NamedTuple):
     deviation: float
     times: Array
 
+    @property
+    def points(self) -> int:
+        """How many of `times` are shown: not the last if more rows are censored within its interval than outlast it.
+
+        That point depends on just when the events came, which no count shows. The study without noise drops it, too.
+        """
+        last = len(self.times) - 1
+        if last < 1:
+            return len(self.times)
+        width_before, width = np.diff(np.r_[0, self.times])[-2:]
+        if width == 1 and not (self.times % 1).any():  # No whole time lies within this interval.
+            return len(self.times)
+        # A column has the rows censored in two half intervals. Take them as evenly spread, also over the next half.
+        in_half = self.counts[CENSORED, last] * width / (width_before + width)
+        outlasting = self.counts[:, last + 1 :].sum() - in_half
+        return last if 2 * in_half > outlasting else len(self.times)
+
     def at_risk(self, tables: Array) -> Array:
         """Return the rows at risk [..., times]. They are a divisor, so noise must not take them down to 0."""
         return _at_risk(tables)[..., : len(self.times)].clip(min=self.deviation)
@@ -97,7 +114,8 @@ class LifeTable(NamedTuple):
         events = whole_counts(self.events(self.counts, endings))
         at_risk = whole_counts(self.at_risk(self.counts))
         low, high = shares.interval(0, 1)
-        return Curve(self.times, events, at_risk, shares.value, shares.error, low, high)
+        columns = (self.times, events, at_risk, shares.value, shares.error, low, high)
+        return Curve(*(column[: self.points] for column in columns))
 
 
 def life_table_of(counts: Array, deviation: float, ends: Array) -> LifeTable:

@@ -186,9 +186,9 @@ class NoisySurvival(NoisyStudy[Survival]):
         lines = []
         for level, group in life_tables.items():
             _censored, events, *competing = whole_counts(group.counts.sum(1))
-            shares, errors = with_any_event[level]
+            times, shares, errors = (each[: group.points] for each in (group.times, *with_any_event[level]))
             from_time_0 = Estimate(np.r_[0, shares], np.r_[0, errors])
-            median = quantile_of(0.5, np.r_[0, group.times], from_time_0)  # with its interval
+            median = quantile_of(0.5, np.r_[0, times], from_time_0)  # with its interval
             lines.append([level, round(group.counts.sum()), events, *median, *competing])
         return Table("groups", "Events", head, lines)
 
