@@ -155,7 +155,7 @@ class Answer:
     """What a study has found. `answer["coefficients"]` is one of its tables.
 
     Attributes:
-        notes: what a reader must know to read the tables, a line each. They begin with the `warnings`.
+        notes: what a reader must know to read the tables, a line each. They include the `warnings`.
         models: the content of each model's file, by the file's name.
         title: the question.
         members: whose rows it is about.
@@ -175,9 +175,6 @@ class Answer:
     chain: str = ""
     datasets: Mapping[str, str] = field(default_factory=dict)
     own_warnings: Sequence[str] = ()
-
-    def __post_init__(self) -> None:
-        object.__setattr__(self, "notes", [*self.warnings, *self.plain_notes])
 
     @property
     def warnings(self) -> list[str]:

@@ -110,7 +110,8 @@ def _sums_residuals(study: Study) -> bool:
     if isinstance(study, Cox):
         return bool(study.robust or study.weights)  # Weights that are no integers make the errors robust.
     if isinstance(study, Regression):  # The observed information of these families depends on the outcome.
-        return study.robust or study.family in ("gamma", "negative-binomial", "ordinal")
+        is_robust = study.robust or study.has_propensity_weights()
+        return is_robust or study.family in ("gamma", "negative-binomial", "ordinal")
     return False
 
 

@@ -76,7 +76,6 @@ def test_weights_clusters_and_own_intercepts_are_those_of_r(family):
     figures = [*shared["fit"]["AIC"], *shared["fit"]["null deviance"], row_of(shared, "coefficients", "tsize").error]
     assert_allclose(figures, without, rtol=1e-6)
     assert shared["fit"]["clusters"] == [229]
-    assert any("--member-intercepts" in note for note in shared.notes)
 
 
 @pytest.mark.parametrize(("family", "fit"), [("linear", smf.ols), ("logistic", smf.logit)])

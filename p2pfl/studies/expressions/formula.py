@@ -282,7 +282,7 @@ def _read_factor(tokens: Tokens) -> Factor:
     column = tokens.column()
     power = _read_power(tokens)
     if is_in_call:
-        tokens.expect(r"\)", "')' (I() takes only a power; add other expressions to the tables as columns)")
+        tokens.expect(r"\)", "')' (I() takes only a power)")
     return Factor(column, f"^{power}" if power > 1 else "")
 
 

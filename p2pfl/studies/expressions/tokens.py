@@ -15,6 +15,7 @@ _TOKEN = re.compile(rf"""{NAME_PATTERN}|{NUMBER_PATTERN}|'[^']*'|"[^"]*"|[<>=!]=
 _END = ""
 _INSTEAD = {
     "Surv": "write it alone before '~'",
+    "cbind": "give events and non-events a row each, with the outcome 1 or 0, and their number as --weights",
     "poly": "write x + x^2, or ns(x, df = 3)",
     "cluster": "name the column with --cluster",
     "relevel": "give the values with --levels, the reference first",
@@ -22,6 +23,8 @@ _INSTEAD = {
     **dict.fromkeys(("offset", "strata"), "join it to the other terms by +"),
 }
 """What to write for the functions that users of R bring along."""
+_DERIVE = "to compute or combine values, make a derived column and name that"
+_COMPUTATION = re.compile(rf"[-+*/^:%<>&|!(]|[<>=!]=|{NUMBER_PATTERN}")
 _MAX_QUOTED = 40
 """An error quotes so many characters of a token."""
 
@@ -68,7 +71,8 @@ class Tokens:
         token = self._tokens[self._at]
         if not re.fullmatch(pattern, token):
             instead = "its end" if token == _END else repr(token[:_MAX_QUOTED])
-            raise InvalidConfig(f"{self._subject} needs {description} where it has {instead}")
+            problem = f"{self._subject} needs {description} where it has {instead}"
+            raise InvalidConfig(f"{problem}; {_DERIVE}" if _COMPUTATION.fullmatch(token) else problem)
         self._at += 1
         return token
 
@@ -80,7 +84,7 @@ class Tokens:
         """Read the name of a column."""
         name = self.expect(NAME_PATTERN, "a column (put unusual names between `backticks`)").strip("`")
         if self.take("("):
-            advice = _INSTEAD.get(name, f"formulas know {', '.join(CALLS)} and offset")
+            advice = _INSTEAD.get(name, f"formulas know {', '.join(CALLS)} and offset; {_DERIVE}")
             raise InvalidConfig(f"{self._subject} cannot use {name[:_MAX_QUOTED]}(); {advice}")
         return name
 

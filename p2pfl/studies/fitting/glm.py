@@ -30,6 +30,11 @@ from p2pfl.studies.fitting.own_intercept import has_finite_intercept
 from p2pfl.studies.fitting.whitening import Outcome, Whitened, to_coefficients_of, whitened
 from p2pfl.studies.sums import total_of
 
+OWN_LEVEL_ERRORS = 3
+"""A member's outcomes differ from the model's if its residuals add up to so many standard errors."""
+MOVED_ERRORS, MOVED_SHARE = 2, 0.1
+"""A slope moves far if by so many of its standard errors, and by this share of itself. Both are guesses."""
+
 
 class GlmFit(NamedTuple):
     """A fitted model.
@@ -41,6 +46,7 @@ class GlmFit(NamedTuple):
         slopes: the coefficient of each column; 0 for one that is constant or collinear.
         means: the pooled mean of each column.
         rows: the pooled number of rows.
+        confounded: the slopes that would be others if this member had its own intercept. Only this member knows them.
     """
 
     coefficients: Coefficients
@@ -49,6 +55,7 @@ class GlmFit(NamedTuple):
     slopes: Array
     means: Array
     rows: int
+    confounded: Sequence[str] = ()
 
     @property
     def answer(self) -> Answer:
@@ -142,7 +149,28 @@ def fit_glm(
         figures |= null_test(family, deviances, problem.slope_count, problem.residual_df)
     if errors.clusters:
         figures["clusters"] = errors.clusters
-    return GlmFit(coefficients, figures, intercept, slopes, columns.means, columns.rows)
+    confounded = [] if options.member_intercepts else _confounded(problem, maximum, coefficients)
+    return GlmFit(coefficients, figures, intercept, slopes, columns.means, columns.rows, confounded)
+
+
+def _confounded(problem: _Problem, maximum: Maximum, coefficients: Coefficients) -> list[str]:
+    """Return the slopes that one Newton step moves far once this member gets an intercept of its own. Takes no sum."""
+    likelihood = problem.likelihood
+    by_row = likelihood.by_row(maximum.parameters)
+    scores = likelihood.weights * by_row.score
+    curvatures = likelihood.weights * by_row.weight
+    with_intercept = likelihood.z @ curvatures
+    direction = maximum.covariance @ with_intercept
+    information = curvatures.sum() - with_intercept @ direction  # of the new intercept, given all other parameters
+    if information <= 1e-6 * curvatures.sum():  # This member has no rows or all, or a column names it.
+        return []
+    variance = (scores @ scores) * information / curvatures.sum()
+    if scores.sum() ** 2 <= OWN_LEVEL_ERRORS**2 * variance:
+        return []
+    moves = problem.to_coefficients @ direction * (scores.sum() / information * likelihood.response.scale)
+    least = np.maximum(MOVED_ERRORS * coefficients.errors, MOVED_SHARE * np.abs(coefficients.estimates))
+    is_moved = problem.is_estimated & (np.abs(moves) > least)
+    return [problem.names[at] for at in np.flatnonzero(is_moved) if at > 0]
 
 
 def _problem_of(

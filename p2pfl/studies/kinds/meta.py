@@ -240,6 +240,8 @@ class MetaAnalysis(Study):
         return f"regression --member-intercepts --family {self.family}"
 
     def _notes(self, member: StudyMember, names: list[str], counts: Array) -> Iterator[str]:
+        if self.method == "REML":
+            yield "Tau squared is estimated by REML."
         if (counts < member.members).any():
             yield "Not every member has every estimate. Each finds its own reason in the table own, and nobody else."
         fewest = self._fewest_fits(member)

@@ -10,9 +10,9 @@ negative binomial, and the two whose outcome is a category, `WITH_CLASSES`.
 """
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
-from typing import Annotated, Literal
+from typing import Annotated, Literal, Self
 
 import numpy as np
 from pydantic import Field
@@ -20,8 +20,8 @@ from pydantic import Field
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.table_terms import ColumnTerms
 from p2pfl.mpc.study import Array, StudyMember, Sums
-from p2pfl.studies.answer import MODEL_FILE, Answer, Table
-from p2pfl.studies.column_names import Needs
+from p2pfl.studies.answer import MODEL_FILE, Answer, Caution, Table
+from p2pfl.studies.column_names import Needs, Usable
 from p2pfl.studies.expressions.formula import reads_as_in_0_2
 from p2pfl.studies.fitting import rules
 from p2pfl.studies.fitting.design import Design
@@ -50,7 +50,7 @@ class Regression(WeightedStudy):
         Literal["linear", "logistic", "poisson", "gamma", "negative-binomial", "multinomial", "ordinal"],
         Field(description="Poisson, gamma and negative binomial have the log link."),
     ] = "linear"
-    robust: Annotated[bool, Field(description="Give sandwich errors (HC0).")] = False
+    robust: Annotated[bool, Field(description="Give sandwich errors (HC0), as always with propensity weights.")] = False
     member_intercepts: Annotated[
         bool | None, Field(description="Give each member an intercept of its own, which stays with it.")
     ] = None
@@ -71,9 +71,30 @@ class Regression(WeightedStudy):
         """Check that there is no option that only generalized linear models have."""
         for option in ("robust", "weights", "cluster", "member_intercepts"):
             if getattr(self, option):
-                raise InvalidConfig(f"--family {self.family} has no --{option.replace('_', '-')}; remove it")
+                flag = f"--{option.replace('_', '-')}"
+                raise InvalidConfig(f"--family {self.family} has no {flag}; {self._instead_of(option)}")
         if self.family in WITH_CLASSES and self.parsed().offset:
             raise InvalidConfig(f"--family {self.family} has no offset; make it a term")
+
+    def _instead_of(self, option: str) -> str:
+        """Return how to ask the same question. Without the option, it would be another."""
+        if option == "member_intercepts":
+            return "in its place, add a term for a column that names the member"
+        other_family = "use --family poisson with --robust"
+        if self.family in WITH_CLASSES:
+            other_family = "derive an outcome with two values, and use --family logistic"
+        if option == "weights":
+            return f"if they are counts, repeat each row so many times in their place. Otherwise: {other_family}"
+        return other_family
+
+    def has_propensity_weights(self) -> bool:
+        """Return whether the weights come from the propensity model."""
+        return self.weights in self.made_columns()
+
+    def completed(self, usable: Usable) -> Self:
+        """Return the terms to propose. They name the robust errors of propensity weights, so all releases agree."""
+        study = super().completed(usable)
+        return study.changed(robust=True) if self.has_propensity_weights() and not self.cluster else study
 
     def subject(self) -> str:
         """Return the family and the formula."""
@@ -173,25 +194,39 @@ class Regression(WeightedStudy):
         if self.member_intercepts:
             own = [[member.name, fit.intercept]]
             tables.append(Table("intercept", "Own intercept", ["member", "estimate"], own, is_own=True))
-        return replace(answer, tables=tables, notes=notes)
+        return replace(answer, tables=tables, notes=notes).with_own_warnings(self._own_warnings(rows, fit))
+
+    def _own_warnings(self, rows: Rows, fit: GlmFit) -> Iterator[str]:
+        if fit.confounded:
+            yield (
+                f"This member differs from the others in the outcome and in the inputs, which distorts "
+                f"{', '.join(fit.confounded)}; add --member-intercepts."
+            )
+        weights_are_counts = not (self.robust or self.cluster or FAMILIES[self.family].has_dispersion)
+        if self.weights and weights_are_counts and (rows[self.weights].numbers() % 1).any():
+            yield "The weights have fractions, but the errors take them as numbers of rows; add --robust."
 
     def _error_notes(self) -> list[str]:
         if self.cluster:
             return [f"The errors are robust for clusters of {self.cluster}, within each member."]
         if self.robust:
             return ["The errors are robust (HC0)."]
+        if self.has_propensity_weights():  # Release 0.3 has proposed the study, and its terms are signed.
+            return [Caution("The errors are wrong for propensity weights; add --robust.")]
         if self.weights:
             meaning = "precisions" if FAMILIES[self.family].has_dispersion else "numbers of rows"
-            return [f"The errors take the weights as {meaning}. For sampling or propensity weights, add --robust."]
+            return [f"The errors take the weights as {meaning}. For sampling weights, add --robust."]
         return []
 
     def _member_notes(self, member: StudyMember, fit: GlmFit) -> list[str]:
         if not self.member_intercepts:
-            advice = "If members differ in the outcome and in the inputs, that misleads; add --member-intercepts."
-            return [f"All members share one intercept. {advice}"] if member.members > 1 else []
+            return []
         if not _has_intercept(fit):
             return [
-                f"Each member has its own intercept. {member.name} gets none, and no model: no outcome varies there."
+                Caution(
+                    f"Each member has its own intercept. "
+                    f"{member.name} gets none, and no model: no outcome varies there."
+                )
             ]
         return [f"Each member has its own intercept. The model's file has that of {member.name}, and predicts for it."]
 

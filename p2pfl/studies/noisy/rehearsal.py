@@ -96,14 +96,10 @@ def rehearse_noisy(
             raise TooNoisy("; ".join([*causes, *warnings[:1]]).removesuffix(".")) from error
         raise
     if empty_columns:
-        notes.append(f"All values are missing, because {_advice_to_list(empty_columns)}.")
+        notes.append(Caution(f"All values are missing, because {_advice_to_list(empty_columns)}."))
 
     comparison, comparison_notes = _comparison(study, answer, members, rehearse_exact)
     notes += comparison_notes
-    notes.append(
-        "A rehearsal draws new noise each time. Keep it secret, and choose epsilon on tables whose people need no "
-        "protection: terms that are tuned on real rows tell of them."
-    )
     return replace(
         answer, tables=[*answer.tables, *comparison], notes=[*warnings, *answer.notes, *notes], members=list(paths)
     )

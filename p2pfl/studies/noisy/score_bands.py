@@ -106,7 +106,8 @@ def notes_on_ties(counts: Array, auc: Estimate) -> list[str]:
         most = tied / 2
         return [
             Caution(
-                f"{tied:.0%} of the pairs share a band. Unless their scores are equal, the AUC can be off by {most:.2g}."
+                f"{tied:.0%} of the pairs share a band. "
+                f"Unless their scores are equal, the AUC can be off by {most:.2g}."
             )
         ]
     return []

@@ -28,6 +28,13 @@ Terms = TypeVar("Terms", bound=Study)
 NOBODY = -1
 """In `persons`, marks a row whose person is unknown, because its id is empty. Such a row takes no part."""
 _ALWAYS_OFFERED = ("epsilon", "where", "levels", "complete", "min_rows", "colluders", "open_sums")
+_INSTEAD = {
+    "weights": "if they are counts, give each person a row in their place. Otherwise: remove --epsilon",
+    "propensity": "adjust for its columns in a regression, or remove --epsilon",
+    "member_intercepts": "in its place, add a term for a column that names the member",
+    "start": "remove --epsilon",
+}
+"""The advice for options without which the answer would be wrong."""
 _WHY_NOT = {
     "by": ", because each group needs a study of its own (choose one with --where)",
     "weights": ", because a row's weight has no bound",
@@ -57,8 +64,9 @@ class NoisyStudy(ABC, Generic[Terms]):
         for name, field in type(terms).model_fields.items():
             is_default = getattr(terms, name) == field.get_default(call_default_factory=True)
             if not is_default and name not in (*_ALWAYS_OFFERED, *self.offered):
+                advice = _INSTEAD.get(name, "remove it")
                 option = f"--{name.replace('_', '-')}"
-                raise InvalidConfig(f"{terms.kind} has no {option} with noise{self.why_not(name)}; remove it")
+                raise InvalidConfig(f"{terms.kind} has no {option} with noise{self.why_not(name)}; {advice}")
 
     def why_not(self, term: str) -> str:
         """Return why a term is not offered, as ", because ..."; empty if there is no more to say."""

@@ -18,7 +18,7 @@ expect_equal(c(AIC(ours), BIC(ours), nobs(ours)), c(AIC(pooled), BIC(pooled), no
 stopifnot(is.data.frame(ours), identical(class(ours[1:2, ]), c("p2pfl_table", "data.frame")))
 expect_equal(summary(ours)$about$members, c("a", "b", "c"))
 expect_printed(ours, "^- Rows that lack a value are left out")
-expect_printed(ours, "^verdict: can show single people")
+expect_printed(ours, "^verdict: can show only people with a rare combination")
 expect_printed(summary(ours), "null deviance")
 
 ours <- p2pfl_glm(bwt ~ ., data = split(births[c("bwt", "lwt", "race", "ftv")], births$member))
