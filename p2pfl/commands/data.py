@@ -92,11 +92,12 @@ def data_check(charter: CharterFile, data: TableFile, config: ReadingConfig = No
     """
     from p2pfl.node.disk.charter_file import load_charter
 
-    task = load_charter(charter).task
+    terms = load_charter(charter)
+    task = terms.task
     if task.table is None:
         raise InvalidConfig(f"{charter}: describes no table (task.table), so there is nothing to check a file against")
     if task.is_tabular_3:
-        _check_leniently(data, task.table, answers_of(config, read), config)
+        _check_leniently(data, task.table, answers_of(config, read), config, has_noise=terms.privacy is not None)
     else:
         _check_strictly(data, task.table, answers_of(config, read))
     say("next: set path under [data] in peer.toml to this file, then run p2pfl doctor FOLDER")
@@ -148,18 +149,24 @@ def _check_strictly(path: Path, terms: "TableTerms", options: "ReadOptions") -> 
     say(f"{path}: fits the charter: {checked.rows} rows")
 
 
-def _check_leniently(path: Path, terms: "TableTerms", options: "ReadOptions", config: Path | None) -> None:
+def _check_leniently(
+    path: Path, terms: "TableTerms", options: "ReadOptions", config: Path | None, *, has_noise: bool
+) -> None:
     """Check a table for version 3 of the task tabular, which clips or replaces cells that do not fit.
 
-    If `config` names a member's folder, the table is read with the answers that are kept there.
+    A table of a dataset in the member's folder `config` is read with its kept dialect.
     """
     from p2pfl.node.disk.home import open_home
     from p2pfl.node.disk.kept_answers import KeptDialect
-    from p2pfl.tables.translate import encode_rows
+    from p2pfl.tables.answers import DP_LEAD
+    from p2pfl.tables.translate import answers_about, encode_rows
 
-    if config is not None:
-        folder = open_home(config).path
-        options = options.model_copy(update={"kept": {str(path): KeptDialect(folder, path, options).dialect()}})
+    kept = None if config is None else KeptDialect(open_home(config).path, path, options)
+    if kept is not None and kept.dataset:
+        dialect = kept.dialect(has_noise=has_noise)
+    else:
+        dialect = answers_about(path, options, DP_LEAD if has_noise else 1)
+    options = options.model_copy(update={"kept": {str(path): dialect}})
     table = encode_rows(path, terms, options, with_inputs=False)
     warnings = [note for note in table.notes if note.is_warning]
     notes = [note for note in table.notes if not note.is_warning]

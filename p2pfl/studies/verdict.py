@@ -16,7 +16,7 @@ default, with its consequence.
 from collections import Counter
 from collections.abc import Iterator
 
-from p2pfl.core.verdict import SAFE_EPSILON, Judgment, Verdict, Weakness
+from p2pfl.core.verdict import GUESSED_FORMAT, SAFE_EPSILON, Judgment, Verdict, Weakness
 from p2pfl.studies.disclosure import fewest_members
 from p2pfl.studies.fitting.terms import FormulaStudy, WeightedStudy
 from p2pfl.studies.kinds.balance import Balance
@@ -61,7 +61,7 @@ def _judged_with_noise(epsilon: float, colluders: int) -> Judgment:
         reason = "Noise in each sum limits what the others learn of one person, also if one of them cheats."
     else:
         reason = f"Noise in each sum limits what the others learn of one person, also if {colluders} of them cheat."
-    return Judgment(Verdict.BOUNDED, reason)
+    return Judgment(Verdict.BOUNDED, f"{reason} {GUESSED_FORMAT}")
 
 
 def _limits_of_totals(study: Study) -> Iterator[str]:

@@ -149,7 +149,8 @@ def _table_findings(home: Home, charter: Charter) -> Iterator[Finding]:
         todo = 'write path = "TABLE.csv" under [data]'
         yield Finding("data", Level.FAIL, f"{home.path / home.file}: [data] names no file", todo)
     # Version 3 of the task `tabular` accepts every cell, and earlier versions refuse those that do not fit.
-    findings_of = _translation_findings if charter.task.is_tabular_3 else _cell_findings
+    translation_findings = partial(_translation_findings, has_noise=charter.privacy is not None)
+    findings_of = translation_findings if charter.task.is_tabular_3 else _cell_findings
     for key in ("path", "test_path"):
         if isinstance(file := home.data.get(key), str):
             yield from findings_of(home, Path(file), table)
@@ -168,10 +169,10 @@ def _cell_findings(home: Home, file: Path, table: TableTerms) -> Iterator[Findin
             yield Finding("data", Level.WARN, f"{file.name}: {what}", todo)
 
 
-def _translation_findings(home: Home, file: Path, table: TableTerms) -> Iterator[Finding]:
+def _translation_findings(home: Home, file: Path, table: TableTerms, *, has_noise: bool) -> Iterator[Finding]:
     """Warn of what version 3 of `tabular` translates or leaves out. It refuses no cell."""
     try:
-        translated = encode_rows(file, table, options_of(with_kept_answers(home.path, home.data)))
+        translated = encode_rows(file, table, options_of(with_kept_answers(home.path, home.data, has_noise=has_noise)))
     except InvalidConfig as error:
         yield failed("data", error)
         return

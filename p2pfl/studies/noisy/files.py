@@ -26,7 +26,7 @@ from p2pfl.tables.columns import Columns, columns_of, matched_names
 from p2pfl.tables.declared import declares_line_breaks
 from p2pfl.tables.expressions import sources_of
 from p2pfl.tables.guess import misfit_warnings
-from p2pfl.tables.kept_reading import header_names, shown_texts
+from p2pfl.tables.kept_reading import GUESS_AGAIN, header_names, shown_texts
 from p2pfl.tables.matching import folded
 from p2pfl.tables.notes import Note, merged
 from p2pfl.tables.persons import NO_KEY, person_ids
@@ -119,7 +119,9 @@ def verify_header(path: Path, wanted: Sequence[str], options: ReadOptions) -> No
     sources = sources_of(wanted, options.derive)
     names = matched_names(header_names(path, dialect), sources)
     if fault := next(name_faults(names, sources), None):
-        raise InvalidConfig(f"{path}: {fault.problem}", advice=fault.advice)
+        is_stored = dialect.stamp is not None
+        advice = f"{fault.advice} ({GUESS_AGAIN})" if is_stored else fault.advice
+        raise InvalidConfig(f"{path}: {fault.problem}", advice=advice)
     # Deriving the columns of a table without rows raises the errors of their formulas.
     no_cells = pa.table({str(names.index(name)): text_array([]) for name in sources})
     with_derived_cells(replace(columns_of(names, no_cells), options=options), wanted, dialect)

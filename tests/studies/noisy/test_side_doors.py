@@ -137,7 +137,7 @@ def test_a_person_sees_and_confirms_the_dialect_and_a_policy_does_not(tmp_path):
     assert sum("decimal mark: ','" in line for line in told) == sum("row 401" in line for line in told) == 2
     assert not (banks.folders["bank-c"] / "reading").exists()
     banks.carry()
-    for name in NAMES:
+    for name in [job.proposer, *NAMES]:
         banks.step(name, job)
     started(banks, "bank-c", job)
     own = job_in_force(bank.file, bank.file.find(job.id))

@@ -19,7 +19,7 @@ from functools import partial
 from p2pfl.core.charter import Charter
 from p2pfl.core.table_terms import TableTerms
 from p2pfl.core.terms import PROTECTION, WEIGHT_CLASSES, AveragingTerms, TrainingTerms
-from p2pfl.core.verdict import SAFE_DELTA, SAFE_EPSILON, Judgment, Verdict, Weakness
+from p2pfl.core.verdict import GUESSED_FORMAT, SAFE_DELTA, SAFE_EPSILON, Judgment, Verdict, Weakness
 from p2pfl.gossip.group.grouping import group_count, is_one_sum
 from p2pfl.learning.loading.built_in import BUILT_IN
 
@@ -108,7 +108,7 @@ def _claim_for_rows(charter: Charter) -> str:
         f"epsilon {terms.epsilon:g} (delta {terms.delta:g}) about {secret}."
     )
     if charter.task.is_tabular_3:
-        return claim
+        return f"{claim} {GUESSED_FORMAT}"
     return f"{claim} That holds as far as the task's code is honest, and reads and holds out each row by itself."
 
 
