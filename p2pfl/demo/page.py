@@ -17,6 +17,7 @@ from p2pfl.core.text import quoted
 from p2pfl.demo.consortium import found_consortium, serving, wait_until
 from p2pfl.learning.credit import SEGMENTS, draw_credits
 from p2pfl.node.consortium.client import Consortium
+from p2pfl.node.disk.kept_answers import dialects_of
 from p2pfl.node.disk.page_access import Access
 from p2pfl.node.disk.store import is_held
 
@@ -43,6 +44,9 @@ def run_demo(path: Path, suite: str, seed: int, say: Callable[[str], None]) -> N
     """
     found_consortium(path, suite, _made_up_tables(seed))
     you, *others = (Consortium(path / name) for name in BANKS)
+    for kept in dialects_of(path / you.name, you.file.home.dataset(DATASET).data):  # as a member's set-up does
+        kept.guess_again()
+        kept.confirm()
     access = Access(path / you.name)  # makes the links that sign a browser in
     say(f"Four banks have {sum(BANKS.values()):,} made-up loans. {CARELESS} has mixed up its outcomes.")
     say(f"$ p2pfl serve {you.name} --page    # and p2pfl serve for each of the others")
