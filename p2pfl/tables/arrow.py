@@ -7,6 +7,13 @@ import numpy as np
 from numpy.typing import NDArray
 
 
+def type_errors() -> tuple[type[Exception], ...]:
+    """Return what Arrow raises for cells that it cannot convert. `ArrowException` would include a lack of memory."""
+    import pyarrow as pa  # noqa: PLC0415
+
+    return pa.ArrowInvalid, pa.ArrowNotImplementedError, pa.ArrowTypeError
+
+
 def flags(cells: Any) -> NDArray[np.bool_]:
     """Return truth values without nulls as an array of numpy."""
     return np.asarray(cells.to_numpy(zero_copy_only=False), np.bool_)

@@ -210,6 +210,8 @@ def unknown_text(columns: Columns, column: TextColumn, unknown: NDArray[np.bool_
     text_of_row = column.codes
     # These arrays have an entry for each distinct unknown text. `text_indices` point into `column.values`.
     text_indices, first_seen, counts = np.unique(text_of_row[unknown], return_index=True, return_counts=True)
+    if columns.repeats is not None:
+        counts = np.bincount(text_of_row[unknown], columns.repeats[unknown]).astype(np.int64)[text_indices]
     first_rows = columns.numbers_of_rows[unknown][first_seen]
     order = sorted(range(len(text_indices)), key=lambda index: (-counts[index], first_seen[index]))
     descriptions = []

@@ -12,18 +12,19 @@ from numpy.typing import NDArray
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.table_terms import ColumnTerms
-from p2pfl.tables.arrow import as_text, distinct, is_text, replaced, undictionary
+from p2pfl.tables.arrow import as_text, distinct, is_text, replaced, type_errors, undictionary
+from p2pfl.tables.cells.inference import Inference, NumberColumn
 from p2pfl.tables.cells.labels import Labels, category_labels
-from p2pfl.tables.cells.number_reader import NumberColumn, NumberReader
-from p2pfl.tables.cells.parsed_column import FileHints
 from p2pfl.tables.cells.units import Doubt, Span
 from p2pfl.tables.compact_list import CompactList
-from p2pfl.tables.faults import rows_text
+from p2pfl.tables.faults import rows_from
 from p2pfl.tables.files.header import name_of
+from p2pfl.tables.files.lines import Lines
 from p2pfl.tables.files.no_rows import scalar_text
 from p2pfl.tables.matching import same_texts
 from p2pfl.tables.notes import Note
 from p2pfl.tables.read_options import NO_OPTIONS, ReadOptions
+from p2pfl.tables.tally import RowCount
 from p2pfl.tables.values import STORED, cell_text
 
 
@@ -59,7 +60,8 @@ class Columns:
         every_row: whether the file is read to make a prediction for each row. Then no row is left out as totals, and
             no row affects how another one is read.
         labels: by a column's position, the labels of its codes, as SPSS and Stata store them: 1 is "male".
-        shown_in_percent: the positions of the columns in which a workbook shows 0.12 as 12%.
+        shown_in_percent: by a column's position, the numbers of the rows in which a sheet shows 0.12 as 12%.
+        repeats: for how many rows of the file each row stands in messages, int64 [rows]; None for one each.
     """
 
     names: tuple[str, ...]
@@ -72,7 +74,8 @@ class Columns:
     left_out: Mapping[int, str] = field(default_factory=dict)
     every_row: bool = False
     labels: Mapping[int, Labels] = field(default_factory=dict)
-    shown_in_percent: frozenset[int] = frozenset()
+    shown_in_percent: Mapping[int, NDArray[np.int64]] = field(default_factory=dict)
+    repeats: NDArray[np.int64] | None = None
 
     def __len__(self) -> int:
         """Return the number of rows."""
@@ -90,6 +93,10 @@ class Columns:
     def labels_of(self, name: str) -> Labels:
         """Return the labels of a column's codes."""
         return self.labels.get(self.names.index(name), {})
+
+    def rows_in_percent(self, name: str) -> NDArray[np.bool_]:
+        """Return in which rows a sheet shows a column's number in percent."""
+        return np.isin(self.numbers_of_rows, self.shown_in_percent.get(self.names.index(name), ()))
 
     def text(self, name: str, *, of_anything: bool = False, values: Collection[str] = ()) -> TextColumn:
         """Return a column as text.
@@ -127,7 +134,7 @@ class Columns:
             cells = pa.chunked_array([list(map(cell_text, cells.to_pylist()))], pa.string())
         try:
             return replaced(as_text(cells), category_labels(self.labels_of(name), values))
-        except pa.ArrowException as error:
+        except type_errors() as error:
             raise NoText(name, cells.type) from error
 
     def numbers(self, name: str, span: Span | None = None, terms: ColumnTerms | None = None) -> NumberColumn:
@@ -148,17 +155,17 @@ class Columns:
         options = member_options.model_copy(
             update={"notation": notation, "missing": missing_codes, "dates": date_order}
         )
-        hints = FileHints(declared_mark=self.options.decimal, usual_mark=self.decimal, is_for_scoring=self.every_row)
-        return NumberReader(
+        return Inference(
             name=name,
             cells=self.cells(name),
             labels=self.labels_of(name),
             numbers_of_rows=self.numbers_of_rows,
             span=span,
             options=options,
-            hints=hints,
+            declared_mark=self.options.decimal,
+            usual_mark=self.decimal,
             is_for_scoring=self.every_row,
-            is_shown_in_percent=self.names.index(name) in self.shown_in_percent,
+            shown_in_percent=self.rows_in_percent(name),
         ).read()
 
     def padded(self, name: str) -> float:
@@ -185,7 +192,8 @@ class Columns:
 
     def where(self, rows: NDArray[np.bool_]) -> str:
         """Return a text for messages that says how many rows are marked in `rows`, bool [rows], and names the first."""
-        return rows_text(self.numbers_of_rows[rows])
+        numbers = self.numbers_of_rows[rows]
+        return rows_from(int(numbers.min()), len(numbers) if self.repeats is None else int(self.repeats[rows].sum()))
 
     def problem_of(self, doubt: Doubt) -> str:
         """Return a text about cells that can be read in two ways, such as 1.234, with the first row that has one."""
@@ -193,34 +201,31 @@ class Columns:
             return doubt.problem
         return f"row {self.numbers_of_rows[np.argmax(doubt.cells)]} has {doubt.problem}"
 
-    def without(self, reason_by_row: Mapping[int, str]) -> "Columns":
-        """Return the columns without these rows and those already listed in `left_out`, and with notes on them."""
+    def without(self, reason_by_row: Mapping[int, str], earlier: dict[str, RowCount] | None = None) -> "Columns":
+        """Return the columns without these rows and those already listed in `left_out`, and with notes on them.
+
+        `earlier` counts the rows that earlier batches have left out, by the reason. These rows are added to it.
+        """
         left_out = {**self.left_out, **reason_by_row}
-        if not left_out:
+        counts = {} if earlier is None else earlier
+        for row, reason in left_out.items():
+            counts.setdefault(reason, RowCount()).add((row,))
+        if not counts:
             return self
         is_kept = ~np.isin(self.numbers_of_rows, list(left_out))
         return replace(
             self,
             ragged=tuple(row for row in self.ragged if row not in left_out),
             numbers_of_rows=self.numbers_of_rows[is_kept],
-            notes=(*self.notes, *_notes_on_left_out(left_out)),
-            table=self.table.filter(is_kept),
+            notes=(*self.notes, *(_note_on_left_out(reason, rows) for reason, rows in counts.items())),
+            table=self.table if is_kept.all() else self.table.filter(is_kept),
             left_out=left_out,
         )
 
 
-def _notes_on_left_out(reason_by_row: Mapping[int, str]) -> list[Note]:
-    """Return one note for each reason why rows are left out."""
-    rows_by_reason: dict[str, list[int]] = {}
-    for row, reason in reason_by_row.items():
-        rows_by_reason.setdefault(reason, []).append(row)
-    notes = []
-    for reason, rows in rows_by_reason.items():
-        text = f"row {min(rows)} has {reason}, and is left out"
-        if len(rows) > 1:
-            text += f", with {len(rows) - 1} more like it"
-        notes.append(Note("no_row", text))
-    return notes
+def _note_on_left_out(reason: str, rows: RowCount) -> Note:
+    more = f", with {rows.count - 1} more like it" if rows.count > 1 else ""
+    return Note("no_row", f"row {rows.first} has {reason}, and is left out{more}")
 
 
 def matched_names(names: Sequence[str], wanted: Collection[str] | None) -> tuple[str, ...]:
@@ -249,3 +254,8 @@ def columns_of_named(table: Any, labels: Mapping[str, Labels], notes: Sequence[N
     names = table.column_names
     columns = columns_of(names, table.rename_columns([str(place) for place in range(len(names))]), notes)
     return replace(columns, labels={place: labels[name] for place, name in enumerate(names) if name in labels})
+
+
+def columns_of_lines(lines: Lines) -> Columns:
+    """Return the columns of a text file."""
+    return Columns(lines.names, lines.ragged, lines.numbers, (), decimal=None, table=lines.table, left_out=lines.others)

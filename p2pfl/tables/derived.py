@@ -92,7 +92,7 @@ def _with_columns(file: Columns, wanted: Collection[str], evaluation: "_Evaluati
     names = (*file.names, *(name for name in derived if name not in file.names))
     table = file.table
     labels = dict(file.labels)
-    in_percent = set(file.shown_in_percent)
+    in_percent = dict(file.shown_in_percent)
     declared = dict(file.options.columns)
     for name, computed in derived.items():
         place = names.index(name)
@@ -100,20 +100,18 @@ def _with_columns(file: Columns, wanted: Collection[str], evaluation: "_Evaluati
         if name in file.names:  # What is known of the file's cells, such as codes, does not hold for the new ones.
             table = table.drop([str(place)])
             labels.pop(place, None)
-            in_percent.discard(place)
+            in_percent.pop(place, None)
             declared[name] = file.options.of(name).model_copy(update={"missing": ()})
         elif source is not None:  # A renamed column is read as if the header had the new name.
             labels[place] = file.labels_of(source)
             if file.names.index(source) in in_percent:
-                in_percent.add(place)
+                in_percent[place] = in_percent[file.names.index(source)]
             of_source, own = file.options.of(source), file.options.of(name)
             changes = own.model_dump(exclude_defaults=True) | {"missing": (*of_source.missing, *own.missing)}
             declared[name] = of_source.model_copy(update={"kind": None} | changes)
         table = table.append_column(str(place), computed if source is None else file.cells(source))
     options = file.options.model_copy(update={"columns": declared})
-    return replace(
-        file, names=names, table=table, labels=labels, shown_in_percent=frozenset(in_percent), options=options
-    )
+    return replace(file, names=names, table=table, labels=labels, shown_in_percent=in_percent, options=options)
 
 
 class _Texts(NamedTuple):

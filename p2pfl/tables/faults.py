@@ -65,7 +65,12 @@ def quoted(value: str) -> str:
 
 def rows_text(numbers: Sequence[int] | NDArray[np.int64]) -> str:
     """Name the rows with these numbers in a message: "row 7", or "3 rows, the first row 7"."""
-    return f"row {numbers[0]}" if len(numbers) == 1 else f"{len(numbers)} rows, the first row {numbers[0]}"
+    return rows_from(int(numbers[0]), len(numbers))
+
+
+def rows_from(first: int, count: int) -> str:
+    """Do `rows_text` for so many rows, given the number of the first."""
+    return f"row {first}" if count == 1 else f"{count} rows, the first row {first}"
 
 
 def subject(name: str, *, is_target: bool) -> str:

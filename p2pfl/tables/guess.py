@@ -2,7 +2,8 @@
 
 import codecs
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
@@ -12,24 +13,25 @@ from numpy.typing import NDArray
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.tables.answers import ONLY_ROWS, OPEN_CURRENCY, ColumnFormat, DateOrder, Decimal, FileDialect, described
-from p2pfl.tables.arrow import is_numeric, matches
+from p2pfl.tables.arrow import is_numeric, is_text, matches, type_errors
 from p2pfl.tables.cells.dates import read_dates
 from p2pfl.tables.cells.numerals import ANSWERS as YES_NO_WORDS
 from p2pfl.tables.cells.numerals import NO, YES, Numerals, read_numerals
-from p2pfl.tables.columns import Columns, columns_of, columns_of_named
+from p2pfl.tables.cells.plain import without_times
+from p2pfl.tables.columns import Columns, columns_of, columns_of_lines, columns_of_named
 from p2pfl.tables.files.database import QUERY
 from p2pfl.tables.files.encoding import usual_encoding
 from p2pfl.tables.files.formats import Source, opened, verify_width
-from p2pfl.tables.files.lines import read_lines
-from p2pfl.tables.files.no_rows import as_word, units_and_totals
+from p2pfl.tables.files.lines import CsvFile
+from p2pfl.tables.files.no_rows import MAX_FOOT, as_word, units_and_totals
 from p2pfl.tables.files.spreadsheet import read_sheet
 from p2pfl.tables.files.statistics_files import READERS, read_statistics
 from p2pfl.tables.files.text_layout import layout_of, read_head
-from p2pfl.tables.kept_reading import GUESS_AGAIN, cell_texts, columns_of_lines, json_rows, read_source, shown_texts
+from p2pfl.tables.kept_reading import BATCH_BYTES, GUESS_AGAIN, json_rows, rows_with, shown_texts, source_batches
 from p2pfl.tables.missing import ALL_MISSING, FIGURES, TOTALS
 from p2pfl.tables.notes import Note
 from p2pfl.tables.read_options import ReadOptions
-from p2pfl.tables.values import STORED
+from p2pfl.tables.values import STORED, cell_texts
 
 SAMPLE_ROWS = 20_000
 """Rows, spread over the file, whose cells show how a column is written."""
@@ -49,6 +51,10 @@ def guess_answers(path: Path, options: ReadOptions, lead: int = 1) -> FileDialec
     """
     with opened(path) as source:
         answers, columns = _layout(path, source, options, lead)
+        batches: Iterable[Columns] = [columns]
+        if source.format in {"text", "Parquet"}:  # These are read again only if `_no_rows` needs them.
+            batches = source_batches(source, answers, partial(_all_columns, path), options, BATCH_BYTES)
+        no_rows = _no_rows(columns, batches, options.skip)
     by_column = {}
     # A spare separator may have been accepted against a few rows.
     lacks_lead = lead > 1 and answers.text is not None and answers.text.spare == ONLY_ROWS
@@ -65,7 +71,7 @@ def guess_answers(path: Path, options: ReadOptions, lead: int = 1) -> FileDialec
             "names": columns.names,
             "decimal": decimal,
             "columns": {name: column for name, column in by_column.items() if column != ColumnFormat()},
-            "no_rows": _no_rows(columns, options.skip),
+            "no_rows": no_rows,
             "lead": lead,
             "lacks_lead": lacks_lead,
         }
@@ -103,7 +109,7 @@ def misfit_warnings(path: Path, kept: FileDialect, options: ReadOptions) -> list
 
 
 def _layout(path: Path, source: Source, options: ReadOptions, lead: int) -> tuple[FileDialect, Columns]:
-    """Return the answers that say where the table is in a file, and all its columns."""
+    """Return the answers that say where the table is in a file, and a sample with its first and last rows."""
     file, kind = source.file, source.format
     if kind == "text":
         return _text_layout(path, file, options, lead)
@@ -119,7 +125,18 @@ def _layout(path: Path, source: Source, options: ReadOptions, lead: int) -> tupl
         objects = filter(None, json_rows(file, encoding))
         names = dict.fromkeys(name for row in objects for name in row if name.isprintable())
         answers = FileDialect(format=kind, names=tuple(names), encoding=encoding)
-    return answers, read_source(source, answers, partial(_all_columns, path), options)
+    return answers, _sample(source_batches(source, answers, partial(_all_columns, path), options, BATCH_BYTES))
+
+
+def _sample(batches: Iterator[Columns]) -> Columns:
+    """Return the first batch with the last rows of each other. Only the first keeps the numbers of its rows."""
+    import pyarrow as pa  # noqa: PLC0415 - takes a while to load, and few commands read tables
+
+    first = next(batches)
+    rows = MAX_FOOT + len(first) // 100
+    ends = [batch.table.take(np.arange(len(batch))[-rows:]) for batch in batches]
+    table = pa.concat_tables([first.table, *(end for end in ends if end.schema == first.table.schema)])
+    return replace(first, table=table)
 
 
 def _text_layout(path: Path, file: Path, options: ReadOptions, lead: int) -> tuple[FileDialect, Columns]:
@@ -132,7 +149,8 @@ def _text_layout(path: Path, file: Path, options: ReadOptions, lead: int) -> tup
     text = text.model_copy(update={"line_breaks": options.line_breaks is not False})
     # Two stray quotes can enclose several rows. So lines that look like rows are joined into one cell only if the
     # member has set `quotes = true`, which says that every pair of quotes is meant.
-    lines = read_lines(file, encoding, text, partial(_all_columns, path), trusts_pairs=bool(options.quotes))
+    csv_file = CsvFile(file, encoding, text, partial(_all_columns, path), trusts_pairs=bool(options.quotes))
+    lines = csv_file.sample()
     if options.line_breaks is None:
         text = text.model_copy(update={"line_breaks": lines.has_line_breaks})
     return FileDialect(format="text", names=(), encoding=encoding, text=text), columns_of_lines(lines)
@@ -147,6 +165,8 @@ def _all_columns(path: Path, names: Sequence[str]) -> list[int]:
 def _column_answers(cells: Any, leads: Sequence[int]) -> list[ColumnFormat]:
     """Return how a column's numbers are written, for each lead. Each different text votes with its rows."""
     sample = cells.take(np.arange(0, len(cells), 1 + len(cells) // SAMPLE_ROWS))
+    if is_text(sample):
+        sample = without_times(sample)
     texts, codes = cell_texts(sample)  # the distinct texts, and each row's index among them; -1 for a null
     words = texts.to_pylist()
     votes = np.bincount(codes[codes >= 0], minlength=len(words))
@@ -211,37 +231,28 @@ def _leader(tally: Counter[Choice], lead: int) -> Choice | None:
     return choice if most - second_most >= lead else None
 
 
-def _no_rows(columns: Columns, skip: Sequence[int]) -> tuple[dict[str, str], ...]:
+def _no_rows(sample: Columns, batches: Iterable[Columns], skip: Sequence[int]) -> tuple[dict[str, str], ...]:
     """Return the cells by which to recognize each line without data: units, totals, and the lines in `skip`.
 
-    Line numbers would not do, since they change when rows are added above.
+    Line numbers would not do, since they change when rows are added above. So do the numbers in a line of totals. Of
+    that, only its label is used, such as "Total", if no other line in the file's `batches` has it.
     """
-    import pyarrow as pa  # noqa: PLC0415 - takes a while to load, and few commands read tables
-
     try:
-        rows_by_kind = units_and_totals(columns.table, columns.names)
-    except (pa.ArrowException, UnicodeError):  # a cell that is no text
+        rows_by_kind = units_and_totals(sample.table, sample.names)
+    except (*type_errors(), UnicodeError):  # a cell that is no text
         rows_by_kind = {}
+    lines = [_cells_of(sample, row) for rows in rows_by_kind.values() for row in rows.tolist()]
+    labels = {(name, cell): 0 for cells in lines for name, cell in cells.items() if as_word(cell) in TOTALS | FIGURES}
+    skipped = []
+    for batch in batches if labels or skip else ():
+        for name, cell in labels:
+            labels[name, cell] += len(rows_with(batch, {name: cell}))
+        skipped += [_cells_of(batch, row) for row in np.flatnonzero(np.isin(batch.numbers_of_rows, skip)).tolist()]
     markers = []
-    for rows in rows_by_kind.values():
-        markers += [_totals_marker(columns, row) for row in rows.tolist()]
-    skipped_rows = np.flatnonzero(np.isin(columns.numbers_of_rows, skip))
-    markers += [_cells_of(columns, row) for row in skipped_rows.tolist()]
-    return tuple(markers)
-
-
-def _totals_marker(columns: Columns, row: int) -> dict[str, str]:
-    """Return the cells by which to recognize a line of totals or units.
-
-    Its numbers change when rows are added. So only its label, such as "Total", is used, if no other line has it.
-    """
-    cells = _cells_of(columns, row)
-    for name, cell in cells.items():
-        if as_word(cell) in TOTALS | FIGURES:
-            texts, codes = shown_texts(columns.cells(name))
-            if (codes == texts.index(cell)).sum() == 1:
-                return {name: cell}
-    return cells
+    for cells in lines:
+        unique_labels = ({name: cell} for name, cell in cells.items() if labels.get((name, cell)) == 1)
+        markers.append(next(unique_labels, cells))
+    return (*markers, *skipped)
 
 
 def _cells_of(columns: Columns, row: int) -> dict[str, str]:

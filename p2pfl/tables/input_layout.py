@@ -91,7 +91,9 @@ def encode(column: Column, inputs: NDArray[np.float32], places: NDArray[np.int64
     terms = column.terms
     if terms.kind == "number":
         low, high = terms.low or 0.0, terms.high or 0.0
-        inputs[:, places[0]] = np.nan_to_num((column.clipped() - low) / (high - low) * 2.0 - 1.0)
+        scaled = (column.clipped() - low) / (high - low) * 2.0 - 1.0
+        scaled[np.isnan(scaled)] = 0.0
+        inputs[:, places[0]] = scaled
     else:
         # One-hot. A category's `values` are the position of each row's value, and -1 where it is missing.
         rows = np.flatnonzero(column.values >= 0)

@@ -11,22 +11,21 @@ from numpy.typing import NDArray
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.tables.answers import FileDialect
-from p2pfl.tables.arrow import as_text, distinct, text_array, undictionary
-from p2pfl.tables.columns import Columns, columns_of, columns_of_named, matched_names
+from p2pfl.tables.columns import Columns, columns_of, columns_of_lines, columns_of_named, matched_names
 from p2pfl.tables.files.database import read_query
-from p2pfl.tables.files.delimited import row_numbers
 from p2pfl.tables.files.formats import MAX_BYTES, Source, opened
 from p2pfl.tables.files.header import name_of
-from p2pfl.tables.files.lines import Lines, lines_of, read_lines, read_names
+from p2pfl.tables.files.lines import CsvFile, lines_of, read_names, row_numbers
 from p2pfl.tables.files.spreadsheet import read_sheet
 from p2pfl.tables.files.statistics_files import READERS, read_statistics
-from p2pfl.tables.files.typed_files import read_typed
+from p2pfl.tables.files.typed_files import parquet_batches, read_typed
 from p2pfl.tables.read_options import ReadOptions
-from p2pfl.tables.values import STORED, cell_text, column_part
+from p2pfl.tables.tally import RowCount
+from p2pfl.tables.values import NO_TEXT, STORED, cell_texts, column_part
 
 GUESS_AGAIN = "if the file is written otherwise now, run p2pfl data reading FOLDER --again"
-NO_TEXT = "\ufffd"
-"""Stands for a cell that cannot be written as text."""
+BATCH_BYTES = 1 << 25
+"""About how much memory the cells of a batch take."""
 
 
 def header_names(path: Path, answers: FileDialect) -> tuple[str, ...]:
@@ -54,6 +53,14 @@ def read_kept(path: Path, answers: FileDialect, wanted: Collection[str], options
     Raises:
         InvalidConfig: the file as a whole cannot be read. No line or cell is a reason for that.
     """
+    (columns,) = kept_batches(path, answers, wanted, options, None)
+    return columns
+
+
+def kept_batches(
+    path: Path, answers: FileDialect, wanted: Collection[str], options: ReadOptions, size: int | None
+) -> Iterator[Columns]:
+    """Do `read_kept` in batches, as `source_batches` makes them. The notes of each are about all rows so far."""
     # Each entry of `no_rows` recognizes such lines by some cells, as {"region": "Total"}. Those columns are read, too.
     marker_columns = {name for marker in answers.no_rows for name in marker}
 
@@ -63,27 +70,49 @@ def read_kept(path: Path, answers: FileDialect, wanted: Collection[str], options
         matched = matched_names(names, wanted)  # each name in the spelling of `wanted`, if it is one of them
         return [at for at, name in enumerate(names) if matched[at] in wanted or name in marker_columns]
 
+    left_out: dict[str, RowCount] = {}
     with opened(path, _fixed_format(answers)) as source:
         _verify_format(path, source, answers)
-        columns = replace(read_source(source, answers, choose, options), options=options)
-    skipped: dict[int, str] = {}  # by row number, what the line holds; for a note to the user
-    for marker in answers.no_rows:
-        row_numbers_with_marker = columns.numbers_of_rows[_rows_with(columns, marker)].tolist()
-        skipped |= dict.fromkeys(row_numbers_with_marker, "totals, units or a remark, or was in reading.skip")
-    return columns.without(skipped).named_as(wanted)
+        for columns in source_batches(source, answers, choose, options, size):
+            skipped: dict[int, str] = {}  # by row number, what the line holds; for a note to the user
+            for marker in answers.no_rows:
+                numbers = columns.numbers_of_rows[rows_with(columns, marker)].tolist()
+                skipped |= dict.fromkeys(numbers, "totals, units or a remark, or was in reading.skip")
+            yield replace(columns, options=options).without(skipped, left_out).named_as(wanted)
 
 
-def read_source(
+def source_batches(
+    source: Source,
+    answers: FileDialect,
+    choose: Callable[[Sequence[str]], list[int]],
+    options: ReadOptions,
+    size: int | None,
+) -> Iterator[Columns]:
+    """Yield an open file's rows in at least one batch. `choose` picks columns; some formats return all of them.
+
+    Text and Parquet come in batches of about `size` bytes, unless that is None. Other formats come whole.
+    """
+    if answers.text is not None:
+        encoding = answers.encoding or "utf-8"
+        file = CsvFile(source.file, encoding, answers.text, choose, trusts_pairs=bool(options.quotes))
+        yield from map(columns_of_lines, file.batches(size) if size else [file.read()])
+    elif source.format == "Parquet" and size:
+        above = 0
+        for names, table in parquet_batches(source.file, choose, size):
+            yield replace(columns_of(names, table), numbers_of_rows=row_numbers(len(table), (), above))
+            above += len(table)
+    else:
+        yield _read_whole(source, answers, choose, options)
+
+
+def _read_whole(
     source: Source, answers: FileDialect, choose: Callable[[Sequence[str]], list[int]], options: ReadOptions
 ) -> Columns:
-    """Read an open file with the reader of its format. `choose` picks columns; some readers return all of them."""
     file = source.file
     encoding = answers.encoding or "utf-8"
-    if answers.text is not None:
-        return columns_of_lines(read_lines(file, encoding, answers.text, choose, trusts_pairs=bool(options.quotes)))
     if answers.sheet is not None:
         sheet = read_sheet(file, options, answers.sheet)
-        return columns_of(sheet.names, sheet.table, sheet.notes)
+        return replace(columns_of(sheet.names, sheet.table, sheet.notes), shown_in_percent=sheet.shown_in_percent)
     if source.format == "JSON":
         return _read_json(file, encoding, answers.names, choose(answers.names))
     if source.format == "query":
@@ -92,13 +121,6 @@ def read_source(
         content = read_statistics(file, source.format, None, encoding)
         return columns_of_named(content.table, content.labels, content.notes)
     return columns_of(*read_typed(file, source.format, choose, None))
-
-
-def columns_of_lines(lines: Lines) -> Columns:
-    """Return the columns of a text file."""
-    # Rows keep their numbers in the file, which also counts lines with a wrong number of cells, and others left out.
-    numbers = row_numbers(len(lines.table), [*lines.ragged, *lines.others])
-    return Columns(lines.names, lines.ragged, numbers, notes=(), decimal=None, table=lines.table, left_out=lines.others)
 
 
 def json_rows(path: Path, encoding: str) -> Iterator[dict[str, Any] | None]:
@@ -113,46 +135,10 @@ def json_rows(path: Path, encoding: str) -> Iterator[dict[str, Any] | None]:
         yield _as_row(_parsed(line))
 
 
-def cell_texts(cells: Any) -> tuple[Any, NDArray[np.int64]]:
-    """Return a column's different cells as an Arrow array of text, and each row's position in it; -1 for a null.
-
-    A cell gets the same text whether the other cells are numbers or not. A number with decimals that the file stores as
-    a number ends in the suffix `STORED`, so that 1.234 is not later taken for the text of 1234.
-    """
-    import pyarrow as pa  # noqa: PLC0415
-
-    cells = undictionary(cells)
-    try:
-        values, codes = distinct(cells)
-    except pa.ArrowException:  # lists and the like
-        return text_array([NO_TEXT]), np.zeros(len(cells), np.int64)
-    if pa.types.is_float64(values.type):
-        return text_array([cell_text(value) for value in values.to_pylist()]), codes
-    return _texts(values), codes
-
-
 def shown_texts(cells: Any) -> tuple[list[str], NDArray[np.int64]]:
     """Return the same as `cell_texts`, but with the texts as a list, and without the suffix `STORED`."""
     texts, codes = cell_texts(cells)
     return [text.removesuffix(STORED) for text in texts.to_pylist()], codes
-
-
-def _texts(values: Any) -> Any:
-    """Return cells as text, with `NO_TEXT` for each that Arrow cannot convert. Bisection finds these cells."""
-    import pyarrow as pa  # noqa: PLC0415
-
-    # `as_text` writes 3.0 as 3 only if all values are whole numbers, so one cell would affect the others.
-    if pa.types.is_floating(values.type):
-        return values.cast(pa.string())
-    try:
-        texts = as_text(values)
-        texts.validate(full=True)
-    except pa.ArrowException:
-        if len(values) <= 1:
-            return text_array([NO_TEXT]).slice(0, len(values))
-        half = len(values) // 2
-        return pa.concat_arrays([_texts(values.slice(0, half)), _texts(values.slice(half))])
-    return texts
 
 
 def _fixed_format(answers: FileDialect) -> str | None:
@@ -168,7 +154,7 @@ def _verify_format(path: Path, source: Source, answers: FileDialect) -> None:
         raise InvalidConfig(f"{path}: its format was {answers.format}, and is {source.format} now", advice=GUESS_AGAIN)
 
 
-def _rows_with(columns: Columns, cells: Mapping[str, str]) -> NDArray[np.int64]:
+def rows_with(columns: Columns, cells: Mapping[str, str]) -> NDArray[np.int64]:
     """Return the positions of the rows that have all these cells, by column."""
     rows = np.arange(len(columns))
     for name, wanted in cells.items():

@@ -3,8 +3,9 @@
 import numpy as np
 
 from p2pfl.tables.columns import Columns, TextColumn
-from p2pfl.tables.kept_reading import NO_TEXT, shown_texts
+from p2pfl.tables.kept_reading import shown_texts
 from p2pfl.tables.missing import MISSING
+from p2pfl.tables.values import NO_TEXT
 
 NO_KEY = -1
 """The code of a row that names nobody."""

@@ -9,12 +9,14 @@ from dataclasses import dataclass, replace
 import numpy as np
 from numpy.typing import NDArray
 
+from p2pfl.core.table_terms import ColumnTerms
 from p2pfl.tables.advice import unit_advice
 from p2pfl.tables.identifiers import is_key
 from p2pfl.tables.notes import Note
 from p2pfl.tables.special_codes import code_warning
 from p2pfl.tables.summary import MIN_COUNT
 from p2pfl.tables.table import Column
+from p2pfl.tables.tally import ColumnTally, RowCount, Sample
 
 MAX_RANGE_IN_DEVIATIONS = 200
 """If the charter's range is wider than this many standard deviations of a column, the model hardly sees the differences
@@ -50,18 +52,34 @@ class ColumnProfile:
 
 def profile_of(name: str, column: Column, derive: Mapping[str, str], *, is_target: bool) -> ColumnProfile:
     """Describe a column. `derive` has the member's derived columns, on which advice builds."""
-    missing = float(column.missing.mean()) if len(column.missing) else 0.0
-    kind = "target" if is_target else column.terms.kind
+    tally = ColumnTally()
+    tally.rows = len(column.values)
+    tally.missing = RowCount(int(column.missing.sum()))
     if column.terms.kind == "number":
-        profile = _number_profile(name, column, kind, missing, derive)
+        tally.sample.add(np.asarray(column.values, np.float64))
     else:
-        profile = _category_profile(name, column, kind, missing)
+        codes = column.values[column.values >= 0].astype(np.int64)
+        tally.code_counts = np.bincount(codes, minlength=len(column.terms.values or ()) + 1)
+    return profile_of_tally(name, column.terms, tally, derive, is_target=is_target)
+
+
+def profile_of_tally(
+    name: str, terms: ColumnTerms, tally: ColumnTally, derive: Mapping[str, str], *, is_target: bool
+) -> ColumnProfile:
+    """Describe a column that was read in batches."""
+    missing = tally.missing.count / max(1, tally.rows)
+    kind = "target" if is_target else terms.kind
+    if terms.kind == "number":
+        profile = _number_profile(name, terms, tally.sample, kind, missing, derive)
+    else:
+        profile = _category_profile(name, terms, tally, kind, missing)
     return replace(profile, warnings=tuple(warning.concerning(name) for warning in profile.warnings))
 
 
-def _number_profile(name: str, column: Column, kind: str, missing: float, derive: Mapping[str, str]) -> ColumnProfile:
-    terms = column.terms
-    present = np.asarray(column.values[np.isfinite(column.values)], np.float64)
+def _number_profile(
+    name: str, terms: ColumnTerms, sample: Sample, kind: str, missing: float, derive: Mapping[str, str]
+) -> ColumnProfile:
+    present = sample.values
     if not len(present):
         return ColumnProfile(name, kind, missing, None, "", (Note("suspect", f"{name!r} has no numbers in this file"),))
     low, high = terms.low or 0.0, terms.high or 0.0
@@ -69,8 +87,9 @@ def _number_profile(name: str, column: Column, kind: str, missing: float, derive
     warnings = []
     # Codes such as -999 often stand for a missing value.
     if warning := code_warning(name, present, are_dates=terms.notation == "date"):
-        warnings.append(warning.after(repr(name)))
-    if kind != "target" and is_key(name, present):
+        among = "" if sample.is_whole else f", in a sample of {len(present):,} rows"
+        warnings.append(warning.after(f"{name!r}{among}"))
+    if kind != "target" and is_key(name, present if sample.is_whole else sample.head):
         text = f"{name!r} looks like an identifier, which says nothing of new rows; remove it from the charter"
         warnings.append(Note("suspect", text))
     elif _hardly_varies(present, high - low):
@@ -87,16 +106,11 @@ def _hardly_varies(numbers: NDArray[np.float64], width: float) -> bool:
     return is_narrow and not np.isin(numbers, (0.0, 1.0)).all()
 
 
-def _category_profile(name: str, column: Column, kind: str, missing: float) -> ColumnProfile:
-    values = column.terms.values or ()
-    rows = max(1, len(column.values))
-    # A row holds the index of its value in `values`. Other has the next index, and a missing value a negative one.
-    index_of_other = len(values)
-    present = column.values[column.values >= 0].astype(np.int64)
-    all_counts = np.bincount(present, minlength=index_of_other + 1)
-    counts = all_counts[:index_of_other]
-    allows_other = column.terms.other
-    other_share = all_counts[index_of_other] / rows if allows_other else None
+def _category_profile(name: str, terms: ColumnTerms, tally: ColumnTally, kind: str, missing: float) -> ColumnProfile:
+    values = terms.values or ()
+    rows = max(1, tally.rows)
+    counts = tally.code_counts[:-1]
+    other_share = tally.code_counts[-1] / rows if terms.other else None
     warnings = []
     if kind == "target":
         order = list(range(len(values)))  # Classes are shown in the charter's order.

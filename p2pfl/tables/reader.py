@@ -9,18 +9,20 @@ from typing import Any
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.tables.arrow import is_text
 from p2pfl.tables.cells.numerals import PROBE, decimal_mark
-from p2pfl.tables.columns import Columns, columns_of, columns_of_named, matched_names
+from p2pfl.tables.columns import Columns, columns_of, columns_of_lines, columns_of_named, matched_names
 from p2pfl.tables.derived import with_derived_whole
 from p2pfl.tables.expressions import sources_of
 from p2pfl.tables.faults import UnclearReading
 from p2pfl.tables.files.database import read_query
-from p2pfl.tables.files.delimited import read_cells, row_numbers
+from p2pfl.tables.files.encoding import encoding_of
 from p2pfl.tables.files.formats import MAX_BYTES, opened, verify_width
 from p2pfl.tables.files.header import name_of
+from p2pfl.tables.files.lines import REMARK, CsvFile
+from p2pfl.tables.files.memory import within_memory
 from p2pfl.tables.files.no_rows import empty_rows_and_headers, units_and_totals
 from p2pfl.tables.files.spreadsheet import read_sheet
 from p2pfl.tables.files.statistics_files import READERS, read_statistics
-from p2pfl.tables.files.text_layout import read_layout
+from p2pfl.tables.files.text_layout import Layout, read_layout
 from p2pfl.tables.files.typed_files import read_typed
 from p2pfl.tables.read_options import NO_OPTIONS, ReadOptions
 from p2pfl.tables.values import STORED
@@ -29,6 +31,7 @@ ColumnChoice = Callable[[Sequence[str]], list[int]]
 """Returns the positions of the columns to read, given the names in a file's header."""
 
 
+@within_memory
 def read_columns(
     path: Path, wanted: Collection[str] | None = None, options: ReadOptions = NO_OPTIONS, *, every_row: bool = False
 ) -> Columns:
@@ -121,15 +124,27 @@ def _read(path: Path, file: Path, kind: str, choose: ColumnChoice, options: Read
 def _read_delimited(file: Path, choose: ColumnChoice, options: ReadOptions) -> Columns:
     """Read a text file such as CSV."""
     layout = read_layout(file, options)
-    cells = read_cells(file, layout, choose(layout.names), options)
-    return Columns(
-        names=cells.layout.names,
-        ragged=cells.ragged,
-        numbers_of_rows=row_numbers(len(cells.table), [*cells.ragged, *cells.others]),
-        notes=cells.layout.notes,
-        decimal=cells.layout.decimal,
-        table=cells.table,
-        left_out=cells.others,
+    try:
+        return _read_by_layout(file, layout, choose, options)
+    except UnicodeError:
+        if layout.encoding != "utf-8":
+            raise
+    # The layout knew only the file's start, which may be all ASCII.
+    return _read_by_layout(file, read_layout(file, options, encoding_of(file, options.encoding)), choose, options)
+
+
+def _read_by_layout(file: Path, layout: Layout, choose: ColumnChoice, options: ReadOptions) -> Columns:
+    text = layout.text.model_copy(update={"line_breaks": True})
+    lines = CsvFile(file, layout.encoding, text, choose, trusts_pairs=bool(options.quotes), refuses=True).read()
+    # What looks like a footnote is one only below the last row. Further up, it may be a row that was cut off.
+    last_row = max([0, *lines.numbers[-1:].tolist(), *lines.ragged[-1:]])
+    cut_off = {number for number, what in lines.others.items() if what == REMARK and number < last_row}
+    return replace(
+        columns_of_lines(lines),
+        ragged=tuple(sorted([*lines.ragged, *cut_off])),
+        left_out={number: what for number, what in lines.others.items() if number not in cut_off},
+        notes=layout.notes,
+        decimal=layout.decimal,
     )
 
 

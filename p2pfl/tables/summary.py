@@ -21,13 +21,14 @@ from pydantic import Field
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.settings import Settings
 from p2pfl.core.table_terms import LONGEST_TEXT, MAX_COLUMNS, MAX_VALUES, Codes, Notation
+from p2pfl.tables.cells.inference import NumberColumn
 from p2pfl.tables.cells.limits import advice_on_limits, are_limits
-from p2pfl.tables.cells.number_reader import NumberColumn
 from p2pfl.tables.cells.numerals import ANSWERS, is_number
 from p2pfl.tables.columns import Columns, NoText, TextColumn
 from p2pfl.tables.expressions import is_replaced
 from p2pfl.tables.faults import UnclearReading, listed
 from p2pfl.tables.files.header import looks_like_data
+from p2pfl.tables.files.memory import within_memory
 from p2pfl.tables.identifiers import are_persons, is_key, names_codes
 from p2pfl.tables.matching import folded, plain_text
 from p2pfl.tables.missing import ALL_MISSING, MARKS
@@ -119,6 +120,7 @@ class Described:
     notes: tuple[Note, ...] = ()
 
 
+@within_memory
 def describe_table(
     path: Path,
     target: str | None = None,
@@ -477,7 +479,7 @@ def _written_notation(columns: Columns, name: str, number: NumberColumn) -> Nota
     """Return "date" or "fraction" if the file shows the cells as dates or in percent; else None."""
     if number.notation == "date":
         return "date"
-    is_in_percent = number.notation == "fraction" or columns.names.index(name) in columns.shown_in_percent
+    is_in_percent = number.notation == "fraction" or 2 * columns.rows_in_percent(name).sum() > (~number.empty).sum()
     return "fraction" if is_in_percent else None
 
 

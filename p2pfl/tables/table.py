@@ -16,12 +16,13 @@ from numpy.typing import NDArray
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.table_terms import ColumnTerms, TargetTerms
 from p2pfl.tables.categories import read_codes
-from p2pfl.tables.cells.number_reader import NumberColumn
+from p2pfl.tables.cells.inference import NumberColumn
 from p2pfl.tables.cells.units import other_unit
 from p2pfl.tables.columns import Columns
 from p2pfl.tables.compact_list import CompactList, compact_texts
 from p2pfl.tables.faults import Fault, missing_advice, subject
 from p2pfl.tables.files.given_rows import Records, arrow_table_of
+from p2pfl.tables.files.memory import within_memory
 from p2pfl.tables.notes import Note, merged
 from p2pfl.tables.read_options import NO_OPTIONS, ReadOptions
 from p2pfl.tables.reader import given_columns, read_columns, with_derived_columns
@@ -108,6 +109,7 @@ def cells_at(cells: Sequence[str], rows: NDArray[np.int64]) -> Sequence[str]:
     return cells.take(rows) if isinstance(cells, CompactList) else [cells[row] for row in rows.tolist()]
 
 
+@within_memory
 def read_table(
     path: Path,
     terms: Mapping[str, ColumnTerms],

@@ -6,10 +6,11 @@ never an error: it is left out or read as missing, with a note. Notes depend on 
 Users' copies of the released task `tabular` import this module, so it must not move.
 """
 
-from collections import Counter
-from collections.abc import Collection
+from collections import Counter, defaultdict
+from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -19,25 +20,27 @@ from p2pfl.core.table_terms import ColumnTerms, Notation, TableTerms
 from p2pfl.core.text import counted
 from p2pfl.tables.answers import ColumnFormat, FileDialect
 from p2pfl.tables.arrow import text_array
-from p2pfl.tables.categories import MISSING_CODE, UNKNOWN_CODE, codes_of_rows, unknown_text, with_label_advice
-from p2pfl.tables.cells.labels import category_labels
+from p2pfl.tables.categories import MISSING_CODE
 from p2pfl.tables.cells.numerals import read_numerals
+from p2pfl.tables.cells.units import LARGEST
 from p2pfl.tables.check import targets_of
-from p2pfl.tables.columns import Columns, TextColumn, matched_names
+from p2pfl.tables.columns import Columns, matched_names
 from p2pfl.tables.declared import declared_dialect
 from p2pfl.tables.derived import with_derived_by_row, written_as
 from p2pfl.tables.expressions import sources_of
-from p2pfl.tables.faults import listed, rows_text
+from p2pfl.tables.files.memory import verify_room, within_memory
 from p2pfl.tables.guess import guess_answers, misfit_warnings
 from p2pfl.tables.input_layout import InputLayout, encode, places_of
-from p2pfl.tables.kept_reading import GUESS_AGAIN, header_names, read_kept, shown_texts
+from p2pfl.tables.kept_reading import BATCH_BYTES, GUESS_AGAIN, header_names, kept_batches, shown_texts
 from p2pfl.tables.notes import Note, merged
-from p2pfl.tables.profile import ColumnProfile, profile_of
+from p2pfl.tables.profile import ColumnProfile, profile_of_tally
 from p2pfl.tables.read_options import ReadOptions
 from p2pfl.tables.reading_context import current_options, remember_file
 from p2pfl.tables.shape_faults import name_faults
 from p2pfl.tables.table import Column, own_terms, target_column
-from p2pfl.tables.translate_numbers import LARGEST, translate_numbers
+from p2pfl.tables.tally import ColumnTally, RowCount
+from p2pfl.tables.translate_categories import translate_category
+from p2pfl.tables.translate_numbers import translate_numbers
 
 
 @dataclass(frozen=True)
@@ -59,6 +62,7 @@ class TranslatedTable:
     unread: tuple[str, ...]
 
 
+@within_memory
 def encode_rows(
     path: Path,
     terms: TableTerms,
@@ -83,7 +87,7 @@ def encode_rows(
             member's `[data]` section. If no answers about this file are kept, they are guessed now from many rows,
             which is not allowed in a job with other members.
         clips_target: whether a target beyond its range is returned as the nearer end.
-        with_inputs: if false, the inputs have no columns. They take more memory than all the rest.
+        with_inputs: if false, the inputs have no columns. Of text and Parquet, only the targets then stay in memory.
 
     Raises:
         InvalidConfig: the file as a whole cannot be read, or its header lacks a column.
@@ -91,66 +95,147 @@ def encode_rows(
     options = options or current_options()
     answers = answers_about(path, options)
     wanted = [*terms.columns, terms.target.column]
-    columns, file_notes = read_by_row(path, wanted, answers, options)
-
-    # The target comes first, because rows without a usable one are left out.
-    target_terms = target_column(terms.target)
-    all_targets, column_notes = translated_column(columns, terms.target.column, target_terms, answers, is_target=True)
-    is_used = ~all_targets.missing
-    row_notes = _notes_on_unused_rows(columns, is_used, wanted)
-    target = Column(all_targets.terms, all_targets.values[is_used], all_targets.missing[is_used])
-    if not is_used.all():
-        columns = replace(
-            columns, table=columns.table.filter(is_used), numbers_of_rows=columns.numbers_of_rows[is_used]
-        )
-
-    width = InputLayout.of(terms).width if with_inputs else 0
-    inputs = np.zeros((width, len(columns)), np.float32).T  # filled column by column
-    profiles = []
-    for name, input_positions in places_of(terms).items():
-        column, cell_notes = translated_column(columns, name, terms.columns[name], answers, is_target=False)
-        if with_inputs:
-            encode(_imputed(column), inputs, input_positions)
-        column_notes += [*cell_notes, *_notes_on_imputation(columns, name, column)]
-        profiles.append(profile_of(name, column, options.derive, is_target=False))
-    profiles.append(profile_of(terms.target.column, target, options.derive, is_target=True))
-
-    notes = [*file_notes, *row_notes, *merged(column_notes)]
-    if len(columns):
+    encoder = _Encoder(terms, answers, options, clips_target=clips_target, with_inputs=with_inputs)
+    file_notes: list[Note] = []
+    names: tuple[str, ...] = ()
+    for columns, notes_so_far in _batches(path, wanted, answers, options, BATCH_BYTES):
+        encoder.add(columns)
+        file_notes, names = notes_so_far, columns.names
+    inputs, targets = encoder.examples()
+    profiles = encoder.profiles()
+    notes = [*file_notes, *encoder.notes()]
+    if len(targets):
         notes += [warning for profile in profiles for warning in profile.warnings]
     remarks = [note for note in notes if not note.is_warning]
     warnings = [note for note in notes if note.is_warning]
     remember_file(path.name, remarks, warnings)  # to be shown to the operator later
     read = {*wanted, *sources_of(wanted, options.derive)}
-    unread = tuple(name for name in columns.names if name not in read)
-    targets = targets_of(target, clips=clips_target)
-    return TranslatedTable(np.ascontiguousarray(inputs), targets, tuple(notes), tuple(profiles), unread)
+    unread = tuple(name for name in names if name not in read)
+    return TranslatedTable(inputs, targets, tuple(notes), tuple(profiles), unread)
 
 
 translate_table = encode_rows
 """The name that the task `tabular` imports, so that users' copies of that file load under older releases too."""
 
 
+class _Encoder:
+    """Encodes a file's batches in turn; see `encode_rows`."""
+
+    def __init__(
+        self, terms: TableTerms, answers: FileDialect, options: ReadOptions, *, clips_target: bool, with_inputs: bool
+    ) -> None:
+        self._answers = answers
+        self._options = options
+        self._clips_target = clips_target
+        self._target = terms.target.column
+        self._terms = {**terms.columns, self._target: target_column(terms.target)}
+        self._places = places_of(terms)
+        self._width = InputLayout.of(terms).width if with_inputs else 0
+        self._tallies = {name: ColumnTally() for name in self._terms}
+        self._notes: dict[str, list[Note]] = {}
+        self._blank = RowCount()
+        self._without_target = RowCount()
+        self._rows = 0
+        self._inputs: list[NDArray[np.float32]] = []
+        self._targets: list[NDArray[Any]] = []
+
+    def add(self, columns: Columns) -> None:
+        """Encode the rows of a batch that have a usable target."""
+        target = self._read(columns, self._target)
+        is_used = ~target.missing
+        if not is_used.all():
+            self._count_unused(columns, np.flatnonzero(target.missing))
+            target = Column(target.terms, target.values[is_used], target.missing[is_used])
+            numbers = columns.numbers_of_rows[is_used]
+            columns = replace(columns, table=columns.table.filter(is_used), numbers_of_rows=numbers)
+        self._rows += len(columns)
+        verify_room(4 * self._width * self._rows)  # `examples` copies them, and so does a task that holds rows out.
+        inputs = np.zeros((self._width, len(columns)), np.float32).T  # filled column by column
+        for name, places in self._places.items():
+            column = self._read(columns, name)
+            self._notes[name] += _notes_on_imputation(name, column.terms, self._tallies[name].missing)
+            if self._width:
+                encode(_imputed(column), inputs, places)
+        self._inputs.append(inputs)
+        self._targets.append(targets_of(target, clips=self._clips_target))
+
+    def examples(self) -> tuple[NDArray[np.float32], NDArray[Any]]:
+        """Return the inputs and the targets of all batches."""
+        inputs = np.concatenate(self._inputs, out=np.empty((self._rows, self._width), np.float32))
+        return inputs, np.concatenate(self._targets)
+
+    def profiles(self) -> list[ColumnProfile]:
+        """Describe the rows that are used."""
+        self._tallies[self._target].rows = self._rows
+        self._tallies[self._target].missing = RowCount()
+        return [
+            profile_of_tally(name, terms, self._tallies[name], self._options.derive, is_target=name == self._target)
+            for name, terms in self._terms.items()
+        ]
+
+    def notes(self) -> list[Note]:
+        """Return the notes on rows without a usable target, and those on the columns."""
+        notes = []
+        if self._blank.count:
+            notes.append(Note("no_row", f"nothing or the header is in {self._blank}, which is left out"))
+        if self._without_target.count:
+            problem = f"no usable target in {self._without_target}"
+            notes.append(Note("row_left_out", f"{problem}; the model learns from {counted(self._rows, 'row')}"))
+        elif not self._rows:
+            notes.append(Note("row_left_out", f"has no rows; {GUESS_AGAIN}"))
+        return [*notes, *merged(note for of_column in self._notes.values() for note in of_column)]
+
+    def _read(self, columns: Columns, name: str) -> Column:
+        column, self._notes[name] = translated_column(
+            columns, name, self._terms[name], self._answers, is_target=name == self._target, tally=self._tallies[name]
+        )
+        return column
+
+    def _count_unused(self, columns: Columns, unused: NDArray[np.int64]) -> None:
+        is_blank = np.ones(len(unused), np.bool_)  # A repeated header counts as blank.
+        for name in self._terms:
+            if is_blank.any():
+                texts, codes = shown_texts(columns.cells(name).take(unused))
+                blank_or_header = [code for code, text in enumerate(texts) if text in {"", name}]
+                is_blank &= np.isin(codes, [MISSING_CODE, *blank_or_header])
+        self._blank.add(columns.numbers_of_rows[unused[is_blank]])
+        self._without_target.add(columns.numbers_of_rows[unused[~is_blank]])
+
+
 def read_by_row(
     path: Path, wanted: list[str], answers: FileDialect, options: ReadOptions
 ) -> tuple[Columns, list[Note]]:
     """Return the cells of the wanted columns, and notes about the file as a whole."""
+    (whole,) = _batches(path, wanted, answers, options, None)
+    return whole
+
+
+def _batches(
+    path: Path, wanted: list[str], answers: FileDialect, options: ReadOptions, size: int | None
+) -> Iterator[tuple[Columns, list[Note]]]:
+    """Do `read_by_row` in batches of about `size` bytes. The notes of each are about all rows so far."""
     sources = sources_of(wanted, options.derive)
-    columns = read_kept(path, answers, frozenset(sources), options)
-    if fault := next(name_faults(columns.names, sources), None):
-        raise InvalidConfig(f"{path}: {fault.problem}", advice=f"{fault.advice} ({GUESS_AGAIN})")
-    notes = [*misfit_warnings(path, answers, options), *columns.notes]
-    if columns.ragged:
-        problem = f"cells do not fit the header in {rows_text(columns.ragged)}, which is left out"
-        notes.append(Note("row_left_out", f"{problem}; correct it, or {GUESS_AGAIN}"))
-    try:
-        columns, source_notes = with_derived_cells(columns, wanted, answers)
-    except InvalidConfig as error:
-        raise InvalidConfig(f"{path}: {error}") from error
-    return columns, [*notes, *merged(source_notes)]
+    misfits = misfit_warnings(path, answers, options)
+    ragged = RowCount()
+    tallies: dict[str, ColumnTally] = defaultdict(ColumnTally)
+    for written in kept_batches(path, answers, frozenset(sources), options, size):
+        if fault := next(name_faults(written.names, sources), None):
+            raise InvalidConfig(f"{path}: {fault.problem}", advice=f"{fault.advice} ({GUESS_AGAIN})")
+        notes = [*misfits, *written.notes]
+        ragged.add(written.ragged)
+        if ragged.count:
+            problem = f"cells do not fit the header in {ragged}, which is left out"
+            notes.append(Note("row_left_out", f"{problem}; correct it, or {GUESS_AGAIN}"))
+        try:
+            columns, source_notes = with_derived_cells(written, wanted, answers, tallies)
+        except InvalidConfig as error:
+            raise InvalidConfig(f"{path}: {error}") from error
+        yield columns, [*notes, *merged(source_notes)]
 
 
-def with_derived_cells(columns: Columns, wanted: Collection[str], answers: FileDialect) -> tuple[Columns, list[Note]]:
+def with_derived_cells(
+    columns: Columns, wanted: Collection[str], answers: FileDialect, tallies: Mapping[str, ColumnTally] | None = None
+) -> tuple[Columns, list[Note]]:
     """Return the columns with the derived ones among the wanted, and notes on how their sources were read."""
     notes: list[Note] = []
     as_written = replace(columns, options=columns.options.model_copy(update={"derive": {}}))
@@ -159,7 +244,9 @@ def with_derived_cells(columns: Columns, wanted: Collection[str], answers: FileD
         # No terms describe a source, so it has no range, and 12% is 0.12 as in a draft.
         notation: Notation | None = "fraction" if _kept_answers(name, answers).percent else None
         terms = ColumnTerms(kind="number", low=-LARGEST, high=LARGEST, notation=notation)
-        column, cell_notes = translated_column(as_written, name, terms, answers, is_target=False)
+        file = as_written if columns.options.of(name).notation else replace(as_written, shown_in_percent={})
+        tally = None if tallies is None else tallies[name]
+        column, cell_notes = translated_column(file, name, terms, answers, is_target=False, tally=tally)
         notes.extend(cell_notes)
         return np.asarray(column.values, np.float64)
 
@@ -209,39 +296,29 @@ def _kept_answers(name: str, answers: FileDialect) -> ColumnFormat:
 
 
 def translated_column(
-    columns: Columns, name: str, terms: ColumnTerms, answers: FileDialect, *, is_target: bool
+    columns: Columns,
+    name: str,
+    terms: ColumnTerms,
+    answers: FileDialect,
+    *,
+    is_target: bool,
+    tally: ColumnTally | None = None,
 ) -> tuple[Column, list[Note]]:
-    """Return the values of a column, and notes about it. A cell that does not fit the terms is missing."""
+    """Return the values of a column, and notes about it. A cell that does not fit the terms is missing.
+
+    If the file is read in batches, `tally` has the earlier ones. This one is added, and the notes are about all.
+    """
+    tally = tally or ColumnTally()
     member_terms = own_terms(name, terms, columns.options)  # with this member's notation and codes for missing values
     if terms.kind == "number":
-        values, notes = translate_numbers(columns, name, member_terms, _column_answers(columns, name, answers))
-        return Column(terms, values, np.isnan(values)), [note.about(name) for note in notes]
-    texts, codes = shown_texts(columns.cells(name))  # Row i has the text `texts[codes[i]]`.
-    labels = category_labels(columns.labels_of(name), terms.values or ())  # Statistics files may label their codes.
-    text = _without_repeats([labels.get(each, each) for each in texts], codes)
-    # For each row, the index of its value in the terms; or `MISSING_CODE` or `UNKNOWN_CODE`, which are negative.
-    indices, notes = codes_of_rows(columns, text, member_terms)
-    is_unknown = indices == UNKNOWN_CODE
-    if is_unknown.any():
-        effect = "cannot be a target" if is_target else "is read as missing"
-        problem = f"{unknown_text(columns, text, is_unknown)} {effect}; the terms have {listed(terms.values or ())}"
-        notes.append(Note("other", problem))
-    notes = with_label_advice(notes, name, text, indices, terms, columns.options.derive)
-    column = Column(terms, indices.clip(min=MISSING_CODE), missing=indices < 0)
+        values, notes = translate_numbers(columns, name, member_terms, _column_answers(columns, name, answers), tally)
+        column = Column(terms, values, np.isnan(values))
+    else:
+        codes, notes = translate_category(columns, name, member_terms, tally, is_target=is_target)
+        column = Column(terms, codes, codes < 0)
+    tally.rows += len(columns)
+    tally.missing.add(columns.numbers_of_rows[column.missing])
     return column, [note.about(name) for note in notes]
-
-
-def _without_repeats(texts: list[str], codes: NDArray[np.int64]) -> TextColumn:
-    """Return the column whose row i holds `texts[codes[i]]`, with one code for each distinct text.
-
-    Texts can repeat once spaces are stripped and labels applied. `MISSING_CODE` stays as it is.
-    """
-    code_of_text: dict[str, int] = {}
-    new_code_of_old = np.array([code_of_text.setdefault(text, len(code_of_text)) for text in texts], np.int64)
-    has_text = codes != MISSING_CODE
-    new_codes = np.full(len(codes), MISSING_CODE, np.int64)
-    new_codes[has_text] = new_code_of_old[codes[has_text]]
-    return TextColumn(tuple(code_of_text), new_codes)
 
 
 def _has_missing_input(terms: ColumnTerms) -> bool:
@@ -257,30 +334,9 @@ def _imputed(column: Column) -> Column:
     return Column(terms, np.where(column.missing, terms.mean, column.values), column.missing)
 
 
-def _notes_on_imputation(columns: Columns, name: str, column: Column) -> list[Note]:
+def _notes_on_imputation(name: str, terms: ColumnTerms, missing: RowCount) -> list[Note]:
     """Return a note if the column has missing cells that the model cannot tell from real values."""
-    if _has_missing_input(column.terms) or not column.missing.any():
+    if _has_missing_input(terms) or not missing.count:
         return []
-    stand_in = "a number in the middle" if column.terms.kind == "number" else "none of the values"
-    problem = f"missing in {columns.where(column.missing)}, for which the model has no input; it sees {stand_in}"
-    return [Note("unreadable", problem, name)]
-
-
-def _notes_on_unused_rows(columns: Columns, is_used: NDArray[np.bool_], wanted: list[str]) -> list[Note]:
-    """Return notes on the rows without a usable target. Blank lines and repeated headers get a milder note."""
-    unused = np.flatnonzero(~is_used)
-    is_empty = np.ones(len(unused), np.bool_)  # for each unused row, whether it is blank or repeats the header
-    for name in wanted:
-        texts, codes = shown_texts(columns.cells(name).take(unused))
-        blank_or_header = [code for code, text in enumerate(texts) if text in {"", name}]
-        is_empty &= np.isin(codes, [MISSING_CODE, *blank_or_header])
-    numbers = columns.numbers_of_rows[unused]
-    notes = []
-    if is_empty.any():
-        notes.append(Note("no_row", f"nothing or the header is in {rows_text(numbers[is_empty])}, which is left out"))
-    if not is_empty.all():
-        problem = f"no usable target in {rows_text(numbers[~is_empty])}"
-        notes.append(Note("row_left_out", f"{problem}; the model learns from {counted(int(is_used.sum()), 'row')}"))
-    elif not is_used.any():  # The file has only empty rows, or none.
-        notes.append(Note("row_left_out", f"has no rows; {GUESS_AGAIN}"))
-    return notes
+    stand_in = "a number in the middle" if terms.kind == "number" else "none of the values"
+    return [Note("unreadable", f"missing in {missing}, for which the model has no input; it sees {stand_in}", name)]

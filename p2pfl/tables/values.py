@@ -8,13 +8,18 @@ import decimal
 from collections.abc import Sequence
 from typing import Any
 
-from p2pfl.tables.arrow import text_array
+import numpy as np
+from numpy.typing import NDArray
+
+from p2pfl.tables.arrow import as_text, distinct, text_array, type_errors, undictionary
 
 STORED = "e+0000"
 """The suffix that marks a number with a decimal point when it is turned into text: 1.234 becomes "1.234e+0000".
 
 The value stays the same, but the parser can no longer take the point for a separator of thousands.
 """
+NO_TEXT = "\ufffd"
+"""Stands for a cell that cannot be written as text."""
 _NUMERIC_TYPES = {int, float, decimal.Decimal, type(None)}
 _MAX_EXACT_FLOAT = 2**53
 """Up to here, a float holds each whole number."""
@@ -77,3 +82,38 @@ def joined(parts: list[Any]) -> Any:
         texts = ([_marked_text(cell) for cell in part.to_pylist()] for part in parts)
         return pa.chunked_array([pa.array(cells, pa.string()) for cells in texts])
     return pa.chunked_array(parts, None if parts else pa.string())
+
+
+def cell_texts(cells: Any) -> tuple[Any, NDArray[np.int64]]:
+    """Return a column's different cells as an Arrow array of text, and each row's position in it; -1 for a null.
+
+    A cell gets the same text whether the other cells are numbers or not, but for the suffix `STORED`.
+    """
+    import pyarrow as pa  # noqa: PLC0415
+
+    cells = undictionary(cells)
+    try:
+        values, codes = distinct(cells)
+    except type_errors():  # lists and the like
+        return text_array([NO_TEXT]), np.zeros(len(cells), np.int64)
+    if pa.types.is_float64(values.type):
+        return text_array([cell_text(value) for value in values.to_pylist()]), codes
+    return _texts(values), codes
+
+
+def _texts(values: Any) -> Any:
+    """Return cells as text, with `NO_TEXT` for each that Arrow cannot convert. Bisection finds these cells."""
+    import pyarrow as pa  # noqa: PLC0415
+
+    # `as_text` writes 3.0 as 3 only if all values are whole numbers, so one cell would affect the others.
+    if pa.types.is_floating(values.type):
+        return values.cast(pa.string())
+    try:
+        texts = as_text(values)
+        texts.validate(full=True)
+    except type_errors():
+        if len(values) <= 1:
+            return text_array([NO_TEXT]).slice(0, len(values))
+        half = len(values) // 2
+        return pa.concat_arrays([_texts(values.slice(0, half)), _texts(values.slice(half))])
+    return texts

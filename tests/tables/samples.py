@@ -5,7 +5,7 @@ from pathlib import Path
 import numpy as np
 
 from p2pfl.core.table_terms import ColumnTerms, TableTerms, TargetTerms
-from p2pfl.tables.cells.number_reader import NumberColumn
+from p2pfl.tables.cells.inference import NumberColumn
 from p2pfl.tables.check import CheckedTable, check_table
 from p2pfl.tables.draft import TableDraft, draft_table
 from p2pfl.tables.guess import guess_answers

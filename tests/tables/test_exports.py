@@ -12,7 +12,7 @@ import pytest
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.table_terms import ColumnTerms
-from p2pfl.tables.cells.decimal_marks import COMMAS_NOTE
+from p2pfl.tables.cells.numbers import COMMAS_NOTE
 from p2pfl.tables.check import check_table
 from p2pfl.tables.columns import Columns
 from p2pfl.tables.draft import TableDraft, draft_table

@@ -87,7 +87,7 @@ def test_a_format_is_known_by_its_content(tmp_path, kind):
         (lambda path: path.write_text("<html><table>"), "is HTML"),
         (FRAME.to_pickle, "is a pickle"),
         (lambda path: path.write_text(",".join(f"g{n}" for n in range(10_001)) + "\n"), "at most 10,000"),
-        (lambda path: path.write_text("x,y\n1,2\n" + "a" * (3 << 20) + ",1\n"), "a row of more than|characters"),
+        (lambda path: path.write_text("x,y\n1,2\n" + "a" * (5 << 20) + ",1\n"), "a row of more than|characters"),
     ],
 )
 def test_what_is_no_table_is_named(tmp_path, make, line):

@@ -52,7 +52,7 @@ MISLEADING = [
     b"1;y;1%;2024;Bonn;",
     b"\xff\xfe\x00",
     b"",
-    b"x" * (2 << 20),
+    b"x" * (5 << 20),
 ]
 CELLS = st.one_of(
     st.sampled_from(["1.234", "1,5", "2.5", "5%", "3 €", "yes", "no", "02/13/2024", "45475", "Köln", '"', "", "Total"]),

@@ -9,9 +9,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.tables.arrow import is_text, matches
-from p2pfl.tables.cells.units import Doubt
 from p2pfl.tables.read_options import setting
 
+A_LIMIT = "a limit such as <0.2"
 _BELOW = r"^\s*(?:<=?|[≤\x{FF1C}])\s*[.,]?\d"
 _LIMIT = r"^\s*(?:[<>]=?|[≤≥\x{FF1C}\x{FF1E}])\s*([.,]?\d[\d.,]*)\s*$"
 
@@ -31,14 +31,6 @@ def without_signs(cells: Any, rule: str | None) -> Any:
 def limit_factors(cells: Any, rule: str | None) -> NDArray[np.float64] | float:
     """Return by what to multiply the number of each cell: a half for one below a limit, if the `rule` says so."""
     return np.where(matches(cells, _BELOW), 0.5, 1.0) if rule == "half" and is_text(cells) else 1.0
-
-
-def doubt_about_limits(name: str, cells: Any, is_unread: NDArray[np.bool_]) -> Doubt | None:
-    """Return which of the cells that have not been read as numbers are limits, if any are."""
-    if not is_unread.any():
-        return None
-    is_limit = is_unread & are_limits(cells)
-    return Doubt(is_limit, "a limit such as <0.2", advice_on_limits(name), "limits") if is_limit.any() else None
 
 
 def advice_on_limits(name: str) -> str:

@@ -44,8 +44,6 @@ PROOFS = {".": _proof_pattern(r"\.", ","), ",": _proof_pattern(",", r"\.")}
 """For each decimal mark, the pattern of the texts that prove it."""
 AMBIGUOUS = rf"^{_SIGN}[1-9]\d{{0,2}}[.,]\d{{3}}$"
 """1.234, which may be 1234."""
-_PLAIN_COMMAS = rf"^{_SIGN}(?:[1-9]\d{{0,2}}(?:\.\d{{3}})+|\d+)(?:,\d*)?$"
-"""A number with a decimal comma and nothing around it, such as 12, 1234,5 or 1.234,5."""
 WHOLE = rf"^{_SIGN}\d+{_EXPONENT}$"
 _CURRENCIES = {
     "€": "€|EUR|Euro", "$": r"\$|US\$|USD", "£": "£|GBP", "CHF": r"CHF|Fr\.", "¥": "¥|￥|元|円|CNY|RMB|JPY",
@@ -132,7 +130,8 @@ def read_numerals(texts: Any) -> Numerals:
     bare, currency = _without_currency(amounts)
     has_percent = flags(pc.ends_with(bare, "%"))
     bare = pc.utf8_rtrim(bare, " %")
-    bare = pc.if_else(pc.match_substring_regex(bare, _GROUPED), pc.replace_substring_regex(bare, "[ ']", ""), bare)
+    if (is_grouped := matches(bare, _GROUPED)).any():
+        bare = pc.if_else(is_grouped, pc.replace_substring_regex(bare, "[ ']", ""), bare)
 
     has_digit = matches(bare, r"\d")
     proves = {mark: matches(bare, pattern) & has_digit for mark, pattern in PROOFS.items()}
@@ -175,18 +174,6 @@ def has_proof(cells: Any, mark: str) -> bool:
     return any(cell is not None and _COMPILED_PROOFS[mark].match(cell) for cell in cells.slice(0, PROBE).to_pylist())
 
 
-def read_decimal_commas(cells: Any) -> NDArray[np.float64] | None:
-    """Read a column that has nothing but decimal commas, float64 [rows], or return None.
-
-    `read_numerals` gives the same, and takes several times as long.
-    """
-    import pyarrow.compute as pc  # noqa: PLC0415 - takes a while to load, and few commands read tables
-
-    if not has_proof(cells, ",") or not pc.all(pc.match_substring_regex(cells, _PLAIN_COMMAS)).as_py():
-        return None
-    return _in_notation(cells, ",")
-
-
 def is_coded(values: NDArray[np.float64], codes: Iterable[str]) -> NDArray[np.bool_]:
     """Return which numbers are codes for a missing value, however the file writes them: -9999 or -9999,00."""
     return np.isin(values, [float(code) for code in codes if _PLAIN_CODE.fullmatch(code)])
@@ -204,7 +191,7 @@ def _without_accounting(texts: Any) -> tuple[Any, NDArray[np.bool_]]:
     """Return amounts with a minus sign in front, where accountants and SAP write (5) or 5-; and which are a dash."""
     import pyarrow.compute as pc  # noqa: PLC0415
 
-    if not matches(texts, "[-(]").any():
+    if not matches(texts, r"\(|-(?:\D|$)").any():
         return texts, np.zeros(len(texts), np.bool_)
     is_dash = matches(texts, _DASH)
     if is_dash.any():
@@ -217,11 +204,13 @@ def _without_currency(texts: Any) -> tuple[Any, NDArray[np.str_]]:
     """Return the texts without symbols of a currency, and the name of each one's currency, or ""."""
     import pyarrow.compute as pc  # noqa: PLC0415
 
+    currency = np.full(len(texts), "", "U3")
+    if not matches(texts, r"[^\d.,/%-]").any():
+        return texts, currency
     bare = pc.replace_substring_regex(
         pc.replace_substring_regex(texts, _CURRENCY_BEFORE, r"\1\2"), _CURRENCY_AFTER, r"\1"
     )
     has_symbol = flags(pc.not_equal(bare, texts))
-    currency = np.full(len(texts), "", "U3")
     if has_symbol.any():
         groups = pc.extract_regex(texts.filter(has_symbol), f"(?P<symbol>{_CURRENCY})")
         symbols = pc.struct_field(groups, [0]).to_pylist()

@@ -9,10 +9,13 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.tables.cells.dates import may_hold_years
-from p2pfl.tables.read_options import key_of
+from p2pfl.tables.notes import Note
+from p2pfl.tables.read_options import key_of, setting
 
 Span = tuple[float, float]
 """The lowest and the highest value of a column, according to the charter."""
+LARGEST = 1e30
+"""The end of a span that sets no limit. It is still a float32."""
 
 # The upper end of a span hints at the column's unit. All three limits are guesses.
 MAX_FRACTION = 2.0
@@ -52,16 +55,36 @@ def notation_by_range(span: Span | None) -> str:
     return "fraction" if high <= PERCENT_POINTS else "percent"
 
 
-def doubt_about_percent(name: str, in_percent: NDArray[np.bool_], span: Span) -> Doubt | None:
-    """Return a doubt about cells with a percent sign, in a column without a notation, unless its range decides.
+def is_unbounded(span: Span) -> bool:
+    """Return whether a span is that of a study, which sets no range."""
+    return span[1] >= LARGEST
 
-    A range of 0 to 100 means percent. One of 0 to 10 decides nothing: it fits interest rates in percent, and ratios.
-    """
-    _, high = span
-    is_surely_percent = PERCENT_POINTS < high <= MAX_PERCENT
-    if is_surely_percent:
-        return None
-    return percent_doubt(name, in_percent)
+
+def is_of_percent(span: Span) -> bool:
+    """Return whether a span counts 12% as 12, as 0 to 100 does. One of 0 to 10 fits rates in percent, and ratios."""
+    return PERCENT_POINTS < span[1] <= MAX_PERCENT
+
+
+def advice_on_percent(name: str) -> str:
+    """Return what to do about percentages, if the terms do not say how they count."""
+    choice = setting(name, "notation", '"percent" or "fraction"')
+    return f"ask whether the other members count 12% as 12 or as 0.12, and set {choice}"
+
+
+def note_on_percent(name: str, notation: str) -> Note:
+    """Return the warning that percentages are read in a notation which the terms do not confirm."""
+    value = "12" if notation == "percent" else "0.12"
+    return Note("unit", f"12% is read as {value}; {advice_on_percent(name)}", setting="notation")
+
+
+def note_on_bare_numbers(name: str, values: NDArray[np.float64]) -> list[Note]:
+    """Return a warning if numbers without a percent sign are to be fractions, and most exceed 100 %."""
+    sizes = np.abs(values)
+    if 2 * (sizes > 1).sum() <= (sizes > 0).sum():
+        return []
+    choice = setting(name, "notation", '"plain"')
+    advice = f"add the percent sign, or if they are fractions, set {choice}"
+    return [Note("unit", f"most numbers exceed 1, and the terms count 12% as 0.12; {advice}", setting="notation")]
 
 
 def percent_doubt(name: str, cells: NDArray[np.bool_]) -> Doubt:

@@ -15,6 +15,7 @@ from p2pfl.core.table_terms import MAX_COLUMNS
 from p2pfl.core.text import size_text
 from p2pfl.tables.files.database import QUERY
 from p2pfl.tables.files.encoding import compression_of, open_bytes
+from p2pfl.tables.files.memory import explaining_memory
 
 MAX_BYTES = 64 << 30
 """The largest file, also when it is unpacked. A guess far above what members have: 300 million rows of 30 columns."""
@@ -78,7 +79,8 @@ def _explaining_errors(path: Path, kind: str) -> Iterator[None]:
 
     damages = (OSError, EOFError, pa.ArrowException, csv.Error, zipfile.BadZipFile, zlib.error, NotImplementedError)
     try:
-        yield
+        with explaining_memory(path):
+            yield
     except FileNotFoundError as error:
         raise InvalidConfig(f"there is no file {path}; correct the path") from error
     except UnicodeError as error:

@@ -1,34 +1,48 @@
-"""Reads a CSV file line by line with a given dialect, so that a stray quote or other damage spoils no other line."""
+"""Splits a CSV file into text cells by a given dialect, block by block, with Arrow's parser.
 
-import codecs
+Each line gets the cells that it would get alone, unless the dialect allows line breaks in cells. A line with the wrong
+number of cells is left out, and listed.
+"""
+
 import csv
 import io
-from collections import deque
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import closing
-from dataclasses import dataclass
+import re
+from collections.abc import Callable, Collection, Iterator, Sequence
+from dataclasses import dataclass, replace
 from itertools import islice
 from pathlib import Path
 from typing import Any
 
-from p2pfl.tables.answers import ONLY_HEADER, TextAnswers
-from p2pfl.tables.files.delimited import BLOCK_BYTES, is_remark_line, other_line
-from p2pfl.tables.files.encoding import is_like_ascii, open_bytes
-from p2pfl.tables.files.header import name_of
-from p2pfl.tables.files.quotes import holds_rows, pair_up
-from p2pfl.tables.files.row_collector import RowCollector
+import numpy as np
+from numpy.typing import NDArray
 
-MAX_CELL_LINES = 500
-"""The most lines of a row, where cells may have line breaks. A guess."""
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.text import size_text
+from p2pfl.tables.answers import ONLY_HEADER, ONLY_ROWS, TextAnswers
+from p2pfl.tables.arrow import flags
+from p2pfl.tables.faults import UnclearReading
+from p2pfl.tables.files.blocks import BLOCK_BYTES, MAX_ROW_BYTES, text_blocks
+from p2pfl.tables.files.header import is_remark, name_of
+from p2pfl.tables.files.memory import verify_room
+from p2pfl.tables.files.quotes import Quoting, Rows, StrayQuote
+
+REMARK = "a remark"
+_ROW_COUNT = re.compile(r"\(\d+ (?:rows?|row\(s\)|Zeilen?)(?: affected| betroffen)?\)|\d+ rows? selected\.")
+"""What the programs of databases write below a result."""
+_AROUND = '"` \r\n\t\x1a'
+"""Characters that do not count as the content of a line. A chat puts ``` below a table, and DOS a Ctrl-Z."""
+_FOR_NUL, _FOR_DELIMITER = "\uffff", "\x1f"
+"""What Arrow gets in place of NUL, and of a delimiter beyond ASCII."""
 
 
 @dataclass(frozen=True)
 class Lines:
-    """The cells of a text file.
+    """The cells of a text file, or of a part of it.
 
     Attributes:
         names: of all columns.
         table: an Arrow table of the chosen columns, which are named by their position.
+        numbers: the number in the file of each row of the table, int64 [rows].
         ragged: the numbers of the rows that have more or fewer cells than the header, and are not in the table.
         others: the lines that are no part of the table, such as remarks: by number, a description of each.
         has_line_breaks: whether a cell has one.
@@ -36,163 +50,231 @@ class Lines:
 
     names: tuple[str, ...]
     table: Any
+    numbers: NDArray[np.int64]
     ragged: tuple[int, ...]
     others: dict[int, str]
     has_line_breaks: bool
 
+    @property
+    def count(self) -> int:
+        """The number of rows, with those that are left out."""
+        return len(self.numbers) + len(self.ragged) + len(self.others)
 
-def lines_of(path: Path, encoding: str, longest: int = BLOCK_BYTES) -> Iterator[str | None]:
+
+def row_numbers(rows: int, absent: Collection[int], above: int = 0) -> NDArray[np.int64]:
+    """Return the number in the file of each of a table's rows, int64 [rows]: [1, 3, 4] if row 2 is `absent`."""
+    numbers = np.arange(rows + len(absent)) + above + 1
+    return numbers[~np.isin(numbers, list(absent))] if absent else numbers
+
+
+def lines_of(path: Path, encoding: str, longest: int = MAX_ROW_BYTES) -> Iterator[str | None]:
     """Yield each line without its end; None for one that is too long. What is not in the encoding is replaced."""
-    is_utf_8 = codecs.lookup(encoding).name.startswith("utf-8")
-    # In a code page, a broken letter or a shift could reach into the next line. So the file is split into lines
-    # as Latin-1, which keeps every byte, and each line is then decoded by itself.
-    is_code_page = is_like_ascii(encoding) and not is_utf_8
-    with (
-        open_bytes(path) as source,
-        io.TextIOWrapper(source, "latin-1" if is_code_page else encoding, "replace") as file,
-    ):
-        while line := file.readline(longest + 1):
-            if len(line) > longest and not line.endswith("\n"):  # too long, so its rest is skipped
-                while line and not line.endswith("\n"):
-                    line = file.readline(longest)
-                yield None
-                continue
-            line = line.removesuffix("\n")
-            if is_code_page:
-                line = line.encode("latin-1").decode(encoding, "replace")
-            yield line.removeprefix("\ufeff")
+    for block in text_blocks(path, encoding, longest=longest):
+        if block is None:
+            yield None
+        else:
+            yield from map(bytes.decode, block.splitlines())
 
 
 def read_names(path: Path, encoding: str, answers: TextAnswers) -> tuple[str, ...]:
-    """Return the names in the header. No line below it is looked at."""
-    with closing(lines_of(path, encoding, 4 * BLOCK_BYTES)) as lines:  # type: ignore[type-var]
-        header_lines = islice(lines, answers.above, answers.header)
-        text = "\n".join(line or "" for line in header_lines)
+    """Return the names in the header. They depend on no line below it."""
+    text = "\n".join(line or "" for line in islice(lines_of(path, encoding), answers.above, answers.header))
     reader = csv.reader(io.StringIO(text), delimiter=answers.delimiter, quotechar='"' if answers.quotes else None)
     rows = list(reader)
-    header = rows[-1] if rows else [""]
+    header = rows[-1] if rows and rows[-1] else [""]
     names = [name_of(cell) for cell in header]
     if answers.spare == ONLY_HEADER:  # The header ends with a separator that the rows lack.
-        names = names[:-1]
+        names = names[:-1] or [""]
     if answers.row_names:  # Each row begins with a cell that has no name in the header.
         return ("", *names)
     return tuple(names)
 
 
-def read_lines(
-    path: Path,
-    encoding: str,
-    answers: TextAnswers,
-    choose: Callable[[Sequence[str]], list[int]],
-    *,
-    trusts_pairs: bool,
-) -> Lines:
-    """Read the columns at the positions that `choose` gives for the names.
+class CsvFile:
+    """A text file with its dialect.
 
-    Two stray quotes can enclose several rows, and make them look like one cell. So lines that each look like a row are
-    not joined, unless `trusts_pairs` says that every pair of quotes is meant as such.
+    Args:
+        path: the file.
+        encoding: as Python names it.
+        answers: where the table is in the text.
+        choose: returns the positions of the columns to read, given the names of all.
+        trusts_pairs: whether every pair of quotes is meant as such, even around lines that look like rows.
+        refuses: whether a stray quote, a row that is too long and a broken letter are errors. Otherwise no line is.
     """
-    import pyarrow as pa  # noqa: PLC0415 - takes a while to load, and few commands read tables
 
-    names = read_names(path, encoding, answers)
-    places = choose(names)
-    width = answers.cells_in_row(len(names))  # one more than the columns, if all rows end with a separator
-    rows = RowCollector(width, places)
-    ragged = []
-    others = {}
-    has_line_breaks = False
-    lines = _LookAhead(islice(lines_of(path, encoding), answers.header, None))  # the lines below the header
-    for number, (text, cells) in enumerate(_records(lines, answers, width, trusts_pairs), 1):
-        after_last_column = "".join(cells[len(names) :])
-        fits_header = len(cells) == width and not after_last_column.strip()
-        if fits_header:
-            rows.add(cells)
-            has_line_breaks = has_line_breaks or "\n" in text
-        elif cells and (description := other_line(text, answers.delimiter, len(cells))):  # such as "a comment"
-            others[number] = description
-        elif cells and is_remark_line(text, answers.delimiter, len(cells), len(names)):
-            others[number] = "a remark"
-        else:
-            ragged.append(number)
-    table = pa.table({str(place): column for place, column in rows.columns().items()})
-    return Lines(names, table, tuple(ragged), others, has_line_breaks)
+    def __init__(
+        self,
+        path: Path,
+        encoding: str,
+        answers: TextAnswers,
+        choose: Callable[[Sequence[str]], list[int]],
+        *,
+        trusts_pairs: bool,
+        refuses: bool = False,
+    ) -> None:
+        self._path = path
+        self._encoding = encoding
+        self._answers = answers
+        self._refuses = refuses
+        self._names = read_names(path, encoding, answers)
+        self._chosen = [str(place) for place in choose(self._names)]
+        self._width = answers.cells_in_row(len(self._names))
+        self._delimiter = answers.delimiter if answers.delimiter.isascii() else _FOR_DELIMITER
+        self._quoting = Quoting(self._delimiter.encode(), self._width, answers.line_breaks, trusts_pairs, refuses)
+
+    def read(self) -> Lines:
+        """Return all rows."""
+        parts = []
+        cells = 0
+        for lines in self._blocks():
+            parts.append(lines)
+            cells += len(lines.table) * len(self._chosen)
+            verify_room(4 * cells)  # the least that their values will take
+        return self._joined(parts)
+
+    def batches(self, size: int) -> Iterator[Lines]:
+        """Yield the rows in at least one part. Each takes about `size` bytes of memory."""
+        parts: list[Lines] = []
+        held = 0
+        for lines in self._blocks():
+            if held >= size:
+                yield self._joined(parts)
+                parts.clear()
+                held = 0
+            parts.append(lines)
+            # A row's number and its values take memory too, also if the row is left out.
+            held += lines.table.get_total_buffer_size() + 64 * lines.count
+        yield self._joined(parts)
+
+    def sample(self) -> Lines:
+        """Return the first block's rows, and two blocks' worth from the ends of the others, which are misnumbered."""
+        size = max(2 * BLOCK_BYTES**2 // (self._path.stat().st_size + 1), 64 * self._width)
+        parts: list[Lines] = []
+        for rows in filter(None, self._rows()):
+            if not parts or len(rows.text) <= size:
+                parts.append(self._split(rows, 0))
+            elif rows.has_line_breaks:  # Only the parser knows where these rows begin.
+                lines = self._split(rows, 0)
+                last = np.arange(len(lines.table))[-1 - len(lines.table) * size // len(rows.text) :]
+                parts.append(replace(lines, table=lines.table.take(last), numbers=lines.numbers[last]))
+            else:
+                start = max(rows.text.rfind(end, 0, -size) for end in (b"\n", b"\r")) + 1
+                parts.append(self._split(Rows(rows.text[start:]), 0))
+        return self._joined(parts)
+
+    def _rows(self) -> Iterator[Rows | None]:
+        errors = "strict" if self._refuses else "replace"
+        blocks = text_blocks(self._path, self._encoding, skip=self._answers.header, errors=errors)
+        if self._delimiter != self._answers.delimiter:
+            written = self._answers.delimiter.encode()
+            blocks = (block and block.replace(written, self._delimiter.encode()) for block in blocks)
+        if self._answers.quotes:
+            return self._quoting.rows(blocks)
+        return (None if block is None else Rows(block) for block in blocks)
+
+    def _blocks(self) -> Iterator[Lines]:
+        above = 0
+        try:
+            for rows in self._rows():
+                if rows is not None:
+                    lines = self._split(rows, above)
+                elif self._refuses:
+                    raise InvalidConfig(f"{self._path}: has a row of more than {size_text(MAX_ROW_BYTES)}; shorten it")
+                else:
+                    lines = replace(self._joined([]), ragged=(above + 1,))
+                above += lines.count
+                yield lines
+        except StrayQuote as stray:
+            raise _quote_error(self._path, above + 1, stray.lines) from None
+
+    def _split(self, rows: Rows, above: int) -> Lines:
+        """Return the cells of a block, `above` which the file has so many rows."""
+        import pyarrow.compute as pc  # noqa: PLC0415 - takes a while to load, and few commands read tables
+
+        ragged = []
+        others = {}
+
+        def leave_out(row: Any) -> str:
+            if description := _other_line(row.text, self._delimiter, row.actual_columns, len(self._names)):
+                others[above + row.number] = description
+            else:
+                ragged.append(above + row.number)
+            return "skip"
+
+        spare = [str(len(self._names))] if self._answers.spare == ONLY_ROWS else []
+        table = self._parse(rows, [*self._chosen, *spare] or ["0"], leave_out)
+        numbers = row_numbers(len(table), [*ragged, *others], above)
+        if spare:  # A row with something after its last separator is too long.
+            fits = flags(pc.equal(pc.utf8_trim_whitespace(table[spare[0]]), ""))
+            ragged = sorted([*ragged, *numbers[~fits].tolist()])
+            table, numbers = table.filter(fits), numbers[fits]
+        return Lines(self._names, table.select(self._chosen), numbers, tuple(ragged), others, rows.has_line_breaks)
+
+    def _parse(self, rows: Rows, places: list[str], on_wrong_width: Callable[[Any], str]) -> Any:
+        import pyarrow as pa  # noqa: PLC0415
+        import pyarrow.compute as pc  # noqa: PLC0415
+        import pyarrow.csv as arrow_csv  # noqa: PLC0415
+
+        text = rows.text
+        if not text:
+            return pa.table({place: pa.array([], pa.string()) for place in places})
+        replaced = {} if self._delimiter == self._answers.delimiter else {self._delimiter: self._answers.delimiter}
+        # After a NUL, some versions of Arrow overlook a quote or the end of a line (apache/arrow, GH-50481).
+        if b"\0" in text or (b"\xef" in text and _FOR_NUL.encode() in text):
+            text = text.replace(b"\0", _FOR_NUL.encode())
+            replaced[_FOR_NUL] = "\0"
+        table = arrow_csv.read_csv(
+            pa.py_buffer(text),
+            # Arrow numbers the rows only without threads.
+            arrow_csv.ReadOptions(
+                column_names=list(map(str, range(self._width))), use_threads=False, block_size=len(text) + 1
+            ),
+            arrow_csv.ParseOptions(
+                delimiter=self._delimiter,
+                quote_char='"' if self._answers.quotes and b'"' in text else False,
+                newlines_in_values=rows.has_line_breaks,
+                # Where every row must be accounted for, an empty line in a single column is an empty cell.
+                ignore_empty_lines=self._width > 1 or not self._refuses,
+                invalid_row_handler=on_wrong_width,
+            ),
+            arrow_csv.ConvertOptions(
+                include_columns=places, column_types=dict.fromkeys(places, pa.string()), check_utf8=False
+            ),
+        )
+        for stand_in, original in replaced.items():
+            table = pa.table({place: pc.replace_substring(table[place], stand_in, original) for place in places})
+        return table
+
+    def _joined(self, parts: list[Lines]) -> Lines:
+        import pyarrow as pa  # noqa: PLC0415
+
+        parts = parts or [self._split(Rows(b""), 0)]
+        return Lines(
+            names=self._names,
+            table=pa.concat_tables([part.table for part in parts]),
+            numbers=np.concatenate([part.numbers for part in parts]),
+            ragged=tuple(number for part in parts for number in part.ragged),
+            others={number: what for part in parts for number, what in part.others.items()},
+            has_line_breaks=any(part.has_line_breaks for part in parts),
+        )
 
 
-class _LookAhead:
-    """Iterates over lines, and lets the loop's body look at the coming ones without consuming them."""
-
-    def __init__(self, lines: Iterator[str | None]) -> None:
-        self._unread = lines
-        self._coming: deque[str | None] = deque()
-
-    def __iter__(self) -> Iterator[str | None]:
-        for line in self._unread:
-            yield line
-            while self._coming:
-                yield self._coming.popleft()
-
-    def peek(self) -> Iterator[str | None]:
-        """Yield the lines after the current one. The loop will still get them."""
-        yield from self._coming
-        for line in self._unread:
-            self._coming.append(line)
-            yield line
-
-    def skip(self, count: int) -> None:
-        """Drop the next lines, which `peek` has yielded."""
-        for _ in range(count):
-            self._coming.popleft()
+def _other_line(line: str, delimiter: str, cells: int, width: int) -> str:
+    """Describe a line with a wrong number of `cells` if it looks like no data; return an empty text if it may be."""
+    text = line.strip(delimiter + _AROUND)
+    if not text:
+        return "no content"
+    if _ROW_COUNT.fullmatch(text):
+        return "a count of rows"
+    if text.startswith("# ") or (text.startswith("#") and cells == 1):
+        return "a comment"
+    return REMARK if 2 * cells < width and is_remark(text.partition(delimiter)[0]) else ""
 
 
-def _records(
-    lines: _LookAhead, answers: TextAnswers, width: int, trusts_pairs: bool
-) -> Iterator[tuple[str, list[str]]]:
-    """Yield the text and the cells of each row; no cells if it cannot be read."""
-    for line in lines:
-        if line is None:  # too long
-            yield "", []
-        elif answers.quotes and '"' in line:
-            cells = _cells([line], answers.delimiter)
-            if answers.line_breaks and _is_open(cells):  # A quoted cell may go on in the next lines.
-                record = _up_to_closing_quote(line, lines.peek(), answers.delimiter)
-                if _is_one_row(record, answers.delimiter, width, trusts_pairs):
-                    lines.skip(len(record) - 1)
-                    yield "\n".join(record), _cells(record, answers.delimiter)
-                    continue
-            yield line, cells
-        elif line:
-            yield line, line.split(answers.delimiter)
-
-
-def _cells(record: Sequence[str], delimiter: str) -> list[str]:
-    """Return the cells of a row's lines, or none. A quote that stays open ends with the last line."""
-    try:
-        return next(csv.reader((f"{line}\n" for line in record), delimiter=delimiter))
-    except csv.Error:  # a cell of more than 128 kB
-        return []
-
-
-def _is_open(cells: Sequence[str]) -> bool:
-    """Return whether a line ends within quotes. Only then does `_cells` leave the line break in the last cell."""
-    return bool(cells) and cells[-1].endswith("\n")
-
-
-def _up_to_closing_quote(first: str, following: Iterator[str | None], delimiter: str) -> list[str]:
-    """Return the lines of a row whose first line ends within quotes; none if the quotes never close."""
-    record = [first]
-    for line in islice(following, MAX_CELL_LINES - 1):
-        if line is None:  # too long
-            break
-        record.append(line)
-        # With a quote in front, the line is parsed as it stands in the file: within an open cell.
-        if '"' in line and not _is_open(_cells([f'"{line}'], delimiter)):
-            return record
-    return []
-
-
-def _is_one_row(record: Sequence[str], delimiter: str, width: int, trusts_pairs: bool) -> bool:
-    """Return whether several lines form one row of `width` cells, and are not rows between two stray quotes."""
-    if not record or not pair_up([f"{line}\n" for line in record], delimiter):
-        return False
-    cells = _cells(record, delimiter)
-    return len(cells) == width and (trusts_pairs or not holds_rows(cells, record, delimiter))
+def _quote_error(path: Path, row: int, joined_lines: int) -> UnclearReading:
+    advice = "correct it, or set reading.quotes = false if quotes are plain text in this file"
+    if joined_lines:
+        problem = f"{path}: quotes in row {row} make one cell of {joined_lines} lines that look like rows"
+        return UnclearReading(problem, advice=f"{advice}, or true if that cell is right", setting="quotes")
+    problem = f"a quote in row {row} is never closed, or its cell has over {MAX_ROW_BYTES:,} characters"
+    return UnclearReading(f"{path}: {problem}", advice=advice, setting="quotes")

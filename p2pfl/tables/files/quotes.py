@@ -1,101 +1,144 @@
-"""Finds stray quotes in a CSV file, which would silently swallow rows.
+"""Decides where the rows of a CSV file end, so that a stray quote swallows no other row.
 
-A quoted cell may contain line breaks, so a parser reads these three lines as one record:
+A quoted cell may contain line breaks, so a parser would read these three lines as one row:
 
     1,"Ann,30
     2,Bob,41
     3,Eve",52
 """
 
-import csv
-import io
 import re
-from collections.abc import Iterable, Iterator, Sequence
-from itertools import islice
-from pathlib import Path
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from functools import cached_property
 
-from p2pfl.tables.faults import UnclearReading
-from p2pfl.tables.files.encoding import chunks_of, open_bytes
+import numpy as np
 
-_ADVICE = "correct it, or set reading.quotes = false if quotes are plain text in this file"
+from p2pfl.tables.arrow import matches
+from p2pfl.tables.files.blocks import MAX_ROW_BYTES
 
-
-def may_span_lines(path: Path, records: int) -> bool:
-    """Return whether a file has quotes, and more lines than the records that were parsed in it."""
-    feeds = returns = 0
-    has_quotes = False
-    last = b""
-    for chunk in chunks_of(path):
-        feeds += chunk.count(b"\n")
-        if not feeds:  # old Macs end a line with a carriage return alone
-            returns += chunk.count(b"\r")
-        has_quotes = has_quotes or b'"' in chunk
-        last = chunk[-1:]
-    lines = feeds or returns
-    if last not in b"\r\n":  # The last line has no line break.
-        lines += 1
-    return has_quotes and lines > records
+MAX_CELL_LINES = 500
+"""The most lines of a row, where stray quotes are no error. It bounds the search that each of them causes."""
+_QUOTED = rb'"(?:[^"]++|"")*+"'
 
 
-def verify_quotes(path: Path, encoding: str, delimiter: str, header_end: int, *, trusts_pairs: bool) -> None:
-    """Check that no record of several lines is the result of a stray quote.
+@dataclass(frozen=True)
+class Rows:
+    """Whole rows in UTF-8, none of which ends within quotes."""
 
-    Args:
-        path: the file.
-        encoding: as Python names it.
-        delimiter: between cells.
-        header_end: the number of lines up to and including the header, which are skipped.
-        trusts_pairs: whether the user has confirmed that quotes enclose cells. A properly closed cell is then accepted
-            even if its lines look like rows.
+    text: bytes
+    has_line_breaks: bool = False
 
-    Raises:
-        UnclearReading: a quote is never closed, or closed by one that opens another cell or stands in another row.
+
+class StrayQuote(Exception):
+    """The next row has a stray quote. `lines` is how many lines it joins that look like rows; 0 if it never closes."""
+
+    def __init__(self, lines: int) -> None:
+        super().__init__(lines)
+        self.lines = lines
+
+
+@dataclass(frozen=True)
+class Quoting:
+    """The rules for the quotes of a file.
+
+    Attributes:
+        delimiter: one character of ASCII.
+        width: the cells of a row.
+        line_breaks: whether a quoted cell may go on in the next line.
+        trusts_pairs: whether a properly closed cell is accepted even if its lines look like rows.
+        refuses: whether a stray quote raises `StrayQuote`. Otherwise it ends with its line.
     """
-    row = 1
-    with open_bytes(path) as source, io.TextIOWrapper(source, encoding, "replace", newline="") as file:
-        try:
-            for cells, lines in _records(islice(file, header_end, None), delimiter):
-                if len(lines) > 1 and not pair_up(lines, delimiter):
-                    raise _never_closed(path, row)
-                if len(lines) > 1 and not trusts_pairs and holds_rows(cells, lines, delimiter):
-                    problem = f"{path}: quotes in row {row} make one cell of {len(lines)} lines that look like rows"
-                    raise UnclearReading(problem, advice=f"{_ADVICE}, or true if that cell is right", setting="quotes")
-                if cells:  # A blank line is no row.
-                    row += 1
-        except csv.Error as error:
-            raise _never_closed(path, row) from error
 
+    delimiter: bytes
+    width: int
+    line_breaks: bool
+    trusts_pairs: bool
+    refuses: bool
 
-def _records(lines: Iterable[str], delimiter: str) -> Iterator[tuple[list[str], list[str]]]:
-    """Parse CSV, and yield the cells of each record with the lines that they came from, in a list that is reused."""
-    consumed: list[str] = []
+    def rows(self, blocks: Iterator[bytes | None]) -> Iterator[Rows | None]:
+        """Turn blocks of whole lines into blocks of whole rows. None, for a line that is too long, is passed on."""
+        waiting: list[bytes] = []  # the lines of a row that may go on in the next block
+        for block in blocks:
+            if block is None:
+                yield from self._mended(waiting, is_last=True)
+                yield None
+            elif not waiting and (b'"' not in block or not self._with_open_line([block])):
+                yield Rows(block)
+            else:
+                waiting += block.splitlines(keepends=True)
+                yield from self._mended(waiting, is_last=False)
+        yield from self._mended(waiting, is_last=True)
 
-    def recording() -> Iterator[str]:
-        for line in lines:
-            consumed.append(line)
-            yield line
+    def _with_open_line(self, texts: Sequence[bytes]) -> list[int]:
+        """Return the positions of the texts in which a line ends within quotes."""
+        import pyarrow as pa  # noqa: PLC0415 - takes a while to load, and few commands read tables
 
-    for cells in csv.reader(recording(), delimiter=delimiter):
-        yield cells, consumed
-        consumed.clear()
+        # As for Arrow, a quote opens only at the start of a cell, and plain text may follow the closing one.
+        ends = rf"\x{self.delimiter[0]:02x}\r\n"
+        cell = rf'(?:"(?:[^"\r\n]|"")*")?(?:[^"{ends}][^{ends}]*)?'
+        is_closed = matches(pa.array(texts, pa.binary()), rf"^(?:{cell}[{ends}])*$")
+        return [int(place) for place in np.flatnonzero(~is_closed)]
 
+    def _mended(self, lines: list[bytes], *, is_last: bool) -> Iterator[Rows]:
+        """Yield the rows that are complete, with stray quotes closed, and remove their lines from the list."""
+        if not lines:
+            return
+        has_line_breaks = False
+        complete = len(lines)
+        next_row = 0
+        for first in self._with_open_line(lines):
+            if first < next_row:
+                continue
+            record = self._up_to_closing_quote(lines, first) if self.line_breaks else []
+            if record is None and not is_last:
+                complete = first
+                break
+            is_paired = bool(record and self._paired.fullmatch(b"".join(record)))
+            if record and is_paired and self._is_one_row(record):
+                has_line_breaks = True
+                next_row = first + len(record)
+            elif self.refuses and first + 1 < len(lines):
+                yield Rows(b"".join(lines[:first]), has_line_breaks)
+                raise StrayQuote(len(record) if record and is_paired else 0)
+            else:
+                lines[first] = lines[first].rstrip(b"\r\n") + b'"\n'
+        yield Rows(b"".join(lines[:complete]), has_line_breaks)
+        del lines[:complete]
 
-def _never_closed(path: Path, row: int) -> UnclearReading:
-    problem = f"a quote in row {row} is never closed, or its cell has over {csv.field_size_limit():,} characters"
-    return UnclearReading(f"{path}: {problem}", advice=_ADVICE, setting="quotes")
+    def _up_to_closing_quote(self, lines: list[bytes], first: int) -> list[bytes] | None:
+        """Return the lines of a row whose first is open: none if it grows too long, and None if `lines` end first."""
+        size = len(lines[first])
+        for last in range(first + 1, len(lines)):
+            size += len(lines[last])
+            if size > MAX_ROW_BYTES or (last - first >= MAX_CELL_LINES and not self.refuses):
+                return []
+            # With a quote in front, the line is parsed as it stands in the file: within an open cell.
+            if b'"' in lines[last] and self._closed.fullmatch(b'"' + lines[last]):
+                return lines[first : last + 1]
+        return None
 
+    def _is_one_row(self, record: list[bytes]) -> bool:
+        """Return whether lines whose quotes pair up are one row, and not rows between two stray quotes."""
+        delimiters = self._quoted_cell.sub(b"", b"".join(record)).count(self.delimiter)
+        if delimiters != self.width - 1 and not self.refuses:  # Otherwise the row is reported as ragged.
+            return False
+        are_rows = delimiters > 0 and all(line.count(self.delimiter) >= delimiters for line in record if line.strip())
+        return self.trusts_pairs or not are_rows
 
-def pair_up(lines: Sequence[str], delimiter: str) -> bool:
-    """Return whether each quote that opens a cell in these lines is closed at the end of a cell."""
-    unpadded = (re.sub(r'" +', '"', line) for line in lines)  # Spaces after a closing quote are no fault.
-    try:
-        list(csv.reader(unpadded, delimiter=delimiter, strict=True))
-    except csv.Error:
-        return False
-    return True
+    @cached_property
+    def _closed(self) -> re.Pattern[bytes]:
+        return self._row_pattern(after_quote=b"[^%b]*+" % re.escape(self.delimiter))
 
+    @cached_property
+    def _paired(self) -> re.Pattern[bytes]:
+        return self._row_pattern(after_quote=b"" if self.delimiter == b" " else b" *+")
 
-def holds_rows(cells: Sequence[str], lines: Sequence[str], delimiter: str) -> bool:
-    """Return whether each line of a record looks like a row itself: it has enough delimiters for all the cells."""
-    delimiters_in_row = len(cells) - 1
-    return delimiters_in_row > 0 and all(line.count(delimiter) >= delimiters_in_row for line in lines if line.strip())
+    @cached_property
+    def _quoted_cell(self) -> re.Pattern[bytes]:
+        return re.compile(b"(?<![^%b])%b" % (re.escape(self.delimiter), _QUOTED))
+
+    def _row_pattern(self, after_quote: bytes) -> re.Pattern[bytes]:
+        delimiter = re.escape(self.delimiter)
+        cell = b'(?:%b%b|(?!")[^%b]*+)' % (_QUOTED, after_quote, delimiter)
+        return re.compile(b"%b(?:%b%b)*+[\r\n]*" % (cell, delimiter, cell))

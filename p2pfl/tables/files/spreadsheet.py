@@ -13,7 +13,6 @@ import io
 import re
 import zipfile
 from bisect import bisect_left
-from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from itertools import chain, dropwhile, islice
@@ -21,6 +20,9 @@ from pathlib import Path
 from typing import Any, NamedTuple
 from xml.etree import ElementTree
 from xml.etree.ElementTree import ParseError
+
+import numpy as np
+from numpy.typing import NDArray
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.tables.answers import SheetAnswers
@@ -36,6 +38,7 @@ have more: as many cells as its XML has bytes."""
 XML_CHUNK = 1 << 22
 """The bytes of XML that are searched at a time."""
 _COLUMN_Z = 26
+_MAX_ROWS = 1 << 20
 
 # A cell with a value is written <c r="B7" s="3"><v>0.12</v></c>: column B, row 7, style 3. A formula adds <f>...</f>.
 # In the next four patterns, the groups are the column's letters and the row.
@@ -97,14 +100,14 @@ class Sheet:
             if a column has any.
         notes: remarks for the user on how it was read.
         answers: where the table is and how it was read, so that a later reading can do the same.
-        shown_in_percent: the positions of the columns in which most numbers are shown in percent.
+        shown_in_percent: by a column's position, the numbers of the rows that it shows in percent.
     """
 
     names: tuple[str, ...]
     table: Any
     notes: tuple[Note, ...]
     answers: SheetAnswers
-    shown_in_percent: frozenset[int]
+    shown_in_percent: Mapping[int, NDArray[np.int64]]
 
 
 def read_sheet(path: Path, options: ReadOptions, kept: SheetAnswers | None = None) -> Sheet:
@@ -145,7 +148,7 @@ class _Scan:
         without_result: the formulas that have no result.
         zeros: the formulas whose result is 0, in a workbook that asks to be calculated when it is opened.
         formulas: the number of all formulas.
-        in_percent: how many numbers of a column are shown in percent, by its position from 0.
+        in_percent: the rows, from 1, in which a column's number is shown in percent; by its position from 0.
     """
 
     part: str
@@ -154,7 +157,7 @@ class _Scan:
     without_result: tuple[Cell, ...]
     zeros: tuple[Cell, ...]
     formulas: int
-    in_percent: dict[int, int]
+    in_percent: dict[int, list[int]]
 
     @property
     def is_uncalculated(self) -> bool:
@@ -200,7 +203,7 @@ def _table_in(
 
     table = _arrow_table((row.cells for row in chain(top, rows) if row.place > header.place), len(header.cells))
     answers = SheetAnswers(name=sheet.name, header=header.place + 1, merged=bool(merged), uncalculated=are_zeros_stale)
-    in_percent = _in_percent(table, scan, _left_column(sheet)) if scan else frozenset()
+    in_percent = _in_percent(scan, _left_column(sheet), answers.header, merged) if scan else {}
     return Sheet(tuple(map(name_of, header.cells)), table, tuple(notes), answers, in_percent)
 
 
@@ -240,14 +243,16 @@ def _left_column(sheet: Any) -> int:
     return int(column)
 
 
-def _in_percent(table: Any, scan: _Scan, left: int) -> frozenset[int]:
-    """Return the positions of the columns in which most filled cells are shown in percent."""
-    places = set()
-    for place, cells in enumerate(table.columns):
-        filled = len(cells) - cells.null_count
-        if 2 * scan.in_percent.get(left + place, 0) > filled:
-            places.add(place)
-    return frozenset(places)
+def _in_percent(
+    scan: _Scan, left: int, header: int, merged: Mapping[int, list[_Merged]]
+) -> dict[int, NDArray[np.int64]]:
+    """Return `Sheet.shown_in_percent`. A merged cell has its format in each of its rows."""
+    rows_by_place = {column - left: set(rows) for column, rows in scan.in_percent.items()}
+    for top, cells in merged.items():
+        for cell in cells:
+            if top + 1 in rows_by_place.get(cell.column, ()):
+                rows_by_place[cell.column].update(range(top + 1, min(cell.last_row + 1, _MAX_ROWS) + 1))
+    return {place: np.fromiter(rows, np.int64) - header for place, rows in rows_by_place.items()}
 
 
 def _chosen(path: Path, book: Any, wanted: str | None, scans: Mapping[str, _Scan]) -> tuple[Any, list[Note]]:
@@ -400,9 +405,12 @@ def _scan(archive: zipfile.ZipFile, part: str, is_stale: bool, percent_styles: l
     # A quick upper bound of the sheet's rectangle. It takes the columns A to Z for granted, and includes empty cells.
     rows = 0
     columns = _COLUMN_Z
-    # A number or a formula in one of the percent styles. The group is the column's letters.
-    percent_cell = re.compile(rb'<c r="([A-Z]{1,3})\d+" s="(?:%b)"(?: t="n")?><[vf]' % b"|".join(percent_styles))
-    in_percent = Counter[bytes]()
+    # A number or a formula in one of the percent styles, whatever the order of its attributes.
+    percent_cell = re.compile(
+        rb'<(?:\w+:)?c(?=[^>]* s="(?:%b)")(?![^>]* t="[^n])[^>]* r="([A-Z]{1,3})(\d{1,9})"[^>]*><(?:\w+:)?[vf]'
+        % b"|".join(percent_styles)
+    )
+    in_percent: dict[bytes, list[int]] = {}
     without_result: list[tuple[bytes, bytes]] = []
     zeros: list[tuple[bytes, bytes]] = []
     formulas = 0
@@ -410,7 +418,8 @@ def _scan(archive: zipfile.ZipFile, part: str, is_stale: bool, percent_styles: l
         columns = max(columns, _last_column_beyond_z(chunk))
         rows = max(rows, _last_row(chunk))
         if percent_styles:
-            in_percent.update(percent_cell.findall(chunk))
+            for letters, row in percent_cell.findall(chunk):
+                in_percent.setdefault(letters, []).append(int(row))
         if b"<f" in chunk:
             formulas += chunk.count(b"<f>") + chunk.count(b"<f ")
             without_result += _FORMULA_WITHOUT_RESULT.findall(chunk)
@@ -419,7 +428,7 @@ def _scan(archive: zipfile.ZipFile, part: str, is_stale: bool, percent_styles: l
     most_cells = max(MAX_SPARSE, size)
     may_be_too_large = rows * columns > most_cells
     far_corner = _far_corner(archive, part, most_cells) if may_be_too_large else None  # a second, slower pass
-    percent_columns = {_column_number(letters) - 1: count for letters, count in in_percent.items()}
+    percent_columns = {_column_number(letters) - 1: shown for letters, shown in in_percent.items()}
     return _Scan(part, size, far_corner, _places(without_result), _places(zeros), formulas, percent_columns)
 
 

@@ -29,6 +29,8 @@ SAMPLE_BYTES = 1 << 22
 """What is looked at to find the header: enough for the longest header that a charter allows, 10,000 names."""
 SAMPLE_CELLS = 20_000
 """So many cells below the header are looked at to find the decimal mark."""
+_FIRST_LINES = re.compile(r"(?:[^\r\n]*+[\r\n]++){4000}")
+"""Ample room for comments, and for `SAMPLE_ROWS` rows with line breaks."""
 _COMMENTS = re.compile(r"\A(?:#.*\n\s*)+")
 
 
@@ -49,11 +51,6 @@ class Layout:
     names: tuple[str, ...]
     decimal: str | None
     notes: tuple[Note, ...]
-
-    @property
-    def width(self) -> int:
-        """The number of cells in a row, with the empty one after a spare separator."""
-        return self.text.cells_in_row(len(self.names))
 
 
 class _Columns(NamedTuple):
@@ -106,6 +103,8 @@ def layout_of(path: Path, head: str, encoding: str, options: ReadOptions, odd_ro
         InvalidConfig: the file is empty.
     """
     text, skipped_lines, named_delimiter = _cut_above_header(head.removeprefix("\ufeff"), options)
+    if first_lines := _FIRST_LINES.match(text):
+        text = first_lines.group()
     quotes = options.quotes is not False
     without_comments = _COMMENTS.sub("", text, 1) or text
     delimiter = options.delimiter or named_delimiter or _guessed_delimiter(without_comments)
@@ -200,7 +199,7 @@ def _first_rows(text: str, delimiter: str, quotes: bool = True) -> list[_Row]:
         io.StringIO(text, newline=""), delimiter=delimiter, quoting=csv.QUOTE_MINIMAL if quotes else csv.QUOTE_NONE
     )
     rows: list[_Row] = []
-    with suppress(csv.Error):  # a quote without its partner; Arrow finds the row
+    with suppress(csv.Error):  # a quote without its partner, or a very long cell
         for row in reader:
             if any(cell.strip() for cell in row):
                 rows.append(_Row(row, reader.line_num))

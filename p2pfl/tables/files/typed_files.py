@@ -5,7 +5,7 @@ Columns are cast to a few common types, so that the rest of the package need not
 
 import json
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from itertools import islice
 from pathlib import Path
@@ -16,6 +16,7 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.tables.arrow import undictionary
 from p2pfl.tables.files.encoding import encoding_of, open_bytes
 from p2pfl.tables.files.formats import is_hidden, verify_size, verify_width
+from p2pfl.tables.files.memory import verify_room
 from p2pfl.tables.values import column_part, joined
 
 MAX_PARTS = 100_000
@@ -41,25 +42,41 @@ def read_typed(
         InvalidConfig: the file cannot be read, and the message can say why.
         ArrowException: it is damaged.
     """
+    if kind == "Parquet":
+        (whole,) = parquet_batches(path, choose, None)
+        return whole
+    table = _read_whole(path, kind, encoding)
+    return table.column_names, _by_position(table, choose(table.column_names))
+
+
+def parquet_batches(
+    path: Path, choose: Callable[[Sequence[str]], list[int]], size: int | None
+) -> Iterator[tuple[list[str], Any]]:
+    """Do `read_typed` for a Parquet file, in at least one batch of about `size` bytes; for None, in one."""
     import pyarrow as pa  # noqa: PLC0415 - takes a while to load, and few commands read tables
     import pyarrow.parquet as pq  # noqa: PLC0415
 
-    if kind == "Parquet":
-        with pq.ParquetFile(path) as file:
-            names = file.schema_arrow.names
-            places = choose(names)
-            # Parquet selects columns by their names. If these are not unique, all columns have to be read.
-            are_names_unique = len(set(names)) == len(names)
-            names_to_read = [names[place] for place in places] if are_names_unique else None
-            table = file.read(columns=names_to_read)
-    else:
-        table = _read_whole(path, kind, encoding)
-        names = table.column_names
+    with pq.ParquetFile(path, pre_buffer=False) as file:
+        names = file.schema_arrow.names
         places = choose(names)
-    # The table has either the chosen columns only, or all columns of the file.
-    has_only_chosen = table.num_columns == len(places)
-    columns = table.columns if has_only_chosen else [table.column(place) for place in places]
-    return names, pa.table({str(place): _in_common_type(cells) for place, cells in zip(places, columns, strict=True)})
+        # Parquet selects columns by their names. If these are not unique, all columns have to be read.
+        are_names_unique = len(set(names)) == len(names)
+        names_to_read = [names[place] for place in places] if are_names_unique else None
+        row_bytes = 8 * (len(places) + 1)
+        if size is None or file.metadata.num_rows * row_bytes <= size:
+            verify_room(file.metadata.num_rows * row_bytes)
+            yield names, _by_position(file.read(columns=names_to_read), places)
+            return
+        for batch in file.iter_batches(1 + size // row_bytes, columns=names_to_read, use_threads=False):
+            yield names, _by_position(pa.Table.from_batches([batch]), places)
+
+
+def _by_position(table: Any, places: list[int]) -> Any:
+    """Return the chosen columns of a table, which has either these only, or all of the file."""
+    import pyarrow as pa  # noqa: PLC0415
+
+    columns = table.columns if table.num_columns == len(places) else [table.column(place) for place in places]
+    return pa.table({str(place): _in_common_type(cells) for place, cells in zip(places, columns, strict=True)})
 
 
 def _read_whole(path: Path, kind: str, encoding: str | None) -> Any:
