@@ -15,6 +15,7 @@ from p2pfl.commands.common import (
     MASKS_HELP,
     SUITES_HELP,
     TOPOLOGIES_HELP,
+    Changes,
     ReadingConfig,
     page,
     refuse_options,
@@ -31,7 +32,8 @@ EACH = "each"
 
 
 @demo_app.command(
-    epilog=f"Next: p2pfl evaluate or p2pfl export with the run's folder; {page('models.md')} for your own task."
+    epilog=f"Next: p2pfl evaluate or p2pfl export with the run's folder; {page('models.md')} for your own task.",
+    context_settings={"allow_extra_args": True},  # to tell those who give a script where it belongs
 )
 def demo(
     context: typer.Context,
@@ -90,6 +92,7 @@ def demo(
         float,
         typer.Option(help="Noise in gradients, to protect single examples: a multiple of the largest gradient norm."),
     ] = 0.0,
+    changes: Changes = None,
     chaos: Annotated[
         bool, typer.Option("--chaos", help="Kill, freeze and disconnect peers during the run, and let them return.")
     ] = False,
@@ -111,6 +114,7 @@ def demo(
     ] = False,
 ) -> None:
     """Train one model with several real peers on this machine, and show what each peer gained."""
+    _refuse_arguments(context.args, task)
     from p2pfl.demo.launcher import preload
     from p2pfl.demo.signals import interrupted_by_signals
 
@@ -127,6 +131,9 @@ def demo(
             _refuse_training_options(context, kind)
             _run_jobs(kind, path, may_number, suite, seed)
             return
+        if config is not None and not target:
+            say("warning: --config has no effect without --task tabular --data FILE --target COLUMN")
+        alpha_source = context.get_parameter_source("alpha")
         # Peers load torch and libp2p while the charter is made here.
         preload()
         run_training = _run_liars if liar else _run
@@ -154,7 +161,21 @@ def demo(
             example_noise=example_noise,
             chaos=chaos,
             liar=liar,
+            changes=tuple(changes or ()),
+            is_alpha_given=alpha_source is not None and alpha_source.name != "DEFAULT",
         )
+
+
+def _refuse_arguments(arguments: list[str], task: str) -> None:
+    """Refuse arguments, since the demo has only options, and a Python file without the name of a class."""
+    for word in (*arguments, task):
+        if word.endswith(".py"):
+            raise InvalidConfig(
+                f"{word}: the demo runs no script; use `p2pfl run {quoted(word)}`, or for a p2pfl.Task in that file "
+                f"--task {quoted(word)}:ClassName"
+            )
+    if arguments:
+        raise InvalidConfig(f"{arguments[0]}: the demo takes only options; name a task with --task, a file with --data")
 
 
 def _number_for(epsilon: str) -> float:
@@ -196,10 +217,10 @@ def _run(path: Path, may_number: bool, *, debug: bool, **settings: Any) -> None:
     from p2pfl.core.errors import RoundFailed
     from p2pfl.demo.launcher import describe
     from p2pfl.demo.run import prepare_demo, run_demo
-    from p2pfl.demo.settings import DemoSettings
+    from p2pfl.demo.settings import DemoSettings, with_changes
     from p2pfl.report.write import report
 
-    chosen = DemoSettings(**settings)
+    chosen = with_changes(DemoSettings(**settings))
     federation = prepare_demo(path, chosen, may_number)
     for note in federation.notes:
         say(f"- {note}")
@@ -235,7 +256,7 @@ def _run_liars(path: Path, may_number: bool, *, debug: bool, liar: str, **settin
     path = first_free(path) if may_number else path
     lies = DEMO_LIES if liar == EACH else (liar,)
     for lie in (HONEST, *lies):
-        outcome = run_liar(path / lie.replace(" ", "-"), DemoSettings(liar=lie, **settings), debug)
+        outcome = run_liar(path / lie.replace(" ", "-"), DemoSettings(liar=lie, **settings), debug, say)
         for line in finding_lines(lie, outcome):
             say(line)
     say(f"traces and models are in {path}")

@@ -7,7 +7,7 @@ events. `p2pfl.demo.lying_peer` is the peer that lies. The others do not know of
 import random
 import re
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -82,9 +82,14 @@ def verify_lie(lie: str) -> None:
         raise InvalidConfig(f"--liar {lie}: there is no such lie; there are {', '.join(LIES)}")
 
 
-def run_liar(path: Path, settings: DemoSettings, debug: bool = False) -> Finding:
+def run_liar(
+    path: Path, settings: DemoSettings, debug: bool = False, tell: Callable[[str], None] = lambda _: None
+) -> Finding:
     """Run a federation whose second peer lies as `settings.liar` says, and return what came of it."""
     federation = prepare_demo(path, settings)
+    if settings.liar == HONEST:  # That run comes first, and the others have the same data.
+        for note in federation.notes:
+            tell(f"- {note}")
     liar = federation.homes[1].config.name
     answer_to_salts = ""
     if settings.liar == "salts":  # This lie concerns the signing of the charter, so it comes before the run.

@@ -25,6 +25,7 @@ import tomlkit
 
 from p2pfl import __version__
 from p2pfl.core.errors import InvalidConfig, RoundFailed
+from p2pfl.core.settings import merged, settings_from
 from p2pfl.core.table_terms import TableTerms
 from p2pfl.core.terms import AveragingTerms
 from p2pfl.demo.chaos import Chaos
@@ -34,7 +35,8 @@ from p2pfl.demo.faults import draw_faults, max_at_once, verify_chaos
 from p2pfl.demo.launcher import Failure, Launcher, describe
 from p2pfl.demo.local_federation import LocalFederation, create_federation
 from p2pfl.demo.own_tables import OwnTables, divide_table
-from p2pfl.demo.settings import DemoSettings, verify_settings
+from p2pfl.demo.own_task import partition_own_task
+from p2pfl.demo.settings import DemoSettings, verify_settings, with_changes
 from p2pfl.demo.signals import interrupted_by_signals
 from p2pfl.demo.terms import averaging_terms, basic_terms, privacy_terms
 from p2pfl.demo.watch import View, Watch
@@ -63,7 +65,7 @@ class _DemoData(NamedTuple):
     Attributes:
         table: the description of the columns for the charter; None if the task reads no table.
         of_peers: for each peer, the section `[data]` of its settings.
-        notes: for the user, on how the table was read.
+        notes: for the user, on how the data was read and partitioned.
     """
 
     table: TableTerms | None
@@ -82,6 +84,7 @@ def prepare_demo(path: Path, settings: DemoSettings, numbered: bool = False) -> 
     Raises:
         InvalidConfig: a setting cannot be used, or the folder is not empty.
     """
+    settings = with_changes(settings)
     verify_settings(settings)
     if settings.topology != "groups":
         graph = overlay(settings.topology, settings.peers, settings.seed)
@@ -125,15 +128,22 @@ def _make_folder(path: Path) -> bool:
 def _prepare(path: Path, settings: DemoSettings) -> LocalFederation:
     """Write the task, the data, the charter and the members' folders into the run's folder."""
     source = _bring_task(path, settings.task)
-    terms = basic_terms(settings)
-    table, data, notes = _write_tables(path, settings) if settings.task == "tabular" else _shared_data(settings)
+    changes = settings_from(settings.changes)
+    data_changes = changes.pop("data", {})
+    data_changes.pop("alpha", None)  # It is in the settings by now.
+    terms = merged(basic_terms(settings), changes)
+    if settings.task == "tabular":
+        table, data, notes = _write_tables(path, settings)
+        data = [merged(each, data_changes) for each in data]
+    else:
+        table, data, notes = _shared_data(path, source, settings, data_changes)
     if table is not None and settings.has_noise_for_rows:
         terms = with_noise(terms, settings.epsilon)
         # With noise, the charter fixes each column's scale. Its proposer, here the first peer, measures its own table.
         first_table = path / DATA_FOLDER / Path(data[0]["path"]).name
         table = TableTerms.model_validate(with_scales(table.model_dump(exclude_none=True), first_table))
     else:
-        terms |= privacy_terms(settings, partial(_fewest_examples, source, path, data))
+        terms = merged(privacy_terms(settings, partial(_fewest_examples, source, path, data)), terms)
     addresses = gated_addresses(settings.peers) if settings.chaos else None
     # The members' salts decide how peers are grouped. They follow from the seed, so equal seeds give equal groups.
     salts = [hashlib.sha256(f"p2pfl/demo/{settings.seed}/{index}".encode()).digest() for index in range(settings.peers)]
@@ -142,17 +152,27 @@ def _prepare(path: Path, settings: DemoSettings) -> LocalFederation:
     )
     if settings.chaos:
         verify_chaos(load_charter(path / CHARTER_FILE))
-    chosen = {name: value for name, value in asdict(settings).items() if value is not None}
+    chosen = {name: value for name, value in asdict(settings).items() if value not in (None, ())}
+    del chosen["is_alpha_given"]
     write_atomic(path / "settings.toml", tomlkit.dumps({"p2pfl": __version__, **chosen}).encode())
     return replace(federation, notes=notes)
 
 
-def _shared_data(settings: DemoSettings) -> _DemoData:
+def _shared_data(path: Path, source: str, settings: DemoSettings, changes: Mapping[str, Any]) -> _DemoData:
     """Return the data of a task without tables: all peers load the same data set, and each takes its own part."""
     partition = {"partition": "dirichlet", "alpha": settings.alpha, "peers": settings.peers, "seed": settings.seed}
-    source = {"path": str(Path(settings.data).absolute())} if settings.data else {}
-    of_peers = [{**source, **partition, "index": index} for index in range(settings.peers)]
-    return _DemoData(table=None, of_peers=of_peers, notes=())
+    location = {"path": str(Path(settings.data).absolute())} if settings.data else {}
+    common = {**location, **partition, **changes}
+    notes = []
+    if common["partition"] in ("iid", "classes"):
+        del common["alpha"]
+        if settings.is_alpha_given:
+            notes.append(f"warning: --alpha has no effect on the partition {common['partition']}")
+    of_peers = [{**common, "index": index} for index in range(settings.peers)]
+    if ":" in source:
+        of_peers, own_notes = partition_own_task(source, path, of_peers, settings)
+        notes += own_notes
+    return _DemoData(table=None, of_peers=of_peers, notes=tuple(notes))
 
 
 def _write_tables(path: Path, settings: DemoSettings) -> _DemoData:

@@ -8,13 +8,23 @@ The demo can add three kinds of noise for differential privacy:
 """
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
 from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.settings import settings_from
 from p2pfl.core.terms import MAX_EPSILON
 from p2pfl.gossip.round.rules import MIN_MASKED
+
+_SECTIONS = ("training", "averaging", "deadlines", "privacy", "security", "data")
+_FIELDS = {
+    "training": ("rounds", "local_steps", "batch_size"),
+    "averaging": ("topology", "group_size", "bits"),
+    "data": ("alpha",),
+}
+"""The keys of `--set` that are also fields of `DemoSettings`, and from which the demo derives more, such as noise."""
+_DATA_OPTIONS = {"peers": "--peers", "index": "--peers", "path": "--data"}
 
 
 @dataclass(frozen=True)
@@ -40,6 +50,8 @@ class DemoSettings:
         reading: options for reading that table, with the keys of `data.reading` in `peer.toml`.
         patience: training stops after so many rounds without a lower held-out loss; 0 for never. None is the default:
             that of `p2pfl charter new` for a user's table, and otherwise never.
+        changes: settings of the charter, or of each peer's `[data]`, as `training.rounds=20`. They overrule the above.
+        is_alpha_given: whether the user chose `alpha`, and so must be told if it has no effect.
     """
 
     peers: int = 8
@@ -65,6 +77,8 @@ class DemoSettings:
     target: str = ""
     reading: Mapping[str, Any] | None = None
     patience: int | None = None
+    changes: tuple[str, ...] = ()
+    is_alpha_given: bool = False
 
     @property
     def has_noise_for_rows(self) -> bool:
@@ -75,6 +89,31 @@ class DemoSettings:
     def has_noise_in_sums(self) -> bool:
         """Whether noise protects each member's whole data."""
         return bool(self.noise or self.epsilon) and not self.has_noise_for_rows
+
+
+def with_changes(settings: DemoSettings) -> DemoSettings:
+    """Return the settings with the fields that `changes` overrule.
+
+    Raises:
+        InvalidConfig: a change is in no section that the demo lets users set, or its value is of the wrong type.
+    """
+    tables = settings_from(settings.changes)
+    fields: dict[str, Any] = {}
+    for section, table in tables.items():
+        if section not in _SECTIONS or not isinstance(table, dict):
+            raise InvalidConfig(f"--set {section}: name a key in {', '.join(_SECTIONS)}, e.g. training.rounds=20")
+        for key in table.keys() & _FIELDS.get(section, ()):
+            default = getattr(DemoSettings, key)
+            types = (int, float) if isinstance(default, float) else (type(default),)
+            if type(table[key]) not in types:
+                raise InvalidConfig(f"--set {section}.{key}: cannot be {table[key]!r}; give a value such as {default}")
+            fields[key] = table[key]
+    for key, option in _DATA_OPTIONS.items():
+        if key in tables.get("data", {}):
+            raise InvalidConfig(f"--set data.{key}: the demo sets that for each peer; use {option}")
+    if "masks" in tables.get("averaging", {}):
+        fields["masks"] = str(tables["averaging"]["masks"]).lower() != "off"
+    return replace(settings, **fields, is_alpha_given=settings.is_alpha_given or "alpha" in fields)
 
 
 def verify_settings(settings: DemoSettings) -> None:

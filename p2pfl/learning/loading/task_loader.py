@@ -37,6 +37,8 @@ if TYPE_CHECKING:
 
 T = TypeVar("T", bound=Task)
 
+DEMO_PART = "demo_part"
+"""The table in `[data]` by which `p2pfl demo` gives a peer its part of what the task returns."""
 MAX_COPIED = 1 << 20
 """Larger attributes of a task, in bytes, are taken for data that nobody changes. A guess."""
 _OBJECT_BYTES = 64
@@ -195,6 +197,12 @@ def read_data(task: Task, settings: Mapping[str, object]) -> Data:
         opened, count = open_loop(task, settings)
         # These are placeholders: they have no examples, but pass the opened task on to the trainer.
         return Data(train=LoopData(opened, count), test=LoopData(opened, count=0))
+    if isinstance(part := settings.get(DEMO_PART), Mapping):
+        from p2pfl.learning.loading.demo_part import part_of, same_draws  # noqa: PLC0415 - loads torch
+
+        with same_draws():
+            whole = read_data(task, {key: value for key, value in settings.items() if key != DEMO_PART})
+            return part_of(whole, part)
     # The key `reading` says how to read tables. It is taken out of the settings, and applies to each table that the
     # task reads within this block. Notes on these tables are collected.
     with reading_of(settings) as task_settings, files_read() as notes_by_file, blame(task, "data"):
