@@ -156,6 +156,7 @@ def test_only_health_needs_no_token(network, authorization):
         ("/score", json.dumps(PATIENT | {"city": "Paris"}), 422, "city"),
         ("/score", json.dumps(dict.fromkeys(PATIENT)), 422, "the given rows"),
         ("/predict", "{}", 404, "POST /score"),
+        ("/score/", "{}", 404, "POST /score"),
     ],
 )
 def test_a_bad_request_is_refused_in_one_line(network, route, body, status, said):

@@ -57,7 +57,10 @@ class Service:
             Route("/metrics", partial(self._with_token, self._show_metrics)),
             Route("/openapi.json", partial(self._with_token, self._describe)),
         ]
-        return Starlette(routes=routes, exception_handlers={HTTPException: _no_such_route})
+        application = Starlette(routes=routes, exception_handlers={HTTPException: _no_such_route})
+        # Behind a proxy with TLS, a redirect would have the client send its applicants again, by plain HTTP.
+        application.router.redirect_slashes = False
+        return application
 
     async def _with_token(self, handler: Handler, request: Request) -> Response:
         """Run a handler if the request has the token. Whatever goes wrong becomes an answer with `error`."""
