@@ -9,7 +9,7 @@ index=0
 for bank in $banks; do
     p2pfl init "$bank" --announce "/dns/$bank/tcp/4001"
     printf 'peers = 4\nindex = %d\n' $index >> "$bank/peer.toml"
-    # The log goes to the container's, and the image's health check asks this port.
+    # The log goes to the container's. With this port, the image's health check also notices a peer that hangs.
     sed -i 's/^level = "off"/level = "info"/; s/^port = 0/port = 9464/' "$bank/peer.toml"
     index=$((index + 1))
 done

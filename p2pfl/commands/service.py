@@ -122,6 +122,7 @@ def install(
     from p2pfl.node.disk.home import open_home
     from p2pfl.node.disk.key_files import PASSPHRASE_FILE_VARIABLE, is_under_passphrase
     from p2pfl.node.disk.store import KEY_MODE, write_atomic
+    from p2pfl.node.upkeep.privileges import ADVICE, privilege_problem
 
     home = open_home(folder)
     variables = {name: os.environ[name] for name in VARIABLES if os.environ.get(name)}
@@ -158,6 +159,8 @@ def install(
         say(f"warning: a data set is a query, and P2PFL_DATABASE is not set here; write it into {environment}")
     if not is_system and (ports := _low_ports(home)):
         say(f"warning: a user's service may not listen at port {ports[0]}; run this as root, or choose a higher port")
+    if problem := privilege_problem(home):
+        say(f"warning: {problem}; {ADVICE}")
     control = "systemctl" if is_system else "systemctl --user"
     if not is_system:
         say(f"to keep it running after you log out: loginctl enable-linger {quoted(getpass.getuser())}")

@@ -2,6 +2,8 @@
 #   listen = ["/ip4/0.0.0.0/tcp/8080/ws"]
 #   announce = ["/dns/peer.bank-a.example/tcp/443/tls/ws"]
 # With this, the Service of peer.yaml needs no load balancer.
+# Any controller will do that forwards WebSockets and allows over 15 s without data. This takes the cluster's default
+# one; ingressClassName names another.
 apiVersion: v1
 kind: Service
 metadata:
@@ -18,10 +20,6 @@ kind: Ingress
 metadata:
   name: bank-a
   labels: {app.kubernetes.io/name: p2pfl, app.kubernetes.io/instance: bank-a}
-  annotations:
-    # ingress-nginx closes connections after 60 s without data; peers send something every 15 s.
-    nginx.ingress.kubernetes.io/proxy-read-timeout: "3600"
-    nginx.ingress.kubernetes.io/proxy-send-timeout: "3600"
 spec:
   tls:
     - hosts: [peer.bank-a.example]

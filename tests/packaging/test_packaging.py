@@ -21,7 +21,9 @@ from p2pfl.commands.service import unit_for
 from p2pfl.core.config import PeerConfig
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.node.disk.home import Home, create_home, open_home
-from p2pfl.node.monitoring.health import CLIENT_SECONDS
+from p2pfl.node.disk.port_lock import peers_turn
+from p2pfl.node.doctor.standing_checks import notice_findings
+from p2pfl.node.monitoring.probe import fault_of
 from tests.packaging.sources import LEAVING, ROOT, instructions
 
 
@@ -96,17 +98,14 @@ def test_the_image_runs_without_privileges_and_without_what_it_was_built_with() 
     assert [rest for name, rest in final if name == "COPY"] == ["--from=build /opt/p2pfl /opt/p2pfl"]
 
 
-def test_the_images_health_is_the_endpoints() -> None:
-    words = dict(instructions()[1])
-    options, _, command = words["HEALTHCHECK"].partition("CMD ")
-    assert "/healthz" in json.loads(command)[-1]
-    (seconds,) = re.findall(r"--timeout=(\d+)s", options)
-    assert int(seconds) <= CLIENT_SECONDS
+def test_the_image_is_healthy_while_a_peer_with_default_settings_runs(home: Home) -> None:
+    _, *arguments, _ = json.loads(dict(instructions()[1])["HEALTHCHECK"].partition("CMD ")[2])
+    with peers_turn(home, print):
+        subprocess.run([sys.executable, *arguments, home.path], check=True)
+    assert "no peer runs" in fault_of(home.path)
 
 
-def test_the_images_health_check_asks_no_proxy() -> None:
-    *_, code = json.loads(dict(instructions()[1])["HEALTHCHECK"].partition("CMD ")[2])
-
+def test_the_images_health_check_asks_the_endpoint_if_it_is_on_and_no_proxy(tmp_path, monkeypatch) -> None:
     class Healthy(BaseHTTPRequestHandler):
         def do_GET(self) -> None:
             self.send_response(200 if self.path == "/healthz" else 502)  # a proxy is asked for the whole URL
@@ -114,8 +113,12 @@ def test_the_images_health_check_asks_no_proxy() -> None:
 
     with HTTPServer(("127.0.0.1", 0), Healthy) as server:
         threading.Thread(target=server.handle_request, daemon=True).start()
-        check = [sys.executable, "-c", code.replace("9464", str(server.server_port))]
-        subprocess.run(check, env={"http_proxy": f"http://127.0.0.1:{server.server_port}"}, check=True)
+        monkeypatch.setenv("http_proxy", f"http://127.0.0.1:{server.server_port}")
+        home, _ = create_home(tmp_path / "ant", PeerConfig(name="ant", metrics={"port": server.server_port}))
+        with peers_turn(home, print):
+            assert fault_of(home.path) is None
+            monkeypatch.setattr("p2pfl.node.monitoring.probe.ANSWER_SECONDS", 0.01)
+            assert "does not answer" in fault_of(home.path)  # The server has taken its one request, and hangs.
 
 
 def test_only_a_low_port_gets_its_capability(home: Home) -> None:
@@ -177,3 +180,15 @@ def test_a_standing_peer_gets_its_variables_from_a_private_file_and_outlives_a_j
     assert r'P2PFL_DATABASE="postgresql://ant:se\$a\"me@db/loans"' in environment.read_text().splitlines()
     assert not environment.stat().st_mode & 0o077
     assert "postgresql" not in unit.read_text() + ended.output
+
+
+@pytest.mark.parametrize(
+    ("line", "is_warned"), [("jq .text | /usr/bin/mail -s job risk", True), ("# no mail\ncurl mail.example", False)]
+)
+def test_a_command_for_notices_that_needs_privileges_gets_a_warning(tmp_path, line, is_warned):
+    home, _ = create_home(tmp_path / "ant", PeerConfig(name="ant", notices={"command": ["./tell"]}))
+    (home.path / "tell").write_text(f"#!/bin/sh\n{line}\n")
+    ended = CliRunner().invoke(app, ["service", "install", str(home.path), "--serve", "-o", str(tmp_path / "unit")])
+    assert ended.exit_code == 0
+    assert ("warning: the command for notices calls mail" in ended.output) == is_warned
+    assert any("calls mail" in str(finding) for finding in notice_findings(home, sends_test=False)) == is_warned

@@ -13,6 +13,7 @@ from p2pfl.node.disk.home import Home
 from p2pfl.node.doctor.findings import Environment, Finding, Level, failed
 from p2pfl.node.doctor.start_checks import folder_fault
 from p2pfl.node.upkeep import notices
+from p2pfl.node.upkeep.privileges import ADVICE, privilege_problem
 from p2pfl.node.upkeep.sending import NotSent, send, verify_command, verify_url
 from p2pfl.node.upkeep.targets import Target, targets_of
 
@@ -75,7 +76,7 @@ def notice_findings(home: Home, *, sends_test: bool) -> list[Finding]:
                 nursery.start_soon(check, target)
 
     trio.run(check_all)
-    return [*(findings[target] for target in targets), *_secrecy_findings(home)]
+    return [*(findings[target] for target in targets), *_notice_warnings(home)]
 
 
 async def _target_finding(home: Home, target: Target, *, sends_test: bool) -> Finding:
@@ -92,7 +93,9 @@ async def _target_finding(home: Home, target: Target, *, sends_test: bool) -> Fi
     return Finding("notices", Level.OK, f"{target.name} is set up", "--test-notices sends a test")
 
 
-def _secrecy_findings(home: Home) -> Iterator[Finding]:
+def _notice_warnings(home: Home) -> Iterator[Finding]:
+    if problem := privilege_problem(home):
+        yield Finding("notices", Level.WARN, problem, ADVICE)
     path = home.path / home.file
     if home.config.notices.urls and path.stat().st_mode & (stat.S_IRGRP | stat.S_IROTH):
         what = f"{path}: others than its owner may read its URLs, and any password in them"
