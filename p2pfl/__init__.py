@@ -21,6 +21,7 @@ The layers, each importing only those below it:
 
 from importlib import import_module
 from importlib.metadata import version
+from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any
 
 from p2pfl.core.extras import missing_extra
@@ -42,6 +43,7 @@ if TYPE_CHECKING:
     from p2pfl.node.script.flower import join_flower as join_flower
     from p2pfl.node.script.joined import Joined as Joined
     from p2pfl.node.script.joined import join as join
+    from p2pfl.node.script.partitioning import partition as partition
     from p2pfl.node.script.saving import save_model as save_model
 
 __version__ = version("p2pfl-mesh")
@@ -59,6 +61,7 @@ __all__ = [
     "__version__",
     "join",
     "join_flower",
+    "partition",
     "save_model",
     "save_task",
     "simulate",
@@ -77,6 +80,7 @@ _HOMES = {
     "Joined": "p2pfl.node.script.joined",
     "join": "p2pfl.node.script.joined",
     "join_flower": "p2pfl.node.script.flower",
+    "partition": "p2pfl.node.script.partitioning",
     "save_model": "p2pfl.node.script.saving",
     "ImageFolder": "p2pfl.learning.tasks.images",
     "Run": "p2pfl.lab.results.runs",
@@ -84,6 +88,13 @@ _HOMES = {
     "save_task": "p2pfl.learning.loading.notebook",
     "simulate": "p2pfl.lab.simulate",
 }
+
+
+def __dir__() -> list[str]:
+    # `help` and `inspect` get each listed name, which fails for a callback whose library is missing.
+    libraries = {"HuggingFaceCallback": "transformers", "LightningCallback": "lightning"}
+    callbacks = [name for name, library in libraries.items() if find_spec(library)]
+    return [*__all__, *callbacks]
 
 
 def __getattr__(name: str) -> Any:

@@ -7,7 +7,7 @@ import multiprocessing
 import os
 import signal
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from functools import cache
 from multiprocessing import forkserver
@@ -38,14 +38,14 @@ _LAUNCHERS_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 
 @cache
-def preload() -> None:
+def preload(modules: tuple[str, ...] = tuple(PRELOADED)) -> None:
     """Start the process from which peers are forked, and let it load what they need. Returns at once.
 
     Signals are ignored while it starts, so that it inherits that. A Ctrl-C in that moment is lost, so this runs once.
     """
     # Peers share the cores, so each uses one thread for linear algebra. numpy and torch read this when they are loaded.
     os.environ.update(OMP_NUM_THREADS="1", OPENBLAS_NUM_THREADS="1")
-    multiprocessing.get_context("forkserver").set_forkserver_preload(PRELOADED)
+    multiprocessing.get_context("forkserver").set_forkserver_preload(list(modules))
     with ignored(_LAUNCHERS_SIGNALS):
         forkserver.ensure_running()
 
@@ -81,10 +81,19 @@ class Launcher:
         federation: the peers' folders.
         debug: whether to print tracebacks.
         lies: what lying peers do, by their names; see `p2pfl.simulation.liars.LIES`.
+        target: what runs in each process.
     """
 
-    def __init__(self, federation: LocalFederation, debug: bool = False, lies: Mapping[str, str] | None = None) -> None:
+    def __init__(
+        self,
+        federation: LocalFederation,
+        debug: bool = False,
+        lies: Mapping[str, str] | None = None,
+        *,
+        target: Callable[[str, bool, Connection, str], None] = run_process,
+    ) -> None:
         preload()
+        self._target = target
         self._lies = lies or {}
         self.processes: dict[str, ForkServerProcess] = {}
         self._debug = debug
@@ -103,7 +112,7 @@ class Launcher:
         self._error_readers[name], writer = context.Pipe(duplex=False)
         self._error_writers.append(writer)
         arguments = (str(self._homes[name].path), self._debug, writer, self._lies.get(name, ""))
-        self.processes[name] = context.Process(target=run_process, args=arguments, name=name)
+        self.processes[name] = context.Process(target=self._target, args=arguments, name=name)
 
     def start(self) -> None:
         """Start all peers."""
@@ -190,10 +199,14 @@ class Launcher:
                     process.terminate()
                 _wait_for_ends(alive, until=min(time.monotonic() + _ASK_AGAIN_SECONDS, deadline))
         finally:
-            for process in started:
-                if process.is_alive():
-                    process.kill()
-                    process.join()
+            self.kill_all()
+
+    def kill_all(self) -> None:
+        """Kill the peers that still run."""
+        for process in self.processes.values():
+            if process.is_alive():
+                process.kill()
+                process.join()
 
 
 def _wait_for_ends(processes: list[ForkServerProcess], until: float) -> None:

@@ -42,6 +42,8 @@ def create_federation(
     addresses: Sequence[tuple[str, str]] | None = None,
     table: TableTerms | None = None,
     salts: Sequence[bytes] | None = None,
+    start: Path | None = None,
+    keeps_history: bool = True,
 ) -> LocalFederation:
     """Create the members' folders, and a charter that all members have joined and signed.
 
@@ -55,12 +57,14 @@ def create_federation(
         table: the columns of every peer's table, for a task that reads tables.
         salts: the members' contributions to the random beacon that draws groups. By default they follow from the
             members' new keys, so that each federation has other groups.
+        start: a checkpoint with the initial weights.
+        keeps_history: whether peers keep copies of their models, for plots of the consensus distance.
 
     Raises:
         InvalidConfig: the task or a setting cannot be used.
     """
-    charter = draft_charter(path, "demo", task, terms, seed, table, data[0])
-    history_every = _history_every(charter)
+    charter = draft_charter(path, "demo", task, terms, seed, table, data[0], start=start)
+    history_every = _history_every(charter) if keeps_history else 0
     homes = []
     addresses = addresses or _free_addresses(len(data))
     for number, (settings, (listen, announce)) in enumerate(zip(data, addresses, strict=True)):

@@ -1,13 +1,15 @@
 """Distributes a common data set over peers, for demonstrations, tests and scenarios. Real peers have their own data."""
 
 from collections.abc import Collection, Mapping
+from typing import TYPE_CHECKING
 
 import numpy as np
-import torch
 from numpy.typing import ArrayLike, NDArray
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.learning.task import Examples
+
+if TYPE_CHECKING:
+    from p2pfl.learning.task import Examples
 
 Indices = NDArray[np.int64]
 
@@ -167,7 +169,7 @@ def by_owner(owners: ArrayLike, peers: int, seed: int) -> list[Indices]:
     return _cut(order, np.bincount(peer_of_example, minlength=peers))
 
 
-def share(examples: Examples, settings: Mapping[str, object], also: Collection[str] = ()) -> Examples:
+def share(examples: "Examples", settings: Mapping[str, object], also: Collection[str] = ()) -> "Examples":
     """Return the share of one peer from examples that all peers can read, as its `[data]` settings say.
 
     Args:
@@ -179,6 +181,10 @@ def share(examples: Examples, settings: Mapping[str, object], also: Collection[s
     Raises:
         InvalidConfig: a setting is unknown, missing or out of range.
     """
+    import torch  # noqa: PLC0415 - scripts of other frameworks use this module, too
+
+    from p2pfl.learning.task import Examples  # noqa: PLC0415
+
     unknown = sorted(set(settings) - set(KEYS) - set(also))
     if unknown:
         known = ", ".join([*KEYS, *also])
@@ -192,7 +198,7 @@ def share(examples: Examples, settings: Mapping[str, object], also: Collection[s
     return Examples(examples.inputs.index_select(0, mine), examples.targets.index_select(0, mine))
 
 
-def _indices(examples: Examples, settings: Mapping[str, object]) -> Indices:
+def _indices(examples: "Examples", settings: Mapping[str, object]) -> Indices:
     peers = _integer(settings, "peers", 1, len(examples))
     index = _integer(settings, "index", 0, peers - 1)
     seed = _integer({"seed": 0} | dict(settings), "seed", 0, 2**32 - 1)

@@ -36,13 +36,14 @@ def is_torch_model(model: object) -> bool:
 
 def link_for(weights: Weights, folder: Path, job: str | None) -> AbstractContextManager[Link]:
     """Return the context of the link to a member's peer. The ranks of `torch.distributed` share one."""
-    if is_torch_model(weights.model) and _has_several_ranks():
+    if is_torch_model(weights.model) and has_several_ranks():
         from p2pfl.node.script.ranks.meeting import open_ranks_link  # noqa: PLC0415 - imports torch
 
         return open_ranks_link(folder, job, cast("TorchWeights", weights))
     return open_link(folder, job)
 
 
-def _has_several_ranks() -> bool:
+def has_several_ranks() -> bool:
+    """Return whether a script of torch runs as several processes."""
     distributed = sys.modules["torch"].distributed
     return bool(distributed.is_available() and distributed.is_initialized() and distributed.get_world_size() > 1)

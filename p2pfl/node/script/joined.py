@@ -4,6 +4,8 @@ After the script's hello, requests and answers alternate on a `Link` until the p
 becomes one pass of the user's `for` loop; any other asks for metrics. Messages have tensors by name, never by key.
 """
 
+import os
+import sys
 import warnings
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -21,9 +23,12 @@ from p2pfl.node.script.batches import Batches
 from p2pfl.node.script.digests import digests_of
 from p2pfl.node.script.frameworks import link_for, weights_of
 from p2pfl.node.script.matching import match
-from p2pfl.node.script.opening import folder_and_job
+from p2pfl.node.script.opening import FOLDER, folder_and_job
+from p2pfl.node.script.partitioning import partitioned_examples
 from p2pfl.node.script.peer_link import Link
 from p2pfl.node.script.progress_watch import FALLEN_BACK, TRAINS_ALONE, ProgressWatch
+from p2pfl.node.script.trial.link import open_trial_link
+from p2pfl.node.script.trial.role import own_role
 from p2pfl.node.script.unchanged import UnchangedModel, is_unchanged
 from p2pfl.node.script.weights import Evaluate, Weights
 from p2pfl.node.script.window import IGNORES_WINDOW, Ranks, Window
@@ -44,7 +49,7 @@ def join(
 ) -> Iterator["Joined"]:
     """Take part in a federation with this model. Iterate over the result, and train in each round.
 
-        with p2pfl.join("bank-a", model) as federation:
+        with p2pfl.join(model=model) as federation:
             for round in federation:  # the model now has the average
                 for batch in federation.batches(loader):
                     train_step(model, batch)
@@ -53,16 +58,17 @@ def join(
     `torchrun`, every rank calls it, after `init_process_group`; together they are one member.
 
     Args:
-        folder: the member's folder, with a charter that all have signed. None: `p2pfl run` provides it.
+        folder: the member's folder, with a charter that all have signed. None: `p2pfl run` provides it. A local
+            trial ignores `folder` and `job`.
         model: a model of torch, Keras or Flax's NNX, or a nest of arrays; see `Joined.model`. It has the names and
             shapes of the charter's initial model, and may be on any device.
         keep: optimizers, schedules and other objects with `state_dict`, whose states survive a restart. Without
             torch: optimizers of Keras and Flax, numpy's generators, and dicts or lists of arrays.
         evaluate: returns the metrics of a model by name, for the trace and the report. With `training.patience` it
             must return `loss`, the mean validation loss, whose mean over the members all of them learn.
-        examples: the number of training examples, which `averaging.weights = "samples"` needs.
-        job: the id of an approved job, or its beginning, to train beside `p2pfl serve`. None: the charter's own
-            training, for which a peer is started.
+        examples: the number of training examples, for `--weighted`. Default: that of `p2pfl.partition`'s result.
+        job: the id of an approved job, or its beginning, to train beside `p2pfl serve`. None: that of `p2pfl run`,
+            or else the charter's own training, for which a peer is started.
         same: what must be equal at all members, by name, such as the list of classes. Before its first round the peer
             compares hashes with the other members, and ends if its value is not that of most.
 
@@ -75,7 +81,12 @@ def join(
     keep = list(keep) if isinstance(keep, list | tuple) else [keep]
     weights = weights_of(model, keep)
     digests = digests_of(same)
-    with link_for(weights, *folder_and_job(folder, job)) as link:
+    role = own_role()
+    if role is None:
+        opening = link_for(weights, *folder_and_job(folder, job))
+    else:
+        opening = open_trial_link(role, weights, partitioned_examples() if examples is None else int(examples))
+    with opening as link:
         yield Joined(link, weights, evaluate, examples, digests)
 
 
@@ -122,6 +133,12 @@ class Joined:
     @model.setter
     def model(self, model: Any) -> None:
         self._weights.model = model
+
+    @property
+    def output(self) -> Path:
+        """The folder for the script's files: in a trial one for each copy of the script, else the working folder."""
+        role = own_role()
+        return Path.cwd() if role is None else role.output
 
     @property
     def noise(self) -> PrivacyTerms | None:
@@ -190,6 +207,7 @@ class Joined:
     def _answer_requests(self) -> Iterator[int]:
         """Answer the peer until it ends. For a request to train, yield the round, so that the user's loop does it."""
         message = self._hello()
+        stage = "at the start"
         # `exchange` sends the message, waits for the next request, and writes its tensors into the model with `_load`.
         while (request := self._link.exchange(message, self._load)) is not None:
             for warning in request.get("warnings", ()):
@@ -206,8 +224,16 @@ class Joined:
                 message = self._trained(frozen_before) | {"steps": self._batches.end_round()}
                 self._warn_if_unchanged(request, message)
                 self._warn_if_averages_are_ignored(request, message)
+                stage = f"after round {request['round'] + 1} of {self.rounds}"
             else:
                 message = {"metrics": self._metrics()}
+                self._show(stage, message["metrics"])
+
+    def _show(self, stage: str, metrics: Mapping[str, float]) -> None:
+        """Print the average's metrics under `p2pfl run --config`."""
+        if metrics and self._is_first_rank and FOLDER in os.environ:
+            figures = "  ".join(f"{name} {value:#.4g}" for name, value in metrics.items())
+            sys.stderr.write(f"p2pfl.join: {stage}: {figures}\n")
 
     def disconnect(self) -> None:
         """End the connection to the peer."""
@@ -238,6 +264,8 @@ class Joined:
         the initial model.
         """
         examples = None if self._examples is None else int(self._examples)
+        if examples is None and self._terms.charter.averaging.weights == "samples":
+            examples = partitioned_examples()
         return {
             "tensors": self._read(self._reshaped_personal),
             "examples": examples,

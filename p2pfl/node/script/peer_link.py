@@ -67,6 +67,26 @@ class Terms:
         return parse_charter(self.charter_text, "the charter")
 
 
+def read_terms(path: Path) -> Terms:
+    """Return the terms of a charter's file. Raises `InvalidConfig` if it or its initial model cannot be read."""
+    text = read_text(path, "the charter")
+    initial = path.parent / parse_charter(text, str(path)).model.file
+    try:
+        with safe_open(initial, "np") as file:
+            shapes = {name: file.get_slice(name).get_shape() for name in file.keys()}  # noqa: SIM118 - no mapping
+            metadata = file.metadata() or {}
+    except (OSError, SafetensorError) as error:
+        raise InvalidConfig(f"{initial}: cannot read the charter's initial model; p2pfl doctor says why") from error
+    kinds = json.loads(metadata.get(KINDS, "{}"))
+    buffers = kinds.get("buffers", [])
+    tied: dict[str, str] = {}
+    for name, first in sorted(kinds.get("tied", {}).items()):  # The peer treats what is tied to a buffer as one.
+        if first in buffers:
+            buffers.append(name)
+            tied[name] = tied.get(first, first)
+    return Terms(text, str(initial), shapes, buffers, tied)
+
+
 class Link(Protocol):
     """A script's connection to its peer: a `PeerLink`, a `RemoteLink`, or with several ranks a `RanksLink`."""
 
@@ -138,23 +158,7 @@ class PeerLink:
         Raises:
             InvalidConfig: the charter or its initial model cannot be read.
         """
-        path = self._peer.home().charter_path
-        text = read_text(path, "the charter")
-        initial = path.parent / parse_charter(text, str(path)).model.file
-        try:
-            with safe_open(initial, "np") as file:
-                shapes = {name: file.get_slice(name).get_shape() for name in file.keys()}  # noqa: SIM118 - no mapping
-                metadata = file.metadata() or {}
-        except (OSError, SafetensorError) as error:
-            raise InvalidConfig(f"{initial}: cannot read the charter's initial model; p2pfl doctor says why") from error
-        kinds = json.loads(metadata.get(KINDS, "{}"))
-        buffers = kinds.get("buffers", [])
-        tied: dict[str, str] = {}
-        for name, first in sorted(kinds.get("tied", {}).items()):  # The peer treats what is tied to a buffer as one.
-            if first in buffers:
-                buffers.append(name)
-                tied[name] = tied.get(first, first)
-        return Terms(text, str(initial), shapes, buffers, tied)
+        return read_terms(self._peer.home().charter_path)
 
     def connect(self) -> bool:
         """Connect to the peer. Return False if it has completed all rounds."""

@@ -1,0 +1,131 @@
+"""`p2pfl run`: a training script in a local trial, or at a real member."""
+
+import os
+import sys
+from collections.abc import Sequence
+from importlib.util import find_spec
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from p2pfl.commands.common import Changes, refuse_options, say
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.text import quoted
+
+if TYPE_CHECKING:
+    from p2pfl.demo.trial.results import Result
+    from p2pfl.demo.trial.settings import TrialSettings
+
+run_app = typer.Typer()
+
+MAX_PEERS = 32
+"""Each peer of a trial is two processes, each with the model."""
+_OF_TRIALS = ("peers", "rounds", "alpha", "weighted", "seed", "changes", "folder")
+
+
+@run_app.command(epilog="Next: p2pfl propose FOLDER --like TRIAL; at a real member, p2pfl export.")
+def run(
+    context: typer.Context,
+    script: Annotated[Path, typer.Argument(metavar="SCRIPT", help="A Python file that calls p2pfl.join.")],
+    arguments: Annotated[
+        list[str] | None, typer.Argument(metavar="[-- ARGUMENTS]", help="The script's own arguments.")
+    ] = None,
+    *,
+    peers: Annotated[int, typer.Option(min=3, max=MAX_PEERS, help="The number of peers on this machine.")] = 4,
+    rounds: Annotated[int, typer.Option(min=1, help="The number of rounds.")] = 10,
+    alpha: Annotated[
+        float | None,
+        typer.Option(help="The Dirichlet label skew; smaller is more non-IID. Default: 0.5, or IID without labels."),
+    ] = None,
+    weighted: Annotated[bool, typer.Option("--weighted", help="Weight peers by their numbers of examples.")] = False,
+    seed: Annotated[int, typer.Option(min=0, max=2**31, help="Seeds the partition and the script.")] = 0,
+    changes: Changes = None,
+    folder: Annotated[
+        Path | None, typer.Option("--run", help="The trial's folder. Default: a new one, runs/trial.")
+    ] = None,
+    config: Annotated[
+        Path | None, typer.Option("--config", "-c", help="Train as the real member with this folder, and run no trial.")
+    ] = None,
+    job: Annotated[str | None, typer.Option(help="With --config: the job's id. Default: the one that waits.")] = None,
+) -> None:
+    """Federate your training script: in a local trial, or as a real member.
+
+    A trial starts real peers with secure aggregation, and compares local-only, federated and centralized training. The
+    script trains on p2pfl.partition(dataset), inside p2pfl.join(model=model, evaluate=test).
+    """
+    if not script.is_file():
+        raise InvalidConfig(f"{script}: there is no such file; name your training script, as in p2pfl run train.py")
+    if script.suffix not in (".py", ""):
+        raise InvalidConfig(f"{script}: is no Python script; name a .py file, and export a notebook as one first")
+    if config is not None:
+        refuse_options(context, _OF_TRIALS, "applies only to a trial, and with --config the job has the settings")
+        _run_as_member(script, arguments or (), config, job)
+        return
+    refuse_options(context, ("job",), "applies only with --config FOLDER")
+    if find_spec("p2pfl.demo") is None:
+        raise InvalidConfig("this installation leaves out trials; add --config FOLDER, or use a complete one")
+    from p2pfl.core.settings import merged, settings_from
+    from p2pfl.demo.trial.settings import TrialSettings
+
+    terms = merged({"training": {"rounds": rounds}}, settings_from(changes or ()))
+    settings = TrialSettings(script, terms, arguments or (), peers, alpha, seed, weighted)
+    _run_trial(settings, folder, debug=bool(context.obj))
+
+
+def _run_as_member(script: Path, arguments: Sequence[str], config: Path, job: str | None) -> None:
+    """Replace this process by the script, which so gets the terminal and all signals."""
+    from p2pfl.commands.job_common import arrived_job
+    from p2pfl.node.consortium.client import Consortium
+    from p2pfl.node.script.job_choice import waiting_job
+    from p2pfl.node.script.opening import FOLDER, JOB
+    from p2pfl.node.script.runner import command_for
+
+    consortium = Consortium(config)
+    job_id = waiting_job(config) if job is None else arrived_job(consortium, job).id
+    training = "the charter's training" if job_id is None else f"job {job_id[:8]}"
+    typer.echo(f"running {quoted(script)} as {consortium.name}, for {training}", err=True)
+    command = command_for(script, arguments)
+    environment = os.environ | {FOLDER: str(config.absolute()), JOB: job_id or ""}
+    os.execve(command[0], command, environment)  # noqa: S606 - the user's own script
+
+
+def _run_trial(settings: "TrialSettings", wanted: Path | None, *, debug: bool) -> None:
+    from p2pfl.demo.trial.copies import LOG_FILE, ScriptFailed
+    from p2pfl.demo.trial.folder import trial_folder
+    from p2pfl.demo.trial.report import write_report
+    from p2pfl.demo.trial.run import Trial
+
+    with trial_folder(wanted) as folder:
+        say(f"trial of {quoted(settings.script)}; what its copies print goes to {quoted(folder)}/*/{LOG_FILE}")
+        try:
+            result = Trial(folder, settings, say, debug=debug).run()
+        except ScriptFailed as failure:
+            sys.stderr.write(failure.output)
+            raise
+        write_report(folder, result)
+    _show(result, folder, settings)
+
+
+def _show(result: "Result", folder: Path, settings: "TrialSettings") -> None:
+    from p2pfl.demo.trial.report import PLOT_FILE, table_lines
+    from p2pfl.node.disk.run_files import MODEL_FILE
+
+    say("")
+    if result.metrics:
+        for line in [*table_lines(result), ""]:
+            say(line)
+    for warning in result.warnings:
+        say(f"warning: {warning}")
+    for note in result.notes:
+        say(note)
+    if result.clip_norm is not None:
+        say(
+            f"the largest update had norm {result.largest_update:.3g}; to bound poisoned updates in rounds of this "
+            f"length: --set training.clip_norm={result.clip_norm:g}"
+        )
+    if result.metrics:
+        say(f"plot: {folder / PLOT_FILE}")
+    say(f"model: {folder / MODEL_FILE}")
+    weighted = " --weighted MAX" if settings.weighted else ""
+    say(f"next, among real members: p2pfl propose FOLDER --like {quoted(folder)}{weighted}")

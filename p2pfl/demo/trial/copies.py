@@ -1,0 +1,158 @@
+"""The process of one copy of the script, and what it has reported."""
+
+import json
+import math
+import os
+import re
+import signal
+import subprocess
+from collections import deque
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple
+
+from p2pfl.core.errors import InvalidConfig, RoundFailed
+from p2pfl.node.script.trial.role import EVENTS_FILE, Gate, Role
+
+LOG_FILE = "log.txt"
+SHOWN_LINES = 40
+_WARNING = re.compile(r":\d+: \w+: (?:p2pfl(?:\.join)?: |(?=federation\.|p2pfl\.))(.*)")
+_ROUND_LENGTH = re.compile(r"p2pfl\.join: (round \d+ had .*)")
+
+Curve = dict[int, dict[str, float]]
+"""Metrics by name, after each number of rounds."""
+
+
+class ScriptFailed(RoundFailed):
+    """A copy has ended too soon. `output` has its traceback, or its last lines."""
+
+    output = ""
+
+
+class Split(NamedTuple):
+    """A partitioned dataset: its length, the alpha (None for random parts), and the hash of its labels."""
+
+    examples: int
+    alpha: float | None
+    digest: str
+
+
+@dataclass
+class Record:
+    """What a copy has reported: its `rounds` and optimizer `steps` so far, and the L2 norm of its largest update."""
+
+    gates: set[Gate] = field(default_factory=set)
+    splits: list[Split] = field(default_factory=list)
+    examples: int | None = None
+    curve: Curve = field(default_factory=dict)
+    rounds: int = 0
+    steps: int = 0
+    largest_update: float = 0.0
+
+
+class Copy:
+    """Starts a copy in a process group of its own, so that `stop` also reaches its children."""
+
+    def __init__(self, role: Role, command: Sequence[str], environment: Mapping[str, str]) -> None:
+        self.role = role
+        self.record = Record()
+        self.has_ended = False
+        self._log = role.folder / LOG_FILE
+        self._bytes_read = 0
+        role.output.mkdir(parents=True)
+        (role.folder / EVENTS_FILE).touch()
+        with self._log.open("wb") as log:
+            self._process = subprocess.Popen(  # noqa: S603 - the user's own script
+                command,
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
+                env={**environment, **role.environment()},
+                start_new_session=True,
+            )
+
+    def look(self) -> None:
+        """Read the copy's news.
+
+        Raises:
+            P2pflError: it has failed, or has ended before its last round.
+        """
+        if self.has_ended:
+            return
+        code = self._process.poll()  # first, so that the last events of an ended copy are read
+        with (self.role.folder / EVENTS_FILE).open("rb") as file:
+            file.seek(self._bytes_read)
+            lines = [line for line in file if line.endswith(b"\n")]
+        for line in lines:
+            self._bytes_read += len(line)
+            self._note(json.loads(line))
+        if code is None:
+            return
+        self.stop()
+        if code or "leave" not in self.record.gates:
+            raise self._failure(self._why_ended(code), "".join(deque(self._lines(), SHOWN_LINES)))
+
+    def stop(self) -> None:
+        """Kill the copy and what it has started."""
+        if not self.has_ended:
+            with suppress(ProcessLookupError, PermissionError):  # The group has no live process.
+                os.killpg(self._process.pid, signal.SIGKILL)
+            self._process.wait()
+            self.has_ended = True
+
+    def warnings(self) -> list[str]:
+        """Return the warnings of p2pfl in the copy's log."""
+        return [match[1] for line in self._lines() if (match := _WARNING.search(line))]
+
+    def round_length(self) -> str:
+        """Return what `federation.batches` has said of the first round; empty if the script does not use it."""
+        return next((match[1] for line in self._lines() if (match := _ROUND_LENGTH.search(line))), "")
+
+    def _lines(self) -> Iterator[str]:
+        with self._log.open(errors="replace") as file:
+            yield from file
+
+    def _note(self, event: Mapping[str, Any]) -> None:
+        record = self.record
+        match event["event"]:
+            case "arrived":
+                record.gates.add(event["gate"])
+            case "counted":
+                record.examples = event["examples"]
+            case "partitioned":
+                record.splits.append(Split(event["count"], event["alpha"], event["digest"]))
+            case "evaluated":
+                record.curve[event["rounds"]] = event["metrics"]
+            case "trained":
+                record.rounds = event["rounds"]
+                record.steps = event["steps"]
+                if math.isfinite(event["norm"]):
+                    record.largest_update = max(record.largest_update, event["norm"])
+            case "refused":
+                kind = InvalidConfig if event["code"] == InvalidConfig.exit_code else RoundFailed
+                raise kind(f"{event['reason']} (in the copy {self.role.name})")
+            case "crashed":
+                raise self._failure("failed with the error above", event["traceback"])
+
+    def _why_ended(self, code: int) -> str:
+        if code == -signal.SIGKILL:
+            return "was killed, as happens when memory runs out; try fewer --peers"
+        if code < 0:
+            return f"was ended by signal {-code}, {signal.strsignal(-code)}"
+        if code:
+            return f"ended with exit code {code}"
+        if not self.record.gates:
+            return (
+                "ended without joining; write `with p2pfl.join(model=model) as federation:` and "
+                "`for epoch in federation:`, or give its trainer p2pfl's callback"
+            )
+        return (
+            f"ended in round {self.record.rounds}; let `for epoch in federation` run to its end, "
+            "and stop early with --set training.patience=5"
+        )
+
+    def _failure(self, what: str, output: str) -> ScriptFailed:
+        failure = ScriptFailed(f"the script {what}; its output is in {os.path.relpath(self._log)}")
+        failure.output = output
+        return failure

@@ -1,0 +1,58 @@
+"""A trial's peers: their charter, and their processes, which end with the launcher."""
+
+import multiprocessing
+import os
+import sys
+import threading
+from collections.abc import Mapping
+from multiprocessing.connection import Connection
+from pathlib import Path
+from typing import Any
+
+from p2pfl.demo.launcher import Launcher, preload
+from p2pfl.demo.local_federation import LocalFederation, create_federation
+from p2pfl.demo.peer_process import run_process
+from p2pfl.node.disk.charter_file import CHARTER_FILE
+from p2pfl.node.disk.federation import open_federation
+from p2pfl.node.script.peer_process import OUTPUT_FILE
+from p2pfl.node.script.trial.role import START_FILE
+
+PRELOADED = ("p2pfl.node.jobs.training.run", "p2pfl.cli", __name__)
+"""Unlike a demo's peers, these need neither scikit-learn nor an optimizer."""
+
+
+def create_peers(folder: Path, peers: int, terms: Mapping[str, Any], seed: int) -> LocalFederation:
+    """Write the peers' folders, and their signed charter.
+
+    Raises:
+        InvalidConfig: the terms do not suit the model or the number of peers.
+    """
+    invited = sorted(f"peer-{index}" for index in range(peers))  # Some defaults depend on their number.
+    data: list[dict[str, Any]] = [{} for _ in range(peers)]
+    federation = create_federation(
+        folder, "script", {**terms, "invited": invited}, data, seed, start=folder / START_FILE, keeps_history=False
+    )
+    open_federation(folder / CHARTER_FILE)  # refuses now what the peers would refuse after the baselines
+    return federation
+
+
+def launcher_of(federation: LocalFederation, *, debug: bool) -> Launcher:
+    """Return the launcher of the peers, which are forked from one process, and so import torch once."""
+    os.environ["PYTHONSAFEPATH"] = "1"  # No file of the user's project may take the place of a module there.
+    preload(PRELOADED)
+    return Launcher(federation, debug, target=_run_peer)
+
+
+def _run_peer(home: str, debug: bool, tell: Connection, lie: str) -> None:
+    threading.Thread(target=_end_with_launcher, daemon=True).start()
+    if not debug:
+        with Path(home, OUTPUT_FILE).open("wb") as output:
+            os.dup2(output.fileno(), sys.stderr.fileno())
+    run_process(home, debug, tell, lie)
+
+
+def _end_with_launcher() -> None:
+    launcher = multiprocessing.parent_process()
+    if launcher is not None:
+        launcher.join()
+        os._exit(1)

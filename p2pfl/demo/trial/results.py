@@ -1,0 +1,120 @@
+"""Turns the copies' records into a trial's result: mean curves, a `clip_norm`, and doubts about the comparison."""
+
+import math
+import re
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.demo.trial.copies import Curve, Record
+
+CLIP_MARGIN = 2
+"""The suggested `clip_norm` over the largest update of the trial. A guess."""
+_LOWER_IS_BETTER = re.compile(
+    r"loss|error|perplexity|entropy|(?<![a-z])(err|ppl|nll|r?mse|map?e|wer|cer|brier)(?![a-z])"
+)
+_HIGHER_IS_BETTER = re.compile(
+    r"accuracy|precision|recall|rouge|bleu|(?<![a-z])(acc|auc|auroc|f1|r2|m?iou|dice|map)(?![a-z])"
+)
+_TIMING = re.compile(r"time|second")
+"""Such as `eval_runtime` of Hugging Face's trainer, which differs on equal data."""
+
+
+@dataclass(frozen=True)
+class Result:
+    """What a trial has measured.
+
+    Attributes:
+        curves: by mode, the mean over its copies. Without a comparison there is only `federated`.
+        largest_update: the largest L2 norm of a peer's update in a round, before any clipping.
+    """
+
+    curves: Mapping[str, Curve]
+    largest_update: float
+    notes: Sequence[str]
+    warnings: Sequence[str]
+
+    @property
+    def metrics(self) -> list[str]:
+        """The names of the metrics."""
+        return list(dict.fromkeys(name for metrics in self.curves["federated"].values() for name in metrics))
+
+    @property
+    def clip_norm(self) -> float | None:
+        """A bound that would have clipped no update; None if the model has not changed."""
+        return float(f"{CLIP_MARGIN * self.largest_update:.2g}") or None
+
+    def series(self, mode: str, metric: str) -> dict[int, float]:
+        """Return one metric by the number of rounds, in their order."""
+        return {rounds: metrics[metric] for rounds, metrics in sorted(self.curves[mode].items()) if metric in metrics}
+
+    def last(self, mode: str, metric: str) -> float:
+        """Return a metric of the final model; NaN if it has none."""
+        curve = self.curves[mode]
+        return curve[max(curve)].get(metric, math.nan)
+
+    def best(self, mode: str, metric: str) -> float | None:
+        """Return the best value after any round; None if the metric's name does not say which way is better."""
+        values = [value for rounds, value in self.series(mode, metric).items() if rounds and math.isfinite(value)]
+        if _LOWER_IS_BETTER.search(metric.lower()):
+            return min(values, default=None)
+        return max(values, default=None) if _HIGHER_IS_BETTER.search(metric.lower()) else None
+
+
+def mean_curve(records: Sequence[Record]) -> Curve:
+    """Return the mean over copies, for the rounds and metrics that all of them have."""
+    common = set.intersection(*(set(record.curve) for record in records))
+    return {rounds: mean_metrics(records, rounds) for rounds in sorted(common)}
+
+
+def mean_metrics(records: Sequence[Record], rounds: int) -> dict[str, float]:
+    """Return the means of the metrics that all copies have after so many rounds."""
+    points = [record.curve.get(rounds, {}) for record in records]
+    names = [name for name in points[0] if all(name in point for point in points)]
+    return {name: sum(point[name] for point in points) / len(points) for name in names}
+
+
+def why_no_comparison(centralized: Record) -> list[str]:
+    """Return what the script lacks for baselines, after its first round."""
+    reasons = []
+    if not centralized.splits:
+        reasons.append(
+            "no comparison: the script never calls p2pfl.partition, so every peer trains on all data, whatever "
+            "--alpha is; train on p2pfl.partition(dataset)"
+        )
+    if not any(centralized.curve.values()):
+        reasons.append(
+            "no comparison: the script gives no metrics; give p2pfl.join or the callback evaluate=, a function of the "
+            'model that returns a dict such as {"accuracy": 0.9}'
+        )
+    return reasons
+
+
+def doubts(centralized: Record, local: Sequence[Record]) -> list[str]:
+    """Return the reasons why the baselines may not be comparable."""
+    reasons = []
+    for name, value in centralized.curve[0].items():
+        values = [record.curve[0].get(name, value) for record in local]
+        others = [each for each in values if not math.isclose(each, value, rel_tol=1e-4, abs_tol=1e-7)]
+        if others and math.isfinite(value) and not _TIMING.search(name):
+            reasons.append(
+                f"the rows are not comparable: the same initial model has {name} {value:.5g} in one copy and "
+                f"{others[0]:.5g} in another, so they evaluate on different data; split off the test data before "
+                "p2pfl.partition, with a fixed seed"
+            )
+            break
+    if 0 < centralized.steps <= max(record.steps for record in local):
+        reasons.append(
+            f"centralized made {centralized.steps} steps, and the peers {sum(record.steps for record in local)} "
+            "together, so with equal batches it saw fewer examples; train by epochs, or with federation.batches"
+        )
+    return reasons
+
+
+def verify_same_data(first: Record, other: Record) -> None:
+    """Raise `InvalidConfig` if two copies have partitioned different datasets, so that their parts would overlap."""
+    if first.splits and other.splits and first.splits[0] != other.splits[0]:
+        raise InvalidConfig(
+            "p2pfl.partition got other examples, or another order, in two copies of the script, so their parts would "
+            "overlap; give a fixed seed to whatever splits or shuffles the data before it"
+        )

@@ -1,0 +1,214 @@
+"""Directs a trial: first the baselines, then the federation. The first failure ends all processes.
+
+A copy starts when the previous one has reached `p2pfl.join`, so that downloads and caches are made once. Copies leave
+their loops in turn, federated-0 last, so that a file which all save afterwards has the federated model.
+"""
+
+import os
+import shutil
+import time
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any
+
+import tomlkit
+
+from p2pfl.core.errors import InvalidConfig, RoundFailed
+from p2pfl.core.settings import merged
+from p2pfl.core.trace import Evaluated
+from p2pfl.demo.launcher import Launcher, describe
+from p2pfl.demo.local_federation import LocalFederation
+from p2pfl.demo.signals import interrupted_by_signals
+from p2pfl.demo.trial.copies import Copy, Record
+from p2pfl.demo.trial.peers import create_peers, launcher_of
+from p2pfl.demo.trial.results import Result, doubts, mean_curve, mean_metrics, verify_same_data, why_no_comparison
+from p2pfl.demo.trial.settings import TrialSettings
+from p2pfl.demo.trial.shared_files import shared_file_warnings
+from p2pfl.node.charter.weighting import weighting_terms
+from p2pfl.node.disk.charter_file import CHARTER_FILE, load_charter
+from p2pfl.node.disk.run_files import MODEL_FILE, SOCKET_FILE
+from p2pfl.node.disk.store import write_atomic
+from p2pfl.node.jobs.training.ending import result_warnings
+from p2pfl.node.jobs.training.participation import participation_in
+from p2pfl.node.script.runner import command_for
+from p2pfl.node.script.trial.role import JOB_FILE, START_FILE, Mode, Role
+
+POLL_SECONDS = 0.1
+MODES: tuple[Mode, ...] = ("local-only", "federated", "centralized")
+
+
+class Trial:
+    """One run of `p2pfl run SCRIPT`.
+
+    Args:
+        folder: the trial's folder, which is empty.
+        settings: the user's choices.
+        tell: shows a line of progress.
+        debug: whether peers print their tracebacks.
+    """
+
+    def __init__(self, folder: Path, settings: TrialSettings, tell: Callable[[str], None], *, debug: bool) -> None:
+        self._folder = folder.absolute()
+        self._settings = settings
+        self._rounds = settings.rounds
+        self._tell = tell
+        self._debug = debug
+        self._environment = dict(os.environ)  # before the peers' launcher changes it
+        self._cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+        self._cleanup = ExitStack()
+        self._copies: list[Copy] = []
+        self._launcher: Launcher | None = None
+        self._rounds_shown: dict[str, int] = {}
+
+    def run(self) -> Result:
+        """Run all copies to their ends.
+
+        Raises:
+            P2pflError: a copy or a peer has failed, or the settings do not suit the script.
+            KeyboardInterrupt: a signal has stopped the trial.
+        """
+        with interrupted_by_signals(), self._cleanup:
+            centralized = self._start("centralized", 0)
+            first_join = time.time_ns()  # What the script has downloaded until here is no output.
+            federation = self._found_federation(centralized.record.examples)
+            warnings = self._run_baselines(centralized)
+            self._run_federation(federation)
+        shutil.copy(federation.homes[0].run_path / MODEL_FILE, self._folder / MODEL_FILE)
+        return self._result(federation, [*warnings, *shared_file_warnings(Path.cwd(), first_join)])
+
+    def _found_federation(self, all_examples: int | None) -> LocalFederation:
+        """Write the peers' folders, and the job's file for `p2pfl propose --like`."""
+        settings = self._settings
+        terms = settings.terms
+        job: dict[str, Any] = {"name": settings.script.name, "task": "script", "start": START_FILE}
+        if settings.weighted:
+            if not all_examples:
+                raise InvalidConfig(
+                    "--weighted needs the number of examples; call p2pfl.partition before p2pfl.join, "
+                    "or give that examples="
+                )
+            terms = merged({"averaging": weighting_terms(all_examples)}, terms)
+            job["weighted"] = all_examples
+        federation = create_peers(self._folder, settings.peers, terms, settings.seed)
+        write_atomic(self._folder / JOB_FILE, tomlkit.dumps({**job, **settings.terms}).encode())
+        return federation
+
+    def _run_baselines(self, centralized: Copy) -> list[str]:
+        """Run the baselines, if the script allows a comparison. Return warnings about that."""
+        centralized.role.open("join")
+        record = centralized.record
+        # A script may partition as late as in its first round.
+        self._wait_until(lambda: bool(record.curve and (record.splits or record.rounds)))
+        if record.splits:
+            split = max(record.splits, key=lambda each: each.examples)
+            how = "at random (IID), for lack of labels" if split.alpha is None else f"by label, alpha {split.alpha:g}"
+            self._tell(f"{split.examples} examples in {self._settings.peers} parts, {how}")
+        if reasons := why_no_comparison(record):
+            centralized.stop()
+            self._copies.remove(centralized)
+            self._tell("skipping the baselines, which need p2pfl.partition and evaluate=")
+            return reasons
+        at_once = min(self._cores, self._settings.peers)
+        for index in range(self._settings.peers):
+            self._wait_until(lambda: len(self._running()) < at_once)
+            self._start("local-only", index).role.open("join")
+        self._wait_until(lambda: not self._running())
+        return doubts(record, self._records("local-only"))
+
+    def _run_federation(self, federation: LocalFederation) -> None:
+        is_secure = load_charter(self._folder / CHARTER_FILE).averaging.masks == "on"
+        self._tell(f"starting {self._settings.peers} peers {'with' if is_secure else 'WITHOUT'} secure aggregation")
+        launcher = launcher_of(federation, debug=self._debug)
+        copies = [self._start("federated", index) for index in range(self._settings.peers)]
+        self._launcher = launcher
+        self._cleanup.callback(launcher.kill_all)
+        launcher.start()
+        self._wait_until(lambda: all((home.run_path / SOCKET_FILE).exists() for home in federation.homes))
+        for copy in copies:
+            copy.role.open("join")
+        self._wait_until(lambda: not self._running())
+
+    def _start(self, mode: Mode, index: int) -> Copy:
+        """Start a copy, and return it when it has reached `p2pfl.join`."""
+        settings = self._settings
+        role = Role(str(self._folder), mode, index, settings.peers, settings.alpha, settings.seed, os.getpid())
+        defaults = {
+            "OMP_NUM_THREADS": str(max(1, self._cores // settings.peers)),
+            "PYTHONHASHSEED": str(settings.seed),  # so that a set of files or classes has one order in all copies
+            "PYTHONUNBUFFERED": "1",
+            "MPLBACKEND": "agg",  # `pyplot.show` would wait for the user in each copy.
+        }
+        copy = Copy(role, command_for(settings.script, settings.arguments), defaults | self._environment)
+        self._cleanup.callback(copy.stop)
+        self._copies.append(copy)
+        self._wait_until(lambda: "join" in copy.record.gates)
+        return copy
+
+    def _wait_until(self, is_reached: Callable[[], bool]) -> None:
+        while not is_reached():
+            time.sleep(POLL_SECONDS)
+            self._look_at_peers()  # first, because a peer's failure also ends its script, with less to say
+            for copy in self._copies:
+                copy.look()
+                verify_same_data(self._copies[0].record, copy.record)
+            self._show_progress()
+            self._let_one_leave()
+
+    def _look_at_peers(self) -> None:
+        if self._launcher is None:
+            return
+        if failures := self._launcher.failures():
+            raise RoundFailed(describe(failures, self._settings.peers))
+        for record, entries in zip(self._records("federated"), self._launcher.read_new().values(), strict=True):
+            for entry in entries:
+                if isinstance(entry.event, Evaluated):  # The last evaluation follows rounds without training.
+                    record.curve[min(entry.event.rounds, self._rounds)] = entry.event.metrics
+
+    def _let_one_leave(self) -> None:
+        running = self._running()
+        if any(copy.role.is_open("leave") for copy in running):
+            return
+        for copy in reversed(running):
+            if "leave" in copy.record.gates and (copy.role.mode != "federated" or copy is running[-1]):
+                copy.role.open("leave")
+                return
+
+    def _show_progress(self) -> None:
+        """Show each round of the federation and the centralized copy, and the last of each local-only copy."""
+        for copy in self._copies:
+            if copy.role.mode == "centralized" or (copy.role.mode == "local-only" and copy.has_ended):
+                self._show_round(copy.role.name, [copy.record])
+        if federated := self._records("federated"):
+            self._show_round("federated", federated)
+
+    def _show_round(self, name: str, records: Sequence[Record]) -> None:
+        rounds = min(max(record.curve, default=0) for record in records)
+        if rounds > self._rounds_shown.get(name, 0):
+            self._rounds_shown[name] = rounds
+            figures = "".join(f"  {metric} {value:#.4g}" for metric, value in mean_metrics(records, rounds).items())
+            self._tell(f"{name:<13} round {rounds} of {self._rounds}{figures}")
+
+    def _running(self) -> list[Copy]:
+        return [copy for copy in self._copies if not copy.has_ended]
+
+    def _records(self, mode: Mode) -> list[Record]:
+        return [copy.record for copy in self._copies if copy.role.mode == mode]
+
+    def _result(self, federation: LocalFederation, warnings: list[str]) -> Result:
+        federated = [copy for copy in self._copies if copy.role.mode == "federated"]
+        run = federation.homes[0].run_path
+        notes = []
+        if (participation := participation_in(run)) is not None:
+            notes += participation.lines()
+            warnings += participation.warnings
+        if length := federated[0].round_length():
+            notes.append(f"{length}; change it with --set training.local_steps=N")
+        warnings += result_warnings(run)
+        warnings += [warning for copy in federated for warning in copy.warnings()]
+        return Result(
+            curves={mode: mean_curve(self._records(mode)) for mode in MODES if self._records(mode)},
+            largest_update=max(copy.record.largest_update for copy in federated),
+            notes=notes,
+            warnings=list(dict.fromkeys(warnings)),
+        )

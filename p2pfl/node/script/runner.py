@@ -1,0 +1,67 @@
+"""Runs a user's script for `p2pfl run`, as `python SCRIPT` would, in an interpreter of its own."""
+
+import os
+import runpy
+import signal
+import sys
+import threading
+import time
+import traceback
+from collections.abc import Sequence
+from functools import partial
+from pathlib import Path
+from types import TracebackType
+
+from p2pfl.core.errors import P2pflError
+from p2pfl.node.script.trial.role import Role, own_role
+
+_WATCH_SECONDS = 0.5
+
+
+def command_for(script: Path, arguments: Sequence[str]) -> list[str]:
+    """Return the command that runs a script. With -P, no file of the working folder takes the place of a module."""
+    return [sys.executable, "-P", "-m", "p2pfl.node.script.runner", str(script.absolute()), *arguments]
+
+
+def _main() -> None:
+    del sys.argv[0]
+    script = sys.argv[0]
+    role = own_role()
+    if role is not None:
+        from p2pfl.node.script.trial.seeding import SeedsTorch, seed_generators  # noqa: PLC0415 - imports numpy
+
+        threading.Thread(target=_end_with, args=(role.launcher,), daemon=True).start()
+        # With unequal seeds, `random_split` would put one copy's test examples into another's training data.
+        seed_generators(role.seed)
+        sys.meta_path.insert(0, SeedsTorch(role.seed))
+    sys.path.insert(0, str(Path(script).resolve().parent))
+    sys.excepthook = partial(_report, script, role)
+    runpy.run_path(script, run_name="__main__")
+
+
+def _end_with(launcher: int) -> None:
+    """Once the launcher is gone, kill this copy's process group, which includes the workers of its loaders."""
+    while os.getppid() == launcher:
+        time.sleep(_WATCH_SECONDS)
+    os.killpg(os.getpid(), signal.SIGKILL)
+
+
+def _report(
+    script: str, role: Role | None, kind: type[BaseException], error: BaseException, frames: TracebackType | None
+) -> None:
+    """Print an error of p2pfl as one line, and any other with the traceback from the script's first frame on."""
+    while frames is not None and frames.tb_frame.f_code.co_filename != script:
+        frames = frames.tb_next
+    if isinstance(error, P2pflError):
+        sys.stderr.write(f"error: {error}\n")
+        if role is not None:
+            role.tell("refused", reason=str(error), code=error.exit_code)
+        return
+    text = "".join(traceback.format_exception(kind, error, frames))
+    sys.stderr.write(text)
+    if role is not None:
+        role.tell("crashed", traceback=text)
+
+
+if __name__ == "__main__":
+    _main()

@@ -1,0 +1,137 @@
+"""Reads the length and the labels of a dataset of any library, and selects examples. It loads no example from disk."""
+
+import sys
+from collections.abc import Mapping, Sized
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.node.script.arrays.leaves import is_instance
+
+MAX_CLASSES = 50_000
+_TORCH = "torch.utils.data"
+_LABEL_COLUMNS = ("label", "labels")
+
+
+def length_of(dataset: Any) -> int | None:
+    """Return the number of examples; None if they cannot be selected by position, as in a stream or a loader."""
+    if _is_tuple_of_arrays(dataset):
+        lengths = {len(array) for array in dataset}
+        return lengths.pop() if len(lengths) == 1 else None
+    if isinstance(dataset, Mapping | str) or is_instance(dataset, _TORCH, "IterableDataset"):
+        return None
+    return len(dataset) if isinstance(dataset, Sized) and hasattr(dataset, "__getitem__") else None
+
+
+def select(dataset: Any, indices: list[int]) -> Any:
+    """Return these examples, in the dataset's own type where that is possible."""
+    if _is_tuple_of_arrays(dataset):
+        return tuple(select(array, indices) for array in dataset)
+    if _is_hugging_face(dataset):
+        return dataset.select(indices)
+    if hasattr(dataset, "iloc"):
+        return dataset.iloc[indices]
+    if _is_array(dataset):
+        return dataset[np.asarray(indices)]
+    if isinstance(dataset, list | tuple | range) or _TORCH not in sys.modules:
+        return [dataset[index] for index in indices]
+    return sys.modules[_TORCH].Subset(dataset, indices)
+
+
+def classes_of(dataset: Any, labels: Any, count: int) -> NDArray[np.int64] | None:
+    """Return the number of each example's class, [count]; None if there are no `labels`, and the dataset shows none.
+
+    Raises:
+        InvalidConfig: `labels` is no column, or does not have one class for each example.
+    """
+    if labels is None:
+        return _numbered(_own_labels(dataset), count)
+    if isinstance(labels, str):
+        if labels not in _columns(dataset):
+            raise InvalidConfig(
+                f"p2pfl.partition: the dataset has no column {labels!r}; give labels= a list of classes"
+            )
+        labels = _column(dataset, labels)
+    classes = _numbered(labels, count)
+    if classes is None:
+        raise InvalidConfig(
+            f"p2pfl.partition: labels must have a whole number or a name for each of the {count} examples, in at most "
+            f"{MAX_CLASSES} classes; bin continuous values, or leave labels out"
+        )
+    return classes
+
+
+def _own_labels(dataset: Any) -> Any:
+    """Return what may be the dataset's labels, or None."""
+    if is_instance(dataset, _TORCH, "Subset"):
+        whole = _vector(_own_labels(dataset.dataset), len(dataset.dataset))
+        return None if whole is None else whole[np.asarray(dataset.indices, np.int64)]
+    if is_instance(dataset, _TORCH, "ConcatDataset"):
+        parts = [_vector(_own_labels(part), len(part)) for part in dataset.datasets]
+        known = [part for part in parts if part is not None]
+        return np.concatenate(known) if len(known) == len(parts) else None
+    arrays = dataset.tensors if is_instance(dataset, _TORCH, "TensorDataset") else dataset
+    if _is_tuple_of_arrays(arrays):
+        vectors = (_vector(array, len(array)) for array in arrays[1:])
+        return next((vector for vector in vectors if vector is not None), None)
+    if names := [name for name in _LABEL_COLUMNS if name in _columns(dataset)]:
+        return _column(dataset, names[0])
+    if isinstance(dataset, list) and all(isinstance(each, tuple) and len(each) == 2 for each in dataset):
+        return [label for _, label in dataset]
+    return getattr(dataset, "targets", getattr(dataset, "labels", None))
+
+
+def _columns(dataset: Any) -> list[str]:
+    if _is_hugging_face(dataset):
+        return list(dataset.column_names)
+    if isinstance(dataset, list) and dataset and isinstance(dataset[0], Mapping):
+        return list(dataset[0])
+    return list(dataset.columns) if is_instance(dataset, "pandas", "DataFrame") else []
+
+
+def _column(dataset: Any, name: str) -> Any:
+    if _is_hugging_face(dataset):
+        column = dataset.select_columns([name]).with_format(None)  # A transform would ask for the other columns.
+        has_tokens = len(column) > 0 and isinstance(column[0][name], list)
+        return None if has_tokens else column[:][name]
+    return [row.get(name) for row in dataset] if isinstance(dataset, list) else dataset[name]
+
+
+def _vector(labels: Any, count: int) -> NDArray[Any] | None:
+    """Return labels as an array, [count]; None unless they are whole numbers or names, one for each example."""
+    shapes = ((count,), (count, 1))
+    if _is_array(labels):
+        if tuple(labels.shape) not in shapes:
+            return None
+        labels = labels.tolist() if hasattr(labels, "tolist") else labels  # also from a GPU
+    try:
+        array = np.asarray(labels)
+    except (ValueError, TypeError):  # sequences of unequal lengths
+        return None
+    if array.shape not in shapes:
+        return None
+    are_whole_floats = array.dtype.kind == "f" and bool((array == array.round()).all())
+    return array.reshape(count) if array.dtype.kind in "biuUS" or are_whole_floats else None
+
+
+def _numbered(labels: Any, count: int) -> NDArray[np.int64] | None:
+    vector = _vector(labels, count)
+    if vector is None:
+        return None
+    names, numbers = np.unique(vector, return_inverse=True)
+    return numbers.astype(np.int64) if len(names) <= MAX_CLASSES else None
+
+
+def _is_hugging_face(dataset: Any) -> bool:
+    # By its methods, because many projects have a module `datasets` of their own.
+    return hasattr(dataset, "select") and hasattr(dataset, "column_names")
+
+
+def _is_array(value: Any) -> bool:
+    return hasattr(value, "__array__") and getattr(value, "ndim", 0) > 0
+
+
+def _is_tuple_of_arrays(dataset: Any) -> bool:
+    return isinstance(dataset, tuple) and all(map(_is_array, dataset))

@@ -1,0 +1,117 @@
+"""The `Link` of any copy in a trial. It wraps a peer's or a baseline's, measures each round, and waits for its turn."""
+
+import math
+import sys
+from collections.abc import Collection, Iterator, Mapping
+from contextlib import ExitStack, contextmanager
+from importlib import import_module
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.learning.raw_tensor import RawTensor
+from p2pfl.learning.tensor_names import running_statistics
+from p2pfl.node.disk.charter_file import CHARTER_FILE
+from p2pfl.node.disk.run_files import PEERS_FOLDER
+from p2pfl.node.script.frameworks import has_several_ranks, is_torch_model
+from p2pfl.node.script.matching import is_personal
+from p2pfl.node.script.peer_link import Link, Load, Terms, open_link, read_terms
+from p2pfl.node.script.saving import save_model
+from p2pfl.node.script.trial.baseline import BaselineLink
+from p2pfl.node.script.trial.role import START_FILE, Role
+from p2pfl.node.script.trial.seeding import seed_generators
+from p2pfl.node.script.weights import Weights
+
+
+@contextmanager
+def open_trial_link(role: Role, weights: Weights, examples: int | None) -> Iterator[Link]:
+    """Yield a copy's link, once the launcher lets it begin. The centralized copy provides the initial weights.
+
+    Raises:
+        InvalidConfig: the script has several ranks, or has joined before.
+    """
+    if is_torch_model(weights.model) and has_several_ranks():
+        raise InvalidConfig("a trial runs each peer in one process; use one device here, and torchrun at real members")
+    if role.is_open("join"):
+        raise InvalidConfig("the script joins a second time, but a trial is one training; join or fit only once")
+    if role.mode == "centralized":
+        weights.shapes()  # refuses lazy modules with advice
+        save_model(weights.model, Path(role.trial, START_FILE))
+    role.tell("counted", examples=examples)
+    role.wait_at("join")
+    with ExitStack() as cleanup:
+        inner: Link
+        if role.mode == "federated":
+            inner = cleanup.enter_context(open_link(Path(role.trial, PEERS_FOLDER, f"peer-{role.index}"), job=None))
+        else:
+            inner = BaselineLink(role, read_terms(Path(role.trial, CHARTER_FILE)))
+        link = TrialLink(role, inner, weights.tied())
+        if "torch" in sys.modules:
+            hooks = import_module("torch.optim.optimizer")
+            cleanup.enter_context(hooks.register_optimizer_step_post_hook(link.count_step))
+        yield link
+
+
+class TrialLink:
+    """Reports what passes through another link. `Link` describes the methods.
+
+    Args:
+        role: the copy's role.
+        inner: the other link.
+        tied: the further names of tied tensors, which count once in a norm.
+    """
+
+    def __init__(self, role: Role, inner: Link, tied: Collection[str]) -> None:
+        self._role = role
+        self._inner = inner
+        terms = inner.terms()
+        personal = [name for name in terms.shapes if is_personal(terms.charter, name)]
+        self._outside_norm = {*tied, *personal, *running_statistics(terms.buffers)}
+        self._request: Mapping[str, Any] = {}
+        self._steps = 0
+        self._is_reseeded = False
+
+    def count_step(self, *_: object) -> None:
+        """Count a step of any of torch's optimizers."""
+        self._steps += 1
+
+    def terms(self) -> Terms:
+        return self._inner.terms()
+
+    def connect(self) -> bool:
+        return self._inner.connect()
+
+    def exchange(self, answer: Mapping[str, Any], load: Load) -> dict[str, Any] | None:
+        if "round" in self._request:  # Measure first: sending overwrites the request's tensors.
+            norm = self._distance(self._request["tensors"], answer["tensors"])
+            self._role.tell("trained", rounds=self._request["round"] + 1, steps=self._steps, norm=norm)
+        request = self._inner.exchange(answer, load)
+        self._request = request or {}
+        if "round" in self._request and not self._is_reseeded:
+            # Until here all copies drew alike, so that they split their data alike. Their dropout must differ.
+            self._is_reseeded = True
+            seed_generators(self._role.seed + 1 + self._role.index)
+        return request
+
+    def _distance(self, before: Mapping[str, RawTensor], after: Mapping[str, RawTensor]) -> float:
+        """Return the L2 norm of an update, over the tensors that `training.clip_norm` bounds."""
+        squares = 0.0
+        for name, tensor in after.items():
+            if name in before and tensor.is_floating and name not in self._outside_norm:
+                change = np.subtract(tensor.numbers(), before[name].numbers(), dtype=np.float32)
+                squares += float(np.vdot(change, change))
+        return math.sqrt(squares)
+
+    def load_last_average(self, load: Load) -> Mapping[str, RawTensor]:
+        tensors = self._inner.load_last_average(load)
+        self._role.wait_at("leave")  # After their loops, all copies may save to the same file.
+        return tensors
+
+    def initial_model(self) -> Mapping[str, RawTensor]:
+        return self._inner.initial_model()
+
+    def disconnect(self) -> None:
+        self._request = {}
+        self._inner.disconnect()

@@ -1,0 +1,86 @@
+"""What one copy of a script does in a trial, and how it talks with `p2pfl run`: through files in its own folder."""
+
+import json
+import os
+import time
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from typing import Any, Literal
+
+TRIAL = "P2PFL_TRIAL"
+"""The environment variable with a copy's `Role`, as JSON."""
+OUTPUT = "P2PFL_OUTPUT"
+"""The environment variable with the folder for a copy's own files."""
+JOB_FILE = "job.toml"
+START_FILE = "start.safetensors"
+"""In a trial's folder: its settings and its initial weights, which `p2pfl propose --like` reads."""
+EVENTS_FILE = "events.jsonl"
+POLL_SECONDS = 0.05
+
+Mode = Literal["local-only", "federated", "centralized"]
+Gate = Literal["join", "leave"]
+"""Where a copy waits for its turn: before its first round, and after its last."""
+
+
+@dataclass(frozen=True)
+class Role:
+    """One copy's part in a trial.
+
+    Attributes:
+        trial: the trial's folder, as an absolute path.
+        index: the number of its partition, from 0.
+        alpha: the Dirichlet concentration that the user has asked for, if any.
+        launcher: the id of the process with which the copy must end.
+    """
+
+    trial: str
+    mode: Mode
+    index: int
+    peers: int
+    alpha: float | None
+    seed: int
+    launcher: int
+
+    @property
+    def name(self) -> str:
+        """The copy's name in messages and paths."""
+        return self.mode if self.mode == "centralized" else f"{self.mode}-{self.index}"
+
+    @property
+    def folder(self) -> Path:
+        """The folder with the copy's log, events and output."""
+        return Path(self.trial, self.name)
+
+    @property
+    def output(self) -> Path:
+        """The folder for what the script writes."""
+        return self.folder / "output"
+
+    def environment(self) -> dict[str, str]:
+        """Return the environment variables that give a process this role."""
+        return {TRIAL: json.dumps(asdict(self)), OUTPUT: str(self.output)}
+
+    def tell(self, event: str, **values: Any) -> None:
+        """Report an event to the launcher."""
+        with (self.folder / EVENTS_FILE).open("a") as file:
+            file.write(json.dumps({"event": event, **values}) + "\n")
+
+    def wait_at(self, gate: Gate) -> None:
+        """Report the arrival at a gate, and return when the launcher has opened it."""
+        self.tell("arrived", gate=gate)
+        while not self.is_open(gate):
+            time.sleep(POLL_SECONDS)
+
+    def open(self, gate: Gate) -> None:
+        """Let the copy pass a gate from now on."""
+        (self.folder / f".{gate}").touch()
+
+    def is_open(self, gate: Gate) -> bool:
+        """Return whether the copy may pass a gate."""
+        return (self.folder / f".{gate}").exists()
+
+
+def own_role() -> Role | None:
+    """Return this process's role; None outside a trial."""
+    text = os.environ.get(TRIAL)
+    return Role(**json.loads(text)) if text else None

@@ -1,0 +1,48 @@
+"""Seeds the global random generators of a trial's copies. Real members are never seeded."""
+
+import random
+import sys
+from importlib.machinery import ModuleSpec
+from importlib.util import find_spec
+from types import ModuleType
+
+import numpy as np
+
+
+def seed_generators(seed: int) -> None:
+    """Seed Python's and numpy's generators, and torch's if it is imported."""
+    random.seed(seed)
+    np.random.seed(seed)
+    if "torch" in sys.modules:
+        sys.modules["torch"].manual_seed(seed)
+
+
+class SeedsTorch:
+    """An entry of `sys.meta_path` that seeds torch when the script imports it.
+
+    Importing it sooner would bypass the environment variables that a script sets first, and burden other frameworks.
+    """
+
+    def __init__(self, seed: int) -> None:
+        self._seed = seed
+        self._is_searching = False
+
+    def find_spec(self, name: str, *_: object, **__: object) -> ModuleSpec | None:
+        """Return torch's own spec, with a loader that also seeds; None for other modules."""
+        if name != "torch" or self._is_searching:
+            return None
+        self._is_searching = True
+        try:
+            spec = find_spec(name)
+        finally:
+            self._is_searching = False
+        if spec is None or spec.loader is None:
+            return None
+        execute = spec.loader.exec_module
+
+        def execute_and_seed(module: ModuleType) -> None:
+            execute(module)
+            module.manual_seed(self._seed)
+
+        vars(spec.loader)["exec_module"] = execute_and_seed
+        return spec
