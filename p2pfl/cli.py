@@ -32,6 +32,7 @@ from p2pfl.commands.page import page_app
 from p2pfl.commands.privacy import privacy_app
 from p2pfl.commands.replay import replay_app
 from p2pfl.commands.results import results_app
+from p2pfl.commands.run import run_app
 from p2pfl.commands.scoring import scoring_app
 from p2pfl.commands.script_link import script_link_app
 from p2pfl.commands.service import service_app
@@ -72,6 +73,7 @@ ALL_GROUPS: tuple[tuple[typer.Typer, str | None, str], ...] = (
     (privacy_app, None, MEMBER),
     (service_app, "service", MEMBER),
     (consortium_app, None, JOBS),
+    (run_app, None, JOBS),
     (answering_app, None, JOBS),
     (vertical_app, "vertical", JOBS),
     (study_app, "study", JOBS),
@@ -187,8 +189,9 @@ def _root(
 def main(arguments: Sequence[str] | None = None) -> None:
     """Run the command line; an error is one line and an exit code: 2 for wrong settings, 1 for a run that failed."""
     given = list(sys.argv[1:] if arguments is None else arguments)
-    debug = "--debug" in given
-    given = list(_with_values([argument for argument in given if argument != "--debug"]))
+    end = given.index("--") if "--" in given else len(given)  # What follows belongs to the script of `p2pfl run`.
+    debug = "--debug" in given[:end]
+    given[:end] = _with_values([argument for argument in given[:end] if argument != "--debug"])
     try:
         code = app(given, prog_name="p2pfl", standalone_mode=False, obj=debug)
     except (KeyboardInterrupt, typer.Abort):
