@@ -228,6 +228,8 @@ def _explain(error: Exception, arguments: Sequence[str]) -> tuple[str, int]:
         if arguments and arguments[0] in _left_out_commands():
             return f"this installation leaves out p2pfl {arguments[0]}: use a complete one, such as pip makes", 2
         message = _misplaced_argument(error) or format_message()
+        if arguments and arguments[0] == "run" and message.startswith("No such option"):
+            message = f"{message.rstrip('.')}; the script's own options follow --, as in p2pfl run train.py -- --lr 1"
         line = f"{message.rstrip('.')}; see {_command(arguments)} --help" if message else ""
         return line, 2
     return f"a bug in p2pfl: {type(error).__name__}: {error}; run again with --debug and report it", 1

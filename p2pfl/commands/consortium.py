@@ -106,7 +106,11 @@ def propose(
         bool, typer.Option("--unfinished", help="With --continue: take the last average of a training that failed.")
     ] = False,
     like: Annotated[
-        str | None, typer.Option(metavar="JOB", help="Propose this job again. Other options say what is to differ.")
+        str | None,
+        typer.Option(
+            metavar="JOB|TRIAL",
+            help="Propose this job again, or this trial of p2pfl run. Other options say what is to differ.",
+        ),
     ] = None,
     title: Annotated[str | None, typer.Option(help="The job's name in lists.")] = None,
     note: JobNote = None,
@@ -118,6 +122,7 @@ def propose(
     from p2pfl.commands.text.jobs import result_lines
     from p2pfl.core.settings import merged, settings_from
     from p2pfl.node.consortium.client import Consortium
+    from p2pfl.node.script.trial.job_file import names_trial, settings_like
 
     column_names = None
     if columns is not None:
@@ -138,6 +143,11 @@ def propose(
     given = {key: value for key, value in from_options.items() if value is not None}
     from_set = settings_from(changes or ())  # These are the values of `--set`, not changes of the charter.
     settings = merged(given, from_set)
+    if like is not None and names_trial(like):
+        if file is not None:
+            raise InvalidConfig(f"--like {like} takes the place of {file}; remove one, and give changes with --set")
+        settings = settings_like(Path(like), settings)
+        like = None
     tell = _say_on_stderr if as_json else say
     job = Consortium(folder).propose(
         file,
