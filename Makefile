@@ -161,6 +161,7 @@ bench: venv table-packages
 	$(BIN)/python benchmarks/compression.py
 	$(BIN)/python benchmarks/deaths.py
 	$(BIN)/python benchmarks/sites.py
+	$(BIN)/python benchmarks/trial.py
 	$(BIN)/python benchmarks/dense.py
 	$(BIN)/python benchmarks/jobs.py
 	$(BIN)/python benchmarks/moshpit.py

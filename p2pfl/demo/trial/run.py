@@ -35,6 +35,7 @@ from p2pfl.node.script.runner import command_for
 from p2pfl.node.script.trial.role import JOB_FILE, START_FILE, Mode, Role
 
 POLL_SECONDS = 0.1
+QUIET_SECONDS = 15
 MODES: tuple[Mode, ...] = ("local-only", "federated", "centralized")
 
 
@@ -60,6 +61,7 @@ class Trial:
         self._copies: list[Copy] = []
         self._launcher: Launcher | None = None
         self._rounds_shown: dict[str, int] = {}
+        self._shown_at = time.monotonic()
 
     def run(self) -> Result:
         """Run all copies to their ends.
@@ -175,9 +177,10 @@ class Trial:
                 return
 
     def _show_progress(self) -> None:
-        """Show each round of the federation and the centralized copy, and the last of each local-only copy."""
+        """Show each round of the federation and the centralized copy, and of local-only copies mostly the last."""
+        is_quiet = time.monotonic() - self._shown_at > QUIET_SECONDS
         for copy in self._copies:
-            if copy.role.mode == "centralized" or (copy.role.mode == "local-only" and copy.has_ended):
+            if copy.role.mode == "centralized" or (copy.role.mode == "local-only" and (copy.has_ended or is_quiet)):
                 self._show_round(copy.role.name, [copy.record])
         if federated := self._records("federated"):
             self._show_round("federated", federated)
@@ -186,6 +189,7 @@ class Trial:
         rounds = min(max(record.curve, default=0) for record in records)
         if rounds > self._rounds_shown.get(name, 0):
             self._rounds_shown[name] = rounds
+            self._shown_at = time.monotonic()
             figures = "".join(f"  {metric} {value:#.4g}" for metric, value in mean_metrics(records, rounds).items())
             self._tell(f"{name:<13} round {rounds} of {self._rounds}{figures}")
 

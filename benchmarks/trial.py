@@ -1,0 +1,137 @@
+"""Compares the processor time of the federated part of `p2pfl run` with that of a plain FedAvg loop in one process.
+
+Both train the same CNN for epochs of a given processor time. The trial counts all its processes from their starts,
+also the copy that provides the initial weights. Each of its peers evaluates each average; the loop does so once.
+"""
+
+import argparse
+import copy
+import json
+import os
+import resource
+import subprocess
+import sys
+import tempfile
+import time
+from multiprocessing import forkserver
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import nn
+
+import p2pfl
+
+TARGET_SECONDS = 5.0
+TARGET_RATIO = 1.25
+BATCH = 32
+TEST_BATCHES = 16
+
+
+def network() -> nn.Module:
+    """Return a CNN with batch norm and 0.2 million parameters, for images of 28 by 28 pixels."""
+    layers: list[nn.Module] = []
+    for inputs, outputs in ((1, 16), (16, 32)):
+        layers += [nn.Conv2d(inputs, outputs, 3, padding=1), nn.BatchNorm2d(outputs), nn.ReLU(), nn.MaxPool2d(2)]
+    return nn.Sequential(*layers, nn.Flatten(), nn.Linear(32 * 7 * 7, 128), nn.ReLU(), nn.Linear(128, 10))
+
+
+def batch_loss(model: nn.Module) -> Any:
+    """Return the loss on a synthetic batch."""
+    return nn.functional.cross_entropy(model(torch.rand(BATCH, 1, 28, 28)), torch.randint(10, (BATCH,)))
+
+
+def train(model: nn.Module, optimizer: torch.optim.Optimizer, seconds: float) -> None:
+    """Make steps for so much processor time, so that the machine's changing load does not enter the ratio."""
+    until = time.process_time() + seconds
+    while time.process_time() < until:
+        optimizer.zero_grad()
+        batch_loss(model).backward()
+        optimizer.step()
+
+
+@torch.no_grad()
+def evaluate(model: nn.Module) -> dict[str, float]:
+    """Return the mean loss."""
+    return {"loss": sum(float(batch_loss(model)) for _ in range(TEST_BATCHES)) / TEST_BATCHES}
+
+
+def plain(options: argparse.Namespace) -> None:
+    """Run FedAvg in a loop."""
+    average = network().eval()
+    models = [copy.deepcopy(average).train() for _ in range(options.peers)]
+    optimizers = [torch.optim.SGD(model.parameters(), lr=0.01, momentum=0.9) for model in models]
+    for _ in range(options.rounds):
+        for model, optimizer in zip(models, optimizers, strict=True):
+            model.load_state_dict(average.state_dict())
+            train(model, optimizer, options.seconds)
+        states = [model.state_dict() for model in models]
+        average.load_state_dict({name: sum(state[name] for state in states) / len(states) for name in states[0]})
+        evaluate(average)
+
+
+def script(options: argparse.Namespace) -> None:
+    """Train as one copy in the trial."""
+    model = network()
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.01, momentum=0.9)
+    with p2pfl.join(model=model, keep=[optimizer], evaluate=evaluate) as federation:
+        for _ in federation:
+            train(model, optimizer, options.seconds)
+
+
+def trial(options: argparse.Namespace) -> None:
+    """Run a trial without its baselines."""
+    from p2pfl.demo.trial.copies import Copy  # noqa: PLC0415 - the other parts must not pay for these imports
+    from p2pfl.demo.trial.run import Trial  # noqa: PLC0415
+    from p2pfl.demo.trial.settings import TrialSettings  # noqa: PLC0415
+
+    class FederatedPart(Trial):
+        def _run_baselines(self, centralized: Copy) -> list[str]:
+            centralized.stop()
+            self._copies.remove(centralized)
+            return []
+
+    arguments = ["--part", "script", "--seconds", str(options.seconds)]
+    settings = TrialSettings(Path(__file__), {"training": {"rounds": options.rounds}}, arguments, options.peers)
+    with tempfile.TemporaryDirectory() as folder:
+        print(*FederatedPart(Path(folder), settings, print, debug=False).run().notes, sep="\n")
+    vars(forkserver)["_forkserver"]._stop()  # The peers' time counts only when their parent has been waited for.
+
+
+def seconds_of(part: str) -> float:
+    """Return the processor time of a part, with all its processes."""
+    before = resource.getrusage(resource.RUSAGE_CHILDREN)
+    command = [sys.executable, "-P", __file__, *sys.argv[1:], "--part", part]
+    subprocess.run(command, check=True, env=os.environ | {"OMP_NUM_THREADS": "1"})
+    after = resource.getrusage(resource.RUSAGE_CHILDREN)
+    return after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime
+
+
+def main() -> None:
+    """Measure both, and print one line of JSON."""
+    parts = {"plain": plain, "script": script, "trial": trial}
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--peers", type=int, default=4)
+    parser.add_argument("--rounds", type=int, default=10)
+    parser.add_argument("--seconds", type=float, default=TARGET_SECONDS, help="the processor time of an epoch")
+    parser.add_argument("--part", choices=parts, help=argparse.SUPPRESS)
+    options = parser.parse_args()
+    if options.part:
+        parts[options.part](options)
+        return
+    of_trial = seconds_of("trial")
+    of_loop = seconds_of("plain")
+    more_training = options.peers * options.rounds * (TARGET_SECONDS - options.seconds)
+    figures = {
+        "trial_seconds": of_trial,
+        "plain_seconds": of_loop,
+        "ratio": of_trial / of_loop,
+        "ratio_extrapolated_to_5_s": (of_trial + more_training) / (of_loop + more_training),
+    }
+    value = figures["ratio_extrapolated_to_5_s"]
+    targets = {"times_a_plain_loop": {"value": value, "target": TARGET_RATIO, "met": value <= TARGET_RATIO}}
+    print(json.dumps({"benchmark": "trial", "figures": figures, "targets": targets}))
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,107 @@
+"""A trial's options, folder and result, without peers."""
+
+import math
+import sys
+from pathlib import Path
+
+import pytest
+
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.demo.trial.copies import Copy, Record, ScriptFailed, Split
+from p2pfl.demo.trial.folder import trial_folder
+from p2pfl.demo.trial.report import table_lines
+from p2pfl.demo.trial.results import Result, doubts, mean_curve, verify_same_data, why_no_comparison
+from p2pfl.node.script.trial.job_file import names_trial, settings_like
+from p2pfl.node.script.trial.role import Role
+from tests.living import BANKS, make_consortium
+
+
+@pytest.mark.parametrize(
+    ("arguments", "message"),
+    [
+        ("other.py", "no such file"),
+        ("train.py --lr 1", "own options follow --"),
+        ("train.py --alpha 0", "above 0"),
+        ("train.py --set lr=1", "own arguments follow --"),
+        ("train.py --set training.round=1", "unknown key"),
+        ("train.py --set training.rounds=0", "at least one round"),
+        ("train.py --job abcd", "only with --config"),
+        ("train.py --config a --rounds 3", "only to a trial"),
+        ("train.py --run .", "not empty"),
+    ],
+)
+def test_wrong_options_are_refused_before_anything_is_written(p2pfl, arguments, message):
+    Path("train.py").touch()
+    assert message in p2pfl.fault("run", *arguments.split())
+    assert list(Path().iterdir()) == [Path("train.py")]
+
+
+def test_a_member_without_a_job_is_told_how_to_get_one(p2pfl, tmp_path):
+    make_consortium(tmp_path, BANKS[:3])
+    Path("train.py").touch()
+    assert "--like TRIAL" in p2pfl.fault("run", "train.py", "--config", "bank-a")
+
+
+def test_only_a_failed_trial_makes_room_for_the_next(tmp_path):
+    with pytest.raises(KeyError), trial_folder(tmp_path / "trial") as folder:
+        (folder / "log").touch()
+        raise KeyError
+    with trial_folder(folder):
+        (folder / "model").touch()
+    assert (tmp_path / "trial-failed/log").exists()
+    with pytest.raises(InvalidConfig, match="not empty"), trial_folder(folder):
+        pass
+
+
+@pytest.mark.parametrize(
+    ("code", "gates", "message"), [(0, (), "without joining"), (0, ("join",), "in round 0"), (2, (), "exit code 2")]
+)
+def test_a_copy_that_ends_too_soon_fails_with_its_last_lines(tmp_path, code, gates, message):
+    role = Role(str(tmp_path), "centralized", 0, peers=3, alpha=None, seed=0, launcher=0)
+    copy = Copy(role, [sys.executable, "-S", "-c", f"print('usage'); raise SystemExit({code})"], {})
+    copy.record.gates.update(gates)
+    copy._process.wait()
+    with pytest.raises(ScriptFailed, match=message) as raised:
+        copy.look()
+    assert raised.value.output == "usage\n"
+
+
+def test_the_table_has_the_last_and_the_best_mean():
+    def record(*values):
+        return Record(
+            curve={rounds: dict.fromkeys(("val_loss", "acc", "x"), each) for rounds, each in enumerate(values)}
+        )
+
+    curves = {
+        "local-only": mean_curve([record(0, 1, 5, 2), record(0, 3, 7, 4)]),
+        "federated": record(0, 1, math.nan).curve,
+    }
+    assert [line.split() for line in table_lines(Result(curves, 0, (), ()))[1:]] == [
+        ["local-only", "3.000", "(2.000)", "3.000", "(6.000)", "3.000"],
+        ["federated", "nan", "(1.000)", "nan", "(1.000)", "nan"],
+    ]
+
+
+def test_unfair_comparisons_are_noticed():
+    def record(loss=1.0, steps=10, digest="a"):
+        return Record(curve={0: {"loss": loss, "runtime": steps}}, steps=steps, splits=[Split(9, 0.5, digest)])
+
+    assert doubts(record(steps=30), [record()] * 3) == why_no_comparison(record()) == []
+    assert "different data" in doubts(record(steps=30), [record(), record(loss=1.01)])[0]
+    assert "fewer examples" in doubts(record(), [record()] * 3)[0]
+    no_partition, no_metrics = why_no_comparison(Record(curve={0: {}}))
+    assert "p2pfl.partition" in no_partition
+    assert "evaluate=" in no_metrics
+    with pytest.raises(InvalidConfig, match="overlap"):
+        verify_same_data(record(), record(digest="b"))
+
+
+def test_a_proposal_like_a_trial_takes_its_start_and_needs_a_new_bound(tmp_path):
+    assert names_trial(str(tmp_path))
+    assert not names_trial("3f2a")
+    with pytest.raises(InvalidConfig, match="folder of p2pfl run"):
+        settings_like(tmp_path, {})
+    (tmp_path / "job.toml").write_text('start = "start.safetensors"\nweighted = 9')
+    with pytest.raises(InvalidConfig, match="--weighted MAX"):
+        settings_like(tmp_path, {})
+    assert settings_like(tmp_path, {"weighted": 0}) == {"start": str(tmp_path / "start.safetensors"), "weighted": 0}

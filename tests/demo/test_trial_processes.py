@@ -1,0 +1,117 @@
+"""`p2pfl run` with real processes. The script uses numpy, so that it starts quickly and its results are exact."""
+
+import contextlib
+import json
+import os
+import signal
+import subprocess
+import sys
+import time
+from pathlib import Path
+
+import pytest
+from safetensors.numpy import load_file
+
+from tests.living import BANKS, PATIENCE, Living, make_consortium
+
+pytestmark = pytest.mark.long
+
+RUN = [sys.executable, "-m", "p2pfl", "run", "train.py"]
+SCRIPT = """
+import signal, subprocess, sys
+from pathlib import Path
+import numpy as np
+import p2pfl
+from own_data import VALUES
+
+values = p2pfl.partition(VALUES, labels=VALUES)
+model = {"w": np.zeros(4, np.float32)}
+
+def evaluate(model):
+    return {} if "hang" in sys.argv or "fail" in sys.argv else {"loss": np.mean((model["w"][0] - VALUES) ** 2)}
+
+with p2pfl.join(model=model, evaluate=evaluate) as federation:
+    for round in federation:
+        model["w"] += (values.mean() - model["w"]) / 2
+        if federation.output.parent.name == "federated-1" and {"hang", "fail"} & {*sys.argv}:
+            subprocess.Popen([sys.executable, "-c", "import signal; signal.pause()"])
+            if "fail" in sys.argv:
+                raise KeyError("mine")
+            Path("hangs").touch()
+            signal.pause()
+Path("last.txt").write_text(f"{federation.output.parent.name} {sys.argv[1:]}")
+assert "torch" not in sys.modules
+"""
+
+
+@pytest.fixture(autouse=True)
+def project(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    Path("train.py").write_text(SCRIPT)
+    Path("own_data.py").write_text("import numpy\nVALUES = numpy.random.permutation([0, 4, 8] * 5)")
+
+
+def start(*arguments):
+    return subprocess.Popen([*RUN, *arguments], text=True, stdout=subprocess.PIPE, stderr=subprocess.STDOUT)
+
+
+def output_of(process, code=0):
+    output, _ = process.communicate(timeout=PATIENCE)
+    assert process.returncode == code, output
+    return output
+
+
+def has_descendants():
+    for process in Path("/proc").glob("[0-9]*"):
+        with contextlib.suppress(OSError):
+            if int(process.name) != os.getpid() and (process / "cwd").readlink() == Path.cwd():
+                return True
+    return False
+
+
+def until(condition):
+    deadline = time.monotonic() + PATIENCE
+    while not condition():
+        assert time.monotonic() < deadline
+        time.sleep(0.1)
+
+
+def test_a_script_goes_from_a_trial_to_real_members(p2pfl, tmp_path):
+    options = ["--peers", "3", "--rounds", "2", "--alpha", "1e-6", "--weighted", "--run", "trial"]
+    output = output_of(start(*options, "--", "--debug"))
+    result = json.loads(Path("trial/comparison.json").read_text())
+    losses = {mode: metrics["loss"]["values"] for mode, metrics in result["metrics"].items()}
+    assert losses["centralized"] == pytest.approx([32 / 3 + error**2 for error in (4, 2, 1)])
+    assert losses["federated"] == pytest.approx(losses["centralized"], rel=1e-4)
+    assert losses["local-only"][-1] > losses["federated"][-1] + 1
+    assert f"training.clip_norm={result['clip_norm']:g}" in output
+    assert Path("last.txt").read_text() == "federated-0 ['--debug']"
+    assert [warning.split()[0] for warning in result["warnings"]] == ["last.txt"]
+
+    with Living(make_consortium(tmp_path, BANKS[:3])) as living:
+        living.start()
+        p2pfl.well("propose", "bank-a", "--like", "trial", "--weighted", "20")
+        (job,) = living["bank-a"].jobs()
+        living.job("bank-b", job)
+        assert "p2pfl approve bank-b" in p2pfl.fault("run", "train.py", "--config", "bank-b")
+        living.approve(job)
+        for script in [start("--config", name) for name in BANKS[:3]]:
+            assert "after round 2 of 2: loss 11.67" in output_of(script)
+        assert p2pfl("export", "bank-a", "model.safetensors", "--job", job.id).code == 0
+    assert load_file("model.safetensors")["w"] == pytest.approx([3] * 4, rel=1e-4)
+
+
+def test_an_error_shows_its_own_traceback_once_and_ends_all():
+    output = output_of(start("--peers", "3", "--", "fail"), code=1)
+    assert output.count("Traceback") == output.count("KeyError: 'mine'") == output.count("  File ") == 1
+    until(lambda: not has_descendants())
+
+
+@pytest.mark.parametrize(("how", "code"), [(signal.SIGINT, 130), (signal.SIGKILL, -9)])
+def test_no_process_outlives_the_command(how, code):
+    trial = start("--peers", "3", "--", "hang")
+    until(lambda: Path("hangs").exists() or trial.poll() is not None)
+    assert has_descendants()
+    trial.send_signal(how)
+    assert "Traceback" not in output_of(trial, code)
+    until(lambda: not has_descendants())

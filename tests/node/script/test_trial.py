@@ -1,0 +1,160 @@
+"""A script's side of a trial, in one process: partitions and baselines."""
+
+import json
+from pathlib import Path
+
+import numpy as np
+import pandas as pd
+import pytest
+import torch
+from torch.utils.data import ConcatDataset, DataLoader, Subset, TensorDataset
+
+import p2pfl
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.demo.trial.peers import create_peers
+from p2pfl.learning.raw_tensor import RawTensor
+from p2pfl.node.script import partitioning
+from p2pfl.node.script.opening import FOLDER, JOB, folder_and_job
+from p2pfl.node.script.peer_link import read_terms
+from p2pfl.node.script.trial.baseline import BaselineLink
+from p2pfl.node.script.trial.link import TrialLink
+from p2pfl.node.script.trial.role import EVENTS_FILE, START_FILE, TRIAL, Role
+
+IDS = torch.arange(90)
+PAIRS = TensorDataset(IDS, IDS % 3)
+
+
+@pytest.fixture
+def become(tmp_path, monkeypatch):
+    monkeypatch.setattr(Role, "wait_at", Role.open)
+
+    def take_role(mode="local-only", index=0, alpha=None):
+        role = Role(str(tmp_path), mode, index, peers=3, alpha=alpha, seed=0, launcher=0)
+        role.folder.mkdir(exist_ok=True)
+        monkeypatch.setenv(TRIAL, role.environment()[TRIAL])
+        monkeypatch.setattr(partitioning, "_parts_by_length", {})
+        monkeypatch.setattr(partitioning, "_returned_lengths", set())
+        return role
+
+    return take_role
+
+
+def events(role, kind):
+    lines = (role.folder / EVENTS_FILE).read_text().splitlines()
+    return [event for event in map(json.loads, lines) if event["event"] == kind]
+
+
+def firsts(part):
+    return [row[0] for row in part]
+
+
+@pytest.mark.parametrize(
+    ("dataset", "ids_of"),
+    [
+        (PAIRS, firsts),
+        (Subset(PAIRS, np.random.default_rng(0).permutation(90)), firsts),
+        (ConcatDataset([Subset(PAIRS, range(40, 90)), Subset(PAIRS, range(40))]), firsts),
+        (TensorDataset(IDS, torch.ones(90, 5), (IDS % 3).float()[:, None]), firsts),
+        ([(row, "abc"[row % 3]) for row in range(90)], firsts),
+        ([{"id": row, "labels": row % 3} for row in range(90)], lambda part: [row["id"] for row in part]),
+        ((IDS.numpy(), IDS.numpy() % 3), lambda part: part[0]),
+        (pd.DataFrame({"id": range(90), "label": list("abc") * 30}), lambda part: part["id"]),
+    ],
+)
+def test_parts_are_disjoint_complete_and_skewed(become, dataset, ids_of):
+    parts = []
+    for index in range(3):
+        become(index=index, alpha=1e-6)
+        parts.append([int(row) for row in ids_of(p2pfl.partition(dataset))])
+    assert sorted(np.concatenate(parts)) == list(range(90))
+    assert len({row % 3 for row in parts[0]}) == 1
+    assert partitioning.partitioned_examples() == 30
+
+
+def test_the_centralized_copy_and_real_members_get_everything(become, monkeypatch):
+    become("centralized")
+    assert p2pfl.partition(PAIRS) is PAIRS
+    monkeypatch.delenv(TRIAL)
+    stream = iter(PAIRS)
+    assert p2pfl.partition(stream) is stream
+
+
+def test_inputs_and_targets_of_separate_calls_stay_paired(become):
+    become()
+    assert torch.equal(p2pfl.partition(IDS, labels=IDS % 3) % 3, p2pfl.partition(IDS % 3))
+
+
+@pytest.mark.parametrize(
+    ("dataset", "labels", "message"),
+    [
+        (TensorDataset(IDS, IDS / 7), None, "--alpha needs"),
+        ([{"labels": [1] * size} for size in range(9)], None, "--alpha needs"),
+        (DataLoader(PAIRS), None, "cannot split this DataLoader"),
+        (PAIRS, [0, 1], "each of the 90 examples"),
+        (PAIRS, "class", "no column 'class'"),
+        ([(0, 0), (1, 1)], None, "not enough"),
+    ],
+)
+def test_what_cannot_be_partitioned_is_refused(become, dataset, labels, message):
+    become(alpha=0.5)
+    with pytest.raises(InvalidConfig, match=message):
+        p2pfl.partition(dataset, labels=labels)
+
+
+def found_trial(folder, model):
+    p2pfl.save_model(model, folder / START_FILE)
+    create_peers(folder, 3, {"training": {"rounds": 2}}, seed=0)
+
+
+@pytest.mark.parametrize(("mode", "expected"), [("local-only", [1, 3, 5]), ("centralized", [1, 7, 13])])
+def test_baselines_start_alike_and_the_centralized_one_makes_all_steps(become, tmp_path, mode, expected):
+    found_trial(tmp_path, {"w": np.ones(1, np.float32)})
+    role = become(mode)
+    model = {"w": np.zeros(1, np.float32)}
+    loader = [1]
+    with p2pfl.join("ignored", model, job="abcd", evaluate=dict) as federation:
+        for _ in federation:
+            for batch in federation.batches(loader):
+                model["w"] += batch
+        assert list(federation) == []
+    assert [event["metrics"]["w"] for event in events(role, "evaluated")] == expected
+    assert federation.output == role.output
+    with pytest.raises(InvalidConfig, match="a second time"), p2pfl.join(model=model):
+        pass
+
+
+def test_the_norm_of_an_update_leaves_out_statistics_and_tied_names(become, tmp_path):
+    found_trial(tmp_path, torch.nn.BatchNorm1d(4))
+    role = become()
+
+    def filled(value):
+        return dict.fromkeys(("weight", "bias", "running_var"), RawTensor.of(np.full(4, value, np.float32)))
+
+    peer = BaselineLink(role, read_terms(tmp_path / "charter.toml"))
+    peer.exchange = lambda *_: {"round": 0, "tensors": filled(1)}
+    link = TrialLink(role, peer, tied=["bias"])
+    link.exchange({}, print)
+    link.exchange({"tensors": filled(4)}, print)
+    assert events(role, "trained")[0]["norm"] == 6
+
+
+def test_a_trial_refuses_several_ranks(become, monkeypatch):
+    become()
+    monkeypatch.setattr("p2pfl.node.script.trial.link.has_several_ranks", lambda: True)
+    with pytest.raises(InvalidConfig, match="one process"), p2pfl.join(model=torch.nn.Linear(1, 1)):
+        pass
+
+
+def test_outside_a_trial_arguments_win_over_the_environment(monkeypatch):
+    with pytest.raises(InvalidConfig, match="p2pfl run SCRIPT"):
+        folder_and_job(None, None)
+    monkeypatch.setenv(FOLDER, "a")
+    monkeypatch.setenv(JOB, "1234")
+    assert folder_and_job(None, None) == folder_and_job("a", None) == (Path("a"), "1234")
+    assert folder_and_job(None, "5678") == (Path("a"), "5678")
+    assert folder_and_job("b", None) == (Path("b"), None)
+
+
+def test_dir_lists_the_public_names():
+    assert {"join", "partition", "Task"} <= set(dir(p2pfl))
+    assert "import_module" not in dir(p2pfl)
