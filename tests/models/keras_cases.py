@@ -79,3 +79,38 @@ def test_a_script_that_sets_its_own_weights_in_each_round_is_reported():
             model.set_weights(own)
             model.fit(INPUTS, np.ones((8, 16)), verbose=0)
             own = model.get_weights()
+
+
+def line(optimizer):
+    model = keras.Sequential([keras.Input((2,)), keras.layers.Dense(1, use_bias=False, kernel_initializer="zeros")])
+    model.compile(optimizer, "mse")
+    return model, StandIn(torch.nn.Sequential(torch.nn.ParameterDict({"kernel": torch.zeros(2, 1)})), 6)
+
+
+def test_ema_is_refused_before_the_first_step():
+    model, peer = line(keras.optimizers.SGD(use_ema=True))
+    with pytest.raises(InvalidConfig, match="use_ema"), peer.as_peer(), p2pfl.join("bank", model) as federation:
+        for _ in federation:
+            model.fit(INPUTS, INPUTS[:, :1], verbose=0)
+    assert int(model.optimizer.iterations.numpy()) == 0
+
+
+def test_the_rate_falls_on_a_plateau_as_in_one_fit(tmp_path):
+    def rates(model, epochs):
+        plateau = keras.callbacks.ReduceLROnPlateau("loss", 0.5, patience=2, min_delta=1000)
+        history = model.fit(INPUTS, INPUTS[:, :1], epochs=epochs, verbose=0, callbacks=[plateau]).history
+        model.save(tmp_path / "model.keras")
+        return history["learning_rate"]
+
+    expected = rates(line(keras.optimizers.SGD(0.001))[0], 6)
+    model, peer = line(keras.optimizers.SGD(0.001))
+    with peer.as_peer(), p2pfl.join("bank", model) as federation:
+        assert [rates(model, 1)[0] for _ in federation] == expected
+    assert expected[-1] < expected[0]
+    assert "fit" not in vars(model)
+
+
+def test_the_kernel_under_lora_is_frozen_and_statistics_are_not():
+    model = keras.Sequential([keras.Input((2,)), keras.layers.Dense(2), keras.layers.BatchNormalization()])
+    model.layers[0].enable_lora(1)
+    assert list(weights_of(model, []).frozen_checksums()) == ["0.kernel"]

@@ -109,14 +109,17 @@ class KerasModel:
                 layer.finalize_state()
 
     def buffers(self) -> list[str]:
-        """Return the keys of the weights that get no gradient although their layer is trainable."""
+        """Return the keys of the weights that get no gradient and are not frozen."""
         frozen = set(self.frozen())
         return [key for key, variable in self._variables().items() if not variable.trainable and key not in frozen]
 
     def frozen(self) -> list[str]:
-        """Return the keys of the weights of layers that are not trainable."""
-        layers = [layer for layer in self.value._flatten_layers() if not layer.trainable]
-        frozen = {id(variable) for layer in layers for variable in layer.weights if not variable.trainable}
+        """Return the keys of the weights of layers that are not trainable, and of single frozen ones, as in LoRA."""
+        frozen: set[int] = set()
+        for layer in self.value._flatten_layers():
+            # `_trainable_variables` has those that were created as trainable, and so no statistics.
+            variables = layer._trainable_variables if layer.trainable else layer.weights
+            frozen |= {id(variable) for variable in variables if not variable.trainable}
         return [key for key, variable in self._variables().items() if id(variable) in frozen]
 
     def _variables(self) -> dict[str, Any]:

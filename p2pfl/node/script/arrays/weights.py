@@ -4,14 +4,15 @@ import copy
 import warnings
 import zlib
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from enum import Enum, auto
 from typing import Any
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.learning.raw_tensor import RawTensor
-from p2pfl.node.script.arrays.holders import Nest, holder_of
+from p2pfl.node.script.arrays.holders import KerasModel, Nest, holder_of
 from p2pfl.node.script.arrays.kept import Kept
+from p2pfl.node.script.arrays.keras_fit import KerasFit
 from p2pfl.node.script.arrays.leaves import has_fractions, shape_of, values_of
 from p2pfl.node.script.weights import Evaluate, Parts
 
@@ -43,6 +44,7 @@ class ArrayWeights:
     def __init__(self, model: Any, keep: Sequence[Any]) -> None:
         self._holder = holder_of(model)
         self._kept = Kept(keep, model)
+        self._keras_fit = KerasFit()
         self._first_shapes = self.shapes()
         self._integer_keys: set[str] = set()
         """The keys of the arrays that the charter's model has as integers. These are never averaged."""
@@ -108,7 +110,8 @@ class ArrayWeights:
     def watch_round(self, round: int) -> Iterator[None]:
         """Warn if the training in this context replaces the average without having read it."""
         self._average = _Average.UNREAD
-        yield
+        with self._keras_fit.round(self._holder.value) if isinstance(self._holder, KerasModel) else nullcontext():
+            yield
         if self._average is _Average.REPLACED_UNREAD and not self.has_warned:
             self.has_warned = True
             warnings.warn(AVERAGE_NOT_TAKEN.format(round=round), stacklevel=1)
