@@ -18,5 +18,5 @@ def tensor_of(raw: RawTensor) -> Tensor:
     """Return a tensor that shares the memory of these values."""
     dtype = getattr(torch, raw.dtype)
     if not raw.data.size:  # torch cannot view no bytes as another dtype
-        return torch.empty(raw.shape, dtype=dtype)
+        return torch.empty(raw.shape, dtype=dtype, device="cpu")
     return torch.from_numpy(raw.data).view(dtype).view(raw.shape)

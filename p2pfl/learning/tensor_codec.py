@@ -162,7 +162,7 @@ class _Reader:
         size = math.prod(shape) * dtype.itemsize
         if min(shape, default=0) < 0 or size > len(self.unread):
             raise ValueError("the bytes end within a tensor")
-        tensor = torch.empty(shape, dtype=dtype)
+        tensor = torch.empty(shape, dtype=dtype, device="cpu")
         if size:  # torch cannot view an empty tensor as bytes
             _memory(tensor)[:] = self.unread[:size]
         self.unread = self.unread[size:]

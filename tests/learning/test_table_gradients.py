@@ -13,6 +13,7 @@ from p2pfl.learning.tasks.tabular_3 import Tabular3
 from p2pfl.learning.trainers import table_gradients
 from p2pfl.learning.trainers.noisy_sum import CLIP_UNITS
 from p2pfl.learning.trainers.table_gradients import TableGradients
+from tests.lab.other_device import OtherDevice
 
 NETWORKS = [(2, (19,)), (2, ()), (2, (9, 7)), (5, ()), (5, (19,)), (0, (19,)), (0, (9, 7))]
 """The number of classes, or 0 for a numeric target, and the hidden layers."""
@@ -79,3 +80,15 @@ def test_a_row_that_is_not_finite_counts_as_zero(classes, hidden):
     gradients = TableGradients(model, examples, 1.0)
     assert (gradients.sum(torch.arange(ROWS)) == gradients.sum(torch.arange(1, ROWS))).all()
     assert gradients.fault
+
+
+@pytest.mark.parametrize("classes", [0, 2])
+def test_a_model_on_another_device_gives_the_same_loss_and_gradients(classes):
+    def computed(device):
+        task, model, examples = made(classes, (5,))
+        with OtherDevice(), torch.no_grad():
+            model.to(device)
+            loss = task.loss(model(examples.inputs.to(device)), examples.targets.to(device))
+            return loss.cpu().item(), TableGradients(model, examples, 1.0).sum(torch.arange(ROWS)).tolist()
+
+    assert computed("meta") == computed("cpu")

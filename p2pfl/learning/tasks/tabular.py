@@ -95,7 +95,8 @@ class Scaling(nn.Module):
     def forward(self, inputs: Tensor) -> Tensor:
         """Standardise; a number that is missing becomes 0."""
         count = self._count
-        mean, deviation = self.standards()
+        # Constants are no buffers, so they stay on the processor when the model moves.
+        mean, deviation = (each.to(inputs.device) for each in self.standards())
         scaled = ((inputs[:, :count] - mean) / deviation).clamp(-FARTHEST, FARTHEST) * self._present(inputs)
         return torch.cat([scaled, inputs[:, count:]], 1)
 

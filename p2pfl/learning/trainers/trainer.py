@@ -295,8 +295,8 @@ class Trainer:
         if changed:
             raise RoundFailed(
                 f"round {round}: training changes {changed[0]}, which stays as in the initial model under this "
-                "charter; make it a buffer if it is a frozen parameter, name it in the task's changing_buffers, and "
-                "draw the model again: p2pfl charter model"
+                "charter; unfreeze it in that model, or make it a buffer and name it in the task's changing_buffers; "
+                "then draw the model again: p2pfl charter model"
             )
 
     def _writes_statistics(self, round: int) -> bool:

@@ -15,16 +15,16 @@ def save_model(model: Any, path: str | Path) -> None:
     """Write a model as a checkpoint for `--start`: safetensors that also say what is frozen, tied, or a buffer.
 
     Args:
-        model: whatever `p2pfl.join` takes.
+        model: whatever `p2pfl.join` takes. If it is sharded, all ranks call this, and rank 0 writes the file.
         path: the file. It appears complete or not at all.
 
     Raises:
         InvalidConfig: the model is of no known kind, or the file cannot be written.
     """
     if is_torch_model(model):
-        from p2pfl.learning.tasks import script  # noqa: PLC0415 - imports torch
+        from p2pfl.node.script.torch_weights import save_module  # noqa: PLC0415 - imports torch
 
-        script.save_model(model, path)
+        save_module(model, path)
         return
     holder = holder_of(model)
     kinds = {"buffers": holder.buffers(), "frozen": holder.frozen(), "tied": {}}

@@ -8,7 +8,7 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
-from torch import Tensor
+from torch import Tensor, nn
 
 from p2pfl.core.errors import InvalidConfig
 
@@ -32,7 +32,9 @@ def shard_of(tensor: Any) -> Tensor:
 
 def whole(tensor: Any) -> Tensor:
     """Return all values of a tensor. If it is sharded, all ranks must call this together."""
-    values: Tensor = tensor.detach().full_tensor() if is_sharded(tensor) else tensor.detach()
+    if not is_sharded(tensor):
+        return shard_of(tensor)
+    values: Tensor = tensor.detach().to(_collective_device(tensor)).full_tensor()
     return values
 
 
@@ -40,7 +42,7 @@ def whole_at_rank_0(tensor: Any) -> Tensor:
     """Like `whole`, but only the result at rank 0 may be used. That spares the other ranks most of the traffic."""
     if not (is_sharded(tensor) and _is_divided_by_rows(tensor)):
         return whole(tensor)
-    shard = shard_of(tensor)
+    shard = shard_of(tensor).to(_collective_device(tensor))
     ranks = dist.get_world_size()
     rows = math.ceil(len(tensor) / ranks)
     # `gather` needs parts of one size, and the last shards may be shorter.
@@ -54,6 +56,11 @@ def whole_at_rank_0(tensor: Any) -> Tensor:
     return parts.flatten(0, 1)[: len(tensor)]
 
 
+def _collective_device(tensor: Any) -> str:
+    """Return where the mesh's groups can move tensors. `CPUOffloadPolicy` keeps shards where NCCL cannot."""
+    return str(tensor.device_mesh.device_type)
+
+
 def _is_divided_by_rows(tensor: Any) -> bool:
     """Return whether a sharded tensor has the default layout of `fully_shard`: all ranks have rows, in their order."""
     has_all_ranks = _ranks_in(tensor.device_mesh) == list(range(dist.get_world_size()))
@@ -65,6 +72,23 @@ def _ranks_in(mesh: Any) -> list[Any]:
     """Return the ranks of a `DeviceMesh`, with a level of lists for each dimension."""
     ranks: list[Any] = mesh.mesh.tolist()
     return ranks
+
+
+def gathered(model: nn.Module) -> nn.Module:
+    """Return a module that has only the model's state, on the processor, and whole at rank 0. All ranks call this."""
+    module = nn.Module()
+    copies: dict[int, Any] = {}  # by identity, so that tied weights stay tied
+    for key, tensor in model.state_dict(keep_vars=True).items():
+        if not isinstance(tensor, Tensor):
+            continue
+        is_parameter = isinstance(tensor, nn.Parameter)
+        if id(tensor) not in copies:
+            values = whole_at_rank_0(tensor).cpu()
+            copies[id(tensor)] = nn.Parameter(values, tensor.requires_grad) if is_parameter else values
+        # Keys have dots, which `register_parameter` refuses.
+        place = module._parameters if is_parameter else module._buffers
+        place[key] = copies[id(tensor)]
+    return module
 
 
 def copy_into(tensor: Any, values: Tensor) -> None:
@@ -85,7 +109,7 @@ def sum_over_shards(tensor: Any, number: int) -> int:
     """Sum each rank's `number` modulo 2**64, if `tensor` is sharded. Then all ranks must call this together."""
     if not is_sharded(tensor):
         return number
-    total = torch.tensor([number], device=tensor.device)
+    total = torch.tensor([number], device=_collective_device(tensor))
     for group in tensor.device_mesh.get_all_groups():
         dist.all_reduce(total, group=group)
     return int(total)

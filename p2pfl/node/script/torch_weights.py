@@ -2,6 +2,7 @@
 
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
+from pathlib import Path
 from typing import Any
 
 import torch
@@ -12,10 +13,12 @@ from p2pfl.learning.constants import checksum
 from p2pfl.learning.loading.weights import unwrapped
 from p2pfl.learning.raw_tensor import RawTensor
 from p2pfl.learning.raw_torch import raw_of, tensor_of
+from p2pfl.learning.tasks.script import save_model
 from p2pfl.learning.tensor_codec import decode, encode_in_parts
 from p2pfl.learning.trainers.kept_state import load_into, state_of
 from p2pfl.node.script import shards
 from p2pfl.node.script.jump_watch import JumpWatch
+from p2pfl.node.script.optimizers import groups_of, restore_groups, storable
 from p2pfl.node.script.weights import Evaluate, Parts
 
 OF_RANKS = "ranks"
@@ -47,6 +50,7 @@ class TorchWeights:
         self.model = model
         self.is_first_rank = True
         self._keep = keep
+        self._storables = [storable(each) for each in keep]
         self._jump_watch = JumpWatch(self._state, keep)
 
     def shapes(self) -> dict[str, tuple[int, ...]]:
@@ -117,8 +121,11 @@ class TorchWeights:
         """Return the classes and states of the objects in `keep`."""
         if not self._keep:
             return []
-        states = [shards.with_plain_shards(state_of(each)) for each in self._keep]
-        return encode_in_parts({"kinds": self._kinds(), "states": states}, "p2pfl.join: the state of what is kept")
+        states = [shards.with_plain_shards(state_of(each)) for each in self._storables]
+        model_state = self._state()
+        groups = [groups_of(each, model_state) for each in self._keep]
+        kept: dict[str, object] = {"kinds": self._kinds(), "states": states, "groups": groups}
+        return encode_in_parts(kept, "p2pfl.join: the state of what is kept")
 
     def restore(self, kept_state: bytes) -> None:
         """Give the objects in `keep` their states from before a restart."""
@@ -130,9 +137,18 @@ class TorchWeights:
                 f"p2pfl.join: keep had [{', '.join(kept['kinds'])}] before the restart, and has "
                 f"[{', '.join(self._kinds())}] now; give the same objects in the same order"
             )
-        states = shards.with_sharded_tensors(kept["states"], self._state().values())
-        for each, state in zip(self._keep, states, strict=True):
-            load_into(each, state)
+        model_state = self._state()
+        for each, groups in zip(self._keep, kept.get("groups", ()), strict=False):  # 0.3.0 has stored none.
+            restore_groups(each, groups, model_state)
+        states = shards.with_sharded_tensors(kept["states"], model_state.values())
+        for kind, each, state in zip(self._kinds(), self._storables, states, strict=True):
+            try:
+                load_into(each, state)
+            except ValueError as error:
+                raise InvalidConfig(
+                    f"p2pfl.join: {kind} in keep refuses its state from before the restart: {error}; make it as it "
+                    "was then"
+                ) from error
 
     def _kinds(self) -> list[str]:
         return [type(each).__name__ for each in self._keep]
@@ -141,6 +157,20 @@ class TorchWeights:
         """Return the model's tensors under all their keys. They are not cached, since `model.to` replaces buffers."""
         state = unwrapped(self.model).state_dict(keep_vars=True)
         return {key: value for key, value in state.items() if isinstance(value, Tensor)}
+
+
+def save_module(model: nn.Module, path: str | Path) -> None:
+    """Do `p2pfl.save_model` for a torch module, which may be sharded."""
+    model = unwrapped(model)
+    if not any(map(shards.is_sharded, model.state_dict(keep_vars=True).values())):
+        save_model(model, path)
+        return
+    whole = shards.gathered(model)
+    try:
+        if torch.distributed.get_rank() == 0:
+            save_model(whole, path)
+    finally:
+        torch.distributed.barrier()  # The other ranks may read the file next.
 
 
 def other_number_of_ranks(before: int, now: int) -> InvalidConfig:

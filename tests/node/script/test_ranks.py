@@ -14,7 +14,7 @@ import p2pfl
 from p2pfl.core.config import PeerConfig
 from p2pfl.core.errors import InvalidConfig, RoundFailed
 from p2pfl.learning.raw_torch import raw_of, tensor_of
-from p2pfl.learning.tensor_codec import encode
+from p2pfl.learning.tensor_codec import decode, encode
 from p2pfl.node.disk.home import create_home
 from p2pfl.node.script.ranks import heartbeat, link, meeting
 from p2pfl.node.script.shards import whole
@@ -136,7 +136,7 @@ def parallel(way):
 
     model = network()
     model[0].weight.data.zero_()  # It must come from the peer.
-    if way == "replicas":
+    if way in ("replicas", "zero"):
         return nn.parallel.DistributedDataParallel(model)
     mesh = None
     if way == "replicas of shards":
@@ -149,7 +149,12 @@ def parallel(way):
 def train(rank, way):
     """Return the whole model after the last round, and as each round has left it."""
     model = parallel(way)
-    optimizer = torch.optim.Adam([each for each in model.parameters() if each.requires_grad], lr=0.01)
+    parameters = [each for each in model.parameters() if each.requires_grad]
+    optimizer = torch.optim.Adam(parameters, lr=0.01)
+    if way == "zero":
+        from torch.distributed.optim import ZeroRedundancyOptimizer
+
+        optimizer = ZeroRedundancyOptimizer(parameters, torch.optim.Adam, lr=0.01)
     generator = torch.Generator().manual_seed(rank)
     trained = []
     with p2pfl.join("bank", model, keep=[optimizer, generator]) as federation:
@@ -158,6 +163,7 @@ def train(rank, way):
                 optimizer.zero_grad()
                 model(torch.randn(4, 3, generator=generator)).square().mean().backward()
                 optimizer.step()
+            optimizer.param_groups[0]["lr"] /= 2
             trained.append(whole_state(model))
             with torch.no_grad():
                 model.eval()(torch.ones(4, 3))  # leaves the outermost module unsharded
@@ -190,9 +196,33 @@ def train_with_and_without_a_restart(rank, way):
 
 @pytest.mark.long
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("way", ["replicas", "shards", "replicas of shards"])
+@pytest.mark.parametrize("way", ["replicas", "shards", "replicas of shards", "zero"])
 def test_after_a_restart_each_rank_goes_on_bit_for_bit(tmp_path, way):
     verify_success(run_ranks(tmp_path, 2, train_with_and_without_a_restart, way))
+
+
+def save_shards(rank):
+    p2pfl.save_model(parallel("shards"), "shards.safetensors")
+
+
+@pytest.mark.long
+@pytest.mark.timeout(600)
+def test_a_sharded_model_is_saved_as_the_whole_one(tmp_path):
+    verify_success(run_ranks(tmp_path, 2, save_shards))
+    model = network()
+    model[0].weight.data.zero_()
+    p2pfl.save_model(model, tmp_path / "whole.safetensors")
+    assert (tmp_path / "shards.safetensors").read_bytes() == (tmp_path / "whole.safetensors").read_bytes()
+
+
+def test_states_travel_on_the_processor_whatever_the_default_device():
+    state = encode({"values": torch.ones(2)}, "state")
+
+    def rank_of(group):
+        with torch.device("meta"):
+            return decode(group.all_gather(state)[1])["values"].tolist()
+
+    assert in_threads(2, rank_of) == [[1, 1]] * 2
 
 
 def test_the_first_fsdp_is_refused():

@@ -45,7 +45,7 @@ class Group:
 
     def all_gather(self, content: bytes) -> list[bytes]:
         """Return the content of each rank. All have the same size."""
-        parts = [torch.empty(len(content), dtype=torch.uint8) for _ in range(self.size)]
+        parts = [torch.empty(len(content), dtype=torch.uint8, device="cpu") for _ in range(self.size)]
         self._gloo.allgather([parts], [torch.frombuffer(bytearray(content), dtype=torch.uint8)]).wait()
         return [part.numpy().tobytes() for part in parts]
 
