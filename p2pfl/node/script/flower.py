@@ -14,7 +14,7 @@ _EMPTY: Mapping[str, Any] = MappingProxyType({})
 
 
 def join_flower(
-    folder: str | Path,
+    folder: str | Path | None,
     app: Any,
     model: Any,
     *,
@@ -30,7 +30,7 @@ def join_flower(
     a restart.
 
     Args:
-        folder: the member's folder, with a charter that all have signed.
+        folder: the member's folder, with a charter that all have signed. None under `p2pfl run`.
         app: a `ClientApp` with `@app.train()`, and perhaps `@app.evaluate()`.
         model: the model that the app trains, in any form that `p2pfl.join` takes. It gives the arrays their keys.
         run_config: the app's `context.run_config`.

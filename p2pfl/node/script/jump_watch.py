@@ -66,7 +66,7 @@ class JumpWatch:
         return dict(trained[:_WATCHED_TENSORS])
 
     def _samples(self) -> dict[str, Tensor]:
-        return {key: _sample(parameter) for key, parameter in self._watched().items()}
+        return {key: sample_of(parameter) for key, parameter in self._watched().items()}
 
     def _probes(self) -> list["_Probe"]:
         """Return a probe for each watched parameter that the average has changed."""
@@ -77,7 +77,7 @@ class JumpWatch:
         probes = []
         for key, parameter in self._watched().items():
             before = self._samples_before_average.get(key)
-            if before is not None and not torch.equal(before, _sample(parameter)):
+            if before is not None and not torch.equal(before, sample_of(parameter)):
                 possible_copies = [each for each in outside_model if each.shape == parameter.shape]
                 probes.append(_Probe(parameter, before, possible_copies))
         return probes
@@ -103,7 +103,7 @@ class _Probe:
     def __init__(self, parameter: Tensor, before: Tensor, possible_copies: list[Tensor]) -> None:
         self.parameter = parameter
         self.before = before
-        self.average = _sample(parameter)
+        self.average = sample_of(parameter)
         self.after_step: Tensor | None = None
         self._possible_copies = possible_copies
         self._stale_copies: list[Tensor] = []
@@ -118,7 +118,7 @@ class _Probe:
             return
         if self.parameter.is_cuda and torch.cuda.is_current_stream_capturing():  # A CUDA graph allows no reading.
             return
-        now = _sample(self.parameter)
+        now = sample_of(self.parameter)
         is_before_first_step = torch.equal(now, self.average)
         if is_before_first_step:
             self._stale_copies = [each for each in self._possible_copies if self._has_values(each, self.before)]
@@ -127,11 +127,11 @@ class _Probe:
 
     def was_overwritten_by_copy(self) -> bool:
         """Return whether the parameter now equals one of its stale copies."""
-        now = _sample(self.parameter)
+        now = sample_of(self.parameter)
         return any(self._has_values(copy, now) for copy in self._stale_copies)
 
     def _has_values(self, copy: Tensor, sample: Tensor) -> bool:
-        return torch.equal(_sample(copy).to(self.parameter.dtype).double(), sample)
+        return torch.equal(sample_of(copy).to(self.parameter.dtype).double(), sample)
 
 
 def _has_jumped(probes: Sequence[_Probe]) -> bool:
@@ -150,7 +150,7 @@ def _is_trained(tensor: Tensor) -> bool:
     return isinstance(tensor, nn.Parameter) and tensor.requires_grad and tensor.is_floating_point() and has_values
 
 
-def _sample(tensor: Tensor) -> Tensor:
+def sample_of(tensor: Tensor) -> Tensor:
     """Return a copy of evenly spaced values of the part that this process holds, in float64 on the processor."""
     values = shard_of(tensor).reshape(-1)
     stride = (values.numel() // _SAMPLE_SIZE) | 1  # odd, so that the sample does not stay in one column of a matrix

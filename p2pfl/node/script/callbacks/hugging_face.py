@@ -5,7 +5,7 @@
     on_train_begin    joins the federation
     on_step_end       counts the step, and makes the trainer log after the last step of a round
     on_log            gets the loss, sends the model, and waits until the members' average is in it
-    on_train_end      leaves the federation
+    on_train_end      gives the model the last average; `_AfterAll` then leaves the federation
 
 Each hook gets the trainer's model, optimizer and data loader as keyword arguments, here `**parts`.
 
@@ -13,31 +13,48 @@ After a restart of the script, p2pfl restores the model and the optimizer, but t
 The callback then corrects the trainer's step, its epoch, and its position in the data.
 """
 
+import copy
 import inspect
 import math
 import warnings
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState, TrainingArguments
+import torch
+from transformers import (
+    EarlyStoppingCallback,
+    Trainer,
+    TrainerCallback,
+    TrainerControl,
+    TrainerState,
+    TrainingArguments,
+)
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.node.script.callbacks.rounds import TrainerRounds
+from p2pfl.node.script.callbacks.evaluation import default_evaluate, plain_metrics
+from p2pfl.node.script.callbacks.rounds import LOCAL_CHECKPOINT, NO_EARLY_STOPPING, TrainerRounds
+from p2pfl.node.script.weights import Evaluate
+
+_NO_METRICS = ("_runtime", "_per_second", "_preparation_time", "epoch", "num_input_tokens_seen")
+"""The endings of what `Trainer.evaluate` returns beside metrics."""
 
 
 class HuggingFaceCallback(TrainerCallback):
-    """Makes a `transformers.Trainer` a member: `Trainer(..., callbacks=[p2pfl.HuggingFaceCallback("bank-a")])`.
+    """Makes a `transformers.Trainer` a member: `Trainer(..., callbacks=[p2pfl.HuggingFaceCallback()])`.
 
     One call of `train` spans all rounds, among which its steps are divided evenly. Afterwards the model has the last
     average. A script that is started again goes on with its optimizer, schedule and step.
 
     Args:
-        folder: the member's folder, with a charter that all have signed.
-        options: further arguments of `p2pfl.join`, such as `job`, `examples` or `evaluate`.
+        folder: the member's folder, with a charter that all have signed. `p2pfl run` needs none.
+        options: further arguments of `p2pfl.join`, such as `job`, `examples` or `evaluate`. By default, the global
+            model is evaluated on the trainer's `eval_dataset`; `evaluate=None` turns that off.
     """
 
-    def __init__(self, folder: str | Path, **options: Any) -> None:
-        self._folder = Path(folder)
+    def __init__(self, folder: str | Path | None = None, **options: Any) -> None:
+        self._folder = folder
         self._options = options
         self._rounds: TrainerRounds
         self._logged_losses: list[float] = []
@@ -56,12 +73,22 @@ class HuggingFaceCallback(TrainerCallback):
         optimizer = parts["optimizer"]
         keep = [optimizer, parts["lr_scheduler"], getattr(optimizer, "scaler", None)]
         keep = [each for each in keep if each is not None]
-        self._rounds = TrainerRounds(self._folder, parts["model"], keep, state.max_steps, self._options)
+        trainer = _trainer_with(state)
+        handler = trainer.callback_handler
+        if any(isinstance(each, EarlyStoppingCallback) for each in handler.callbacks):
+            warnings.warn(NO_EARLY_STOPPING.format(name="EarlyStoppingCallback"), stacklevel=1)
+        options = self._options | {"evaluate": _evaluate_for(trainer, self._options)}
+        self._rounds = TrainerRounds(self._folder, parts["model"], keep, state.max_steps, options)
+        # A new list, because the trainer is iterating over the old one.
+        others = [each for each in handler.callbacks if not isinstance(each, EarlyStoppingCallback | _AfterAll)]
+        handler.callbacks = [*others, _AfterAll(self._rounds, handler, args.output_dir)]
+        if output := self._rounds.trial_output:
+            args.output_dir = str(output)
         self._logged_losses = []
         self._steps_since_log = 0
         self._has_restarted = self._rounds.progress.steps > 0
         if self._has_restarted:
-            _go_to_step(self._rounds.progress.steps, args, state, parts["train_dataloader"])
+            _go_to_step(self._rounds.progress.steps, trainer, parts["train_dataloader"])
         self._has_begun_after_last_round = self._rounds.is_finished
         control.should_training_stop = self._rounds.is_finished
 
@@ -101,10 +128,75 @@ class HuggingFaceCallback(TrainerCallback):
             control.should_save = False
 
     def on_train_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any) -> None:
-        """Give the model the last average, and leave."""
+        """Give the model the last average."""
         del control
         has_loaded_best = bool(args.load_best_model_at_end) and state.best_model_checkpoint is not None
-        self._rounds.finish(has_loaded_checkpoint=has_loaded_best)
+        self._rounds.take_last_average(has_loaded_checkpoint=has_loaded_best)
+
+
+class _AfterAll(TrainerCallback):
+    """The last callback during `train`, which sees what the others have done to the model."""
+
+    def __init__(self, rounds: TrainerRounds, handler: Any, output_dir: str | None) -> None:
+        self._rounds = rounds
+        self._handler = handler
+        self._output_dir = output_dir
+        self._local_checkpoints: set[str] = set()
+
+    def on_step_begin(self, *_: Any, **__: Any) -> None:
+        self._rounds.begin_batch()
+
+    def on_save(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any) -> None:
+        del args, control
+        self._rounds.check_checkpoint()
+        if not self._rounds.has_average:
+            self._local_checkpoints.add(f"checkpoint-{state.global_step}")
+
+    def on_train_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any) -> None:
+        del control
+        self._handler.callbacks = [each for each in self._handler.callbacks if each is not self]
+        args.output_dir = self._output_dir  # After a trial, too, `save_model` writes where the script expects it.
+        self._rounds.finish()
+        best = state.best_model_checkpoint
+        if best is not None and Path(best).name in self._local_checkpoints:
+            warnings.warn(LOCAL_CHECKPOINT.format(path=best), stacklevel=1)
+
+
+def _evaluate_for(trainer: Any, options: Mapping[str, Any]) -> Evaluate | None:
+    """Return the script's `evaluate`, or else the trainer's, in a form that can be called from a hook."""
+    has_default = "evaluate" not in options and trainer.eval_dataset is not None
+    function = (lambda _: trainer.evaluate()) if has_default else options.get("evaluate")
+    if function is None:
+        return None
+
+    def evaluate(model: Any) -> Any:
+        with _unnoticed(trainer):
+            metrics = function(model)
+        is_from_trainer = isinstance(metrics, Mapping) and any(
+            str(name).endswith("_steps_per_second") for name in metrics
+        )
+        if not is_from_trainer:
+            return metrics
+        return plain_metrics({name: value for name, value in metrics.items() if not name.endswith(_NO_METRICS)})
+
+    return default_evaluate(lambda: evaluate(trainer.model)) if has_default else evaluate
+
+
+@contextmanager
+def _unnoticed(trainer: Any) -> Iterator[None]:
+    """Hide an evaluation from callbacks and logs. Else it would also cancel the trainer's own, if that is due."""
+    callbacks = trainer.callback_handler.callbacks
+    control = trainer.control
+    logs = len(trainer.state.log_history)
+    trainer.callback_handler.callbacks = []
+    trainer.control = copy.copy(control)
+    try:
+        with torch.random.fork_rng(devices=[]):  # A loader draws a seed, which would change the training's numbers.
+            yield
+    finally:
+        trainer.callback_handler.callbacks = callbacks
+        trainer.control = control
+        del trainer.state.log_history[logs:]
 
 
 def _verify_settings(args: TrainingArguments, state: TrainerState) -> None:
@@ -116,25 +208,26 @@ def _verify_settings(args: TrainingArguments, state: TrainerState) -> None:
         warnings.warn("p2pfl: the model ends with the last average, in spite of load_best_model_at_end", stacklevel=1)
 
 
-def _go_to_step(step: int, args: TrainingArguments, state: TrainerState, loader: Any) -> None:
+def _go_to_step(step: int, trainer: Trainer, loader: Any) -> None:
     """Let a trainer that is about to begin go on after so many steps, at the same place in its epoch."""
-    state.global_step = step
+    args = trainer.args
+    trainer.state.global_step = step
     steps_per_epoch = _steps_per_epoch(loader, args)
     if steps_per_epoch and hasattr(loader, "skip_batches"):  # a loader of `accelerate`
         loader.skip_batches = step % steps_per_epoch * args.gradient_accumulation_steps
-    _set_first_step(step, state)
+    # With these, the trainer divides its sums of losses by the right number of steps.
+    vars(trainer).update(_globalstep_last_logged=step, _initial_global_step=step)
 
 
-def _set_first_step(step: int, state: TrainerState) -> None:
-    """Tell the trainer at which step it begins, so that it divides its sums of losses by the right number of steps.
-
-    It keeps that step in two private attributes. Callbacks are not given the trainer, so it is found on the call stack.
-    """
-    for caller in inspect.stack(context=0):
-        trainer = caller.frame.f_locals.get("self")
+def _trainer_with(state: TrainerState) -> Trainer:
+    """Return the trainer that calls a hook. Callbacks are not given it, so it is found on the call stack."""
+    frame = inspect.currentframe()
+    while frame is not None:
+        trainer = frame.f_locals.get("self")
         if isinstance(trainer, Trainer) and trainer.state is state:
-            vars(trainer).update(_globalstep_last_logged=step, _initial_global_step=step)
-            return
+            return trainer
+        frame = frame.f_back
+    raise InvalidConfig("HuggingFaceCallback needs a transformers.Trainer; in a loop of your own, use p2pfl.join")
 
 
 def _steps_per_epoch(loader: Any, args: TrainingArguments) -> int | None:

@@ -10,18 +10,41 @@ the last round, and none of its settings has to change. `training.window` can en
 
 import atexit
 import math
+import os
 import sys
 import warnings
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from pathlib import Path
 from typing import Any
 
 from p2pfl.core.errors import InvalidConfig, RoundFailed
+from p2pfl.node.script.callbacks.overwrite_watch import OverwriteWatch
 from p2pfl.node.script.joined import join
 from p2pfl.node.script.unchanged import UnchangedModel
 
-_open: dict[Path, "TrainerRounds"] = {}
+NO_EARLY_STOPPING = (
+    "p2pfl: {name} is switched off, because this member would stop while the others train on; remove it, and set "
+    "training.patience to stop all members together"
+)
+LOCAL_CHECKPOINT = (
+    "p2pfl: the checkpoint {path} has this member's own weights, and not the global model; save the model after the "
+    "training"
+)
+_REPLACED_IN_ROUND = (
+    "p2pfl: a callback or hook has replaced the global model before the round's first step, so this member loses what "
+    "the others have learned; remove what writes a copy into the model, such as EMA"
+)
+_REPLACED_AT_END = (
+    "p2pfl: a callback or hook has written its own weights over the global model, as EMA does; the model ends with "
+    "the last average all the same, so save it after the training, and remove that callback"
+)
+_REPLACED_IN_CHECKPOINT = (
+    "p2pfl: a checkpoint gets a callback's own weights in place of the global model, as with EMA; remove that "
+    "callback, or save the model after the training"
+)
+
+_open: dict[Path | None, "TrainerRounds"] = {}
 """The unfinished trainings of this process, by the member's folder. Hugging Face's trainer calls no callback when it
 fails, so a failed training is closed by the next one for that folder, or at the program's exit."""
 
@@ -47,18 +70,26 @@ class TrainerRounds:
     A callback then counts `progress.steps`, calls `next_round` whenever `is_round_complete`, and at last `finish`.
 
     Args:
-        folder: the member's folder.
+        folder: the member's folder; None under `p2pfl run`.
         model: the trainer's model.
         keep: its optimizers, schedules and other objects whose states must survive a restart.
         planned_steps: the trainer's steps in all. None if it has no end; a round then has the charter's `local_steps`.
         options: the user's further arguments of `p2pfl.join`.
+        unfreezes: whether frozen parameters may be trained later. A trial's initial model then has none frozen.
 
     Raises:
         InvalidConfig: as `p2pfl.join` does, or the trainer plans fewer steps than there are rounds.
     """
 
     def __init__(
-        self, folder: Path, model: Any, keep: Sequence[Any], planned_steps: int | None, options: Mapping[str, Any]
+        self,
+        folder: str | Path | None,
+        model: Any,
+        keep: Sequence[Any],
+        planned_steps: int | None,
+        options: Mapping[str, Any],
+        *,
+        unfreezes: bool = False,
     ) -> None:
         self.progress = Progress()
         self._planned_steps = planned_steps
@@ -66,12 +97,16 @@ class TrainerRounds:
         """The round that the trainer is in; None after the last."""
         self._last_step_of_round = 0
         self._last_timed_step = 0
-        self._folder = folder.absolute()
+        self.has_average = False
+        """Whether no batch has begun since the global model arrived."""
+        self._watch = OverwriteWatch(model)
+        self._folder = None if folder is None else Path(folder).absolute()
         if self._folder in _open:  # An earlier call has failed, as in a notebook. Its peer still waits for it.
             _open[self._folder].close(None)
         all_to_keep = [self.progress, *keep, *_as_sequence(options.get("keep", ()))]
         self._joining = join(folder, model, **{**options, "keep": all_to_keep})
-        self._federation = self._joining.__enter__()
+        with _unfrozen(model) if unfreezes else nullcontext():
+            self._federation = self._joining.__enter__()
         self._rounds = iter(self._federation)
         _open[self._folder] = self
         with self._leaving_on_error():
@@ -82,6 +117,11 @@ class TrainerRounds:
     def is_finished(self) -> bool:
         """Whether the last round is over, so that the trainer should stop."""
         return self._round is None
+
+    @property
+    def trial_output(self) -> Path | None:
+        """The folder of this copy in a trial, whose copies would overwrite each other's checkpoints; else None."""
+        return Path(os.environ["P2PFL_OUTPUT"]) if "P2PFL_TRIAL" in os.environ else None
 
     @property
     def is_round_complete(self) -> bool:
@@ -95,12 +135,25 @@ class TrainerRounds:
                 self._last_step_of_round = steps
         return steps >= self._last_step_of_round
 
+    def begin_batch(self) -> None:
+        """Note that the model is trained again. Warn if it has lost the global model since that arrived."""
+        if self.has_average:
+            self._watch.warn_if_replaced(_REPLACED_IN_ROUND)
+        self.has_average = False
+
+    def check_checkpoint(self, state: Mapping[str, Any] | None = None) -> None:
+        """Warn if a `state_dict` that is saved between two rounds, by default the model's, is not the global model."""
+        if self.has_average:
+            self._watch.warn_if_replaced(_REPLACED_IN_CHECKPOINT, state)
+
     def next_round(self, loss: float | None) -> None:
         """End the round, given its mean loss. Return when the model has the next average."""
         if loss is not None:
             self._federation.report(loss)
         with self._leaving_on_error():
+            self._watch.note_trained()
             self._round = next(self._rounds, None)
+            self._note_average()
         if self._round is None:
             return
         steps = self._steps_in(self._round)
@@ -110,23 +163,31 @@ class TrainerRounds:
             self._follow_without_training()
 
     def finish(self, *, has_loaded_checkpoint: bool = False) -> None:
-        """Give the model the last average, and leave. If the trainer has stopped early, wait for the others.
+        """Call `take_last_average`, and leave."""
+        with self._leaving_on_error():
+            self.take_last_average(has_loaded_checkpoint=has_loaded_checkpoint)
+        self.close(None)
+
+    def take_last_average(self, *, has_loaded_checkpoint: bool = False) -> None:
+        """Give the model the last average. If the trainer has stopped early, wait for the others.
 
         Args:
             has_loaded_checkpoint: whether the trainer has loaded an earlier model, such as its best one. That model
                 must not be sent as this round's update.
         """
+        if self.has_average and not has_loaded_checkpoint:
+            self._watch.warn_if_replaced(_REPLACED_AT_END)
         if self.is_finished or has_loaded_checkpoint:
             # The trainer may have replaced the model. Starting a new loop overwrites it with the latest average.
             self._rounds = iter(self._federation)
         if not self.is_finished:
             warnings.warn(
                 f"p2pfl: the trainer has stopped in round {self._round} of {self._federation.rounds}, so this member "
-                "only follows the others' averages; turn its early stopping off, and agree on training.patience",
+                "only follows the others' averages; remove what ends it before its planned steps, and set "
+                "training.patience to stop early, or training.window to limit the time",
                 stacklevel=1,
             )
         self._follow_without_training()
-        self.close(None)
 
     def close(self, error: BaseException | None) -> None:
         """Leave the federation. Later calls do nothing.
@@ -179,6 +240,23 @@ class TrainerRounds:
             for _ in self._rounds:
                 pass
         self._round = None
+        self._note_average()
+
+    def _note_average(self) -> None:
+        self._watch.note_average()
+        self.has_average = True
+
+
+@contextmanager
+def _unfrozen(model: Any) -> Iterator[None]:
+    frozen = [each for each in model.parameters() if each.is_floating_point() and not each.requires_grad]
+    for parameter in frozen:
+        parameter.requires_grad = True
+    try:
+        yield
+    finally:
+        for parameter in frozen:
+            parameter.requires_grad = False
 
 
 def _as_sequence(one_or_several: Any) -> Sequence[Any]:

@@ -1,0 +1,91 @@
+"""What `LightningCallback` needs of a `Trainer`, and Lightning has no public way to do."""
+
+import copy
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from typing import Any
+
+
+class Counters:
+    """Saves and restores the trainer's `current_epoch` and `global_step`, on which modules and schedules depend.
+
+    An epoch that was interrupted begins anew, as after Lightning's own checkpoints.
+
+    Args:
+        trainer: the trainer.
+        finetuners: its callbacks that unfreeze layers in certain epochs, which a restart does not repeat.
+    """
+
+    def __init__(self, trainer: Any, finetuners: Sequence[Any]) -> None:
+        self._trainer = trainer
+        self._finetuners = finetuners
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the counters at the end of a batch."""
+        trainer = self._trainer
+        was_last_batch_of_epoch = trainer.fit_loop.epoch_loop._num_ready_batches_reached()
+        epochs = trainer.current_epoch + 1 if was_last_batch_of_epoch else trainer.current_epoch
+        state = {"epochs": epochs, "global_step": trainer.global_step}
+        if self._finetuners:
+            modules = trainer.lightning_module.named_modules()
+            state["finetuners"] = [each.state_dict() for each in self._finetuners]
+            state["tracking"] = [name for name, module in modules if getattr(module, "track_running_stats", False)]
+        return state
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Set the counters of a trainer that has not made a step yet."""
+        if self._trainer.global_step:  # The peer was restarted while this script ran on, so the counters are right.
+            return
+        loop = self._trainer.fit_loop
+        loop.epoch_progress.increment_by(state["epochs"])
+        loop.epoch_loop.automatic_optimization.optim_progress.optimizer.step.total.increment_by(state["global_step"])
+        loop.epoch_loop.manual_optimization.optim_step_progress.total.increment_by(state["global_step"])
+        loop.epoch_loop._batches_that_stepped = state["global_step"]  # the step in logs
+        for finetuner, its_state in zip(self._finetuners, state.get("finetuners", ()), strict=False):
+            finetuner.load_state_dict(its_state)
+        for name in state.get("tracking", ()):  # Freezing a batch norm has switched its statistics off.
+            self._trainer.lightning_module.get_submodule(name).track_running_stats = True
+
+
+def validate(trainer: Any) -> dict[str, Any]:
+    """Run the validation loop in the middle of `fit`, and return what the module has logged.
+
+    `Trainer.validate` would tear the training down. Callbacks, loggers and schedules see nothing of this pass.
+    """
+    loop = trainer.fit_loop.epoch_loop.val_loop
+    earlier = trainer._logger_connector._callback_metrics
+    connector = type(trainer._logger_connector)(trainer)
+    connector._callback_metrics.update(earlier)  # The module's hooks may read them.
+    connector.log_metrics = lambda *_, **__: None
+    with (
+        _replacing(trainer, callbacks=[], _logger_connector=connector, state=copy.copy(trainer.state)),
+        _replacing(trainer, _last_val_time=0.0),
+        _replacing(trainer.lightning_module, _current_fx_name=None),
+        _replacing(loop, _has_run=False, batch_progress=type(loop.batch_progress)()),
+    ):
+        trainer.validating = True
+        try:
+            loop.run()
+        finally:
+            connector.reset_results()
+    return {name: value for name, value in connector._callback_metrics.items() if value is not earlier.get(name)}
+
+
+def skip_step(checkpoint: Any, step: int) -> None:
+    """Keep a `ModelCheckpoint` from saving at this `global_step`. It never saves one step twice."""
+    checkpoint._last_global_step_saved = step
+
+
+def last_saved_step(checkpoint: Any) -> int:
+    """Return the `global_step` at which a `ModelCheckpoint` has last saved."""
+    return int(checkpoint._last_global_step_saved)
+
+
+@contextmanager
+def _replacing(target: Any, **attributes: Any) -> Iterator[None]:
+    before = {name: getattr(target, name, None) for name in attributes}
+    vars(target).update(attributes)
+    try:
+        yield
+    finally:
+        vars(target).update(before)
