@@ -15,9 +15,15 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from p2pfl.commands.common import AsJson, CharterFile, ConfigFile, MemberFolder, emit, say
-from p2pfl.commands.membership.new_member import MemberOptions, confirm_dialect, create_member, with_member_options
+from p2pfl.commands.membership.new_member import (
+    MemberOptions,
+    confirm_dialect,
+    create_member,
+    path_warnings,
+    with_member_options,
+)
 from p2pfl.core.errors import InvalidConfig, P2pflError
-from p2pfl.core.text import quoted
+from p2pfl.core.text import printable, quoted
 
 if TYPE_CHECKING:
     from p2pfl.node.jobs.training.driving import Ended
@@ -46,6 +52,8 @@ def init(
     except ValueError as error:
         raise InvalidConfig(f"p2pfl init: name: {error}") from error
     home, identity = create_member(folder / name, given)
+    for warning in path_warnings(home, given):
+        typer.echo(printable(warning), err=as_json)
     config = home.config
     next_step = f"p2pfl charter join CHARTER --config {quoted(home.path)}, with the draft you received"
     if as_json:

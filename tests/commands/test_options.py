@@ -68,6 +68,21 @@ def test_inviting_again_takes_another_target_and_name():
     assert (draft.task.table.target.column, draft.name) == ("job", "jobs")
 
 
+@pytest.mark.parametrize(
+    ("content", "line"),
+    [
+        (None, "warning: --data t.csv: there is no such file"),
+        ("", "warning: jobs on tables cannot read"),
+        ("age,job\n30,a\n40,b\n", "t.csv: 2 rows"),
+    ],
+)
+def test_the_data_is_looked_at_although_the_charter_has_no_training(capsys, content, line):
+    if content is not None:
+        Path("t.csv").write_text(content)
+    run("invite", "a", "--member", "b", "--data", "t.csv", *addresses(), "--wait", "0", code=1)
+    assert line in capsys.readouterr().out
+
+
 def test_two_members_without_a_task_are_told_what_the_other_learns(capsys):
     run("invite", "a", "--member", "b", *addresses(), "--wait", "0", code=1)
     assert "all members need p2pfl 0.2.0 or later for this charter: it has no task" in capsys.readouterr().out

@@ -7,7 +7,7 @@ table and two kinds of addresses: the peer *listens* at local ones, and *announc
 import inspect
 import os
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, fields, replace
 from functools import wraps
@@ -157,9 +157,21 @@ def open_member(path: Path, given: MemberOptions) -> "Home":
         home, _ = create_member(path, given)
     else:
         home = _updated_member(home, path, given)
+    for warning in path_warnings(home, given):
+        say(warning)
     if given.data is not None:
         confirm_dialect(home)
     return home
+
+
+def path_warnings(home: "Home", given: MemberOptions) -> Iterator[str]:
+    """Yield a warning for each stored path that cannot be read. It is no error, since the file may come later."""
+    for option, path in (("--data", given.data), ("--passphrase-file", given.passphrase_file)):
+        if path is not None and not os.access(path, os.R_OK):
+            yield (
+                f"warning: {option} {path}: there is no such file, or it may not be read; put it there, or correct "
+                f"its path in {home.path / home.file}"
+            )
 
 
 def confirm_dialect(home: "Home") -> None:
@@ -292,6 +304,8 @@ def verify_table(home: "Home", charter: Path, remedy: str) -> None:
     draft = load_any_charter(charter)
     table = draft.task.table if isinstance(draft, Charter) else None
     if table is None:
+        if not isinstance(draft, Charter):
+            _try_table(home)
         return
     home = with_table(home)
     path = home.data["path"]
@@ -305,3 +319,19 @@ def verify_table(home: "Home", charter: Path, remedy: str) -> None:
             f"or {remedy}, and run the same command again"
         )
     say(f"{path}: fits the charter: {checked.rows} rows")
+
+
+def _try_table(home: "Home") -> None:
+    """Read a member's table while no job names its columns. A fault is a warning: a task may read the file itself."""
+    from p2pfl.tables.read_options import options_of
+    from p2pfl.tables.table import read_table
+
+    path = home.data.get("path")
+    if not isinstance(path, str) or not os.path.isfile(path):  # noqa: PTH113 - `Path` raises without permission
+        return
+    try:
+        rows = len(read_table(Path(path), {}, options_of(home.data)))
+    except InvalidConfig as error:
+        say(f"warning: jobs on tables cannot read this member's data: {error}")
+    else:
+        say(f"{Path(path).name}: {counted(rows, 'row')}; each job checks the columns that it needs")

@@ -15,7 +15,7 @@ from p2pfl.gossip.consortium.limits import ENTRIES_A_DAY, allowance
 from p2pfl.gossip.consortium.participants import proposal_of
 from p2pfl.gossip.consortium.status import State, job_status
 from p2pfl.node.consortium.approval_check import Confirm, check_for_approval
-from p2pfl.node.consortium.dataset_choice import dataset_for, other_name
+from p2pfl.node.consortium.dataset_choice import dataset_for, other_name, reads_own_data
 from p2pfl.node.consortium.dataset_names import remember_datasets
 from p2pfl.node.consortium.decisions import verify_open_jobs
 from p2pfl.node.consortium.dialects import unconfirmed_dialects
@@ -76,6 +76,8 @@ def approve(
     if not is_by_policy:
         for dialect in unconfirmed_dialects(job_with_data):
             dialect.confirm()
+    if earlier_approval is None and reads_own_data(job_with_data.charter, dataset):
+        folder.note_own_data()
     approval = approval_of(job.id, signer, job_with_data.dataset, checked, policy)
     _write_approval(file, signer, job, approval, options)
 

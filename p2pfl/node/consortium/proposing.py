@@ -22,7 +22,7 @@ from p2pfl.gossip.consortium.limits import open_proposals, verify_room
 from p2pfl.gossip.consortium.participants import proposal_of
 from p2pfl.node.consortium.approval_check import Confirm, check_for_approval
 from p2pfl.node.consortium.approving import approval_of, verify_daily_entries
-from p2pfl.node.consortium.dataset_choice import usual_dataset
+from p2pfl.node.consortium.dataset_choice import reads_own_data, usual_dataset
 from p2pfl.node.consortium.dataset_names import remember_datasets
 from p2pfl.node.consortium.dialects import unconfirmed_dialects
 from p2pfl.node.consortium.job_folder import JOBS_FOLDER, JobFolder
@@ -117,6 +117,8 @@ def propose(
         for dialect in unconfirmed_dialects(job_with_data):
             dialect.confirm()
         folder.keep_options(request.options)
+        if reads_own_data(job.charter, request.dataset):
+            folder.note_own_data()
 
         with file.locked():
             # Again, because the ledger may have changed during the check and the confirmation.

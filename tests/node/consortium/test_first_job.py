@@ -1,6 +1,7 @@
 """What a newcomer types and reads, from proposing a training to exporting its model."""
 
 from pathlib import Path
+from unittest import mock
 
 import pytest
 from torch import nn
@@ -9,6 +10,10 @@ from p2pfl import save_model
 from p2pfl.commands.job_models import newest_training
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.trace import Entry, Evaluated, RoundEnded, encode_entry
+from p2pfl.models import training_export
+from p2pfl.node.consortium import process
+from p2pfl.node.consortium.job_folder import JobFolder
+from p2pfl.node.disk.data_digests import read_used_data
 from p2pfl.node.disk.tracefile import TRACE_FILE
 from p2pfl.node.monitoring.round_lines import RoundLines
 
@@ -27,7 +32,7 @@ def test_a_weighted_script_job_needs_no_file_and_says_what_it_reveals(banks, p2p
     assert (charter.task.source, charter.rounds) == ("script", 3)
     assert (charter.averaging.samples_max, charter.averaging.weight_classes) == (5000, None)
     shown = p2pfl("approve", banks.folders["bank-b"], job.id)
-    for words in ("examples, at most 5000", "your number of rows", "a sum nearly equals your update"):
+    for words in ("examples, at most 5000", "your number of rows", "nearly your own update"):
         assert words in shown
     assert "in place of" not in shown
     assert "approved without asking" in shown
@@ -128,3 +133,25 @@ def test_a_mistake_is_answered_with_what_to_type(banks, p2pfl, monkeypatch, line
     monkeypatch.chdir(banks.folders["bank-a"].parent)
     Path("train.py").write_text("import torch\n")
     assert advice in p2pfl(*line.split(), code=2)
+
+
+def test_a_script_job_records_the_digest_only_of_a_data_set_that_was_named(banks, start, monkeypatch):
+    job = banks["bank-a"].propose(like=banks["bank-a"].propose(start=start))
+    banks.carry()
+    banks["bank-b"].job(job.id).approve()
+    banks["bank-c"].job(job.id).approve("loans")
+    banks.carry()
+    banks.run(job)
+    monkeypatch.setattr(process, "kind_named", mock.MagicMock())
+    monkeypatch.setattr(JobFolder, "keep_result", mock.Mock())
+    for name in banks.folders:
+        own = banks[name].job(job.id).in_force()
+        process._run(banks[name].file, own, mock.Mock())
+        assert (read_used_data(own.folder) is not None) == (name == "bank-c")
+
+
+@pytest.mark.parametrize(("name", "is_told"), [("m.pt", True), ("m.ckpt", True), ("m.safetensors", False)])
+def test_export_says_how_to_load_a_file_whose_name_hides_its_format(tmp_path, name, is_told):
+    (tmp_path / name).touch()
+    lines = training_export.export_lines(tmp_path / name, mock.Mock(is_finetuned=True))
+    assert ("safetensors.torch.load_file" in lines[-1]) == is_told

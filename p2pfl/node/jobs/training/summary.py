@@ -1,6 +1,7 @@
 """Writes the six lines that a member reads before it approves a training. They never depend on anybody's data."""
 
 from p2pfl.core.charter import Charter
+from p2pfl.core.terms import AveragingTerms
 from p2pfl.core.verdict import Judgment, Verdict
 from p2pfl.gossip.contribution import min_survivors
 from p2pfl.learning.loading.built_in import BUILT_IN
@@ -61,6 +62,8 @@ def _sends(charter: Charter, judgment: Judgment) -> str:
 def _learns(charter: Charter, judgment: Judgment) -> str:
     averaging = charter.averaging
     parts = _of_updates(charter)
+    if averaging.masks == "on" and averaging.weights == "samples" and averaging.alpha_min < AveragingTerms().alpha_min:
+        parts.append("but each of them nearly your own update, if you have most of the examples")
     if judgment.verdict is not Verdict.BOUNDED:
         parts.append("some rows, which they can rebuild from that, above all if they cheat")
     whom = "each group" if has_several_groups(charter) else "all members"
