@@ -205,7 +205,7 @@ def open_home(config_path: Path) -> Home:
         text = read_text(config_path, "this peer's settings")
     except InvalidConfig as error:
         if isinstance(error.__cause__, FileNotFoundError):
-            raise InvalidConfig(f"{error}; {_folder_advice(config_path.parent)}") from error
+            raise InvalidConfig(f"{error}; name a member's folder, {_folder_advice(config_path.parent)}") from error
         raise
     values = parse_toml(text, str(config_path))
     config = validate(PeerConfig, values, str(config_path))
@@ -213,12 +213,12 @@ def open_home(config_path: Path) -> Home:
 
 
 def _folder_advice(place: Path) -> str:
-    """Return how to name a member's folder, with a few of those that are in `place`."""
+    """Return a few members' folders that are in `place`, or else what creates one."""
     if (place / CONFIG_FILE).is_file():
-        return f"name a member's folder, such as '{place}'"
+        return f"such as '{place}'"
     if nearby := sorted(str(file.parent) for file in place.glob(f"*/{CONFIG_FILE}")):
-        return f"name a member's folder, such as {' or '.join(nearby[:3])}"
-    return "name a member's folder, which p2pfl invite or p2pfl join creates"
+        return f"such as {' or '.join(nearby[:3])}"
+    return "which p2pfl invite or p2pfl join creates"
 
 
 def with_multiaddresses(config: PeerConfig, where: str) -> PeerConfig:
