@@ -17,6 +17,7 @@ from numpy.typing import NDArray
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.tables.cells.labels import category_labels
 from p2pfl.tables.columns import Columns, TextColumn
+from p2pfl.tables.derived_dates import date_warnings
 from p2pfl.tables.expressions import (
     COMPARISONS,
     Call,
@@ -56,6 +57,7 @@ def with_derived_whole(file: Columns, wanted: Collection[str]) -> Columns:
     """
     notes: list[Note] = []
     derived = _with_columns(file, wanted, _Evaluation(file, _WholeColumns(file, notes), notes))
+    notes += date_warnings(wanted, file.options.derive, notes)
     return replace(derived, notes=(*file.notes, *dict.fromkeys(notes)))
 
 

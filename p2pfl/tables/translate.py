@@ -27,6 +27,7 @@ from p2pfl.tables.check import targets_of
 from p2pfl.tables.columns import Columns, matched_names
 from p2pfl.tables.declared import declared_dialect
 from p2pfl.tables.derived import with_derived_by_row, written_as
+from p2pfl.tables.derived_dates import date_warnings
 from p2pfl.tables.expressions import sources_of
 from p2pfl.tables.files.memory import verify_room, within_memory
 from p2pfl.tables.guess import guess_answers, misfit_warnings
@@ -250,7 +251,8 @@ def with_derived_cells(
         notes.extend(cell_notes)
         return np.asarray(column.values, np.float64)
 
-    return with_derived_by_row(columns, wanted, numbers), notes
+    derived = with_derived_by_row(columns, wanted, numbers)
+    return derived, [*notes, *date_warnings(wanted, columns.options.derive, notes)]
 
 
 def absent_columns(path: Path, wanted: Collection[str], options: ReadOptions | None = None) -> tuple[str, ...]:

@@ -105,6 +105,11 @@ def test_one_applicant_has_its_class_and_the_notes_on_its_values(pair):
     assert scores["p_yes"][0] == scores["p(yes)"][0] == value == pytest.approx(1 - scores["p(no)"][0])
 
 
+def test_a_missing_value_that_training_did_not_have_is_in_the_note(pair):
+    scores = pair.result().predict([{"id": "C0000", "age": None}, {"id": "C0000", "age": 41}])
+    assert scores["note"] == ["age: missing, which it never was in training", ""]
+
+
 def test_the_label_holder_counts_its_rows_and_is_warned_of_a_shift(pair):
     told = []
     pair.result().predict(pair.rows[:60], told.append)

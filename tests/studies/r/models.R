@@ -74,3 +74,10 @@ expect_same_model(ours, lm(bwt ~ smoke, births, weights = ifelse(smoke, 1 - chan
 
 ours <- p2pfl_study("mixed", births, bwt ~ lwt + (1 | race), split = "member")
 expect_equal(sqrt(diag(vcov(ours))), ours$error)
+
+# A warning is printed once, above the tables.
+rows <- data.frame(x = sin(1:300), copy = sin(1:300), y = cos(1:300), member = c("a", "b", "c"))
+ours <- p2pfl_glm(y ~ x + copy, data = rows, split = "member")
+printed <- capture.output(print(ours))
+stopifnot(identical(grep("No estimate", printed), 2L), startsWith(printed[2], "warning: "))
+stopifnot(length(summary(ours)$warnings) == 1)
