@@ -205,20 +205,19 @@ def open_home(config_path: Path) -> Home:
         text = read_text(config_path, "this peer's settings")
     except InvalidConfig as error:
         if isinstance(error.__cause__, FileNotFoundError):
-            raise InvalidConfig(f"{error}; name a member's folder, {_folder_advice(config_path.parent)}") from error
+            nearby = " or ".join(_members_in(config_path.parent))
+            which = f"such as {nearby}" if nearby else "which p2pfl invite or p2pfl join creates"
+            raise InvalidConfig(f"{error}; name a member's folder, {which}") from error
         raise
     values = parse_toml(text, str(config_path))
     config = validate(PeerConfig, values, str(config_path))
     return Home(config_path.parent, with_multiaddresses(config, str(config_path)), config_path.name)
 
 
-def _folder_advice(place: Path) -> str:
-    """Return a few members' folders that are in `place`, or else what creates one."""
-    if (place / CONFIG_FILE).is_file():
-        return f"such as '{place}'"
-    if nearby := sorted(str(file.parent) for file in place.glob(f"*/{CONFIG_FILE}")):
-        return f"such as {' or '.join(nearby[:3])}"
-    return "which p2pfl invite or p2pfl join creates"
+def _members_in(place: Path) -> list[str]:
+    """Return a few members' folders: `place` itself, or those in it."""
+    files = [*place.glob(CONFIG_FILE), *sorted(place.glob(f"*/{CONFIG_FILE}"))]
+    return [str(file.parent) for file in files[:3]]
 
 
 def with_multiaddresses(config: PeerConfig, where: str) -> PeerConfig:
