@@ -10,7 +10,6 @@ the last round, and none of its settings has to change. `training.window` can en
 
 import atexit
 import math
-import os
 import sys
 import warnings
 from collections.abc import Iterator, Mapping, Sequence
@@ -21,6 +20,7 @@ from typing import Any
 from p2pfl.core.errors import InvalidConfig, RoundFailed
 from p2pfl.node.script.callbacks.overwrite_watch import OverwriteWatch
 from p2pfl.node.script.joined import join
+from p2pfl.node.script.trial.role import own_role
 from p2pfl.node.script.unchanged import UnchangedModel
 
 NO_EARLY_STOPPING = (
@@ -121,7 +121,8 @@ class TrainerRounds:
     @property
     def trial_output(self) -> Path | None:
         """The folder of this copy in a trial, whose copies would overwrite each other's checkpoints; else None."""
-        return Path(os.environ["P2PFL_OUTPUT"]) if "P2PFL_TRIAL" in os.environ else None
+        role = own_role()
+        return None if role is None else role.output
 
     @property
     def is_round_complete(self) -> bool:
