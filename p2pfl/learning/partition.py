@@ -9,7 +9,7 @@ from numpy.typing import ArrayLike, NDArray
 from p2pfl.core.errors import InvalidConfig
 
 if TYPE_CHECKING:
-    from p2pfl.learning.task import Examples
+    from p2pfl.learning.examples import Examples
 
 Indices = NDArray[np.int64]
 
@@ -183,7 +183,7 @@ def share(examples: "Examples", settings: Mapping[str, object], also: Collection
     """
     import torch  # noqa: PLC0415 - scripts of other frameworks use this module, too
 
-    from p2pfl.learning.task import Examples  # noqa: PLC0415
+    from p2pfl.learning.examples import Examples  # noqa: PLC0415
 
     unknown = sorted(set(settings) - set(KEYS) - set(also))
     if unknown:
