@@ -48,7 +48,7 @@ assert "torch" not in sys.modules
 def project(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     Path("train.py").write_text(SCRIPT)
-    Path("own_data.py").write_text("import numpy\nVALUES = numpy.random.permutation([0, 4, 8] * 5)")
+    Path("own_data.py").write_text("import numpy\nVALUES = numpy.random.permutation([1, 4, 7] * 5)")
 
 
 def start(*arguments):
@@ -81,10 +81,10 @@ def test_a_script_goes_from_a_trial_to_real_members(p2pfl, tmp_path):
     output = output_of(start(*options, "--", "--debug"))
     result = json.loads(Path("trial/comparison.json").read_text())
     losses = {mode: metrics["loss"]["values"] for mode, metrics in result["metrics"].items()}
-    assert losses["centralized"] == pytest.approx([32 / 3 + error**2 for error in (4, 2, 1)])
+    assert losses["centralized"] == pytest.approx([6 + error**2 for error in (4, 2, 1)])
     assert losses["federated"] == pytest.approx(losses["centralized"], rel=1e-4)
-    assert losses["local-only"][-1] > losses["federated"][-1] + 1
-    assert f"training.clip_norm={result['clip_norm']:g}" in output
+    assert losses["local-only"][-1] == pytest.approx(7 + 6 * 0.75**2)
+    assert "training.clip_norm=14\n" in output, "the largest update is 3.5 in each of four weights"
     assert Path("last.txt").read_text() == "federated-0 ['--debug']"
     assert [warning.split()[0] for warning in result["warnings"]] == ["last.txt"]
 
@@ -96,7 +96,7 @@ def test_a_script_goes_from_a_trial_to_real_members(p2pfl, tmp_path):
         assert "p2pfl approve bank-b" in p2pfl.fault("run", "train.py", "--config", "bank-b")
         living.approve(job)
         for script in [start("--config", name) for name in BANKS[:3]]:
-            assert "after round 2 of 2: loss 11.67" in output_of(script)
+            assert "after round 2 of 2: loss 7.000" in output_of(script)
         assert p2pfl("export", "bank-a", "model.safetensors", "--job", job.id).code == 0
     assert load_file("model.safetensors")["w"] == pytest.approx([3] * 4, rel=1e-4)
 
