@@ -164,10 +164,12 @@ def test_only_the_gate_makes_requests():
 @pytest.mark.long
 @pytest.mark.parametrize("kind", NOISY)
 def test_side_doors_are_noticed(tmp_path, monkeypatch, kind):
-    with monkeypatch.context() as wrong:  # The approver is told of its rows.
+    with monkeypatch.context() as wrong:  # A policy is told of the rows.
         right_check = study_noise.check_noisy
         size = lambda job: str(job.dataset.table_path().stat().st_size)  # noqa: E731
-        wrong.setattr(study_noise, "check_noisy", lambda job: Checked((size(job),), (), right_check(job).conditions))
+        wrong.setattr(
+            study_noise, "check_noisy", lambda job, *_: Checked((size(job),), (), right_check(job).conditions)
+        )
         assert noticed(check_proposals_and_approvals_are_equal, tmp_path / "1", EACH[kind])
 
     with monkeypatch.context() as wrong:  # A member without rows refuses.
