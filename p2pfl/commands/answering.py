@@ -64,7 +64,7 @@ def approve(
         typer.confirm(f"check this member's data set {dataset or handle.dataset()}, and approve it?", abort=True)
 
     def confirm(_: "OwnJob[Any]", checked: "Checked") -> None:
-        for line in (*checked.notes, *(f"warning: {line}" for line in checked.warnings)):
+        for line in (*(f"warning: {line}" for line in checked.warnings), *checked.notes):
             say(line)
         if is_interactive and checked.warnings:
             typer.confirm("approve it all the same?", abort=True)

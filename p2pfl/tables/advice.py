@@ -88,13 +88,17 @@ def _likely_meanings(labels: list[str], agreed: list[str]) -> dict[str, str]:
     return meanings | dict(zip(left, free, strict=True)) if len(left) == len(free) else meanings
 
 
+def are_synonyms(label: str, other: str) -> bool:
+    """Return whether two labels probably mean the same: as "dead" and "deceased" do, or "F" and "female"."""
+    shorter, longer = sorted((folded(label), folded(other)), key=len)
+    is_initial = shorter == longer[:1] and longer.isalpha() and len(longer) > 3  # not as I and III are
+    return is_initial or any({shorter, longer} <= words for words in _SYNONYMS)
+
+
 def _likeness(label: str, other: str) -> float:
     if label.isdecimal() and other.isdecimal():
         return 0.0
-    shorter, longer = sorted((folded(label), folded(other)), key=len)
-    if longer.startswith(shorter) or any({shorter, longer} <= words for words in _SYNONYMS):
-        return 1.0
-    return SequenceMatcher(None, shorter, longer).ratio()
+    return 1.0 if are_synonyms(label, other) else SequenceMatcher(None, folded(label), folded(other)).ratio()
 
 
 def _can_quote(label: str) -> bool:

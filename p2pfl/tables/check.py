@@ -88,7 +88,8 @@ def check_table(
     problems = _problems(path, table, sorted(wanted), columns)
     unread = tuple(name for name in table.names if name not in wanted and name != target)
     notes = notes_of(table, columns)
-    remember_file(path.name, notes)  # so that whoever called `Task.data` can show the notes
+    codes = [warning for profile in profiles for warning in profile.warnings if warning.kind == "code"]
+    remember_file(path.name, notes, codes)  # so that whoever called `Task.data` can show them
     checked = CheckedTable(
         rows=rows,
         faults=tuple(problem.line for problem in problems),

@@ -24,6 +24,7 @@ NoteKind = Literal[
     "misfit",  # the file does not fit the stored decisions on how to read it, such as its encoding
     "unconfirmed",  # no person has seen how the file is read
     "changed",  # the rows are not those with which a model was trained
+    "code",  # a number or date that may stand for a missing value
     "suspect",  # anything else that looks wrong
     # What a member should review after the columns of a new job were drafted from its table.
     "target",

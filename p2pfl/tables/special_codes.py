@@ -38,7 +38,7 @@ def _date_warning(name: str, years: NDArray[np.float64]) -> Note | None:
         return None
     how = setting(name, "missing", '["9999-12-31"]')
     text = f"{len(odd)} dates such as one in {int(odd[0])} may stand for none; if so, list them as written: {how}"
-    return Note("suspect", text, setting="missing")
+    return Note("code", text, setting="missing")
 
 
 def _number_warning(name: str, values: NDArray[np.float64]) -> Note | None:
@@ -50,7 +50,7 @@ def _number_warning(name: str, values: NDArray[np.float64]) -> Note | None:
     listed = ", ".join(f"{code:.15g}" for code in sorted(codes))
     rows = counted(int(np.isin(values, codes).sum()), "row")
     how = setting(name, "missing", f"[{listed}]")
-    return Note("suspect", f"{listed} in {rows} may stand for a missing value; if so, set {how}", setting="missing")
+    return Note("code", f"{listed} in {rows} may stand for a missing value; if so, set {how}", setting="missing")
 
 
 def _codes_at(end: Callable[[NDArray[np.float64]], np.float64], values: NDArray[np.float64]) -> list[float]:

@@ -63,7 +63,7 @@ def values_of(tmp_path, cells, column, answers=(), first=None):
     path.write_text("x;y\n" + "".join(f"{cell};a\n" for cell in cells))
     table = encode_rows(path, table_terms, options)
     values = (table.inputs[:, 0].astype(float) + 1) / 2 * (column["high"] - column["low"]) + column["low"]
-    kinds = {note.kind for note in table.notes if note.is_warning} - {"suspect"}
+    kinds = {note.kind for note in table.notes if note.is_warning} - {"suspect", "code"}
     return [
         None if missing else round(value, 2) for value, missing in zip(values, table.inputs[:, 1], strict=True)
     ], kinds

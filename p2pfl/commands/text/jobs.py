@@ -83,6 +83,12 @@ def list_jobs(consortium: Consortium, *, every: bool) -> list[str]:
 
 
 def _status(consortium: Consortium, view: JobView) -> str:
+    if view.warnings:
+        return f"WARNING on your table; {_progress(consortium, view)}"
+    return _progress(consortium, view)
+
+
+def _progress(consortium: Consortium, view: JobView) -> str:
     if family_of(view.kind) is Family.TRAINING and view.state is State.DONE:
         participation = JobHandle(consortium, view.id).participation()
         if participation is not None and participation.warnings:
@@ -151,7 +157,13 @@ def describe_job(job: JobHandle, *, with_terms: bool = True) -> list[str]:
         lines += _peer_warnings(job.consortium)
     if step := _next_step(job, view):
         lines.append(f"next: {step}")
-    return lines
+    return _warnings_first(view, lines)
+
+
+def _warnings_first(view: JobView, lines: list[str]) -> list[str]:
+    """Return the warnings on this member's table, and then the lines that do not repeat one."""
+    repeats = {f"{mark}: {warning}" for warning in view.warnings for mark in ("warning", "WARNING")}
+    return [*(f"WARNING: {warning}" for warning in view.warnings), *(line for line in lines if line not in repeats)]
 
 
 def _next_step(job: JobHandle, view: JobView) -> str | None:
@@ -193,7 +205,7 @@ def result_lines(job: JobHandle) -> list[str]:
     if (datasets := datasets_text(finished.datasets)) not in lines:  # a study's answer names them itself
         lines = [datasets, *lines]
     warnings = [f"WARNING: {warning}" for warning in warnings_on_starts(finished.folder, dataset)]
-    return [*lines, *warnings, *notes_on_change(finished.folder, dataset)]
+    return _warnings_first(job.view(), [*warnings, *lines, *notes_on_change(finished.folder, dataset)])
 
 
 def _participation_lines(job: JobHandle) -> list[str]:

@@ -459,7 +459,7 @@ class JobHandle:
         """Return the result of a job that is done: a training's model, or a study's answer; see `finished`.
 
         With `unfinished`, a training that has failed gives its last average, and a warning that names the round.
-        It also warns of what `participation` warns of.
+        It also warns of what is wrong with this member's table, and of what `participation` warns of.
         """
         failed = self.unfinished() if unfinished else None
         if failed is None:
@@ -470,6 +470,8 @@ class JobHandle:
             path = write_unfinished(home_of(failed), self.consortium.signer)
             result = KIND.model_in(failed, path)
             warnings.warn(f"job {self.id[:SHORT]}: {metadata_in(path)['warning']}", stacklevel=2)
+        for warning in self.view().warnings:
+            warnings.warn(f"job {self.id[:SHORT]}: your table: {warning}", stacklevel=2)
         if (participation := self.participation()) is not None:
             for warning in participation.warnings:
                 warnings.warn(f"job {self.id[:SHORT]}: {warning}", stacklevel=2)
@@ -617,13 +619,13 @@ def _confirm_without_asking(tell: Tell) -> Confirm:
     """
 
     def confirm(_: OwnJob[Any], checked: Checked) -> None:
-        for line in checked.notes:
-            tell(line)
         for line in checked.warnings:
             if tell is silently:
                 warnings.warn(printable(line), stacklevel=4)
             else:
                 tell(f"warning: {line}")
+        for line in checked.notes:
+            tell(line)
 
     return confirm
 

@@ -17,6 +17,7 @@ from p2pfl.gossip.consortium.status import JobStatus, State, job_status
 from p2pfl.node.consortium.job_folder import JobFolder, Step
 from p2pfl.node.consortium.ledger_file import LedgerFile
 from p2pfl.node.consortium.peer_state import PeerState, read_peer_state
+from p2pfl.node.disk.table_warnings import serious_warnings
 
 SHORT = 8
 """The digits of an id that people see."""
@@ -48,6 +49,7 @@ class JobView:
         check_failed: whether `problem` is what the check before this member's approval has found.
         datasets: each member's own name for the data set that it gives; before the start, of those who have approved.
         causes: why a member's part has ended without a result, as far as all members may know.
+        warnings: what the job has found wrong with this member's table, such as lost rows; they may quote its data.
     """
 
     id: str
@@ -72,6 +74,7 @@ class JobView:
     check_failed: bool
     datasets: dict[str, str] = field(default_factory=dict)
     causes: dict[str, Cause] = field(default_factory=dict)
+    warnings: tuple[str, ...] = ()
 
     def silent(self, me: str) -> tuple[str, ...]:
         """Return the other members that have received the proposal, and have neither approved nor refused it.
@@ -145,6 +148,7 @@ def job_view(file: LedgerFile, job: JobEntries, peer: PeerState) -> JobView:
         check_failed=bool(local.failed_check),
         datasets=_datasets(job, status),
         causes=_causes(file, job, status),
+        warnings=tuple(map(str, serious_warnings(JobFolder.of(file.home, job.id).path))),
     )
 
 

@@ -22,18 +22,33 @@ def table_warnings(folder: Path) -> tuple[Note, ...]:
     """Return the warnings of all starts of the job in this folder."""
     try:
         kept = json.loads((folder / TABLE_WARNINGS_FILE).read_bytes())
-        return tuple(Note(each["kind"], each["line"]).concerning(*each["columns"]) for each in kept)
+        return tuple(
+            Note(each["kind"], each["line"], None, each["setting"]).concerning(*each["columns"]) for each in kept
+        )
     except (OSError, ValueError, LookupError, TypeError):
         return ()
 
 
+def serious_warnings(folder: Path) -> list[Note]:
+    """Return the warnings that are worth interrupting somebody for."""
+    return [note for note in table_warnings(folder) if not _is_minor(note)]
+
+
+def _is_minor(note: Note) -> bool:
+    """Return whether a warning is of outliers or rare values, which most tables have and no setting mends."""
+    return note.kind in ("clipped", "other") and note.setting is None
+
+
 def keep_table_warnings(folder: Path, notes: Iterable[str]) -> None:
-    """Add those of the notes that are warnings, each once. Of too many, those on single outliers go first."""
+    """Add those of the notes that are warnings, each once. Minor ones come last."""
     warnings = [note for note in notes if isinstance(note, Note) and note.is_warning]
     if not warnings:
         return
-    ordered = sorted([*table_warnings(folder), *warnings], key=lambda note: note.kind == "clipped")
+    ordered = sorted([*table_warnings(folder), *warnings], key=_is_minor)
     by_line = {printable(note): note for note in ordered}
-    kept = [{"kind": note.kind, "columns": note.columns, "line": line} for line, note in by_line.items()]
+    kept = [
+        {"kind": note.kind, "columns": note.columns, "setting": note.setting, "line": line}
+        for line, note in by_line.items()
+    ]
     with suppress(P2pflError, OSError):
         write_atomic(folder / TABLE_WARNINGS_FILE, json.dumps(kept[:MAX_WARNINGS]).encode(), KEY_MODE)

@@ -95,10 +95,12 @@ class NoticeMonitor:
         return [job for job in jobs if job is not None and job.proposal is not None]
 
     def _conditions_of(self, home: Home, job: JobEntries, view: JobView, now: float) -> Iterator[Notice]:
-        """Yield notices that an open job waits for this member's decision or for others, or that it will soon lapse."""
+        """Yield notices that an open job waits for somebody, warns of the table, or will soon lapse."""
         me = self._file.me
         if view.waits_for_you and not self._is_left_to_policy(job, view):
             yield notices.job_waits(home, view)
+        if view.warnings:
+            yield notices.table_warning(home, view)
         if view.state is State.RUNNING:
             yield from _awaited_members(home, view.id, now)
         is_concerned = view.waits_for_you or me in view.approved

@@ -1,8 +1,8 @@
 """The notices that a standing peer sends to its operator, and their words.
 
 A notice leaves the member's machine, and often its organization. So it is made only of fixed sentences, names of
-members, ids, and a job's title. It never has a result, a figure of any data, or the text of an error, which may quote a
-row. The title is another member's text, and goes through `inert`.
+members and columns, ids, and a job's title. It never has a result, a figure of any data, or the text of an error or a
+warning, which may quote a row. Titles and columns are another member's text, and go through `inert`.
 """
 
 import re
@@ -14,8 +14,10 @@ from p2pfl.core.text import counted, elapsed_text, printable, quoted, size_text
 from p2pfl.core.upkeep_config import NoticeEvent
 from p2pfl.gossip.consortium.status import State
 from p2pfl.node.charter.change_record import Change
+from p2pfl.node.consortium.job_folder import JobFolder
 from p2pfl.node.consortium.views import SHORT, JobView
 from p2pfl.node.disk.home import Home
+from p2pfl.node.disk.table_warnings import serious_warnings
 
 _MARKUP = "<>&@*_`~[]{}|#\\$\"'/:!"
 _TO_FULL_WIDTH = 0xFEE0
@@ -25,6 +27,17 @@ _DOT = re.compile(r"[.\N{IDEOGRAPHIC FULL STOP}\N{FULLWIDTH FULL STOP}\N{HALFWID
 """The signs that part the labels of a host name."""
 _DOTTED_WORD = re.compile(rf"\w+(?:{_DOT.pattern}\w+)+")
 _DECIMAL_NUMBER = re.compile(r"\d+\.\d+")
+_TABLE_PROBLEMS = {
+    "row_left_out": "rows are left out",
+    "unreadable": "values are missing or cannot be read",
+    "other": "labels are not the agreed ones",
+    "unit": "the unit or coding may differ from the other members'",
+    "code": "a code may stand for a missing value",
+    "misfit": "it does not fit its stored format",
+    "unconfirmed": "nobody has confirmed its format",
+}
+"""What a notice says in place of a warning, by the warning's kind."""
+NAMED_COLUMNS = 10
 
 
 class Notice(Settings):
@@ -63,6 +76,25 @@ def job_waits(home: Home, job: JobView) -> Notice:
     return _about_job(home, "job_waits", job, "waits for you")
 
 
+def table_warning(home: Home, job: JobView) -> Notice:
+    """Return the notice of a running job that has found something wrong with this member's table."""
+    return _about_job(home, "table_warning", job, "is running")
+
+
+def _table_lines(home: Home, job: JobView) -> list[str]:
+    """Return a line for each kind of warning on this member's table, with the columns, and without cells or counts."""
+    columns_by_problem: dict[str, set[str]] = {}
+    for warning in serious_warnings(JobFolder.of(home, job.id).path):
+        problem = _TABLE_PROBLEMS.get(warning.kind, "values look wrong")
+        columns_by_problem.setdefault(problem, set()).update(warning.columns)
+    lines = []
+    for problem, columns in columns_by_problem.items():
+        names = ", ".join(map(inert, sorted(columns)[:NAMED_COLUMNS]))
+        more = ", and more" if len(columns) > NAMED_COLUMNS else ""
+        lines.append(f"WARNING on your table: {problem}" + (f" ({names}{more})." if names else "."))
+    return lines
+
+
 def approval_lapses(home: Home, job: JobView, lapses_at: float) -> Notice:
     """Return the notice of a job that lapses at a time, in seconds since 1970, unless it starts before."""
     when = f"{datetime.fromtimestamp(lapses_at, UTC):%Y-%m-%d at %H:%M} UTC"
@@ -81,6 +113,9 @@ def job_ended(home: Home, job: JobView) -> Notice:
 def _about_job(home: Home, event: NoticeEvent, job: JobView, news: str, *details: str) -> Notice:
     short = job.id[:SHORT]
     lines = [f"{job.proposer} proposed it: {inert(job.kind)}, with the title: {inert(job.title)}", *details]
+    if job.warnings:
+        news += ", with a WARNING on your table"
+        lines = [*_table_lines(home, job), *lines]
     if job.waits_for:
         lines.append(f"It waits for {', '.join(job.waits_for)}.")
     if home.config.page.url:

@@ -4,6 +4,7 @@ import time
 
 import pytest
 
+from p2pfl.commands.text.jobs import describe_job, list_jobs
 from p2pfl.core.ledger import End
 from p2pfl.gossip.consortium.limits import DAY
 from p2pfl.node.charter.drafts import Drafts
@@ -12,9 +13,11 @@ from p2pfl.node.consortium.job_folder import JobFolder
 from p2pfl.node.consortium.metrics import StandingMetrics
 from p2pfl.node.consortium.peer_state import PeerState
 from p2pfl.node.disk.charter_file import save_charter
+from p2pfl.node.disk.table_warnings import keep_table_warnings
 from p2pfl.node.upkeep import notice_monitor
 from p2pfl.node.upkeep.notice_monitor import NoticeMonitor
 from p2pfl.node.upkeep.notices import inert
+from p2pfl.tables.notes import Note, merged
 
 ALL_HERE = PeerState(linked=("bank-a", "bank-b", "bank-c"))
 OTHERS = ("bank-b", "bank-c")
@@ -134,3 +137,31 @@ def test_a_title_has_no_markup_no_link_and_no_mention(banks, look):
     assert "channel" in title
     assert inert("10.1.2.3 a\N{FULLWIDTH FULL STOP}cn").count("\N{ONE DOT LEADER}") == 4
     assert inert("收入 größe, dose 1.5\nBcc") == "收入 größe, dose 1.5\N{REPLACEMENT CHARACTER}Bcc"
+
+
+def test_a_warning_on_the_table_is_announced_without_cells_and_shown_first(banks, look):
+    job = banks.propose(approvers=OTHERS)
+    own = banks["bank-b"].job(job.id)
+    folder = own.terms().folder
+    keep_table_warnings(folder, [Note("clipped", "outside 0 to 100 in row 3", "age"), Note("decimal", "commas")])
+    assert look() == []
+    (warning,) = merged([Note("unreadable", "'Smith' in 4,711 rows", "@debt")])
+    keep_table_warnings(folder, [warning.after("loans.csv")])
+    (early,) = look()
+    assert look() == []
+    banks.run(job)
+    for name in OTHERS:
+        banks.step(name, job)
+    (ended,) = look()
+    assert events([early, ended]) == ["table_warning", "job_ended"]
+    for notice in (early, ended):
+        assert notice.subject.endswith("with a WARNING on your table")
+        assert notice.text.startswith(f"WARNING on your table: values are missing or cannot be read ({inert('@debt')})")
+        assert "Smith" not in notice.text
+        assert "4,711" not in notice.text
+    lines = describe_job(own)
+    assert [line for line in lines if "Smith" in line] == lines[:1] == [f"WARNING: loans.csv: {warning}"]
+    assert "WARNING on your table" in list_jobs(banks["bank-b"], every=False)[1]
+    with pytest.warns(UserWarning, match="your table: .*Smith"):
+        own.result()
+    assert not job.view().warnings

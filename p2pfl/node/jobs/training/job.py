@@ -35,10 +35,11 @@ from p2pfl.node.charter.weighting import count_fault, weight_warnings
 from p2pfl.node.disk.charter_file import files_of, render_charter
 from p2pfl.node.disk.config_text import render_config
 from p2pfl.node.disk.home import CONFIG_FILE, Home
-from p2pfl.node.disk.kept_answers import with_kept_answers
+from p2pfl.node.disk.kept_answers import unconfirmed_notes, with_kept_answers
 from p2pfl.node.disk.run_files import AVERAGE_FILE, MODEL_FILE, RUN_FOLDER
 from p2pfl.node.disk.run_owner import has_finished
 from p2pfl.node.disk.store import KEY_MODE, sha256_of, write_atomic
+from p2pfl.node.disk.table_warnings import keep_table_warnings
 from p2pfl.node.disk.tensor_file import tensors_digest, tensors_in
 from p2pfl.node.disk.tracefile import TRACE_FILE
 from p2pfl.node.jobs.kind import (
@@ -67,6 +68,7 @@ from p2pfl.node.jobs.training.unfinished import average_rounds
 from p2pfl.node.jobs.training.verdict import is_unbounded, judge_training, missing_bound
 from p2pfl.node.monitoring.advice import result_step
 from p2pfl.node.monitoring.status_file import STATUS_FILE, WAITS_FOR_SCRIPT, read_progress
+from p2pfl.tables.notes import Note
 
 SHOWN_FAULTS = 3
 WIDER_RANGE = "correct them, or have the job proposed again with a wider range"
@@ -224,7 +226,11 @@ class Training(Kind[Charter]):
             _carry_best(job, home)
             watch = JobSteps(runtime.progress, charter.rounds).note
             try:
-                run_charter(Peer.prepare(home, runtime.transport, runtime.signer), watch, runtime.dropped_out)
+                peer = Peer.prepare(home, runtime.transport, runtime.signer)
+                keep_table_warnings(job.folder, peer.notes)
+                if charter.task.is_tabular_3 and charter.privacy is not None:
+                    keep_table_warnings(job.folder, unconfirmed_notes(job.home.path, job.dataset.data))
+                run_charter(peer, watch, runtime.dropped_out)
             except ending.NoAverage as error:
                 error.shared_cause = Cause.MEMBERS
                 raise JobFailed(str(error)) from error
@@ -279,8 +285,9 @@ class Training(Kind[Charter]):
         progress = read_progress(run / STATUS_FILE)
         metrics = progress.metrics if progress is not None and progress.outcome == "done" else {}
         figures = "  ".join(f"{name} {value:.4g}" for name, value in metrics.items() if value is not None)
-        measured = [f"on this member's held-out data: {figures}"] if figures else []
-        measured += [f"WARNING: {warning}" for warning in ending.result_warnings(run)]
+        measured = [f"WARNING: {warning}" for warning in ending.result_warnings(run)]
+        if figures:
+            measured.append(f"on this member's held-out data: {figures}")
         if job.charter.contributions is not None:
             measured.append(f"each member's share: p2pfl contributions {quoted(job.home.path)} {job.id[:8]}")
         return [*measured, f"next: {result_step(job.charter, quoted(job.home.path))} --job {job.id[:8]}"]
@@ -541,13 +548,15 @@ def _task_report(job: OwnJob[Charter]) -> _DataReport:
     charter = job.charter
     dataset = job.dataset
     task = task_of_member(load_agreed_task(charter, job.files).task, charter, dataset.data)
-    examples = len(read_data(task, dataset.data).train)
+    data = read_data(task, dataset.data)
+    examples = len(data.train)
     notes = [f"the data set {dataset.name} has {examples} training examples", *few_rows_notes(charter, examples)]
     if not examples:  # A task with its own training loop need not say how many examples it has.
         notes = [f"the task has opened the data set {dataset.name}"]
     if keys := dataset.task_keys():
         notes.append(f"the task gets these keys of the data set, which limit nothing: {', '.join(keys)}")
-    return _DataReport(examples, tuple(notes))
+    warnings = tuple(note for note in data.notes if isinstance(note, Note) and note.is_warning)
+    return _DataReport(examples, tuple(notes), warnings)
 
 
 def _translated_report(job: OwnJob[Charter], table: TableTerms) -> _DataReport:
@@ -574,7 +583,8 @@ def _translated_report(job: OwnJob[Charter], table: TableTerms) -> _DataReport:
     warnings = [str(note) for note in notes if note.is_warning]
     if not rows:
         warnings.append(f"no row has a usable {table.target.column}, so this member adds nothing to the model")
-    fits = f"the data set {dataset.name} fits: {training_path}, {rows} rows"
+    verb = "fits" if rows else "does not fit"
+    fits = f"the data set {dataset.name} {verb}: {training_path}, {rows} rows"
     read = (f"read: {note}" for note in notes if not note.is_warning)
     return _DataReport(_training_rows(job, rows), (fits, *read, *few_rows_notes(job.charter, rows)), tuple(warnings))
 
@@ -587,10 +597,11 @@ def _checked_report(job: OwnJob[Charter], table: TableTerms) -> _DataReport:
         _, test_notes = _check_file(job, table, test_path)
         notes += test_notes
     fits = f"the data set {job.dataset.name} fits: {training_path}, {rows} rows"
-    return _DataReport(_training_rows(job, rows), (fits, *notes))
+    read = (f"read: {note}" for note in notes if not note.is_warning)
+    return _DataReport(_training_rows(job, rows), (fits, *read), tuple(note for note in notes if note.is_warning))
 
 
-def _check_file(job: OwnJob[Charter], table: TableTerms, path: Path) -> tuple[int, list[str]]:
+def _check_file(job: OwnJob[Charter], table: TableTerms, path: Path) -> tuple[int, list[Note]]:
     """Return a file's number of rows, and notes on how it was read. Raise `InvalidConfig` if it does not fit."""
     from p2pfl.tables.check import check_table  # noqa: PLC0415 - loads Arrow
     from p2pfl.tables.read_options import options_of  # noqa: PLC0415
@@ -604,9 +615,7 @@ def _check_file(job: OwnJob[Charter], table: TableTerms, path: Path) -> tuple[in
         )
         more = f" (and {len(faults) - SHOWN_FAULTS} more)" if len(faults) > SHOWN_FAULTS else ""
         raise InvalidConfig(f"the data set {job.dataset.name} does not fit the job: {shown}{more}")
-    notes = [f"read: {note}" for note in checked.notes]
-    notes += [f"check this: {line}" for profile in checked.profiles for line in profile.warnings]
-    return checked.rows, notes
+    return checked.rows, [*checked.notes, *(warning for profile in checked.profiles for warning in profile.warnings)]
 
 
 def _test_path(job: OwnJob[Charter]) -> Path | None:
