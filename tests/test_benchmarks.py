@@ -58,6 +58,7 @@ PARTS = {
     "noisy_guesses",
     "exact_guesses",
     "former_trees",
+    "unit_warnings",
     "vertical_tree",
     "vertical_leaks",
     "vertical_guesses",

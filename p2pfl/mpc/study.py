@@ -44,6 +44,24 @@ def _silent(text: str, done: int = 0, total: int = 0) -> None:
     """Show no progress."""
 
 
+class Spread(NamedTuple):
+    """The number of some values, their mean, and their mean squared deviation from it. All may be weighted."""
+
+    rows: float
+    mean: float
+    variance: float
+
+
+class Observer:
+    """Sees what a study has opened about a column, beside the member's own part. This one ignores it."""
+
+    def see_spread(self, name: str, own: Spread, pooled: Spread, *, is_within: bool = False) -> None:
+        """See a pooled mean and variance. With `is_within`, deviations are from each member's own mean."""
+
+    def see_quantiles(self, name: str, own: Array, rows: int, ranks: Array, values: Array) -> None:
+        """See the `values` at some `ranks`, from 0, among the `rows` of all members. `own` has the member's values."""
+
+
 @dataclass(frozen=True)
 class StudyMember:
     """What a study knows of its member.
@@ -57,6 +75,7 @@ class StudyMember:
         tell: shows progress: what the study does now, how many steps are done, and of how many.
         secret: 32 private bytes that stay the same when a study on secret shares is restarted, so that it can repeat
             its random draws after a crash. They are zeros in a rehearsal.
+        observer: compares the member's columns with the others'. It has no effect on any sum.
     """
 
     name: str
@@ -67,6 +86,7 @@ class StudyMember:
     expand: Callable[[bytes, int], bytes]
     tell: Callable[[str, int, int], None] = _silent
     secret: bytes = field(default=bytes(32), repr=False)
+    observer: Observer = field(default_factory=Observer, repr=False, compare=False)
 
     def random(self, *shape: int) -> NDArray[np.uint64]:
         """Return secret random words."""

@@ -35,6 +35,7 @@ from p2pfl.tables.missing import ALL_MISSING
 from p2pfl.tables.notes import Note
 from p2pfl.tables.read_options import ReadOptions
 from p2pfl.tables.reader import read_columns
+from p2pfl.tables.shape_faults import name_faults
 from p2pfl.tables.summary import MAX_CLASSES, MAX_FOREIGN, ColumnSummary, describe_table
 from p2pfl.tables.table import read_column
 
@@ -73,12 +74,25 @@ def draft(
     return study, schema, notes
 
 
+def reading_hints(study: Study, path: Path, options: ReadOptions) -> list[str]:
+    """Return for an approver's table the hints on how else to read a column that `draft` gives the proposer."""
+    needs = study.all_needs()
+    names = [name for name in needs.names() if name not in (*study.made_columns(), *needs.keys)]
+    try:
+        notes = describe_table(path, None, options, names).notes if names else ()
+    except InvalidConfig:  # A draft can be unclear where the proposal's terms decide.
+        return []
+    return [note for note in notes if _is_advice(note) and note.setting != "kind"]
+
+
 def unlisted(study: Study, schema: Schema, path: Path, options: ReadOptions) -> dict[str, list[str]]:
     """Return, by column, the levels that a member would add to a proposal. Lists given with `--levels` are final."""
     names = [name for name, terms in schema.items() if terms.values and name not in study.levels]
     if not names:
         return {}
-    file = _opened(path, names, options)
+    file = read_columns(path, names, options)
+    if fault := next(name_faults(file.names, names), None):
+        raise InvalidConfig(f"{path}: {fault.line}")
     return {name: levels for name in names if (levels := _new_levels(study, file, name, schema[name]))}
 
 
@@ -134,9 +148,10 @@ def _distinct_numbers(files: Sequence[Columns], name: str) -> Array:
 def _is_advice(note: Note) -> bool:
     """Return whether a note names a setting that changes how a column is read.
 
-    The note that a column looks like an id is of no use here, because a study reads every column that it names.
+    The note that a column looks like an id is of no use here, because a study reads every column that it names. Odd
+    codes are left to `table_check.py`, which every member runs.
     """
-    return bool(note.setting and note.column) and note.kind != "maybe_no_key"
+    return bool(note.setting and note.column) and note.kind not in ("maybe_no_key", "code")
 
 
 def _column_terms(study: Study, name: str, files: Sequence[Columns], summaries: Sequence[ColumnSummary]) -> ColumnTerms:

@@ -14,10 +14,11 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from p2pfl.mpc.small_cells import has_rows, small_cells
-from p2pfl.mpc.study import Array, StudyMember, Sums
+from p2pfl.mpc.study import Array, Spread, StudyMember, Sums
 from p2pfl.studies.disclosure import counts_shown
 from p2pfl.studies.quantiles import quantile_cuts, values_at
 from p2pfl.studies.sums import add_up, sums_by, total_of
+from p2pfl.studies.units import spread_of
 
 MAX_RANK_BINS = 1024
 """Bounds the sums of a search. With so many equal bins, a rank is off by less than a thousandth of the rows."""
@@ -109,6 +110,7 @@ def moments(
     shares: Sequence[float] = (),
     hides_mean: Any = False,
     weights: Sequence[Array] | None = None,
+    names: Sequence[str] = (),
 ) -> Sums[Moments]:
     """Return the pooled count, mean, variance and quantiles of each sample. Each is exact, or hidden.
 
@@ -119,6 +121,7 @@ def moments(
             interpolated as in pandas and R (type 7).
         hides_mean: true to hide a sample's mean and variance whatever its values are; one flag, or one for each sample.
         weights: of each sample's rows, above 0. Only mean and variance are weighted, as by `svyvar` in R.
+        names: each sample's column, for the member's observer.
     """
     may_show_mean = ~np.broadcast_to(np.asarray(hides_mean, bool), len(samples))
     counts = yield from counts_shown(member, np.array([len(sample) for sample in samples], np.int64))
@@ -144,6 +147,10 @@ def moments(
         np.where(has_mean, weight_totals, 1),
         np.where(has_mean, medians, 0.0),
     )
+    for at, name in enumerate(names):
+        if has_mean[at]:
+            own = spread_of(samples[at], weights[at] * (counts[at] / weight_totals[at]))
+            member.observer.see_spread(name, own, Spread(counts[at], means[at], variances[at]))
     with np.errstate(all="ignore"):  # One row has no variance.
         variances = variances * counts / (counts - 1)
     return Moments(counts, np.where(has_mean, means, np.nan), np.where(has_mean, variances, np.nan), quantiles)

@@ -229,7 +229,9 @@ def _clipped(member: StudyMember, ordered: Array, low: float, high: float) -> Ar
     return np.asarray(ordered.clip(low, high))
 
 
-def quantile_cuts(member: StudyMember, samples: Sequence[Array], rows: Array, bins: Any) -> Sums[list[Array]]:
+def quantile_cuts(
+    member: StudyMember, samples: Sequence[Array], rows: Array, bins: Any, names: Sequence[str] = ()
+) -> Sums[list[Array]]:
     """Return for each sample the ascending cuts between bins of about equal size. Any bin may be empty.
 
     Args:
@@ -237,6 +239,7 @@ def quantile_cuts(member: StudyMember, samples: Sequence[Array], rows: Array, bi
         samples: its samples.
         rows: the pooled size of each sample. It is negative if it is hidden; a sample gets cuts only if it is above 0.
         bins: the most bins; one number, or one for each sample.
+        names: each sample's column, for the member's observer.
     """
     ranks = []
     for size, most_bins in zip(rows, np.broadcast_to(bins, len(samples)), strict=True):
@@ -245,4 +248,6 @@ def quantile_cuts(member: StudyMember, samples: Sequence[Array], rows: Array, bi
         else:
             ranks.append(np.zeros(0, np.int64))
     results = yield from values_at(member, samples, ranks)
+    for at, name in enumerate(names):
+        member.observer.see_quantiles(name, samples[at], rows[at], ranks[at], results[at].values)
     return [cuts_from(searched.values) for searched in results]

@@ -13,7 +13,7 @@ fewer than `min_rows` rows of the others, but not none. Most studies hide such *
 
 from abc import abstractmethod
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Annotated, Any, ClassVar, Self
 
 import numpy as np
@@ -33,6 +33,9 @@ from p2pfl.studies.expressions.filters import columns_in, matches, parse_filter
 from p2pfl.studies.groups import answer_by_group, large_groups, without_rare_levels, without_rare_numbers
 from p2pfl.studies.propensity import PROPENSITY_COLUMNS, with_stabilized_weights
 from p2pfl.studies.rows import Rows, count, take, verify_size
+from p2pfl.studies.table_check import event_notes, filter_notes, row_warnings
+from p2pfl.studies.units import UnitCheck
+from p2pfl.tables.notes import Note
 
 MAX_GROUPS = 50
 MAX_MIN_ROWS = 100
@@ -42,10 +45,18 @@ WITHOUT_MEMBER = "propose the study to the others only, each with --member, or r
 
 @dataclass(frozen=True)
 class Prepared:
-    """The rows that a member brings to a study, and how many it leaves out for missing values."""
+    """The rows that a member brings to a study.
+
+    Attributes:
+        dropped: how many it leaves out for missing values.
+        warnings: what looks wrong with them; for the member's own operator only.
+        derive: the member's derived columns, on which advice builds.
+    """
 
     rows: Rows
     dropped: int
+    warnings: tuple[Note, ...] = ()
+    derive: Mapping[str, str] = field(default_factory=dict)
 
 
 class Study(Settings):
@@ -249,7 +260,8 @@ class Study(Settings):
         for name, column in complete.items():
             verify_size(f"column {name!r}", column.values)
         self.check(complete)
-        return Prepared(complete, dropped=count(rows) - count(complete))
+        warnings = row_warnings(rows, self.all_needs().complete)
+        return Prepared(complete, dropped=count(rows) - count(complete), warnings=tuple(warnings))
 
     def _verify_filtered_rows(self, member: StudyMember, rows: Rows) -> Sums[None]:
         """Refuse a filter that leaves few rows, or so few members with rows that these learn each other's sums."""
@@ -269,11 +281,15 @@ class Study(Settings):
         return large_groups(member, rows, self.by)
 
     def run(self, member: StudyMember, prepared: Prepared) -> Sums[Answer]:
-        """Return the answer, with its title and a note on the rows that are left out.
+        """Return the answer, with its title, notes on the rows that are left out, and this member's own warnings.
 
         Raises:
             NoAnswer: the study has no answer.
         """
+        made = self.made_columns()
+        numbers = {name: column for name, column in prepared.rows.items() if not column.levels and name not in made}
+        units = UnitCheck(numbers, prepared.derive, self.min_rows)
+        member = replace(member, observer=units)
         member.tell("adds up", 0, 0)  # shows progress: no step is done, and their number is unknown
         if self.where:
             yield from self._verify_filtered_rows(member, prepared.rows)
@@ -284,11 +300,21 @@ class Study(Settings):
             answer = yield from answer_by_group(member, rows, self.by, self.compute, rare)
         else:
             answer = yield from self.compute(member, rows)
-        notes = list(answer.notes)
+        notes = [*answer.notes, *self.level_notes(prepared.rows)]
         if dropped:
             how_many = "their number is hidden" if dropped == HIDDEN_COUNT else f"{dropped:,}"
             notes.append(f"Rows that lack a value are left out: {how_many}.")
-        return replace(answer, title=self.title(), notes=notes)
+        answer = replace(answer, title=self.title(), notes=notes)
+        return answer.with_own_warnings([*prepared.warnings, *units.warnings()])
+
+    def level_notes(self, rows: Rows) -> list[str]:
+        """Return on which side the values of the outcome and of the filter's categories fall. No row affects that."""
+        terms = dict(self)
+        notes = filter_notes(parse_filter(self.where), rows)
+        for name in dict.fromkeys(self.needs().outcome_names()):
+            if name in rows:
+                notes += event_notes(rows[name], terms.get("positive", ""), terms.get("competing") or ())
+        return notes
 
     def _without_rare_values(self, member: StudyMember, rows: Rows) -> Sums[tuple[Rows, list[str]]]:
         """Remove the values that very few rows have; return the remaining rows, and names for what was removed.

@@ -174,7 +174,9 @@ def _number_summaries(
     if weights:
         suppressed |= np.array([key in weights.suppressed for key in columns], bool)
         local_weights = [weights.with_value[key] for key in columns]
-    pooled = yield from moments(member, samples, quantile_shares, suppressed, local_weights)
+    pooled = yield from moments(
+        member, samples, quantile_shares, suppressed, local_weights, [key.column for key in columns]
+    )
     summaries = {}
     for at, key in enumerate(columns):
         present = HIDDEN_COUNT if key.column in rare.columns else pooled.rows[at]

@@ -80,7 +80,8 @@ def verify_both_sides(member: StudyMember, names: Sequence[str], columns: Sequen
     if is_small.any():
         refused = ", ".join(itertools.compress(names, np.asarray(is_small.any(1))))
         advice = "if they are extreme, take the log, or leave them out by --where; else use another column"
-        raise NoAnswer(f"too few rows differ from the others in {refused}, on one side of the mean; {advice}")
+        problem = f"too few rows differ from the others in {refused}, on one side of the mean"
+        raise NoAnswer(f"{problem}; check that all members use the same unit; {advice}")
 
 
 def verify_many_differ_within(member: StudyMember, names: Sequence[str], columns: Sequence[Array]) -> Sums[None]:

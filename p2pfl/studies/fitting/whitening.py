@@ -14,10 +14,11 @@ from typing import NamedTuple
 
 import numpy as np
 
-from p2pfl.mpc.study import Array, StudyMember, Sums
+from p2pfl.mpc.study import Array, Spread, StudyMember, Sums
 from p2pfl.studies.algebra import ROUNDING, times, whitening_basis
 from p2pfl.studies.fitting import rules
 from p2pfl.studies.sums import add_up, total_of
+from p2pfl.studies.units import spread_of
 
 LEAST_WHITE_VARIANCE = 0.5
 """A whitened column has the variance 1, and one that is only rounding errors nearly 0. This is half-way."""
@@ -121,6 +122,8 @@ def whitened(
     """
     centering = yield from _centering(member, names, x, outcome, weights, within=within, is_idle=is_idle)
     rows = centering.rows
+    row_weights = weights.values if weights else None
+    own_spreads = [spread_of(column, row_weights) for column in x]
 
     # With each row scaled by the root of its weight, a plain product of columns is their weighted covariance.
     root_weights = np.sqrt(weights.values) if weights else np.ones(x.shape[1])
@@ -133,6 +136,11 @@ def whitened(
     gram, variance = yield from add_up("gram", x @ x.T / rows, squares.sum() / rows)
     if outcome:
         yield from rules.verify_outcome(member, outcome.name, squares, rows, variance)
+        pooled = Spread(rows, centering.outcome_mean, float(variance))
+        member.observer.see_spread(outcome.name, spread_of(outcome.values, row_weights), pooled, is_within=within)
+    for at, name in enumerate(() if is_idle else names):
+        pooled = Spread(rows, centering.means[at], gram[at, at])
+        member.observer.see_spread(name, own_spreads[at], pooled, is_within=within)
 
     z, basis, is_used = yield from _white_columns(x, gram, is_constant(gram, centering.means), rows)
     yield from rules.verify_leverage(member, list(itertools.compress(names, is_used)), z, rows)

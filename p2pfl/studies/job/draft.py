@@ -25,6 +25,7 @@ from p2pfl.studies.models.fitted import Fitted, load_fitted
 from p2pfl.studies.noisy.catalog import noisy_of
 from p2pfl.studies.propensity import load_propensity_model, model_columns
 from p2pfl.studies.study import Study
+from p2pfl.tables.expressions import is_replaced
 
 MAX_TITLE = 100
 """The most characters of a proposal's title."""
@@ -86,7 +87,9 @@ def _terms(request: Request, study: Study, columns: Mapping[str, ColumnTerms], p
     if propensity:
         terms["propensity_columns"] = list(model_columns(propensity))
     # Columns that the proposer computes from others go with their formulas.
-    if derived := declarations(request.dataset, [*columns, *terms.get("propensity_columns", ())]):
+    declared = declarations(request.dataset, [*columns, *terms.get("propensity_columns", ())])
+    # One that replaces its source only adapts the proposer's file, and release 0.3 would refuse it.
+    if derived := {name: text for name, text in declared.items() if not is_replaced(name, declared)}:
         terms["derived"] = derived
     if study.on_shares:
         terms["engine"] = ENGINE

@@ -18,6 +18,7 @@ from pydantic import Field
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.settings import Settings, validate
+from p2pfl.node.disk.table_warnings import keep_table_warnings
 from p2pfl.node.jobs.kind import CannotStart, Checked, OwnJob, Values
 from p2pfl.studies.catalog import StudyCharter
 from p2pfl.studies.column_names import Levels, Name
@@ -28,7 +29,9 @@ from p2pfl.studies.job.shares import cost_warnings, verify_engine
 from p2pfl.studies.levels import extended
 from p2pfl.studies.overlap import sketch_of
 from p2pfl.studies.rows import count
-from p2pfl.studies.study import MAX_MIN_ROWS, Study
+from p2pfl.studies.study import MAX_MIN_ROWS, Prepared, Study
+from p2pfl.tables.advice import label_advice
+from p2pfl.tables.notes import Note
 
 MAX_CONDITION_BYTES = 4000
 MinRows = Annotated[int, Field(ge=1, le=MAX_MIN_ROWS)]
@@ -85,28 +88,34 @@ def check_terms_and_rows(job: OwnJob[StudyCharter]) -> Checked:
     columns = extended(job.charter.columns, unlisted, study.needs().outcome_names())
     prepared, notes = prepared_rows(job, study, columns)
     conditions = _conditions(job, unlisted)
-    warnings = [
-        f"approving tells all members that {name} has the values {', '.join(each)} here"
-        for name, each in unlisted.items()
-    ]
+    warnings: list[str] = [*prepared.warnings]
+    for name, levels in unlisted.items():
+        text = f"approving tells all members that {name} has the values {', '.join(levels)} here"
+        warnings.append(_with_label_advice(text, job, prepared, name, levels))
     warnings += [*record_and_warn(job, study, prepared), *study.warnings(prepared.rows), *of_terms.warnings]
     rows_note = f"{count(prepared.rows):,} rows take part"
     if prepared.dropped:
         rows_note += f"; {prepared.dropped:,} more lack a value"
-    return Checked((*of_terms.notes, *notes, rows_note), tuple(warnings), conditions)
+    return Checked((*of_terms.notes, *notes, *_reading_hints(job), rows_note), tuple(warnings), conditions)
 
 
 def verify_rows(job: OwnJob[StudyCharter]) -> None:
-    """Check the rows just before a study runs that a policy has approved. Any warning is an error here."""
+    """Check the rows just before a study runs that a policy has approved. A risk to privacy is an error here."""
     record = read_own_rows(job.folder)
     if record is not None and record.starts:
         return  # It was checked at its first start, and a restart refuses rows that have changed since.
     study = job.charter.study
     needs = study.needs()
-    for name, values in _unlisted_levels(job).items():
+    unlisted = _unlisted_levels(job)
+    for name, values in unlisted.items():
         if name in (*needs.outcomes, needs.target):
             raise InvalidConfig(f"the proposal lacks these values of the outcome {name}: {', '.join(values)}")
     prepared, _ = prepared_rows(job, study, job.charter.columns)
+    for name, values in unlisted.items():
+        text = f"the proposal lacks the values {', '.join(values)}, which count as other"
+        keep_table_warnings(
+            job.folder, [Note("other", _with_label_advice(text, job, prepared, name, values), name, "derive")]
+        )
     warnings = [*missing_records(job), *record_and_warn(job, study, prepared)]
     # Look for studies of nearly the same rows once more, now that these rows are recorded. So of two such studies
     # that start at the same time, at least one sees the other.
@@ -174,6 +183,24 @@ def _unlisted_levels(job: OwnJob[StudyCharter]) -> dict[str, list[str]]:
     from p2pfl.tables.read_options import options_of  # noqa: PLC0415
 
     return unlisted(_with_own_min_rows(job), job.charter.columns, table_path(job.dataset), options_of(job.dataset.data))
+
+
+def _reading_hints(job: OwnJob[StudyCharter]) -> list[str]:
+    """Return the hints on how else to read a column. The proposer has got them with its draft."""
+    from p2pfl.studies.drafting import reading_hints  # noqa: PLC0415
+    from p2pfl.tables.read_options import options_of  # noqa: PLC0415
+
+    if job.member == job.proposer:
+        return []
+    return reading_hints(job.charter.study, table_path(job.dataset), options_of(job.dataset.data))
+
+
+def _with_label_advice(text: str, job: OwnJob[StudyCharter], prepared: Prepared, name: str, unlisted: list[str]) -> str:
+    """Return a warning with the line that maps a column's unlisted values to proposed ones that it lacks, if any."""
+    column = prepared.rows[name]
+    present = [level for level, rows in zip(column.listed_levels, column.counts(), strict=False) if rows]
+    advice = label_advice(name, {*present, *unlisted}, job.charter.columns[name].values or (), prepared.derive)
+    return f"{text}; {advice}" if advice else text
 
 
 def _conditions(job: OwnJob[StudyCharter], levels: Mapping[str, list[str]]) -> Values:

@@ -13,6 +13,7 @@ A category column has *levels*: the values that the study lists, and a last leve
 
 import os
 from collections.abc import Iterable, Mapping
+from dataclasses import replace
 from pathlib import Path
 
 from p2pfl.core.causes import Cause, caused_by
@@ -43,16 +44,20 @@ def with_model_in(study: Study, folder: Path) -> Study:
 
 @caused_by(Cause.TABLE)
 def prepared_rows(job: OwnJob[StudyCharter], study: Study, columns: Schema) -> tuple[Prepared, Iterable[str]]:
-    """Read this member's table; return the rows that the study uses, and notes on the reading."""
+    """Read this member's table; return the study's rows with all warnings, and other notes on the reading."""
     from p2pfl.studies.files import read_study_rows  # noqa: PLC0415
     from p2pfl.tables.read_options import options_of  # noqa: PLC0415
 
     options = options_of(job.dataset.data)
     rows, notes = read_study_rows(study, table_path(job.dataset), columns, options, propensity_model(job))
     try:
-        return with_model_in(study, job.files).prepare(rows), notes
+        prepared = with_model_in(study, job.files).prepare(rows)
     except InvalidConfig as error:
         raise InvalidConfig(f"{table_path(job.dataset)}: {error}") from error
+    # Rare values count as other by design. Frequent ones that the terms lack get a warning of their own.
+    warnings = [note for note in notes if note.is_warning and note.kind != "other"]
+    prepared = replace(prepared, warnings=(*warnings, *prepared.warnings), derive=options.derive)
+    return prepared, [note for note in notes if note not in warnings]
 
 
 def record_and_warn(job: OwnJob[StudyCharter], study: Study, prepared: Prepared) -> list[str]:

@@ -23,6 +23,7 @@ from p2pfl.core.upload_log import Answered, Record
 from p2pfl.crypto.suite import suite
 from p2pfl.mpc.study import NoAnswer, StudyMember, Sums
 from p2pfl.node.disk.store import write_atomic
+from p2pfl.node.disk.table_warnings import keep_table_warnings, table_warnings
 from p2pfl.node.jobs.kind import JobFailed, OwnJob, Runtime
 from p2pfl.studies.answer import Answer
 from p2pfl.studies.catalog import StudyCharter
@@ -51,7 +52,9 @@ def study_machine(job: OwnJob[StudyCharter], runtime: Runtime) -> StudyMachine |
     def run_study(member: StudyMember) -> Sums[bytes]:
         """Run the study as a generator, which the machine drives from sum to sum; return the ending as JSON."""
         try:
-            ending: dict[str, Any] = (yield from attempt.begin(member)).to_json(models=True)
+            answer = yield from attempt.begin(member)
+            keep_table_warnings(job.folder, answer.own_warnings)
+            ending: dict[str, Any] = answer.to_json(models=True)
         except NoAnswer as error:  # All members reach the same refusal, and agree on it as on an answer.
             ending = {"no_answer": str(error)}
         return json.dumps(ending, allow_nan=False).encode()
@@ -80,6 +83,7 @@ def _exact_sums(job: OwnJob[StudyCharter]) -> OwnSums:
     """Read this member's rows for a study without noise, record the start, and return what this attempt needs."""
     study = with_model_in(job.charter.study, job.files)
     prepared, _ = prepared_rows(job, job.charter.study, job.charter.columns)
+    keep_table_warnings(job.folder, prepared.warnings)  # also if the study ends without an answer
     # A study on shares derives its random draws from a secret, so that a restart repeats them. The secret is written
     # before the first start is recorded: a later start that finds none then knows that it was lost.
     secret = secret_of_draws(job.folder, prepared.rows) if study.on_shares else None
@@ -125,4 +129,5 @@ def agreed_answer(job: OwnJob[StudyCharter]) -> Answer:
     if "no_answer" in values:
         raise JobFailed(values["no_answer"])
     answer = replace(Answer.from_json(values), sums=ending.round, chain=ending.chain.hex())
+    answer = answer.with_own_warnings(map(str, table_warnings(job.folder)))
     return replace(answer, members=job.charter.names(), datasets=dict(job.datasets))

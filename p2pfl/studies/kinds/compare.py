@@ -116,7 +116,7 @@ class Compare(Study):
         for name, level in samples:
             if is_rare[name]:
                 samples[name, level] = np.zeros(0)
-        pooled = yield from moments(member, list(samples.values()))
+        pooled = yield from moments(member, list(samples.values()), names=[name for name, _ in samples])
 
         groups: dict[str, list[_Group]] = {name: [] for name in self.columns}
         for at, ((name, level), sample) in enumerate(samples.items()):

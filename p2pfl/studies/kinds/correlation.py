@@ -13,7 +13,7 @@ from pydantic import Field
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.table_terms import ColumnTerms
-from p2pfl.mpc.study import Array, NoAnswer, StudyMember, Sums
+from p2pfl.mpc.study import Array, NoAnswer, Spread, StudyMember, Sums
 from p2pfl.studies.answer import Answer, Caution, Table, table_of_columns
 from p2pfl.studies.column_names import Names, Needs, Usable, only_numbers
 from p2pfl.studies.fitting.formula_checks import MAX_WIDTH
@@ -21,6 +21,7 @@ from p2pfl.studies.fitting.whitening import is_constant, rows_and_means
 from p2pfl.studies.rows import Rows
 from p2pfl.studies.study import Study
 from p2pfl.studies.sums import total_of
+from p2pfl.studies.units import spread_of
 
 MAX_COLUMNS_SHOWN = 15
 """A wider matrix is only in its file."""
@@ -61,8 +62,11 @@ class Correlation(Study):
         """Return the correlations, and the variances and loadings of the principal components."""
         x = np.array([rows[name].numbers() for name in self.columns])  # [columns, own rows]
         pooled_rows, means = yield from rows_and_means(member, self.columns, list(x))
+        own_spreads = [spread_of(column) for column in x]
         x -= means[:, None]
         covariances = yield from total_of("gram", x @ x.T / pooled_rows)
+        for at, name in enumerate(self.columns):
+            member.observer.see_spread(name, own_spreads[at], Spread(pooled_rows, means[at], covariances[at, at]))
         varies = ~is_constant(covariances, means)
         names = list(itertools.compress(self.columns, varies))
         constants = ", ".join(itertools.compress(self.columns, ~varies))

@@ -114,7 +114,7 @@ class Evaluate(Study):
             needed = f"each member needs at least {self.min_rows}"
             raise InvalidConfig(f"only {count(rows)} rows can be scored, and {needed}; {advice}")
         unscored = int((scored.is_used & ~is_known).sum())
-        return Prepared(rows, dropped=prepared.dropped + unscored)
+        return Prepared(rows, dropped=prepared.dropped + unscored, warnings=prepared.warnings)
 
     def _scored_by_column(self, rows: Rows) -> _Scored:
         truth = rows[self.target].labels(self.positive)

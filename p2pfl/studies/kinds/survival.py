@@ -158,7 +158,9 @@ class Survival(Study):
 
     def _follow_up(self, member: StudyMember, rows: Rows) -> Sums[FollowUp]:
         """Return when each of these rows enters and ends, how it ends, and its weight."""
-        follow_up = FollowUp(starts_of(rows, self.start), rows[self.time].numbers(), self._statuses(rows[self.event]))
+        follow_up = FollowUp(
+            starts_of(rows, self.start), rows[self.time].numbers(), self._statuses(rows[self.event]), column=self.time
+        )
         if self.weights:
             weights = yield from pooled_weights(member, rows[self.weights])
             follow_up = follow_up._replace(weights=rows[self.weights].numbers(), mean_weight=weights.mean)

@@ -141,7 +141,7 @@ def _cuts_at_quantiles(member: StudyMember, columns: Sequence[Column], most_bins
     sizes = yield from counts_shown(member, np.array([len(sample) for sample in samples], np.int64))
     # Cells below min_rows would only join again, and their cuts would show more rows' values.
     bins = np.clip(sizes // member.min_rows, 2, most_bins)
-    all_cuts = yield from quantile_cuts(member, samples, sizes, bins)
+    all_cuts = yield from quantile_cuts(member, samples, sizes, bins, [column.name for column in columns])
     return {column.name: cuts for column, cuts in zip(columns, all_cuts, strict=True)}
 
 

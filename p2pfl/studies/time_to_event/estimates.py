@@ -83,7 +83,7 @@ def exact_estimates(
     is_shown = np.ones((len(groups), len(times)), bool)
     at_risk = yield from _rows_at_risk(member, groups, times, is_shown)
     _, events = counts.T
-    all_times = yield from event_times(groups, events)
+    all_times = yield from event_times(member, groups, events)
     estimates = {}
     for at, group in enumerate(groups):
         table = yield from exact_table(group, all_times[at])

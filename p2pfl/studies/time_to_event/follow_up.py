@@ -28,6 +28,7 @@ class FollowUp(NamedTuple):
         status: how each row ends: `CENSORED`, `EVENT` or `COMPETING`.
         weights: float64 [rows], or None if each row counts once.
         mean_weight: the mean of the weights over the rows of all members.
+        column: the name of the column that has `time`.
     """
 
     start: Array
@@ -35,6 +36,7 @@ class FollowUp(NamedTuple):
     status: Array
     weights: Array | None = None
     mean_weight: float = 1.0
+    column: str = ""
 
     @property
     def row_weights(self) -> Array:
@@ -44,7 +46,9 @@ class FollowUp(NamedTuple):
     def take(self, chosen: Array) -> "FollowUp":
         """Return the rows that a mask or a list of positions chooses."""
         weights = None if self.weights is None else self.weights[chosen]
-        return FollowUp(self.start[chosen], self.time[chosen], self.status[chosen], weights, self.mean_weight)
+        return self._replace(
+            start=self.start[chosen], time=self.time[chosen], status=self.status[chosen], weights=weights
+        )
 
     def by_time(self) -> "FollowUp":
         """Return the rows in the order of their times, in which the many searches among them are much faster."""

@@ -58,6 +58,8 @@ def _candidates(member: StudyMember, groups: Sequence[FollowUp], counts: Array) 
         samples += [group.event_times(), group.time]
         ranks += [_ranks_of_quantiles(events, member.min_rows), np.array([rows - member.min_rows])]
     times = yield from values_at(member, samples, ranks)
+    for at, group in enumerate(groups):
+        member.observer.see_quantiles(group.column, samples[2 * at], counts[at, 1], ranks[2 * at], times[2 * at].values)
     by_group = zip(times[::2], times[1::2], strict=True)
     return [np.union1d(quantiles.values, latest.values) for quantiles, latest in by_group]
 

@@ -36,7 +36,7 @@ class LifeTable(NamedTuple):
     is_complete: bool
 
 
-def event_times(groups: Sequence[FollowUp], event_counts: Array) -> Sums[list[Array]]:
+def event_times(member: StudyMember, groups: Sequence[FollowUp], event_counts: Array) -> Sums[list[Array]]:
     """Return for each group the distinct times of all members' events. This reveals the times of single rows.
 
     `event_counts` has each group's number of events over all members.
@@ -44,6 +44,8 @@ def event_times(groups: Sequence[FollowUp], event_counts: Array) -> Sums[list[Ar
     own_times = [group.event_times() for group in groups]
     all_ranks = [np.arange(count) for count in event_counts]
     pooled_times = yield from order_statistics(own_times, all_ranks)
+    for group, own, ranks, times in zip(groups, own_times, all_ranks, pooled_times, strict=True):
+        member.observer.see_quantiles(group.column, own, len(ranks), ranks, times)
     return [np.unique(times) for times in pooled_times]
 
 
