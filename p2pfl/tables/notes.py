@@ -34,7 +34,7 @@ NoteKind = Literal[
     "review",
 ]
 WARNINGS: frozenset[NoteKind] = frozenset(
-    {"clipped", "other", "unreadable", "row_left_out", "unit", "misfit", "unconfirmed", "changed", "suspect"}
+    {"clipped", "other", "unreadable", "row_left_out", "unit", "misfit", "unconfirmed", "changed", "code", "suspect"}
 )
 """The kinds that a person should see before a job is approved, and beside its result."""
 
