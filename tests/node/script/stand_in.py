@@ -10,7 +10,7 @@ from unittest import mock
 import torch
 import torch.distributed as dist
 
-from p2pfl.core.terms import TrainingTerms
+from p2pfl.core.terms import AveragingTerms, TrainingTerms
 from p2pfl.learning.raw_torch import raw_of, tensor_of
 from p2pfl.node.script import frameworks, peer_link
 from p2pfl.node.script.ranks import meeting
@@ -88,6 +88,7 @@ class StandIn:
 def _charter(local_steps=2, **training):
     return SimpleNamespace(
         training=TrainingTerms(local_steps=local_steps, **training),
+        averaging=AveragingTerms(),
         task=SimpleNamespace(source="script"),
         exempts_statistics=False,
     )
