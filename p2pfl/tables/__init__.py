@@ -1,8 +1,8 @@
 """Tabular data: reads a member's file, drafts a common schema, and encodes rows as model inputs. No torch.
 
 Read `table.py` first. `files/` has the file formats, and `cells/` parses numbers and dates. Rows are numbered from 1,
-below the header. There are two readers, because under differential privacy (DP) no row may change how another is
-read, or cause an error:
+below the header. All jobs share both. They differ in who settles what a cell leaves open, because under differential
+privacy (DP) no row may change how another is read, or cause an error:
 
     table.py       infers the dialect from the whole file, and refuses what does not fit the terms
     translate.py   for trainings and DP studies: reads each row by itself, with a stored or declared dialect

@@ -98,7 +98,7 @@ def with_label_advice(
     labels = {column.values[index] for index in np.unique(column.codes[is_unlisted])}
     labels |= {values[code] for code in np.unique(codes) if 0 <= code < len(values)}
     advice = label_advice(name, labels, values, derive)
-    return [*notes[:-1], Note("other", f"{notes[-1]}; {advice}")] if advice else notes
+    return [*notes[:-1], Note("other", f"{notes[-1]}; {advice}", setting="derive")] if advice else notes
 
 
 def _notes_on_marks(

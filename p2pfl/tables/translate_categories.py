@@ -42,8 +42,11 @@ def translate_category(
             Note("other", f"{unknown_text(seen, column, is_unknown)} {effect}; the terms have {listed(values)}")
         )
     notes = with_label_advice(notes, name, column, codes, terms, columns.options.derive)
+    is_unlisted = is_unknown | (codes == len(values))
+    if 2 * repeats[is_unlisted].sum() > repeats.sum():  # The labels need mapping, even if no line can be offered.
+        notes = [Note("other", note.text, setting="derive") if note.kind == "other" else note for note in notes]
     tally.code_counts = np.bincount(codes[codes >= 0], repeats[codes >= 0], len(values) + 1).astype(np.int64)
-    for place in np.flatnonzero(is_unknown | (codes == len(values)))[MAX_UNLISTED:].tolist():
+    for place in np.flatnonzero(is_unlisted)[MAX_UNLISTED:].tolist():
         rows = tally.texts.pop(column.values[place])
         tally.texts[_FURTHER].merge(rows)
 

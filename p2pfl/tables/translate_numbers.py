@@ -31,6 +31,8 @@ from p2pfl.tables.notes import Note
 from p2pfl.tables.read_options import setting
 from p2pfl.tables.tally import ColumnTally, Misfit
 
+FEW_OUTLIERS, MAX_OUTLIER_SHARE = 20, 0.1
+"""More rows outside the range than both of these suggest another unit, such as pounds for kilograms. A guess."""
 _Lost = Iterator[tuple[Flags, Misfit]]
 """Rows that are to be missing, and why."""
 
@@ -149,13 +151,14 @@ def _misfit_notes(tally: ColumnTally) -> Iterator[Note]:
 
 
 def _range_notes(columns: Columns, name: str, terms: ColumnTerms, tally: ColumnTally) -> list[Note]:
-    """Return a note on values outside the range. If at least half are, the column probably has another unit."""
+    """Return a note on values outside the range. If many are, the column probably has another unit."""
     low, high = span = _span_of(terms)
     text = f"outside {low:.15g} to {high:.15g} in {tally.outside}, read as the nearer end"
-    if 2 * tally.outside.count >= tally.sample.count > 0:
+    outside, present = tally.outside.count, tally.sample.count
+    if 2 * outside >= present > 0 or outside > max(FEW_OUTLIERS, MAX_OUTLIER_SHARE * present):
         advice = unit_advice(name, tally.sample.values, span, columns.options.derive)
         return [Note("unit", f"{text}; is the unit the same? Another unit spoils the model; {advice}")]
-    notes = [Note("clipped", text)] if tally.outside.count else []
+    notes = [Note("clipped", text)] if outside else []
     if terms.notation == "fraction" and PERCENT_NOTES["fraction"] not in tally.notes:
         notes += note_on_bare_numbers(name, tally.sample.values)
     return notes

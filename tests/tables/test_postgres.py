@@ -17,6 +17,7 @@ from p2pfl.tables.check import check_table
 from p2pfl.tables.draft import draft_table
 from p2pfl.tables.files.database import VARIABLE
 from tests.docs.handbook import free_ports
+from tests.tables.saved_forms import LOANS, Paths
 
 DRIVER = next((name for name in ("psycopg", "pg8000") if find_spec(name)), None)
 PROGRAMS = {name: shutil.which(name) for name in ("initdb", "postgres", "psql")}
@@ -122,3 +123,13 @@ def test_no_message_has_the_password(query: Path, server: Server, monkeypatch: p
     assert "password authentication failed" in refused[0]
     assert "wrong-pass" not in refused[0]
     assert "\n" not in refused[0]
+
+
+def test_every_path_reads_plain_and_typed_columns(tmp_path: Path, query: Path, server: Server) -> None:
+    LOANS.to_sql("saved", server.address(), index=False)
+    paths = Paths(tmp_path)
+    typed = """city::char(12), "default" = 'yes' AS "default", age::smallint, income::numeric(12, 3), rate::real,
+        balance::numeric::money, opened::timestamptz, branch"""
+    for columns in ("*", typed):
+        query.write_text(f"SELECT {columns} FROM saved;")  # noqa: S608 - this test's own texts
+        assert paths.failures(query) == {}

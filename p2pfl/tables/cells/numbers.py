@@ -49,7 +49,7 @@ class Numbers:
         missing: the codes for a missing value, beside the usual marks.
         limits: the member's rule for cells such as <0.2.
         mark: the decimal mark, if it is known already.
-        takes_shortcut: whether plain numbers are read at once, and so are not among `texts`.
+        takes_shortcut: whether plain numbers are read at once, and times of day cut off. `texts` then lacks both.
 
     Attributes:
         values: float64 [rows]; nan if a cell has no number, or is not read yet.
@@ -87,7 +87,7 @@ class Numbers:
         written, self._places = text_array([]), self._rows
         if len(self._rows):
             rest = cells if is_spelled.all() else cells.filter(is_spelled)
-            if is_text(rest) and not labels and not any(map(is_date, missing)):
+            if is_text(rest) and takes_shortcut and not labels and not any(map(is_date, missing)):
                 rest = without_times(rest)
             written, self._places = cell_texts(rest)
         self._written = without_signs(replaced(written, labels), limits)
