@@ -97,6 +97,13 @@ def as_text(cells: Any) -> Any:
     return pc.utf8_trim_whitespace(cells.cast(pa.string()))
 
 
+def trimmed(texts: Any) -> Any:
+    """Return texts without spaces around them. Unlike `as_text`, it does not fail for bytes that are not UTF-8."""
+    import pyarrow.compute as pc  # noqa: PLC0415
+
+    return pc.ascii_trim(texts, " ")
+
+
 def replaced(texts: Any, new_by_old: Mapping[str, str]) -> Any:
     """Return a column of texts, with each cell that is a key of `new_by_old` replaced by that key's value."""
     import pyarrow.compute as pc  # noqa: PLC0415

@@ -1,7 +1,7 @@
 """Reads a file by its stored dialect. No row affects how another is read, and no row or cell raises an error."""
 
 import json
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -60,7 +60,10 @@ def read_kept(path: Path, answers: FileDialect, wanted: Collection[str], options
 def kept_batches(
     path: Path, answers: FileDialect, wanted: Collection[str], options: ReadOptions, size: int | None
 ) -> Iterator[Columns]:
-    """Do `read_kept` in batches, as `source_batches` makes them. The notes of each are about all rows so far."""
+    """Do `read_kept` in batches, as `source_batches` makes them. The notes of each are about all rows so far.
+
+    Blank rows stay in batches of a given size, since a training knows them by their lack of a target.
+    """
     # Each entry of `no_rows` recognizes such lines by some cells, as {"region": "Total"}. Those columns are read, too.
     marker_columns = {name for marker in answers.no_rows for name in marker}
 
@@ -75,10 +78,30 @@ def kept_batches(
         _verify_format(path, source, answers)
         for columns in source_batches(source, answers, choose, options, size):
             skipped: dict[int, str] = {}  # by row number, what the line holds; for a note to the user
+            if size is None:
+                blank = _rows_without_data(source, answers, columns, options)
+                skipped = dict.fromkeys(blank, "no content, or the header again")
             for marker in answers.no_rows:
                 numbers = columns.numbers_of_rows[rows_with(columns, marker)].tolist()
                 skipped |= dict.fromkeys(numbers, "totals, units or a remark, or was in reading.skip")
             yield replace(columns, options=options).without(skipped, left_out).named_as(wanted)
+
+
+def _rows_without_data(source: Source, answers: FileDialect, columns: Columns, options: ReadOptions) -> list[int]:
+    """Return the numbers of the lines that are empty or repeat the header, each judged by all its own cells."""
+    read = [columns.names[int(place)] for place in columns.table.column_names]
+    if source.format not in {"text", "workbook"} or len(columns.names) < 2 or not _blank_rows(columns, read):
+        return []
+    batches: Iterable[Columns] = [columns]
+    if len(read) < len(columns.names):
+        batches = source_batches(source, answers, lambda names: list(range(len(names))), options, BATCH_BYTES)
+    return [number for batch in batches for number in _blank_rows(batch, batch.names)]
+
+
+def _blank_rows(columns: Columns, names: Sequence[str]) -> list[int]:
+    """Return the numbers of the rows in which all these columns have nothing, or all their own name."""
+    rows = np.union1d(rows_with(columns, dict.fromkeys(names, "")), rows_with(columns, {name: name for name in names}))
+    return [int(number) for number in columns.numbers_of_rows[rows]]
 
 
 def source_batches(

@@ -43,6 +43,8 @@ from p2pfl.tables.tally import ColumnTally, RowCount
 from p2pfl.tables.translate_categories import translate_category
 from p2pfl.tables.translate_numbers import translate_numbers
 
+_NO_ROWS = Note("row_left_out", f"has no rows; {GUESS_AGAIN}")
+
 
 @dataclass(frozen=True)
 class TranslatedTable:
@@ -183,7 +185,7 @@ class _Encoder:
             problem = f"no usable target in {self._without_target}"
             notes.append(Note("row_left_out", f"{problem}; the model learns from {counted(self._rows, 'row')}"))
         elif not self._rows:
-            notes.append(Note("row_left_out", f"has no rows; {GUESS_AGAIN}"))
+            notes.append(_NO_ROWS)
         return [*notes, *merged(note for of_column in self._notes.values() for note in of_column)]
 
     def _read(self, columns: Columns, name: str) -> Column:
@@ -207,8 +209,8 @@ def read_by_row(
     path: Path, wanted: list[str], answers: FileDialect, options: ReadOptions
 ) -> tuple[Columns, list[Note]]:
     """Return the cells of the wanted columns, and notes about the file as a whole."""
-    (whole,) = _batches(path, wanted, answers, options, None)
-    return whole
+    ((columns, notes),) = _batches(path, wanted, answers, options, None)
+    return columns, notes if len(columns) else [*notes, _NO_ROWS]
 
 
 def _batches(

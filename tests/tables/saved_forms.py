@@ -137,6 +137,7 @@ FORMS = {
     "zone.parquet": lambda: changed(opened=lambda day: pd.Timestamp(day, tz="Asia/Shanghai")).to_parquet(),
     "lines.jsonl": lambda: changed(opened=str).to_json(orient="records", lines=True).encode(),
     "sqlite.sql": lambda: b"select * from loans",
+    "joined.csv": lambda: text(LOANS[:50]) + b",,,,,,,,\n" + text(LOANS[50:], "utf-8-sig"),
     "long-text.csv": lambda: text().replace(b"paid, late", b"paid, late" * 20_000, 2),
 }
 

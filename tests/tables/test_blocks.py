@@ -144,3 +144,11 @@ def test_a_lack_of_memory_in_arrow_is_not_taken_for_bad_cells(tmp_path, monkeypa
     monkeypatch.setattr(values, "distinct", fail)
     with pytest.raises(InvalidConfig, match="does not fit into memory"):
         translate.encode_rows(written(tmp_path, PLAIN), TERMS)
+
+
+@pytest.mark.parametrize(("rows", "kept"), [(",\n,1\nX,y\nX,\n", [2, 4]), (",\n", [])])
+def test_a_row_is_blank_only_if_its_unread_cells_are_too(tmp_path, rows, kept):
+    answers = guess.guess_answers(written(tmp_path, "X,y\n1,2\n"), ReadOptions())
+    columns, notes = translate.read_by_row(written(tmp_path, f"X,y\n{rows}"), ["x"], answers, ReadOptions())
+    assert columns.numbers_of_rows.tolist() == kept
+    assert any(note.is_warning for note in notes) == (not kept)

@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from p2pfl.tables.arrow import as_text, distinct, is_text, matches
+from p2pfl.tables.arrow import as_text, distinct, is_text, matches, trimmed
 from p2pfl.tables.cells.dates import are_dates
 from p2pfl.tables.cells.labels import Labels, is_category, number_labels
 from p2pfl.tables.cells.limits import A_LIMIT, advice_on_limits
@@ -116,17 +116,17 @@ class Inference:
         is_plain = not len(numbers.texts) and (options.decimal or self._is_proven(mark, ~numbers.is_empty))
         if is_plain or np.isnan(numbers.values).all():
             return numbers
-        return Numbers(as_text(cells), labels, options.missing, options.limits, takes_shortcut=False)
+        return Numbers(trimmed(cells), labels, options.missing, options.limits, takes_shortcut=False)
 
     def _is_proven(self, mark: str, is_number: Flags) -> bool:
         """Return whether a column of plain numbers needs no decimal mark, or proves this one."""
         if not has_character(self.cells, ".") and not has_character(self.cells, ","):
             return True
         if self.is_for_scoring:  # One row must not decide how 1.234 is read in another.
-            return not matches(as_text(self.cells), AMBIGUOUS).any()
+            return not matches(trimmed(self.cells), AMBIGUOUS).any()
         if has_proof(self.cells.slice(0, PROBE).filter(is_number[:PROBE]), mark):
             return True
-        return bool((matches(as_text(self.cells), PROOFS[mark]) & is_number).any())
+        return bool((matches(trimmed(self.cells), PROOFS[mark]) & is_number).any())
 
     def _labels_that_count(self) -> Labels:
         """Return the labels if they are the real values: those of a drafted category, numbers, or yes and no."""

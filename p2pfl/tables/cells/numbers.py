@@ -12,7 +12,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from p2pfl.tables.arrow import flags, floats, is_numeric, is_text, matches, replaced, text_array
+from p2pfl.tables.arrow import flags, floats, is_numeric, is_text, matches, replaced, text_array, trimmed
 from p2pfl.tables.cells.dates import Dates, as_years, is_date, read_dates
 from p2pfl.tables.cells.labels import Labels
 from p2pfl.tables.cells.limits import are_limits, limit_factors, without_signs
@@ -103,7 +103,7 @@ class Numbers:
 
         self.values, self.is_empty = plain_numbers(cells, mark)
         if self._missing:  # A code is recognized as it is written, whatever the decimal mark.
-            is_code = pc.is_in(pc.ascii_trim(cells, " "), value_set=text_array(self._missing))
+            is_code = pc.is_in(trimmed(cells), value_set=text_array(self._missing))
             self.values[flags(is_code)] = np.nan
         if mark is None or np.isnan(self.values).all():
             return

@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from p2pfl.tables.arrow import flags, floats, matches
+from p2pfl.tables.arrow import flags, floats, matches, trimmed
 
 _EXPONENT = r"(?:[eE][+-]?\d{1,2})?"
 _PLAIN = {
@@ -83,7 +83,7 @@ def _of_chunk(texts: Any, mark: str | None) -> tuple[NDArray[np.float64], NDArra
         with suppress(pa.ArrowInvalid):  # such as a dash for a missing value
             return _cast(texts, letters, starts, ~is_empty), is_empty
     if b" " in letters:
-        texts = pc.ascii_trim(texts, " ")
+        texts = trimmed(texts)
     is_plain = matches(texts, _PLAIN[mark])
     thousands = "." if mark == "," else ","
     if thousands.encode() in letters:
