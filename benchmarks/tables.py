@@ -1,10 +1,11 @@
 """Measures how tables are read: the time beside pyarrow's, and the memory of `p2pfl data check`.
 
-    python benchmarks/tables.py [--rows 1000000] [--columns 2000] [--only time|memory]
+    python benchmarks/tables.py [--rows 1000000] [--columns 2000] [--only time|memory|units]
 
 A table has 20 columns: amounts with empty cells, counts, categories, a date and the target. It is saved plainly, with
 quotes and timestamps, and as a German spreadsheet saves it. Times are processor seconds, the least of three. The check
-gets ten times the rows, under a cap on its memory; and a table with 2,000 columns.
+gets ten times the rows, under a cap on its memory; and a table with 2,000 columns. A run of full size also counts
+false warnings about units; see `unit_warnings.py`.
 """
 
 import argparse
@@ -22,6 +23,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.csv as arrow_csv
 from calibration import report
+from unit_warnings import unit_warning_rates
 
 from p2pfl.tables.draft import draft_table
 from p2pfl.tables.guess import guess_answers
@@ -30,6 +32,7 @@ from p2pfl.tables.table import read_table, target_column
 from p2pfl.tables.translate import encode_rows
 
 MAX_RATIO = 3.0
+MAX_FALSE_WARNINGS = 0.1
 CAP_BYTES = 1 << 30
 FULL_ROWS, DRAFT_ROWS = 1_000_000, 20_000
 WIDE_ROWS, WIDE_COLUMNS = 3_000, 2_000
@@ -162,7 +165,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--rows", type=int, default=FULL_ROWS, help="rows of the timed tables")
     parser.add_argument("--columns", type=int, default=WIDE_COLUMNS, help="columns of the wide table")
-    parser.add_argument("--only", choices=["time", "memory"], help="measure only this")
+    parser.add_argument("--only", choices=["time", "memory", "units"], help="measure only this")
     arguments = parser.parse_args()
     figures: dict[str, object] = {}
     limits: dict[str, tuple[float, float]] = {}
@@ -183,6 +186,10 @@ def main() -> None:
             print(f"{form:<8}", "; ".join(f"{name} {seconds[name]:.2f} s ({ratios[name]:.1f}x)" for name in seconds))
             figures[form] = {name: round(each, 2) for name, each in seconds.items()}
             limits[f"times pyarrow, {form}"] = (max(ratios.values()), MAX_RATIO)
+    is_full = arguments.only is None and arguments.rows >= FULL_ROWS
+    if (is_full or arguments.only == "units") and (rates := unit_warning_rates()):
+        figures |= rates
+        limits["false warnings about units"] = (rates["units_false"], MAX_FALSE_WARNINGS)
     targets = {
         name: {"value": round(value, 2), "target": limit, "met": value <= limit}
         for name, (value, limit) in limits.items()

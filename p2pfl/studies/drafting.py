@@ -20,7 +20,7 @@ from pathlib import Path
 import numpy as np
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.core.table_terms import LONGEST_TEXT, ColumnTerms
+from p2pfl.core.table_terms import LONGEST_TEXT, ColumnTerms, Notation
 from p2pfl.mpc.study import Array
 from p2pfl.studies.column_names import MAX_LEVELS
 from p2pfl.studies.levels import Schema, listing, united
@@ -162,8 +162,16 @@ def _column_terms(study: Study, name: str, files: Sequence[Columns], summaries: 
     if name in study.all_needs().categories or is_text or _is_target_with_classes(files, name, study):
         frequent_values = {value for summary in summaries for value in summary.values}
         return listing(name, _levels(study, name, files, frequent_values))
-    notation = next((summary.notation for summary in summaries if summary.notation), None)  # as of dates or percents
-    return NUMBER.model_copy(update={"notation": notation})
+    return NUMBER.model_copy(update={"notation": _notation(summaries)})
+
+
+def _notation(summaries: Sequence[ColumnSummary]) -> Notation | None:
+    """Return the notation of dates or percentages, if a file has any. 12% is 12 if other files have it so."""
+    fractions = [summary.size for summary in summaries if summary.notation == "fraction" and summary.size]
+    bare = [summary.size for summary in summaries if summary.notation is None and summary.size]
+    if fractions and bare and min(bare) > 10 * max(fractions):  # nearer to a factor of 100 than to one of 1
+        return "percent"
+    return next((summary.notation for summary in summaries if summary.notation), None)
 
 
 def _is_text(file: Columns, name: str, summary: ColumnSummary) -> bool:

@@ -11,6 +11,7 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.table_terms import ColumnTerms, TableTerms
 from p2pfl.tables.columns import Columns
 from p2pfl.tables.faults import Fault
+from p2pfl.tables.files.memory import within_memory
 from p2pfl.tables.input_layout import InputLayout, encode, places_of
 from p2pfl.tables.notes import Note
 from p2pfl.tables.profile import ColumnProfile, profile_of
@@ -49,6 +50,7 @@ class CheckedTable:
     problems: tuple[Fault, ...] = ()
 
 
+@within_memory
 def check_table(
     path: Path,
     terms: TableTerms,

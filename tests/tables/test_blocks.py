@@ -14,7 +14,7 @@ from p2pfl.tables import guess, translate, translate_categories, values
 from p2pfl.tables.answers import TextAnswers
 from p2pfl.tables.cells.numerals import read_numerals
 from p2pfl.tables.cells.plain import plain_numbers
-from p2pfl.tables.files import blocks, lines, memory
+from p2pfl.tables.files import blocks, lines, memory, quotes
 from p2pfl.tables.read_options import ReadOptions
 from p2pfl.tables.table import read_table
 from p2pfl.tables.tally import Sample
@@ -152,3 +152,12 @@ def test_a_row_is_blank_only_if_its_unread_cells_are_too(tmp_path, rows, kept):
     columns, notes = translate.read_by_row(written(tmp_path, f"X,y\n{rows}"), ["x"], answers, ReadOptions())
     assert columns.numbers_of_rows.tolist() == kept
     assert any(note.is_warning for note in notes) == (not kept)
+
+
+def test_the_quick_look_at_quotes_passes_no_open_line():
+    for shift, line in enumerate(map("".join, product('a;"', repeat=6))):
+        (cells,) = csv.reader([f"{line}\n"], delimiter=";")
+        above = f'"{"x" * (shift % 150)}";"a""b"\r\n'
+        assert quotes._has_regular_quotes(above.encode(), b";")
+        if cells[-1].endswith("\n"):
+            assert not quotes._has_regular_quotes(f"{above}{line}\n{line}\n".encode(), b";")

@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from functools import cached_property
 
 import numpy as np
+from numpy.typing import NDArray
 
 from p2pfl.tables.arrow import matches
 from p2pfl.tables.files.blocks import MAX_ROW_BYTES
@@ -63,21 +64,21 @@ class Quoting:
             if block is None:
                 yield from self._mended(waiting, is_last=True)
                 yield None
-            elif not waiting and (b'"' not in block or not self._with_open_line([block])):
+            elif not waiting and (b'"' not in block or _has_regular_quotes(block, self.delimiter)):
                 yield Rows(block)
             else:
                 waiting += block.splitlines(keepends=True)
                 yield from self._mended(waiting, is_last=False)
         yield from self._mended(waiting, is_last=True)
 
-    def _with_open_line(self, texts: Sequence[bytes]) -> list[int]:
-        """Return the positions of the texts in which a line ends within quotes."""
+    def _open_lines(self, lines: Sequence[bytes]) -> list[int]:
+        """Return the positions of the lines that end within quotes."""
         import pyarrow as pa  # noqa: PLC0415 - takes a while to load, and few commands read tables
 
         # As for Arrow, a quote opens only at the start of a cell, and plain text may follow the closing one.
         ends = rf"\x{self.delimiter[0]:02x}\r\n"
         cell = rf'(?:"(?:[^"\r\n]|"")*")?(?:[^"{ends}][^{ends}]*)?'
-        is_closed = matches(pa.array(texts, pa.binary()), rf"^(?:{cell}[{ends}])*$")
+        is_closed = matches(pa.array(lines, pa.binary()), rf"^(?:{cell}[{ends}])*$")
         return [int(place) for place in np.flatnonzero(~is_closed)]
 
     def _mended(self, lines: list[bytes], *, is_last: bool) -> Iterator[Rows]:
@@ -87,7 +88,7 @@ class Quoting:
         has_line_breaks = False
         complete = len(lines)
         next_row = 0
-        for first in self._with_open_line(lines):
+        for first in self._open_lines(lines):
             if first < next_row:
                 continue
             record = self._up_to_closing_quote(lines, first) if self.line_breaks else []
@@ -142,3 +143,26 @@ class Quoting:
         delimiter = re.escape(self.delimiter)
         cell = b'(?:%b%b|(?!")[^%b]*+)' % (_QUOTED, after_quote, delimiter)
         return re.compile(b"%b(?:%b%b)*+[\r\n]*" % (cell, delimiter, cell))
+
+
+def _has_regular_quotes(block: bytes, delimiter: bytes) -> bool:
+    """Return whether every second quote opens a cell or doubles a quote, and the next one is in the same line.
+
+    Then no line ends within quotes. Masks have one bit for each byte, which is far quicker than a regular expression.
+    """
+    letters = np.frombuffer(block, np.uint8)
+
+    def mask_of(letter: bytes) -> NDArray[np.uint64]:
+        bits = np.packbits(letters == letter[0], bitorder="little")
+        return np.append(bits, np.zeros(-len(bits) % 8, np.uint8)).view("<u8")
+
+    quotes = mask_of(b'"')
+    line_ends = mask_of(b"\n") | mask_of(b"\r")
+    # A byte is within quotes if their number up to it is odd: counted in its word, and then in the words before.
+    within = quotes.copy()
+    for shift in (1, 2, 4, 8, 16, 32):
+        within ^= within << shift
+    within[1:] ^= np.bitwise_xor.accumulate(within[:-1] >> 63) * ~np.uint64(0)
+    borders = quotes | line_ends | mask_of(delimiter)
+    after_border = borders << 1 | np.append(np.uint64(1), borders[:-1] >> 63)
+    return not (within & (line_ends | quotes & ~after_border)).any()
