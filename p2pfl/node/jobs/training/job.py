@@ -499,7 +499,7 @@ def _data_report(job: OwnJob[Charter]) -> _DataReport:
     """
     charter = job.charter
     if charter.task.source == SCRIPT:
-        note = "this job trains in a script of yours, which calls p2pfl.join with its id once you have approved"
+        note = "this job trains in a script of yours, which calls p2pfl.join: p2pfl run SCRIPT --config FOLDER"
         return _DataReport(0, (note,))
     table = _table_of(charter)
     if table is None:
