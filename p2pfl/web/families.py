@@ -7,6 +7,7 @@ from abc import ABC, abstractmethod
 from dataclasses import replace
 from typing import Any
 
+from p2pfl.core.page_roles import Person
 from p2pfl.node.consortium.client import Consortium, JobHandle
 from p2pfl.node.jobs.kind import Family, Job, Values, family_of, kind_named
 from p2pfl.studies import Cox, MetaAnalysis, Mixed, Regression, Scorecard, Trees
@@ -27,8 +28,8 @@ class FamilyPage(ABC):
         """Return what an approver is told that the job reveals."""
 
     @abstractmethod
-    def result(self, job: JobHandle, *, with_ids: bool) -> Outcome:
-        """Return the result of a job that is done. `with_ids` also offers what can name people or quote cells."""
+    def result(self, job: JobHandle, person: Person) -> Outcome:
+        """Return the result of a job that is done, as far as the roles of the `person` allow."""
 
     @abstractmethod
     def again_fields(self, job: Job[Any], me: str) -> tuple[Field, ...]:
@@ -58,7 +59,7 @@ class _TrainingPage(FamilyPage):
     def plain_verdict(self, job: Job[Any]) -> PlainVerdict:
         return verdict.plain_verdict(job, verdict.A_MODEL, verdict.limits_of_noisy_training(job))
 
-    def result(self, job: JobHandle, *, with_ids: bool) -> Outcome:
+    def result(self, job: JobHandle, person: Person) -> Outcome:
         return outcomes.of_training(job, job.finished())
 
     def again_fields(self, job: Job[Any], me: str) -> tuple[Field, ...]:
@@ -80,8 +81,8 @@ class _StudyPage(FamilyPage):
         what = verdict.A_STATISTICAL_MODEL if fits_model else verdict.TOTALS
         return verdict.plain_verdict(job, what, verdict.limits_of_noisy_study(job))
 
-    def result(self, job: JobHandle, *, with_ids: bool) -> Outcome:
-        return outcomes.of_study(job.result(), with_own_warnings=with_ids)
+    def result(self, job: JobHandle, person: Person) -> Outcome:
+        return outcomes.of_study(job.result(), with_own_warnings=person.may_approve)
 
     def again_fields(self, job: Job[Any], me: str) -> tuple[Field, ...]:
         return forms.INVITE, forms.NOTE, forms.FEWEST, forms.EXPOSED
@@ -109,8 +110,8 @@ class _VerticalPage(FamilyPage):
         plain = verdict.plain_verdict(job, verdict.LEARNED_IN_VERTICAL_JOB[terms.action])
         return replace(plain, sentence=verdict.VERTICAL_SENTENCE, holder=terms.holder)
 
-    def result(self, job: JobHandle, *, with_ids: bool) -> Outcome:
-        return outcomes.of_vertical(job, job.finished(), with_ids=with_ids)
+    def result(self, job: JobHandle, person: Person) -> Outcome:
+        return outcomes.of_vertical(job, job.finished(), with_ids=person.may_decide)
 
     def again_fields(self, job: Job[Any], me: str) -> tuple[Field, ...]:
         own_data = approval.vertical_fields(job, is_holder=me == job.charter.vertical.holder)

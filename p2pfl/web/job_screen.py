@@ -131,7 +131,7 @@ def _read_details(details: Details, visit: Visit, job: JobHandle, dataset: str) 
 
 
 def _outcome(visit: Visit, job: JobHandle, *, checks_data: bool = False) -> outcomes.Outcome:
-    read_result = partial(page_of(job.kind).result, with_ids=visit.person().may_decide)
+    read_result = partial(page_of(job.kind).result, person=visit.person())
     return outcomes.outcome_of(job, read_result, checks_data=checks_data)
 
 

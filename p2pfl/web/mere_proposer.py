@@ -64,10 +64,10 @@ def without_rows(job: OwnJob[Any], checked: Checked) -> Checked:
     Raises:
         NotAllowed: proposing would confirm a guessed format, and so widen what this member's DP studies depend on.
     """
-    if kind_named(job.kind).scope(job).epsilon is None:
-        return checked
     if unconfirmed_dialects(job):
         raise NotAllowed(f"Nobody has confirmed the format of this table yet; {BOTH_ROLES}")
+    if kind_named(job.kind).scope(job).epsilon is None:
+        return checked
     notes = tuple(line for line in checked.notes if not isinstance(line, Note))
     warnings = tuple(line for line in checked.warnings if not isinstance(line, Note))
     return replace(checked, notes=notes, warnings=warnings)

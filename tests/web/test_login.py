@@ -18,16 +18,20 @@ from p2pfl.commands.text.ledger import audit_lines, entry_lines
 from p2pfl.core.config import PageConfig
 from p2pfl.core.contribution_terms import ContributionTerms
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.core.page_roles import Role
+from p2pfl.core.page_roles import Person, Role
 from p2pfl.core.settings import validate
 from p2pfl.core.verdict import Judgment, Verdict
 from p2pfl.node.consortium.audit import audit
 from p2pfl.node.consortium.client import Consortium
 from p2pfl.node.consortium.job_folder import JobFolder
+from p2pfl.node.disk.kept_answers import dialects_of
 from p2pfl.node.disk.page_access import SECONDS, Place
 from p2pfl.node.disk.store import exclusive
+from p2pfl.node.disk.table_warnings import keep_table_warnings
 from p2pfl.node.jobs.kind import Checked
+from p2pfl.studies.answer import OWN_WARNINGS_FILE, Answer
 from p2pfl.studies.job.kind import KIND
+from p2pfl.tables.notes import Note
 from p2pfl.web import buttons, guard, mere_proposer
 from p2pfl.web.app import application
 from p2pfl.web.families import page_of
@@ -164,6 +168,8 @@ def test_a_mere_proposer_repeats_a_training_but_no_code_and_no_contributions(pag
     address = f"en/again/{job.id}"
     shown = page.ask(address, {"members": BANKS[1:3]})
     assert (shown.status, page.ask(address, shown.fields()).status) == (202, 303)
+    dialects_of(folder, page.bank.file.home.dataset("budgeted").data)[0].guess_again()
+    assert "Nobody has confirmed the format" in page.ask(address, {"members": BANKS[1:3]}).text
 
     terms = job.terms()
     own_task = terms.charter.task.model_copy(update={"source": "own.py:Own"})
@@ -179,6 +185,18 @@ def test_a_mere_proposer_reads_no_cell_in_an_error(page):
     reply = page.ask("en/propose/regression", form)
     assert (shown_to_approver.status, reply.status) == (400, 403)
     assert reply.text.count("south") < shown_to_approver.text.count("south")  # a hint of the form has that word too
+
+
+def test_only_approvers_see_warnings_on_the_table(page):
+    job = page.gets(DESCRIBE)
+    warning = Note("code", "999 in 1 row", "age")
+    keep_table_warnings(JobFolder.of(page.bank.file.home, job.id).path, [warning])
+    done = SimpleNamespace(result=lambda: Answer(own_warnings=[warning]))
+    for role in Role:
+        page.enter_as("li", role)
+        outcome = page_of("describe").result(done, Person("li", (role,)))
+        shown = {warning in page.ask(f"en/jobs/{job.id}").text, "Check your table" in page.ask("en/jobs").text}
+        assert {*shown, bool(outcome.warnings), OWN_WARNINGS_FILE in outcome.files} == {role is Role.APPROVER}
 
 
 def test_a_mere_proposer_trains_only_within_a_budget(monkeypatch):
