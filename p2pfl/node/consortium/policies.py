@@ -96,6 +96,8 @@ def _approve(file: LedgerFile, signer: Signer, job: JobEntries, number: int) -> 
     scope = kind_named(terms.kind).scope(terms)
     if absent := absent_columns(file.home, dataset, scope):
         reason = f"its data set has no column {', '.join(absent[:NAMED_COLUMNS])}"
+        if command := _command_to_guess_again(file.home, dataset):  # The new file may well have these columns.
+            raise InvalidConfig(f"{reason}, by the format of its former file; run {command}")
         # A refusal is for good, so a person or another policy keeps the choice of a data set that fits.
         if not _some_dataset_has(file.home, scope):
             decisions.refuse(file, signer, job, f"policy {number}: {reason}")
@@ -151,6 +153,14 @@ def absent_columns(home: Home, dataset: str, scope: Scope) -> tuple[str, ...]:
     else:
         options = options_of(with_kept_answers(home.path, data))
     return translate.absent_columns(path, sources_of(scope.columns, options.derive), options)
+
+
+def _command_to_guess_again(home: Home, dataset: str) -> str:
+    """Return the command that renews a data set's dialect, if that is of another file; else an empty text."""
+    from p2pfl.node.disk.kept_answers import dialects_of  # noqa: PLC0415 - the peer itself reads no tables
+
+    dialects = dialects_of(home.path, home.dataset(dataset).data)
+    return f"{dialects[0].command()} --again" if dialects and dialects[0].is_of_other_file() else ""
 
 
 def _some_dataset_has(home: Home, scope: Scope) -> bool:

@@ -34,12 +34,14 @@ class _Record(Settings):
         answers: the dialect under DP.
         by_majority: the dialect without DP, if that may differ.
         declared: the options under which they were guessed.
+        path_hash: of the path of the table from which they were guessed.
     """
 
     version: Literal[1, 2]
     answers: FileDialect
     by_majority: FileDialect | None = None
     declared: ReadOptions = NO_OPTIONS
+    path_hash: str = ""
     is_confirmed: bool = False
 
 
@@ -54,6 +56,7 @@ class KeptDialect:
         self._folder = folder
         self._options = options.model_copy(update={KEPT: {}})
         path = os.fsencode(_portable(folder, table))
+        self._path_hash = hashlib.sha256(path).hexdigest()
         self.dataset, key = _place_in_settings(folder, table, self._options)
         # A table that no dataset names is known by its path.
         self._file = _file_named(folder, f"{key}\0{self.dataset}".encode() if key else path)
@@ -70,6 +73,11 @@ class KeptDialect:
             return True
         record = self._stored()
         return record is not None and record.is_confirmed
+
+    def is_of_other_file(self) -> bool:
+        """Return whether the dataset's path has changed since the guess. No row is read."""
+        record = self._stored() if self._options.guess else None
+        return record is not None and record.path_hash != self._path_hash
 
     def dialect(self, *, has_noise: bool = True) -> FileDialect:
         """Return the dialect under the member's present options. It is guessed and kept if there is none."""
@@ -129,7 +137,9 @@ class KeptDialect:
         stamp = {"stamp": stamp_of(self.table)}  # Taken first, so that a change during the guess shows later.
         answers = guess_answers(self.table, self._options, DP_LEAD).model_copy(update=stamp)
         by_majority = guess_answers(self.table, self._options).model_copy(update=stamp) if answers.lacks_lead else None
-        return _Record(version=2, answers=answers, by_majority=by_majority, declared=self._options)
+        return _Record(
+            version=2, answers=answers, by_majority=by_majority, declared=self._options, path_hash=self._path_hash
+        )
 
     def _with_skipped_rows(self, record: _Record) -> _Record:
         """Return the record with the cells of the rows that `reading.skip` now names by their numbers."""
@@ -148,7 +158,12 @@ class KeptDialect:
             return None
         # The old file stays, because several datasets may share it.
         return self._write(
-            _Record(version=2, answers=self._read(self._file_of_version_1).answers, declared=self._options)
+            _Record(
+                version=2,
+                answers=self._read(self._file_of_version_1).answers,
+                declared=self._options,
+                path_hash=self._path_hash,
+            )
         )
 
     def _read(self, file: Path) -> _Record:

@@ -17,6 +17,7 @@ from p2pfl.node.consortium import decisions, process
 from p2pfl.node.consortium.budgets import charge_own_training
 from p2pfl.node.consortium.policies import against_job, apply_policies, verify_policies
 from p2pfl.node.consortium.policy_total import PolicyTotal, policy_total
+from p2pfl.node.disk.kept_answers import dialects_of
 from p2pfl.node.doctor.policy_checks import policy_findings
 from p2pfl.node.jobs.kind import EarlierJob, Job, JobFailed
 from p2pfl.node.jobs.training.job import KIND, start_without_noise
@@ -180,6 +181,23 @@ def test_an_absent_column_is_told_to_the_proposer_and_counts_for_the_day(banks):
     assert job.refused == {"bank-b": "policy 1: its data set has no column region"}
     with pytest.raises(InvalidConfig, match="its check has failed for 1"):
         answer(banks, banks.propose())
+
+
+def test_a_policy_refuses_nothing_by_the_dialect_of_a_former_file(banks):
+    set_policy(banks)
+    folder = banks.folders["bank-b"]
+
+    def guess():
+        dialects_of(folder, banks["bank-b"].file.home.dataset("loans").data)[0].guess_again()
+
+    guess()
+    (folder / "new.csv").write_text((folder / "loans.csv").read_text().replace(",", ";"))
+    banks.add_dataset("bank-b", "loans", "new.csv")
+    with pytest.raises(InvalidConfig, match="--dataset loans --again"):
+        answer(banks, job := proposed(banks, DESCRIBE))
+    guess()
+    answer(banks, job)
+    assert "bank-b" in banks["bank-b"].job(job.id).approved
 
 
 def test_a_job_that_fits_another_data_set_is_left_to_a_person(banks):
