@@ -32,6 +32,7 @@ from p2pfl.tables.kept_reading import shown_texts
 from p2pfl.tables.matching import folded
 from p2pfl.tables.missing import ALL_MISSING
 from p2pfl.tables.notes import Note
+from p2pfl.tables.special_codes import source_warnings
 
 Numbers = NDArray[np.float64]
 COMPARE = dict(
@@ -56,7 +57,10 @@ def with_derived_whole(file: Columns, wanted: Collection[str]) -> Columns:
         InvalidConfig: the file lacks a source, or its cells do not fit the expression.
     """
     notes: list[Note] = []
-    derived = _with_columns(file, wanted, _Evaluation(file, _WholeColumns(file, notes), notes))
+    sources = _WholeColumns(file, notes)
+    derived = _with_columns(file, wanted, _Evaluation(file, sources, notes))
+    if not file.every_row:  # Rows to score may be too few to show what is usual.
+        notes += source_warnings(wanted, file.options.derive, sources.numbers_read)
     notes += date_warnings(wanted, file.options.derive, notes)
     return replace(derived, notes=(*file.notes, *dict.fromkeys(notes)))
 
@@ -129,7 +133,7 @@ class _WholeColumns:
     def __init__(self, file: Columns, notes: list[Note]) -> None:
         self._file = file
         self._notes = notes
-        self._numbers_read: dict[str, Numbers] = {}
+        self.numbers_read: dict[str, Numbers] = {}
         self.text = file.text
 
     def holds_text(self, name: str) -> bool:
@@ -139,8 +143,8 @@ class _WholeColumns:
 
     def numbers(self, name: str) -> Numbers:
         """Return a column as numbers. It is refused if it has text, or numbers that can be read in two ways."""
-        if name in self._numbers_read:
-            return self._numbers_read[name]
+        if name in self.numbers_read:
+            return self.numbers_read[name]
         column = self._file.numbers(_verified(self._file, name))
         if column.doubt is not None:
             raise InvalidConfig(f"needs {name!r}: {self._file.problem_of(column.doubt)}; {column.doubt.advice}")
@@ -151,8 +155,8 @@ class _WholeColumns:
                 f"correct that, or write as.character({name}) for a column of text"
             )
         self._notes += [note.about(name) for note in column.notes]
-        self._numbers_read[name] = column.values
-        return self._numbers_read[name]
+        self.numbers_read[name] = column.values
+        return self.numbers_read[name]
 
     def finite(self, derived: Numbers) -> Numbers:
         """Return the numbers of a derived column, after checking that none is infinite."""

@@ -5,12 +5,13 @@ rest. Only the table's owner knows what it means, so this module only warns, and
 """
 
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Collection, Mapping
 
 import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.core.text import counted
+from p2pfl.tables.expressions import Call, Expression, declarations_for, references
 from p2pfl.tables.notes import Note
 from p2pfl.tables.read_options import setting
 
@@ -29,6 +30,26 @@ _SAMPLE_SIZE = 10_000
 def code_warning(name: str, values: NDArray[np.float64], *, are_dates: bool) -> Note | None:
     """Return a warning if a column's values, float64 [n], seem to include codes. Dates are years, such as 2024.5."""
     return _date_warning(name, values) if are_dates else _number_warning(name, values)
+
+
+def source_warnings(
+    wanted: Collection[str], derive: Mapping[str, str], numbers: Mapping[str, NDArray[np.float64]]
+) -> list[Note]:
+    """Warn of codes among the `numbers` of derived columns' sources. Divided by 9, a 999 no longer looks like one."""
+    expressions = declarations_for(wanted, derive).values()
+    unguarded = {name for each in expressions if not _may_handle_codes(each) for name in references(each)}
+    return [
+        warning.about(name)
+        for name, values in numbers.items()
+        if name in unguarded and (warning := _number_warning(name, values[np.isfinite(values)]))
+    ]
+
+
+def _may_handle_codes(expression: Expression) -> bool:
+    """Return whether an expression can single out values, as `ifelse(x == 999, NA, x)` does."""
+    if not isinstance(expression, Call):
+        return False
+    return expression.function in ("ifelse", "==", "!=", "%in%") or any(map(_may_handle_codes, expression.arguments))
 
 
 def _date_warning(name: str, years: NDArray[np.float64]) -> Note | None:

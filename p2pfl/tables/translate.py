@@ -38,6 +38,7 @@ from p2pfl.tables.profile import ColumnProfile, profile_of_tally
 from p2pfl.tables.read_options import ReadOptions
 from p2pfl.tables.reading_context import current_options, remember_file
 from p2pfl.tables.shape_faults import name_faults
+from p2pfl.tables.special_codes import source_warnings
 from p2pfl.tables.table import Column, own_terms, target_column
 from p2pfl.tables.tally import ColumnTally, RowCount
 from p2pfl.tables.translate_categories import translate_category
@@ -254,6 +255,8 @@ def with_derived_cells(
         return np.asarray(column.values, np.float64)
 
     derived = with_derived_by_row(columns, wanted, numbers)
+    samples = {name: tally.sample.values for name, tally in (tallies or {}).items()}
+    notes += source_warnings(wanted, columns.options.derive, samples)
     return derived, [*notes, *date_warnings(wanted, columns.options.derive, notes)]
 
 
@@ -315,7 +318,9 @@ def translated_column(
     tally = tally or ColumnTally()
     member_terms = own_terms(name, terms, columns.options)  # with this member's notation and codes for missing values
     if terms.kind == "number":
-        values, notes = translate_numbers(columns, name, member_terms, _column_answers(columns, name, answers), tally)
+        written = _column_answers(columns, name, answers)
+        delimiter = answers.text.delimiter if answers.text else None
+        values, notes = translate_numbers(columns, name, member_terms, written, tally, delimiter)
         column = Column(terms, values, np.isnan(values))
     else:
         codes, notes = translate_category(columns, name, member_terms, tally, is_target=is_target)

@@ -3,7 +3,9 @@
 No cell is an error: one that does not fit becomes missing, with a note.
 """
 
+import re
 from collections.abc import Iterator
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -11,10 +13,12 @@ from numpy.typing import NDArray
 from p2pfl.core.table_terms import ColumnTerms
 from p2pfl.tables.advice import unit_advice
 from p2pfl.tables.answers import OPEN_CURRENCY, ColumnFormat
+from p2pfl.tables.arrow import is_text, matches, trimmed
 from p2pfl.tables.cells.dates import is_of_years, may_hold_years
 from p2pfl.tables.cells.labels import number_labels
 from p2pfl.tables.cells.limits import A_LIMIT, advice_on_limits
-from p2pfl.tables.cells.numbers import FIRST_DAY_NUMBER, PERCENT_NOTES, Flags, Numbers, mark_that_fits
+from p2pfl.tables.cells.numbers import FIRST_DAY_NUMBER, NO_MARK, PERCENT_NOTES, Flags, Numbers, mark_that_fits
+from p2pfl.tables.cells.numerals import AMBIGUOUS
 from p2pfl.tables.cells.units import (
     LARGEST,
     MAX_FRACTION,
@@ -30,15 +34,21 @@ from p2pfl.tables.kept_reading import GUESS_AGAIN
 from p2pfl.tables.notes import Note
 from p2pfl.tables.read_options import setting
 from p2pfl.tables.tally import ColumnTally, Misfit
+from p2pfl.tables.values import STORED
 
 FEW_OUTLIERS, MAX_OUTLIER_SHARE = 20, 0.1
 """More rows outside the range than both of these suggest another unit, such as pounds for kilograms. A guess."""
 _Lost = Iterator[tuple[Flags, Misfit]]
 """Rows that are to be missing, and why."""
+_POINT_BY_DEFAULT = Note(
+    "suspect",
+    '1.234 is read with a decimal point, which too few rows prove; set reading.decimal = "." or ","',
+    setting="decimal",
+)
 
 
 def translate_numbers(
-    columns: Columns, name: str, terms: ColumnTerms, answers: ColumnFormat, tally: ColumnTally
+    columns: Columns, name: str, terms: ColumnTerms, answers: ColumnFormat, tally: ColumnTally, delimiter: str | None
 ) -> tuple[NDArray[np.float64], list[Note]]:
     """Return a column's numbers, float64 [rows], not clipped and nan where missing; and notes for its owner.
 
@@ -48,16 +58,18 @@ def translate_numbers(
         terms: its range, notation and codes for missing values.
         answers: how it is written, with the member's own answers in place of the guessed ones.
         tally: of the earlier batches; this one is added. The notes are about all of them.
+        delimiter: of a text file.
     """
     low, high = span = _span_of(terms)
     labels = number_labels(columns.labels_of(name), span)
     limits = columns.options.of(name).limits
     numbers = Numbers(columns.cells(name), labels, terms.missing_codes or (), limits, answers.decimal)
-    for rows, misfit in _read(numbers, name, terms, answers, columns.rows_in_percent(name)):
+    for rows, misfit in _read(numbers, name, terms, answers, columns.rows_in_percent(name), delimiter):
         if rows.any():
             tally.misfits[misfit].add(columns.numbers_of_rows[numbers.leave_out(rows)])
     values = numbers.values.clip(-LARGEST, LARGEST, out=numbers.values)
     values += 0.0  # turns -0 into 0
+    numbers.notes += _mark_warnings(numbers, columns.cells(name), name, answers.decimal)
     tally.notes |= dict.fromkeys(numbers.notes)
     tally.outside.add(columns.numbers_of_rows[(values < low) | (values > high)])
     tally.sample.add(values)
@@ -68,10 +80,17 @@ def _span_of(terms: ColumnTerms) -> Span:
     return terms.low or 0.0, terms.high or 0.0
 
 
-def _read(numbers: Numbers, name: str, terms: ColumnTerms, answers: ColumnFormat, shown_in_percent: Flags) -> _Lost:
+def _read(
+    numbers: Numbers,
+    name: str,
+    terms: ColumnTerms,
+    answers: ColumnFormat,
+    shown_in_percent: Flags,
+    delimiter: str | None,
+) -> _Lost:
     is_date = np.zeros(len(numbers.values), np.bool_)
     if len(numbers.texts):
-        yield from _read_texts(numbers, name, terms, answers)
+        yield from _read_texts(numbers, name, terms, answers, delimiter)
         if terms.notation in {None, "date"}:
             is_date = numbers.rows_with(~np.isnan(numbers.dates.day_first) | ~np.isnan(numbers.dates.month_first))
             yield from _read_dates(numbers, is_date, name, terms, answers)
@@ -85,10 +104,36 @@ def _read(numbers: Numbers, name: str, terms: ColumnTerms, answers: ColumnFormat
     yield is_unread, Misfit("unreadable", "what is not a number", f"correct it, or {GUESS_AGAIN}")
 
 
-def _read_texts(numbers: Numbers, name: str, terms: ColumnTerms, answers: ColumnFormat) -> _Lost:
+def _default_marks(numbers: Numbers, span: Span, delimiter: str | None) -> NDArray[np.str_]:
+    """Return each text's decimal mark where the dialect has none: by the range, or without one by the delimiter."""
+    if delimiter != "," or not is_unbounded(span):
+        return mark_that_fits(numbers.fits_by_mark(span))
+    # A quoted "1,234" stays open: both kinds of spreadsheet write that.
+    has_point = numbers.numerals.is_ambiguous & matches(numbers.numerals.bare, r"\.")
+    if has_point.any():
+        numbers.notes.append(_POINT_BY_DEFAULT)
+    return np.where(has_point, ".", NO_MARK)
+
+
+def _mark_warnings(numbers: Numbers, cells: Any, name: str, mark: str | None) -> list[Note]:
+    """Warn if the decimal mark decides some cells, while others of the column prove the other mark."""
+    other = "," if mark == "." else "."
+    if mark is None or not is_text(cells) or not numbers.numerals.proves[other].any():
+        return []
+    was_text = ~matches(numbers.texts, re.escape(STORED))
+    if not (numbers.numerals.proves[other] & was_text).any():
+        return []
+    if not (numbers.numerals.is_ambiguous.any() or matches(trimmed(cells), AMBIGUOUS).any()):
+        return []
+    choice = setting(name, "decimal", f'"{other}"')
+    problem = f"1{other}234 is read as 1234, but some cells have the decimal mark {other!r}"
+    return [Note("suspect", f"{problem}; if all do, set {choice}", setting="decimal")]
+
+
+def _read_texts(numbers: Numbers, name: str, terms: ColumnTerms, answers: ColumnFormat, delimiter: str | None) -> _Lost:
     """Read numbers with separators or signs, and yes and no."""
     low, high = span = _span_of(terms)
-    lacks_mark = numbers.read_numerals(answers.decimal or mark_that_fits(numbers.fits_by_mark(span)))
+    lacks_mark = numbers.read_numerals(answers.decimal or _default_marks(numbers, span, delimiter))
     advice = 'set reading.decimal = "." or ","'
     yield lacks_mark, Misfit("unreadable", "a number like 1.234, which may be 1234,", advice, "decimal")
     if answers.currency is not None:

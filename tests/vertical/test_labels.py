@@ -124,8 +124,9 @@ def test_terms_that_cannot_work_are_refused(keys, message):
 
 def test_the_owner_gets_the_readers_warnings_in_words_without_a_charter(read):
     region = ["north", "south"] * 99 + ["east", "west"]
-    notes = "\n".join(read({"score": [-9999] * 30 + [600, 650] * 85, "region": region}).notes)
-    assert "score: -9999 in 30 rows may stand for a missing value" in notes
+    people = read({"score": [-9999] * 30 + [600, 650] * 85, "region": region})
+    notes = "\n".join(people.notes)
+    assert "score: -9999 in 30 rows may stand for a missing value" in people.warnings[0]
     assert "counts as other" in notes
     assert "charter" not in notes
 

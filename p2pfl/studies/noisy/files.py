@@ -16,10 +16,12 @@ import numpy as np
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.table_terms import ColumnTerms
 from p2pfl.mpc.study import Array
+from p2pfl.studies.expressions.filters import matches, parse_filter
 from p2pfl.studies.levels import Schema, listing
 from p2pfl.studies.noisy.catalog import noisy_of
-from p2pfl.studies.rows import NUMBER, Column, Rows
+from p2pfl.studies.rows import NUMBER, Column, Rows, take
 from p2pfl.studies.study import Study
+from p2pfl.studies.table_check import row_warnings
 from p2pfl.tables.answers import DP_LEAD, FileDialect
 from p2pfl.tables.arrow import text_array
 from p2pfl.tables.columns import Columns, columns_of, matched_names
@@ -155,6 +157,8 @@ def read_noisy(study: Study, path: Path, schema: Schema, options: ReadOptions, p
         # A value that is not listed counts as missing in an outcome, and as "(other)" in any other column.
         rows[name] = column.without_unlisted() if name in outcomes else column
         column_notes += notes
+    is_asked_for = matches(parse_filter(study.where), rows, is_strict=False)
+    column_notes += row_warnings(take(rows, is_asked_for), study.all_needs().complete)
     persons = person_ids(columns, person).codes if person else None
     if persons is not None and (persons == NO_KEY).any():
         column_notes.append(

@@ -69,8 +69,8 @@ class People:
 
     @property
     def warnings(self) -> list[str]:
-        """Those of the `notes` that must stand out: that the event is a guess, which can invert the model."""
-        return [note for note in self.notes if isinstance(note, Note) and note.kind == "target"]
+        """Those of the `notes` that must stand out: a guessed event, which can invert the model, and odd codes."""
+        return [note for note in self.notes if isinstance(note, Note) and note.kind in ("target", "code")]
 
     def rows_of(self, places: Array) -> tuple[Array, Array]:
         """Return the rows of some ids, ordered as these are; and for each of those rows, its id's index in `places`.

@@ -146,6 +146,37 @@ def test_one_row_decides_no_layout(path, row, odd):
     assert guesses[0] == guesses[1]
 
 
+@pytest.mark.parametrize(("delimiter", "value"), [(",", 1.234), (";", NAN)])
+def test_between_commas_an_unproven_point_is_the_decimal_mark(path, delimiter, value):
+    path.write_text('x|y\n1.234|a\n"45,120"|a\n'.replace("|", delimiter))
+    rows, _, notes = read(path, X | {"twice": NUMBER}, derive={"twice": "2 * x"})
+    np.testing.assert_equal([column.values for column in rows.values()], [[value, NAN], [2 * value, NAN]])
+    assert any(note.is_warning and "with a decimal point" in note for note in notes) == (delimiter == ",")
+
+
+@pytest.mark.parametrize(("cell", "is_told"), [("1,250", True), ("1,25", False)])
+def test_cells_that_contradict_a_deciding_decimal_mark_give_a_warning(path, cell, is_told):
+    path.write_text(f"x\ty\n0,987\ta\n{cell}\ta\n")
+    assert any(note.is_warning and note.setting == "decimal" for note in read(path, guess=False).notes) == is_told
+
+
+def test_odd_codes_and_empty_columns_give_warnings_as_without_noise(path):
+    path.write_text("x,y\n" + "".join(f"{pulse},\n" for pulse in (*range(60, 90), 999, 999)))
+    notes = read(path, X | {"y": NUMBER}).notes
+    assert [(note.kind, note.columns) for note in notes] == [("code", ("x",)), ("unreadable", ("y",))]
+
+
+@pytest.mark.parametrize(
+    ("expression", "missing", "is_told"),
+    [("x / 9", [], True), ("x / 9", ["999"], False), ("ifelse(x == 999, NA, x / 9)", [], False)],
+)
+def test_a_conversion_hides_no_code(path, expression, missing, is_told):
+    path.write_text("x,y\n" + "".join(f"{pulse},a\n" for pulse in (*range(60, 90), 999, 999)))
+    reading = {"derive": {"x": expression}, "columns": {"x": {"missing": missing}}}
+    for notes in (read(path, **reading).notes, read_columns(path, ["x"], ReadOptions(**reading)).notes):
+        assert any(note.kind == "code" for note in notes) == is_told
+
+
 def test_a_dry_run_reads_a_german_export_and_says_how(tmp_path):
     paths = [tmp_path / f"{name}.csv" for name in "abc"]
     for each in paths:
