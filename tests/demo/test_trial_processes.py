@@ -94,7 +94,8 @@ def test_a_script_goes_from_a_trial_to_real_members(p2pfl, tmp_path):
         (job,) = living["bank-a"].jobs()
         living.job("bank-b", job)
         assert "p2pfl approve bank-b" in p2pfl.fault("run", "train.py", "--config", "bank-b")
-        living.approve(job)
+        with pytest.warns(UserWarning, match="weights may be as small"):
+            living.approve(job)
         for script in [start("--config", name) for name in BANKS[:3]]:
             assert "after round 2 of 2: loss 7.000" in output_of(script)
         assert p2pfl("export", "bank-a", "model.safetensors", "--job", job.id).code == 0
