@@ -89,8 +89,11 @@ def kept_batches(
 
 def _rows_without_data(source: Source, answers: FileDialect, columns: Columns, options: ReadOptions) -> list[int]:
     """Return the numbers of the lines that are empty or repeat the header, each judged by all its own cells."""
+    if source.format == "workbook":  # One row's stray cell adds unnamed columns to all, so these must not count.
+        named = [name for name in columns.names if name]
+        return _blank_rows(columns, named) if len(named) > 1 else []
     read = [columns.names[int(place)] for place in columns.table.column_names]
-    if source.format not in {"text", "workbook"} or len(columns.names) < 2 or not _blank_rows(columns, read):
+    if source.format != "text" or len(columns.names) < 2 or not _blank_rows(columns, read):
         return []
     batches: Iterable[Columns] = [columns]
     if len(read) < len(columns.names):

@@ -161,3 +161,12 @@ def test_the_quick_look_at_quotes_passes_no_open_line():
         assert quotes._has_regular_quotes(above.encode(), b";")
         if cells[-1].endswith("\n"):
             assert not quotes._has_regular_quotes(f"{above}{line}\n{line}\n".encode(), b";")
+
+
+@pytest.mark.parametrize(("header", "rows"), [(["x"], 3), (["x", "y"], 2)])
+def test_a_stray_cell_does_not_decide_whether_another_row_of_a_sheet_is_blank(tmp_path, header, rows):
+    path = tmp_path / "a.xlsx"
+    for stray in (None, "note"):
+        pd.DataFrame([dict(enumerate(header)), {0: 1}, {}, {0: 2, 2: stray}]).to_excel(path, header=False, index=False)
+        answers = guess.guess_answers(path, ReadOptions(header=1))
+        assert len(translate.read_by_row(path, ["x"], answers, ReadOptions())[0]) == rows
