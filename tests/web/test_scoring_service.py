@@ -156,13 +156,22 @@ def test_only_health_needs_no_token(network, authorization):
         ("/score", json.dumps(PATIENT | {"city": "Paris"}), 422, "city"),
         ("/score", json.dumps(dict.fromkeys(PATIENT)), 422, "the given rows"),
         ("/predict", "{}", 404, "POST /score"),
-        ("/score/", "{}", 404, "POST /score"),
+        ("/score//", "{}", 404, "POST /score"),
     ],
 )
 def test_a_bad_request_is_refused_in_one_line(network, route, body, status, said):
     answer = client_of(network).post(route, content=body() if callable(body) else body)
     assert answer.status_code == status
     assert said in answer.json()["error"]
+
+
+def test_a_route_with_a_slash_is_answered_without_a_redirect(network):
+    client = client_of(network)
+    answer = client.post("/score/", json=PATIENT, follow_redirects=False)
+    assert answer.json() == client.post("/score", json=PATIENT).json()
+    metrics = client.get("/metrics/", follow_redirects=False).text
+    assert '"/score"' in metrics
+    assert '"/score/"' not in metrics
 
 
 def test_no_applicant_and_no_further_key_costs_a_sound_applicant_its_score(network):

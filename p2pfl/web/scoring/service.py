@@ -57,6 +57,7 @@ class Service:
             Route("/metrics", partial(self._with_token, self._show_metrics)),
             Route("/openapi.json", partial(self._with_token, self._describe)),
         ]
+        routes += [Route(f"{route.path}/", route.endpoint, methods=route.methods) for route in routes]
         application = Starlette(routes=routes, exception_handlers={HTTPException: _no_such_route})
         # Behind a proxy with TLS, a redirect would have the client send its applicants again, by plain HTTP.
         application.router.redirect_slashes = False
@@ -87,7 +88,7 @@ class Service:
         request.state.arrival = time.monotonic()
         response = await self._with_token(partial(self._within_limits, handler), request)
         route = request.scope["path"]  # In older releases of Starlette, the header Host can change `request.url.path`.
-        self._metrics.count_request(route, response.status_code, time.monotonic() - request.state.arrival)
+        self._metrics.count_request(route.rstrip("/"), response.status_code, time.monotonic() - request.state.arrival)
         return response
 
     async def _within_limits(self, handler: Handler, request: Request) -> Response:
