@@ -30,7 +30,7 @@ from p2pfl.node.script.progress_watch import FALLEN_BACK, TRAINS_ALONE, Progress
 from p2pfl.node.script.trial.link import open_trial_link
 from p2pfl.node.script.trial.role import own_role
 from p2pfl.node.script.unchanged import UnchangedModel, is_unchanged
-from p2pfl.node.script.weights import Evaluate, Weights
+from p2pfl.node.script.weights import DefaultEvaluate, Evaluate, Weights
 from p2pfl.node.script.window import IGNORES_WINDOW, Ranks, Window
 
 Batch = TypeVar("Batch")
@@ -108,7 +108,7 @@ class Joined:
     ) -> None:
         self._link = link
         self._weights = weights
-        self._evaluate = evaluate
+        self._given_evaluate = evaluate
         self._examples = examples
         self._digests = digests
         self._loss: float | None = None
@@ -246,6 +246,9 @@ class Joined:
         self.rounds = training.rounds
         self.local_steps = training.local_steps
         self.batch_size = training.batch_size
+        needs_metrics = training.patience is not None or FOLDER in os.environ or own_role() is not None
+        is_unused = isinstance(self._given_evaluate, DefaultEvaluate) and not needs_metrics
+        self._evaluate = None if is_unused else self._given_evaluate
         if training.patience is not None and self._evaluate is None and self._is_first_rank:
             raise InvalidConfig(
                 "p2pfl.join: training.patience needs the validation loss; "

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Collection, Mapping
 from contextlib import AbstractContextManager
+from dataclasses import dataclass
 from typing import Any, Protocol
 
 from p2pfl.learning.raw_tensor import RawTensor
@@ -10,6 +11,20 @@ Evaluate = Callable[[Any], Mapping[str, Any]]
 """The user's function from the model to its metrics by name."""
 Parts = list[bytes | memoryview]
 """Bytes in several pieces. An optimizer's state is larger than the model, and joining the pieces would copy it."""
+
+
+@dataclass(frozen=True)
+class DefaultEvaluate:
+    """An `Evaluate` that the script has not asked for. Only `p2pfl run` and `training.patience` use it.
+
+    Elsewhere it would lengthen rounds that have a deadline, and its loss could reject the last average.
+    """
+
+    function: Evaluate
+
+    def __call__(self, model: Any) -> Mapping[str, Any]:
+        """Return the model's metrics."""
+        return self.function(model)
 
 
 class Weights(Protocol):

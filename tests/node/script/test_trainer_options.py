@@ -77,6 +77,16 @@ def test_metrics_lose_the_name_of_their_stage():
         assert default_evaluate(lambda: 1 / 0)(None) == {}
 
 
+@pytest.mark.parametrize(("folder", "patience", "is_used"), [("", None, False), ("bank", None, True), ("", 2, True)])
+def test_a_trainers_validation_runs_only_where_it_is_needed(monkeypatch, folder, patience, is_used):
+    if folder:
+        monkeypatch.setenv("P2PFL_FOLDER", folder)
+    model = nn.Linear(2, 2)
+    with Evaluating(model, 1).as_peer(patience=patience) as peer:
+        TrainerRounds("bank", model, [], 1, {"evaluate": default_evaluate(lambda: {"val_loss": 1})}).close(None)
+    assert peer.metrics == [{"loss": 1} if is_used else {}]
+
+
 def half_frozen():
     model = nn.Sequential(nn.Linear(1, 1).requires_grad_(False), nn.Linear(1, 1))
     optimizer = torch.optim.SGD(model[1].parameters(), 0.1)
@@ -203,12 +213,19 @@ def test_lightning_warns_if_no_checkpoint_is_due_when_a_round_ends(lightning, tm
 
 
 @pytest.mark.long
-def test_lightning_stops_only_with_the_others(lightning):
+def test_lightning_stops_early_with_a_warning_and_follows_the_others(lightning):
     stopper = lightning.callbacks.EarlyStopping("val_loss", min_delta=100, patience=0)
-    with StandIn(module_of(lightning), 4).as_peer() as peer, pytest.warns(UserWarning, match="is switched off"):
-        peer.numbers = [0, 1, 2]
-        assert fit(lightning, [stopper, p2pfl.LightningCallback("bank")]).global_step == 12
-        peer.numbers, peer.answers = [0], []
+    with StandIn(module_of(lightning), 4, halved).as_peer() as peer, pytest.warns(UserWarning, match="stop") as caught:
+        module = fit(lightning, [stopper, p2pfl.LightningCallback("bank")])
+    assert module.global_step == 8
+    assert any("stops only this member" in str(each.message) for each in caught)
+    assert_same(module.state_dict(), peer.tensors)
+
+
+@pytest.mark.long
+def test_lightning_ends_with_the_last_round_in_spite_of_a_minimum(lightning):
+    with StandIn(module_of(lightning), 4).as_peer() as peer:
+        peer.numbers = [0]
         assert fit(lightning, [p2pfl.LightningCallback("bank")], min_epochs=4).global_step == 4
 
 
@@ -243,7 +260,7 @@ def test_lightning_evaluates_the_global_model_and_trains_and_logs_as_without(lig
     ends = []
     for name, options in ("without", {"evaluate": None}), ("with", {}):
         logger = lightning.loggers.CSVLogger(tmp_path, name)
-        with Evaluating(module_of(lightning), 3, halved).as_peer() as peer:
+        with Evaluating(module_of(lightning), 3, halved).as_peer(patience=None if options else 5) as peer:
             module = fit(
                 lightning, [p2pfl.LightningCallback("bank", **options)], True, logger=logger, log_every_n_steps=1
             )
@@ -284,7 +301,9 @@ def trainer_of(transformers, path, callbacks, **settings):
 
 
 @pytest.mark.long
-def test_hugging_face_evaluates_the_global_model_and_trains_and_logs_as_without(transformers, tmp_path):
+def test_hugging_face_evaluates_the_global_model_and_trains_and_logs_as_without(transformers, tmp_path, monkeypatch):
+    monkeypatch.setenv("P2PFL_FOLDER", "bank")
+
     def train(**options):
         nonlocal trainer
         trainer = trainer_of(transformers, tmp_path, [p2pfl.HuggingFaceCallback("bank", **options)])
@@ -309,11 +328,22 @@ def test_hugging_face_ends_with_the_global_model_whatever_other_callbacks_do(tra
         def on_train_end(self, *_, model, **__):
             model.load_state_dict(self.own)
 
-    callbacks = [p2pfl.HuggingFaceCallback("bank"), Copying(), transformers.EarlyStoppingCallback(1, 100)]
+    callbacks = [p2pfl.HuggingFaceCallback("bank"), Copying(), transformers.EarlyStoppingCallback(100)]
     trainer = trainer_of(transformers, tmp_path, callbacks[::order], save_steps=1, metric_for_best_model="loss")
     with StandIn(Regression(), 2, halved).as_peer() as peer, pytest.warns(UserWarning, match="p2pfl") as caught:
         trainer.train()
     assert trainer.state.global_step == 8
     assert_same(trainer.model.state_dict(), peer.tensors)
-    for warning, part in zip(caught, ("switched off", "over the global model", "member's own weights"), strict=True):
+    for warning, part in zip(caught, ("stops only", "over the global model", "member's own weights"), strict=True):
         assert part in str(warning.message)
+
+
+@pytest.mark.long
+def test_hugging_face_stops_early_and_follows_the_others(transformers, tmp_path):
+    callbacks = [p2pfl.HuggingFaceCallback("bank"), transformers.EarlyStoppingCallback(2, 100)]
+    trainer = trainer_of(transformers, tmp_path, callbacks, save_steps=1, load_best_model_at_end=True)
+    with StandIn(Regression(), 4, halved).as_peer() as peer, pytest.warns(UserWarning, match="p2pfl"):
+        trainer.train()
+    assert trainer.state.global_step == 3
+    assert len(peer.answers) == 4
+    assert_same(trainer.model.state_dict(), peer.tensors)

@@ -8,7 +8,7 @@ from typing import Any
 
 from torch import Tensor
 
-from p2pfl.node.script.weights import Evaluate
+from p2pfl.node.script.weights import DefaultEvaluate, Evaluate
 
 _STAGE = re.compile(r"^(val|valid|validation|eval)[_/ .-]|[_/](val|valid|validation)$", re.IGNORECASE)
 
@@ -37,4 +37,4 @@ def default_evaluate(validate: Callable[[], Mapping[str, Any]]) -> Evaluate:
             )
             return {}
 
-    return evaluate
+    return DefaultEvaluate(evaluate)

@@ -34,7 +34,7 @@ from transformers import (
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.node.script.callbacks.evaluation import default_evaluate, plain_metrics
-from p2pfl.node.script.callbacks.rounds import LOCAL_CHECKPOINT, NO_EARLY_STOPPING, TrainerRounds
+from p2pfl.node.script.callbacks.rounds import LOCAL_CHECKPOINT, STOPS_ALONE, TrainerRounds
 from p2pfl.node.script.weights import Evaluate
 
 _NO_METRICS = ("_runtime", "_per_second", "_preparation_time", "epoch", "num_input_tokens_seen")
@@ -49,8 +49,8 @@ class HuggingFaceCallback(TrainerCallback):
 
     Args:
         folder: the member's folder, with a charter that all have signed. `p2pfl run` needs none.
-        options: further arguments of `p2pfl.join`, such as `job`, `examples` or `evaluate`. By default, the global
-            model is evaluated on the trainer's `eval_dataset`; `evaluate=None` turns that off.
+        options: further arguments of `p2pfl.join`, such as `job`, `examples` or `evaluate`. Under `p2pfl run` or with
+            `training.patience`, `evaluate` defaults to the trainer's, on its `eval_dataset`; None turns that off.
     """
 
     def __init__(self, folder: str | Path | None = None, **options: Any) -> None:
@@ -76,11 +76,11 @@ class HuggingFaceCallback(TrainerCallback):
         trainer = _trainer_with(state)
         handler = trainer.callback_handler
         if any(isinstance(each, EarlyStoppingCallback) for each in handler.callbacks):
-            warnings.warn(NO_EARLY_STOPPING.format(name="EarlyStoppingCallback"), stacklevel=1)
+            warnings.warn(STOPS_ALONE.format(name="EarlyStoppingCallback"), stacklevel=1)
         options = self._options | {"evaluate": _evaluate_for(trainer, self._options)}
         self._rounds = TrainerRounds(self._folder, parts["model"], keep, state.max_steps, options)
         # A new list, because the trainer is iterating over the old one.
-        others = [each for each in handler.callbacks if not isinstance(each, EarlyStoppingCallback | _AfterAll)]
+        others = [each for each in handler.callbacks if not isinstance(each, _AfterAll)]
         handler.callbacks = [*others, _AfterAll(self._rounds, handler, args.output_dir)]
         if output := self._rounds.trial_output:
             args.output_dir = str(output)

@@ -12,7 +12,7 @@ from torch import Tensor
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.node.script.callbacks.evaluation import default_evaluate
 from p2pfl.node.script.callbacks.lightning_internals import Counters, last_saved_step, skip_step, validate
-from p2pfl.node.script.callbacks.rounds import LOCAL_CHECKPOINT, NO_EARLY_STOPPING, TrainerRounds
+from p2pfl.node.script.callbacks.rounds import LOCAL_CHECKPOINT, STOPS_ALONE, TrainerRounds
 
 # Lightning is published under two names, and a trainer takes only the callbacks of its own package.
 if not TYPE_CHECKING and "pytorch_lightning" in sys.modules and "lightning.pytorch" not in sys.modules:
@@ -38,8 +38,8 @@ class LightningCallback(Callback):
 
     Args:
         folder: the member's folder, with a charter that all have signed. `p2pfl run` needs none.
-        options: further arguments of `p2pfl.join`, such as `job`, `examples` or `evaluate`. By default, the global
-            model is evaluated by the module's `validation_step`; `evaluate=None` turns that off.
+        options: further arguments of `p2pfl.join`, such as `job`, `examples` or `evaluate`. Under `p2pfl run` or with
+            `training.patience`, `evaluate` defaults to the module's `validation_step`; None turns that off.
     """
 
     def __init__(self, folder: str | Path | None = None, **options: Any) -> None:
@@ -68,7 +68,6 @@ class LightningCallback(Callback):
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Join, and wait for the first round's model."""
         _verify_settings(trainer)
-        _switch_off_early_stopping(trainer)
         finetuners = _callbacks_of(trainer, callbacks.BaseFinetuning)
         counters = Counters(trainer, finetuners)
         schedules = [config.scheduler for config in trainer.lr_scheduler_configs]
@@ -209,12 +208,8 @@ def _verify_settings(trainer: Trainer) -> None:
             f"the trainer plans {_DEFAULT_EPOCHS} epochs, so EarlyStopping would end it in the first rounds; set "
             "max_epochs to the epochs of all rounds together, and training.patience in place of EarlyStopping"
         )
-
-
-def _switch_off_early_stopping(trainer: Trainer) -> None:
     if stoppers := _callbacks_of(trainer, callbacks.EarlyStopping):
-        warnings.warn(NO_EARLY_STOPPING.format(name=type(stoppers[0]).__name__), stacklevel=1)
-        _remove_callbacks(trainer, callbacks.EarlyStopping)
+        warnings.warn(STOPS_ALONE.format(name=type(stoppers[0]).__name__), stacklevel=1)
 
 
 def _callbacks_of(trainer: Any, kind: Any = object) -> list[Any]:

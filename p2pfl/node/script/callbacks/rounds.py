@@ -23,9 +23,9 @@ from p2pfl.node.script.joined import join
 from p2pfl.node.script.trial.role import own_role
 from p2pfl.node.script.unchanged import UnchangedModel
 
-NO_EARLY_STOPPING = (
-    "p2pfl: {name} is switched off, because this member would stop while the others train on; remove it, and set "
-    "training.patience to stop all members together"
+STOPS_ALONE = (
+    "p2pfl: {name} stops only this member, even in the first round, and its data then adds nothing to the remaining "
+    "rounds; remove it, and set training.patience to stop all members together"
 )
 LOCAL_CHECKPOINT = (
     "p2pfl: the checkpoint {path} has this member's own weights, and not the global model; save the model after the "
