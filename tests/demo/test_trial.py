@@ -10,7 +10,7 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.demo.trial.copies import Copy, Record, ScriptFailed, Split
 from p2pfl.demo.trial.folder import trial_folder
 from p2pfl.demo.trial.report import table_lines
-from p2pfl.demo.trial.results import Result, doubts, mean_curve, verify_same_data, why_no_comparison
+from p2pfl.demo.trial.results import Result, doubts, mean_curve, start_warnings, verify_same_data, why_no_comparison
 from p2pfl.node.script.trial.job_file import names_trial, settings_like
 from p2pfl.node.script.trial.role import Role
 from tests.living import BANKS, make_consortium
@@ -89,11 +89,20 @@ def test_unfair_comparisons_are_noticed():
     assert doubts(record(steps=30), [record()] * 3) == why_no_comparison(record()) == []
     assert "different data" in doubts(record(steps=30), [record(), record(loss=1.01)])[0]
     assert "fewer examples" in doubts(record(), [record()] * 3)[0]
+    twice = record()
+    twice.splits.append(Split(3, 0.5, "b"))
+    assert "part again" in doubts(record(steps=30), [twice] * 3)[0]
     no_partition, no_metrics = why_no_comparison(Record(curve={0: {}}))
     assert "p2pfl.partition" in no_partition
     assert "evaluate=" in no_metrics
     with pytest.raises(InvalidConfig, match="overlap"):
         verify_same_data(record(), record(digest="b"))
+
+
+def test_initial_weights_that_differ_between_copies_get_a_warning():
+    first = Record(checksums={"weight": 1, "mean": 2})
+    assert start_warnings(first, first) == []
+    assert "model's mean differs" in start_warnings(first, Record(checksums={"weight": 1, "mean": 3}))[0]
 
 
 def test_a_proposal_like_a_trial_takes_its_start_and_needs_a_new_bound(tmp_path):

@@ -49,6 +49,8 @@ class Record:
     rounds: int = 0
     steps: int = 0
     largest_update: float = 0.0
+    checksums: dict[str, int] = field(default_factory=dict)
+    """Of each tensor that the script gave `p2pfl.join`. Only the centralized copy and federated-0 report them."""
 
 
 class Copy:
@@ -118,6 +120,8 @@ class Copy:
         match event["event"]:
             case "arrived":
                 record.gates.add(event["gate"])
+            case "initialized":
+                record.checksums = event["checksums"]
             case "counted":
                 record.examples = event["examples"]
             case "partitioned":

@@ -108,7 +108,25 @@ def doubts(centralized: Record, local: Sequence[Record]) -> list[str]:
             f"centralized made {centralized.steps} steps, and the peers {sum(record.steps for record in local)} "
             "together, so with equal batches it saw fewer examples; train by epochs, or with federation.batches"
         )
+    whole = {split.examples for split in centralized.splits}
+    if any(split.examples not in whole for record in local for split in record.splits):
+        reasons.append(
+            "the rows are not comparable: p2pfl.partition got a peer's part again, so the peers together had fewer "
+            "examples than centralized; call it once, on all training data"
+        )
     return reasons
+
+
+def start_warnings(centralized: Record, federated: Record) -> list[str]:
+    """Warn if the initial weights, which are the centralized copy's, may depend on its data."""
+    differing = [key for key, checksum in centralized.checksums.items() if federated.checksums.get(key) != checksum]
+    if not differing:
+        return []
+    return [
+        f"the model's {differing[0]} differs between copies before p2pfl.join, and all began with the centralized "
+        "copy's. If it comes from the data, the peers had a head start, and propose --like shows it to all members; "
+        "before join, do not train, fit statistics or load an earlier run's checkpoint, and seed the initialization"
+    ]
 
 
 def verify_same_data(first: Record, other: Record) -> None:

@@ -22,7 +22,15 @@ from p2pfl.demo.local_federation import LocalFederation
 from p2pfl.demo.signals import interrupted_by_signals
 from p2pfl.demo.trial.copies import Copy, Record
 from p2pfl.demo.trial.peers import create_peers, launcher_of
-from p2pfl.demo.trial.results import Result, doubts, mean_curve, mean_metrics, verify_same_data, why_no_comparison
+from p2pfl.demo.trial.results import (
+    Result,
+    doubts,
+    mean_curve,
+    mean_metrics,
+    start_warnings,
+    verify_same_data,
+    why_no_comparison,
+)
 from p2pfl.demo.trial.settings import TrialSettings
 from p2pfl.demo.trial.shared_files import shared_file_warnings
 from p2pfl.node.charter.weighting import weighting_terms
@@ -76,6 +84,7 @@ class Trial:
             federation = self._found_federation(centralized.record.examples)
             warnings = self._run_baselines(centralized)
             self._run_federation(federation)
+        warnings += start_warnings(centralized.record, self._records("federated")[0])
         shutil.copy(federation.homes[0].run_path / MODEL_FILE, self._folder / MODEL_FILE)
         return self._result(federation, [*warnings, *shared_file_warnings(Path.cwd(), first_join)])
 

@@ -24,7 +24,7 @@ from p2pfl.node.script.digests import digests_of
 from p2pfl.node.script.frameworks import link_for, weights_of
 from p2pfl.node.script.matching import match
 from p2pfl.node.script.opening import FOLDER, folder_and_job
-from p2pfl.node.script.partitioning import partitioned_examples
+from p2pfl.node.script.partitioning import partitioned_examples, warn_of_several_lengths
 from p2pfl.node.script.peer_link import Link
 from p2pfl.node.script.progress_watch import FALLEN_BACK, TRAINS_ALONE, ProgressWatch
 from p2pfl.node.script.trial.link import open_trial_link
@@ -269,6 +269,7 @@ class Joined:
         examples = None if self._examples is None else int(self._examples)
         if examples is None and self._terms.charter.averaging.weights == "samples":
             examples = partitioned_examples()
+            warn_of_several_lengths()
         return {
             "tensors": self._read(self._reshaped_personal),
             "examples": examples,

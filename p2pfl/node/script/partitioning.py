@@ -1,6 +1,7 @@
 """`p2pfl.partition`: a peer's part of a dataset in a local trial, and all of it anywhere else."""
 
 import hashlib
+import warnings
 from typing import Any
 
 from p2pfl.core.errors import InvalidConfig
@@ -54,6 +55,16 @@ def partition(dataset: Any, *, labels: Any = None) -> Any:
 def partitioned_examples() -> int | None:
     """Return the length of the largest dataset that `partition` has returned; None if there is none."""
     return max(_returned_lengths, default=0) or None
+
+
+def warn_of_several_lengths() -> None:
+    """Warn if `partitioned_examples` is a guess, because the script may train on one dataset or on all."""
+    if len(_returned_lengths) > 1:
+        warnings.warn(
+            f"p2pfl: partition has returned several datasets, and only the largest, with {partitioned_examples()} "
+            "examples, counts for this member's weight; give p2pfl.join or the callback examples=",
+            stacklevel=1,
+        )
 
 
 def _split(role: Role, classes: Indices | None, count: int) -> list[Indices]:

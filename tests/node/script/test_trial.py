@@ -123,6 +123,19 @@ def test_baselines_start_alike_and_the_centralized_one_makes_all_steps(become, t
         pass
 
 
+def test_a_weight_from_one_of_several_datasets_gets_a_warning(become, tmp_path):
+    model = torch.nn.BatchNorm1d(2)
+    p2pfl.save_model(model, tmp_path / START_FILE)
+    create_peers(tmp_path, 3, {"averaging": {"weights": "samples", "samples_max": 200}}, seed=0)
+    role = become("centralized")
+    p2pfl.partition(IDS)
+    p2pfl.partition(IDS[:60])
+    with p2pfl.join(model=model) as federation, pytest.warns(UserWarning, match="only the largest, with 90"):
+        next(iter(federation))
+    checksums = events(role, "initialized")[0]["checksums"]
+    assert checksums["weight"] == checksums["running_var"] != checksums["bias"]
+
+
 def test_the_norm_of_an_update_leaves_out_statistics_and_tied_names(become, tmp_path):
     found_trial(tmp_path, torch.nn.BatchNorm1d(4))
     role = become()

@@ -2,6 +2,7 @@
 
 import math
 import sys
+import zlib
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from importlib import import_module
@@ -39,6 +40,8 @@ def open_trial_link(role: Role, weights: Weights, examples: int | None) -> Itera
     if role.mode == "centralized":
         weights.shapes()  # refuses lazy modules with advice
         save_model(weights.model, Path(role.trial, START_FILE))
+    if role.index == 0 and role.mode != "local-only":
+        role.tell("initialized", checksums=_checksums(weights))
     role.tell("counted", examples=examples)
     role.wait_at("join")
     with ExitStack() as cleanup:
@@ -52,6 +55,10 @@ def open_trial_link(role: Role, weights: Weights, examples: int | None) -> Itera
             hooks = import_module("torch.optim.optimizer")
             cleanup.enter_context(hooks.register_optimizer_step_post_hook(link.count_step))
         yield link
+
+
+def _checksums(weights: Weights) -> dict[str, int]:
+    return {key: zlib.crc32(tensor.data.data) for key, tensor in weights.read(weights.shapes()).items()}
 
 
 class TrialLink:
