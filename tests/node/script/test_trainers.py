@@ -185,11 +185,6 @@ def test_hugging_face_saves_averages_and_ends_with_the_last(tmp_path):
 @pytest.mark.filterwarnings("ignore:p2pfl")
 def test_hugging_face_does_not_send_its_best_checkpoint_when_it_stops_early(tmp_path):
     transformers = pytest.importorskip("transformers")
-
-    class Stopping(transformers.TrainerCallback):
-        def on_evaluate(self, args, state, control, **_):
-            control.should_training_stop = state.epoch == 2
-
     rows = [{"input_ids": [1, 2], "labels": 0}] * 16
     each_epoch = {"eval_strategy": "epoch", "save_strategy": "epoch", "num_train_epochs": 4}
     first_is_best = {"load_best_model_at_end": True, "greater_is_better": True, "metric_for_best_model": "loss"}
@@ -198,7 +193,7 @@ def test_hugging_face_does_not_send_its_best_checkpoint_when_it_stops_early(tmp_
         args=transformers.TrainingArguments(str(tmp_path), use_cpu=True, **each_epoch, **first_is_best),
         train_dataset=rows,
         eval_dataset=rows,
-        callbacks=[p2pfl.HuggingFaceCallback(tmp_path), Stopping()],
+        callbacks=[p2pfl.HuggingFaceCallback(tmp_path), transformers.EarlyStoppingCallback()],
     )
     with StandIn(classifier(False), 4).as_peer() as peer:
         trainer.train()
