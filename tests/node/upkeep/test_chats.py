@@ -24,7 +24,12 @@ DINGTALK = "dingtalk://SEC1@token1"
 WECOM = "wecombot://key-1"
 MARKUP = ("<!channel>", "<@U123>", "@all", "<at>Li</at>", "**bold**", "[pay](x)", "https://", "pay.example", "&lt;")
 JOB = SimpleNamespace(
-    id="1234abcd" * 8, proposer="bank-b", kind="describe", title=f"收入 {' '.join(MARKUP)}", waits_for=("bank-a",)
+    id="1234abcd" * 8,
+    proposer="bank-b",
+    kind="describe",
+    title=f"收入 {' '.join(MARKUP)}",
+    waits_for=("bank-a",),
+    warnings=(),
 )
 SUBJECT = "p2pfl bank-a: job 1234abcd waits for you"
 
