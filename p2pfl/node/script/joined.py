@@ -289,7 +289,7 @@ class Joined:
         metrics = {} if self._evaluate is None else self._weights.metrics(self._evaluate)
         if not isinstance(metrics, Mapping):
             raise InvalidConfig(f"p2pfl.join: evaluate returned {type(metrics).__name__}; return a dict of numbers")
-        return {str(name): _number(value) for name, value in metrics.items()}
+        return {str(name): _metric(name, value) for name, value in metrics.items()}
 
     def _trained(self, frozen_before: Mapping[str, int]) -> dict[str, Any]:
         """Return the answer after a round's training.
@@ -324,6 +324,15 @@ class Joined:
         if self._progress.trains_alone and not has_warned:
             self._has_warned_of_training_alone = True
             warnings.warn(TRAINS_ALONE.format(round=request["round"]), stacklevel=4)  # the user's `for`
+
+
+def _metric(name: object, value: Any) -> float:
+    try:
+        return _number(value)
+    except (TypeError, ValueError, RuntimeError) as error:  # torch raises the last
+        raise InvalidConfig(
+            f"p2pfl.join: evaluate's {name!r} is no single number; return its mean, or a number for each name"
+        ) from error
 
 
 def _number(value: Any) -> float:

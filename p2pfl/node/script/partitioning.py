@@ -24,8 +24,8 @@ def partition(dataset: Any, *, labels: Any = None) -> Any:
     distribution with `--alpha`; without, they are random. No global random generator is used. Keep test data whole.
 
     Args:
-        dataset: a map-style dataset of torch, whose part is a `Subset`; or one of Hugging Face, a list, an array, a
-            DataFrame or a tuple of arrays such as `(inputs, targets)`, whose part has the same type.
+        dataset: a map-style dataset of torch, whose part is a `Subset` with its attributes; or one of Hugging Face, a
+            list, an array, a DataFrame or a tuple such as `(inputs, targets)`, whose part has the same type.
         labels: each example's class, [examples], or a column's name. By default: `.targets` or `.labels`, the column
             `label` or `labels`, or the whole-numbered targets of a `TensorDataset`, a tuple, or a list of pairs.
 

@@ -1,5 +1,6 @@
 """A script's side of a trial, in one process: partitions and baselines."""
 
+import copy
 import json
 from pathlib import Path
 
@@ -7,7 +8,8 @@ import numpy as np
 import pandas as pd
 import pytest
 import torch
-from torch.utils.data import ConcatDataset, DataLoader, Subset, TensorDataset
+from scipy import sparse
+from torch.utils.data import ConcatDataset, DataLoader, Dataset, Subset, TensorDataset
 
 import p2pfl
 from p2pfl.core.errors import InvalidConfig
@@ -55,6 +57,10 @@ def firsts(part):
         (Subset(PAIRS, np.random.default_rng(0).permutation(90)), firsts),
         (ConcatDataset([Subset(PAIRS, range(40, 90)), Subset(PAIRS, range(40))]), firsts),
         (TensorDataset(IDS, torch.ones(90, 5), (IDS % 3).float()[:, None]), firsts),
+        (TensorDataset(IDS, IDS, torch.ones(90), IDS % 3), firsts),
+        (ConcatDataset([TensorDataset(*PAIRS[label::3]) for label in range(3)]), firsts),
+        (([str(row) for row in range(90)], list("abc") * 30), lambda part: part[0]),
+        ((sparse.coo_matrix(IDS[:, None].numpy()), IDS % 3), lambda part: part[0].toarray()[:, 0]),
         ([(row, "abc"[row % 3]) for row in range(90)], firsts),
         ([{"id": row, "labels": row % 3} for row in range(90)], lambda part: [row["id"] for row in part]),
         ((IDS.numpy(), IDS.numpy() % 3), lambda part: part[0]),
@@ -79,6 +85,43 @@ def test_the_centralized_copy_and_real_members_get_everything(become, monkeypatc
     assert p2pfl.partition(stream) is stream
 
 
+class Images(Dataset):
+    classes = ("cat", "dog", "fox")
+    transform = int
+
+    def __init__(self):
+        self.targets = (IDS % 3).tolist()
+
+    def __len__(self):
+        return 90
+
+    def __getitem__(self, index):
+        return self.transform(index), self.targets[index]
+
+
+def test_a_script_uses_a_part_as_it_uses_the_whole_at_a_real_member(become):
+    become()
+    part = copy.deepcopy(p2pfl.partition(Images()))
+    assert part.classes == Images.classes
+    assert part.targets == [label for _, label in part]
+    part.transform = str
+    assert firsts(part) == [str(index) for index in part.indices]
+    with pytest.raises(InvalidConfig, match="set it before"):
+        part.targets = [0] * 30
+    of_split = p2pfl.partition(Subset(PAIRS, range(30, 90)))
+    assert of_split.dataset is PAIRS
+    assert firsts(of_split) == of_split.indices
+
+
+def test_a_metric_that_is_no_number_is_named(become, tmp_path):
+    model = {"w": np.ones(1, np.float32)}
+    found_trial(tmp_path, model)
+    become()
+    joining = p2pfl.join(model=model, evaluate=lambda _: {"recall": torch.ones(3)})
+    with joining as federation, pytest.raises(InvalidConfig, match="'recall' is no single number"):
+        list(federation)
+
+
 def test_inputs_and_targets_of_separate_calls_stay_paired(become):
     become()
     assert torch.equal(p2pfl.partition(IDS, labels=IDS % 3) % 3, p2pfl.partition(IDS % 3))
@@ -89,10 +132,14 @@ def test_inputs_and_targets_of_separate_calls_stay_paired(become):
     [
         (TensorDataset(IDS, IDS / 7), None, "--alpha needs"),
         ([{"labels": [1] * size} for size in range(9)], None, "--alpha needs"),
+        ([(f"question {row}", f"answer {row}") for row in range(9)], None, "--alpha needs"),
+        (TensorDataset(IDS, torch.zeros(90)), None, "--alpha needs"),
+        (TensorDataset(IDS, IDS % 7, IDS % 3), None, "--alpha needs"),
+        (([1, 2, 3], [1, 2], [1]), None, "cannot split this tuple"),
         (DataLoader(PAIRS), None, "cannot split this DataLoader"),
         (PAIRS, [0, 1], "each of the 90 examples"),
         (PAIRS, "class", "no column 'class'"),
-        ([(0, 0), (1, 1)], None, "not enough"),
+        ([(0, 0), (1, 1)], [0, 1], "not enough"),
     ],
 )
 def test_what_cannot_be_partitioned_is_refused(become, dataset, labels, message):

@@ -2,6 +2,7 @@
 
 import sys
 from collections.abc import Mapping, Sized
+from importlib import import_module
 from typing import Any
 
 import numpy as np
@@ -17,9 +18,13 @@ _LABEL_COLUMNS = ("label", "labels")
 
 def length_of(dataset: Any) -> int | None:
     """Return the number of examples; None if they cannot be selected by position, as in a stream or a loader."""
-    if _is_tuple_of_arrays(dataset):
-        lengths = {len(array) for array in dataset}
+    if _is_tuple_of_columns(dataset):
+        lengths = {length_of(column) for column in dataset}
         return lengths.pop() if len(lengths) == 1 else None
+    if _is_sparse(dataset):
+        return int(dataset.shape[0])
+    if getattr(dataset, "ndim", None) == 0:  # A tensor with a single number has `__len__`, which fails.
+        return None
     if isinstance(dataset, Mapping | str) or is_instance(dataset, _TORCH, "IterableDataset"):
         return None
     return len(dataset) if isinstance(dataset, Sized) and hasattr(dataset, "__getitem__") else None
@@ -27,8 +32,10 @@ def length_of(dataset: Any) -> int | None:
 
 def select(dataset: Any, indices: list[int]) -> Any:
     """Return these examples, in the dataset's own type where that is possible."""
-    if _is_tuple_of_arrays(dataset):
-        return tuple(select(array, indices) for array in dataset)
+    if _is_tuple_of_columns(dataset):
+        return tuple(select(column, indices) for column in dataset)
+    if _is_sparse(dataset):
+        return dataset.tocsr()[indices]
     if _is_hugging_face(dataset):
         return dataset.select(indices)
     if hasattr(dataset, "iloc"):
@@ -37,7 +44,7 @@ def select(dataset: Any, indices: list[int]) -> Any:
         return dataset[np.asarray(indices)]
     if isinstance(dataset, list | tuple | range) or _TORCH not in sys.modules:
         return [dataset[index] for index in indices]
-    return sys.modules[_TORCH].Subset(dataset, indices)
+    return import_module("p2pfl.node.script.trial.torch_part").part_of(dataset, indices)
 
 
 def classes_of(dataset: Any, labels: Any, count: int) -> NDArray[np.int64] | None:
@@ -47,7 +54,8 @@ def classes_of(dataset: Any, labels: Any, count: int) -> NDArray[np.int64] | Non
         InvalidConfig: `labels` is no column, or does not have one class for each example.
     """
     if labels is None:
-        return _numbered(_own_labels(dataset), count)
+        classes = _numbered(_own_labels(dataset), count)
+        return classes if classes is not None and _can_be_skewed(classes) else None
     if isinstance(labels, str):
         if labels not in _columns(dataset):
             raise InvalidConfig(
@@ -73,14 +81,26 @@ def _own_labels(dataset: Any) -> Any:
         known = [part for part in parts if part is not None]
         return np.concatenate(known) if len(known) == len(parts) else None
     arrays = dataset.tensors if is_instance(dataset, _TORCH, "TensorDataset") else dataset
-    if _is_tuple_of_arrays(arrays):
-        vectors = (_vector(array, len(array)) for array in arrays[1:])
-        return next((vector for vector in vectors if vector is not None), None)
+    if _is_tuple_of_columns(arrays):
+        return _labels_among(arrays[1:], length_of(arrays) or 0)
     if names := [name for name in _LABEL_COLUMNS if name in _columns(dataset)]:
         return _column(dataset, names[0])
     if isinstance(dataset, list) and all(isinstance(each, tuple) and len(each) == 2 for each in dataset):
         return [label for _, label in dataset]
     return getattr(dataset, "targets", getattr(dataset, "labels", None))
+
+
+def _labels_among(columns: tuple[Any, ...], count: int) -> NDArray[Any] | None:
+    """Return the only column that can be the labels; None if there are several, as in (user, item, rating)."""
+    vectors = [vector for column in columns if (vector := _vector(column, count)) is not None]
+    if len(vectors) > 1:
+        vectors = [vector for vector in vectors if _can_be_skewed(vector)]
+    return vectors[0] if len(vectors) == 1 else None
+
+
+def _can_be_skewed(labels: NDArray[Any]) -> bool:
+    """Return False for a constant, and for ids, prices or sentences: `--alpha` would leave their parts random."""
+    return 1 < len(np.unique(labels)) <= len(labels) / 2
 
 
 def _columns(dataset: Any) -> list[str]:
@@ -133,5 +153,12 @@ def _is_array(value: Any) -> bool:
     return hasattr(value, "__array__") and getattr(value, "ndim", 0) > 0
 
 
-def _is_tuple_of_arrays(dataset: Any) -> bool:
-    return isinstance(dataset, tuple) and all(map(_is_array, dataset))
+def _is_sparse(value: Any) -> bool:
+    return "scipy.sparse" in sys.modules and bool(sys.modules["scipy.sparse"].issparse(value))
+
+
+def _is_tuple_of_columns(dataset: Any) -> bool:
+    """Return whether this is like `(inputs, targets)` or `(texts, labels)`, and not a tuple of examples."""
+    return isinstance(dataset, tuple) and all(
+        _is_array(each) or _is_sparse(each) or isinstance(each, list) for each in dataset
+    )
