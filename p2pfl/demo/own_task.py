@@ -88,7 +88,7 @@ def _read(task: Task, settings: Mapping[str, Any]) -> tuple[Data, bytes]:
         sample = data.train.take(torch.arange(0, count, max(1, count // COMPARED_ROWS)))
         digest = hashlib.sha256(str(count).encode())
         for tensor in tensors(sample):
-            digest.update(tensor.detach().to_dense().cpu().flatten().view(torch.uint8).numpy())
+            digest.update(tensor.detach().to_dense().cpu().flatten().view(torch.uint8).numpy().data)
     return data, digest.digest()
 
 

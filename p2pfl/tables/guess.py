@@ -237,9 +237,10 @@ def _no_rows(sample: Columns, batches: Iterable[Columns], skip: Sequence[int]) -
     Line numbers would not do, since they change when rows are added above. So do the numbers in a line of totals. Of
     that, only its label is used, such as "Total", if no other line in the file's `batches` has it.
     """
+    cell_is_no_text: tuple[type[Exception], ...] = (*type_errors(), UnicodeError)
     try:
         rows_by_kind = units_and_totals(sample.table, sample.names)
-    except (*type_errors(), UnicodeError):  # a cell that is no text
+    except cell_is_no_text:
         rows_by_kind = {}
     lines = [_cells_of(sample, row) for rows in rows_by_kind.values() for row in rows.tolist()]
     labels = {(name, cell): 0 for cells in lines for name, cell in cells.items() if as_word(cell) in TOTALS | FIGURES}
