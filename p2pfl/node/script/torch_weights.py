@@ -79,14 +79,14 @@ class TorchWeights:
 
     def write(self, tensors: Mapping[str, RawTensor]) -> None:
         """Copy these values into the model."""
-        state = self._state()
+        state = self._state_with(tensors)
         with torch.no_grad():
             for key, raw in tensors.items():
                 shards.copy_into(state[key], tensor_of(raw))
 
     def read(self, keys: Collection[str]) -> dict[str, RawTensor]:
         """Return the present values of these tensors, gathered from all shards. Other ranks than the first get none."""
-        state = self._state()
+        state = self._state_with(keys)
         tensors = {}
         for key in keys:
             values = shards.whole_at_rank_0(state[key])
@@ -152,6 +152,15 @@ class TorchWeights:
 
     def _kinds(self) -> list[str]:
         return [type(each).__name__ for each in self._keep]
+
+    def _state_with(self, keys: Collection[str]) -> dict[str, Tensor]:
+        state = self._state()
+        if lost := [key for key in keys if key not in state]:
+            raise InvalidConfig(
+                f"p2pfl.join: the model has lost its tensor {lost[0]} since it joined; prune, reparametrize or add "
+                "adapters before p2pfl.join, or after the training"
+            )
+        return state
 
     def _state(self) -> dict[str, Tensor]:
         """Return the model's tensors under all their keys. They are not cached, since `model.to` replaces buffers."""

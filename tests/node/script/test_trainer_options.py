@@ -6,6 +6,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 from torch import nn
+from torch.nn.utils import prune
 from torch.utils.data import DataLoader
 
 import p2pfl
@@ -68,6 +69,15 @@ def test_a_copy_in_place_of_the_global_model_is_reported(hook, warning):
             getattr(rounds, hook)()
         rounds.close(None)
     assert_same(model.state_dict(), peer.tensors if hook == "finish" else own)
+
+
+def test_a_tensor_that_is_renamed_during_the_training_is_named():
+    model = nn.Linear(2, 2)
+    with StandIn(model, 1).as_peer():
+        rounds = TrainerRounds("bank", model, [], 1, {})
+        prune.l1_unstructured(model, "weight", 0.5)
+        with pytest.raises(InvalidConfig, match="lost its tensor weight"):
+            rounds.next_round(0.5)
 
 
 def test_metrics_lose_the_name_of_their_stage():
@@ -170,7 +180,8 @@ def fit(lightning, callbacks, shuffle=False, **settings):
 @pytest.mark.long
 def test_lightning_refuses_before_it_joins(lightning):
     known = lightning.callbacks
-    for other in known.WeightAveraging(), known.StochasticWeightAveraging(0.1), known.EarlyStopping("val_loss"):
+    averaging = (known.WeightAveraging(), known.StochasticWeightAveraging(0.1))
+    for other in (*averaging, known.ModelPruning("l1_unstructured"), known.EarlyStopping("val_loss")):
         with pytest.raises(InvalidConfig, match=type(other).__name__):
             fit(lightning, [p2pfl.LightningCallback(), other], max_epochs=None)
 

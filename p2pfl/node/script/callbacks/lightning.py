@@ -202,6 +202,11 @@ def _verify_settings(trainer: Trainer) -> None:
             f"{type(averaging[0]).__name__} puts its own copy of the weights in place of the global model, so members "
             "would end with different models; remove it from the trainer's callbacks"
         )
+    if _callbacks_of(trainer, callbacks.ModelPruning):
+        raise InvalidConfig(
+            "ModelPruning renames the weights and masks others at each member, so they cannot be averaged; remove it "
+            "from the trainer's callbacks, and prune the global model after the training"
+        )
     has_no_end = trainer.max_epochs == _DEFAULT_EPOCHS and trainer.max_steps == _NO_LIMIT
     if has_no_end and _callbacks_of(trainer, callbacks.EarlyStopping):
         raise InvalidConfig(
