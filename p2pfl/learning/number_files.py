@@ -1,5 +1,10 @@
-"""Reads files that hold only numbers, for `p2pfl predict`. Nothing is unpickled, so a data file never runs code."""
+"""Reads files that hold only numbers, for `p2pfl predict`. Nothing is unpickled, so a data file never runs code.
 
+This is the released default of `Task.read_inputs`, for tasks without a table's terms. Columns count by position and
+need no header, which `p2pfl.tables` does not offer. It guesses no dialect, and refuses all but plain CSV.
+"""
+
+from itertools import islice
 from pathlib import Path
 from typing import Any
 
@@ -12,7 +17,7 @@ from p2pfl.core.errors import InvalidConfig
 def read_numbers(path: Path) -> NDArray[np.float32]:
     """Read a CSV or Parquet file as float32 [rows, columns], or a .npy array as float32 in its own shape.
 
-    The first line of a CSV file is a header unless all its cells are numbers.
+    The first line of a CSV file is a header unless all its cells are numbers or missing.
 
     Raises:
         InvalidConfig: the file cannot be read, has another format, or holds something other than finite numbers.
@@ -38,21 +43,30 @@ def _read_frame(path: Path, suffix: str) -> Any:
     if suffix == ".parquet":
         return pd.read_parquet(path)
     with path.open(encoding="utf-8-sig") as file:
-        first = file.readline()
-    return pd.read_csv(path, header=None if _is_numbers(first) else 0, encoding="utf-8-sig")
+        first, second, *_ = *islice(filter(str.strip, file), 2), "", ""
+    top = pd.read_csv(path, header=None, nrows=1, encoding="utf-8-sig")
+    are_rows_quoted = second.startswith('"')
+    has_header = not all(map(_is_number, top.dtypes))
+    if not has_header and first.startswith('"'):
+        if are_rows_quoted:
+            raise InvalidConfig(f"{path}: the first line may be the header or a row; begin with names such as x1,x2")
+        has_header = True
+    frame = pd.read_csv(path, header=0 if has_header else None, encoding="utf-8-sig")
+    # Pandas takes spare cells for row names, and so reads 1,5 as 5. Real ones are quoted, as R writes them.
+    if second.count(",") >= top.shape[1] + are_rows_quoted:
+        raise InvalidConfig(
+            f"{path}: row 1 has more cells than the header; separate cells by commas, and write numbers like 1234.5"
+        )
+    return frame
 
 
-def _is_numbers(line: str) -> bool:
-    try:
-        [float(cell) for cell in line.strip().split(",")]
-    except ValueError:
-        return False
-    return True
+def _is_number(dtype: Any) -> bool:
+    return getattr(dtype, "kind", "O") in "biuf"
 
 
 def _columns(path: Path, frame: Any) -> NDArray[Any]:
     for name, kind in frame.dtypes.items():
-        if getattr(kind, "kind", "O") not in "biuf":
+        if not _is_number(kind):
             raise InvalidConfig(f"{path}: column {name!r} holds {kind}, not numbers; drop it or encode it as numbers")
         missing = np.flatnonzero(frame[name].isna().to_numpy())
         if len(missing):

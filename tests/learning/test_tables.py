@@ -27,9 +27,30 @@ def test_integers_booleans_and_images_are_numbers(tmp_path):
 
 
 @pytest.mark.parametrize(
+    "text",
+    [
+        "\n5,1\n7,0\n",
+        "5,True\n7,False\n",
+        '"0","1"\n5,1\n7,0\n',
+        '"a","b"\n"1",5,1\n"2",7,0\n',
+        '"a, in\nkg",2\n5,1\n7,0\n',
+    ],
+    ids=["blank line", "booleans", "numbers as names", "row names", "long name"],
+)
+def test_no_row_is_taken_for_the_header_or_the_reverse(text, tmp_path):
+    (tmp_path / "t.csv").write_text(text)
+    np.testing.assert_array_equal(read_numbers(tmp_path / "t.csv"), [[5, 1], [7, 0]])
+
+
+@pytest.mark.parametrize(
     ("name", "content", "expected"),
     [
         ("t.csv", b"a,b\n1,2\n3,\n", "column 'b', row 2 is empty"),
+        ("t.csv", b"1,,NA\n3,4,5\n", "column 1, row 1 is empty"),
+        ("t.csv", b"a\n1,5\n2,25\n", "more cells than the header"),
+        ("t.csv", b"a;b\n1,5;2,5\n", "more cells than the header"),
+        ("t.csv", b"a,b\n1,200,7\n3,400,8\n", "more cells than the header"),
+        ("t.csv", b'"5","1"\n"7","0"\n', "may be the header or a row"),
         ("t.csv", b"a,b\n1,red\n", "column 'b' holds"),
         ("t.csv", b"a,b\n1,inf\n", "not finite"),
         ("t.csv", b"a,b\n1,1e300\n", "not finite"),
