@@ -13,6 +13,7 @@ from p2pfl.mpc.study import Array, Observer, Spread
 from p2pfl.studies.rows import Rows
 from p2pfl.tables.advice import conversion_line
 from p2pfl.tables.notes import Note
+from p2pfl.tables.special_codes import codes_in, zeros_warning
 
 MIN_ROWS = 20
 """The fewest rows on each side of a comparison."""
@@ -94,7 +95,15 @@ class UnitCheck(Observer):
         texts = {
             name: self._of_means(name) or self._of_logarithms(name) or self._of_quantiles(name) for name in self._rows
         }
-        return [Note("unit", text, name) for name, text in texts.items() if text]
+        of_units = [Note("unit", text, name) for name, text in texts.items() if text]
+        return [*of_units, *filter(None, map(self._of_zeros, self._rows))]
+
+    def _of_zeros(self, name: str) -> Note | None:
+        if name not in self._spreads:
+            return None
+        others = _joined([others for _, others in self._spreads[name]])
+        warning = zeros_warning(name, self._rows[name].present(), others.mean, math.sqrt(others.variance))
+        return warning.about(name) if warning and others.rows >= self._min_rows else None
 
     def _sides(self, name: str) -> tuple[Spread, Spread] | None:
         """Return the member's and the others' spread over all groups; None if they cannot be compared."""
@@ -114,15 +123,14 @@ class UnitCheck(Observer):
         values = self._rows[name].present()
         if np.isin(values, (0, 1)).all() or np.isin(values, (1, 2)).all():
             return self._of_codes(name, int(values.min()), others)
-        ratio = own.mean / others.mean if own.mean * others.mean > 0 else 1.0
-        spread_ratio = math.sqrt(own.variance / others.variance)
-        factor = _factor(ratio)
-        spread_factor = spread_ratio if ratio > 1 else 1 / spread_ratio
-        is_apart = factor >= SMALL_FACTOR and spread_factor >= SAME_SHAPE and _distance(own, others) >= MIN_DISTANCE
-        is_wide = max(own.variance, others.variance) > min(own.mean**2, others.mean**2)  # unlike a site's latitudes
-        is_scattered = is_wide and _factor(spread_ratio) >= SPREAD_FACTOR
-        if not (is_apart or is_scattered or min(factor, spread_factor) >= LARGE_FACTOR):
+        # A code such as 999 has its own warning. If it explains the difference, a factor would be the wrong advice.
+        if codes := codes_in(values):
+            measured = spread_of(values[~np.isin(values, codes)])
+            if not measured.variance or not _look_unlike(measured, others):
+                return ""
+        if not _look_unlike(own, others):
             return ""
+        ratio, spread_ratio = _ratios(own, others)
         problem = f"its mean (SD) is {_shown(own)} here, and {_shown(others)} at the other members"
         return self._unit_text(name, problem, ratio if _factor(ratio / spread_ratio) <= SAME_SHAPE else None)
 
@@ -161,6 +169,23 @@ def _joined(groups: Sequence[Spread]) -> Spread:
     rows, means, variances = np.array(groups).T
     between = spread_of(means, rows)
     return between._replace(variance=between.variance + float(np.average(variances, weights=rows)))
+
+
+def _ratios(own: Spread, others: Spread) -> tuple[float, float]:
+    """Return the ratio of the means, which is 1 if their signs differ, and that of the deviations."""
+    ratio = own.mean / others.mean if own.mean * others.mean > 0 else 1.0
+    return ratio, math.sqrt(own.variance / others.variance)
+
+
+def _look_unlike(own: Spread, others: Spread) -> bool:
+    """Return whether two spreads differ as another unit or coding would make them."""
+    ratio, spread_ratio = _ratios(own, others)
+    factor = _factor(ratio)
+    spread_factor = spread_ratio if ratio > 1 else 1 / spread_ratio
+    is_apart = factor >= SMALL_FACTOR and spread_factor >= SAME_SHAPE and _distance(own, others) >= MIN_DISTANCE
+    is_wide = max(own.variance, others.variance) > min(own.mean**2, others.mean**2)  # unlike a site's latitudes
+    is_scattered = is_wide and _factor(spread_ratio) >= SPREAD_FACTOR
+    return is_apart or is_scattered or min(factor, spread_factor) >= LARGE_FACTOR
 
 
 def _distance(own: Spread, others: Spread) -> float:

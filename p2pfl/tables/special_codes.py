@@ -1,7 +1,8 @@
 """Warns of numbers in a column that look like codes for a missing value, such as 999 among ages.
 
 A number is suspect if it is written like such a code, is among the column's smallest or largest, and lies far from the
-rest. Only the table's owner knows what it means, so this module only warns, and suggests a setting.
+rest. So is a 0 far below a measurement. Only the table's owner knows what it means, so this module only warns, and
+suggests a setting.
 """
 
 import re
@@ -21,6 +22,12 @@ MAX_CODES = 5
 """The most codes that may lie side by side, and the most distinct placeholder dates."""
 MIN_GAP = 0.25
 """How far a code is from all other numbers, as a share of their span. A guess."""
+SURE_CODE = 990
+"""A code above this is suspect also in a single row, or in all rows. There, 99 may be a real value, but 999 hardly."""
+MIN_MEASURED = 20
+"""A column with so many different values is a measurement, in which 0 may be a code; not a dose or a grade. A guess."""
+MIN_ZEROS = 20
+"""In fewer rows, a column may be all 0 by chance. A guess."""
 ODD_YEARS = (1900.0, 2200.0)
 """Dates outside these years are placeholders for a missing date, such as 1899-12-30, 1900-01-01 and 9999-12-31."""
 _SAMPLE_SIZE = 10_000
@@ -62,16 +69,49 @@ def _date_warning(name: str, years: NDArray[np.float64]) -> Note | None:
     return Note("code", text, setting="missing")
 
 
-def _number_warning(name: str, values: NDArray[np.float64]) -> Note | None:
+def codes_in(values: NDArray[np.float64]) -> list[float]:
+    """Return the numbers among a column's values, float64 [n], that look like codes."""
     low_codes = _codes_at(np.min, values)
     high_codes = _codes_at(np.max, values[~np.isin(values, low_codes)])
     codes = [*low_codes, *high_codes]
-    if not codes:
+    if _is_zero_apart(values[~np.isin(values, codes)]):
+        codes.append(0.0)
+    return codes
+
+
+def zeros_warning(name: str, values: NDArray[np.float64], mean: float, deviation: float) -> Note | None:
+    """Return a warning if all values are 0, although the others' `mean` and `deviation` are those of a measurement.
+
+    A flag, or a count of rare events, may well be 0 in a whole table.
+    """
+    if len(values) < MIN_ZEROS or values.any() or mean <= max(1, deviation):
         return None
+    return _warning_of(name, values, [0.0])
+
+
+def _number_warning(name: str, values: NDArray[np.float64]) -> Note | None:
+    codes = codes_in(values)
+    return _warning_of(name, values, codes) if codes else None
+
+
+def _warning_of(name: str, values: NDArray[np.float64], codes: list[float]) -> Note:
     listed = ", ".join(f"{code:.15g}" for code in sorted(codes))
     rows = counted(int(np.isin(values, codes).sum()), "row")
     how = setting(name, "missing", f"[{listed}]")
     return Note("code", f"{listed} in {rows} may stand for a missing value; if so, set {how}", setting="missing")
+
+
+def _is_zero_apart(values: NDArray[np.float64]) -> bool:
+    """Return whether some rows have 0, and all others a measurement far above it, as with a blood pressure.
+
+    Amounts that can really be 0 are mostly 0, or have small values, too.
+    """
+    others = values[values != 0]
+    if not 2 <= len(values) - len(others) <= len(others) or others.min() < 0:
+        return False
+    sample = others[:: 1 + len(others) // _SAMPLE_SIZE]
+    first_quartile, third_quartile = np.quantile(sample, [0.25, 0.75])
+    return len(np.unique(sample)) >= MIN_MEASURED and bool(others.min() > third_quartile - first_quartile > 0)
 
 
 def _codes_at(end: Callable[[NDArray[np.float64]], np.float64], values: NDArray[np.float64]) -> list[float]:
@@ -92,7 +132,10 @@ def _codes_at(end: Callable[[NDArray[np.float64]], np.float64], values: NDArray[
         candidates.append(outermost)
         candidate_rows += int((rest == outermost).sum())
         rest = rest[rest != outermost]
-        if len(rest) and _stands_apart(outermost, candidate_rows, rest, nearest=float(end(rest))):
+        if not len(rest):
+            is_only_value = candidate_rows == len(values) and len(candidates) == 1
+            return candidates if is_only_value and abs(outermost) > SURE_CODE else codes
+        if _stands_apart(outermost, candidate_rows, rest, nearest=float(end(rest))):
             codes += candidates
             candidates = []
             candidate_rows = 0
@@ -108,7 +151,7 @@ def _stands_apart(value: float, rows: int, others: NDArray[np.float64], *, neare
     is_far = abs(value - nearest) > max(1, MIN_GAP * span)
     # -1 among ages is not far from 0. But it is a code if it is frequent, and a wide range has no other negative value.
     is_only_negative = value < 0 <= nearest and rows >= 10 and span > 20
-    is_no_accident = rows > 1 or abs(value) > 990  # A single 99 may be a real value, a single 999 hardly.
+    is_no_accident = rows > 1 or abs(value) > SURE_CODE
     return is_no_accident and (is_far or is_only_negative)
 
 

@@ -59,6 +59,36 @@ def test_a_constant_of_each_site_is_no_other_unit():
     assert not any(each.own_warnings for each in answers(studies.Describe(columns=["days"]), days=np.ones_like))
 
 
+@pytest.mark.parametrize(
+    ("change", "kinds", "code"),
+    [
+        (lambda x: np.where(np.arange(200) % 10, x, 999), ["code"], 999),
+        (lambda x: np.where(np.arange(200) % 10, x / 60, 999), ["code", "unit"], 999),
+        (lambda x: np.where(np.arange(200) % 4, x, 0), ["code"], 0),
+        (lambda x: np.full(200, 999.0), ["code"], 999),
+        (np.zeros_like, ["code"], 0),
+    ],
+)
+def test_a_code_in_some_or_all_rows_is_named_and_not_taken_for_a_unit(change, kinds, code):
+    _, other = answers(studies.Describe(columns=["pulse"]), pulse=change)
+    assert [warning.kind for warning in other.own_warnings] == kinds
+    assert other.own_warnings[0].endswith(f"reading.columns.pulse.missing = [{code}]")
+
+
+@pytest.mark.parametrize(
+    ("column", "change"),
+    [
+        ("smokes", np.zeros_like),
+        ("days", lambda x: np.where(np.arange(200) % 4, x, 0)),
+        ("pulse", lambda x: np.where(np.arange(200) % 4, 0, x)),
+        ("pulse", lambda x: np.where(np.arange(200) % 4, x.round(-1), 0)),
+    ],
+)
+def test_zeros_of_a_flag_an_amount_or_a_dose_are_no_code(column, change):
+    _, other = answers(studies.Describe(columns=[column]), **{column: change})
+    assert "code" not in [warning.kind for warning in other.own_warnings]
+
+
 def test_only_the_member_that_loses_many_rows_is_warned():
     whole, other = answers(studies.Regression("pulse ~ days"), days=lambda x: np.where(np.arange(200) % 2, x, np.nan))
     assert not whole.own_warnings

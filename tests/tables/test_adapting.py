@@ -74,6 +74,14 @@ def test_codes_and_damaged_cells_of_a_converted_column_cost_only_their_row(tmp_p
     np.testing.assert_array_equal(converted.inputs, encode_rows(path, TERMS).inputs)
 
 
+@pytest.mark.parametrize(("mean", "is_warned"), [(5000.0, True), (100.0, False)])
+def test_a_column_of_zeros_gets_a_warning_unless_it_is_mostly_zero_at_the_proposer(tmp_path, mean, is_warned):
+    income = TERMS.columns["net income"].model_copy(update={"mean": mean, "deviation": 1000.0})
+    terms = TERMS.model_copy(update={"columns": TERMS.columns | {"net income": income}})
+    notes = encode_rows(table(tmp_path / "b.csv", income=lambda _: 0), terms).notes
+    assert any("0 in 60 rows may stand for a missing value" in note for note in notes) == is_warned
+
+
 def test_a_proposer_drafts_from_its_converted_values(tmp_path):
     options = with_answers(NO_OPTIONS, ["derive.net income=`net income` / 100"])
     own = describe_table(table(tmp_path / "b.csv", income=lambda x: x * 100), "default", options)
