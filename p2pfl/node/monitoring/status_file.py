@@ -120,7 +120,7 @@ class Progress(Settings):
         if self.state == State.LINKING:
             return f"waits for {names} to start{until}"
         verb = "train" if self.waits_for_training else "connect"
-        return f"waits for {names} to {verb} in round {self.rounds}{until}"
+        return f"waits for {names} to {verb} in round {self.rounds + 1}{until}"  # as in "after round 1 of 3"
 
 
 def fold(progress: Progress, event: Event, now: float = 0.0) -> Progress:

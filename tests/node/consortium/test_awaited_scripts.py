@@ -88,7 +88,7 @@ def test_jobs_and_status_name_the_awaited_member_or_the_own_script(job):
         assert f"model, job='{job.id[:8]}')" in text
     steps.note(ScriptBack(""))
     for text in shown_after(Waiting(0, ("bank-c",), 3, 7200, training=True)):
-        assert re.search(r"waits for bank-c to train in round 0, until .* \d\d:\d\d UTC", text)
+        assert re.search(r"waits for bank-c to train in round 1, until .* \d\d:\d\d UTC", text)
     assert reword("zh", job.view().status()).startswith("第 0 轮等待 bank-c 完成训练")
     for text in shown_after(Waiting(0, (), 3, 0, training=True)):
         assert "training, 0 of 3" in text
@@ -158,7 +158,7 @@ def test_a_script_that_crashes_and_returns_ends_with_the_global_model(tmp_path, 
         scripts = [start(place) for place in range(count - 1)]
         living.until(lambda: f"waits for {names[-1]} to start" in job.view().status())
         assert start(count - 1, crash_in=1).wait() == 1
-        living.until(lambda: "to connect in round 1" in job.view().status() if count == 3 else not job.state.is_open)
+        living.until(lambda: "to connect in round 2" in job.view().status() if count == 3 else not job.state.is_open)
         scripts.append(start(count - 1))
         (model,) = {script.communicate()[0] for script in scripts}
         assert model.startswith(str(marks))

@@ -124,5 +124,5 @@ def test_a_waiting_script_prints_each_change_once(tmp_path, capsys):
     link.connect()
     link.exchange({}, load=len)
     assert capsys.readouterr().err.splitlines() == [
-        f"p2pfl.join: waits for {names} to train in round 0, until 1970-01-01 02:00 UTC" for names in ("b, c", "c")
+        f"p2pfl.join: waits for {names} to train in round 1, until 1970-01-01 02:00 UTC" for names in ("b, c", "c")
     ]
