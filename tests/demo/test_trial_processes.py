@@ -86,7 +86,8 @@ def test_a_script_goes_from_a_trial_to_real_members(p2pfl, tmp_path):
     assert losses["local-only"][-1] == pytest.approx(7 + 6 * 0.75**2)
     assert "training.clip_norm=14\n" in output, "the largest update is 3.5 in each of four weights"
     assert Path("last.txt").read_text() == "federated-0 ['--debug']"
-    assert [warning.split()[0] for warning in result["warnings"]] == ["last.txt"]
+    assert "last written by federated-0, after its training: last.txt" in output
+    assert not result["warnings"]
 
     with Living(make_consortium(tmp_path, BANKS[:3])) as living:
         living.start()

@@ -32,7 +32,7 @@ from p2pfl.demo.trial.results import (
     why_no_comparison,
 )
 from p2pfl.demo.trial.settings import TrialSettings
-from p2pfl.demo.trial.shared_files import shared_file_warnings
+from p2pfl.demo.trial.shared_files import shared_files
 from p2pfl.node.charter.weighting import weighting_terms
 from p2pfl.node.disk.charter_file import CHARTER_FILE, load_charter
 from p2pfl.node.disk.run_files import MODEL_FILE, SOCKET_FILE
@@ -86,7 +86,9 @@ class Trial:
             self._run_federation(federation)
         warnings += start_warnings(centralized.record, self._records("federated")[0])
         shutil.copy(federation.homes[0].run_path / MODEL_FILE, self._folder / MODEL_FILE)
-        return self._result(federation, [*warnings, *shared_file_warnings(Path.cwd(), first_join)])
+        last_to_leave = next(copy for copy in self._copies if copy.role.mode == "federated")
+        files = shared_files(Path.cwd(), first_join, last_to_leave.role.opened_at("leave"))
+        return self._result(federation, files.notes, [*warnings, *files.warnings])
 
     def _found_federation(self, all_examples: int | None) -> LocalFederation:
         """Write the peers' folders, and the job's file for `p2pfl propose --like`."""
@@ -208,10 +210,9 @@ class Trial:
     def _records(self, mode: Mode) -> list[Record]:
         return [copy.record for copy in self._copies if copy.role.mode == mode]
 
-    def _result(self, federation: LocalFederation, warnings: list[str]) -> Result:
+    def _result(self, federation: LocalFederation, notes: list[str], warnings: list[str]) -> Result:
         federated = [copy for copy in self._copies if copy.role.mode == "federated"]
         run = federation.homes[0].run_path
-        notes = []
         if (participation := participation_in(run)) is not None:
             notes += participation.lines()
             warnings += participation.warnings

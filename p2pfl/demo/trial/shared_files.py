@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from itertools import islice
 from pathlib import Path
+from typing import NamedTuple
 
 from p2pfl.node.disk.charter_file import CHARTER_FILE
 
@@ -19,24 +20,45 @@ _NOT_OF_SCRIPTS = (CHARTER_FILE, "pyvenv.cfg")
 """These mark the folders of trials, members and environments."""
 
 
-def shared_file_warnings(folder: Path, since_ns: int) -> list[str]:
-    """Return a warning if files below `folder` were modified after this time."""
+class SharedFiles(NamedTuple):
+    """What to tell the user about the files that the copies have written."""
+
+    notes: list[str]
+    warnings: list[str]
+
+
+def shared_files(folder: Path, since_ns: int, alone_ns: int) -> SharedFiles:
+    """Name the files below `folder` that were modified after `since_ns`, and warn of those that any copy may have left.
+
+    From `alone_ns` on, only federated-0 ran, and it had the last global model.
+    """
+    modified = _modified_since(folder, since_ns)
+    lines = SharedFiles([], [])
+    if saved := [name for name, time_ns in modified.items() if time_ns >= alone_ns]:
+        lines.notes.append(f"last written by federated-0, after its training: {_some(saved)}")
+    if doubtful := [name for name, time_ns in modified.items() if time_ns < alone_ns]:
+        lines.warnings.append(
+            f"{_some(doubtful)} changed in the working folder, which all copies share, and may be from any of them; "
+            "save after training, or write into federation.output or $P2PFL_OUTPUT"
+        )
+    return lines
+
+
+def _modified_since(folder: Path, since_ns: int) -> dict[str, int]:
     own_output = [os.fstat(descriptor) for descriptor in (1, 2)]
-    changed = []
+    modified = {}
     for path in islice(_entries(folder), MAX_ENTRIES):
         with suppress(OSError):
             stat = path.stat()
             is_own_output = any(os.path.samestat(stat, each) for each in own_output)
             if stat.st_mtime_ns > since_ns and path.is_file() and not is_own_output:
-                changed.append(str(path.relative_to(folder)))
-    if not changed:
-        return []
-    more = f" and {len(changed) - SHOWN} more" if len(changed) > SHOWN else ""
-    return [
-        f"{', '.join(sorted(changed)[:SHOWN])}{more} changed in the working folder, which all copies share. What the "
-        "script saves after training is from federated-0, the rest from any copy; write into federation.output or "
-        "$P2PFL_OUTPUT"
-    ]
+                modified[str(path.relative_to(folder))] = stat.st_mtime_ns
+    return modified
+
+
+def _some(names: list[str]) -> str:
+    more = f" and {len(names) - SHOWN} more" if len(names) > SHOWN else ""
+    return ", ".join(sorted(names)[:SHOWN]) + more
 
 
 def _entries(root: Path) -> Iterator[Path]:

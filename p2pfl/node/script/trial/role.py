@@ -79,6 +79,10 @@ class Role:
         """Return whether the copy may pass a gate."""
         return (self.folder / f".{gate}").exists()
 
+    def opened_at(self, gate: Gate) -> int:
+        """Return when an open gate was opened, in nanoseconds by the file system's clock."""
+        return (self.folder / f".{gate}").stat().st_mtime_ns
+
 
 def own_role() -> Role | None:
     """Return this process's role; None outside a trial."""
