@@ -19,6 +19,7 @@ from functools import cache, lru_cache
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.privacy import SAMPLING_ERROR, max_allowed
+from p2pfl.core.privacy_account import conversion_cost
 from p2pfl.core.terms import ExampleTerms, TrainingTerms
 
 ORDERS = (*range(2, 129), 160, 192, 256, 384, 512, 768, 1024)
@@ -74,15 +75,6 @@ def _log_binomials(order: int) -> tuple[float, ...]:
 def count_deviation(epsilon: float) -> float:
     """Return the standard deviation of the noise in a member's count of its examples, in examples."""
     return min(max(COUNT_NOISE / epsilon, 1.0), 2.0**24)  # within what the sampler can draw
-
-
-def conversion_cost(order: int, delta: float) -> float:
-    """Return what is added to a Renyi divergence of this order to give an epsilon at `delta`.
-
-    This is log(1 - 1 / a) - (log(delta) + log(a)) / (a - 1) for the order a (Canonne, Kamath and Steinke 2020, arXiv
-    2004.00010, proposition 12).
-    """
-    return math.log1p(-1 / order) - (math.log(delta) + math.log(order)) / (order - 1)
 
 
 @dataclass(frozen=True, slots=True)
