@@ -7,6 +7,7 @@ from pydantic import model_validator
 from p2pfl.core.base_charter import AnyCharter, BaseCharter, ConsortiumCharter, Member, check_name
 from p2pfl.core.contribution_terms import ContributionTerms
 from p2pfl.core.example_privacy import ExampleBudget
+from p2pfl.core.fitted_noise import fitted_budget
 from p2pfl.core.privacy import Budget
 from p2pfl.core.table_terms import ColumnTerms, TableTerms
 from p2pfl.core.terms import (
@@ -180,7 +181,8 @@ class Charter(BaseCharter):
         terms = None if self.privacy is None else self.privacy.examples
         if terms is None:
             return None
-        return ExampleBudget.of(terms, self.training, self.model.parameters)
+        budget = ExampleBudget.of(terms, self.training, self.model.parameters)
+        return budget if self.training.steps_max is None else fitted_budget(budget, self.training.most_steps)
 
     @property
     def hides_examples(self) -> bool:

@@ -49,10 +49,11 @@ def sampled_divergence(rate: float, noise: float) -> tuple[float, ...]:
         rate: the probability that an example is in a step, above 0 and at most 1.
         noise: the standard deviation, as a multiple of the sensitivity.
     """
-    return tuple(max(0.0, _log_moment(rate, noise, order)) / (order - 1) for order in ORDERS)
+    return tuple(max(0.0, log_moment(rate, noise, order)) / (order - 1) for order in ORDERS)
 
 
-def _log_moment(rate: float, noise: float, order: int) -> float:
+def log_moment(rate: float, noise: float, order: int) -> float:
+    """Return log(A) of `sampled_divergence`: the divergence of one order, times the order minus 1."""
     if rate >= 1.0:
         return (order * order - order) / (2.0 * noise * noise)
     log_in, log_out = math.log(rate), math.log1p(-rate)
@@ -89,6 +90,7 @@ class ExampleBudget:
         steps: the local steps in a round.
         values: the length of the gradient.
         count_deviation: the standard deviation of the noise in the number of examples; None if that number is public.
+        max_order: the highest order at which the divergences hold; see `p2pfl.core.fitted_noise`.
     """
 
     noise: float
@@ -98,6 +100,7 @@ class ExampleBudget:
     steps: int
     values: int
     count_deviation: float | None = None
+    max_order: int = ORDERS[-1]
 
     @classmethod
     def of(cls, terms: ExampleTerms, training: TrainingTerms, values: int) -> "ExampleBudget":
@@ -106,15 +109,23 @@ class ExampleBudget:
         deviation = None if terms.rate is None else count_deviation(terms.epsilon)
         return cls(terms.noise, terms.epsilon, terms.delta, rate, training.local_steps, values, deviation)
 
+    @property
+    def orders(self) -> tuple[int, ...]:
+        """Those of `ORDERS` at which the divergences hold."""
+        return tuple(order for order in ORDERS if order <= self.max_order)
+
     def divergences(self, steps: int) -> list[float]:
         """Return, for each of `ORDERS`, the Renyi divergence of the count and this many steps together.
 
         One example changes the count by 1. Under a discrete Gaussian of deviation d, that costs a / (2 d^2) at the
-        order a (Canonne, Kamath and Steinke 2020, theorem 4).
+        order a (Canonne, Kamath and Steinke 2020, theorem 4). Above `max_order` the divergence counts as infinite.
         """
         count_rho = 0.0 if self.count_deviation is None else 1 / (2 * self.count_deviation**2)
         of_one_step = zip(ORDERS, sampled_divergence(self.rate, self.noise), strict=True)
-        return [order * count_rho + steps * divergence for order, divergence in of_one_step]
+        return [
+            order * count_rho + steps * divergence if order <= self.max_order else math.inf
+            for order, divergence in of_one_step
+        ]
 
     def job_divergence(self, order: int) -> float:
         """Return the most that a job can cost at one of `ORDERS`: the Renyi divergence of the count and `max_steps`.

@@ -37,6 +37,8 @@ def algorithm_of(training: TrainingTerms, averaging: AveragingTerms) -> Algorith
         raise InvalidConfig(
             f"training.local_steps: {name} makes one step a round, not {training.local_steps}; set 1, or choose k-gt"
         )
+    if algorithm.single_step and training.most_steps != 1:
+        raise InvalidConfig(f"training.steps_max: {name} makes one step a round; remove it, or choose k-gt")
     if algorithm.repeats and averaging.masks == "on":
         raise InvalidConfig(
             f"averaging.masks: after a failed sum, {name} sends the same vector again as part of the next one, and the "

@@ -27,7 +27,7 @@ HARMLESS = {
     # The accountant covers them, and without noise the verdict is the worst one already.
     "privacy": "noise survivors",
     "privacy.examples": "noise clip rate",
-    "training": "algorithm options clip_norm patience",
+    "training": "algorithm options clip_norm patience steps_max",
     "model": "file sha256 parameters averaged constant",
     "averaging": "edges topology_seed weights samples_max clip bits change_clip random_parts parts defense "
     "bounds combine_groups tolerance settle_rounds",

@@ -73,6 +73,8 @@ def _describe_training(charter: Charter) -> Iterator[str]:
         f"training  {training.rounds} rounds of {training.algorithm}: {training.local_steps} local steps of "
         f"{training.batch_size} examples each{rate}{clip}"
     )
+    if training.most_steps > training.local_steps:
+        yield f"          members with many examples make up to {training.most_steps} local steps"
     if training.patience is not None:
         yield f"          training ends after {training.patience} rounds without a lower held-out loss of all members"
     if shown := what_script_losses_show(charter):

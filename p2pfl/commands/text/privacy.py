@@ -68,6 +68,11 @@ def _describe_example_noise(charter: Charter) -> Iterator[str]:
     else:
         yield f"{sampling}, and on average at most about {training.batch_size} examples"
         yield f"count     each member counts its examples once, with noise of deviation {budget.count_deviation:.3g}"
+    if training.steps_max is not None:
+        yield (
+            f"fitted    a member with many examples makes up to {counted(training.most_steps, 'step')} in a round, "
+            f"with noise at which they cost no more than {steps_per_round}, and count as so many"
+        )
     yield "protects  against everybody who sees what the member sends, even without masks"
     yield (
         f"budget    epsilon {budget.epsilon:g} at delta {budget.delta:g} for one example: enough for "

@@ -38,6 +38,10 @@ class TrainingTerms(Settings):
         options: the algorithm's options, by name.
         rounds: how many rounds have local steps.
         local_steps: the steps of a peer in a round.
+        steps_max: lets a peer with many examples make more steps in a round: as many as it has whole batches, but at
+            least `local_steps` and at most so many. Under `privacy.examples` it counts them with noise, and takes the
+            least noise with which its round costs no more privacy than `local_steps` steps at the agreed `rate` and
+            `noise`. None for the same steps and noise at all peers.
         batch_size: the examples in a step.
         window: seconds after which a peer begins no more local steps in a round, so that a slow peer contributes the
             steps that it has made; 0 for no limit.
@@ -51,6 +55,7 @@ class TrainingTerms(Settings):
     options: dict[str, bool | int | float | str | Names] | None = None
     rounds: Annotated[int, Field(ge=0, le=10_000_000)] = 60
     local_steps: Annotated[int, Field(ge=1)] = 2
+    steps_max: Annotated[int, Field(ge=1, le=10_000_000)] | None = None
     batch_size: Annotated[int, Field(ge=1)] = 32
     window: Annotated[float, Field(ge=0, le=10_000_000, allow_inf_nan=False)] = 0.0
     clip_norm: Annotated[float, Field(ge=0, allow_inf_nan=False)] = 0.0
@@ -80,6 +85,20 @@ class TrainingTerms(Settings):
                 f"with patience, rounds may be up to {MAX_WITH_PATIENCE}, because each has its losses in every vector"
             )
         return self
+
+    @property
+    def most_steps(self) -> int:
+        """The most steps that any peer makes in a round."""
+        return max(self.local_steps, self.steps_max or 0)
+
+    def steps_for(self, examples: int) -> int:
+        """Return the steps in a round of a peer with so many training examples."""
+        return own_steps(examples, self.batch_size, self.local_steps, self.most_steps)
+
+
+def own_steps(examples: int, batch_size: int, local_steps: int, steps_max: int) -> int:
+    """Return the steps of one pass over the examples, but at most `steps_max`, and in any case `local_steps`."""
+    return max(local_steps, min(examples // batch_size, steps_max))
 
 
 def can_stop(values: Mapping[str, Any]) -> bool:

@@ -67,6 +67,7 @@ def verify_terms(task: Task, training: TrainingTerms, averaging: AveragingTerms,
             (has_example_noise, "privacy.examples", "has to clip the gradient of each example"),
             (training.patience and not is_script, "training.patience", "needs the outputs for each held-out example"),
             (training.learning_rate, "training.learning_rate", "would replace its optimizers"),
+            (training.steps_max, "training.steps_max", "would have to choose the number of its steps"),
             (training.window and not is_script, "training.window", "would have to stop it between two steps"),
         ):
             if is_set:
@@ -120,11 +121,12 @@ def make_trainer(
     if example_noise is not None:
         if algorithm is not None:
             raise InvalidConfig(f"privacy.examples supports only d-psgd, not {algorithm.name}")
-        return PrivateTrainer(task, data, example_noise=example_noise, **terms)
+        return PrivateTrainer(task, data, example_noise=example_noise, steps_max=training.most_steps, **terms)
+    terms["local_steps"] = training.steps_for(len(data.train))
     if type(task) is Tabular3:
         # Without noise, the built-in task for tables gets guards that keep single rows from showing in an average. They
         # make a row's gradient depend on other rows, so the `PrivateTrainer` above must not have them.
-        task, data = with_guards(task, data, training.batch_size * training.local_steps)
+        task, data = with_guards(task, data, training.batch_size * terms["local_steps"])
     if training.patience is not None:
         stopping = Stopping(training.patience, training.rounds, averaging.clip)
         kind = ScriptStoppingTrainer if isinstance(task, ScriptLoop) else StoppingTrainer

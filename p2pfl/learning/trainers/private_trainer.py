@@ -18,8 +18,10 @@ from torch import nn
 
 from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig, LocalError, RoundFailed
-from p2pfl.core.example_privacy import count_deviation
+from p2pfl.core.example_privacy import ExampleBudget, count_deviation
+from p2pfl.core.fitted_noise import fitted_noise
 from p2pfl.core.terms import ExampleTerms
+from p2pfl.core.terms.training import own_steps
 from p2pfl.crypto.masking.coins import Coins
 from p2pfl.crypto.masking.gaussian import Gaussian
 from p2pfl.crypto.masking.session_keys import SEED_BYTES
@@ -63,12 +65,14 @@ class ExampleNoise:
         entropy: returns the given number of unpredictable bytes, different ones each time.
         count: the member's number of examples plus noise; used only if `terms.rate` is set. The privacy budget covers
             only one such count. None is for trial runs that send nothing: each trainer then draws a new count.
+        price: the budget to which the member fits its steps and noise; None to take both from the terms.
     """
 
     terms: ExampleTerms
     suite: Suite
     entropy: Callable[[int], bytes] = field(repr=False)
     count: int | None = None
+    price: ExampleBudget | None = None
 
     @classmethod
     def of(cls, charter: Charter, entropy: Callable[[int], bytes], count: int | None = None) -> "ExampleNoise | None":
@@ -76,7 +80,8 @@ class ExampleNoise:
         terms = None if charter.privacy is None else charter.privacy.examples
         if terms is None:
             return None
-        return cls(terms, suite(charter.security.suite, clock=time.perf_counter), entropy, count)
+        price = None if charter.training.steps_max is None else charter.example_budget
+        return cls(terms, suite(charter.security.suite, clock=time.perf_counter), entropy, count, price)
 
     def gaussian(self, deviation: float) -> Gaussian:
         """Return a new stream of secret noise."""
@@ -86,6 +91,22 @@ class ExampleNoise:
         """Return a number of examples with new noise; at least 1."""
         noise = self.gaussian(count_deviation(self.terms.epsilon)).take(1)
         return max(1, examples + int(noise[0]))
+
+    def fitted(self, examples: int, batch_size: int, local_steps: int, steps_max: int) -> tuple["ExampleNoise", int]:
+        """Return the noise of a member with so many examples, and its steps in a round; see `p2pfl.core.fitted_noise`.
+
+        Raises:
+            InvalidConfig: see `sampling`.
+        """
+        if self.price is None:
+            return self, local_steps
+        # Rate, steps and noise all follow from one count. Only under `samples_min` is the exact number public.
+        count = examples if self.terms.rate is None else self.count or self.draw_count(examples)
+        counted = replace(self, count=count)
+        rate, _ = counted.sampling(examples, batch_size)
+        steps = own_steps(count, batch_size, local_steps, steps_max)
+        terms = self.terms.model_copy(update={"noise": fitted_noise(self.price, rate, steps)})
+        return replace(counted, terms=terms), steps
 
     def sampling(self, examples: int, batch_size: int) -> tuple[float, float]:
         """Return the probability that an example is in a step, and what the step's sum is divided by.
@@ -122,6 +143,7 @@ class PrivateTrainer(Trainer):
         data: see `Trainer`. Under `privacy.examples.rate`, it may be empty.
         example_noise: the noise.
         local_steps: see `Trainer`.
+        steps_max: the most steps in a round, if `example_noise` has a price to fit them to.
         batch_size: the expected number of examples in a step, unless the terms' rate allows fewer.
         clip_norm: see `Trainer`.
         seed: see `Trainer`. Sampling and noise do not depend on it.
@@ -139,6 +161,7 @@ class PrivateTrainer(Trainer):
         *,
         example_noise: ExampleNoise,
         local_steps: int,
+        steps_max: int = 1,
         batch_size: int,
         clip_norm: float,
         seed: int,
@@ -155,6 +178,7 @@ class PrivateTrainer(Trainer):
             clock=clock,
             device=device,
         )
+        example_noise, self._local_steps = example_noise.fitted(len(data.train), batch_size, local_steps, steps_max)
         self._noise = example_noise
         self._rate, self._divisor = example_noise.sampling(len(data.train), batch_size)
         verify_model(self._model, example_noise.terms, type(task).__name__)

@@ -23,7 +23,8 @@ EPSILON = 3.0
 """The budget of a proposed training on a table, unless its proposer names another."""
 _PRIVACY_DEFAULTS = {"delta": 1e-5, "clip": 1.0, "rate": 0.25}
 """The defaults of `[privacy.examples]`."""
-_DEFAULTS_WITH_NOISE = {"local_steps": 2, "batch_size": 1024}
+STEPS_WITH_NOISE = 2
+_DEFAULTS_WITH_NOISE = {"local_steps": STEPS_WITH_NOISE, "batch_size": 1024}
 """The defaults of `[training]` with noise, tuned for 60 rounds. Few steps on many rows lose least to the noise;
 `benchmarks/real_tables.py` measures how much."""
 COST_OF_NOISE = (

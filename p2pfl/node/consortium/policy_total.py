@@ -3,6 +3,7 @@
 Charges add up over jobs. They are in the ledger, so they outlive a deleted job and come back after a restore.
 """
 
+import math
 from collections.abc import Mapping
 from dataclasses import dataclass
 
@@ -50,7 +51,7 @@ class PolicyTotal:
 
     def share_of(self, divergences: Mapping[int, float]) -> float:
         """Return the share of the limit that one job takes."""
-        return divergences[self.order] / self._allowed(self.order)
+        return divergences.get(self.order, math.inf) / self._allowed(self.order)
 
     def _allowed(self, order: int) -> float:
         return self.epsilon - conversion_cost(order, SAFE_DELTA)

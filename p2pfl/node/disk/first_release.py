@@ -81,6 +81,12 @@ NEW_TERMS = (
         lambda charter: charter.averaging.bounds is not None,
         "members with little or different data can hold back the average and the statistics of batch norm",
     ),
+    NewTerm(
+        "training.steps_max",
+        "0.4.0",
+        lambda charter: charter.training.steps_max is not None,
+        "members with many rows train like those with few, and the model can be clearly worse",
+    ),
 )
 """Those of the newest release come first."""
 

@@ -200,7 +200,8 @@ def _step_finding(home: Home, charter: Charter, task: Task, data: Data, environm
     torch.set_num_threads(threads)
     devices = dict.fromkeys(("cpu", *accelerators(), chosen))
     timings = {name: _time_steps(home, charter, task, data, environment, torch.device(name)) for name in devices}
-    what = _description(timings, chosen, charter.training.local_steps, f"{threads} of {environment.cores()} cores")
+    steps = charter.training.steps_for(len(data.train))
+    what = _description(timings, chosen, steps, f"{threads} of {environment.cores()} cores")
     key = "round" if charter.deadlines.training is None else "training"
     limit = charter.deadlines.training or charter.deadlines.round
     if timings[chosen].round_seconds > limit:
@@ -264,10 +265,11 @@ def _time_steps(
     started = environment.stopwatch()
     trained = trainer.train(trained.vector, round=2)
     seconds = environment.stopwatch() - started
+    steps = terms.steps_for(len(data.train))
     if trained.steps < _TIMED_STEPS:  # This round also computed statistics. Its time is taken as that of one step.
-        return _Timing(seconds, seconds * terms.local_steps, trained.loss)
+        return _Timing(seconds, seconds * steps, trained.loss)
     # The trainer reads the clock before each step but the first, and not after the last.
     before_middle_step, after_middle_step = readings[-2:]
     step = after_middle_step - before_middle_step
     once_a_round = max(0.0, seconds - _TIMED_STEPS * step)  # such as copying the model
-    return _Timing(step, once_a_round + terms.local_steps * step, trained.loss)
+    return _Timing(step, once_a_round + steps * step, trained.loss)

@@ -23,6 +23,7 @@ from p2pfl.learning.task import load_agreed_task, make_model
 from p2pfl.learning.vector import load_model
 from p2pfl.node.charter.cohorts import with_cohorts
 from p2pfl.node.charter.default_bounds import with_bounds
+from p2pfl.node.charter.default_steps import with_steps_max
 from p2pfl.node.charter.new_charter import draft_charter, source_and_version
 from p2pfl.node.charter.noise_terms import (
     COST_OF_NOISE,
@@ -102,6 +103,7 @@ def finished_draft(draft: Charter, request: Request, given: JobFile) -> Charter:
         draft = with_training_deadline(draft)
     if "bounds" not in (given.averaging or {}):
         draft = with_bounds(draft)
+    draft = with_steps_max(draft, chosen=given.training or {})
     if has_least_noise(draft):
         request.tell(COST_OF_NOISE)
     if advice := pace_advice(draft):

@@ -6,6 +6,7 @@ only the member's own operator sees it.
 
 import codecs
 import json
+import math
 import os
 import re
 import time
@@ -114,7 +115,7 @@ class Training(Kind[Charter]):
         """Return its size, and the columns of its table, or the hash of another task's file, which can read all."""
         charter = job.charter
         table = _table_of(job.charter)
-        steps = charter.rounds * charter.training.local_steps
+        steps = charter.rounds * charter.training.most_steps
         scope = Scope(rounds=charter.rounds, steps=steps, parameters=charter.model.parameters)
         if charter.contributions is not None:
             return replace(scope, needs_person="it tells all members how good this member's data is")
@@ -131,6 +132,7 @@ class Training(Kind[Charter]):
         """Return the Rényi divergence of each order for one row, from which a data set's privacy budget is charged.
 
         It covers all steps or sums that the job's epsilon allows, since a restart repeats some. Empty without a bound.
+        An order is absent if it has none, as are the high orders under `training.steps_max`.
         """
         if judge_training(charter).verdict is not Verdict.BOUNDED:
             return {}
@@ -142,7 +144,8 @@ class Training(Kind[Charter]):
             # One row can reverse a member's update. That doubles the sensitivity, and so quadruples zCDP's rho.
             rho = 4 * budget.rho * budget.max_rounds
             bounds.append({order: order * rho for order in orders})
-        return {order: min(bound[order] for bound in bounds) for order in orders}
+        lowest = {order: min(bound[order] for bound in bounds) for order in orders}
+        return {order: divergence for order, divergence in lowest.items() if math.isfinite(divergence)}
 
     def gives_settings_to_task(self, charter: Charter) -> bool:
         """Return whether the task is another than `tabular`."""

@@ -1,0 +1,107 @@
+"""New jobs let members fit their steps and noise to their rows, unless the proposer or a release rules that out."""
+
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+import torch
+
+from p2pfl.core.example_privacy import log_moment
+from p2pfl.core.privacy_account import CHARGED_ORDERS
+from p2pfl.learning.task import Data, Examples, load_agreed_task, read_data
+from p2pfl.learning.trainers import private_trainer
+from p2pfl.learning.trainers.make_trainer import make_trainer
+from p2pfl.learning.trainers.noisy_sum import CLIP_UNITS, DEVIATION, with_noise
+from p2pfl.learning.trainers.private_trainer import ExampleNoise
+from p2pfl.node.consortium.peer_state import PeerState, write_peer_state
+from p2pfl.node.jobs.training.job import KIND
+
+NO_NOISE = SimpleNamespace(take=lambda size: np.zeros(size, np.int64))
+
+
+def propose(banks, releases=None, **values):
+    """Return the proposed job, and what the proposer was told."""
+    bank = banks["bank-a"]
+    bank.file.create()
+    write_peer_state(bank.file, PeerState(releases=releases or {}))
+    told = []
+    return bank.propose(tell=told.append, **values), "\n".join(told)
+
+
+def trainer_with(banks, job, rows, count=None):
+    """Return the trainer of a member with so many training rows, and this stored count."""
+    charter, files = job.terms().charter, job.terms().files
+    task = load_agreed_task(charter, files).task
+    home = banks["bank-a"].file.home
+    (dataset,) = home.config.datasets.values()
+    data = read_data(task, {"path": str(home.path / dataset["path"])})
+    train = Examples(*data.train.take(torch.arange(rows) % len(data.train)))
+    noise = ExampleNoise.of(charter, np.random.default_rng(0).bytes, count)
+    return make_trainer(task, Data(train, data.test), charter.training, charter.averaging, 0, noise)
+
+
+@pytest.mark.parametrize(
+    ("training", "steps_max"), [({}, 20), ({"local_steps": 2}, 2), ({"steps_max": 7}, 7), ({"steps_max": None}, None)]
+)
+def test_the_default_gives_way_to_the_proposer(banks, training, steps_max):
+    job, _ = propose(banks, target="default", training=training)
+    assert job.terms().charter.training.steps_max == steps_max
+
+
+def test_the_key_is_left_out_for_an_old_member_until_it_upgrades(banks):
+    old, told = propose(banks, {"bank-c": "0.3.0"}, target="default")
+    assert "steps_max" not in old.terms().charter.terms()["training"]
+    assert "WARNING: training.steps_max is left out" in told
+    trainer = trainer_with(banks, old, 100, count=50_000)
+    assert trainer.train(trainer.start(), 0).steps == 2
+    assert trainer._noise.terms == old.terms().charter.privacy.examples
+    new, _ = propose(banks, like=old.id)
+    assert new.terms().charter.training.steps_max == 20
+
+    # Both cost the same, but only the old job has a bound at high orders.
+    costs = KIND.divergences(old.terms().charter, CHARGED_ORDERS)
+    assert tuple(costs) == CHARGED_ORDERS
+    assert KIND.divergences(new.terms().charter, CHARGED_ORDERS) == {a: costs[a] for a in costs if a <= 8}
+    assert (KIND.scope(old.terms()).steps, KIND.scope(new.terms()).steps) == (120, 1200)
+
+
+@pytest.mark.parametrize(("count", "steps"), [(500, 2), (3500, 3), (9000, 8), (10**6, 20)])
+def test_the_steps_that_are_made_cost_no_more_than_the_journal_says(banks, monkeypatch, count, steps):
+    """The stored count decides, whatever the table has by now. Rate and noise are read off the samplers."""
+    job, _ = propose(banks, target="default")
+    budget = job.terms().charter.example_budget
+    rates, noises, coins = [], [], private_trainer.Coins
+
+    def noted_coins(suite, seed, rate):
+        rates.append(int(rate * 2**64) / 2**64)
+        return coins(suite, seed, rate)
+
+    def noted_noise(total, terms, gaussian):
+        # Find the unit of the noise, and how many of them one clipped row can move the rounded sum.
+        one_unit = SimpleNamespace(take=lambda size: np.ones(size, np.int64))
+        unit = with_noise(np.zeros_like(total), terms, one_unit)[0]
+        row = np.full_like(total, int(CLIP_UNITS / len(total) ** 0.5))
+        before = np.full_like(total, -1)  # just below a multiple of the unit, so that rounding adds most
+        move = with_noise(before + row, terms, NO_NOISE) - with_noise(before, terms, NO_NOISE)
+        assert gaussian.deviation == DEVIATION
+        noises.append(DEVIATION * unit / np.linalg.norm(move))
+        return with_noise(total, terms, gaussian)
+
+    monkeypatch.setattr(private_trainer, "Coins", noted_coins)
+    monkeypatch.setattr(private_trainer, "with_noise", noted_noise)
+    trainer = trainer_with(banks, job, 300, count)
+    assert trainer.train(trainer.start(), 0).steps == len(noises) == steps
+    shares = [
+        sum(log_moment(rates[0], noise, order) for noise in noises)
+        / (budget.steps * log_moment(budget.rate, budget.noise, order))
+        for order in range(2, 9)
+    ]
+    assert 0.8 < max(shares) <= 1
+
+
+def test_a_trial_draws_one_count_for_rate_steps_and_noise(banks, monkeypatch):
+    job, _ = propose(banks, target="default")
+    counts = iter([50_000, 100])
+    monkeypatch.setattr(ExampleNoise, "draw_count", lambda *_: next(counts))
+    trainer = trainer_with(banks, job, 100)
+    assert (trainer._rate, trainer.train(trainer.start(), 0).steps) == (1024 / 50_000, 20)
