@@ -89,7 +89,7 @@ def test_jobs_and_status_name_the_awaited_member_or_the_own_script(job):
     steps.note(ScriptBack(""))
     for text in shown_after(Waiting(0, ("bank-c",), 3, 7200, training=True)):
         assert re.search(r"waits for bank-c to train in round 1, until .* \d\d:\d\d UTC", text)
-    assert reword("zh", job.view().status()).startswith("第 0 轮等待 bank-c 完成训练")
+    assert reword("zh", job.view().status()).startswith("第 1 轮等待 bank-c 完成训练")
     for text in shown_after(Waiting(0, (), 3, 0, training=True)):
         assert "training, 0 of 3" in text
 
