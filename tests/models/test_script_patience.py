@@ -50,11 +50,14 @@ def test_a_script_with_an_unfit_loss_is_refused_and_a_mended_one_goes_on(tmp_pat
     assert results == [(1, 32), (1, 16)]
 
 
-def test_the_script_is_told_why_its_loop_has_ended(tmp_path, capsys):
+def test_the_script_is_told_once_why_its_loop_has_ended(tmp_path, capsys):
     model = {"w": np.ones(2, np.float32)}
     folder = banks(tmp_path, model, patience=2)[0]
     with open_link(folder, job=None) as link:
         save_file(model, folder / "run" / MODEL_FILE)
         add_warning(folder / "run", "training has ended")
-        link.load_last_average(lambda _: None)
-    assert "p2pfl.join: training has ended" in capsys.readouterr().err
+        loaded = []
+        link.load_last_average(loaded.append)
+        link.load_last_average(loaded.append)
+    assert len(loaded) == 2
+    assert capsys.readouterr().err.count("p2pfl.join: training has ended") == 1

@@ -67,8 +67,8 @@ class Step(NamedTuple):
         return self.text == WAITS_FOR_SCRIPT
 
     def time_left(self) -> str:
-        """Return the estimate in words; empty if there is none."""
-        if self.seconds_left is None:
+        """Return the estimate in words; empty if there is none, or no time is left."""
+        if not self.seconds_left:
             return ""
         # Up to two hours it counts minutes, so that 110 of them are not called one hour.
         minutes = math.ceil(self.seconds_left / 60)

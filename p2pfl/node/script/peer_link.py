@@ -151,6 +151,7 @@ class PeerLink:
         self._run = peer.home().run_path
         self._channel: Channel | None = None
         self._has_told_of_waiting = False
+        self._has_told_of_end = False
 
     def terms(self) -> Terms:
         """Return the current terms, which change if the members sign a new charter.
@@ -163,6 +164,8 @@ class PeerLink:
     def connect(self) -> bool:
         """Connect to the peer. Return False if it has completed all rounds."""
         self._channel = self._peer.connect()
+        if self._channel is not None:  # More rounds follow, and so another end.
+            self._has_told_of_end = False
         self._run = self._peer.home().run_path  # A new charter has another.
         return self._channel is not None
 
@@ -211,6 +214,9 @@ class PeerLink:
                 f"{path}: cannot read the last average; p2pfl status says what became of the run"
             ) from error
         load(tensors)
+        if self._has_told_of_end:  # A trainer's callback loads the last average again when the trainer ends.
+            return tensors
+        self._has_told_of_end = True
         if warning := model_warning(run):  # Such as that it is an earlier average, which the others do not have.
             warnings.warn(f"p2pfl.join: {warning}", stacklevel=3)  # points at the script's loop over the rounds
         if self.terms().charter.training.patience is not None:

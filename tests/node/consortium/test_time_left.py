@@ -25,3 +25,4 @@ def test_long_times_are_told_in_hours():
     assert Step("grows trees", 1, 9, 110 * 60).time_left() == "about 110 min left"
     assert Step("grows trees", 1, 9, 170 * 60).time_left() == "about 3 h left"
     assert Step("grows trees", 1, 9).time_left() == ""
+    assert Step("grows trees", 9, 9, 0).time_left() == ""
