@@ -2,12 +2,14 @@
 
 import gzip
 import struct
+from collections import Counter
 
 import numpy as np
 import pytest
 import torch
 from PIL import Image
 
+from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.learning import images
 from p2pfl.learning.images import (
@@ -19,8 +21,9 @@ from p2pfl.learning.images import (
     read_idx_images,
     read_picture,
 )
-from p2pfl.learning.task import load_task, make_model, read_data
+from p2pfl.learning.task import load_agreed_task, load_task, make_model, read_data
 from tests.learning.image_files import idx, random_pixels, write_cifar10, write_mnist, write_pictures
+from tests.node.verdict_terms import SAFE
 
 OWN = """
 import p2pfl
@@ -46,6 +49,24 @@ def cifar10(tmp_path):
 @pytest.fixture
 def mnist(tmp_path):
     return write_mnist(tmp_path / "mnist")
+
+
+def test_under_dp_sgd_one_picture_more_moves_no_other(tmp_path):
+    (tmp_path / "pets.py").write_text(OWN)
+    own = {"source": "pets.py:Pets", "sha256": load_task("pets.py:Pets", tmp_path).sha256}
+    task = load_agreed_task(Charter.model_validate(SAFE | {"task": own}), tmp_path).task
+    settings = {"path": str(write_pictures(tmp_path / "pets", each=25))}
+
+    def trained():
+        return Counter(each.numpy().tobytes() for each in read_data(task, settings).train.inputs)
+
+    before = trained()
+    (tmp_path / "pets" / "cat" / "0.png").unlink()
+    after = trained()
+    assert 30 < before.total() < 50
+    assert (before - after).total() + (after - before).total() <= 1
+    assert not read_data(task, settings).notes
+    assert "epsilon does not hold" in read_data(task, settings | {"peers": 2, "index": 0}).notes[0]
 
 
 def test_cifar10_is_read_as_it_was_written(cifar10):

@@ -45,6 +45,7 @@ _OBJECT_BYTES = 64
 """About what one small Python object takes."""
 EVALUATION_BATCH = "_p2pfl_evaluation_batch"
 """The attribute of a model with the `evaluation_batch` of its task."""
+_HAS_EXAMPLE_NOISE = "_p2pfl_has_example_noise"
 _TAKES_ANY_EXAMPLES = "_p2pfl_takes_any_examples"
 """The attribute of a task that is true if its data may be empty, or not finite."""
 
@@ -132,7 +133,14 @@ def load_agreed_task(charter: Charter, base: Path) -> LoadedTask:
     # With differential privacy, a member that refused its own data as unusable would tell the others about that data.
     if charter.hides_failures:
         vars(loaded.task)[_TAKES_ANY_EXAMPLES] = True
+    if charter.example_budget is not None:
+        vars(loaded.task)[_HAS_EXAMPLE_NOISE] = True
     return replace(loaded, task=with_learning_rate(loaded.task, charter.training.learning_rate))
+
+
+def has_example_noise(task: Task) -> bool:
+    """Return whether a task was loaded for a charter with DP-SGD, under which no example may move another."""
+    return bool(vars(task).get(_HAS_EXAMPLE_NOISE))
 
 
 def evaluate_in_batches(task: Task, batch_size: int) -> None:

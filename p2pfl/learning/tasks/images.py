@@ -23,8 +23,11 @@ from p2pfl.learning.images import (
     read_idx_images,
     read_picture,
 )
+from p2pfl.learning.loading.task_loader import has_example_noise
 from p2pfl.learning.partition import share
 from p2pfl.learning.task import Data, Examples, Task
+from p2pfl.tables.held_out import held_out_by_hash
+from p2pfl.tables.notes import Note
 
 LEARNING_RATE = 0.05
 """Of plain SGD. Measured with small layers on scikit-learn's digits in the form of CIFAR-10, 500 of them dealt to five
@@ -35,6 +38,11 @@ SPLIT_SEED = 20261121
 
 TEST_FRACTION = 0.2
 """Of each class's pictures, held out where there is no folder for that; customary."""
+
+SHARED_BY_POSITION = (
+    "with peers in the data set, one image more changes which others this member gets, so epsilon does not hold; "
+    "give each member a folder of its own"
+)
 
 
 class Images(Task):
@@ -72,7 +80,9 @@ class Images(Task):
             InvalidConfig: naming the key or the file and what is wrong with it.
         """
         train, test = self.read(_folder(settings, "path"), settings)
-        return Data(_scaled(share(train, settings, self.keys())), _scaled(test))
+        is_by_position = settings.get("peers", 1) != 1 and has_example_noise(self)
+        notes = (Note("misfit", SHARED_BY_POSITION),) if is_by_position else ()
+        return Data(_scaled(share(train, settings, self.keys())), _scaled(test), notes)
 
     @abstractmethod
     def read(self, folder: Path, settings: Mapping[str, object]) -> tuple[Examples, Examples]:
@@ -146,7 +156,8 @@ class Mnist(Images):
 class ImageFolder(Images):
     """Pictures of one's own: subclass it in a file, and name the classes, whose folders are in `[data] path`.
 
-    `test_path` is a folder of the same form; without it a fixed fifth of each class is held out.
+    `test_path` is a folder of the same form; without it a fixed fifth of each class is held out. Under DP-SGD,
+    each picture's own hash decides that, so that one picture more moves no other.
     """
 
     def read(self, folder: Path, settings: Mapping[str, object]) -> tuple[Examples, Examples]:
@@ -159,7 +170,8 @@ class ImageFolder(Images):
         if "test_path" in settings:
             other = _folder(settings, "test_path")
             return everything, read_folder(other, self.classes, self.channels, self.side)
-        held = torch.from_numpy(_held_out(everything.targets.numpy()))
+        pixels, targets = everything.inputs.flatten(1).numpy(), everything.targets.numpy()
+        held = torch.from_numpy(held_out_by_hash(pixels, targets) if has_example_noise(self) else _held_out(targets))
         return _where(everything, ~held), _where(everything, held)
 
     def keys(self) -> tuple[str, ...]:
