@@ -125,6 +125,8 @@ class TableGradients:
         """
         weights = [_with_bias(layer) for layer in self._layers]
         totals = [np.zeros(weight.shape, np.int64) for weight in weights]
+        if not len(chosen):
+            self._work_in_vain(weights)
         for start in range(0, len(chosen), self._batch_size):
             rows, targets = self._examples.take(chosen[start : start + self._batch_size])
             with np.errstate(all="ignore"):
@@ -135,6 +137,14 @@ class TableGradients:
         for total in totals:
             parameters += [total[:, :-1].ravel(), total[:, -1]]  # the weight, and the bias
         return np.concatenate(parameters)
+
+    def _work_in_vain(self, weights: Sequence[Floats]) -> None:
+        """Compute the gradient of a row of zeros, and drop it. Else a step's time would show that it has no row."""
+        fault = self.fault
+        row = torch.zeros(1, self._layers[0].in_features)
+        with np.errstate(all="ignore"):
+            self._sums_by_layer(weights, self._scaling(row).numpy().T, np.zeros(1, np.int64))
+        self.fault = fault
 
     def _sums_by_layer(
         self, weights: Sequence[Floats], rows: NDArray[np.float32], targets: NDArray[Any]
