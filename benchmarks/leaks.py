@@ -18,6 +18,7 @@ in the same way. Finding no row proves nothing about better attacks; only the ep
 
 With noise for each member, the first member takes its own noise off the sum. If it steers, it adds none.
 
+`person_guesses.py` measures guesses about a person with many rows from a training with DP-SGD.
 `leaves.py` measures the labels that the leaves of the study `trees` give away.
 `vertical_leaks.py` measures what vertical trees show of a partner's columns and of the labels.
 `linear_leaks.py` measures the same for a vertical scorecard, regression and transfer.
@@ -46,6 +47,7 @@ import linear_leaks
 import noisy_guesses
 import numpy as np
 import pandas as pd
+import person_guesses
 import real_tables
 import torch
 import vertical_guesses
@@ -110,12 +112,13 @@ TERMS: dict[str, dict[str, Any]] = {
 # A job in force
 
 
-def founded(folder: Path, tables: list[pd.DataFrame]) -> list[Consortium]:
-    """Return the members of a new consortium, each with its table."""
+def founded(folder: Path, tables: list[pd.DataFrame], **keys: object) -> list[Consortium]:
+    """Return the members of a new consortium, each with its table, and these further keys in its data set."""
     charter, homes = ConsortiumCharter(name="leaks"), []
     for number, table in enumerate(tables):
         address = (f"/ip4/127.0.0.1/tcp/{4001 + number}",)  # never opened
-        config = PeerConfig(name=f"m{number}", listen=address, announce=address, data={"path": "table.csv"})
+        data = {"path": "table.csv", **keys}
+        config = PeerConfig(name=f"m{number}", listen=address, announce=address, data=data)
         homes.append(create_home(folder / config.name, config)[0])
         table.to_csv(homes[-1].path / "table.csv", index=False)
     charter = charter.model_copy(update={"members": tuple(home.member(charter) for home in homes)})
@@ -389,6 +392,7 @@ def trainings(given: argparse.Namespace) -> tuple[dict[str, Any], dict[str, Any]
 
 JOBS: dict[str, Callable[[argparse.Namespace], tuple[dict[str, Any], dict[str, Any]]]] = {
     "training": trainings,
+    "persons": partial(person_guesses.trainings, founded, agreed),
     "trees": partial(leaves.trees, TABLES),
     "vertical": partial(vertical_leaks.vertical_trees, TABLES),
     "linear": partial(linear_leaks.linear_models, TABLES),

@@ -56,6 +56,7 @@ PARTS = {
     "leaves",
     "noisy_populations",
     "noisy_guesses",
+    "person_guesses",
     "exact_guesses",
     "former_trees",
     "unit_warnings",

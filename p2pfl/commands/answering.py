@@ -59,7 +59,7 @@ def approve(
 
     handle = _job(folder, job)
     is_interactive = sys.stdin.isatty() and not yes
-    say_all([*heading(handle.view()), *terms_lines(handle)])
+    say_all([*heading(handle.view()), *terms_lines(handle, dataset)])
     if is_interactive:
         typer.confirm(f"check this member's data set {dataset or handle.dataset()}, and approve it?", abort=True)
 

@@ -194,6 +194,11 @@ class Charter(BaseCharter):
         return examples is not None and examples.rate is not None
 
     @property
+    def can_sample_persons(self) -> bool:
+        """Whether DP-SGD protects persons at a member whose dataset names them. Other tasks give only examples."""
+        return self.task.is_tabular_3 and self.privacy is not None and self.privacy.examples is not None
+
+    @property
     def hides_failures(self) -> bool:
         """Whether a member must go on training even with unusable data, because a failure would tell others about it.
 

@@ -115,8 +115,8 @@ class DatasetLimits(Settings):
     Attributes:
         epsilon: the privacy budget of all jobs together. With it, jobs without noise are refused. None for no budget.
         min_rows: the fewest rows that a cell of a study may show.
-        person: the column that says whose row it is, or false if nobody has two rows. A study with noise needs it, and
-            takes one row of each person. It applies only if `epsilon` is set.
+        person: the column that says whose row it is, or false if nobody has two rows. DP-SGD on a table then protects
+            persons in place of rows. A study with noise needs it beside `epsilon`, and takes one row of each person.
         colluders: the noise of a study must protect against at least so many colluding members. It applies only if
             `epsilon` is set.
     """

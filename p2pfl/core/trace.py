@@ -37,7 +37,7 @@ class PeerStarted:
         charter: the charter's hash, in hexadecimal.
         neighbors: the names of the members it connects to.
         parameters: how many values are averaged.
-        examples: how many training examples it has.
+        examples: how many training examples it has; how many persons, if DP-SGD samples these.
         resumed_at: the round in which a restarted peer continues; 0 for a new run.
     """
 

@@ -11,6 +11,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+import numpy as np
+
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.table_terms import TableTerms
 from p2pfl.learning.examples import Examples as Examples  # noqa: PLC0414 - its former place
@@ -35,12 +37,19 @@ class Data:
         notes: what the member should know about how its files were read, one line each.
         owners: only for simulations: whose each training example is, as a number or a name, [n]. With
             `data.partition = "owners"`, each simulated peer has the examples of whole owners. None if nobody knows.
+        persons: set by the built-in task `tabular` if the dataset has `person`: a number for the person of each
+            training example, int64 [n]. DP-SGD then samples persons. Other tasks leave it None.
     """
 
     train: Examples
     test: Examples
     notes: tuple[str, ...] = ()
     owners: NDArray[Any] | Sequence[Any] | None = None
+    persons: NDArray[Any] | None = None
+
+    def count(self) -> int:
+        """Return the number of persons among the training examples; without `persons`, that of the examples."""
+        return len(self.train) if self.persons is None else len(np.unique(self.persons))
 
 
 class Task(ABC):

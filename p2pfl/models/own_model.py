@@ -11,6 +11,7 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.learning.baselines import alone_models
 from p2pfl.learning.task import make_model, read_data
 from p2pfl.learning.vector import assign, flatten, load_model, save_model
+from p2pfl.node.disk.person_file import task_settings
 from p2pfl.node.disk.store import privately
 from p2pfl.node.jobs.training.kept_split import for_training
 from p2pfl.report.baselines import initial_model, measure, training_of
@@ -49,7 +50,8 @@ def train_own(path: Path, member: str | None, watch: Callable[[int, int], None])
     task = task_of(run.federation, peer.home)
     rounds = run.all_rounds
     # With the common model's split, so that both can be measured on the same rows.
-    data = for_training(read_data(task, peer.home.data), peer.home.run_path, run.charter, peer.home.data)
+    settings = task_settings(peer.home, run.charter)
+    data = for_training(read_data(task, settings), peer.home.run_path, run.charter, settings)
     model = initial_model(run, peer)
     initial = flatten(model)
     vector = initial

@@ -17,6 +17,7 @@ from p2pfl.core.text import counted
 from p2pfl.learning.task import Data, LoopTask, Task, make_model, read_data
 from p2pfl.learning.tasks.tabular import Tabular
 from p2pfl.learning.vector import assign, flatten, load_model
+from p2pfl.node.disk.person_file import task_settings
 from p2pfl.node.disk.run_files import BEST_FILE, MODEL_FILE
 from p2pfl.node.disk.start_file import metadata_in
 from p2pfl.node.jobs.training.kept_split import for_measuring
@@ -74,7 +75,7 @@ def measurable_data(run: Run, peer: PeerRun, task: Task) -> Data:
         InvalidConfig: they are not on this machine or cannot be read, or no held-out row remains.
     """
     home = peer.home
-    return for_measuring(true_data(task, home.data), home.run_path, run.charter, home.data)
+    return for_measuring(true_data(task, task_settings(home, run.charter)), home.run_path, run.charter, home.data)
 
 
 def true_data(task: Task, settings: Mapping[str, object]) -> Data:

@@ -1,6 +1,9 @@
 """Reads the ids that say which rows are one person's, for DP. Each id follows from its own cell."""
 
+import hashlib
+
 import numpy as np
+from numpy.typing import NDArray
 
 from p2pfl.tables.columns import Columns, TextColumn
 from p2pfl.tables.kept_reading import shown_texts
@@ -28,3 +31,14 @@ def person_ids(columns: Columns, name: str) -> TextColumn:
     key_of_id = {text: key for key, text in enumerate(ids)}
     keys = [key_of_id.get(text, NO_KEY) for text in texts]
     return TextColumn(tuple(ids), np.array([*keys, NO_KEY], np.int64)[codes])  # A null's code selects the last.
+
+
+def person_keys(columns: Columns, name: str) -> NDArray[np.int64]:
+    """Return the person of each row, int64 [rows]: 63 bits of the SHA-256 of its id, or `NO_KEY`.
+
+    A key follows from the id alone, so it is the same in every batch and export of a table. Among ten million persons,
+    a given one shares its key with a probability of 1e-12. Keys show who is in the table, and stay with the member.
+    """
+    ids = person_ids(columns, name)
+    keys = [int.from_bytes(hashlib.sha256(text.encode()).digest()[:8], "little") >> 1 for text in ids.values]
+    return np.array([*keys, NO_KEY], np.int64)[ids.codes]  # The code `NO_KEY` selects the last.

@@ -34,6 +34,7 @@ from p2pfl.tables.guess import guess_answers, misfit_warnings
 from p2pfl.tables.input_layout import InputLayout, encode, places_of
 from p2pfl.tables.kept_reading import BATCH_BYTES, GUESS_AGAIN, header_names, kept_batches, shown_texts
 from p2pfl.tables.notes import Note, merged
+from p2pfl.tables.persons import NO_KEY, person_keys
 from p2pfl.tables.profile import ColumnProfile, profile_of_tally
 from p2pfl.tables.read_options import ReadOptions
 from p2pfl.tables.reading_context import current_options, remember_file
@@ -57,6 +58,7 @@ class TranslatedTable:
         notes: how cells were read, and warnings of what did not fit. For the member's own operator only.
         profiles: what the model learns from each column, the target last. Their warnings are among the notes.
         unread: the columns that the terms do not name.
+        persons: the `person_keys` of the rows, int64 [rows]; None if no column names persons.
     """
 
     inputs: NDArray[np.float32]
@@ -64,6 +66,7 @@ class TranslatedTable:
     notes: tuple[Note, ...]
     profiles: tuple[ColumnProfile, ...]
     unread: tuple[str, ...]
+    persons: NDArray[np.int64] | None = None
 
 
 @within_memory
@@ -74,6 +77,7 @@ def encode_rows(
     *,
     clips_target: bool = True,
     with_inputs: bool = True,
+    person: str | None = None,
 ) -> TranslatedTable:
     """Return the inputs and targets of the rows of a file.
 
@@ -92,6 +96,7 @@ def encode_rows(
             which is not allowed in a job with other members.
         clips_target: whether a target beyond its range is returned as the nearer end.
         with_inputs: if false, the inputs have no columns. Of text and Parquet, only the targets then stay in memory.
+        person: the column that says whose row it is. Rows without an id are then left out.
 
     Raises:
         InvalidConfig: the file as a whole cannot be read, or its header lacks a column.
@@ -99,7 +104,9 @@ def encode_rows(
     options = options or current_options()
     answers = answers_about(path, options)
     wanted = [*terms.columns, terms.target.column]
-    encoder = _Encoder(terms, answers, options, clips_target=clips_target, with_inputs=with_inputs)
+    if person is not None and person not in wanted:
+        wanted.append(person)
+    encoder = _Encoder(terms, answers, options, person, clips_target=clips_target, with_inputs=with_inputs)
     file_notes: list[Note] = []
     names: tuple[str, ...] = ()
     for columns, notes_so_far in _batches(path, wanted, answers, options, BATCH_BYTES):
@@ -115,7 +122,7 @@ def encode_rows(
     remember_file(path.name, remarks, warnings)  # to be shown to the operator later
     read = {*wanted, *sources_of(wanted, options.derive)}
     unread = tuple(name for name in names if name not in read)
-    return TranslatedTable(inputs, targets, tuple(notes), tuple(profiles), unread)
+    return TranslatedTable(inputs, targets, tuple(notes), tuple(profiles), unread, encoder.persons())
 
 
 translate_table = encode_rows
@@ -126,8 +133,16 @@ class _Encoder:
     """Encodes a file's batches in turn; see `encode_rows`."""
 
     def __init__(
-        self, terms: TableTerms, answers: FileDialect, options: ReadOptions, *, clips_target: bool, with_inputs: bool
+        self,
+        terms: TableTerms,
+        answers: FileDialect,
+        options: ReadOptions,
+        person: str | None,
+        *,
+        clips_target: bool,
+        with_inputs: bool,
     ) -> None:
+        self._person = person
         self._answers = answers
         self._options = options
         self._clips_target = clips_target
@@ -139,14 +154,21 @@ class _Encoder:
         self._notes: dict[str, list[Note]] = {}
         self._blank = RowCount()
         self._without_target = RowCount()
+        self._without_id = RowCount()
         self._rows = 0
+        self._persons: list[NDArray[np.int64]] = []
         self._inputs: list[NDArray[np.float32]] = []
         self._targets: list[NDArray[Any]] = []
 
     def add(self, columns: Columns) -> None:
-        """Encode the rows of a batch that have a usable target."""
+        """Encode the rows of a batch that have a usable target, and an id if a column names persons."""
         target = self._read(columns, self._target)
         is_used = ~target.missing
+        if self._person is not None:
+            persons = person_keys(columns, self._person)
+            self._without_id.add(columns.numbers_of_rows[is_used & (persons == NO_KEY)])
+            is_used &= persons != NO_KEY
+            self._persons.append(persons[is_used])
         if not is_used.all():
             self._count_unused(columns, np.flatnonzero(target.missing))
             target = Column(target.terms, target.values[is_used], target.missing[is_used])
@@ -168,6 +190,10 @@ class _Encoder:
         inputs = np.concatenate(self._inputs, out=np.empty((self._rows, self._width), np.float32))
         return inputs, np.concatenate(self._targets)
 
+    def persons(self) -> NDArray[np.int64] | None:
+        """Return the person of each row of `examples`; None if no column names persons."""
+        return None if self._person is None else np.concatenate(self._persons)
+
     def profiles(self) -> list[ColumnProfile]:
         """Describe the rows that are used."""
         self._tallies[self._target].rows = self._rows
@@ -178,14 +204,16 @@ class _Encoder:
         ]
 
     def notes(self) -> list[Note]:
-        """Return the notes on rows without a usable target, and those on the columns."""
+        """Return the notes on rows without a usable target or id, and those on the columns."""
         notes = []
         if self._blank.count:
             notes.append(Note("no_row", f"nothing or the header is in {self._blank}, which is left out"))
+        if self._without_id.count:
+            notes.append(Note("row_left_out", f"no id in {self._without_id}, which is left out", self._person))
         if self._without_target.count:
             problem = f"no usable target in {self._without_target}"
             notes.append(Note("row_left_out", f"{problem}; the model learns from {counted(self._rows, 'row')}"))
-        elif not self._rows:
+        elif not self._rows and not self._without_id.count:
             notes.append(_NO_ROWS)
         return [*notes, *merged(note for of_column in self._notes.values() for note in of_column)]
 

@@ -118,14 +118,16 @@ def answer_of(view: JobView, name: str) -> Badge:
     return Badge("has not answered" if name in view.received else "not received yet", "warn")
 
 
-def terms_of(job: JobHandle) -> Job[Any]:
+def terms_of(job: JobHandle, dataset: str | None = None) -> Job[Any]:
     """Return a job's terms. This does not wait for them to arrive from the proposer, since the screen reloads itself.
+
+    Until this member has approved, their unit of privacy is that of `dataset`.
 
     Raises:
         InvalidConfig: the terms have not arrived yet, or are wrong.
     """
     file = job.consortium.file
-    return open_job(file, file.find(job.id))
+    return open_job(file, file.find(job.id), dataset=dataset)
 
 
 def proposed_files(job: Job[Any]) -> dict[str, Path]:

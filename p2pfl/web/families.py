@@ -57,7 +57,7 @@ class FamilyPage(ABC):
 
 class _TrainingPage(FamilyPage):
     def plain_verdict(self, job: Job[Any]) -> PlainVerdict:
-        return verdict.plain_verdict(job, verdict.A_MODEL, verdict.limits_of_noisy_training(job))
+        return verdict.training_verdict(job)
 
     def result(self, job: JobHandle, person: Person) -> Outcome:
         return outcomes.of_training(job, job.finished())

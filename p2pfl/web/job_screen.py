@@ -109,7 +109,7 @@ def approved_dataset(visit: Visit, job: JobHandle) -> str:
 def _read_details(details: Details, visit: Visit, job: JobHandle, dataset: str) -> None:
     """Fill `details` in place, so that the caller keeps what was read before an error."""
     view = job.view()
-    terms = content.terms_of(job)
+    terms = content.terms_of(job, dataset)
     page = page_of(terms.kind)
     me = visit.consortium.name
     details.verdict = page.plain_verdict(terms)

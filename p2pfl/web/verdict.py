@@ -8,13 +8,14 @@ and its *partners* have further columns about the same people. The sentences are
 before it fills them in.
 """
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 from p2pfl.core.charter import Charter
-from p2pfl.core.verdict import SAFE_DELTA, SAFE_EPSILON, Judgment, Verdict
+from p2pfl.core.verdict import Judgment, Verdict
 from p2pfl.learning.loading.built_in import BUILT_IN
 from p2pfl.node.jobs.kind import Job, Summary, judgment_of, kind_named
+from p2pfl.node.jobs.training.verdict import has_local_bound
 
 A_MODEL = "a shared model"
 A_STATISTICAL_MODEL = "a statistical model of all members' data"
@@ -37,10 +38,14 @@ SENTENCES = {
     Verdict.TOTALS: "The others will learn {what}; this job does not normally reveal any single person.",
     Verdict.PEOPLE: "The others will learn {what}; this job can reveal facts about a single person.",
 }
+ROW_SENTENCE = "The others will learn {what}; added noise limits what this job can reveal of any single row."
+MEMBER_SENTENCE = "The others will learn {what}; added noise limits what this job can reveal of any one member's data."
 RARE_SENTENCE = "The others will learn {what}; this job can reveal a person only by a rare combination of values."
 VERTICAL_SENTENCE = "{what}; this job can reveal facts about a single person."
 NOISE_IS_A_LIMIT = "Noise sets a mathematical limit on what anybody can find out about one row. The limit is not zero."
 NOISE_LIMITS_A_PERSON = "Noise sets a mathematical limit on what anybody can find out about one person. It is not zero."
+SEVERAL_ROWS = "A person with several rows is protected less."
+NOISE_LIMITS_A_MEMBER = "Noise sets a mathematical limit on what anybody can find out about one member. It is not zero."
 WEAKER_IF_COOPERATING = "The limit is weaker if many other members join forces against you."
 UNLESS_COOPERATING = "That holds only while the other members do not join forces against you."
 UNLESS_CODE_LIES = "That holds only if the job's own code is honest. Have it read first."
@@ -54,7 +59,7 @@ class PlainVerdict:
     """What the page says of a job's terms.
 
     Attributes:
-        sentence: one of `SENTENCES`, `RARE_SENTENCE` or `VERTICAL_SENTENCE`.
+        sentence: one of `SENTENCES`, or another sentence of this file.
         what: what is learned, for `{what}` in the sentence.
         limits: sentences on when it does not hold.
         judgment: the verdict with its technical reasons, which the page shows as details.
@@ -93,19 +98,18 @@ def limits_of_noisy_study(job: Job[Any]) -> tuple[str, ...]:
     return (NOISE_LIMITS_A_PERSON,)
 
 
-def limits_of_noisy_training(job: Job[Any]) -> tuple[str, ...]:
-    limits = [NOISE_IS_A_LIMIT]
-    if not _is_local_noise_enough(job.charter):
-        limits.append(UNLESS_COOPERATING)
+def training_verdict(job: Job[Charter]) -> PlainVerdict:
+    """Return a training's verdict in words. A bound names its unit: the member, the person or the row."""
+    if not has_local_bound(job.charter):
+        sentence, limits = MEMBER_SENTENCE, [NOISE_LIMITS_A_MEMBER, UNLESS_COOPERATING]
+    elif job.person is not None:
+        sentence, limits = SENTENCES[Verdict.BOUNDED], [NOISE_LIMITS_A_PERSON]
+    else:
+        sentence, limits = ROW_SENTENCE, [NOISE_IS_A_LIMIT, SEVERAL_ROWS]
     if has_own_code(job):
         limits.append(UNLESS_CODE_LIES)
-    return tuple(limits)
-
-
-def _is_local_noise_enough(charter: Charter) -> bool:
-    """Return whether the noise that a member adds to its own gradients protects its rows without the others' noise."""
-    budget = charter.example_budget
-    return budget is not None and budget.epsilon <= SAFE_EPSILON and budget.delta <= SAFE_DELTA
+    plain = plain_verdict(job, A_MODEL, tuple(limits))
+    return replace(plain, sentence=sentence) if plain.judgment.verdict is Verdict.BOUNDED else plain
 
 
 def has_own_code(job: Job[Any]) -> bool:

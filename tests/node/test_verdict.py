@@ -203,6 +203,16 @@ def test_the_bound_of_foreign_code_says_what_it_rests_on():
     assert_translated(judge_training(charter))
 
 
+@pytest.mark.parametrize("setting", ["privacy.epsilon", "training.window"])
+def test_terms_that_do_not_bound_a_row_claim_no_bound(setting):
+    assert judge_training(outside(setting)).verdict is Verdict.PEOPLE
+
+
+@pytest.mark.parametrize("terms", [SAFE, NOISY_SUMS])
+def test_a_bound_names_the_proposers_draft_as_an_exception(terms):
+    assert "proposer has drafted from its own table" in judge_training(Charter.model_validate(terms)).reason
+
+
 def test_noise_in_sums_says_so_if_a_row_can_end_the_training():
     assert "fails" not in judge_training(Charter.model_validate(NOISY_SUMS)).reason
     own = judge_training(Charter.model_validate(merged(NOISY_SUMS, {"task": {"source": "own.py:Task"}})))

@@ -17,12 +17,12 @@ PLAIN = {
 }
 EXAMPLES = {"noise": 6.0, "clip": 1.0, "epsilon": 8.0, "rate": 0.25}
 SAFE = PLAIN | {"privacy": {"examples": EXAMPLES}}
-NOISY_SUMS = merged(PLAIN, {"training": {"clip_norm": 1.0}, "privacy": {"noise": 9.0, "epsilon": 8.0}})
+NOISY_SUMS = merged(PLAIN, {"training": {"clip_norm": 1.0}, "privacy": {"noise": 9.0, "epsilon": 3.5}})
 WEIGHTED = merged(SAFE, {"averaging": {"weights": "samples", "samples_max": 1000, "weight_classes": 4}})
 SIXTEEN = merged(SAFE, {"invited": [f"m{number}" for number in range(16)], "averaging": {"regroup": "never"}})
 BOUNDED = {
     "privacy": (SAFE, None),
-    "privacy.epsilon": (NOISY_SUMS, 8.01),
+    "privacy.epsilon": (NOISY_SUMS, 3.9),  # One row then has more than 8.
     "privacy.delta": (NOISY_SUMS, 1.1e-5),
     "privacy.examples.epsilon": (SAFE, 8.01),
     "privacy.examples.delta": (SAFE, 1.1e-5),

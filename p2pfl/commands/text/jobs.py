@@ -20,7 +20,7 @@ from p2pfl.node.consortium.job_folder import JobFolder
 from p2pfl.node.consortium.views import SHORT, JobView, first_job_views, job_views
 from p2pfl.node.disk.data_digests import notes_on_change, warnings_on_starts
 from p2pfl.node.disk.run_files import RUN_FOLDER
-from p2pfl.node.jobs.kind import Family, Summary, family_of
+from p2pfl.node.jobs.kind import Family, Summary, family_of, judgment_of
 from p2pfl.node.jobs.training.unfinished import may_have_average
 from p2pfl.node.monitoring.advice import script_step
 
@@ -37,9 +37,10 @@ def summary_lines(summary: Summary, headings: tuple[str, ...] = HEADINGS) -> lis
     return [f"  {f'{name}:':16}{' '.join(text.split())}" for name, text in zip(headings, summary, strict=True)]
 
 
-def terms_lines(job: JobHandle) -> list[str]:
-    """Return a job's summary and its verdict."""
-    return [*summary_lines(job.summary()), *verdict_lines(job.judgment())]
+def terms_lines(job: JobHandle, dataset: str | None = None) -> list[str]:
+    """Return a job's summary and its verdict. Their unit is that of `dataset`, if this member has yet to approve."""
+    terms = job.terms(dataset)
+    return [*summary_lines(job.implementation.summary(terms)), *verdict_lines(judgment_of(terms))]
 
 
 def heading(view: JobView) -> list[str]:

@@ -17,7 +17,7 @@ from p2pfl.gossip.consortium.costs import is_noisy_study
 from p2pfl.gossip.consortium.endings import named_cause
 from p2pfl.node.consortium.audit import Audit
 from p2pfl.node.consortium.ledger_file import LedgerFile
-from p2pfl.node.jobs.kind import Family, family_of
+from p2pfl.node.jobs.kind import Family, approved_person, family_of
 from p2pfl.node.jobs.training.participation import Count, counts_text
 
 
@@ -30,14 +30,16 @@ def entry_lines(file: LedgerFile, entries: Sequence[Entry]) -> list[str]:
     for entry in entries:
         job = file.ledger.job(entry.job)
         is_of_noisy_study = job is not None and is_noisy_study(job, entry.author)
-        action = _action(entry.body.content, is_of_noisy_study=is_of_noisy_study)
+        approval = None if job is None else job.first(Approve, entry.author)
+        has_persons = approval is not None and approved_person(approval) is not None
+        action = _action(entry.body.content, is_of_noisy_study=is_of_noisy_study, has_persons=has_persons)
         line = f"{time_text(entry.body.at)}  job {entry.job[:8]}  {entry.author:{width}}  {action}"
         lines.append(f"{line} (decided by {people[entry.id]})" if entry.id in people else line)
     last = f"{charter.name}, version {charter.version}, has the code {comparison_code(charter)}"
     return [*(lines or ["no entries yet"]), last]
 
 
-def _action(content: Content, *, is_of_noisy_study: bool) -> str:
+def _action(content: Content, *, is_of_noisy_study: bool, has_persons: bool) -> str:
     """Return what the author of an entry does with it, such as "starts it with 3 members"."""
     match content:
         case Propose():
@@ -51,24 +53,26 @@ def _action(content: Content, *, is_of_noisy_study: bool) -> str:
         case Start():
             return f"starts it with {len(content.approvals)} members"
         case Sign():
-            return f"signs the charter {content.charter[:12]}{_privacy_cost(content, names_unit=not is_of_noisy_study)}"
+            cost = _privacy_cost(content, names_unit=not is_of_noisy_study, has_persons=has_persons)
+            return f"signs the charter {content.charter[:12]}{cost}"
         case End():
             if (cause := named_cause(content)) is not None:  # why the job has failed
                 return f"ends: {content.outcome}, with the cause {cause}"
             return f"ends: {content.outcome}" + (f", with the result {content.result[:12]}" if content.result else "")
 
 
-def _privacy_cost(sign: Sign, *, names_unit: bool) -> str:
-    """Return the budget of differential privacy that a job spends, such as ", at epsilon 1 for each example".
+def _privacy_cost(sign: Sign, *, names_unit: bool, has_persons: bool) -> str:
+    """Return the budget of differential privacy that a job spends, such as ", at epsilon 1 for each row".
 
     The unit is what the noise protects. For a study with noise it is left out, because it may be a row or a person, and
     the ledger does not say which.
     """
+    words = {"example": "person" if has_persons else "row"}
     text = ""
     for unit, epsilon in sign.cost.items():
         text += f", at epsilon {rounded_up(epsilon)}"
         if names_unit:
-            text += f" for each {unit}"
+            text += f" for each {words.get(unit, unit)}"
     return text
 
 

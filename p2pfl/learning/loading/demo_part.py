@@ -37,7 +37,9 @@ def part_of(data: Data, part: Mapping[str, object]) -> Data:
     rows = torch.arange(len(data.train))
     classes = classes_of(data.train) if part.get("partition") in BY_CLASS else None
     numbered = Examples(rows, torch.zeros_like(rows) if classes is None else classes)
-    return replace(data, train=data.train.subset(share(numbered, part).inputs.long()), owners=None)
+    own = share(numbered, part).inputs.long()
+    persons = None if data.persons is None else data.persons[own.numpy()]
+    return replace(data, train=data.train.subset(own), owners=None, persons=persons)
 
 
 def classes_of(examples: Examples) -> torch.Tensor | None:

@@ -158,6 +158,12 @@ class Tabular(Task):
         Raises:
             InvalidConfig: naming the key or the file and what is wrong with it.
         """
+        path, test_path = self._paths(settings)
+        if test_path is None:
+            return self._clipped(self._split(self._examples(path)))
+        return self._clipped(Data(self._examples(path), self._examples(test_path)))
+
+    def _paths(self, settings: Mapping[str, object]) -> tuple[Path, Path | None]:
         unknown = sorted(set(settings) - {"path", "test_path"})
         if unknown:
             raise InvalidConfig(f"[data] has the unknown key {unknown[0]!r}; it may have path, test_path")
@@ -166,10 +172,10 @@ class Tabular(Task):
             raise InvalidConfig('[data] has no path; add path = "FILE", the CSV or Parquet file to train on')
         test_path = settings.get("test_path")
         if test_path is None:
-            return self._clipped(self._split(self._examples(Path(path))))
+            return Path(path), None
         if not isinstance(test_path, str) or not test_path:
             raise InvalidConfig(f"[data] test_path is {test_path!r}; name a CSV or Parquet file, or remove it")
-        return self._clipped(Data(self._examples(Path(path)), self._examples(Path(test_path))))
+        return Path(path), Path(test_path)
 
     def measure(self, model: nn.Module, train: Examples) -> bool:
         """Put this peer's moments into a model that has none."""

@@ -33,6 +33,7 @@ from p2pfl.learning.task import Data, Examples, Task, blame
 from p2pfl.learning.tasks.tabular_3 import Tabular3
 from p2pfl.learning.trainers.example_gradients import ExampleGradients, verify_layers
 from p2pfl.learning.trainers.noisy_sum import DEVIATION, verify_rounding, with_noise
+from p2pfl.learning.trainers.sampling_units import SamplingUnits
 from p2pfl.learning.trainers.table_gradients import TableGradients
 from p2pfl.learning.trainers.trainer import Trained, Trainer
 from p2pfl.learning.vector import Vector, assign
@@ -140,7 +141,8 @@ class PrivateTrainer(Trainer):
 
     Args:
         task: see `Trainer`. Its model and loss must accept a single example.
-        data: see `Trainer`. Under `privacy.examples.rate`, it may be empty.
+        data: see `Trainer`. Under `privacy.examples.rate`, it may be empty. With `persons`, each count
+            and rate is of persons; see `SamplingUnits`.
         example_noise: the noise.
         local_steps: see `Trainer`.
         steps_max: the most steps in a round, if `example_noise` has a price to fit them to.
@@ -178,9 +180,10 @@ class PrivateTrainer(Trainer):
             clock=clock,
             device=device,
         )
-        example_noise, self._local_steps = example_noise.fitted(len(data.train), batch_size, local_steps, steps_max)
+        self._units = SamplingUnits(data, example_noise.entropy)
+        example_noise, self._local_steps = example_noise.fitted(len(self._units), batch_size, local_steps, steps_max)
         self._noise = example_noise
-        self._rate, self._divisor = example_noise.sampling(len(data.train), batch_size)
+        self._rate, self._divisor = example_noise.sampling(len(self._units), batch_size)
         verify_model(self._model, example_noise.terms, type(task).__name__)
         optimized = {parameter for group in self._task_steps.optimizer.param_groups for parameter in group["params"]}
         self._parameters = [each for each in self._model.parameters() if each.requires_grad and each in optimized]
@@ -264,8 +267,7 @@ class PrivateTrainer(Trainer):
         self._model.train()
         steps = 0
         while steps < self._local_steps and (steps == 0 or self._clock() < until):
-            is_sampled = coins.take(len(self._data.train))
-            chosen = torch.from_numpy(np.flatnonzero(is_sampled))
+            chosen = self._units.rows(coins.take(len(self._units)))
             noisy_sum = with_noise(self._gradients.sum(chosen), noise.terms, gaussian)
             self._step(round, torch.from_numpy(noisy_sum / self._divisor))
             steps += 1

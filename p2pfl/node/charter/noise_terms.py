@@ -205,11 +205,11 @@ def _defaults_without_noise(charter: Charter) -> dict[str, Any]:
     return training_for(charter.task.table)
 
 
-def few_rows_notes(charter: Charter, rows: int) -> tuple[str, ...]:
+def few_rows_notes(charter: Charter, rows: int, noun: str = "rows") -> tuple[str, ...]:
     """Return a warning if a member has few rows for the noise. It shows their number, so never send it to others."""
     if not charter.hides_examples or rows >= FEW_ROWS:
         return ()
     return (
-        f"{rows} rows are few for a training with noise: they are protected like all others, but add little to the "
+        f"{rows} {noun} are few for a training with noise: they are protected like all others, but add little to the "
         "model. If all members have as few, the model can be clearly worse than one without noise",
     )

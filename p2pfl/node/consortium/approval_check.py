@@ -36,7 +36,8 @@ def check_for_approval(file: LedgerFile, job: OwnJob[Any], *, is_by_policy: bool
             dialect.recount()
     checked = kind.check_terms(job) if is_by_policy else kind.check(job)
     if not kind.gives_settings_to_task(job.charter):
-        job.dataset.verify_keys()  # Refuses settings of the data set that this job would silently ignore.
+        # Refuses settings of the data set that this job would silently ignore.
+        job.dataset.verify_keys(reads_person=job.person is not None)
 
     notes = [*checked.notes]
     warnings = [*checked.warnings]

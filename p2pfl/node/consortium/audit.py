@@ -10,7 +10,7 @@ code from a member. And only a second member's copy shows that the newest entrie
 import hashlib
 from collections import Counter
 from collections.abc import Iterator, Sequence
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 
 from p2pfl.core.errors import InvalidConfig, RemoteError
@@ -35,7 +35,7 @@ from p2pfl.node.consortium.job_folder import terms_in
 from p2pfl.node.consortium.job_objects import job_charter
 from p2pfl.node.disk.store import read_bytes
 from p2pfl.node.disk.tensor_file import tensors_digest
-from p2pfl.node.jobs.kind import Job, Summary, judgment_of, kind_named
+from p2pfl.node.jobs.kind import Job, Summary, approved_person, judgment_of, kind_named
 from p2pfl.node.jobs.training.participation import Count
 
 MAX_BYTES = 1 << 30
@@ -258,6 +258,13 @@ def _check_job(report: Audit, ledger: Ledger, passport: Passport) -> str:
 
     files = Path("JOB")  # A placeholder, since the auditor does not have the proposal's files.
     audited = Job(job.id, proposal.kind, charter, job.proposer, len(participants.members), proposal.continues, files)
+    # Each member chooses its own unit, so the verdict speaks of persons only if all have.
+    persons = {name: approved_person(each) for name, each in sorted(participants.members.items())}
+    with_persons = [name for name, person in persons.items() if person is not None]
+    if len(with_persons) == len(persons):
+        audited = replace(audited, person=persons[report.sealed_by])
+    elif with_persons:
+        report.notes.append(f"epsilon holds for each person at {', '.join(with_persons)}, and for each row elsewhere")
     report.job = {
         "id": job.id,
         "kind": proposal.kind,

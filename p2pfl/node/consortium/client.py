@@ -310,14 +310,14 @@ class JobHandle:
                 return
             time.sleep(POLL_SECONDS)
 
-    def terms(self) -> Job[Any]:
-        """Return the job with its charter and its files.
+    def terms(self, dataset: str | None = None) -> Job[Any]:
+        """Return the job with its charter and its files; before an approval, as if this member gave `dataset`.
 
         Raises:
             InvalidConfig: this member is not invited, or the terms have not arrived or are wrong.
         """
         self._await_files(only_terms=True)
-        return open_job(*self._entries())
+        return open_job(*self._entries(), dataset=dataset)
 
     def summary(self) -> Summary:
         """Return the six lines: what the job reads, sends and reveals, its noise, its code, and who takes part."""

@@ -28,12 +28,13 @@ from p2pfl.gossip.consortium.entries import charter_values
 from p2pfl.gossip.consortium.ledger import JobEntries
 from p2pfl.gossip.consortium.participants import Participants, proposal_of
 from p2pfl.gossip.consortium.status import State, job_status
+from p2pfl.node.consortium.dataset_choice import dataset_for
 from p2pfl.node.consortium.job_folder import JobFolder
 from p2pfl.node.consortium.ledger_file import LedgerFile
 from p2pfl.node.disk.dataset import Dataset
 from p2pfl.node.disk.home import Home
 from p2pfl.node.disk.run_files import RUN_FOLDER
-from p2pfl.node.jobs.kind import EarlierJob, Family, Job, OwnJob, family_of, kind_named
+from p2pfl.node.jobs.kind import EarlierJob, Family, Job, OwnJob, approved_person, family_of, kind_named
 from p2pfl.node.jobs.training.unfinished import ADVICE, may_have_average
 from p2pfl.node.network.transport import DuplexStream
 
@@ -68,8 +69,10 @@ def job_charter(
     return charter.model_copy(update={"signatures": signatures, "salts": salts})
 
 
-def open_job(file: LedgerFile, job: JobEntries, folder: JobFolder | None = None) -> Job[Any]:
-    """Return a job as every invited member sees it.
+def open_job(
+    file: LedgerFile, job: JobEntries, folder: JobFolder | None = None, dataset: str | None = None
+) -> Job[Any]:
+    """Return a job as every invited member sees it. Until this member approves, `person` is that of `dataset`.
 
     Raises:
         InvalidConfig: its terms are not here, or are wrong.
@@ -85,9 +88,19 @@ def open_job(file: LedgerFile, job: JobEntries, folder: JobFolder | None = None)
     charter = job_charter(file.ledger.versions[job.version].charter, job, folder.terms(), participants)
     min_members = proposal.min_members if participants is None else len(participants.members)
     datasets = {} if participants is None else participants.datasets
-    return Job(
-        job.id, proposal.kind, charter, job.proposer, min_members, proposal.continues, folder.path, datasets=datasets
-    )
+    opened = Job(job.id, proposal.kind, charter, job.proposer, min_members, proposal.continues, folder.path)
+    return replace(opened, datasets=datasets, person=_person(file, job, charter, dataset))
+
+
+def _person(file: LedgerFile, job: JobEntries, charter: BaseCharter, dataset: str | None) -> str | None:
+    """Return `Job.person`: as approved, or else for the data set that this member would give."""
+    if (approval := job.first(Approve, file.me)) is not None:
+        return approved_person(approval)
+    try:
+        given = file.home.dataset(dataset or dataset_for(file.home, job))
+    except InvalidConfig:  # An approval reports that.
+        return None
+    return kind_named(proposal_of(job).kind).person(charter, given)
 
 
 def with_own_part(file: LedgerFile, job: Job[Any], dataset: str, options: Mapping[str, Any]) -> OwnJob[Any]:
@@ -96,12 +109,14 @@ def with_own_part(file: LedgerFile, job: Job[Any], dataset: str, options: Mappin
     Raises:
         InvalidConfig: there is no such data set, or an option does not fit the kind of job.
     """
-    chosen = validate(kind_named(job.kind).options, dict(options), f"the options of a job of the kind {job.kind}")
+    kind = kind_named(job.kind)
+    given = file.home.dataset(dataset)
+    chosen = validate(kind.options, dict(options), f"the options of a job of the kind {job.kind}")
     # The code of a kind does not get the ledger. It gets functions for the few things that it may look up there.
     return OwnJob(
-        **vars(job),
+        **vars(replace(job, person=kind.person(job.charter, given))),
         home=file.home,
-        dataset=file.home.dataset(dataset),
+        dataset=given,
         options=chosen,
         earlier=partial(_earlier_jobs, file, job.id),
         is_open=partial(_is_open, file),
@@ -123,10 +138,11 @@ def own_job(file: LedgerFile, job: JobEntries) -> OwnJob[Any]:
     options = JobFolder.of(file.home, job.id).options
     is_over = job.first(End, file.me) is not None
     is_dataset_gone = approval.dataset not in (DEFAULT_DATASET, *file.home.config.datasets)
+    opened = open_job(file, job)  # It has the approved `person`, which a later change of `peer.toml` must not replace.
     if is_over and is_dataset_gone:  # A model outlives its data, so an empty data set of that name stands in.
         gone = Dataset(approval.dataset, {}, DatasetLimits())
-        return replace(with_own_part(file, open_job(file, job), DEFAULT_DATASET, options), dataset=gone)
-    return with_own_part(file, open_job(file, job), approval.dataset, options)
+        return replace(with_own_part(file, opened, DEFAULT_DATASET, options), dataset=gone, person=opened.person)
+    return replace(with_own_part(file, opened, approval.dataset, options), person=opened.person)
 
 
 def job_in_force(file: LedgerFile, job: JobEntries) -> OwnJob[Any]:

@@ -102,6 +102,9 @@ def _approve(file: LedgerFile, signer: Signer, job: JobEntries, number: int) -> 
         if not _some_dataset_has(file.home, scope):
             decisions.refuse(file, signer, job, f"policy {number}: {reason}")
         raise InvalidConfig(reason)
+    person = open_job(file, job, dataset=dataset).person
+    if person is not None and absent_columns(file.home, dataset, Scope(columns=(person,))):
+        raise InvalidConfig(f"its data set has no column {person}; correct person in peer.toml")
     approve(file, signer, job, dataset, {}, _stop_at_warnings, number)
 
 

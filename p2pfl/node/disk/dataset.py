@@ -15,7 +15,9 @@ from p2pfl.core.errors import InvalidConfig
 
 TABLE_KEYS = ("path", "test_path", "reading")
 """The keys of a data set that p2pfl's own reader of tables takes."""
-NOISE_KEYS = ("person", "colluders")
+PERSON = "person"
+"""The key that names the column of persons: in a data set, and in the conditions of an approval of a training."""
+NOISE_KEYS = (PERSON, "colluders")
 """These keys are limits only in a data set with `epsilon`. In others they go to the task, as in release 0.2."""
 LIKE_A_LIMIT = 0.85
 """From this similarity by `difflib` on, a key is taken for a misspelled limit: one wrong letter in seven."""
@@ -45,22 +47,28 @@ class Dataset:
             raise InvalidConfig(f"the data set {self.name} names no table; give it a path in peer.toml")
         return Path(path)
 
+    def person_column(self) -> str | None:
+        """Return the column that says whose row it is, with or without a budget; None if the data set names none."""
+        person = self.data.get(PERSON, self.limits.person)
+        return person if isinstance(person, str) and person else None
+
     def task_keys(self) -> list[str]:
         """Return the keys that only a task's code can read."""
         return sorted(self.data.keys() - {*TABLE_KEYS})
 
-    def verify_keys(self) -> None:
+    def verify_keys(self, *, reads_person: bool = False) -> None:
         """Check that the data set has no keys for a task, before a job without a task reads its table.
 
-        Such a job would ignore these keys, although the operator may have meant one as a limit.
+        Such a job would ignore these keys, although the operator may have meant one as a limit. A job that
+        `reads_person` obeys that key also without a budget.
 
         Raises:
             InvalidConfig: the data set has a key that the job would ignore.
         """
-        keys = self.task_keys()
+        keys = [key for key in self.task_keys() if not (reads_person and key == PERSON)]
         if keys and keys[0] in NOISE_KEYS:
             raise InvalidConfig(
-                f"the data set {self.name} has the key {keys[0]!r}, which counts only in studies with noise; "
+                f"the data set {self.name} has the key {keys[0]!r}, which this job would ignore; "
                 "in peer.toml, set epsilon beside it, or remove it"
             )
         if keys:
@@ -69,6 +77,12 @@ class Dataset:
                 f"the data set {self.name} has the key {keys[0]!r}, which this job would ignore; in peer.toml, use "
                 f"only {known}, and give a task's own keys a data set of their own"
             )
+
+
+def with_person(data: Mapping[str, Any], person: str | None) -> dict[str, Any]:
+    """Return the settings of the task `tabular` with this column of persons, in place of what they say."""
+    others = {key: value for key, value in data.items() if key != PERSON}
+    return others if person is None else {**others, PERSON: person}
 
 
 def pop_limits(values: dict[str, Any]) -> dict[str, Any]:

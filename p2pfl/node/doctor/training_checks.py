@@ -87,7 +87,7 @@ def training_findings(home: Home, charter: Charter, environment: Environment) ->
     try:
         task = task_of_member(task, charter, home.data)
         data = data_of(home, charter, task)
-        weight = member_weight(charter, len(data.train)) / WEIGHT_ONE
+        weight = member_weight(charter, data.count()) / WEIGHT_ONE
     except InvalidConfig as error:
         yield failed("data", error)
         return
@@ -106,6 +106,8 @@ def _data_findings(charter: Charter, task: Task, data: Data, weight: float) -> I
             what += f": {len(data.train)} training examples"
     else:
         what = f"{len(data.train)} training examples, {len(data.test)} held out"
+        if data.persons is not None:
+            what += f"; it trains on {data.count()} persons"
         if charter.task.table is not None:
             what += "; the columns match the charter"
     if charter.averaging.weights == "samples":
@@ -200,7 +202,7 @@ def _step_finding(home: Home, charter: Charter, task: Task, data: Data, environm
     torch.set_num_threads(threads)
     devices = dict.fromkeys(("cpu", *accelerators(), chosen))
     timings = {name: _time_steps(home, charter, task, data, environment, torch.device(name)) for name in devices}
-    steps = charter.training.steps_for(len(data.train))
+    steps = charter.training.steps_for(data.count())
     what = _description(timings, chosen, steps, f"{threads} of {environment.cores()} cores")
     key = "round" if charter.deadlines.training is None else "training"
     limit = charter.deadlines.training or charter.deadlines.round
@@ -265,7 +267,7 @@ def _time_steps(
     started = environment.stopwatch()
     trained = trainer.train(trained.vector, round=2)
     seconds = environment.stopwatch() - started
-    steps = terms.steps_for(len(data.train))
+    steps = terms.steps_for(data.count())
     if trained.steps < _TIMED_STEPS:  # This round also computed statistics. Its time is taken as that of one step.
         return _Timing(seconds, seconds * steps, trained.loss)
     # The trainer reads the clock before each step but the first, and not after the last.

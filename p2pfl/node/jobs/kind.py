@@ -30,10 +30,11 @@ from p2pfl.core.charter import AnyCharter, Charter
 from p2pfl.core.errors import InvalidConfig, P2pflError
 from p2pfl.core.extras import missing_extra
 from p2pfl.core.ids import PeerId
+from p2pfl.core.ledger import Approve
 from p2pfl.core.settings import Settings, validate
 from p2pfl.core.verdict import Judgment, Verdict
 from p2pfl.crypto.keyring import Signer
-from p2pfl.node.disk.dataset import Dataset
+from p2pfl.node.disk.dataset import PERSON, Dataset
 from p2pfl.node.disk.home import Home
 from p2pfl.node.network.transport import DuplexStream, PeerTransport, StreamHandler
 
@@ -119,6 +120,8 @@ class Job(Generic[AnyCharter]):
         folder: the job's own folder at this member. The proposal's files are in `files`.
         datasets: the members that take part, each with its own name for the data set that it gives; empty before the
             start.
+        person: the column whose persons a training protects at this member; None if it protects rows, or is no
+            training. This member's approval fixes it. Before that, it follows from `Kind.person`.
     """
 
     id: str
@@ -129,6 +132,7 @@ class Job(Generic[AnyCharter]):
     continues: str | None
     folder: Path
     datasets: Mapping[str, str] = field(default_factory=dict, kw_only=True)
+    person: str | None = field(default=None, kw_only=True)
 
     @property
     def files(self) -> Path:
@@ -345,6 +349,14 @@ class Kind(ABC, Generic[AnyCharter]):
         """Return how much such a job can reveal about one person. Reads no file, and never runs a proposer's code."""
         return Judgment(Verdict.PEOPLE, "Nobody has judged what this kind of job reveals.")
 
+    def judge_here(self, job: Job[AnyCharter]) -> Judgment:
+        """Return `judge` of a job, in words that fit `job.person`."""
+        return self.judge(job.charter, job.min_members)
+
+    def person(self, charter: AnyCharter, dataset: Dataset) -> str | None:  # noqa: ARG002
+        """Return `Job.person` for a member that gives this data set."""
+        return None
+
     @abstractmethod
     def summary(self, job: Job[AnyCharter]) -> Summary:
         """Return what a person reads before approving, such as what the job reads and sends and what others learn.
@@ -548,6 +560,12 @@ def _load(module: str, purpose: str) -> Any:
         raise InvalidConfig(f"{purpose}: {advice}") from error
 
 
+def approved_person(approval: Approve) -> str | None:
+    """Return the `Job.person` that a member's approval records. Approvals of release 0.3.0 have none."""
+    person = approval.conditions.get(PERSON)
+    return person if isinstance(person, str) else None
+
+
 def judgment_of(job: Job[Any]) -> Judgment:
     """Return the verdict on a job's terms, for the fewest members with which it can run."""
-    return kind_named(job.kind).judge(job.charter, job.min_members)
+    return kind_named(job.kind).judge_here(job)

@@ -331,7 +331,10 @@ def _drafted_table(
         raise InvalidConfig(
             f"{path}: has no usable column {unknown[0]!r} beside the target; it has {', '.join(usable)}"
         )
-    unused = set() if wanted is None else usable.keys() - set(wanted)
+    # Ids predict nothing, and as the values of a category they would be in the terms, which all invited members see.
+    unused = usable.keys() & {request.dataset.person_column()} if wanted is None else usable.keys() - set(wanted)
+    if not usable.keys() - unused:
+        raise InvalidConfig(f"{path}: has no usable column beside the target and the ids of persons; add one")
     values["columns"] = {name: _tolerant(terms) for name, terms in usable.items() if name not in unused}
     return values, tuple(note for note in drafted.review if note.column not in unused)
 

@@ -17,6 +17,8 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, NamedTuple
 
+import numpy as np
+
 from p2pfl.core.causes import Cause
 from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig, RoundFailed
@@ -35,6 +37,7 @@ from p2pfl.node.charter.noise_terms import few_rows_notes
 from p2pfl.node.charter.weighting import count_fault, weight_warnings
 from p2pfl.node.disk.charter_file import files_of, render_charter
 from p2pfl.node.disk.config_text import render_config
+from p2pfl.node.disk.dataset import PERSON, Dataset, with_person
 from p2pfl.node.disk.home import CONFIG_FILE, Home
 from p2pfl.node.disk.kept_answers import unconfirmed_notes, with_kept_answers
 from p2pfl.node.disk.run_files import AVERAGE_FILE, MODEL_FILE, RUN_FOLDER
@@ -66,7 +69,7 @@ from p2pfl.node.jobs.training.participation import own_figures
 from p2pfl.node.jobs.training.round_log import begin_log
 from p2pfl.node.jobs.training.summary import SCRIPT, summarize
 from p2pfl.node.jobs.training.unfinished import average_rounds
-from p2pfl.node.jobs.training.verdict import is_unbounded, judge_training, missing_bound
+from p2pfl.node.jobs.training.verdict import is_unbounded, judge_training, missing_bound, unprotected_persons
 from p2pfl.node.monitoring.advice import result_step
 from p2pfl.node.monitoring.status_file import STATUS_FILE, WAITS_FOR_SCRIPT, read_progress
 from p2pfl.tables.notes import Note
@@ -105,6 +108,14 @@ class Training(Kind[Charter]):
     def judge(self, charter: Charter, min_members: int) -> Judgment:  # noqa: ARG002
         """Return the verdict. `check` refuses a training whose masks need more members than it may have."""
         return judge_training(charter)
+
+    def judge_here(self, job: Job[Charter]) -> Judgment:
+        """Return the verdict, with the unit that DP-SGD protects at this member."""
+        return judge_training(job.charter, has_persons=job.person is not None)
+
+    def person(self, charter: Charter, dataset: Dataset) -> str | None:
+        """Return the data set's column of persons, if the training can sample them."""
+        return dataset.person_column() if charter.can_sample_persons else None
 
     def summary(self, job: Job[Charter]) -> Summary:
         """Return the six lines that a member sees before it approves."""
@@ -193,7 +204,9 @@ class Training(Kind[Charter]):
         if charter.contributions is not None:
             contributions.verify(job, charter.contributions)
         warnings = (*_small_weight_warnings(charter), *_initial_model_warnings(job), *start_without_noise(job))
-        return Checked(warnings=(*warnings, *dropped_bound_warnings(job)))
+        warnings += (*dropped_bound_warnings(job), *unprotected_persons(charter, job.dataset))
+        # In the signed approval, the unit outlasts restarts, backups and changes of `peer.toml`.
+        return Checked(warnings=warnings, conditions={} if job.person is None else {PERSON: job.person})
 
     def check(self, job: OwnJob[Charter]) -> Checked:
         """Check the terms, and read this member's data."""
@@ -202,7 +215,7 @@ class Training(Kind[Charter]):
         warnings = (*report.warnings, *_full_batch_warnings(job.charter, report.examples), *of_terms.warnings)
         warnings += _earlier_model_warnings(job)
         warnings += weight_warnings(job.charter.averaging, report.examples)
-        return Checked(report.notes, warnings)
+        return Checked(report.notes, warnings, of_terms.conditions)
 
     def verify_members(self, job: OwnJob[Charter]) -> None:
         """With `contributions`, check that subtracting an earlier job's sums from this job's exposes no member."""
@@ -305,7 +318,7 @@ def home_of(job: OwnJob[Charter]) -> Home:
     config = job.home.config
     seed = 0  # a secret one for each job, whatever the member has set; see `p2pfl.node.disk.seed_file`
     log = config.logging.model_copy(update={"file": Path(config.logging.file).name})
-    data = job.dataset.data
+    data = _task_settings(job)
     if job.charter.task.is_tabular_3:
         data = with_kept_answers(job.home.path, data, has_noise=job.charter.privacy is not None)
     values = {
@@ -328,6 +341,11 @@ def home_of(job: OwnJob[Charter]) -> Home:
         if not target.exists() or target.read_bytes() != text.encode():
             write_atomic(target, text.encode(), KEY_MODE)
     return Home(job.folder, job_config, run=job.folder / RUN_FOLDER)
+
+
+def _task_settings(job: OwnJob[Charter]) -> dict[str, Any]:
+    """Return the data set's settings as the job's task gets them."""
+    return with_person(job.dataset.data, job.person) if job.charter.task.is_tabular_3 else job.dataset.data
 
 
 def _published(job: OwnJob[Charter], result: Result, **costs: float) -> Result:
@@ -479,7 +497,7 @@ class _DataReport(NamedTuple):
     """How a data set fits a training.
 
     Attributes:
-        examples: how many the member trains on; 0 if the task does not tell.
+        examples: how many the member trains on, or how many persons; 0 if the task does not tell.
         notes: how the data was read.
         warnings: what may spoil the model, such as numbers that were clipped or may have another unit.
     """
@@ -551,8 +569,8 @@ def _task_report(job: OwnJob[Charter]) -> _DataReport:
     charter = job.charter
     dataset = job.dataset
     task = task_of_member(load_agreed_task(charter, job.files).task, charter, dataset.data)
-    data = read_data(task, dataset.data)
-    examples = len(data.train)
+    data = read_data(task, _task_settings(job))
+    examples = data.count()
     notes = [f"the data set {dataset.name} has {examples} training examples", *few_rows_notes(charter, examples)]
     if not examples:  # A task with its own training loop need not say how many examples it has.
         notes = [f"the task has opened the data set {dataset.name}"]
@@ -576,7 +594,7 @@ def _translated_report(job: OwnJob[Charter], table: TableTerms) -> _DataReport:
     training_path = dataset.table_path()
     test_path = _test_path(job)
     try:
-        translated = encode_rows(training_path, table, options)
+        translated = encode_rows(training_path, table, options, person=job.person)
         rows = len(translated.targets)
         notes += translated.notes
         if test_path is not None:
@@ -589,7 +607,21 @@ def _translated_report(job: OwnJob[Charter], table: TableTerms) -> _DataReport:
     verb = "fits" if rows else "does not fit"
     fits = f"the data set {dataset.name} {verb}: {training_path}, {rows} rows"
     read = (f"read: {note}" for note in notes if not note.is_warning)
-    return _DataReport(_training_rows(job, rows), (fits, *read, *few_rows_notes(job.charter, rows)), tuple(warnings))
+    count = rows if translated.persons is None else len(np.unique(translated.persons))
+    lines = (
+        fits,
+        *_unit_notes(job, count),
+        *read,
+        *few_rows_notes(job.charter, count, "rows" if job.person is None else "persons"),
+    )
+    return _DataReport(_training_rows(job, count), lines, tuple(warnings))
+
+
+def _unit_notes(job: OwnJob[Charter], count: int) -> tuple[str, ...]:
+    """Say how a training samples the `count` persons of this member, if it has any."""
+    if job.person is None:
+        return ()
+    return (f"the column {job.person} names {count} persons; epsilon holds for each person, and all weigh the same",)
 
 
 def _checked_report(job: OwnJob[Charter], table: TableTerms) -> _DataReport:

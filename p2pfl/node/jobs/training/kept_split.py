@@ -219,6 +219,7 @@ class _Rows:
             train=together.subset(torch.from_numpy(np.flatnonzero(~is_held_out))),
             test=together.subset(torch.from_numpy(np.flatnonzero(is_held_out))),
             owners=None,
+            persons=None,
         )
 
 

@@ -5,6 +5,7 @@ from dataclasses import replace
 
 from p2pfl.core.causes import Cause, caused_by
 from p2pfl.core.charter import Charter
+from p2pfl.core.errors import InvalidConfig
 from p2pfl.gossip.contribution import weight_for
 from p2pfl.learning.devices import device_of
 from p2pfl.learning.task import Data, Task, read_data
@@ -16,6 +17,9 @@ from p2pfl.learning.trainers.trial import verify_copies
 from p2pfl.node.disk.count_file import kept_count
 from p2pfl.node.disk.home import Home
 from p2pfl.node.disk.kept_answers import notes_on_answers, with_kept_answers
+from p2pfl.node.disk.person_file import task_settings
+from p2pfl.node.jobs.training.verdict import unprotected_persons
+from p2pfl.tables.notes import Note
 
 
 @caused_by(Cause.TABLE)
@@ -26,22 +30,31 @@ def data_of(home: Home, charter: Charter, task: Task) -> Data:
         InvalidConfig: see `read_data`.
     """
     if not charter.task.is_tabular_3:
-        return read_data(task, home.data)
+        data = read_data(task, home.data)
+        return replace(data, notes=(*data.notes, *_person_warnings(home, charter)))
     # Version 3 of the task `tabular` guesses a file's format only once. The guesses, or *answers*, are then stored.
     has_noise = charter.privacy is not None
-    data = read_data(task, with_kept_answers(home.path, home.data, has_noise=has_noise))
+    data = read_data(task, with_kept_answers(home.path, task_settings(home, charter), has_noise=has_noise))
     return replace(data, notes=(*notes_on_answers(home.path, home.data, has_noise=has_noise), *data.notes))
 
 
+def _person_warnings(home: Home, charter: Charter) -> list[Note]:
+    try:
+        dataset = home.dataset()
+    except InvalidConfig:  # The keys of `[data]` may be the task's own, and then mean anything.
+        return []
+    return [Note("misfit", line) for line in unprotected_persons(charter, dataset)]
+
+
 def noisy_count(home: Home, charter: Charter, data: Data) -> int | None:
-    """Return the number of training examples plus noise; None if the charter does not hide that number.
+    """Return the number of training examples, or of their persons, plus noise; None if the charter does not hide it.
 
     The noise is drawn only once, and the run stores the result. A second draw after a restart would reveal more.
     """
     noise = ExampleNoise.of(charter, os.urandom)
     if noise is None or not charter.hides_examples:
         return None
-    return kept_count(home.run_path, charter.hash()) or noise.draw_count(len(data.train))
+    return kept_count(home.run_path, charter.hash()) or noise.draw_count(data.count())
 
 
 def trainer_of(

@@ -32,6 +32,7 @@ from p2pfl.node.chunk_pool import reusing_chunks
 from p2pfl.node.disk.checkpoint_file import MappedCheckpoint
 from p2pfl.node.disk.checkpoints import Checkpoints, Opened
 from p2pfl.node.disk.count_file import keep_count
+from p2pfl.node.disk.person_file import keep_person
 from p2pfl.node.disk.port_lock import RUNNING
 from p2pfl.node.disk.run_files import CONTRIBUTORS_FILE, FINISHED_FILE, HISTORY_FILE, MODEL_FILE, STATE_FOLDER
 from p2pfl.node.disk.seed_file import keep_seed
@@ -190,8 +191,9 @@ class _Run:
         config = peer.home.config
         initial = mapped(peer.initial.take(), run_path)  # the initial model; backed by a file, to save memory
 
-        # Store what must stay the same after a restart: the seed, the noisy number of examples, and the held-out rows.
+        # Store what must stay the same after a restart: the seed, the unit, its noisy count, and the held-out rows.
         remarks = keep_seed(run_path, peer.seed, config.seed)  # must precede the checkpoints; see `seed_for`
+        keep_person(peer.home, peer.federation.charter, has_persons=peer.data.persons is not None)
         if peer.count is not None:
             keep_count(run_path, peer.plan.charter, peer.count)
         opened = _open_checkpoints(peer, initial)

@@ -102,7 +102,7 @@ class Peer:
         weight: the weight of this member's updates, in units of 1 / WEIGHT_ONE.
         data: this member's examples.
         seed: this member's random seed for the training.
-        count: the number of its training examples plus noise, if the charter hides the true number; else None.
+        count: the number of its training examples or persons plus noise, if the charter hides the true one; else None.
         notes: for the user, one line on each unusual thing in how this member's files were read.
         is_served: whether it runs in a process of `p2pfl serve`, which does all that is not training.
     """
@@ -155,7 +155,7 @@ class Peer:
         seed = seed_for(home.run_path, home.config.seed)
         count = noisy_count(home, charter, data)
         trainer = trainer_of(home, charter, task, data, seed, count)
-        weight = member_weight(charter, len(data.train) if count is None else count)
+        weight = member_weight(charter, data.count() if count is None else count)
         initial = _initial_vector(home, federation, trainer)
         plan = _plan_for(charter, identity.peer_id, task, trainer, initial.size)
 
@@ -165,7 +165,7 @@ class Peer:
             charter=charter.hash().hex(),
             neighbors=_neighbor_names(plan),
             parameters=trainer.size,
-            examples=len(data.train),
+            examples=data.count(),
         )
         is_served = transport is not None
         deadlines = charter.deadlines

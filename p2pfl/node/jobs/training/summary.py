@@ -24,7 +24,9 @@ def summarize(job: Job[Charter]) -> Summary:
         sends += f"; your update is weighted by your number of training examples, at most {most}"
     learns = _learns(charter, judgment)
     code = "; ".join(filter(None, (_code(job), missing_bound(charter))))
-    return Summary(_reads(charter), sends, learns, _noise(charter), code, _members(job))
+    return Summary(
+        _reads(charter), sends, learns, _noise(charter, has_persons=job.person is not None), code, _members(job)
+    )
 
 
 def _members(job: Job[Charter]) -> str:
@@ -118,9 +120,10 @@ def _of_updates(charter: Charter) -> list[str]:
     return [averages, own_update]
 
 
-def _noise(charter: Charter) -> str:
+def _noise(charter: Charter, *, has_persons: bool) -> str:
     """Return the budgets of differential privacy that the training keeps."""
-    budgets = {"your data as a whole": charter.budget, "each row": charter.example_budget}
+    unit = "each person" if has_persons else "each row"
+    budgets = {"your data as a whole": charter.budget, unit: charter.example_budget}
     bounds = []
     for protected, budget in budgets.items():
         if budget is not None:

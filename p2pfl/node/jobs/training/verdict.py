@@ -4,8 +4,10 @@ The judgment follows from the charter alone, which holds the training's settings
 a sentence that explains it, and a `Weakness` for each setting that gives up some protection. The verdict is `BOUNDED`
 (by noise) if one of two kinds of differential privacy has a small enough epsilon and delta:
 
-- `privacy.examples`: each member adds noise in its local steps, which protects single rows.
-- `privacy`: the sums of updates have noise, which protects a member's data as a whole.
+- `privacy.examples`: each member adds noise in its local steps, which protects single rows, or persons if its
+  dataset names them.
+- `privacy`: the sums of updates have noise, which protects a member's data as a whole. It is judged by the larger
+  epsilon that it gives a row.
 
 Otherwise it is `PEOPLE`: the training can show single people. Without noise no settings are safe, because if only one
 row activates a neuron, the update of that neuron's weights is a multiple of the row. `tests/node/test_verdict.py` says
@@ -17,24 +19,32 @@ from collections.abc import Iterator
 from functools import partial
 
 from p2pfl.core.charter import Charter
+from p2pfl.core.privacy import Budget, epsilon_of
 from p2pfl.core.table_terms import TableTerms
 from p2pfl.core.terms import PROTECTION, WEIGHT_CLASSES, AveragingTerms, TrainingTerms
+from p2pfl.core.text import rounded_up
 from p2pfl.core.verdict import GUESSED_FORMAT, SAFE_DELTA, SAFE_EPSILON, Judgment, Verdict, Weakness
 from p2pfl.gossip.group.grouping import group_count, is_one_sum
 from p2pfl.learning.loading.built_in import BUILT_IN
+from p2pfl.node.disk.dataset import Dataset
 
 TABLE_TRAINING = TrainingTerms(local_steps=4, batch_size=256)
 """How `p2pfl propose --epsilon none` trains on a table."""
+
+DRAFTED_TERMS = "What the proposer has drafted from its own table, such as ranges and scales, is outside the bound."
+"""The draft has no noise, and costs no budget."""
 
 _without_noise = partial(Weakness, lacks_noise=True)
 """Makes a weakness that enough noise would render harmless."""
 
 
-def judge_training(charter: Charter) -> Judgment:
-    """Return what a training can show of one row."""
+def judge_training(charter: Charter, *, has_persons: bool = False) -> Judgment:
+    """Return what a training can show of one row; of one person, to a member whose DP-SGD `has_persons`."""
     weaker = (*_weak_noise(charter), *_weak_averaging(charter))
-    claim = _claim_for_rows(charter) or _claim_for_members(charter)
+    claim = _claim_for_rows(charter, has_persons=has_persons) or _claim_for_members(charter)
     if claim:
+        if charter.task.table is not None:
+            claim += f" {DRAFTED_TERMS}"
         return Judgment(Verdict.BOUNDED, claim, weaker)
     if charter.averaging.masks == "off":
         reason = "Other members see your own updates, and can rebuild some rows from them."
@@ -44,6 +54,24 @@ def judge_training(charter: Charter) -> Judgment:
             "Other members can rebuild some rows from the averages, above all if they cheat."
         )
     return Judgment(Verdict.PEOPLE, reason, (*weaker, *_unusual_settings(charter)))
+
+
+def has_local_bound(charter: Charter) -> bool:
+    """Return whether the noise in a member's own steps bounds what it sends, whatever the other members do."""
+    terms = None if charter.privacy is None else charter.privacy.examples
+    if terms is None or charter.training.window:  # In a window, the number of steps can depend on a row.
+        return False
+    return _is_strong_enough(terms.epsilon, terms.delta) and not _bypasses_noise(charter)
+
+
+def unprotected_persons(charter: Charter, dataset: Dataset) -> tuple[str, ...]:
+    """Warn if a data set names persons, and the training's DP-SGD protects only the examples of its task."""
+    if charter.example_budget is None or charter.can_sample_persons or dataset.person_column() is None:
+        return ()
+    return (
+        f"the data set {dataset.name} names persons, but with this task epsilon holds for each example, and a person "
+        "with several is protected less; give the task one example for each person, and set person = false",
+    )
 
 
 def has_several_groups(charter: Charter) -> bool:
@@ -97,30 +125,47 @@ def _bypasses_noise(charter: Charter) -> bool:
     return _mixes_rows(charter) or (charter.task.is_tabular_3 and shows_count)
 
 
-def _claim_for_rows(charter: Charter) -> str:
+def _claim_for_rows(charter: Charter, *, has_persons: bool) -> str:
     """Return what the noise in local steps guarantees; empty if it gives no bound."""
     terms = None if charter.privacy is None else charter.privacy.examples
-    if terms is None or not _is_strong_enough(terms.epsilon, terms.delta) or _bypasses_noise(charter):
+    if terms is None or not has_local_bound(charter):
         return ""
-    secret = "whether any one of your rows was used" if terms.rate is None else "whether any one row is in your table"
+    if has_persons:
+        hidden = "whether any one person is in your table"
+    elif terms.rate is None:
+        hidden = "whether any one of your rows was used"
+    else:
+        hidden = "whether any one row is in your table"
     claim = (
         "Whatever the other members do, what you send in this job reveals at most "
-        f"epsilon {terms.epsilon:g} (delta {terms.delta:g}) about {secret}."
+        f"epsilon {terms.epsilon:g} (delta {terms.delta:g}) about {hidden}."
     )
     if charter.task.is_tabular_3:
         return f"{claim} {GUESSED_FORMAT}"
     return f"{claim} That holds as far as the task's code is honest, and reads and holds out each row by itself."
 
 
+def _row_epsilon(budget: Budget) -> float:
+    """Return the epsilon that noise in sums gives one row or person.
+
+    One row can reverse a member's update. That doubles the sensitivity, and so quadruples zCDP's rho.
+    """
+    return epsilon_of(4 * budget.rho * budget.max_rounds, budget.delta)
+
+
 def _claim_for_members(charter: Charter) -> str:
     """Return what the noise in sums guarantees; empty if it gives no bound."""
     budget = charter.budget
-    if budget is None or not _is_strong_enough(budget.epsilon, budget.delta) or _bypasses_noise(charter):
+    if (
+        budget is None
+        or not _is_strong_enough(max(budget.epsilon, _row_epsilon(budget)), budget.delta)
+        or _bypasses_noise(charter)
+    ):
         return ""
     claim = (
         f"Unless {charter.averaging.colluders + 1} or more members cooperate, the averages reveal at most "
-        f"epsilon {budget.epsilon:g} (delta {budget.delta:g}) about whether your data was used. "
-        "One row can turn an update around, so its epsilon is more than twice that."
+        f"epsilon {budget.epsilon:g} (delta {budget.delta:g}) about whether your data as a whole was used. "
+        f"One row or person can turn an update around, and so has epsilon {rounded_up(_row_epsilon(budget))}."
     )
     if not charter.hides_failures:
         claim += " Others also see whether your training fails, which can depend on one row."
@@ -137,6 +182,9 @@ def _weak_noise(charter: Charter) -> Iterator[Weakness]:
     for key, budget in (("privacy", charter.budget), ("privacy.examples", charter.example_budget)):
         if budget is not None and budget.epsilon > SAFE_EPSILON:
             consequence = f"above epsilon {SAFE_EPSILON:g}, noise may not keep others from rebuilding your rows"
+            yield _without_noise(f"{key}.epsilon", consequence)
+        elif isinstance(budget, Budget) and (of_row := _row_epsilon(budget)) > SAFE_EPSILON:
+            consequence = f"one row has epsilon {rounded_up(of_row)}, and above {SAFE_EPSILON:g} that is no bound"
             yield _without_noise(f"{key}.epsilon", consequence)
         if budget is not None and budget.delta > SAFE_DELTA:
             yield _without_noise(f"{key}.delta", f"above delta {SAFE_DELTA:g}, the bound may fail for some rows")
