@@ -108,7 +108,7 @@ test-addons: venv table-packages
 test-accountants: venv
 	$(BIN)/python -m tests.environments accountants -c "import dp_accounting, opendp.prelude"
 	$(BIN)/python -m tests.environments accountants -m pytest -m "not long" $(ARGS) \
-	    tests/core/test_privacy.py tests/studies/noisy/test_opendp.py
+	    tests/core/test_privacy.py tests/studies/noisy/test_opendp.py tests/node/consortium/test_account_sequences.py
 
 test-long: venv docs-packages interop-packages table-packages
 	$(BIN)/python -m pytest -m "long and not alone" -n 2 --dist worksteal --timeout 900 $(OTHERS)

@@ -39,8 +39,9 @@ def order_for(limit_epsilon: float) -> int:
     return max(CHARGED_ORDERS, key=lambda order: (limit_epsilon - conversion_cost(order, SAFE_DELTA)) / order)
 
 
-def _best_epsilon(divergences: Mapping[int, float]) -> float:
-    epsilons = (divergence + conversion_cost(order, SAFE_DELTA) for order, divergence in divergences.items())
+def best_epsilon(divergences: Mapping[int, float], delta: float = SAFE_DELTA) -> float:
+    """Return the least epsilon that follows from these divergences, by order; infinite if there are none."""
+    epsilons = (divergence + conversion_cost(order, delta) for order, divergence in divergences.items())
     return max(0.0, min(epsilons, default=math.inf))
 
 
@@ -63,7 +64,7 @@ class Charge:
     def of_divergences(cls, divergences: Mapping[int, float]) -> "Charge":
         """Return the charge of a job with these divergences, which may be infinite."""
         finite = {order: divergence for order, divergence in divergences.items() if math.isfinite(divergence)}
-        return cls(_best_epsilon(finite), {order: finite[order] for order in CHARGED_ORDERS if order in finite})
+        return cls(best_epsilon(finite), {order: finite[order] for order in CHARGED_ORDERS if order in finite})
 
     @classmethod
     def of_rho(cls, rho: float) -> "Charge":
@@ -82,8 +83,14 @@ def epsilon_spent(charges: tuple[Charge, ...]) -> float:
     if len(rhos) == len(composed):
         epsilon = study_epsilon(sum(rhos))
     else:
-        epsilon = composed[0].epsilon if len(composed) == 1 else _best_epsilon(sums)
+        epsilon = composed[0].epsilon if len(composed) == 1 else best_epsilon(sums)
     return epsilon + _plain_epsilon(charges)
+
+
+def delta_spent(charges: tuple[Charge, ...]) -> float:
+    """Return the delta of jobs together: one for all with divergences, and one for each other job."""
+    plain = sum(not charge.divergences for charge in charges)
+    return SAFE_DELTA * (plain + any(charge.divergences for charge in charges))
 
 
 def _plain_epsilon(charges: tuple[Charge, ...]) -> float:
@@ -99,11 +106,6 @@ class Account:
 
     limit: float
     charges: tuple[Charge, ...] = ()
-
-    @property
-    def delta(self) -> float:
-        """The delta at which the limit holds."""
-        return SAFE_DELTA * (1 + sum(not charge.divergences for charge in self.charges))
 
     @property
     def order(self) -> int:
@@ -124,6 +126,11 @@ class Account:
         if len(composed) == 1 and self._rest > 0:
             share = min(share, max(1.0, composed[0].epsilon / self._rest))
         return plain + (1 - plain) * share if plain < 1 else math.inf
+
+    @property
+    def left(self) -> float:
+        """The share of the limit that is left: 0.75 if three quarters as many small jobs fit as at first."""
+        return max(0.0, 1 - self.used)
 
     def with_job(self, charge: Charge) -> "Account":
         """Return the account with one more job, whether or not that fits."""

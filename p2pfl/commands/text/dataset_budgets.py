@@ -1,7 +1,7 @@
 """What `p2pfl privacy` prints about a member's data sets: how much of each one's privacy budget its jobs have spent.
 
 A *job* is a study (a statistical analysis) or a training that several members run together. If it adds noise for
-differential privacy, it costs an epsilon. A member can limit the sum of these epsilons for each data set.
+differential privacy, it costs an epsilon. A member can limit what they cost together for each data set.
 """
 
 import math
@@ -10,6 +10,9 @@ from typing import Any
 
 from p2pfl.commands.text.privacy import NO_LABEL
 from p2pfl.core.text import counted, rounded_up
+from p2pfl.core.verdict import SAFE_DELTA
+
+HOW_EPSILONS_ADD = "epsilons do not simply add up: a budget of 8, for example, holds 40 studies at epsilon 1"
 
 
 def describe_datasets(datasets: Iterable[Mapping[str, Any]]) -> Iterator[str]:
@@ -18,9 +21,10 @@ def describe_datasets(datasets: Iterable[Mapping[str, Any]]) -> Iterator[str]:
     Args:
         datasets: from `p2pfl.node.consortium.budget_report.dataset_budgets`. Each has these keys, among others:
 
-            budget, spent       its limit on epsilon, and the epsilon of all its jobs; None if there is no such number
+            budget, spent       its limit on epsilon, or None; and the epsilon of all its jobs, at `delta`
             studies, trainings  what these two kinds of job have spent
             left                the fraction of the budget that remains; None without a budget
+            uncovered           by the name of each charged job that does not bound it: `row` or `person`
             without_noise       the number of jobs without noise that ran, or may have
             policies            what the rules that approve trainings automatically have used of their own limit
     """
@@ -28,6 +32,13 @@ def describe_datasets(datasets: Iterable[Mapping[str, Any]]) -> Iterator[str]:
         yield f"data set  {dataset['name']}: {_spent_text(dataset['spent'], dataset['budget'])}"
         if dataset["studies"]["jobs"]:
             yield from (f"{NO_LABEL}{line}" for line in _parts_of_spending(dataset))
+        if dataset["delta"] > SAFE_DELTA:
+            yield f"{NO_LABEL}that holds at delta {dataset['delta']:g}: of some earlier jobs only the epsilon is known"
+        if dataset["left"] is not None and dataset["spent"]:
+            yield f"{NO_LABEL}{math.floor(100 * dataset['left'])}% of the budget is left"
+            yield f"{NO_LABEL}{HOW_EPSILONS_ADD}"
+        for job, unit in dataset["uncovered"].items():
+            yield f"{NO_LABEL}{job} is charged, but no epsilon covers what it shows of one {unit}"
         if dataset["budget"] is not None and dataset["without_noise"]:
             jobs = counted(dataset["without_noise"], "job")
             yield f"{NO_LABEL}no epsilon covers {jobs} without noise that ran, or may have"
@@ -46,14 +57,9 @@ def _parts_of_spending(dataset: Mapping[str, Any]) -> Iterator[str]:
         f"{rounded_up(studies['against_all'])} against all other members together"
     )
     if dataset["trainings"]:
-        yield f"trainings: epsilon {rounded_up(dataset['trainings'])}, and each adds its own delta"
-    if dataset["left"] is not None:
-        yield f"{math.floor(100 * dataset['left'])}% of the budget is left for studies"
-        yield "the epsilons of studies do not simply add up: a budget of 8, for example, holds 40 studies at epsilon 1"
+        yield f"trainings: epsilon {rounded_up(dataset['trainings'])} together"
 
 
-def _spent_text(spent: float | None, budget: float | None) -> str:
+def _spent_text(spent: float, budget: float | None) -> str:
     limit = "no budget is set" if budget is None else f"its budget is {budget:g}"
-    if spent is None:
-        return f"the noise of its jobs protects different units, so their epsilons cannot be added; {limit}"
     return f"jobs with noise have spent epsilon {rounded_up(spent)} in all; {limit}"

@@ -34,8 +34,7 @@ def _describe_dataset(dataset: DatasetStatus) -> str:
         text = f"{', '.join(dataset.unreadable)} CANNOT BE READ"
     if dataset.budget is None:
         return text
-    spent = "all" if dataset.spent is None else rounded_up(dataset.spent)
-    return f"{text}; epsilon {spent} of {dataset.budget:g} spent"
+    return f"{text}; epsilon {rounded_up(dataset.spent)} of {dataset.budget:g} spent"
 
 
 def _short(ids: list[str]) -> str:

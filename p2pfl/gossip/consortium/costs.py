@@ -1,4 +1,4 @@
-"""Adds up what a member's jobs have spent of a data set's privacy budget, and checks whether it covers one more.
+"""Reads from the ledger what a member has signed on a data set. `p2pfl.core.privacy_account` adds it up.
 
 A job counts against the budget from the member's `Sign` on.
 
@@ -9,20 +9,15 @@ study with noise has two more keys, `RHO` and `HONEST`. For example:
     {"example": 2.0}                                a training
     {"example": 1.0, "rho": 0.03, "honest": 3}      a study
 
-Trainings add up in epsilon. Studies add up in rho, the parameter of zero-concentrated differential privacy, which is
-tighter: 40 studies of epsilon 1 fit into a budget of 8. Their joint epsilon is then added to that of the trainings.
-
-A `Sign` holds only the units, because release 0.2 drops every link on which an entry has an unknown key. A study's rho
-is in the `conditions` of the same member's `Approve`. If that is lost, the study counts like a training.
+A `Sign` holds only the units, because release 0.2 drops every link on which an entry has an unknown key. A study's rho,
+the parameter of zero-concentrated differential privacy, is in the `conditions` of the same member's `Approve`.
 """
 
 from collections.abc import Iterable, Mapping
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
-from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.ledger import Approve, End, Sign
-from p2pfl.core.privacy import honest_members, rho_for, study_epsilon
-from p2pfl.core.text import rounded_up
+from p2pfl.core.privacy import honest_members, study_epsilon
 from p2pfl.gossip.consortium.ledger import JobEntries, Ledger
 from p2pfl.gossip.consortium.status import job_status
 
@@ -50,18 +45,36 @@ class StudiesSpent(NamedTuple):
     against_all: float
 
 
-def signed_costs(ledger: Ledger, me: str, dataset: str) -> list[Cost]:
-    """Return the cost of each job that the member `me` has signed on a data set, under any version of the charter."""
-    costs: list[Cost] = []
+class SignedJob(NamedTuple):
+    """A job that a member has signed.
+
+    Attributes:
+        id: the job's.
+        charter: the hash of the signed charter.
+        cost: the signed epsilons, and a study's further keys.
+        conditions: of the member's approval.
+    """
+
+    id: str
+    charter: str
+    cost: Cost
+    conditions: Mapping[str, Any]
+
+
+def signed_jobs(ledger: Ledger, me: str, dataset: str) -> list[SignedJob]:
+    """Return each job that the member `me` has signed on a data set, under any version of the charter."""
+    signed = []
     for job in ledger.jobs_with(Sign, me):
         signs = [sign for _, sign in job.of(Sign, me) if sign.dataset == dataset]
         has_lapsed = {end.outcome for _, end in job.of(End, me)} == {"lapsed"}  # It never ran, so it costs nothing.
         if signs and not has_lapsed:
             of_study = _study_cost(ledger, job, me)
+            approval = job.first(Approve, me)
+            conditions = {} if approval is None else approval.conditions
             for sign in signs:
                 epsilons = {str(unit): epsilon for unit, epsilon in sign.cost.items()}
-                costs.append(epsilons | of_study)
-    return costs
+                signed.append(SignedJob(job.id, sign.charter, epsilons | of_study, conditions))
+    return signed
 
 
 def is_noisy_study(job: JobEntries, me: str) -> bool:
@@ -89,67 +102,9 @@ def units_of(cost: Cost) -> dict[str, float]:
     return {unit: epsilon for unit, epsilon in cost.items() if unit not in (RHO, HONEST)}
 
 
-def trainings_epsilon(costs: Iterable[Cost]) -> float | None:
-    """Return the epsilon of the trainings among these; None if no unit is protected by all of them.
-
-    Epsilons add up, and so do deltas (Dwork and Roth 2014, theorem 3.16), but only for the same unit.
-    """
-    trainings = [cost for cost in costs if cost and RHO not in cost]
-    if not trainings:
-        return 0
-    units = set.intersection(*(set(cost) for cost in trainings))
-    totals = [sum(cost[unit] for cost in trainings) for unit in units]
-    return min(totals, default=None)
-
-
 def studies_spent(costs: Iterable[Cost]) -> StudiesSpent:
     """Return what the noisy studies among these cost together."""
     studies = [cost for cost in costs if RHO in cost]
     rho = sum(cost[RHO] for cost in studies)
     rho_against_all = sum(cost[RHO] * cost[HONEST] for cost in studies)
     return StudiesSpent(len(studies), rho, study_epsilon(rho), study_epsilon(rho_against_all))
-
-
-def total_epsilon(costs: Iterable[Cost]) -> float | None:
-    """Return the epsilon of several jobs together; None if their trainings' cannot be added."""
-    listed = list(costs)
-    trainings = trainings_epsilon(listed)
-    return None if trainings is None else trainings + studies_spent(listed).epsilon
-
-
-def share_left(costs: Iterable[Cost], budget: float) -> float:
-    """Return the share of a budget that is left for studies: 0.75 if three quarters as many fit as at first."""
-    listed = list(costs)
-    trainings = trainings_epsilon(listed)
-    if trainings is None or trainings >= budget:
-        return 0.0
-    # Studies add up in rho, so the share is one of rho, and not of epsilon.
-    rho_for_studies = rho_for(budget - trainings)
-    rho_left = max(0.0, rho_for_studies - studies_spent(listed).rho)
-    return rho_left / rho_for(budget)
-
-
-def verify_budget(spent: Iterable[Cost], cost: Cost, dataset: str, budget: float, *, is_proposer: bool = False) -> None:
-    """Check that a data set's privacy budget covers one more job. A proposer is advised to change it, not to refuse it.
-
-    Raises:
-        InvalidConfig: the budget does not cover the job.
-    """
-    earlier = list(spent)
-    what = f"the data set {dataset} has a privacy budget of epsilon {budget:g}"
-    if not cost:
-        step = "propose a job with --epsilon" if is_proposer else "refuse it"
-        raise InvalidConfig(f"{what}, and this job adds no noise; {step}, or choose another data set")
-    total = total_epsilon([*earlier, cost])
-    if total is None:
-        raise InvalidConfig(
-            f"{what}, and this job's noise protects another unit than that of earlier jobs, so their epsilons cannot "
-            "be added; propose it with the same kind of noise"
-        )
-    if total > budget * (1 + 1e-9):
-        request = "propose it with" if is_proposer else "refuse it, or ask for"
-        remedy = "a lower --epsilon" if RHO in cost else "more noise or fewer rounds"
-        raise InvalidConfig(
-            f"{what}, of which {rounded_up(total_epsilon(earlier) or 0)} is spent; this job would make it "
-            f"{rounded_up(total)}; {request} {remedy}"
-        )

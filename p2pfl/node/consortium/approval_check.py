@@ -13,9 +13,9 @@ from p2pfl.node.consortium.budget_report import (
     unseen_jobs_without_noise,
 )
 from p2pfl.node.consortium.budgets import verify_budget_covers
+from p2pfl.node.consortium.charges import charge_of, record_of
 from p2pfl.node.consortium.dialects import unconfirmed_dialects
 from p2pfl.node.consortium.ledger_file import LedgerFile
-from p2pfl.node.consortium.policy_total import CHARGE, CHARGED_ORDERS
 from p2pfl.node.jobs.kind import Checked, OwnJob, kind_named
 
 Confirm = Callable[[OwnJob[Any], Checked], None]
@@ -30,7 +30,7 @@ def check_for_approval(file: LedgerFile, job: OwnJob[Any], *, is_by_policy: bool
     """
     kind = kind_named(job.kind)
     cost = kind.cost(job.charter)
-    verify_budget_covers(file, job.dataset, cost, is_proposer=job.member == job.proposer)
+    verify_budget_covers(file, job.dataset, kind, job.charter, is_proposer=job.member == job.proposer)
     if not is_by_policy:
         for dialect in unconfirmed_dialects(job):
             dialect.recount()
@@ -51,10 +51,9 @@ def check_for_approval(file: LedgerFile, job: OwnJob[Any], *, is_by_policy: bool
         warnings += names_with_lower_budget(file, job.dataset.name)
     warnings += _member_warnings(job)
 
-    conditions = dict(checked.conditions)
     # The charge is stored in the approval itself, so no approval can reach other members without having been counted.
-    if is_by_policy and (divergences := kind.divergences(job.charter, CHARGED_ORDERS)):
-        conditions[CHARGE] = divergences
+    limits = job.dataset.limits
+    conditions = {**checked.conditions, **record_of(charge_of(kind, job.charter, limits), limits)}
     return replace(checked, notes=tuple(notes), warnings=tuple(warnings), conditions=conditions)
 
 

@@ -15,6 +15,7 @@ from p2pfl.gossip.consortium.limits import ENTRIES_A_DAY, allowance
 from p2pfl.gossip.consortium.participants import proposal_of
 from p2pfl.gossip.consortium.status import State, job_status
 from p2pfl.node.consortium.approval_check import Confirm, check_for_approval
+from p2pfl.node.consortium.charges import without_record
 from p2pfl.node.consortium.dataset_choice import dataset_for, other_name, reads_own_data
 from p2pfl.node.consortium.dataset_names import remember_datasets
 from p2pfl.node.consortium.decisions import verify_open_jobs
@@ -94,7 +95,8 @@ def _write_approval(
         if earlier is not None:
             if approval.policy is not None:
                 return  # a person was quicker than this policy
-            if (earlier.dataset, earlier.conditions) != (approval.dataset, approval.conditions):
+            has_same_conditions = without_record(earlier.conditions) == without_record(approval.conditions)
+            if earlier.dataset != approval.dataset or not has_same_conditions:
                 raise InvalidConfig(
                     f"{file.me} has approved job {job.id[:8]} with the data set {earlier.dataset}, and that and its "
                     "conditions cannot change; refuse the job, and have it proposed again"

@@ -9,13 +9,14 @@ from typing import Any, NamedTuple
 
 from p2pfl.core.config import DEFAULT_DATASET
 from p2pfl.core.ledger import Approve, Sign
+from p2pfl.core.privacy_account import Account, Charge, delta_spent, epsilon_spent
 from p2pfl.core.text import counted, rounded_up
-from p2pfl.gossip.consortium.costs import RHO, Cost, share_left, studies_spent, total_epsilon, trainings_epsilon
+from p2pfl.gossip.consortium.costs import RHO, Cost, studies_spent
 from p2pfl.gossip.consortium.exposure import exposure
-from p2pfl.node.consortium.budgets import jobs_without_noise, spent_on
+from p2pfl.node.consortium.budgets import charges_of, jobs_without_noise, policy_total
+from p2pfl.node.consortium.charges import DIVERGENCES, spent_on
 from p2pfl.node.consortium.dataset_names import names_of
 from p2pfl.node.consortium.ledger_file import LedgerFile
-from p2pfl.node.consortium.policy_total import CHARGE, policy_total
 from p2pfl.node.disk.dataset import Dataset
 
 
@@ -35,12 +36,14 @@ def dataset_budgets(file: LedgerFile) -> list[dict[str, Any]]:
     """Return each data set's budget, what is spent of it, and the separate limit of its policies, for JSON."""
     budgets = []
     for name in file.home.dataset_names():
-        costs = spent_on(file, name)
+        spent = spent_on(file, name)
+        charges = charges_of(spent)
         budget = file.home.dataset(name).limits.epsilon
         total = policy_total(file, name)
         policies = None
         if total is not None:
-            policies = {"epsilon": total.epsilon, "used": total.used, "unbounded": total.unbounded}
+            used = total.account.used if math.isfinite(total.account.used) else 1.0
+            policies = {"epsilon": total.account.limit, "used": used, "unbounded": total.unbounded}
         warnings = [
             *missing_spending(file, name),
             *names_with_lower_budget(file, name),
@@ -49,10 +52,12 @@ def dataset_budgets(file: LedgerFile) -> list[dict[str, Any]]:
         budgets.append({
             "name": name,
             "budget": budget,
-            "spent": total_epsilon(costs),
-            "trainings": trainings_epsilon(costs),
-            "studies": studies_spent(costs)._asdict(),
-            "left": None if budget is None else share_left(costs, budget),
+            "spent": epsilon_spent(charges),
+            "delta": delta_spent(charges),
+            "trainings": epsilon_spent(tuple(charge for charge in charges if charge.rho is None)),
+            "studies": studies_spent(each.cost for each in spent)._asdict(),
+            "left": None if budget is None else Account(budget, charges).left,
+            "uncovered": {each.name: each.lacks for each in spent if each.lacks},
             "without_noise": jobs_without_noise(file, name),
             "policies": policies,
             "warnings": warnings,
@@ -65,10 +70,12 @@ def spending_with(file: LedgerFile, dataset: Dataset, cost: Cost) -> str:
 
     It gives two epsilons: against as many colluding members as the studies assume, and against all other members.
     """
-    costs = [*spent_on(file, dataset.name), cost]
-    studies = studies_spent(costs)
+    spent = spent_on(file, dataset.name)
+    studies = studies_spent([*(each.cost for each in spent), cost])
     epsilons = f"{rounded_up(studies.epsilon)} and {rounded_up(studies.against_all)}"
-    left = math.floor(100 * share_left(costs, dataset.limits.epsilon or 0.0))
+    budget = dataset.limits.epsilon
+    charges = (*charges_of(spent), Charge.of_rho(cost[RHO]))
+    left = 0 if budget is None else math.floor(100 * Account(budget, charges).left)
     return f"with it, all studies of {dataset.name} have epsilon {epsilons}; {left}% of the budget is left"
 
 
@@ -163,7 +170,7 @@ def _charged_jobs(file: LedgerFile) -> Iterator[_ChargedJob]:
         if job is None:
             continue
         sign = job.first(Sign, file.me)
-        is_charged_to_policies = CHARGE in approval.conditions
+        is_charged_to_policies = approval.policy is not None and DIVERGENCES in approval.conditions
         is_charged_to_budget = sign is not None and bool(sign.cost)
         if is_charged_to_policies or is_charged_to_budget:
             yield _ChargedJob(approval, is_signed=sign is not None)

@@ -1,44 +1,38 @@
-"""What a member's datasets have spent of their privacy budgets, and whether a further job fits.
+"""The two limits on a dataset's privacy account, and whether a further job fits.
 
-Costs are in the ledger, so they outlive a deleted job and come back after a restore. The charter's own training is
-charged to the dataset `default`. Policies have a further limit, in `policy_total.py`.
+The dataset's `epsilon` limits all that this member signs, with the charter's own training under the dataset `default`.
+The `training_epsilon` of policies limits the trainings that they approve. `charges.py` finds what each job costs.
 """
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
+from typing import Any, NamedTuple
 
 from p2pfl.core.charter import BaseCharter, Charter
-from p2pfl.core.config import DEFAULT_DATASET
+from p2pfl.core.config import DEFAULT_DATASET, DatasetLimits
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.gossip.consortium.costs import Cost, signed_costs, verify_budget
+from p2pfl.core.ledger import Approve
+from p2pfl.core.privacy_account import Account, Charge, epsilon_spent
+from p2pfl.core.text import rounded_up
+from p2pfl.core.verdict import Verdict
 from p2pfl.gossip.consortium.exposure import exposure
+from p2pfl.gossip.consortium.ledger import Ledger
+from p2pfl.gossip.consortium.participants import proposal_of
+from p2pfl.node.consortium.charges import Spent, charge_of, own_trainings, recorded_charge, spent_on, times_started
 from p2pfl.node.consortium.dataset_names import names_of, remember_datasets
 from p2pfl.node.consortium.ledger_file import LedgerFile
 from p2pfl.node.disk.dataset import Dataset
-from p2pfl.node.jobs.kind import kind_named
+from p2pfl.node.disk.training_starts import has_begun
+from p2pfl.node.jobs.kind import Family, Kind, family_of, kind_named
 
 
-def spent_on(file: LedgerFile, dataset: str, except_version: str = "") -> list[Cost]:
-    """Return the costs of all that has been signed on a data set: jobs, and the trainings of the charter's versions.
-
-    The cost of a job without noise is empty.
-
-    Args:
-        file: the ledger.
-        dataset: its name. All other names of its files count too.
-        except_version: the hash of a version whose training does not count.
-    """
-    names = names_of(file, dataset)
-    costs = [cost for name in sorted(names) for cost in file.derived(signed_costs, file.me, name)]
-    if DEFAULT_DATASET in names:
-        costs += _costs_of_versions(file, except_version)
-    return costs
+def charges_of(spent: Iterable[Spent]) -> tuple[Charge, ...]:
+    """Return what the account counts of these jobs."""
+    return tuple(each.charge for each in spent)
 
 
-def _costs_of_versions(file: LedgerFile, except_version: str = "") -> list[Cost]:
-    """Return the cost of the training of each version of the charter that has one."""
-    versions = [version.charter for digest, version in file.ledger.versions.items() if digest != except_version]
-    trainings = [charter for charter in versions if isinstance(charter, Charter) and charter.rounds]
-    return [kind_named("training").cost(training) for training in trainings]
+def epsilon_spent_on(file: LedgerFile, dataset: str) -> float:
+    """Return the epsilon of all jobs with noise on a dataset together."""
+    return epsilon_spent(charges_of(spent_on(file, dataset)))
 
 
 def jobs_without_noise(file: LedgerFile, dataset: str) -> int:
@@ -50,45 +44,123 @@ def jobs_without_noise(file: LedgerFile, dataset: str) -> int:
     if file.is_restored:
         jobs += sum(counts.not_in_force for counts in counts_by_name)
     if DEFAULT_DATASET in names:  # The ledger has no record of whether a version has trained, so each one counts.
-        trainings_without_noise = [cost for cost in _costs_of_versions(file) if not cost]
-        jobs += len(trainings_without_noise)
+        jobs += sum(charter.privacy is None for _, charter in own_trainings(file))
     return jobs
 
 
 def verify_budget_covers(
     file: LedgerFile,
     dataset: Dataset,
-    cost: Mapping[str, float],
+    kind: Kind[Any],
+    charter: BaseCharter,
     except_version: str = "",
     *,
     is_proposer: bool = False,
 ) -> None:
-    """Check that a data set's privacy budget, if it has one, covers `cost` on top of what has been spent.
+    """Check that a dataset's privacy budget, if it has one, covers a job on top of what has been spent.
 
-    `except_version` is the hash of a charter's version whose own training does not count as spent, because `cost` is
-    for it.
+    `except_version` is the hash of a charter's version that does not count as spent, because it is `charter`. A
+    proposer is advised to change the job, and not to refuse it.
+
+    Raises:
+        InvalidConfig: the job's noise gives no bound on this dataset, or too little of the budget is left.
     """
-    if dataset.limits.epsilon is not None:
-        spent = spent_on(file, dataset.name, except_version)
-        verify_budget(spent, cost, dataset.name, dataset.limits.epsilon, is_proposer=is_proposer)
+    budget = dataset.limits.epsilon
+    if budget is None:
+        return
+    what = f"the data set {dataset.name} has a privacy budget of epsilon {budget:g}"
+    request = "propose it with" if is_proposer else "refuse it, or ask for"
+    if not kind.cost(charter):
+        step = "propose a job with --epsilon" if is_proposer else "refuse it"
+        raise InvalidConfig(f"{what}, and this job adds no noise; {step}, or choose another data set")
+    charge = charge_of(kind, charter, dataset.limits)
+    if charge is None:
+        raise InvalidConfig(f"{what}, and {_why_unbounded(kind, charter, dataset.limits, request)}")
+    account = Account(budget, charges_of(spent_on(file, dataset.name, except_version)))
+    if not account.takes(charge):
+        total = epsilon_spent(account.with_job(charge).charges)
+        # At the account's order a job can cost more than at the best one.
+        effect = f"would make it {rounded_up(total)}" if total > budget else "needs more than is left"
+        remedy = "more noise or fewer rounds" if charge.rho is None else "a lower --epsilon"
+        raise InvalidConfig(
+            f"{what}, of which {rounded_up(epsilon_spent(account.charges))} is spent; this job {effect}; "
+            f"{request} {remedy}"
+        )
+
+
+def _why_unbounded(kind: Kind[Any], charter: BaseCharter, limits: DatasetLimits, request: str) -> str:
+    """Return why a job's noise gives no bound on a dataset, and what to do."""
+    if charge_of(kind, charter, limits.model_copy(update={"person": False})) is not None:
+        return (
+            f"this task's noise bounds one example, not all rows of one {limits.person}; make one example of each "
+            "person and set person = false in peer.toml, or train the built-in task tabular"
+        )
+    judgment = kind.judge(charter, len(charter.members))
+    if judgment.verdict is Verdict.BOUNDED:
+        return (
+            f"this job's noise in sums does not hold against colluders = {limits.colluders}; "
+            f"{request} averaging.colluders = {limits.colluders}, or DP-SGD"
+        )
+    settings = ", ".join(each.setting for each in judgment.weaker if each.lacks_noise) or "its terms"
+    return f"this job's noise bounds no row, because of {settings}; {request} the default terms of --epsilon"
 
 
 def charge_own_training(file: LedgerFile) -> None:
     """Charge the training that the consortium's charter itself may have, and that is no job, to the data set `default`.
 
-    Call it before that training runs.
+    Call it before that training runs. One with noise that has begun is paid for, and goes on.
 
     Raises:
         InvalidConfig: that data set's privacy budget does not cover it.
     """
     charter: BaseCharter = file.charter
-    if isinstance(charter, Charter) and charter.rounds and DEFAULT_DATASET in file.home.config.datasets:
-        cost = kind_named("training").cost(charter)
+    home = file.home
+    if isinstance(charter, Charter) and charter.rounds and DEFAULT_DATASET in home.config.datasets:
+        is_paid = charter.privacy is not None and has_begun(home.run_path, charter)
         try:
-            verify_budget_covers(file, file.home.dataset(), cost, except_version=file.ledger.present)
+            if not is_paid:
+                verify_budget_covers(file, home.dataset(), kind_named("training"), charter, file.ledger.present)
         except InvalidConfig as error:
             raise InvalidConfig(
-                f"version {charter.version} does not train here: {error.problem}", advice="agree on more noise"
+                f"version {charter.version} does not train here: {error.problem}",
+                advice="agree on a version whose noise fits that data set, or change its limits in peer.toml",
             ) from error
     with file.locked():
         remember_datasets(file)
+
+
+class PolicyTotal(NamedTuple):
+    """The trainings that policies have approved on a dataset.
+
+    Attributes:
+        account: the charges of those with a bound, under the policies' lowest `training_epsilon`.
+        unbounded: how many further trainings they have approved.
+    """
+
+    account: Account
+    unbounded: int
+
+
+def policy_total(file: LedgerFile, dataset: str) -> PolicyTotal | None:
+    """Return the total of the policies for trainings on a data set; None if none of them has one."""
+    names = names_of(file, dataset)
+    policies = [policy for policy in file.home.config.approve if policy.dataset in names and policy.has_total]
+    if not policies:
+        return None
+    approved = file.derived(_approved_by_policies, file.me, frozenset(names))
+    charges = [charge for job, charge in approved.items() if charge for _ in range(times_started(file, job))]
+    limit = min(policy.training_epsilon for policy in policies)
+    return PolicyTotal(Account(limit, tuple(charges)), sum(charge is None for charge in approved.values()))
+
+
+def _approved_by_policies(ledger: Ledger, me: str, names: frozenset[str]) -> Mapping[str, Charge | None]:
+    """Return the charge of each training that a policy has approved under one of these names, by the job's id."""
+    charges = {}
+    for job in ledger.proposals():
+        approval = job.first(Approve, me)
+        if approval is None or approval.policy is None or approval.dataset not in names:
+            continue
+        charge = recorded_charge(approval.conditions)
+        if charge is not None or family_of(proposal_of(job).kind) is Family.TRAINING:
+            charges[job.id] = charge
+    return charges

@@ -110,9 +110,8 @@ def sign(file: LedgerFile, signer: Signer, job: JobEntries) -> None:
             return
         own = own_job(file, job)
         kind = kind_named(own.kind)
-        cost = kind.cost(own.charter)
         # Checked here, and not only at the approval: else two jobs that are approved together could each use it all.
-        verify_budget_covers(file, own.dataset, cost, is_proposer=own.member == own.proposer)
+        verify_budget_covers(file, own.dataset, kind, own.charter, is_proposer=own.member == own.proposer)
         try:
             kind.verify_members(own)
         except CannotStart as error:
@@ -126,7 +125,7 @@ def sign(file: LedgerFile, signer: Signer, job: JobEntries) -> None:
             "dataset": own.dataset.name,
             "signature": signed.signatures[file.me],
             "salt": signed.salts[file.me],
-            "cost": units_of(cost),
+            "cost": units_of(kind.cost(own.charter)),
         }
         remember_datasets(file)
         _write(file, signer, job, validate(Sign, values, "the signature"))

@@ -16,10 +16,9 @@ from prometheus_client.process_collector import ProcessCollector
 from prometheus_client.registry import Collector
 
 from p2pfl.core.errors import P2pflError
-from p2pfl.gossip.consortium.costs import total_epsilon
 from p2pfl.gossip.consortium.status import State
 from p2pfl.node.charter.drafts import Drafts
-from p2pfl.node.consortium.budgets import spent_on
+from p2pfl.node.consortium.budgets import epsilon_spent_on
 from p2pfl.node.consortium.job_folder import JobFolder
 from p2pfl.node.consortium.ledger_file import LedgerFile
 from p2pfl.node.consortium.neighbors import Neighbors
@@ -107,10 +106,9 @@ class StandingMetrics(Collector):
         with suppress(P2pflError):  # Errors in the member's files are reported elsewhere.
             limits = {name: file.home.dataset(name).limits.epsilon for name in file.home.config.datasets}
             budgets = {name: epsilon for name, epsilon in limits.items() if epsilon is not None}
-        spent = {name: total_epsilon(spent_on(file, name)) for name in budgets}
-        spent_or_nan = {name: float("nan") if epsilon is None else epsilon for name, epsilon in spent.items()}
+        spent = {name: epsilon_spent_on(file, name) for name in budgets}
         yield _gauge("p2pfl_dataset_epsilon_budget", "Privacy budget of a data set.", "dataset", budgets)
-        yield _gauge("p2pfl_dataset_epsilon_spent", "Epsilon of all jobs on a data set.", "dataset", spent_or_nan)
+        yield _gauge("p2pfl_dataset_epsilon_spent", "Epsilon of all jobs on a data set.", "dataset", spent)
 
     def _waiting_changes(self) -> int:
         """Return how many drafts of the charter's next version wait for this member's signature."""

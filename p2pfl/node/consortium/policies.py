@@ -18,6 +18,7 @@ from typing import Any, NamedTuple
 from p2pfl.core.config import Policy
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.ledger import Approve, End
+from p2pfl.core.privacy_account import Account
 from p2pfl.core.verdict import Judgment, Verdict
 from p2pfl.crypto.keyring import Signer
 from p2pfl.gossip.consortium.ledger import JobEntries
@@ -25,11 +26,12 @@ from p2pfl.gossip.consortium.limits import DAY
 from p2pfl.gossip.consortium.participants import proposal_of
 from p2pfl.node.consortium import decisions
 from p2pfl.node.consortium.approving import approve
+from p2pfl.node.consortium.budgets import policy_total
+from p2pfl.node.consortium.charges import charge_of
 from p2pfl.node.consortium.dataset_choice import meant_dataset
 from p2pfl.node.consortium.job_folder import JobFolder
 from p2pfl.node.consortium.job_objects import open_job
 from p2pfl.node.consortium.ledger_file import LedgerFile
-from p2pfl.node.consortium.policy_total import CHARGED_ORDERS, policy_total
 from p2pfl.node.disk.home import Home
 from p2pfl.node.disk.store import KEY_MODE, read_bytes, write_atomic
 from p2pfl.node.jobs.kind import Checked, Job, OwnJob, Scope, judgment_of, kind_named, kind_names
@@ -260,16 +262,17 @@ class _FailedCheck(NamedTuple):
 
 def _beyond_total(file: LedgerFile, policy: Policy, job: Job[Any]) -> str:
     """Object to a training that would exceed what all policies together may spend on the data set."""
-    # The job's privacy cost, as Rényi divergences; empty unless it is a training with noise.
-    divergences = kind_named(job.kind).divergences(job.charter, CHARGED_ORDERS)
+    charge = charge_of(kind_named(job.kind), job.charter, file.home.dataset(policy.dataset).limits)
     total = policy_total(file, policy.dataset)
-    if not divergences or not policy.has_total or total is None:
+    if charge is None or charge.rho is not None or not policy.has_total or total is None:  # Studies have a rho.
         return ""
-    if total.used + total.share_of(divergences) <= 1:
+    account = total.account
+    if account.takes(charge):
         return ""
+    needed = Account(account.limit, (charge,)).used
     return (
-        f"policies have used {total.used:.0%} of their training_epsilon {total.epsilon:g}, and this job needs "
-        f"{total.share_of(divergences):.0%}"
+        f"policies have used {1 - account.left:.0%} of their training_epsilon {account.limit:g}, and this job needs "
+        f"{needed:.0%}"
     )
 
 

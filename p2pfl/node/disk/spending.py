@@ -8,8 +8,9 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
 
 from p2pfl.core.charter import Charter
-from p2pfl.core.example_privacy import ExampleBudget
+from p2pfl.core.example_privacy import ORDERS, ExampleBudget
 from p2pfl.core.ids import PeerId
+from p2pfl.core.privacy_account import best_epsilon
 from p2pfl.node.disk.charter_file import load_any_charter
 from p2pfl.node.disk.home import Home
 from p2pfl.node.disk.run_files import STATE_FOLDER
@@ -78,7 +79,7 @@ def spendings(home: Home, charter: Charter) -> Spendings | None:
         total = budget.spent(sum(cost.rho for _, cost in versions)) if all_have_noise else math.inf
         member = replace(member, total=total)
     example = of_this_version.example
-    if example is not None and (example_budget := charter.example_budget) is not None:
+    if example is not None and len(versions) > 1 and (example_budget := charter.example_budget) is not None:
         total = total_epsilon(example_budget, [(version.example_budget, cost.steps) for version, cost in versions])
         example = replace(example, total=total)
     return replace(of_this_version, member=member, example=example)
@@ -87,30 +88,19 @@ def spendings(home: Home, charter: Charter) -> Spendings | None:
 def total_epsilon(present: ExampleBudget, versions: Iterable[tuple[ExampleBudget | None, int]]) -> float:
     """Return the epsilon of one example over all versions of a charter; infinite if one of them has no noise.
 
-    Versions with the same *mechanism*, which is the noise and the sampling, are composed exactly. The epsilons of
-    different mechanisms add up, each at an equal part of the present delta.
+    Their divergences add up, each with its own noisy count.
 
     Args:
         present: the budget of the present version.
         versions: each version's budget, and the local steps that were made under it.
     """
-    steps_by_mechanism: dict[ExampleBudget, list[int]] = {}
+    totals = dict.fromkeys(ORDERS, 0.0)
     for budget, steps in versions:
         if budget is None:
             return math.inf
-        # Budgets that differ only in their limits get the same key.
-        mechanism = replace(budget, epsilon=present.epsilon, delta=present.delta)
-        steps_by_mechanism.setdefault(mechanism, []).append(steps)
-    total = 0.0
-    for mechanism, steps_of_versions in steps_by_mechanism.items():
-        # Each version may also reveal a noisy count of the examples. k such counts cost as much as a single one with
-        # 1 / sqrt(k) of the noise.
-        deviation = mechanism.count_deviation
-        if deviation is not None:
-            deviation /= math.sqrt(len(steps_of_versions))
-        composed = replace(mechanism, delta=present.delta / len(steps_by_mechanism), count_deviation=deviation)
-        total += composed.spent(sum(steps_of_versions))
-    return total
+        for order, divergence in zip(ORDERS, budget.divergences(steps), strict=True):
+            totals[order] += divergence
+    return best_epsilon(totals, present.delta) if any(totals.values()) else 0.0
 
 
 def earlier_spending(home: Home, present: Charter) -> Iterator[tuple[Charter, Spent]]:

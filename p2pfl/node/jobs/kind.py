@@ -27,6 +27,7 @@ from pathlib import Path
 from typing import Any, ClassVar, Generic, NamedTuple, Protocol
 
 from p2pfl.core.charter import AnyCharter, Charter
+from p2pfl.core.config import DatasetLimits
 from p2pfl.core.errors import InvalidConfig, P2pflError
 from p2pfl.core.extras import missing_extra
 from p2pfl.core.ids import PeerId
@@ -376,8 +377,11 @@ class Kind(ABC, Generic[AnyCharter]):
         """
         return {}
 
-    def divergences(self, charter: AnyCharter, orders: Sequence[int]) -> Mapping[int, float]:  # noqa: ARG002
-        """Return the most that the job can cost one row, as a Renyi divergence of each order; empty without a bound."""
+    def divergences(self, charter: AnyCharter, orders: Sequence[int], limits: DatasetLimits) -> Mapping[int, float]:  # noqa: ARG002
+        """Return the most that the job can cost one row, as a Renyi divergence of each order; empty without a bound.
+
+        The bound must hold against the `colluders` of `limits`, and for each person if these name a column of persons.
+        """
         return {}
 
     def gives_settings_to_task(self, charter: AnyCharter) -> bool:  # noqa: ARG002

@@ -5,9 +5,8 @@ from collections import Counter
 from dataclasses import dataclass
 
 from p2pfl.core.ledger import Approve
-from p2pfl.gossip.consortium.costs import total_epsilon
 from p2pfl.gossip.consortium.limits import DAY
-from p2pfl.node.consortium.budgets import spent_on
+from p2pfl.node.consortium.budgets import epsilon_spent_on
 from p2pfl.node.consortium.job_folder import JOBS_FOLDER
 from p2pfl.node.consortium.ledger_file import LedgerFile
 from p2pfl.node.consortium.peer_state import read_peer_state
@@ -28,14 +27,14 @@ class DatasetStatus:
         path: its table's file; empty if it has no local file.
         unreadable: its files that are missing, or that this user cannot read.
         budget: its privacy budget, as epsilon; None if it has no limit.
-        spent: the epsilon of all jobs on it; None if no epsilon bounds them.
+        spent: the epsilon of all jobs with noise on it.
     """
 
     name: str
     path: str
     unreadable: list[str]
     budget: float | None
-    spent: float | None
+    spent: float
 
 
 @dataclass(frozen=True)
@@ -125,7 +124,7 @@ def overview_of(file: LedgerFile, now: float) -> Overview:
 
 
 def _dataset_status(file: LedgerFile, dataset: Dataset) -> DatasetStatus:
-    spent = total_epsilon(spent_on(file, dataset.name))
+    spent = epsilon_spent_on(file, dataset.name)
     paths = local_files(dataset)
     return DatasetStatus(dataset.name, paths.get("path", ""), unreadable_files(dataset), dataset.limits.epsilon, spent)
 

@@ -35,7 +35,7 @@ from p2pfl.simulation.simnet import Network, PeerSpec
 from tests.gossip.consortium.banks import FIRST, NAMES, Bank, ledger_under, proposal, version_of
 from tests.gossip.consortium.exchanges import PEERS, machine_of, send
 
-LIAR, BUDGET, COST = "d", 4.0, {"member": 2.0}
+LIAR, JOBS_IN_BUDGET, COST = "d", 2, {"member": 2.0}
 FAULTS_END, DECIDING_ENDS, END = 40.0, 50.0, 130.0
 
 
@@ -96,7 +96,7 @@ class Member:
                     return lies
             elif duty is Duty.START:
                 return [start_of(ledger, job)]
-            elif duty is Duty.SIGN and costs.total_epsilon([*costs.signed_costs(ledger, me, "loans"), COST]) <= BUDGET:
+            elif duty is Duty.SIGN and len(costs.signed_jobs(ledger, me, "loans")) < JOBS_IN_BUDGET:
                 return [bank.signature(job, seen.participants, cost=COST)]
             elif duty is Duty.RUN:
                 self.world.ran.append((me, job.id, seen.participants))
@@ -163,7 +163,7 @@ def test_under_faults_all_get_every_entry_and_no_job_runs_without_approval(seed)
         assert len(participants.members) >= ledgers[name].job(job).proposal.min_members
     for name in set(NAMES) - {LIAR}:
         assert all(len({sign.start for _, sign in job.of(Sign, name)}) <= 1 for job in ledgers[name].proposals())
-        assert costs.total_epsilon(costs.signed_costs(ledgers[name], name, "loans")) <= BUDGET
+        assert len(costs.signed_jobs(ledgers[name], name, "loans")) <= JOBS_IN_BUDGET
         duties = {next_duty(ledgers[name], job, name, 0.0) for job in ledgers[name].proposals()}
         assert duties <= {None, Duty.SIGN}, "all is done, but for what a budget does not cover"
 

@@ -175,12 +175,12 @@ def test_a_withheld_signature_cannot_begin_a_job_after_two_weeks(table):
     table.sign(job, "ab", cost={"member": 3.0})
     assert table.duties(job, LATE)[:3] == [Duty.LAPSE] * 3
     table.a.end(job, "lapsed")
-    assert (costs.signed_costs(table.ledger, "a", "loans"), open_jobs(table.ledger, "a")) == ([], [])
+    assert (costs.signed_jobs(table.ledger, "a", "loans"), open_jobs(table.ledger, "a")) == ([], [])
     table.sign(job, "c")
     assert table.duties(job, LATE)[:2] == [None, Duty.GIVE_UP]
     assert table.duties(job, LATE, has_begun=True)[1] is Duty.RUN
     table.b.end(job, "late")
-    assert costs.signed_costs(table.ledger, "b", "loans") == [{"member": 3.0}]
+    assert [job.cost for job in costs.signed_jobs(table.ledger, "b", "loans")] == [{"member": 3.0}]
 
 
 def test_another_members_clock_changes_nothing(table):
@@ -226,24 +226,6 @@ def test_open_proposals_and_their_files_have_limits(table):
         verify_room(open_proposals(table.ledger, "a"), proposal(), "a")
     table.a.write(Withdraw(job=jobs[0].id))
     verify_room(open_proposals(table.ledger, "a"), proposal(), "a")
-
-
-@pytest.mark.parametrize(
-    ("spent", "cost", "fault"),
-    [
-        ([{"member": 4.0}], {"member": 4.0}, None),
-        ([{"member": 4.0}], {"member": 4.1}, "would make it 8.1"),
-        ([], {}, "adds no noise"),
-        ([{"member": 1.0}], {"example": 1.0}, "another unit"),
-        ([{"member": 7.0, "example": 1.0}], {"example": 2.0}, None),
-    ],
-)
-def test_a_budget_covers_the_sum_of_epsilons_of_one_unit(spent, cost, fault):
-    if fault is None:
-        costs.verify_budget(spent, cost, "loans", 8.0)
-    else:
-        with pytest.raises(InvalidConfig, match=fault):
-            costs.verify_budget(spent, cost, "loans", 8.0)
 
 
 def test_a_result_is_fetched_only_if_more_members_name_it_than_collude(table):

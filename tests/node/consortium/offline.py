@@ -7,6 +7,7 @@ import time
 from p2pfl.core.charter import BaseCharter
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.ledger import End
+from p2pfl.core.privacy import rho_for
 from p2pfl.core.verdict import Judgment, Verdict
 from p2pfl.gossip.consortium.duties import Duty, next_duty
 from p2pfl.node.consortium import decisions
@@ -49,6 +50,9 @@ class Toy(Kind):
 
     def cost(self, charter):
         return {} if charter.epsilon is None else {"member": charter.epsilon}
+
+    def divergences(self, charter, orders, limits):
+        return {} if charter.epsilon is None else {order: order * rho_for(charter.epsilon) for order in orders}
 
     def check_terms(self, job):
         return Checked(warnings=(job.charter.warning,) if job.charter.warning else ())

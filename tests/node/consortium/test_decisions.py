@@ -157,14 +157,14 @@ def test_a_budget_is_checked_at_the_approval_and_again_before_the_signature(bank
     banks.add_dataset("bank-b", "loans", "loans.csv", epsilon=8.0)
     with pytest.raises(InvalidConfig, match="adds no noise"):
         banks.propose(approvers=OTHERS)
-    first, second = (banks.propose(approvers=OTHERS, epsilon=5.0) for _ in range(2))
+    first, second = (banks.propose(approvers=OTHERS, epsilon=6.0) for _ in range(2))
     banks.run(first)
-    with pytest.raises(InvalidConfig, match="5 is spent; this job would make it 10"):
+    with pytest.raises(InvalidConfig, match=r"6\.0\d is spent; this job would make it 9\."):
         banks.run(second)
     assert second.state == "signing"
-    with pytest.raises(InvalidConfig, match="5 is spent"):
-        banks.propose(approvers=OTHERS, epsilon=3.5)
-    assert banks.run(banks.propose(approvers=OTHERS, epsilon=3.0)).state == "done"
+    with pytest.raises(InvalidConfig, match="is spent"):
+        banks.propose(approvers=OTHERS, epsilon=5.0)
+    assert banks.run(banks.propose(approvers=OTHERS, epsilon=4.0)).state == "done"
 
 
 def test_each_versions_training_is_charged_to_the_default_data_set(banks):
@@ -172,7 +172,7 @@ def test_each_versions_training_is_charged_to_the_default_data_set(banks):
     file = banks["bank-a"].file
     model = {"file": "m", "sha256": "0" * 64, "parameters": 10}
     terms = {"name": "banks", "task": {"source": "digits", "sha256": "0" * 64}, "model": model}
-    noisy = {"training": {"rounds": 1000, "clip_norm": 1.0}, "privacy": {"noise": 5.0, "epsilon": 5.0}}
+    noisy = {"training": {"rounds": 1000, "clip_norm": 1.0}, "privacy": {"noise": 10.0, "epsilon": 3.0}}
 
     def charge(number, **values):
         charter = Charter.model_validate({**terms, "version": number, **values})
@@ -182,7 +182,7 @@ def test_each_versions_training_is_charged_to_the_default_data_set(banks):
 
     charge(2, **noisy)
     charge(2, **noisy)
-    with pytest.raises(InvalidConfig, match=r"version 3 does not train here.* 4\.95 is spent"):
+    with pytest.raises(InvalidConfig, match=r"version 3 does not train here.* 6\.\d+ is spent"):
         charge(3, **noisy)
     with pytest.raises(InvalidConfig, match="adds no noise"):
         charge(4)
@@ -251,7 +251,7 @@ def test_a_restored_folder_signs_nothing_until_it_is_confirmed_and_gets_its_cost
     banks.carry()
     folder = banks.folders["bank-b"]
     shutil.copytree(folder / "ledger", tmp_path / "backup")
-    banks.run(banks.propose(approvers=OTHERS, epsilon=5.0))
+    banks.run(banks.propose(approvers=OTHERS, epsilon=6.0))
     if backup != "with the marker":
         (tmp_path / "backup" / "not-restored").unlink()
     if backup != "over the folder":
@@ -259,10 +259,10 @@ def test_a_restored_folder_signs_nothing_until_it_is_confirmed_and_gets_its_cost
     shutil.copytree(tmp_path / "backup", folder / "ledger", dirs_exist_ok=True)
     del banks._clients["bank-b"]
     assert banks["bank-b"].file.is_restored == (backup != "with the marker")
-    job = banks.propose(epsilon=5.0)
+    job = banks.propose(epsilon=6.0)
     assert "seems to be restored" in p2pfl("approve", folder, job.id, code=2)
     assert "not confirmed" in p2pfl("ledger", folder, "--confirm", code=2)
     confirmed = p2pfl("ledger", folder, "--confirm", "--yes")
     assert "has not heard from: bank-a, bank-c" in confirmed
     assert "more entries may still arrive" in confirmed
-    assert "5 is spent" in p2pfl("approve", folder, job.id, code=2)
+    assert "is spent; this job would make it 9." in p2pfl("approve", folder, job.id, code=2)

@@ -14,14 +14,14 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.ledger import TERMS_FILE, Approve, End
 from p2pfl.gossip.consortium.ledger import Version
 from p2pfl.node.consortium import decisions, process
-from p2pfl.node.consortium.budgets import charge_own_training
+from p2pfl.node.consortium.budgets import charge_own_training, policy_total
+from p2pfl.node.consortium.charges import BOUND, DIVERGENCES
 from p2pfl.node.consortium.policies import against_job, apply_policies, verify_policies
-from p2pfl.node.consortium.policy_total import PolicyTotal, policy_total
 from p2pfl.node.disk.kept_answers import dialects_of
 from p2pfl.node.doctor.policy_checks import policy_findings
 from p2pfl.node.jobs.kind import EarlierJob, Job, JobFailed
-from p2pfl.node.jobs.training.job import KIND, start_without_noise
-from tests.node.verdict_terms import BOUNDED, NOISY_SUMS, PLAIN, SAFE, outside
+from p2pfl.node.jobs.training.job import start_without_noise
+from tests.node.verdict_terms import BOUNDED, PLAIN, SAFE, outside
 
 OTHERS = ("bank-b", "bank-c")
 KINDS = ["toy", "training", "describe", "regression", "vertical"]
@@ -152,7 +152,7 @@ def test_a_person_is_warned_of_what_is_clipped_and_the_approval_shows_none_of_it
     edit_table(banks, lambda table: table.assign(income=table.income * 100))
     job = training(banks)
     assert "warning: 'income': outside 0 to 100000" in p2pfl("approve", banks.folders["bank-b"], job.id)
-    assert banks["bank-b"].file.find(job.id).first(Approve, "bank-b").conditions == {}
+    assert banks["bank-b"].file.find(job.id).first(Approve, "bank-b").conditions.keys() == {DIVERGENCES, BOUND}
 
 
 def test_commands_and_their_json_give_the_verdict(banks, p2pfl):
@@ -244,10 +244,6 @@ def test_an_outcome_that_the_proposal_lacks_ends_a_study(banks):
         started(banks, LOGISTIC)
 
 
-def test_the_order_follows_from_the_total():
-    assert [PolicyTotal(epsilon).order for epsilon in (1.0, 8.0, 64.0)] == [16, 4, 2]
-
-
 def test_the_sixth_default_training_waits_also_after_its_folders_are_gone(banks, p2pfl):
     set_policy(banks)
     for _ in range(5):
@@ -265,12 +261,6 @@ def test_the_sixth_default_training_waits_also_after_its_folders_are_gone(banks,
     set_policy(banks, without_noise=True)
     assert answer(banks, last)
     assert "policies have used" not in p2pfl("privacy", banks.folders["bank-b"])
-
-
-def test_noise_in_sums_counts_four_times():
-
-    charter = Charter.model_validate(NOISY_SUMS)
-    assert KIND.divergences(charter, [4]) == {4: pytest.approx(4 * 4 * charter.budget.max_rounds / (2 * 9.0**2))}
 
 
 @pytest.mark.parametrize("keys", [{"min_row": 50}, {"Epsilon": 1.0}, {"epslion": 1.0}, {"limits": {"epsilon": 1.0}}])
@@ -313,10 +303,10 @@ def rename(banks, **datasets):
 
 def test_a_budget_follows_its_file_to_another_name(banks):
     banks.add_dataset("bank-b", "loans", "loans.csv", epsilon=8.0)
-    banks.run(banks.propose(approvers=OTHERS, epsilon=5.0))
+    banks.run(banks.propose(approvers=OTHERS, epsilon=7.0))
     (banks.folders["bank-b"] / "link.csv").symlink_to("loans.csv")
     rename(banks, credits={"path": "./link.csv", "epsilon": 8.0})
-    with pytest.raises(InvalidConfig, match="5 is spent"):
+    with pytest.raises(InvalidConfig, match=r"7\.\d* is spent"):
         banks.propose(approvers=OTHERS, epsilon=5.0)
 
 
@@ -325,7 +315,7 @@ def test_a_policys_total_follows_its_file_too(banks):
     answer(banks, training(banks))
     rename(banks, credits={"path": "loans.csv"})
     set_policy(banks, dataset="credits")
-    assert policy_total(banks["bank-b"].file, "credits").used > 0.1
+    assert policy_total(banks["bank-b"].file, "credits").account.used > 0.1
 
 
 @pytest.mark.parametrize(
@@ -373,7 +363,7 @@ def test_a_budget_without_its_record_needs_a_person_once(banks, before, after, w
     banks["bank-c"].job(job.id).approve()
     banks.carry()
     banks.run(job)
-    assert answer(banks, banks.propose(epsilon=1.0)) == {}
+    assert DIVERGENCES in answer(banks, banks.propose(epsilon=1.0))
 
 
 @pytest.mark.parametrize("keys", [{"without_noise": True}, {"tasks": ["1" * 64]}])

@@ -11,7 +11,6 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.ledger import Approve, End, Sign
 from p2pfl.core.privacy import rho_for
 from p2pfl.core.verdict import Verdict
-from p2pfl.gossip.consortium import costs
 from p2pfl.node.consortium import budgets, decisions
 from p2pfl.node.consortium.budget_report import dataset_budgets
 from p2pfl.node.consortium.client import Consortium
@@ -28,7 +27,6 @@ from tests.living import BANKS
 from tests.node.charter.versions import put_in_force
 from tests.studies.noisy.banks import CROSSTAB, NAMES, approved, noticed, offline_banks, signed, started
 
-STUDY = {"example": 1.0, "rho": rho_for(1), "honest": 3}
 TWO = NAMES[:2]
 
 
@@ -55,17 +53,6 @@ def checked_by(consortium, study):
     return seen[0]
 
 
-def check_forty_studies_fit():
-    assert not refusal(costs.verify_budget, [STUDY] * 39, STUDY, "loans", 8.0)
-    assert "ask for a lower --epsilon" in refusal(costs.verify_budget, [STUDY] * 40, STUDY, "loans", 8.0)
-
-
-def check_a_training_pays_from_the_rest():
-    assert not refusal(costs.verify_budget, [STUDY] * 4, {"member": 5.8}, "loans", 8.0)
-    assert "2.14 is spent" in refusal(costs.verify_budget, [STUDY] * 4, {"member": 5.9}, "loans", 8.0)
-    assert refusal(costs.verify_budget, [{"example": 7.5}], STUDY, "loans", 8.0)
-
-
 def check_two_approved_together_cannot_both_spend_the_rest(folder):
     banks = offline_banks(folder, TWO, epsilon=1.2)
     first, second = approved(banks), approved(banks)
@@ -85,20 +72,11 @@ def check_a_data_set_needs_a_budget(folder):
 
 
 def test_the_budget_holds(tmp_path):
-    check_forty_studies_fit()
-    check_a_training_pays_from_the_rest()
     check_two_approved_together_cannot_both_spend_the_rest(tmp_path / "1")
     check_a_data_set_needs_a_budget(tmp_path / "2")
 
 
 def test_wrong_budgets_are_noticed(tmp_path, monkeypatch):
-    with monkeypatch.context() as wrong:  # It forgets one study.
-        right = costs.studies_spent
-        wrong.setattr(costs, "studies_spent", lambda spent: right(spent[1:]))
-        assert noticed(check_forty_studies_fit)
-    with monkeypatch.context() as wrong:  # Trainings have a budget of their own.
-        wrong.setattr(costs, "total_epsilon", lambda spent: max(costs.trainings_epsilon(spent), right(spent).epsilon))
-        assert noticed(check_a_training_pays_from_the_rest)
     with monkeypatch.context() as wrong:  # The signature records no cost.
         wrong.setattr(budgets, "spent_on", lambda *_: [])
         assert noticed(check_two_approved_together_cannot_both_spend_the_rest, tmp_path / "1")
@@ -355,11 +333,6 @@ def test_a_former_name_joins_no_two_data_sets_of_today(banks):
     datasets = {"credits": {"path": "loans.csv", **limits}, "cards": {"path": "cards.csv", **limits}}
     banks.configure("bank-a", lambda values: values.update(datasets=datasets))
     assert names_of(banks["bank-a"].file, "cards") == {"cards", "loans"}
-
-
-def test_a_refusal_rounds_what_is_spent_up():
-    message = refusal(costs.verify_budget, [{"member": 4.001}], {"member": 4.001}, "loans", 8.0)
-    assert "4.01 is spent; this job would make it 8.01" in message
 
 
 def test_a_data_set_with_a_budget_refuses_jobs_without_noise(banks):

@@ -21,6 +21,7 @@ import numpy as np
 
 from p2pfl.core.causes import Cause
 from p2pfl.core.charter import Charter
+from p2pfl.core.config import DatasetLimits
 from p2pfl.core.errors import InvalidConfig, RoundFailed
 from p2pfl.core.example_privacy import ORDERS
 from p2pfl.core.ledger import RESERVED_FILE, TERMS_FILE
@@ -46,6 +47,7 @@ from p2pfl.node.disk.store import KEY_MODE, sha256_of, write_atomic
 from p2pfl.node.disk.table_warnings import keep_table_warnings
 from p2pfl.node.disk.tensor_file import tensors_digest, tensors_in
 from p2pfl.node.disk.tracefile import TRACE_FILE
+from p2pfl.node.disk.training_starts import Starts
 from p2pfl.node.jobs.kind import (
     Checked,
     EarlierJob,
@@ -69,7 +71,13 @@ from p2pfl.node.jobs.training.participation import own_figures
 from p2pfl.node.jobs.training.round_log import begin_log
 from p2pfl.node.jobs.training.summary import SCRIPT, summarize
 from p2pfl.node.jobs.training.unfinished import average_rounds
-from p2pfl.node.jobs.training.verdict import is_unbounded, judge_training, missing_bound, unprotected_persons
+from p2pfl.node.jobs.training.verdict import (
+    has_local_bound,
+    is_unbounded,
+    judge_training,
+    missing_bound,
+    unprotected_persons,
+)
 from p2pfl.node.monitoring.advice import result_step
 from p2pfl.node.monitoring.status_file import STATUS_FILE, WAITS_FOR_SCRIPT, read_progress
 from p2pfl.tables.notes import Note
@@ -139,8 +147,8 @@ class Training(Kind[Charter]):
             return replace(scope, tasks=hashes)
         return scope if table is None else replace(scope, columns=(*table.columns, table.target.column))
 
-    def divergences(self, charter: Charter, orders: Sequence[int]) -> Mapping[int, float]:
-        """Return the Rényi divergence of each order for one row, from which a data set's privacy budget is charged.
+    def divergences(self, charter: Charter, orders: Sequence[int], limits: DatasetLimits) -> Mapping[int, float]:
+        """Return the Rényi divergence of each order for one row or person, which a dataset's account is charged.
 
         It covers all steps or sums that the job's epsilon allows, since a restart repeats some. Empty without a bound.
         An order is absent if it has none, as are the high orders under `training.steps_max`.
@@ -149,13 +157,14 @@ class Training(Kind[Charter]):
             return {}
         # Each kind of noise gives a bound of its own, so the lower one holds.
         bounds = []
-        if (examples := charter.example_budget) is not None:
+        protects_unit = charter.can_sample_persons or not isinstance(limits.person, str)
+        if (examples := charter.example_budget) is not None and has_local_bound(charter) and protects_unit:
             bounds.append(dict(zip(ORDERS, examples.divergences(examples.max_steps), strict=True)))
-        if (budget := charter.budget) is not None:
+        if (budget := charter.budget) is not None and charter.averaging.colluders >= limits.colluders:
             # One row can reverse a member's update. That doubles the sensitivity, and so quadruples zCDP's rho.
             rho = 4 * budget.rho * budget.max_rounds
             bounds.append({order: order * rho for order in orders})
-        lowest = {order: min(bound[order] for bound in bounds) for order in orders}
+        lowest = {order: min((bound[order] for bound in bounds), default=math.inf) for order in orders}
         return {order: divergence for order, divergence in lowest.items() if math.isfinite(divergence)}
 
     def gives_settings_to_task(self, charter: Charter) -> bool:
@@ -246,7 +255,7 @@ class Training(Kind[Charter]):
                 keep_table_warnings(job.folder, peer.notes)
                 if charter.task.is_tabular_3 and charter.privacy is not None:
                     keep_table_warnings(job.folder, unconfirmed_notes(job.home.path, job.dataset.data))
-                run_charter(peer, watch, runtime.dropped_out)
+                run_charter(peer, watch, runtime.dropped_out, Starts(job.home.path, job.id, job.dataset.limits))
             except ending.NoAverage as error:
                 error.shared_cause = Cause.MEMBERS
                 raise JobFailed(str(error)) from error

@@ -17,6 +17,7 @@ import numpy as np
 import torch
 import trio
 
+from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig, P2pflError, StoreFailed
 from p2pfl.core.example_privacy import ExampleBudget
 from p2pfl.core.ids import PeerId, Round
@@ -38,6 +39,7 @@ from p2pfl.node.disk.run_files import CONTRIBUTORS_FILE, FINISHED_FILE, HISTORY_
 from p2pfl.node.disk.seed_file import keep_seed
 from p2pfl.node.disk.store import FOLDER_MODE, exclusive, privately, read_text, write_atomic
 from p2pfl.node.disk.tracefile import TRACE_FILE, TraceWriter
+from p2pfl.node.disk.training_starts import Starts
 from p2pfl.node.disk.warnings_file import add_warning
 from p2pfl.node.driver import Hooks
 from p2pfl.node.jobs.training.best_average import Chosen, OwnBest
@@ -69,12 +71,15 @@ def run_peer(peer: Peer) -> bool:
 
 
 def run_charter(
-    peer: Peer, watch: Callable[[Event], None] = lambda _: None, dropped_out: Callable[[], set[str]] = set
+    peer: Peer,
+    watch: Callable[[Event], None] = lambda _: None,
+    dropped_out: Callable[[], set[str]] = set,
+    starts: Starts | None = None,
 ) -> Ended:
     """Run a peer until the charter's last round, until the next charter, or until a signal stops it.
 
     `watch` is called with each event of its trace. `dropped_out` returns the members that will never come; by default,
-    an empty set.
+    an empty set. `starts` are those of a job; by default, those of the charter's own training.
 
     Raises:
         P2pflError: the run failed.
@@ -94,16 +99,21 @@ def run_charter(
         reusing_chunks(pooled_parameters),
         ExitStack() as files,
     ):
-        _verify_unfinished(home.run_path / FINISHED_FILE, peer.plan.charter)
-        run = _Run.begin(peer, files, watch)
+        charter = peer.federation.charter
+        starts = starts or Starts.of_own_training(home, charter)
+        with starts.beginning(home.run_path, charter, has_persons=peer.data.persons is not None):
+            _verify_unfinished(home.run_path / FINISHED_FILE, charter)
+            run = _Run.begin(peer, files, watch)
         return trio.run(run.to_end, dropped_out)
 
 
-def _verify_unfinished(path: Path, charter: bytes) -> None:
-    if path.exists() and read_text(path, "what this peer has finished").strip() == charter.hex():
+def _verify_unfinished(path: Path, charter: Charter) -> None:
+    if path.exists() and read_text(path, "what this peer has finished").strip() == charter.hash().hex():
+        # With noise, a second training would spend the charter's epsilon again.
+        anew = ", or remove this folder to take part anew" if charter.privacy is None else ""
         raise InvalidConfig(
             f"{path}: this peer has completed all rounds of this charter; its model is {MODEL_FILE} beside it. "
-            "Agree on a new charter to train on, or remove this folder to take part anew"
+            f"Agree on a new charter to train on{anew}"
         )
 
 

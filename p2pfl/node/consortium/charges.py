@@ -1,0 +1,168 @@
+"""Finds what each job of a member is charged in a dataset's privacy account (`p2pfl.core.privacy_account`).
+
+The first of these that exists counts:
+
+1. the study's rho or the training's divergences, which the member's approval records;
+2. the divergences that follow from the job's terms, if these have the hash that the member has signed;
+3. the signed epsilon.
+
+So a charge outlives a deleted job, and comes back with the ledger after a restore.
+"""
+
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from dataclasses import replace
+from typing import Any, NamedTuple
+
+from p2pfl.core.charter import BaseCharter, Charter
+from p2pfl.core.config import DEFAULT_DATASET, DatasetLimits
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.example_privacy import ORDERS
+from p2pfl.core.privacy import rho_for, study_epsilon
+from p2pfl.core.privacy_account import Charge
+from p2pfl.gossip.consortium.costs import RHO, Cost, SignedJob, signed_jobs
+from p2pfl.node.consortium.dataset_names import names_of
+from p2pfl.node.consortium.job_objects import open_job
+from p2pfl.node.consortium.ledger_file import LedgerFile
+from p2pfl.node.disk.dataset import PERSON
+from p2pfl.node.disk.spending import REPLACEMENT_FACTOR
+from p2pfl.node.disk.training_starts import ROW, recorded_starts, unit_of
+from p2pfl.node.jobs.kind import Kind, kind_named
+
+DIVERGENCES = "divergences"
+"""The key in the conditions of a training's approval that has its Renyi divergences, by order."""
+BOUND = "bound"
+"""The key beside it that has the job's own `epsilon`, and the `unit` and the `colluders` for which both hold."""
+
+
+class Spent(NamedTuple):
+    """One start of a job with noise, or of a charter's own training.
+
+    Attributes:
+        name: such as `job 1a2b3c4d` or `version 2`.
+        cost: what the member has signed.
+        charge: what the account counts.
+        lacks: the unit that the job does not bound, though it is charged: `row` or `person`; else empty.
+    """
+
+    name: str
+    cost: Cost
+    charge: Charge
+    lacks: str = ""
+
+
+def charge_of(kind: Kind[Any], charter: BaseCharter, limits: DatasetLimits) -> Charge | None:
+    """Return what a job would be charged on a dataset with these limits; None if its noise gives no bound there."""
+    if (rho := kind.cost(charter).get(RHO)) is not None:
+        return Charge.of_rho(rho)
+    charge = Charge.of_divergences(kind.divergences(charter, ORDERS, limits))
+    return charge if charge.divergences else None
+
+
+def record_of(charge: Charge | None, limits: DatasetLimits) -> dict[str, Any]:
+    """Return what an approval's conditions record of a charge. A study's have its rho, and take no further key."""
+    if charge is None or charge.rho is not None:
+        return {}
+    bound = {"epsilon": charge.epsilon, "unit": unit_of(limits), "colluders": limits.colluders}
+    return {DIVERGENCES: dict(charge.divergences), BOUND: bound}
+
+
+def without_record(conditions: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the conditions of an approval without the keys of `record_of`."""
+    return {key: value for key, value in conditions.items() if key not in (DIVERGENCES, BOUND)}
+
+
+def recorded_charge(conditions: Mapping[str, Any]) -> Charge | None:
+    """Return the charge in the conditions of a training's approval; None if they have none."""
+    if DIVERGENCES not in conditions:
+        return None
+    charge = Charge.of_divergences({int(order): float(value) for order, value in conditions[DIVERGENCES].items()})
+    return replace(charge, epsilon=conditions[BOUND]["epsilon"]) if BOUND in conditions else charge
+
+
+def times_started(file: LedgerFile, training: str) -> int:
+    """Return how often a job, or the charter with this hash, is charged: once for each start, and at least once."""
+    return max(1, len(recorded_starts(file.home.path, training)))
+
+
+def spent_on(file: LedgerFile, dataset: str, except_version: str = "") -> list[Spent]:
+    """Return all with noise that has been signed on a dataset: jobs, and the trainings of the charter's versions.
+
+    Args:
+        file: the ledger.
+        dataset: its name. All other names of its files count too.
+        except_version: the hash of a version whose training does not count.
+    """
+    names = names_of(file, dataset)
+    limits = file.home.dataset(dataset).limits
+    spent = []
+    for name in sorted(names):
+        for job in file.derived(signed_jobs, file.me, name):
+            if job.cost:
+                spent += [_spent_by_job(file, job, limits)] * times_started(file, job.id)
+    if DEFAULT_DATASET in names:
+        for digest, charter in own_trainings(file):
+            if digest != except_version and charter.privacy is not None:
+                spent += [_spent_by_version(file, digest, charter, limits)] * times_started(file, digest)
+    return spent
+
+
+def own_trainings(file: LedgerFile) -> Iterator[tuple[str, Charter]]:
+    """Yield each version of the charter that has a training of its own, with its hash."""
+    for digest, version in file.ledger.versions.items():
+        if isinstance(version.charter, Charter) and version.charter.rounds:
+            yield digest, version.charter
+
+
+def _spent_by_job(file: LedgerFile, job: SignedJob, limits: DatasetLimits) -> Spent:
+    name = f"job {job.id[:8]}"
+    if RHO in job.cost:
+        return Spent(name, job.cost, Charge.of_rho(job.cost[RHO]))
+    bound = job.conditions.get(BOUND, {"unit": ROW, "colluders": 1})  # Release 0.3 has recorded neither.
+    # Noise in sums may not hold against more colluders than the dataset had at the approval.
+    charge = recorded_charge(job.conditions) if bound["colluders"] >= limits.colluders else None
+    if charge is None and (terms := _signed_terms(file, job)) is not None:
+        charge = _row_charge(*terms, limits)
+        if charge is None:
+            return Spent(name, job.cost, _signed_charge(job.cost), ROW)
+    bounds_persons = bound["unit"] == PERSON or PERSON in job.conditions  # The latter holds also without a budget.
+    lacks = PERSON if unit_of(limits) == PERSON and not bounds_persons else ""
+    return Spent(name, job.cost, charge or _signed_charge(job.cost), lacks)
+
+
+def _spent_by_version(file: LedgerFile, digest: str, charter: Charter, limits: DatasetLimits) -> Spent:
+    kind = kind_named("training")
+    name = f"version {charter.version}"
+    cost = kind.cost(charter)
+    starts = recorded_starts(file.home.path, digest)
+    may_have_used_rows = ROW in starts if starts else digest != file.ledger.present
+    if not may_have_used_rows and (charge := charge_of(kind, charter, limits)) is not None:
+        return Spent(name, cost, charge)
+    if (charge := _row_charge(kind, charter, limits)) is None:
+        return Spent(name, cost, _signed_charge(cost), ROW)
+    return Spent(name, cost, charge, PERSON if unit_of(limits) == PERSON else "")
+
+
+def _row_charge(kind: Kind[Any], charter: BaseCharter, limits: DatasetLimits) -> Charge | None:
+    return charge_of(kind, charter, limits.model_copy(update={"person": False}))
+
+
+def _signed_terms(file: LedgerFile, signed: SignedJob) -> tuple[Kind[Any], BaseCharter] | None:
+    """Return a job's kind and charter; None if the job's folder lacks the terms that this member has signed."""
+    entries = file.ledger.job(signed.id)
+    if entries is not None and entries.proposal is not None:
+        with suppress(InvalidConfig):
+            job = open_job(file, entries)
+            if job.charter.hash().hex() == signed.charter:
+                return kind_named(job.kind), job.charter
+    return None
+
+
+def _signed_charge(cost: Cost) -> Charge:
+    """Return the charge of a job of which only the signed epsilon is known, with a member's converted to a row's."""
+    if "example" in cost:
+        return Charge(cost["example"])
+    if not cost["member"]:
+        return Charge(0.0)
+    rho = rho_for(cost["member"]) * (1 + 1e-5)  # `rho_for` rounds down to six digits.
+    return Charge(study_epsilon(REPLACEMENT_FACTOR * rho))

@@ -1,0 +1,93 @@
+"""Records each time that a training with noise begins from scratch, because each time costs its privacy anew.
+
+    ledger/starts/ID    a line for each start, with the unit that the noise protects: `row` or `person`
+
+ID is the job's, or the hash of a charter that trains by itself. The record lies beside the ledger, so it survives the
+removal of the run folder, which has the noisy count and the steps.
+"""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+
+from p2pfl.core.charter import Charter
+from p2pfl.core.config import DEFAULT_DATASET, DatasetLimits
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.node.disk.dataset import PERSON
+from p2pfl.node.disk.home import Home
+from p2pfl.node.disk.run_files import STATE_FOLDER
+from p2pfl.node.disk.store import make_folder, read_text, replace_durably
+from p2pfl.node.disk.upload_log import read_owner
+
+STARTS_FOLDER = "ledger/starts"
+ROW = "row"
+
+
+def unit_of(limits: DatasetLimits) -> str:
+    """Return whom a dataset's budget protects: `PERSON` if a column names persons, else `ROW`."""
+    return PERSON if isinstance(limits.person, str) else ROW
+
+
+def recorded_starts(home: Path, training: str) -> list[str]:
+    """Return the unit of each start of a training in a member's folder."""
+    path = home / STARTS_FOLDER / training
+    return read_text(path, "the record of a training's starts").split() if path.exists() else []
+
+
+def has_begun(run: Path, charter: Charter) -> bool:
+    """Return whether a run folder has the upload log of a charter, without which a peer sends nothing."""
+    owner = read_owner(run / STATE_FOLDER)
+    return owner is not None and owner.charter == charter.hash().hex()
+
+
+@dataclass(frozen=True)
+class Starts:
+    """The starts of one training.
+
+    Attributes:
+        home: the member's folder.
+        training: the job's id, or the charter's hash.
+        limits: of the dataset that it trains on.
+    """
+
+    home: Path
+    training: str
+    limits: DatasetLimits
+
+    @classmethod
+    def of_own_training(cls, home: Home, charter: Charter) -> "Starts":
+        """Return the starts of the training that is in the charter itself, and is no job."""
+        limits = home.dataset().limits if DEFAULT_DATASET in home.config.datasets else DatasetLimits()
+        return cls(home.path, charter.hash().hex(), limits)
+
+    @contextmanager
+    def beginning(self, run: Path, charter: Charter, *, has_persons: bool) -> Iterator[None]:
+        """Record a start, if the block creates the upload log. The caller must hold the lock of the run folder.
+
+        `has_persons` says whether the training samples persons.
+
+        Raises:
+            InvalidConfig: the dataset has a budget, and the training has begun before in a folder that is gone.
+        """
+        has_account = (self.home / STARTS_FOLDER).parent.exists()
+        if charter.privacy is None or not has_account:
+            yield
+            return
+        earlier = recorded_starts(self.home, self.training)
+        if has_begun(run, charter):
+            if not earlier:  # It began under an earlier release, or the peer died before the record was written.
+                self._record([ROW])
+            yield
+            return
+        if earlier and self.limits.epsilon is not None and read_owner(run / STATE_FOLDER) is None:
+            raise InvalidConfig(
+                f"{run}: this training has begun before and its state is gone, and the dataset's privacy budget has "
+                "paid for one start; put that folder back, or agree on a new training"
+            )
+        yield
+        self._record([*earlier, PERSON if has_persons else unit_of(self.limits)])
+
+    def _record(self, units: list[str]) -> None:
+        make_folder(self.home / STARTS_FOLDER)
+        replace_durably(self.home / STARTS_FOLDER / self.training, [f"{unit}\n".encode() for unit in units])
