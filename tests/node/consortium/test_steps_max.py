@@ -6,6 +6,7 @@ import numpy as np
 import pytest
 import torch
 
+from p2pfl.core.config import DatasetLimits
 from p2pfl.core.example_privacy import log_moment
 from p2pfl.core.privacy_account import CHARGED_ORDERS
 from p2pfl.learning.task import Data, Examples, load_agreed_task, read_data
@@ -59,9 +60,11 @@ def test_the_key_is_left_out_for_an_old_member_until_it_upgrades(banks):
     assert new.terms().charter.training.steps_max == 20
 
     # Both cost the same, but only the old job has a bound at high orders.
-    costs = KIND.divergences(old.terms().charter, CHARGED_ORDERS)
+    costs = KIND.divergences(old.terms().charter, CHARGED_ORDERS, DatasetLimits())
     assert tuple(costs) == CHARGED_ORDERS
-    assert KIND.divergences(new.terms().charter, CHARGED_ORDERS) == {a: costs[a] for a in costs if a <= 8}
+    assert KIND.divergences(new.terms().charter, CHARGED_ORDERS, DatasetLimits()) == {
+        a: costs[a] for a in costs if a <= 8
+    }
     assert (KIND.scope(old.terms()).steps, KIND.scope(new.terms()).steps) == (120, 1200)
 
 
