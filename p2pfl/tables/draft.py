@@ -19,7 +19,7 @@ from p2pfl.tables.faults import listed
 from p2pfl.tables.input_layout import InputLayout
 from p2pfl.tables.matching import folded
 from p2pfl.tables.notes import Note
-from p2pfl.tables.read_options import NO_OPTIONS, ReadOptions
+from p2pfl.tables.read_options import NO_OPTIONS, ReadOptions, setting
 from p2pfl.tables.reader import read_columns
 from p2pfl.tables.summary import MIN_COUNT, ColumnSummary, Described, TableSummary, describe_table
 from p2pfl.tables.table import Column, read_each, target_column
@@ -40,6 +40,14 @@ the seeds 100 to 102; shares of up to 0.25 did no better on average."""
 PATIENCE = 30
 """Rounds without a lower held-out loss, after which training ends. Waiting costs little, because the best model stays.
 Measured on members' held-out rows of six tables: with 10, the noise of the steps ends training up to 0.02 AUC early."""
+
+
+class NoDraft(InvalidConfig):
+    """The tables hold too little to draft the target, or any input. Terms that are written by hand would do."""
+
+    def __init__(self, problem: str, *, advice: str = "", is_of_target: bool) -> None:
+        super().__init__(problem, advice=advice)
+        self.is_of_target = is_of_target
 
 
 @dataclass(frozen=True)
@@ -67,7 +75,8 @@ def draft_columns(tables: Mapping[str, Described], target: str) -> TableDraft:
     first_file = members[0].file
     if not drafted_inputs:
         reasons = "; ".join(notes) or "it has none but the target"
-        raise InvalidConfig(f"{first_file}: no column can be an input; {reasons}")
+        advice = "add a column, or more rows"
+        raise NoDraft(f"{first_file}: no column can be an input; {reasons}", advice=advice, is_of_target=False)
     terms = validate(TableTerms, {"target": drafted_target, "columns": drafted_inputs}, first_file)
     review = [target_note, *notes]
     if (width := InputLayout.of(terms).width) > MANY_INPUTS:
@@ -150,6 +159,10 @@ class _Member:
 
 def _draft_target(members: Sequence[_Member], target: str) -> tuple[dict[str, Any], Note]:
     """Return the terms of the target, and a note on them. Raises if a member lacks the column."""
+    for member in members:
+        if (column := member.find(target)) and column.kind == "unused":
+            problem = f"{member.file}: column {target!r} {column.why}"
+            raise NoDraft(problem, advice="correct it, or choose another target", is_of_target=True)
     summaries = [member.needed(target) for member in members]
     terms, remark = _target_terms(summaries, target)
     return terms, Note("target", remark, target)
@@ -344,10 +357,10 @@ def _class_terms(summaries: Sequence[ColumnSummary], name: str, *, are_numbers: 
     values, remarks = _united_values(summaries)
     if len(values) < 2:
         what = f"target {name!r} has {len(values)} value in {'this file' if len(summaries) == 1 else 'these files'}"
-        hint = ""
+        advice = f"list them in {setting(name, 'values', '[...]')}"
         if any(column.rare for column in summaries):
-            hint = f"; describe the tables with --target {name}, which tells both of two classes"
-        raise InvalidConfig(f"{what}; it needs two classes or more{hint}")
+            advice = f"describe the tables with --target {name}, which tells both of two classes"
+        raise NoDraft(f"{what}; it needs two classes or more", advice=advice, is_of_target=True)
     classes = sorted(values)
     classes.sort(key=lambda value: value.casefold() in YES)  # Yes comes after no, so that it is class 1.
     if are_numbers:

@@ -348,7 +348,7 @@ def translated_column(
     if terms.kind == "number":
         written = _column_answers(columns, name, answers)
         delimiter = answers.text.delimiter if answers.text else None
-        values, notes = translate_numbers(columns, name, member_terms, written, tally, delimiter)
+        values, notes = translate_numbers(columns, name, member_terms, written, tally, delimiter, is_target=is_target)
         column = Column(terms, values, np.isnan(values))
     else:
         codes, notes = translate_category(columns, name, member_terms, tally, is_target=is_target)

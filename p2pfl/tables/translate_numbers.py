@@ -38,6 +38,7 @@ from p2pfl.tables.values import STORED
 
 FEW_OUTLIERS, MAX_OUTLIER_SHARE = 20, 0.1
 """More rows outside the range than both of these suggest another unit, such as pounds for kilograms. A guess."""
+_WIDER_TARGET = "ask the proposer for a wider range, with task.table.target.low and high"
 _Lost = Iterator[tuple[Flags, Misfit]]
 """Rows that are to be missing, and why."""
 _POINT_BY_DEFAULT = Note(
@@ -48,7 +49,14 @@ _POINT_BY_DEFAULT = Note(
 
 
 def translate_numbers(
-    columns: Columns, name: str, terms: ColumnTerms, answers: ColumnFormat, tally: ColumnTally, delimiter: str | None
+    columns: Columns,
+    name: str,
+    terms: ColumnTerms,
+    answers: ColumnFormat,
+    tally: ColumnTally,
+    delimiter: str | None,
+    *,
+    is_target: bool,
 ) -> tuple[NDArray[np.float64], list[Note]]:
     """Return a column's numbers, float64 [rows], not clipped and nan where missing; and notes for its owner.
 
@@ -59,6 +67,7 @@ def translate_numbers(
         answers: how it is written, with the member's own answers in place of the guessed ones.
         tally: of the earlier batches; this one is added. The notes are about all of them.
         delimiter: of a text file.
+        is_target: whether it is the column to predict.
     """
     low, high = span = _span_of(terms)
     labels = number_labels(columns.labels_of(name), span)
@@ -73,7 +82,11 @@ def translate_numbers(
     tally.notes |= dict.fromkeys(numbers.notes)
     tally.outside.add(columns.numbers_of_rows[(values < low) | (values > high)])
     tally.sample.add(values)
-    return values, [*tally.notes, *_misfit_notes(tally), *_range_notes(columns, name, terms, tally)]
+    return values, [
+        *tally.notes,
+        *_misfit_notes(tally),
+        *_range_notes(columns, name, terms, tally, is_target=is_target),
+    ]
 
 
 def _span_of(terms: ColumnTerms) -> Span:
@@ -195,13 +208,15 @@ def _misfit_notes(tally: ColumnTally) -> Iterator[Note]:
             yield Note(misfit.kind, f"{text}; {misfit.advice}" if misfit.advice else text, setting=misfit.setting)
 
 
-def _range_notes(columns: Columns, name: str, terms: ColumnTerms, tally: ColumnTally) -> list[Note]:
+def _range_notes(columns: Columns, name: str, terms: ColumnTerms, tally: ColumnTally, *, is_target: bool) -> list[Note]:
     """Return a note on values outside the range. If many are, the column probably has another unit."""
     low, high = span = _span_of(terms)
     text = f"outside {low:.15g} to {high:.15g} in {tally.outside}, read as the nearer end"
     outside, present = tally.outside.count, tally.sample.count
     if 2 * outside >= present > 0 or outside > max(FEW_OUTLIERS, MAX_OUTLIER_SHARE * present):
         advice = unit_advice(name, tally.sample.values, span, columns.options.derive)
+        if is_target:  # The unit may well be right, and the proposer's prices or costs at another level.
+            text += f"; the global model learns wrong targets for {outside / present:.0%} of your rows; {_WIDER_TARGET}"
         return [Note("unit", f"{text}; is the unit the same? Another unit spoils the model; {advice}")]
     notes = [Note("clipped", text)] if outside else []
     if terms.notation == "fraction" and PERCENT_NOTES["fraction"] not in tally.notes:

@@ -5,6 +5,7 @@ import shutil
 import sys
 from pathlib import Path
 
+import pandas as pd
 import pytest
 
 from p2pfl.core.errors import InvalidConfig
@@ -229,3 +230,74 @@ def test_named_classes_replace_a_target_that_is_drafted_as_a_number(banks):
     assert terms(banks, target="grade").task.table.target.classes is None
     named = {"table": {"target": {"classes": ["0", "1", "2"]}}}
     assert terms(banks, target="grade", task=named).task.table.target.classes == ("0", "1", "2")
+
+
+def own_rows(banks, name, **columns):
+    """Replace a member's table by one with these columns."""
+    pd.DataFrame(columns).to_csv(banks.folders[name] / "loans.csv", index=False)
+
+
+AGES = [40 + row * 7 % 23 for row in range(30)]
+NO_YES = {"classes": ["no", "yes"]}
+RANGE = {"low": 0, "high": 500}
+
+
+@pytest.mark.parametrize(
+    ("cells", "written"),
+    [
+        (["yes"] * 30, NO_YES),
+        ([1] * 30, {"classes": ["0", "1"]}),
+        ([None] * 30, NO_YES),
+        ([f"class {row % 6}" for row in range(30)], {"classes": [f"class {k}" for k in range(7)]}),
+        ([7] * 30, RANGE),
+        ([0, 1] * 15, RANGE),
+        ([7.5] * 3 + [None] * 27, RANGE),
+    ],
+)
+def test_a_written_target_holds_whatever_the_proposer_has(banks, cells, written):
+    own_rows(banks, "bank-a", age=AGES, y=cells)
+    target = terms(banks, target="y", task={"table": {"target": written}}).task.table.target
+    assert target.model_dump(mode="json", include=set(written)) == written
+
+
+@pytest.mark.parametrize("cells", [[None] * 30, [0] * 30, ["a"] * 30, [f"row {row}" for row in range(30)]])
+@pytest.mark.parametrize(("written", "kind"), [(RANGE, "number"), ({"values": ["a", "0"]}, "category")])
+def test_a_written_column_holds_whatever_the_proposer_has(banks, cells, written, kind):
+    own_rows(banks, "bank-a", X=cells, y=["no", "yes"] * 15)
+    told = []
+    table = terms(banks, target="y", columns=["x"], task={"table": {"columns": {"x": written}}}, told=told).task.table
+    assert list(table.columns) == ["x"]
+    assert table.columns["x"].model_dump(mode="json", include={"kind", *written}) == {"kind": kind, **written}
+    assert not any("left out" in line or "has one value" in line for line in told)
+
+
+@pytest.mark.parametrize(
+    ("columns", "line"),
+    [
+        ({"age": AGES, "y": ["yes"] * 30}, "has 1 value.*--set 'task.table.target.classes="),
+        ({"age": AGES, "y": [None] * 30}, "is empty.*--set 'task.table.target.classes="),
+        ({"age": [None] * 30, "y": ["no", "yes"] * 15}, "it is empty.*task.table.columns.NAME: low and high"),
+    ],
+)
+def test_a_draft_that_fails_names_the_terms_to_write(banks, columns, line):
+    own_rows(banks, "bank-a", **columns)
+    with pytest.raises(InvalidConfig, match=line):
+        propose(banks, target="y")
+
+
+def test_the_proposer_is_told_of_a_column_with_one_value(banks):
+    own_rows(banks, "bank-a", age=AGES, cholesterol=[0] * 30, y=["no", "yes"] * 15)
+    told = []
+    propose(banks, target="y", told=told)
+    (line,) = (line for line in told if "has one value" in line)
+    assert line.startswith("- cholesterol: ")
+
+
+def test_a_member_with_targets_outside_the_range_is_told_before_it_signs(banks):
+    own_rows(banks, "bank-a", age=AGES, y=AGES)
+    own_rows(banks, "bank-b", age=AGES, y=AGES[:6] + [age + 1000 for age in AGES[6:]])
+    job = propose(banks, target="y")
+    banks.carry()
+    shown = []
+    banks["bank-b"].job(job.id).approve(confirm=lambda _, checked: shown.extend(checked.warnings))
+    assert any("wrong targets for 80% of your rows; ask the proposer for a wider range" in line for line in shown)

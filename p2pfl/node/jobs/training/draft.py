@@ -47,10 +47,11 @@ from p2pfl.node.disk.tensor_file import tensors_in
 from p2pfl.node.jobs.kind import Job, Request, Values
 from p2pfl.node.jobs.training.draft_releases import fitted_to_releases
 from p2pfl.node.jobs.training.job_file import SECTIONS, JobFile, job_file_of
-from p2pfl.tables.draft import BATCH, draft_table, with_scales
+from p2pfl.tables.draft import BATCH, with_scales
 from p2pfl.tables.notes import Note
 from p2pfl.tables.read_options import options_of
 from p2pfl.tables.table import read_table
+from p2pfl.tables.written_terms import WRITE_COLUMN, draft_around
 
 MIN_BATCH = 8
 
@@ -299,8 +300,8 @@ def _table_terms_for(request: Request, job_file: JobFile, *, has_noise: bool) ->
     drafted: dict[str, Any] = {}
     review: tuple[Note, ...] = ()  # what the proposer should look at in the draft
     if target is not None:
-        drafted, review = _drafted_table(request, target, job_file.columns)
-    terms = _overridden(drafted, written)
+        drafted, review = _drafted_table(request, target, job_file.columns, written)
+    terms = merged(drafted, written)
 
     # Numbers are standardized with means and deviations. With "session", the members compute these together when the
     # training begins. Noise would not cover those sums, so then they are fixed in the terms instead: "charter".
@@ -320,16 +321,16 @@ def _table_terms_for(request: Request, job_file: JobFile, *, has_noise: bool) ->
 
 
 def _drafted_table(
-    request: Request, target: str, wanted: tuple[str, ...] | None
+    request: Request, target: str, wanted: tuple[str, ...] | None, written: Values
 ) -> tuple[dict[str, Any], tuple[Note, ...]]:
-    """Return the target and the wanted columns as the proposer's table has them, and the lines to review."""
+    """Return the target and the wanted columns as the proposer has or writes them, and the lines to review."""
     path = _path_of(request)
-    drafted = draft_table(path, target, options_of(request.dataset.data))
+    drafted = draft_around(written, path, target, options_of(request.dataset.data))
     values = drafted.terms.model_dump(exclude={"scaling"}, exclude_none=True)
     usable = values["columns"]
     if unknown := sorted(set(wanted or ()) - usable.keys()):
         raise InvalidConfig(
-            f"{path}: has no usable column {unknown[0]!r} beside the target; it has {', '.join(usable)}"
+            f"{path}: has no usable column {unknown[0]!r} beside the target; it has {', '.join(usable)}; {WRITE_COLUMN}"
         )
     # Ids predict nothing, and as the values of a category they would be in the terms, which all invited members see.
     unused = usable.keys() & {request.dataset.person_column()} if wanted is None else usable.keys() - set(wanted)
@@ -344,18 +345,6 @@ def _tolerant(column: Values) -> dict[str, Any]:
     if column["kind"] == "number":
         return {**column, "missing": "zero", "outside": "clip"}
     return {**column, "missing": "zero", "other": True}  # Unlisted categories count as one further category.
-
-
-def _overridden(drafted: Values, written: Values) -> dict[str, Any]:
-    """Return the drafted terms, in which the written ones replace those with the same keys."""
-    terms = merged(drafted, written)
-    target = terms.get("target")
-    if drafted and isinstance(target, dict) and "classes" in target:
-        # A target with values such as 1, 2, 3 may have been drafted as a number with a range. If the proposer has
-        # written that these are classes, the drafted range must go.
-        range_keys = drafted["target"].keys() & {"low", "high", "outside", "notation"}
-        terms["target"] = {key: value for key, value in target.items() if key not in range_keys}
-    return terms
 
 
 def _tell_review(request: Request, review: tuple[Note, ...], drafted: Values, final: Values) -> None:
