@@ -543,8 +543,8 @@ def test_noise_of_both_kinds_is_told_to_programs_too(p2pfl: Commands, own: Folde
     assert (spent["member"]["epsilon"], spent["rho"]) == (sums.spent(sums.rho), sums.rho)
     assert told("status", home.path)["privacy"] == spent
     said = p2pfl.well("privacy", "--config", home.path)
-    assert f"spent     epsilon {budget.spent(2):.4g} of 6 for one example, in 2 local steps" in said
-    assert f"privacy   epsilon {budget.spent(2):.4g} of 6 spent for one example" in p2pfl.well("status", home.path)
+    assert f"spent     epsilon {budget.spent(2):.4g} of 6 for one row, in 2 local steps" in said
+    assert f"privacy   epsilon {budget.spent(2):.4g} of 6 spent for one row" in p2pfl.well("status", home.path)
 
 
 def test_a_model_that_noise_cannot_train_is_refused_by_check_and_peer(p2pfl: Commands, tmp_path: Path) -> None:

@@ -53,7 +53,8 @@ def privacy(
         return
     lines: list[str] = []
     if isinstance(loaded, Charter):
-        lines += [NO_NOISE] if loaded.privacy is None else describe_noise(loaded)
+        unit = "row" if spent is None else spent.unit
+        lines += [NO_NOISE] if loaded.privacy is None else describe_noise(loaded, unit)
     if spent is not None:
         lines += describe_spent(spent)
     for line in (*lines, *describe_datasets(datasets)):

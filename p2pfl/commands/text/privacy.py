@@ -25,10 +25,10 @@ NO_LABEL = " " * 10
 """The start of a line that continues the one above."""
 
 
-def describe_noise(charter: Charter) -> Iterator[str]:
+def describe_noise(charter: Charter, unit: str = "row") -> Iterator[str]:
     """Yield lines: the noise, whom it protects against, how many rounds the budget allows, and what it costs."""
     yield from _describe_member_noise(charter)
-    yield from _describe_example_noise(charter)
+    yield from _describe_example_noise(charter, unit)
 
 
 def _describe_member_noise(charter: Charter) -> Iterator[str]:
@@ -52,7 +52,7 @@ def _describe_member_noise(charter: Charter) -> Iterator[str]:
     yield from _describe_accuracy(charter)
 
 
-def _describe_example_noise(charter: Charter) -> Iterator[str]:
+def _describe_example_noise(charter: Charter, unit: str) -> Iterator[str]:
     terms = None if charter.privacy is None else charter.privacy.examples
     budget, training = charter.example_budget, charter.training
     if terms is None or budget is None:
@@ -73,9 +73,11 @@ def _describe_example_noise(charter: Charter) -> Iterator[str]:
             f"fitted    a member with many examples makes up to {counted(training.most_steps, 'step')} in a round, "
             f"with noise at which they cost no more than {steps_per_round}, and count as so many"
         )
+    if unit == "person":
+        yield "persons   each person counts as one example, and gives a step one of its rows"
     yield "protects  against everybody who sees what the member sends, even without masks"
     yield (
-        f"budget    epsilon {budget.epsilon:g} at delta {budget.delta:g} for one example: enough for "
+        f"budget    epsilon {budget.epsilon:g} at delta {budget.delta:g} for one {unit}: enough for "
         f"{counted(budget.max_rounds, 'round')} of {training.rounds}, with {counted(steps_per_round, 'step')} each"
     )
     all_steps = training.rounds * steps_per_round
@@ -136,7 +138,7 @@ def describe_spent(spent: Spendings) -> Iterator[str]:
         yield f"left      {counted(member.rounds_left, 'round')}"
     if (example := spent.example) is not None:
         steps = counted(example.steps, "local step")
-        yield f"spent     epsilon {example.epsilon:.4g} of {example.budget:g} for one example, in {steps}"
+        yield f"spent     epsilon {example.epsilon:.4g} of {example.budget:g} for one {spent.unit}, in {steps}"
         yield from _describe_total(example)
         yield f"left      {counted(example.rounds_left, 'round')}"
 

@@ -93,7 +93,7 @@ def _describe_members(status: Status) -> Iterator[str]:
 
 
 def _describe_budgets(privacy: Spendings) -> Iterator[str]:
-    for what, spent in (("all data of this member", privacy.member), ("one example", privacy.example)):
+    for what, spent in (("all data of this member", privacy.member), (f"one {privacy.unit}", privacy.example)):
         if spent is None:
             continue
         left = counted(spent.rounds_left, "round")

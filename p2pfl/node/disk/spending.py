@@ -13,6 +13,7 @@ from p2pfl.core.ids import PeerId
 from p2pfl.core.privacy_account import best_epsilon
 from p2pfl.node.disk.charter_file import load_any_charter
 from p2pfl.node.disk.home import Home
+from p2pfl.node.disk.person_file import person_of_run
 from p2pfl.node.disk.run_files import STATE_FOLDER
 from p2pfl.node.disk.upload_log import Spent, read_owner, read_spent
 from p2pfl.node.disk.versions import earlier_runs, home_of_run
@@ -51,12 +52,14 @@ class Spendings:
         rho: the cost of all uploads, in zCDP; None without noise in the sums.
         any_member: the epsilon for replacing all data of the member by any other data, instead of removing it.
         example: the budget for a single example; None without noise in the gradients.
+        unit: what `example` protects: `row`, or `person` if the training samples persons.
     """
 
     member: Spending | None = None
     rho: float | None = None
     any_member: float | None = None
     example: Spending | None = None
+    unit: str = "row"
 
 
 def spendings(home: Home, charter: Charter) -> Spendings | None:
@@ -82,7 +85,8 @@ def spendings(home: Home, charter: Charter) -> Spendings | None:
     if example is not None and len(versions) > 1 and (example_budget := charter.example_budget) is not None:
         total = total_epsilon(example_budget, [(version.example_budget, cost.steps) for version, cost in versions])
         example = replace(example, total=total)
-    return replace(of_this_version, member=member, example=example)
+    unit = "row" if person_of_run(home, charter) is None else "person"
+    return replace(of_this_version, member=member, example=example, unit=unit)
 
 
 def total_epsilon(present: ExampleBudget, versions: Iterable[tuple[ExampleBudget | None, int]]) -> float:

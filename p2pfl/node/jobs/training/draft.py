@@ -106,7 +106,8 @@ def finished_draft(draft: Charter, request: Request, given: JobFile) -> Charter:
         draft = with_bounds(draft)
     draft = with_steps_max(draft, chosen=given.training or {})
     if has_least_noise(draft):
-        request.tell(COST_OF_NOISE)
+        has_persons = draft.can_sample_persons and request.dataset.person_column() is not None
+        request.tell(COST_OF_NOISE.replace("each row", "each person") if has_persons else COST_OF_NOISE)
     if advice := pace_advice(draft):
         request.tell(advice)
     # A version, as in `tabular@2`, is how a proposer asks for terms that older releases read.
@@ -333,7 +334,9 @@ def _drafted_table(
             f"{path}: has no usable column {unknown[0]!r} beside the target; it has {', '.join(usable)}; {WRITE_COLUMN}"
         )
     # Ids predict nothing, and as the values of a category they would be in the terms, which all invited members see.
-    unused = usable.keys() & {request.dataset.person_column()} if wanted is None else usable.keys() - set(wanted)
+    person = request.dataset.person_column()
+    ids = set() if person is None else {person}
+    unused = ids if wanted is None else usable.keys() - set(wanted)
     if not usable.keys() - unused:
         raise InvalidConfig(f"{path}: has no usable column beside the target and the ids of persons; add one")
     values["columns"] = {name: _tolerant(terms) for name, terms in usable.items() if name not in unused}
