@@ -15,10 +15,10 @@ from hidden_trees import model_of, rows_of
 from scipy.special import expit, logit
 
 from p2pfl import studies
+from p2pfl.core.trees.forest import Forest
+from p2pfl.core.trees.nodes import paths
 from p2pfl.mpc.study import Array
-from p2pfl.studies.boosting.forest import Forest
 from p2pfl.studies.boosting.growth import DRAWN_SHARE, drawn_rows
-from p2pfl.studies.boosting.nodes import paths
 from p2pfl.studies.rehearsal import rehearsal_members
 from p2pfl.studies.rows import Column, Rows, category, count, take
 

@@ -20,8 +20,8 @@ import numpy as np
 from pydantic import Field, model_validator
 
 from p2pfl.core.settings import Settings
+from p2pfl.core.trees.forest import Forest
 from p2pfl.crypto.draws import Array
-from p2pfl.studies.boosting.forest import Forest
 from p2pfl.vertical.crypto.homomorphic.entries import ENTRY_BITS
 
 LEAF_FRACTION = 18

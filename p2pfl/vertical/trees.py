@@ -10,11 +10,11 @@ each column's number of levels if it is a category, and 0 if it is a number.
 
 import numpy as np
 
+from p2pfl.core.trees.forest import Forest
+from p2pfl.core.trees.nodes import Node
 from p2pfl.crypto.draws import Array
 from p2pfl.mpc.runtime.script import Script, Work, computed
 from p2pfl.studies.boosting.bins import Binned, cuts_of
-from p2pfl.studies.boosting.forest import Forest
-from p2pfl.studies.boosting.nodes import Node
 from p2pfl.studies.boosting.splits import UNIT, Rules, best_split, weight
 from p2pfl.vertical.newton import predictions_of
 from p2pfl.vertical.rows.sample import Sample
@@ -174,7 +174,10 @@ class _Booster:
             rows = node_rows[place]
             bin_of_row = self._bins.by_column[split.column].take(rows)
             is_left = split.goes_left[bin_of_row]
-            tree[place].divide(split, self._bins.cuts[split.column], left=len(tree))
+            cuts = self._bins.cuts[split.column]
+            missing_left = bool(split.goes_left[-1])  # The last bin is that of missing values.
+            tree[place].split_at(split.column, split.bin, cuts, len(tree), missing_left=missing_left)
+            tree[place].gain = split.gain
             for child_rows in (rows[is_left], rows[~is_left]):
                 node_rows.append(child_rows)
                 tree.append(self._leaf(child_rows))

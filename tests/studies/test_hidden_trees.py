@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 
 from p2pfl import studies
+from p2pfl.core.trees.nodes import Node, outputs
 from p2pfl.mpc.shares.bits import unpack
 from p2pfl.mpc.shares.circuits import open_bits
 from p2pfl.mpc.shares.clear import run_in_clear
@@ -20,7 +21,6 @@ from p2pfl.studies.boosting.candidates import Candidates
 from p2pfl.studies.boosting.floor import counted_rows, passes_floor
 from p2pfl.studies.boosting.hidden_bins import hidden_bins
 from p2pfl.studies.boosting.hidden_splits import OwnSums, best_splits
-from p2pfl.studies.boosting.nodes import Node, outputs
 from p2pfl.studies.boosting.splits import UNIT
 from p2pfl.studies.rehearsal import rehearsal_members
 from tests.mpc.shares.network import run_on_shares

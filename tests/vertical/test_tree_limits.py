@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from p2pfl.studies.boosting.forest import Forest
+from p2pfl.core.trees.forest import Forest
 from p2pfl.vertical.inference import scoring
 from p2pfl.vertical.joint import Joint
 from p2pfl.vertical.joint_trees import losses, questions, thinning, turn

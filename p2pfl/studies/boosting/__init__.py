@@ -1,5 +1,5 @@
 """Gradient-boosted trees from histograms.
 
-`bins.py`, `splits.py`, `forest.py` and `xgboost_file.py` work on one member's own numbers. The other files grow the
-trees of the study `trees` on secret shares; start at `growth.py`.
+`bins.py`, `splits.py` and `xgboost_file.py` work on one member's own numbers. The other files grow the
+trees of the study `trees` on secret shares; start at `growth.py`. The trained model is in `core/trees/`.
 """

@@ -23,13 +23,13 @@ from typing import NamedTuple
 
 import numpy as np
 
+from p2pfl.core.trees.nodes import Node
 from p2pfl.mpc.shares.gates import Circuit, Roles
 from p2pfl.mpc.study import Array, StudyMember
 from p2pfl.studies.boosting.bins import Binned
 from p2pfl.studies.boosting.candidates import NO_SPLIT, Candidate, Candidates
 from p2pfl.studies.boosting.floor import counted_rows
 from p2pfl.studies.boosting.hidden_splits import OwnSums, best_splits, size_of, step_of
-from p2pfl.studies.boosting.nodes import Node
 from p2pfl.studies.boosting.objective import Objective, Predictions
 from p2pfl.studies.boosting.splits import FREE, UNIT, Bounds
 

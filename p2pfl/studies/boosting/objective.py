@@ -22,10 +22,10 @@ from dataclasses import dataclass
 
 import numpy as np
 
+from p2pfl.core.trees.nodes import Node
 from p2pfl.mpc.small_cells import small_cells
 from p2pfl.mpc.study import Array, NoAnswer, StudyMember, SumRequest, Sums
 from p2pfl.studies.algebra import ROUNDING
-from p2pfl.studies.boosting.nodes import Node
 from p2pfl.studies.boosting.splits import UNIT
 from p2pfl.studies.disclosure import LOWER_MIN_ROWS
 from p2pfl.studies.sums import total_of

@@ -14,6 +14,7 @@ from typing import NamedTuple
 
 import numpy as np
 
+from p2pfl.core.trees.nodes import Node, outputs
 from p2pfl.mpc.shares.gates import Circuit, Roles
 from p2pfl.mpc.study import Array, StudyMember
 from p2pfl.studies.boosting.blocked import blocked_columns
@@ -22,7 +23,6 @@ from p2pfl.studies.boosting.comparisons import is_below, rough_total
 from p2pfl.studies.boosting.floor import has_room
 from p2pfl.studies.boosting.growth import Growth, GrowthRules, Round
 from p2pfl.studies.boosting.hidden_bins import hidden_bins
-from p2pfl.studies.boosting.nodes import Node, outputs
 from p2pfl.studies.boosting.objective import Objective
 
 

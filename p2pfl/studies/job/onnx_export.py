@@ -9,17 +9,15 @@ outputs. A scorecard has the further output `points`, double [rows]. The tensor 
 rows that get no prediction, such as those with a value that the model does not accept.
 """
 
-from collections import defaultdict
 from collections.abc import Mapping
-from typing import Any
 
 import numpy as np
 from onnx import TensorProto
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.models.onnx_graph import ML_DOMAIN, Graph, add_cells, add_class_outputs, add_number_output
-from p2pfl.studies.boosting.forest import Forest
-from p2pfl.studies.boosting.nodes import Node
+from p2pfl.core.trees.forest import Forest
+from p2pfl.models.forest_onnx import forest_margins
+from p2pfl.models.onnx_graph import Graph, add_cells, add_class_outputs, add_number_output
 from p2pfl.studies.models.additive import Additive, Part, Spline
 from p2pfl.studies.models.class_model import ClassModel
 from p2pfl.studies.models.fitted import Fitted
@@ -43,7 +41,7 @@ def study_onnx(fitted: Fitted, options: ReadOptions) -> bytes:
 
     points = None
     if isinstance(body, Forest):
-        margins = _forest_margins(graph, body, columns)
+        margins = forest_margins(graph, body, graph.add("Concat", *(columns[name] for name in body.names), axis=1))
     else:
         products = _products(graph, body, columns)
         coefficients = graph.double([[term.coefficient] for term in body.terms])
@@ -128,48 +126,3 @@ def _refusals(graph: Graph, body: Additive, columns: Columns, margins: str) -> l
     # Each part in `unknown` is 1 for a level that no training row had.
     flags += [graph.add("Cast", _part(graph, part, columns), to=TensorProto.BOOL) for part in body.unknown]
     return flags
-
-
-def _forest_margins(graph: Graph, forest: Forest, columns: Columns) -> str:
-    """Return the margins of a forest, double [rows, margins]. ONNX takes a list of all nodes for each attribute."""
-    lists: dict[str, list[Any]] = defaultdict(list)
-    for tree_id, tree in enumerate(forest.trees):
-        for node_id, node in enumerate(tree):
-            for name, value in _node_attributes(forest, tree_id, node_id, node).items():
-                lists[name].append(value)
-    inputs = graph.add("Concat", *(columns[name] for name in forest.names), axis=1)
-    inputs = graph.add("Cast", inputs, to=TensorProto.FLOAT)  # Trees compare in float32, as XGBoost does.
-    sums = graph.add("TreeEnsembleRegressor", inputs, domain=ML_DOMAIN, n_targets=forest.width, **lists)
-    return graph.add("Add", graph.add("Cast", sums, to=TensorProto.DOUBLE), graph.double(forest.start))
-
-
-def _node_attributes(forest: Forest, tree_id: int, node_id: int, node: Node) -> dict[str, Any]:
-    """Return a node's entries in the attributes of ONNX's `TreeEnsembleRegressor`."""
-    place = {
-        "nodes_treeids": tree_id,
-        "nodes_nodeids": node_id,
-        "nodes_featureids": node.column,
-        "nodes_values": float(node.cut),
-    }
-    is_leaf = node.left < 0
-    if is_leaf:
-        leaf = {
-            "target_treeids": tree_id,
-            "target_nodeids": node_id,
-            "target_ids": tree_id % forest.width,  # With several classes, the trees take turns.
-            "target_weights": float(node.value),
-        }
-        return place | _branch("LEAF", 0, 0, is_missing_true=False) | leaf
-    left, right = node.left, node.left + 1
-    if forest.categories[node.column]:  # The one level that equals the cut goes right.
-        return place | _branch("BRANCH_EQ", right, left, is_missing_true=not node.missing_left)
-    return place | _branch("BRANCH_LT", left, right, is_missing_true=node.missing_left)
-
-
-def _branch(mode: str, if_true: int, if_false: int, *, is_missing_true: bool) -> dict[str, Any]:
-    return {
-        "nodes_modes": mode,
-        "nodes_truenodeids": if_true,
-        "nodes_falsenodeids": if_false,
-        "nodes_missing_value_tracks_true": int(is_missing_true),
-    }

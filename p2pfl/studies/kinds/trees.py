@@ -12,11 +12,11 @@ import numpy as np
 from pydantic import Field
 
 from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.trees.forest import Forest
 from p2pfl.mpc.shares.gates import Circuit, roles_among
 from p2pfl.mpc.study import NoAnswer, StudyMember
 from p2pfl.studies.answer import MODEL_FILE, Answer, Caution, Table
 from p2pfl.studies.boosting.bins import MAX_BINS
-from p2pfl.studies.boosting.forest import Forest
 from p2pfl.studies.boosting.growth import GrowthRules
 from p2pfl.studies.boosting.objective import Objective, pooled_objective
 from p2pfl.studies.boosting.training import Examples, Trained, TrainingTerms, train

@@ -24,9 +24,9 @@ from pydantic import Field
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.settings import Settings, validate
 from p2pfl.core.table_terms import ColumnTerms
+from p2pfl.core.trees.forest import Forest
 from p2pfl.mpc.study import Array
 from p2pfl.studies.answer import MODEL_FILE
-from p2pfl.studies.boosting.forest import Forest
 from p2pfl.studies.boosting.xgboost_file import exported, without_export
 from p2pfl.studies.models.additive import Additive, Part
 from p2pfl.studies.models.class_model import ClassModel

@@ -17,9 +17,9 @@ from typing import NamedTuple
 import numpy as np
 
 from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.trees.forest import Forest
 from p2pfl.mpc.study import Array, Sums
 from p2pfl.studies.answer import Answer, Caution, table_of_figures
-from p2pfl.studies.boosting.forest import Forest
 from p2pfl.studies.kinds.evaluate import Evaluate
 from p2pfl.studies.levels import Schema
 from p2pfl.studies.models.fitted import load_fitted

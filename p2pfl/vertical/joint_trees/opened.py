@@ -16,10 +16,10 @@ from typing import NamedTuple
 import numpy as np
 
 from p2pfl.core.errors import Malformed
+from p2pfl.core.trees.forest import Forest
+from p2pfl.core.trees.nodes import Node
 from p2pfl.crypto.draws import Array
 from p2pfl.mpc.runtime.script import Script, computed
-from p2pfl.studies.boosting.forest import Forest
-from p2pfl.studies.boosting.nodes import Node
 from p2pfl.vertical.rows.sample import Sample
 from p2pfl.vertical.shares.openings import open_words
 from p2pfl.vertical.shares.party import HOLDER

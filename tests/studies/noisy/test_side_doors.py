@@ -9,6 +9,7 @@ import pytest
 
 from p2pfl.commands.text.jobs import summary_lines
 from p2pfl.core.errors import InvalidConfig, OutOfTurn
+from p2pfl.core.trees import forest, nodes
 from p2pfl.mpc.study import NoAnswer
 from p2pfl.node.consortium import failures, policies
 from p2pfl.node.consortium.approving import approve
@@ -17,7 +18,6 @@ from p2pfl.node.disk.kept_answers import unconfirmed_notes
 from p2pfl.node.disk.table_warnings import table_warnings
 from p2pfl.node.jobs.kind import Checked, judgment_of
 from p2pfl.studies import Evaluate, noisy
-from p2pfl.studies.boosting import forest, nodes
 from p2pfl.studies.job import noise as study_noise
 from p2pfl.studies.job.kind import KIND
 from p2pfl.studies.models.additive import Additive, Part

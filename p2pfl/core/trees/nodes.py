@@ -6,12 +6,12 @@ function. A *place* is an index: of a node in its tree's list, or of a column.
 
 from collections.abc import Iterator
 from dataclasses import dataclass
+from typing import Any
 
 import numpy as np
+from numpy.typing import NDArray
 
-from p2pfl.mpc.study import Array
-from p2pfl.studies.boosting.splits import Split
-
+Array = NDArray[Any]
 NO_CHILD = -1
 """The place of a leaf's children, as in XGBoost's files."""
 
@@ -47,12 +47,6 @@ class Node:
     def children(self) -> tuple[int, ...]:
         """The places of the left and the right child; none for a leaf."""
         return () if self.is_leaf else (self.left, self.left + 1)
-
-    def divide(self, split: Split, cuts: Array | int, left: int) -> None:
-        """Turn this leaf into `split`, and record its gain. See `split_at` for `cuts` and `left`."""
-        missing_left = bool(split.goes_left[-1])  # The last bin is that of missing values.
-        self.split_at(split.column, split.bin, cuts, left, missing_left=missing_left)
-        self.gain = split.gain
 
     def split_at(self, column: int, at: int, cuts: Array | int, left: int, *, missing_left: bool) -> None:
         """Turn this leaf into a split. The caller adds the two children to the tree.

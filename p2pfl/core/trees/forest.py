@@ -11,9 +11,8 @@ from typing import Any
 import numpy as np
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.mpc.study import Array
-from p2pfl.studies.boosting.nodes import Node, outputs, paths
-from p2pfl.studies.boosting.xgboost_trees import is_tree, read_tree, written_tree
+from p2pfl.core.trees.nodes import Array, Node, outputs, paths
+from p2pfl.core.trees.xgboost_trees import is_tree, read_tree, written_tree
 
 
 @dataclass(frozen=True)

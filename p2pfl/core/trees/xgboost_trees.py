@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from p2pfl.studies.boosting.nodes import NO_CHILD, Node
+from p2pfl.core.trees.nodes import NO_CHILD, Node
 
 NO_PARENT = 2**31 - 1
 """What XGBoost's files have as the parent of the root."""

@@ -1,0 +1,1 @@
+"""Boosted trees as all models store them: `forest.py` predicts, and reads and writes XGBoost's JSON format."""
