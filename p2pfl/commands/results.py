@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
@@ -21,11 +21,19 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.text import counted, datasets_text, printable
 from p2pfl.report.progress_bar import progress_bar
 
+if TYPE_CHECKING:
+    from p2pfl.models.model import Model
+    from p2pfl.models.personal.making import LocalOnly
+
 results_app = typer.Typer()
 
 ChosenMember = Annotated[
     str | None,
     typer.Option("--member", help="Whose model to use. Default: the first member that finished."),
+]
+Finetuned = Annotated[
+    bool,
+    typer.Option("--finetuned", help="Use this member's personalized model, or what p2pfl finetune has last made."),
 ]
 LabelledFile = Annotated[
     Path | None,
@@ -49,8 +57,9 @@ def alone(
     ] = None,
     job: JobOrNewest = None,
 ) -> None:
-    """Train this member's own model on its data alone, as the charter says, to compare the common model with.
+    """Train this member's local-only model, to compare the global model with.
 
+    For a table it blends a linear model and boosted trees; else it is the task's model, trained as the charter says.
     Other members are not needed, and nothing is sent.
     """
     from p2pfl.models.opening import is_study
@@ -63,13 +72,25 @@ def alone(
         )
     from p2pfl.models.own_model import train_own  # Loads torch, which a member with only studies may lack.
 
-    with progress_bar("rounds") as watch:
-        own = train_own(run_folder(run, job), member, watch)
-    figures = "  ".join(f"{name} {value:.4g}" for name, value in own.metrics.items())
-    say(f"{own.path}: {own.member}'s own model after {counted(own.rounds, 'round')}; on held-out data: {figures}")
+    if (local := _local_only(run, job, member)) is not None:
+        path, metrics = local.path, local.metrics
+        what = f"{local.member}'s own model, from a linear model and trees"
+    else:
+        with progress_bar("rounds") as watch:
+            own = train_own(run_folder(run, job), member, watch)
+        path, metrics = own.path, own.metrics
+        what = f"{own.member}'s own model after {counted(own.rounds, 'round')}"
+    figures = "  ".join(f"{name} {value:.4g}" for name, value in metrics.items())
+    say(f"{path}: {what}; on held-out data: {figures or 'there is none'}")
 
 
-@results_app.command(epilog="Next: p2pfl export RUN FILE --finetuned.")
+def _local_only(run: Path, job: str | None, member: str | None) -> "LocalOnly | None":
+    from p2pfl.models.personal.making import make_local_only, person_of_job
+
+    return make_local_only(run_folder(run, job), member, person_of_job(chosen_job(run, job)))
+
+
+@results_app.command(epilog="Next: p2pfl predict RUN FILE --finetuned, or p2pfl export RUN FILE --finetuned.")
 def finetune(
     run: RunFolder,
     member: ChosenMember = None,
@@ -81,15 +102,30 @@ def finetune(
     ] = None,
     job: JobOrNewest = None,
 ) -> None:
-    """Adapt the common model to this member's data, and show it beside the common one and the one trained alone.
+    """Adapt the global model to this member's data, and show it beside the global and the local-only one.
 
-    Other members are not needed, and nothing is sent. The result has no noise, whatever the charter says.
+    For a table, this makes the personalized model: the corrected global one, blended with the local-only one. With
+    --rounds or --only, and for other data, it trains the global model further instead. Other members are not needed,
+    and nothing is sent. The result has no differential privacy for this member's data, whatever the charter says.
     """
     from p2pfl.models import finetuning
+    from p2pfl.models.personal.making import person_of_job, personalize_on_request
+    from p2pfl.report.trained_model import load_trained
 
     job = job or newest_training(run)
+    folder = run_folder(run, job)
+    trained = load_trained(folder, member)
+    if trained.table is not None and rounds is None and not only:
+        path, comparison = personalize_on_request(trained, person_of_job(chosen_job(run, job)))
+        say(f"{path}: the personalized model of {trained.peer.name}")
+        for line in comparison.lines():
+            say(printable(line))
+        return
+    name = trained.peer.name
+    del trained  # The model may be large, and is loaded again.
+    local = _local_only(run, job, name)
     with progress_bar("rounds") as watch:
-        adapted = finetuning.finetune(run_folder(run, job), member, rounds, only or (), watch)
+        adapted = finetuning.finetune(folder, name, rounds, only or (), watch, None if local is None else local.metrics)
     say(f"{adapted.path}: the common model after {counted(adapted.rounds, 'more round')} on {adapted.member}'s data")
     _show_notes(adapted.warnings)
     say("on its held-out data:")
@@ -106,16 +142,18 @@ def evaluate(
         typer.Option("--output", "-o", help="Write curves of calibration and gains, and their table, to this folder."),
     ] = None,
     job: JobOrNewest = None,
+    *,
+    finetuned: Finetuned = False,
 ) -> None:
     """Measure a run's model: accuracy, AUC, KS, the confusion matrix, and for two classes calibration and gains.
 
-    After p2pfl alone, it also shows how good the member's own model is on the same rows.
+    If the member has a local-only model, as after p2pfl alone, it also shows how good that is on the same rows.
     """
     from p2pfl.models.opening import open_model
     from p2pfl.models.quality_text import render_quality
 
     handle = chosen_job(run, job or newest_training(run))
-    measured = open_model(run, handle, member).evaluate(data)
+    measured = with_warning(open_model(run, handle, member, finetuned=finetuned)).evaluate(data)
     if handle is not None:
         _tell(f"the model's {datasets_text(handle.datasets)}")
     _show_notes(measured.notes)
@@ -173,6 +211,8 @@ def predict(
         float | None,
         typer.Option(metavar="SECONDS", help="With a vertical model: score alone if a partner takes longer."),
     ] = None,
+    *,
+    finetuned: Finetuned = False,
 ) -> None:
     """Classify examples with a run's model. Prints CSV with the label and the probability of each class.
 
@@ -189,7 +229,7 @@ def predict(
     cells = applicant_cells(applicant or ())
     if output is not None:
         verify_output(output, data)
-    model = open_model(run, chosen_job(run, job or newest_training(run)), member)
+    model = with_warning(open_model(run, chosen_job(run, job or newest_training(run)), member, finetuned=finetuned))
     end = None if deadline is None else Deadline.after(deadline)
     with rows_to_score(data, cells) as file:
         predictions = model.predict(file, PredictOptions(keep or (), cutoff, reasons, read or (), _tell, end))
@@ -209,6 +249,15 @@ def predict(
     scored = counted(predictions.rows - predictions.problems, "prediction")
     for line in predictions.summary or [f"{output}: {scored}"]:
         say(printable(line))
+
+
+def with_warning(model: "Model") -> "Model":
+    """Return a model, after saying on stderr if it is clearly worse than the member's own."""
+    from p2pfl.models.opening import warning_about
+
+    if warning := warning_about(model):
+        _tell(warning)
+    return model
 
 
 def _tell(line: str) -> None:
@@ -242,7 +291,7 @@ def export(
         ),
     ],
     member: ChosenMember = None,
-    finetuned: Annotated[bool, typer.Option("--finetuned", help="Write the model from p2pfl finetune.")] = False,
+    finetuned: Finetuned = False,
     job: JobOrNewest = None,
     passport: Annotated[
         bool, typer.Option("--passport", help="With --job: also write who approved the job, and who names this model.")
@@ -264,7 +313,8 @@ def export(
         raise InvalidConfig("--passport is for the model that a job's members name; add --job, and not --finetuned")
     if (passport or finetuned) and (unfinished or best):
         raise InvalidConfig("--passport and --finetuned are for a final model; remove them, or --unfinished and --best")
-    for line in open_model(run, handle, member, finetuned=finetuned, unfinished=unfinished, best=best).export(output):
+    model = with_warning(open_model(run, handle, member, finetuned=finetuned, unfinished=unfinished, best=best))
+    for line in model.export(output):
         say(line)
     if passport and handle is not None:
         write_passport(handle, output)

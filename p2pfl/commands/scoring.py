@@ -13,7 +13,7 @@ import typer
 
 from p2pfl.commands.common import MemberFolder, RunFolder, emit, say
 from p2pfl.commands.job_models import ChosenJob, chosen_job
-from p2pfl.commands.results import ChosenMember
+from p2pfl.commands.results import ChosenMember, Finetuned, with_warning
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.text import printable
 
@@ -45,6 +45,7 @@ def score(
     cutoff: Annotated[str | None, typer.Option(help="From which probability the label is the second class.")] = None,
     max_rows: Annotated[int, typer.Option(min=1, max=100_000, help="The most applicants in one request.")] = 1000,
     rate: Annotated[int, typer.Option(min=1, max=10**9, help="The most applicants in a second.")] = 1000,
+    finetuned: Finetuned = False,
 ) -> None:
     """Answer HTTP requests with the scores of a table's model, for one applicant or a batch, until it is stopped.
 
@@ -59,7 +60,7 @@ def score(
     from p2pfl.web.scoring.service import Service
     from p2pfl.web.scoring.token import TOKEN_FILE, token_in
 
-    model = row_model_of(open_model(run, chosen_job(run, job), member), cutoff)
+    model = row_model_of(with_warning(open_model(run, chosen_job(run, job), member, finetuned=finetuned)), cutoff)
     endpoint = server.Endpoint(host, port, certificate, key, plain_http)
     with endpoint.listen() as listener:
         folder = run if run.is_dir() else run.parent

@@ -4,7 +4,7 @@ Begin with `opening.py`. Its `open_model` is the only place that tells models ap
 
     the model of              is a                                     in
     a study                   `TableModel`                             studies/job/model.py
-    a training on a table     `TableModel`                             network_model.py
+    a training on a table     `TableModel`                             network_model.py; personal/ for a member's own
     any other training        `Model` that asks its task               task_model.py
     a vertical job            `Model` that asks the partners           vertical/job/model.py
 

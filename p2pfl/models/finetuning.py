@@ -5,7 +5,7 @@ trained from the start on this member's data only.
 """
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from rich.table import Table
@@ -54,7 +54,12 @@ class FineTuned:
 
 
 def finetune(
-    path: Path, member: str | None, rounds: int | None, only: Sequence[str], watch: Callable[[int, int], None]
+    path: Path,
+    member: str | None,
+    rounds: int | None,
+    only: Sequence[str],
+    watch: Callable[[int, int], None],
+    local_only: Mapping[str, float] | None = None,
 ) -> FineTuned:
     """Train a run's model further on one member's data, and save it in that member's run folder.
 
@@ -67,28 +72,44 @@ def finetune(
         rounds: rounds of the charter's local steps; None for one in `ROUNDS_DIVISOR` of the charter's.
         only: the parameters to train, by name or by its beginning up to a dot; empty for all.
         watch: is called with the number of rounds that are done, and of all.
+        local_only: the held-out metrics of a table's local-only model, which then stands for the one trained alone.
 
     Raises:
         InvalidConfig: there is no such run, model or parameter, or the data cannot be read.
         RoundFailed: training diverges.
     """
     trained = load_trained(path, member)
-    terms = trained.run.charter.training
     data = trained.data()
-    rounds = rounds or max(1, terms.rounds // ROUNDS_DIVISOR)
+    rounds = rounds or _default_rounds(trained)
     figures = {"common": metrics_of(trained, trained.model, data.test)}
     model = _adapted(trained, data, rounds, only, watch)
     figures["fine-tuned"] = metrics_of(trained, model, data.test)
     output = trained.peer.home.run_path / FINETUNED_FILE
     with privately():
         save_model(output, model, metadata_of(trained) | {"finetuned": str(rounds)})
-    alone = load_own_model(trained)
-    if alone is None:
-        train_own(path, trained.peer.name, watch)
-        alone = load_own_model(trained)
-    if alone is not None:
-        figures["alone"] = metrics_of(trained, alone, data.test)
+    if local_only is not None:
+        figures["alone"] = dict(local_only)
+    else:
+        if load_own_model(trained) is None:
+            train_own(path, trained.peer.name, watch)
+        if (alone := load_own_model(trained)) is not None:
+            figures["alone"] = metrics_of(trained, alone, data.test)
     return FineTuned(trained.peer.name, output, rounds, figures, trained.task.lower_is_better, changes_in(data.notes))
+
+
+def finetuned_network(trained: TrainedModel) -> TrainedModel:
+    """Return the network that `finetune` gives by default, without saving it.
+
+    Raises:
+        InvalidConfig: the data cannot be read.
+        RoundFailed: training diverges.
+    """
+    model = _adapted(trained, trained.data(), _default_rounds(trained), (), lambda *_: None)
+    return replace(trained, model=model, is_finetuned=True)
+
+
+def _default_rounds(trained: TrainedModel) -> int:
+    return max(1, trained.run.charter.training.rounds // ROUNDS_DIVISOR)
 
 
 def _adapted(

@@ -29,9 +29,10 @@ class Model(Protocol):
 
 @dataclass(frozen=True)
 class TableModelAdapter:
-    """Offers a `TableModel` as a `Model`."""
+    """Offers a `TableModel` as a `Model`. `warning` is a line for whoever uses it; empty if there is none."""
 
     model: TableModel
+    warning: str = ""
 
     def predict(self, file: Path, options: PredictOptions) -> Predictions:
         """See `Model`."""

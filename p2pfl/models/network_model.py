@@ -10,11 +10,11 @@ import torch
 from torch import Tensor, nn
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.core.table_terms import ColumnTerms, TableTerms
+from p2pfl.core.table_terms import ColumnTerms, TableTerms, TargetTerms
 from p2pfl.learning import evaluation
 from p2pfl.learning.task import Data, blame
 from p2pfl.models.own_model import load_own_model
-from p2pfl.models.table_model import Array, Inputs, LabelledRows
+from p2pfl.models.table_model import Array, Inputs, LabelledRows, TableModel
 from p2pfl.models.training_export import export_lines, save_for_torch
 from p2pfl.node.disk.store import write_atomic
 from p2pfl.report.trained_model import TrainedModel, metadata_of, true_data
@@ -81,12 +81,12 @@ class NetworkModel:
         inputs: Tensor = true_data(self.trained.task, self.trained.peer.home.data).train.inputs
         return inputs.mean(0, keepdim=True)
 
-    def _inputs_of(self, matrix: Array) -> Inputs:
+    def inputs_of(self, matrix: Array) -> Inputs:
         """Cut the network's matrix into the parts of the columns."""
         return Inputs(len(matrix), {name: matrix[:, places] for name, places in self._places.items()})
 
     def _matrix_of(self, inputs: Inputs) -> Tensor:
-        """Undo `_inputs_of`."""
+        """Undo `inputs_of`."""
         width = sum(len(places) for places in self._places.values())
         matrix = np.empty((inputs.rows, width), np.float32, order="F")  # It is filled column by column.
         for name, places in self._places.items():
@@ -95,7 +95,7 @@ class NetworkModel:
 
     def encode(self, table: Table) -> tuple[Inputs, dict[int, str]]:
         """Encode the rows as in training. Those that the charter accepts have a prediction."""
-        return self._inputs_of(to_inputs(table, without=self.target)), dict(table.problems)
+        return self.inputs_of(to_inputs(table, without=self.target)), dict(table.problems)
 
     def learned_missing(self) -> set[str]:
         """Return no column: a network's weights do not show what the members' rows lacked."""
@@ -135,19 +135,12 @@ class NetworkModel:
         """Return the rows of a file that have a target and that the charter accepts, or the held-out examples."""
         if file is None:
             test = self._own_data.test
-            inputs = self._inputs_of(test.inputs.numpy())
+            inputs = self.inputs_of(test.inputs.numpy())
             return LabelledRows(inputs, test.targets.numpy(), "held-out examples", notes=self._own_data.notes)
-        columns = {**self.columns, self.target: target_column(self.terms.target)}
-        table = read_table(file, columns, self.options, every_row=True)
-        if len(table.problems) == len(table):
-            raise InvalidConfig(f"{file}: no row can be measured; the first: {table.problems[0]}")
-        usable = table.take(np.delete(np.arange(len(table)), list(table.problems)))
-        inputs, _ = self.encode(usable)
-        left_out = dict(Counter(table.problems.values()).most_common())
-        return LabelledRows(inputs, usable[self.target].values, f"rows of {file}", left_out, table.notes)
+        return usable_rows(self, self.terms.target, file)
 
-    def trained_alone(self) -> "NetworkModel | None":
-        """Return the model from `p2pfl alone`."""
+    def trained_alone(self) -> TableModel | None:
+        """Return the network that the member has trained alone."""
         network = load_own_model(self.trained)
         return None if network is None else NetworkModel(replace(self.trained, model=network), self.terms)
 
@@ -160,6 +153,22 @@ class NetworkModel:
         else:
             save_for_torch(path, self.trained)
         return export_lines(path, self.trained)
+
+
+def usable_rows(model: TableModel, target: TargetTerms, file: Path) -> LabelledRows:
+    """Return the rows of a file that have a target and that the charter accepts.
+
+    Raises:
+        InvalidConfig: the file cannot be read, or has no such row.
+    """
+    columns = {**model.columns, model.target: target_column(target)}
+    table = read_table(file, columns, model.options, every_row=True)
+    if len(table.problems) == len(table):
+        raise InvalidConfig(f"{file}: no row can be measured; the first: {table.problems[0]}")
+    usable = table.take(np.delete(np.arange(len(table)), list(table.problems)))
+    inputs, _ = model.encode(usable)
+    left_out = dict(Counter(table.problems.values()).most_common())
+    return LabelledRows(inputs, usable[model.target].values, f"rows of {file}", left_out, table.notes)
 
 
 def integrated_gradients(network: nn.Module, reference: Tensor, inputs: Tensor, labels: Tensor | None) -> Tensor:

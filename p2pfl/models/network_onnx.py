@@ -27,18 +27,25 @@ from p2pfl.tables.read_options import ReadOptions
 def network_onnx(network: nn.Module, terms: TableTerms, options: ReadOptions, metadata: dict[str, str]) -> bytes:
     """Return the content of the file. `options` say which further codes for missing values the member's files have."""
     graph = Graph(list(terms.columns))
-    layout = InputLayout.of(terms)
     # Each column's values, and a flag for each row that the terms refuse, as for a missing value that is required.
     cells, is_refused = add_cells(graph, terms.columns, options)
+    outputs = network_outputs(graph, network, terms, cells)
+    if terms.target.classes is None:
+        add_number_output(graph, "prediction", outputs, is_refused)
+    else:
+        add_class_outputs(graph, terms.target.classes, outputs, is_refused)
+    return graph.saved(metadata)
+
+
+def network_outputs(graph: Graph, network: nn.Module, terms: TableTerms, cells: Mapping[str, str]) -> str:
+    """Return the logits, double [rows, classes], or the number [rows, 1], for the values that `add_cells` gives."""
+    layout = InputLayout.of(terms)
     inputs = _number_inputs(graph, terms, cells, network) if layout.numbers else []
     inputs += [_one_hot(graph, cells[name], terms.columns[name]) for name in layout.categories]
     outputs = _layers(graph, network, graph.add("Concat", *inputs, axis=1))
     if terms.target.classes is None:
-        numbers = _in_unit_of_target(graph, network, terms.target, outputs)
-        add_number_output(graph, "prediction", graph.add("Cast", numbers, to=TensorProto.DOUBLE), is_refused)
-    else:
-        add_class_outputs(graph, terms.target.classes, graph.add("Cast", outputs, to=TensorProto.DOUBLE), is_refused)
-    return graph.saved(metadata)
+        outputs = _in_unit_of_target(graph, network, terms.target, outputs)
+    return graph.add("Cast", outputs, to=TensorProto.DOUBLE)
 
 
 def _layers(graph: Graph, network: nn.Module, values: str) -> str:

@@ -124,6 +124,12 @@ def add_cells(graph: Graph, columns: Mapping[str, ColumnTerms], options: ReadOpt
     return values, is_refused
 
 
+def codes_as_numbers(graph: Graph, codes: str) -> str:
+    """Return the position of a category's level as a double, and NaN for a negative code."""
+    positions = graph.add("Cast", codes, to=TensorProto.DOUBLE)
+    return graph.add("Where", graph.add("Less", positions, graph.double(0)), graph.double(np.nan), positions)
+
+
 def add_number_output(graph: Graph, name: str, numbers: str, is_refused: str) -> None:
     """Make `numbers`, double [rows, 1], an output [rows] that is NaN for refused rows."""
     numbers = graph.add("Where", is_refused, graph.double(np.nan), numbers)

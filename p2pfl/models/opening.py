@@ -31,7 +31,7 @@ def open_model(
         run: the folder of a run, of a member or of a study's answer, or the `.json` file of a study's model.
         job: a job of the member in `run`, or None.
         member: whose model of a training; by default that of the first member that finished.
-        finetuned: take a training's fine-tuned model, and not the common one.
+        finetuned: take a training's personalized or fine-tuned model, and not the global one.
         unfinished: take the last average of a training that did not finish.
         best: take the model of a training that was best on the member's held-out data.
 
@@ -40,16 +40,26 @@ def open_model(
     """
     family = _family(run, job)
     if family is Family.TRAINING:
-        from p2pfl.report.trained_model import load_trained
+        from p2pfl.report.trained_model import has_finetuned_network, load_trained
 
         folder = training_folder(run, job, unfinished=unfinished)
-        trained = load_trained(folder, member, finetuned=finetuned, unfinished=unfinished, best=best)
-        return _open_training(trained if job is None else replace(trained, stated=job.figures()))
+        trained = load_trained(folder, member, unfinished=unfinished, best=best)
+        # A network that was fine-tuned on request comes before the personalized model, which is made unasked.
+        if finetuned and (trained.table is None or has_finetuned_network(trained)):
+            trained = load_trained(folder, member, finetuned=True)
+        if job is not None:
+            trained = replace(trained, stated=job.figures())
+        return _open_training(trained, finetuned=finetuned, is_last=not (unfinished or best))
     options = {"--member": member, "--finetuned": finetuned, "--unfinished": unfinished, "--best": best}
     if option := next((name for name, value in options.items() if value), None):
         raise InvalidConfig(f"{option} applies only to a training, and this is a {family.value}; leave it out")
     model: Model = kind_of_family(family).open_model(run if job is None else job.finished())
     return model
+
+
+def warning_about(model: Model) -> str:
+    """Return a warning if this is a global model that is clearly worse than the member's own; else nothing."""
+    return model.warning if isinstance(model, TableModelAdapter) else ""
 
 
 def is_study(run: Path, job: "JobHandle | None") -> bool:
@@ -96,10 +106,15 @@ def _family_of_files(run: Path) -> Family:
     return Family.STUDY if run.suffix == ".json" or is_result_folder else Family.TRAINING
 
 
-def _open_training(trained: "TrainedModel") -> Model:
-    from p2pfl.models.network_model import NetworkModel
+def _open_training(trained: "TrainedModel", *, finetuned: bool, is_last: bool) -> Model:
+    from p2pfl.models.personal.table_models import GlobalModel
     from p2pfl.models.task_model import TaskModel
+    from p2pfl.node.disk.model_comparison import read_comparison
 
     if trained.table is None:
         return TaskModel(trained)
-    return TableModelAdapter(NetworkModel(trained, trained.table))
+    network = GlobalModel(trained, trained.table)
+    if finetuned:
+        return TableModelAdapter(network if trained.is_finetuned else network.personalized())
+    comparison = read_comparison(trained.peer.home.run_path) if is_last else None
+    return TableModelAdapter(network, "" if comparison is None else comparison.warning_about_global)

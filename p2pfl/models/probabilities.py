@@ -92,8 +92,8 @@ def auc_difference(first: Scores, second: Scores, positive: Flags) -> tuple[floa
     class.
     """
     positives, negatives = int(positive.sum()), int((~positive).sum())
-    first_at_positives, first_at_negatives = _placements(first, positive)
-    second_at_positives, second_at_negatives = _placements(second, positive)
+    first_at_positives, first_at_negatives = placements(first, positive)
+    second_at_positives, second_at_negatives = placements(second, positive)
     at_positives = first_at_positives - second_at_positives
     at_negatives = first_at_negatives - second_at_negatives
     difference = float(at_positives.mean())
@@ -102,7 +102,7 @@ def auc_difference(first: Scores, second: Scores, positive: Flags) -> tuple[floa
     return difference, float(np.sqrt(at_positives.var(ddof=1) / positives + at_negatives.var(ddof=1) / negatives))
 
 
-def _placements(scores: Scores, positive: Flags) -> tuple[Scores, Scores]:
+def placements(scores: Scores, positive: Flags) -> tuple[Scores, Scores]:
     """Return for each positive the share of negatives below it, and for each negative that of positives above it.
 
     Ties count half. The mean of either is the AUC.

@@ -67,17 +67,24 @@ def measure(model: TableModel, file: Path | None = None) -> Measured:
         InvalidConfig: the rows cannot be read, or none is usable.
     """
     rows = model.labelled_rows(file)
-    alone = model.trained_alone()
+    notes = rows.notes
+    of_alone = None
+    if (alone := model.trained_alone()) is not None:
+        # A model of another class encodes the same rows in its own way.
+        same_rows = rows if isinstance(model, type(alone)) else alone.labelled_rows(file)
+        of_alone = _quality(alone, same_rows)
+        if file is None:
+            notes = tuple(dict.fromkeys((*notes, *same_rows.notes)))
     return Measured(
         member=model.owner,
         model=_quality(model, rows),
         source=rows.source,
         examples=rows.inputs.rows,
         classes=model.classes,
-        alone=None if alone is None else _quality(alone, rows),
+        alone=of_alone,
         positive=rows.targets == 1 if len(model.classes) == 2 else None,
         left_out=rows.left_out,
-        notes=rows.notes,
+        notes=notes,
     )
 
 

@@ -116,7 +116,7 @@ class TableModel(Protocol):
         """
 
     def trained_alone(self) -> "TableModel | None":
-        """Return the model that the owner has trained on its own data, which takes the same inputs; None if none."""
+        """Return the model that the owner has trained on its own data, with the same `labelled_rows`; None if none."""
 
     def export(self, path: Path) -> list[str]:
         """Write the model for other programs, in the format that the file's ending names. Return lines to print.

@@ -154,6 +154,13 @@ def load_trained(
     return TrainedModel(run, peer, task, model, origin, is_finetuned=True)
 
 
+def has_finetuned_network(trained: TrainedModel) -> bool:
+    """Return whether the member has a fine-tuned network, unless that is known to be of another charter."""
+    file = trained.peer.home.run_path / FINETUNED_FILE
+    charter = trained.run.charter.hash().hex()
+    return file.exists() and metadata_in(file).get("charter", charter) == charter
+
+
 def _with_best(trained: TrainedModel) -> TrainedModel:
     """Load the member's best model into `trained.model`, and return that with its origin."""
     path = trained.peer.home.run_path / BEST_FILE

@@ -17,7 +17,7 @@ from onnx import TensorProto
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.trees.forest import Forest
 from p2pfl.models.forest_onnx import forest_margins
-from p2pfl.models.onnx_graph import Graph, add_cells, add_class_outputs, add_number_output
+from p2pfl.models.onnx_graph import Graph, add_cells, add_class_outputs, add_number_output, codes_as_numbers
 from p2pfl.studies.models.additive import Additive, Part, Spline
 from p2pfl.studies.models.class_model import ClassModel
 from p2pfl.studies.models.fitted import Fitted
@@ -37,7 +37,7 @@ def study_onnx(fitted: Fitted, options: ReadOptions) -> bytes:
     columns, is_refused = add_cells(graph, about.columns, options)
     for name, terms in about.columns.items():
         if terms.values:  # Only a category lists its values.
-            columns[name] = _codes_as_numbers(graph, columns[name])
+            columns[name] = codes_as_numbers(graph, columns[name])
 
     points = None
     if isinstance(body, Forest):
@@ -67,12 +67,6 @@ def _add_prediction(graph: Graph, fitted: Fitted, margins: str, is_refused: str)
         add_number_output(graph, "prediction", graph.add("Exp", margins), is_refused)
     else:
         add_number_output(graph, "prediction", margins, is_refused)
-
-
-def _codes_as_numbers(graph: Graph, codes: str) -> str:
-    """Return a category as a study has it: the position of its level as a double, and NaN for a negative code."""
-    positions = graph.add("Cast", codes, to=TensorProto.DOUBLE)
-    return graph.add("Where", graph.add("Less", positions, graph.double(0)), graph.double(np.nan), positions)
 
 
 def _products(graph: Graph, body: Additive, columns: Columns) -> str:
