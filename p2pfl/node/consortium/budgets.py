@@ -24,6 +24,9 @@ from p2pfl.node.disk.dataset import Dataset
 from p2pfl.node.disk.training_starts import has_begun
 from p2pfl.node.jobs.kind import Family, Kind, family_of, kind_named
 
+_AGAINST_A_BOUND = ("privacy", "task.sha256", "training.window")
+"""The weak settings that take a bound away. Others only matter once there is none."""
+
 
 def charges_of(spent: Iterable[Spent]) -> tuple[Charge, ...]:
     """Return what the account counts of these jobs."""
@@ -101,8 +104,8 @@ def _why_unbounded(kind: Kind[Any], charter: BaseCharter, limits: DatasetLimits,
             f"this job's noise in sums does not hold against colluders = {limits.colluders}; "
             f"{request} averaging.colluders = {limits.colluders}, or DP-SGD"
         )
-    settings = ", ".join(each.setting for each in judgment.weaker if each.lacks_noise) or "its terms"
-    return f"this job's noise bounds no row, because of {settings}; {request} the default terms of --epsilon"
+    settings = ", ".join(each.setting for each in judgment.weaker if each.setting.startswith(_AGAINST_A_BOUND))
+    return f"this job's noise bounds no row, because of {settings or 'its terms'}; {request} the default terms of --epsilon"
 
 
 def charge_own_training(file: LedgerFile) -> None:

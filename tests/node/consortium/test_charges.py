@@ -2,6 +2,7 @@
 
 import json
 import shutil
+from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
@@ -24,8 +25,11 @@ from p2pfl.node.disk import training_starts
 from p2pfl.node.disk.dataset import Dataset
 from p2pfl.node.disk.training_starts import Starts
 from p2pfl.node.jobs.training.job import KIND
+from p2pfl.node.jobs.training.run import run_charter
+from p2pfl.node.jobs.training.setup import Peer
 from p2pfl.web.advice import for_people
 from tests.node.consortium.test_policies import OTHERS, training
+from tests.node.jobs.test_noise import begin, noisy
 from tests.node.verdict_terms import PLAIN, outside
 from tests.released.answers import unpack
 from tests.released.folders import HERE
@@ -67,7 +71,11 @@ def test_a_budget_takes_a_first_job_whose_epsilon_fits(monkeypatch, terms, limit
     [
         (charter_of(PLAIN), {}, "adds no noise"),
         (outside("privacy.examples.samples_min"), {}, "bounds no row, because of privacy.examples.samples_min"),
-        (outside("task.sha256"), {}, "bounds no row, because of task.sha256"),
+        (
+            charter_of(merged(outside("task.sha256").terms(), {"training": {"rounds": 9}})),
+            {},
+            "because of task.sha256;",
+        ),
         (outside("training.window"), {}, "bounds no row, because of training.window"),
         (outside("privacy.examples.delta"), {}, "bounds no row, because of privacy.examples.delta"),
         (charter_of(SUMS), {"epsilon": 3.0}, r"would make it 6\.6"),
@@ -207,3 +215,15 @@ def test_each_start_is_charged_and_a_budget_refuses_the_second(banks, monkeypatc
     monkeypatch.setattr(training_starts, "has_begun", lambda *_: True)  # a restart, which costs nothing
     start(epsilon=8.0)
     assert len(spent_on(file, "default")) == 2
+
+
+@pytest.mark.long
+def test_a_peer_restarts_a_training_but_does_not_begin_it_again(tmp_path, monkeypatch):
+    home = noisy(tmp_path, [50, 50, 50])[0]
+    (home.path / "ledger").mkdir()
+    home = replace(home, config=home.config.model_copy(update={"datasets": {"default": {"epsilon": 3.0}}}))
+    for _ in range(2):
+        begin(Peer.prepare(home), monkeypatch)
+    shutil.rmtree(home.run_path)
+    with pytest.raises(InvalidConfig, match="has begun before and its state is gone"):
+        run_charter(Peer.prepare(home))
