@@ -105,7 +105,8 @@ def _why_unbounded(kind: Kind[Any], charter: BaseCharter, limits: DatasetLimits,
             f"{request} averaging.colluders = {limits.colluders}, or DP-SGD"
         )
     settings = ", ".join(each.setting for each in judgment.weaker if each.setting.startswith(_AGAINST_A_BOUND))
-    return f"this job's noise bounds no row, because of {settings or 'its terms'}; {request} the default terms of --epsilon"
+    cause = settings or "its terms"
+    return f"this job's noise bounds no row, because of {cause}; {request} the default terms of --epsilon"
 
 
 def charge_own_training(file: LedgerFile) -> None:
