@@ -22,6 +22,7 @@ def describe_datasets(datasets: Iterable[Mapping[str, Any]]) -> Iterator[str]:
         datasets: from `p2pfl.node.consortium.budget_report.dataset_budgets`. Each has these keys, among others:
 
             budget, spent       its limit on epsilon, or None; and the epsilon of all its jobs, at `delta`
+            unit                whom these epsilons protect: `row` or `person`
             studies, trainings  what these two kinds of job have spent
             left                the fraction of the budget that remains; None without a budget
             uncovered           by the name of each charged job that does not bound it: `row` or `person`
@@ -29,7 +30,7 @@ def describe_datasets(datasets: Iterable[Mapping[str, Any]]) -> Iterator[str]:
             policies            what the rules that approve trainings automatically have used of their own limit
     """
     for dataset in datasets:
-        yield f"data set  {dataset['name']}: {_spent_text(dataset['spent'], dataset['budget'])}"
+        yield f"data set  {dataset['name']}: {_spent_text(dataset['spent'], dataset['budget'], dataset['unit'])}"
         if dataset["studies"]["jobs"]:
             yield from (f"{NO_LABEL}{line}" for line in _parts_of_spending(dataset))
         if dataset["delta"] > SAFE_DELTA:
@@ -60,6 +61,6 @@ def _parts_of_spending(dataset: Mapping[str, Any]) -> Iterator[str]:
         yield f"trainings: epsilon {rounded_up(dataset['trainings'])} together"
 
 
-def _spent_text(spent: float, budget: float | None) -> str:
+def _spent_text(spent: float, budget: float | None, unit: str) -> str:
     limit = "no budget is set" if budget is None else f"its budget is {budget:g}"
-    return f"jobs with noise have spent epsilon {rounded_up(spent)} in all; {limit}"
+    return f"jobs with noise have spent epsilon {rounded_up(spent)} in all, for each {unit}; {limit}"

@@ -14,10 +14,11 @@ from p2pfl.core.text import counted, rounded_up
 from p2pfl.gossip.consortium.costs import RHO, Cost, studies_spent
 from p2pfl.gossip.consortium.exposure import exposure
 from p2pfl.node.consortium.budgets import charges_of, jobs_without_noise, policy_total
-from p2pfl.node.consortium.charges import DIVERGENCES, spent_on
+from p2pfl.node.consortium.charges import DIVERGENCES, limits_with_person, spent_on
 from p2pfl.node.consortium.dataset_names import names_of
 from p2pfl.node.consortium.ledger_file import LedgerFile
 from p2pfl.node.disk.dataset import Dataset
+from p2pfl.node.disk.training_starts import unit_of
 
 
 class _ChargedJob(NamedTuple):
@@ -53,6 +54,7 @@ def dataset_budgets(file: LedgerFile) -> list[dict[str, Any]]:
             "name": name,
             "budget": budget,
             "spent": epsilon_spent(charges),
+            "unit": unit_of(limits_with_person(file.home.dataset(name))),
             "delta": delta_spent(charges),
             "trainings": epsilon_spent(tuple(charge for charge in charges if charge.rho is None)),
             "studies": studies_spent(each.cost for each in spent)._asdict(),

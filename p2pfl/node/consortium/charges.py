@@ -24,7 +24,7 @@ from p2pfl.gossip.consortium.costs import RHO, Cost, SignedJob, signed_jobs
 from p2pfl.node.consortium.dataset_names import names_of
 from p2pfl.node.consortium.job_objects import open_job
 from p2pfl.node.consortium.ledger_file import LedgerFile
-from p2pfl.node.disk.dataset import PERSON
+from p2pfl.node.disk.dataset import PERSON, Dataset
 from p2pfl.node.disk.spending import REPLACEMENT_FACTOR
 from p2pfl.node.disk.training_starts import ROW, recorded_starts, unit_of
 from p2pfl.node.jobs.kind import Kind, kind_named
@@ -85,6 +85,11 @@ def times_started(file: LedgerFile, training: str) -> int:
     return max(1, len(recorded_starts(file.home.path, training)))
 
 
+def limits_with_person(dataset: Dataset) -> DatasetLimits:
+    """Return a dataset's limits, with its column of persons also if it has no budget. Trainings sample them anyway."""
+    return dataset.limits.model_copy(update={"person": dataset.person_column()})
+
+
 def spent_on(file: LedgerFile, dataset: str, except_version: str = "") -> list[Spent]:
     """Return all with noise that has been signed on a dataset: jobs, and the trainings of the charter's versions.
 
@@ -94,7 +99,7 @@ def spent_on(file: LedgerFile, dataset: str, except_version: str = "") -> list[S
         except_version: the hash of a version whose training does not count.
     """
     names = names_of(file, dataset)
-    limits = file.home.dataset(dataset).limits
+    limits = limits_with_person(file.home.dataset(dataset))
     spent = []
     for name in sorted(names):
         for job in file.derived(signed_jobs, file.me, name):

@@ -132,6 +132,15 @@ def test_the_training_of_a_charter_keeps_the_unit_with_which_it_began(banks):
     assert person_of_run(home_with(PERSONS), charter) is None
 
 
+def test_privacy_says_whom_the_spent_epsilon_protects(banks, p2pfl):
+    banks = with_settings(banks, "bank-c", datasets={"loans": {"path": "loans.csv", "person": "customer"}})
+    signed(banks)
+    for name, unit in zip(BANKS, ("row", "person", "person"), strict=False):
+        printed = p2pfl("privacy", banks.folders[name])
+        assert f"epsilon 3 in all, for each {unit};" in printed
+        assert "no epsilon covers" not in printed
+
+
 def by_policy(banks, job):
     member = banks["bank-b"]
     apply_policies(member.file, member.signer, member.file.find(job.id))
