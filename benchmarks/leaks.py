@@ -317,7 +317,8 @@ def train(peers: list[Peer], curious: SingleUnits) -> tuple[Array, Array]:
 def without_momentum(sums: Array, peer: Peer) -> Array:
     """Return sums of updates less what the optimizer has carried over from the round before."""
     optimizer = peer.federation.task.task.optimizer(peer.trainer.model.parameters())
-    carried = optimizer.defaults["momentum"] ** peer.federation.charter.training.local_steps
+    steps = peer.federation.charter.training.steps_for(len(peer.data.train))  # All members have about as many rows.
+    carried = optimizer.defaults["momentum"] ** steps
     return np.concatenate([sums[:1], sums[1:] - carried * sums[:-1]])
 
 

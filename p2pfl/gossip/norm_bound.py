@@ -46,6 +46,7 @@ class NormBound:
         values: how many values at the start of a vector are the model. Others, such as losses, are not limited.
         has_table_statistics: whether the vector has table statistics.
         local_steps: the number of training steps in a round, for `OwnSteps`; 0 if the charter gives C.
+        steps_max: the most steps of any member in a round, if members fit them to their data; else 0.
         has_tracker: whether the second half of a vector is a tracker. A false one would stay in gradient tracking's
             corrections for ever.
         statistics: where the vector has bounded statistics, None if nowhere. `has_table_statistics` says of which kind.
@@ -61,6 +62,7 @@ class NormBound:
     values: int
     has_table_statistics: bool = False
     local_steps: int = 0
+    steps_max: int = 0
     has_tracker: bool = False
     statistics: Statistics | None = None
     exempt: Statistics | None = None
@@ -86,7 +88,8 @@ class NormBound:
         algorithm = (training.options or {}).get("inner", training.algorithm)  # One algorithm may wrap another.
         has_tracker = algorithm in ("k-gt", "gradient-tracking")
         only_warns = charter.averaging.bounds == "agreed"
-        return replace(bound, local_steps=training.local_steps, has_tracker=has_tracker, only_warns=only_warns)
+        bound = replace(bound, local_steps=training.local_steps, steps_max=training.steps_max or 0)
+        return replace(bound, has_tracker=has_tracker, only_warns=only_warns)
 
     @classmethod
     def _with_errors(cls, charter: Charter, step: float, values: int) -> "NormBound":

@@ -6,6 +6,9 @@ A peer can trust only its own updates (as in ClippedGossip: He, Karimireddy, Jag
 twice its longest update so far as C, rounded up to a power of two. Thanks to the rounding, a clipped average tells
 little about that update, and members with similar data clip alike.
 
+Under `training.steps_max`, members with more data make more steps, and their first updates can be many times as long as
+a small member's. So the length is multiplied by `steps_max` over the peer's own steps so far, while that is above 1.
+
 Three lengths come from something else than local steps:
 
 * The first update of a table's model brings the *statistics* of its columns, such as their means, which makes it long.
@@ -53,6 +56,7 @@ class OwnSteps:
         """The length of this peer's longest update so far."""
         self._is_provisional = False
         """Whether the next update replaces `_longest`, even if it is shorter."""
+        self._steps_made = 0
         self._least = 0.0
         """A shorter update counts as if it had this length; see `LEAST`."""
         if self._planned is not None:
@@ -74,7 +78,8 @@ class OwnSteps:
             return self._fixed
         if not 0 < self._longest < math.inf:
             return None
-        length = max(self._longest, self._return_length)
+        room_for_larger_members = max(1.0, planned.steps_max / self._steps_made) if self._steps_made else 1.0
+        length = max(room_for_larger_members * self._longest, self._return_length)
         measured_c = 2.0 ** math.ceil(math.log2(2 * length))
         # A bound's `step` is C plus a margin for rounding errors. The planned one has only that margin.
         return replace(planned, step=planned.step + measured_c, local_steps=0)
@@ -90,6 +95,7 @@ class OwnSteps:
             distance = planned.length(checkpoint.base, initial)
             self._longest = max(distance / math.sqrt(checkpoint.round), self._least) if distance else 0.0
             self._resumed_length = self._longest
+            self._steps_made = checkpoint.round * planned.local_steps
             self._is_provisional = True
             self._grows_slowly = True
 
@@ -111,6 +117,8 @@ class OwnSteps:
             return math.inf
         norm = planned.length(trained.vector, base)
         length = self._length_in_full_round(norm, trained.steps, planned.local_steps)
+        if trained.steps:  # A round that `training.window` has cut short is scaled up already.
+            self._steps_made += max(trained.steps, planned.local_steps)
 
         is_return = not trained.steps and not has_statistics
         if is_return:

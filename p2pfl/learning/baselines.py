@@ -11,6 +11,7 @@ import numpy as np
 import torch
 
 from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.terms.training import own_steps
 from p2pfl.learning.examples import joined
 from p2pfl.learning.loading.task_loader import copy_of
 from p2pfl.learning.nested import tensors
@@ -27,6 +28,7 @@ class Training:
 
     Attributes:
         patience: see `p2pfl.learning.trainers.stopping_trainer`; 0 to train in all rounds.
+        steps_max: with many examples, a round has up to so many steps; see `p2pfl.core.terms.TrainingTerms`.
     """
 
     local_steps: int
@@ -34,6 +36,7 @@ class Training:
     clip_norm: float = 0.0
     seed: int = 0
     patience: int = 0
+    steps_max: int = 0
 
 
 def alone(
@@ -69,7 +72,8 @@ def alone_models(task: Task, data: Data, initial: Vector, rounds: int, training:
 
 
 def _trainer(task: Task, data: Data, training: Training, rounds: int) -> Trainer:
-    settings = {name: getattr(training, name) for name in ("local_steps", "batch_size", "clip_norm", "seed")}
+    settings = {name: getattr(training, name) for name in ("batch_size", "clip_norm", "seed")}
+    settings["local_steps"] = own_steps(len(data.train), training.batch_size, training.local_steps, training.steps_max)
     task = copy_of(task)  # it may keep something from step to step
     if training.patience:
         return StoppingTrainer(task, data, stopping=Stopping(training.patience, rounds), **settings)

@@ -215,7 +215,8 @@ def initial_model(run: Run, peer: PeerRun) -> nn.Module:
 def training_of(run: Run, peer: PeerRun) -> Training:
     """Return the settings with which a member trains alone: those that the run would have without noise."""
     terms = plain_training(run.charter)
-    return Training(terms.local_steps, terms.batch_size, terms.clip_norm, peer.home.config.seed, terms.patience or 0)
+    seed = peer.home.config.seed
+    return Training(terms.local_steps, terms.batch_size, terms.clip_norm, seed, terms.patience or 0, terms.most_steps)
 
 
 def _curve_of(train: Callable[[], list[dict[str, float]]], before: dict[str, float]) -> Curve:

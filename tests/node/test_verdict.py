@@ -12,6 +12,7 @@ from p2pfl.commands.text.charter import describe_charter
 from p2pfl.core.charter import BaseCharter, Charter
 from p2pfl.core.settings import merged, settings_from
 from p2pfl.core.verdict import Verdict
+from p2pfl.node.charter.default_steps import STEPS_MAX
 from p2pfl.node.jobs.kind import Job, Kind, kind_named, kind_names
 from p2pfl.node.jobs.training.verdict import TABLE_TRAINING, judge_training
 from p2pfl.studies.catalog import STUDIES, study_of
@@ -27,7 +28,7 @@ HARMLESS = {
     # The accountant covers them, and without noise the verdict is the worst one already.
     "privacy": "noise survivors",
     "privacy.examples": "noise clip rate",
-    "training": "algorithm options clip_norm patience steps_max",
+    "training": "algorithm options clip_norm patience",
     "model": "file sha256 parameters averaged constant",
     "averaging": "edges topology_seed weights samples_max clip bits change_clip random_parts parts defense "
     "bounds combine_groups tolerance settle_rounds",
@@ -227,6 +228,7 @@ def test_with_several_groups_the_six_lines_promise_only_a_cohort():
 
 def test_the_usual_settings_of_a_table_are_those_that_are_drafted():
     assert (TABLE_TRAINING.local_steps, TABLE_TRAINING.batch_size) == (draft.STEPS, draft.BATCH)
+    assert TABLE_TRAINING.steps_max == STEPS_MAX
 
 
 @pytest.mark.parametrize(("terms", "members"), BOUNDED_IN_STUDIES.values())

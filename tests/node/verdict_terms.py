@@ -42,6 +42,7 @@ BOUNDED = {
     "model.seed": (PLAIN, None),
     "training.batch_size": (PLAIN, 255),
     "training.local_steps": (PLAIN, 3),
+    "training.steps_max": (PLAIN, 21),
     "training.rounds": (PLAIN, 61),
     "training.learning_rate": (PLAIN, 0.1),
     "task.table.hidden": (PLAIN, [33]),

@@ -4,27 +4,29 @@ from collections.abc import Collection
 
 from p2pfl.core.charter import Charter
 from p2pfl.node.charter.noise_terms import STEPS_WITH_NOISE
+from p2pfl.tables.draft import STEPS
 
 STEPS_MAX = 20
-"""For tables. More gain little on the large tables of `benchmarks/real_tables.py`, and each costs time."""
+"""For tables. Without noise, twice as many gained 0.01 on the flights of `benchmarks/large_tables.py`."""
 
 
 def with_steps_max(draft: Charter, chosen: Collection[str]) -> Charter:
-    """Return a draft with the default. `chosen` has the keys of `[training]` that its author has just given.
-
-    A value from an earlier job stays, unless `local_steps` is chosen: members then make just so many steps.
-    """
-    training = draft.training
+    """Return a draft with the default. `chosen` has the keys of `[training]` that its author has just given."""
     if "steps_max" in chosen:
         return draft
-    if not draft.hides_examples:
-        steps_max = None
-    elif "local_steps" in chosen:
-        steps_max = training.local_steps  # The noise is fitted all the same.
-    elif training.steps_max is not None:
-        steps_max = training.steps_max
-    elif draft.task.is_tabular_3 and training.local_steps == STEPS_WITH_NOISE:
-        steps_max = STEPS_MAX
-    else:
-        steps_max = training.local_steps
+    training = draft.training
+    has_fixed_steps = "local_steps" in chosen or training.algorithm != "d-psgd"
+    most = training.local_steps if has_fixed_steps else _most_steps(draft)
+    # Under DP-SGD the key has an effect even if the steps are fixed, because members fit their noise.
+    steps_max = most if most > training.local_steps or draft.hides_examples else None
     return draft.model_copy(update={"training": training.model_copy(update={"steps_max": steps_max})})
+
+
+def _most_steps(draft: Charter) -> int:
+    training = draft.training
+    if training.steps_max is not None and training.steps_max >= training.local_steps:  # from an earlier job
+        return training.steps_max
+    if draft.privacy is not None and not draft.hides_examples:  # Its author has tuned the noise to the steps.
+        return training.local_steps
+    has_default_steps = training.local_steps == (STEPS_WITH_NOISE if draft.hides_examples else STEPS)
+    return STEPS_MAX if draft.task.is_tabular_3 and has_default_steps else training.local_steps

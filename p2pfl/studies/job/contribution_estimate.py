@@ -88,7 +88,8 @@ def _train_alone(job: OwnJob[Charter], task: Task, data: Data, runtime: Runtime)
     rounds = job.charter.rounds
     model = make_model(task)
     load_model(job.files / job.charter.model.file, model)
-    training = Training(terms.local_steps, terms.batch_size, terms.clip_norm, secrets.randbits(63), terms.patience or 0)
+    steps = terms.steps_for(len(data.train))
+    training = Training(steps, terms.batch_size, terms.clip_norm, secrets.randbits(63), terms.patience or 0)
     trained = flatten(model)
     try:
         for number, after_round in enumerate(alone_models(task, data, flatten(model), rounds, training), 1):

@@ -132,3 +132,12 @@ def test_after_a_restart_the_way_back_to_the_best_average_counts_up_to_the_estim
 def test_the_rough_distance_has_three_digits_at_any_scale(scale):
     left, right = (scale * np.random.default_rng(0).normal(size=(2, 150_000))).astype(np.float32)
     assert rough_distance(left, right) == pytest.approx(squared_distance(left, right) ** 0.5, rel=1e-3, abs=0)
+
+
+def test_a_small_member_has_room_for_large_ones_only_in_its_first_rounds():
+    steps = OwnSteps(NormBound(0.0, 1, local_steps=2, steps_max=20), ZERO)
+    bounds = []
+    for round in range(11):
+        steps.note(Trained(Round(round), ZERO + 1, None, 2), ZERO)
+        bounds.append(steps.bound.step)
+    assert bounds == [32, 16, 8, 8, 4, 4, 4, 4, 4, 2, 2]

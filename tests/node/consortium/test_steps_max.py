@@ -9,6 +9,7 @@ import torch
 from p2pfl.core.config import DatasetLimits
 from p2pfl.core.example_privacy import log_moment
 from p2pfl.core.privacy_account import CHARGED_ORDERS
+from p2pfl.learning.baselines import Training, alone_models
 from p2pfl.learning.task import Data, Examples, load_agreed_task, read_data
 from p2pfl.learning.trainers import private_trainer
 from p2pfl.learning.trainers.make_trainer import make_trainer
@@ -16,6 +17,7 @@ from p2pfl.learning.trainers.noisy_sum import CLIP_UNITS, DEVIATION, with_noise
 from p2pfl.learning.trainers.private_trainer import ExampleNoise
 from p2pfl.node.consortium.peer_state import PeerState, write_peer_state
 from p2pfl.node.jobs.training.job import KIND
+from p2pfl.tables.input_layout import InputLayout
 
 NO_NOISE = SimpleNamespace(take=lambda size: np.zeros(size, np.int64))
 
@@ -47,6 +49,39 @@ def trainer_with(banks, job, rows, count=None):
 def test_the_default_gives_way_to_the_proposer(banks, training, steps_max):
     job, _ = propose(banks, target="default", training=training)
     assert job.terms().charter.training.steps_max == steps_max
+
+
+@pytest.mark.parametrize(
+    ("training", "steps"), [({}, (4, 9, 20)), ({"local_steps": 4}, (4, 4, 4)), ({"algorithm": "fedprox"}, (4, 4, 4))]
+)
+def test_without_noise_a_round_is_one_pass_within_limits(banks, training, steps):
+    job, _ = propose(banks, target="default", epsilon="none", training={"batch_size": 256, **training})
+    assert tuple(trainer_with(banks, job, rows)._local_steps for rows in (300, 2500, 6000)) == steps
+    assert "training.steps_max" not in {each.setting for each in job.judgment().weaker}
+
+
+def test_a_large_member_reads_a_value_that_enough_rows_of_its_longer_round_have(banks):
+    """Half a percent of the rows are 5 of those in four steps, which is rare, and 25 of those in twenty."""
+    job, _ = propose(banks, target="default", epsilon="none", training={"batch_size": 256})
+    charter = job.terms().charter
+    task = load_agreed_task(charter, job.terms().files).task
+    inputs = torch.zeros(6000, InputLayout.of(charter.task.table).width)
+    inputs[:30, 0] = 0.5
+    examples = Examples(inputs, torch.zeros(6000, dtype=torch.int64))
+    for steps_max, rows in ((None, 0), (20, 30)):
+        training = charter.training.model_copy(update={"steps_max": steps_max})
+        trainer = make_trainer(task, Data(examples, examples), training, charter.averaging, 0)
+        assert int((trainer._data.train.inputs[:, 0] == 0.5).sum()) == rows
+
+
+def test_a_member_alone_makes_the_steps_that_it_makes_in_the_job(banks):
+    job, _ = propose(banks, target="default", epsilon="none")
+    trainer = trainer_with(banks, job, 2500)
+    fitted, fixed = (
+        list(alone_models(trainer._task, trainer._data, trainer.start(), 2, training))[-1]
+        for training in (Training(4, 256, steps_max=20), Training(9, 256))
+    )
+    assert (fitted == fixed).all()
 
 
 def test_the_key_is_left_out_for_an_old_member_until_it_upgrades(banks):

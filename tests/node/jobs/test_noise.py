@@ -210,3 +210,22 @@ def test_the_norm_bound_spares_honest_noise_among_cohorts_of_very_unequal_member
         assert (node.events[-1].outcome, node.events[-1].agreed) == ("done", True)
         assert (pump.model(place) == pump.model(0)).all()
     assert 0 < max(distances) < 1
+
+
+@pytest.mark.long
+def test_the_norm_bound_of_a_small_member_spares_the_fitted_steps_of_large_ones(tmp_path, monkeypatch):
+    distances, step = [], Bounds.step
+
+    def noted(*arguments):
+        adopted, distance = step(*arguments)
+        distances.append(distance)
+        return adopted, distance
+
+    monkeypatch.setattr(Bounds, "step", noted)
+    terms = with_noise({"training": {"steps_max": 20}}, 3.0)
+    terms["training"]["rounds"] = 14
+    table, data = tables(tmp_path, [27_000, 27_000, 27_000, 25])
+    homes = found(tmp_path, 4, "tabular", terms, table.model_copy(update={"hidden": ()}), data)
+    pump = Peers(homes).finish()
+    assert all(node.events[-1].agreed for node in pump.nodes.values())
+    assert 0 < max(distances) < 1

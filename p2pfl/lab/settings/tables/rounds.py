@@ -22,7 +22,7 @@ from p2pfl.lab.theory.compress import COMPRESSORS
 MASKABLE = ("groups", "stars")
 """Topologies whose sums do not overlap. Only there can masks hide a single update."""
 NOT_SIMULATED: Mapping[str, tuple[str, ...]] = {
-    "training": ("patience",),
+    "training": ("patience", "steps_max"),
     "averaging": (
         "edges", "regroup", "weights", "samples_max", "weight_classes", "defense", "bounds", "combine_groups",
     ),
@@ -70,9 +70,10 @@ class Training(TrainingTerms):
 
     @field_validator(*NOT_SIMULATED["training"])
     @classmethod
-    def _is_simulated(cls, value: object) -> object:
+    def _is_simulated(cls, value: object, info: ValidationInfo) -> object:
         if value is not None:
-            raise ValueError("is not simulated; leave it out, and see the table stopping")
+            instead = "the table stopping" if info.field_name == "patience" else "training.epochs"
+            raise ValueError(f"is not simulated; leave it out, and see {instead}")
         return value
 
     @field_validator("options")

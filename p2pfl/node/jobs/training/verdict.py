@@ -28,7 +28,7 @@ from p2pfl.gossip.group.grouping import group_count, is_one_sum
 from p2pfl.learning.loading.built_in import BUILT_IN
 from p2pfl.node.disk.dataset import Dataset
 
-TABLE_TRAINING = TrainingTerms(local_steps=4, batch_size=256)
+TABLE_TRAINING = TrainingTerms(local_steps=4, steps_max=20, batch_size=256)
 """How `p2pfl propose --epsilon none` trains on a table."""
 
 DRAFTED_TERMS = "What the proposer has drafted from its own table, such as ranges and scales, is outside the bound."
@@ -229,6 +229,8 @@ def _unusual_settings(charter: Charter) -> Iterator[Weakness]:
     # A script chooses its own batches and steps, so there is no usual training to compare it with.
     keys = () if charter.task.source == "script" else ("batch_size", "local_steps", "rounds")
     settings = [(f"training.{key}", getattr(charter.training, key), getattr(usual, key)) for key in keys]
+    if charter.training.most_steps > max(charter.training.local_steps, usual.most_steps):
+        settings.append(("training.steps_max", charter.training.steps_max, usual.most_steps))
     settings.append(("averaging.group_size", charter.averaging.group_size, AveragingTerms().group_size))
     if charter.training.learning_rate is not None:
         settings.append(("training.learning_rate", charter.training.learning_rate, "the task's own"))
