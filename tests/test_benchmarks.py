@@ -48,6 +48,8 @@ TINY = {
 """The arguments of each benchmark."""
 PARTS = {
     "slow_links",
+    "table_training",
+    "large_tables",
     "__init__",
     "calibration",
     "measured_peers",
