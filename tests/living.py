@@ -36,6 +36,12 @@ from p2pfl.node.disk.home import create_home
 BANKS = ("bank-a", "bank-b", "bank-c", "bank-d")
 PATIENCE = 600
 """Seconds after which a test that waits for something fails. It says nothing about how long that should take."""
+_WITHOUT_COMPARISONS = """
+from p2pfl.cli import main
+from p2pfl.node.consortium import scheduler
+scheduler.note_due = lambda job: None
+main()
+"""
 
 
 def write_loans(path, seed, rows=200):
@@ -80,8 +86,12 @@ def make_consortium(path, names=BANKS, charter=None, settings=None):
 class Living:
     """Members' folders and their standing peers. `living[name]` is that member's `p2pfl.Consortium`."""
 
-    def __init__(self, folders, environments=None):
-        """`environments` has, by member, the environment of a peer that is to run other code than this one."""
+    def __init__(self, folders, environments=None, *, compares=False):
+        """`environments` has, by member, the environment of a peer that is to run other code than this one.
+
+        Unless it `compares`, a peer of this code makes no comparison after a table's training: that loads torch again.
+        """
+        self._compares = compares
         self.folders, self.processes, self._clients = dict(folders), {}, {}
         self._environments = environments or {}
 
@@ -103,8 +113,9 @@ class Living:
         """Start these members' peers, or all, and wait until all that run are linked."""
         for name in names or self.folders:
             with (self.folders[name].parent / f"{name}.log").open("a") as log:
-                command = [sys.executable, "-m", "p2pfl", "serve", str(self.folders[name])]
                 environment = self._environments.get(name)
+                program = ("-m", "p2pfl") if self._compares or environment else ("-c", _WITHOUT_COMPARISONS)
+                command = [sys.executable, *program, "serve", str(self.folders[name])]
                 self.processes[name] = subprocess.Popen(
                     command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=environment
                 )

@@ -119,7 +119,7 @@ def propose(
     as_json: AsJson = False,
 ) -> None:
     """Propose a job to the other members, and approve it for this member."""
-    from p2pfl.commands.text.jobs import result_lines
+    from p2pfl.commands.text.jobs import comparison_json, result_lines
     from p2pfl.core.settings import merged, settings_from
     from p2pfl.node.consortium.client import Consortium
     from p2pfl.node.script.trial.job_file import names_trial, settings_like
@@ -171,7 +171,7 @@ def propose(
             for line in result_lines(job):
                 say(line)
     if as_json:
-        emit(job.view().to_json() | {"judgment": job.judgment().to_json()})
+        emit(job.view().to_json() | {"judgment": job.judgment().to_json(), "comparison": comparison_json(job)})
 
 
 def _say_on_stderr(line: str) -> None:
@@ -190,7 +190,8 @@ def jobs(
         bool,
         typer.Option(
             "--wait",
-            help="Wait for the end of JOB, or of the only open job, and show each round. Fails unless it is done.",
+            help="Wait for the end of JOB, or of the only open job, and show each round; after a table's training, "
+            "also for the comparison with training alone. Fails unless the job is done.",
         ),
     ] = False,
     as_json: AsJson = False,
@@ -226,7 +227,15 @@ def jobs(
 
 
 def _only_open_job(consortium: "Consortium") -> str:
+    """Return the id of this member's only open job; if none is open, of the only one that is yet to be compared."""
+    from p2pfl.node.consortium.job_folder import JobFolder
+    from p2pfl.node.disk.due_comparison import is_pending
+
     own = [view for view in consortium.views() if view.state.is_open and consortium.name in view.approved]
+    if not own:
+        home = consortium.file.home
+        done = [view for view in consortium.views() if view.result is not None]
+        own = [view for view in done if is_pending(JobFolder.of(home, view.id).path)]
     if len(own) != 1:
         raise InvalidConfig("--wait needs a job; name its id after the folder")
     return own[0].id

@@ -80,7 +80,7 @@ def job_screen(visit: Visit, status: int = 200, **more: Any) -> Response:
     }
     # A live page reloads itself. That would take an error away, or empty a form that is being filled.
     has_form = view.waits_for_you and details.verdict is not None
-    is_live = status == 200 and not has_form and _can_change(visit, view)
+    is_live = status == 200 and not has_form and (_can_change(visit, view) or _is_comparing(details.outcome))
     return visit.show("job", status, is_live=is_live, **vars(details), **values, **more)
 
 
@@ -140,6 +140,10 @@ def _can_change(visit: Visit, view: JobView) -> bool:
     still_running = {*view.members} - {*view.ended}
     is_ending = view.state is State.DONE and not still_running.isdisjoint(visit.consortium.peer.linked)
     return view.state.is_open or is_ending
+
+
+def _is_comparing(outcome: outcomes.Outcome | None) -> bool:
+    return outcome is not None and outcome.comparing is not None and outcome.comparing.state == "running"
 
 
 def job_file(visit: Visit) -> Response:

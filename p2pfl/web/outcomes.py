@@ -18,6 +18,7 @@ from p2pfl.core.errors import P2pflError
 from p2pfl.core.trace import Evaluated
 from p2pfl.node.consortium.audit_file import PASSPORT_SUFFIX, passport_text
 from p2pfl.node.consortium.client import Consortium, JobHandle
+from p2pfl.node.consortium.comparison_state import ComparisonState
 from p2pfl.node.consortium.job_folder import JobFolder
 from p2pfl.node.disk.data_digests import notes_on_change, warnings_on_starts
 from p2pfl.node.disk.run_files import MODEL_FILE, RUN_FOLDER
@@ -53,6 +54,7 @@ class Outcome:
         files: the downloads by name, each as a path, or as a function that returns the content on demand.
         exported: the files whose hashes go into the passport.
         statement: what each member has contributed to a training, if the job measured that.
+        comparing: how a table's model compares with the member's own models, or why that is not known.
     """
 
     figures: list[tuple[Any, str]] = field(default_factory=list)
@@ -63,6 +65,7 @@ class Outcome:
     statement: Statement | None = None
     warnings: list[str] = field(default_factory=list)
     exported: list[Path] = field(default_factory=list)
+    comparing: ComparisonState | None = None
 
 
 class _Curve:
@@ -128,6 +131,7 @@ def of_training(job: JobHandle, own_job: OwnJob[Any]) -> Outcome:
         outcome.exported.append(model)
         outcome.files[model.name] = model
     outcome.warnings += result_warnings(own_job.folder / RUN_FOLDER)
+    outcome.comparing = job.comparison_state()
     if (participation := job.participation()) is not None:
         outcome.warnings += participation.warnings
         outcome.notes += participation.notes

@@ -16,9 +16,11 @@ from p2pfl.core.text import datasets_text, quoted, time_text
 from p2pfl.gossip.consortium.status import State
 from p2pfl.node.charter.change_record import Change
 from p2pfl.node.consortium.client import Consortium, JobHandle
+from p2pfl.node.consortium.comparison_state import GLOBAL_IS_WORSE
 from p2pfl.node.consortium.job_folder import JobFolder
 from p2pfl.node.consortium.views import SHORT, JobView, first_job_views, job_views
 from p2pfl.node.disk.data_digests import notes_on_change, warnings_on_starts
+from p2pfl.node.disk.model_comparison import read_comparison
 from p2pfl.node.disk.run_files import RUN_FOLDER
 from p2pfl.node.jobs.kind import Family, Summary, family_of, judgment_of
 from p2pfl.node.jobs.training.unfinished import may_have_average
@@ -94,6 +96,9 @@ def _progress(consortium: Consortium, view: JobView) -> str:
         participation = JobHandle(consortium, view.id).participation()
         if participation is not None and participation.warnings:
             return f"WARNING: {participation.warnings[0]}"
+        comparison = read_comparison(JobFolder.of(consortium.file.home, view.id).path / RUN_FOLDER)
+        if comparison is not None and comparison.is_global_worse:
+            return f"WARNING: {GLOBAL_IS_WORSE}"
     if not view.waits_for_you:
         return view.status()
     return "WAITS FOR YOU: the check failed" if view.check_failed else "WAITS FOR YOU"
@@ -203,6 +208,9 @@ def result_lines(job: JobHandle) -> list[str]:
     finished = job.finished()
     dataset = finished.dataset
     lines = [*_participation_lines(job), *job.implementation.describe(finished)]
+    if (comparing := job.comparison_state()) is not None:
+        *figures, next_step = lines
+        lines = [*figures, *comparing.lines(), next_step]
     if (datasets := datasets_text(finished.datasets)) not in lines:  # a study's answer names them itself
         lines = [datasets, *lines]
     warnings = [f"WARNING: {warning}" for warning in warnings_on_starts(finished.folder, dataset)]
@@ -254,11 +262,18 @@ def job_json(job: JobHandle) -> dict[str, Any]:
     values = job.view().to_json() | {"summary": None, "judgment": None, "terms": None}
     participation = job.participation()
     values["participation"] = None if participation is None else participation.to_json()
+    values["comparison"] = comparison_json(job)
     try:
         terms = job.terms().charter.model_dump(mode="json", exclude_none=True)
         return values | {"summary": job.summary()._asdict(), "judgment": job.judgment().to_json(), "terms": terms}
     except P2pflError as error:
         return values | {"problem": values["problem"] or str(error)}
+
+
+def comparison_json(job: JobHandle) -> dict[str, Any] | None:
+    """Return a job's comparison with training alone for programs, or why there is none."""
+    comparing = job.comparison_state()
+    return None if comparing is None else comparing.to_json()
 
 
 def change_json(change: Change) -> dict[str, Any]:

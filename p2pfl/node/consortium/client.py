@@ -3,6 +3,7 @@
 Nothing here uses the network. The standing peer exchanges the entries and runs the jobs, so waiting polls the folder.
 """
 
+import math
 import os
 import time
 import warnings
@@ -29,6 +30,7 @@ from p2pfl.node.consortium import decisions
 from p2pfl.node.consortium.approval_check import Confirm
 from p2pfl.node.consortium.approving import approve
 from p2pfl.node.consortium.audit_file import is_audit_file, ledger_text, passport_text
+from p2pfl.node.consortium.comparison_state import ComparisonState, comparison_state
 from p2pfl.node.consortium.dataset_choice import dataset_for
 from p2pfl.node.consortium.job_folder import JobFolder
 from p2pfl.node.consortium.job_objects import (
@@ -44,6 +46,7 @@ from p2pfl.node.consortium.peer_state import PeerState, read_peer_state
 from p2pfl.node.consortium.proposing import JobRequest, propose
 from p2pfl.node.consortium.views import SHORT, JobView, job_view, job_views
 from p2pfl.node.disk.home import Home, open_home
+from p2pfl.node.disk.model_comparison import Comparison
 from p2pfl.node.disk.next_charter import upcoming
 from p2pfl.node.disk.port_lock import has_peer
 from p2pfl.node.disk.run_files import RUN_FOLDER
@@ -63,6 +66,8 @@ Tell = Callable[[str], None]
 
 POLL_SECONDS = 0.1
 """The pause before the folder is read again, while waiting."""
+COMPARISON_POLL_SECONDS = 0.5
+"""The same for the comparison, where each look checks the job's signatures."""
 ARRIVAL_SECONDS = 10.0
 """How long a proposal that has just been made, and its files, are waited for while the peer runs. A guess."""
 
@@ -390,7 +395,8 @@ class JobHandle:
     def wait(self, timeout: float | None = None, tell: Tell = silently) -> "JobHandle":
         """Wait until the job has ended for this member, in whatever way. `tell` is called with what it waits for.
 
-        For a training, it also gets a line for each round, with this member's loss and metrics.
+        For a training, it also gets a line for each round, with this member's loss and metrics. After a training on a
+        table, this goes on waiting for the `comparison`, while this member's peer is up and until `timeout`.
 
         Raises:
             TimeoutError: it has not ended after `timeout` seconds. The job goes on.
@@ -404,6 +410,7 @@ class JobHandle:
                 for line in rounds.new(has_ended=not view.state.is_open):
                     tell(printable(line))
             if not view.state.is_open:
+                self._await_comparison(math.inf if timeout is None else began + timeout, tell)
                 return self
             now = time.monotonic()
             status = view.problem or view.status()
@@ -416,6 +423,18 @@ class JobHandle:
             if timeout is not None and now - began > timeout:
                 raise TimeoutError(printable(f"job {self.id[:SHORT]} is still {view.state}: {status}"))
             time.sleep(POLL_SECONDS)
+
+    def _await_comparison(self, until: float, tell: Tell) -> None:
+        """Wait while this member's peer works on the comparison, at most `until` that time of `time.monotonic`."""
+
+        def is_running() -> bool:
+            comparing = self.comparison_state()
+            return comparing is not None and comparing.state == "running"
+
+        if is_running():
+            tell("done: compares the model with training alone, at this member only")
+        while is_running() and time.monotonic() < until:
+            time.sleep(COMPARISON_POLL_SECONDS)
 
     def _round_lines(self) -> RoundLines | None:
         """Return a reader of the job's rounds; None unless it is a training that has begun here."""
@@ -459,7 +478,8 @@ class JobHandle:
         """Return the result of a job that is done: a training's model, or a study's answer; see `finished`.
 
         With `unfinished`, a training that has failed gives its last average, and a warning that names the round.
-        It also warns of what is wrong with this member's table, and of what `participation` warns of.
+        It also warns of what is wrong with this member's table, and of what `participation` warns of; and if the
+        `comparison` finds the model clearly worse than training alone, or is due and has not been made.
         """
         failed = self.unfinished() if unfinished else None
         if failed is None:
@@ -475,7 +495,22 @@ class JobHandle:
         if (participation := self.participation()) is not None:
             for warning in participation.warnings:
                 warnings.warn(f"job {self.id[:SHORT]}: {warning}", stacklevel=2)
+        if (comparing := self.comparison_state()) is not None and comparing.warning:
+            warnings.warn(f"job {self.id[:SHORT]}: {comparing.warning}", stacklevel=2)
         return result
+
+    def comparison(self) -> Comparison | None:
+        """Return how the local-only, global and personalized models do on this member's held-out rows.
+
+        The member's peer makes it after a training on a table, and `wait` waits for it. It never leaves the member.
+        None for other jobs, and while there is none; `result` and `p2pfl jobs` then say why.
+        """
+        comparing = self.comparison_state()
+        return None if comparing is None else comparing.comparison
+
+    def comparison_state(self) -> ComparisonState | None:
+        """Return the comparison, or why there is none; None unless the result of a table's training is here."""
+        return comparison_state(*self._entries())
 
     def participation(self) -> Participation | None:
         """Return in how many rounds of a training each member took part so far, and what was clipped here.

@@ -13,6 +13,7 @@ It has what only this member needs; what all share is in the ledger.
     cause.txt       what the other members may learn of that failure
     failed-check.txt  why the check of this member's data has failed
     table-warnings.json  what the job has found wrong with this member's table; it may quote data
+    comparison-due.json  the model is yet to be compared with training alone, or why that failed; it may quote data
     data.json       digests of the data that the job has read; see `p2pfl.node.disk.data_digests`
     log.txt         the job's steps and problems at this member, a line each; it may quote data
 

@@ -15,6 +15,7 @@ import threading
 from contextlib import suppress
 from enum import StrEnum
 from functools import partial
+from importlib import import_module
 from pathlib import Path
 from typing import Any
 
@@ -37,6 +38,7 @@ from p2pfl.node.consortium.ledger_file import LedgerFile
 from p2pfl.node.consortium.policies import apply_policies
 from p2pfl.node.disk.charter_file import load_charter
 from p2pfl.node.disk.data_digests import keep_used_data
+from p2pfl.node.disk.due_comparison import keep_due, read_due, remove_due
 from p2pfl.node.disk.home import Home
 from p2pfl.node.disk.store import exclusive, write_quickly
 from p2pfl.node.jobs.kind import JobFailed, OwnJob, Result, Runtime, kind_named
@@ -50,6 +52,8 @@ IDLE_SECONDS = 600.0
 """How long a process for `Work.ANSWER` stays without a request. A guess."""
 LAST_SECONDS = 5.0
 """How long a process that was asked twice to stop gets before it is killed."""
+_PERSONALIZING = "p2pfl.models.personal.making"
+"""It lies in a higher layer and loads torch, so only the process for `Work.COMPARE` imports it."""
 
 
 class Work(StrEnum):
@@ -61,6 +65,8 @@ class Work(StrEnum):
     """Ends a job that this member has missed, with the result that the standing peer has fetched from another."""
     ANSWER = "answer"
     """Serves other members' requests about a job that is done, such as for scores from its model."""
+    COMPARE = "compare"
+    """Makes the personalized model and the comparison for a table's training that is done."""
     APPROVE = "approve"
     """Applies this member's policies to a proposal."""
     TRAIN = "train"
@@ -132,6 +138,8 @@ def main(work: Work, config: Path, job: str) -> int:
     signer = adopt()
     home = last_good_home(config)
     folder = JobFolder.of(home, job)
+    if work is Work.COMPARE:
+        return _compare(home, job, folder)
     try:
         if work is Work.TRAIN:
             _train(home, signer)
@@ -142,6 +150,19 @@ def main(work: Work, config: Path, job: str) -> int:
             _work_on_job(work, LedgerFile(home), job, folder, signer)
     except Exception as error:  # noqa: BLE001 - the operator gets one line, and the ledger only a fixed cause
         return _print_failure(error) if work is Work.TRAIN else _note_failure(error, folder)
+    return 0
+
+
+def _compare(home: Home, job: str, folder: JobFolder) -> int:
+    """Make a comparison that is due, and return the exit code. A failure is no problem of the job, which is done."""
+    try:
+        with exclusive(folder.path, "another process uses the job's folder"):  # It keeps `p2pfl clean` out.
+            import_module(_PERSONALIZING).personalize_job(home.path / home.file, job)
+            remove_due(folder.path)
+    except Exception as error:  # noqa: BLE001 - a traceback may quote cells, and would go into the peer's output
+        if (due := read_due(folder.path)) is not None:
+            keep_due(folder.path, due.model_copy(update={"problem": printable(_line_for(error))}))
+        return FAILED
     return 0
 
 

@@ -20,6 +20,7 @@ from p2pfl.gossip.consortium.participants import proposal_of
 from p2pfl.gossip.consortium.status import JobStatus, State, job_status
 from p2pfl.node.consortium.job_folder import JobFolder
 from p2pfl.node.consortium.ledger_file import LedgerFile
+from p2pfl.node.disk.due_comparison import DUE_FILE
 from p2pfl.node.disk.store import LOCK_FILE, exclusive, is_held, write_quickly
 from p2pfl.node.disk.table_warnings import TABLE_WARNINGS_FILE
 from p2pfl.node.jobs.kind import Family, family_of
@@ -34,7 +35,13 @@ REMOVED = {
     "ids": ("common.csv", "scoring.bin", "table-of-*.bin"),
     "progress and errors": ("progress.json", "problem.txt", "traceback.txt", "log.txt*", "*.log", "*.log.[0-9]*"),
     "warnings on the table": (TABLE_WARNINGS_FILE,),
-    "notes of the peer": ("result.json", "cause.txt", MARK_FILE, LOCK_FILE),  # the ledger has the result and the cause
+    "notes of the peer": (
+        "result.json",
+        "cause.txt",
+        DUE_FILE,
+        MARK_FILE,
+        LOCK_FILE,
+    ),  # the ledger has result and cause
     "files of a killed process": (".*.tmp", "tmp????????"),
 }
 """The files and folders in a job's folder that go, by what they hold."""

@@ -25,6 +25,7 @@ from p2pfl.learning.own_judgment import Losses, losses_of_mean, losses_of_rows
 from p2pfl.learning.task import make_model
 from p2pfl.learning.tensor_codec import decode
 from p2pfl.learning.vector import assign, flatten, load_model, save_model
+from p2pfl.node.disk.due_comparison import read_due
 from p2pfl.node.disk.home import Home
 from p2pfl.node.disk.run_files import BEST_FILE, MODEL_FILE
 from p2pfl.node.disk.start_file import metadata_in
@@ -223,9 +224,11 @@ class OwnBest:
         """Return the losses of a model trained on this member's data alone; None if that is too costly, or diverges.
 
         Noise costs accuracy on purpose, so a model with noise is not compared. A user's own loop may do anything, so it
-        does not run unasked.
+        does not run unasked. A job on a table gets a better comparison after its end, for which nobody waits.
         """
         peer = self._peer
+        if read_due(peer.home.path) is not None:
+            return None
         federation = peer.federation
         terms = federation.charter.training
         task = federation.task.task
