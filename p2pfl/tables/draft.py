@@ -86,13 +86,20 @@ def draft_columns(tables: Mapping[str, Described], target: str) -> TableDraft:
     return TableDraft(terms, tuple(review))
 
 
-def draft_table(path: Path, target: str, options: ReadOptions = NO_OPTIONS, *, stays_here: bool = False) -> TableDraft:
+def draft_table(
+    path: Path, target: str, options: ReadOptions = NO_OPTIONS, *, stays_here: bool = False, person: str | None = None
+) -> TableDraft:
     """Propose terms from a single table. With `stays_here`, no other member sees them, so they list rare classes.
+
+    The column `person` is no input: the terms would list its ids as the values of a category.
 
     Raises:
         InvalidConfig: see `describe_table` and `draft_columns`.
     """
-    return draft_columns({str(path): describe_table(path, target, options, stays_here=stays_here)}, target)
+    described = describe_table(path, target, options, stays_here=stays_here)
+    columns = {name: column for name, column in described.summary.columns.items() if name != person}
+    summary = described.summary.model_copy(update={"columns": columns})
+    return draft_columns({str(path): Described(summary, described.notes)}, target)
 
 
 def draft_terms(

@@ -57,3 +57,11 @@ def test_a_table_trains_to_the_same_model_in_every_form(tmp_path: Path) -> None:
     models = [trained(path, terms) for path in sorted(tmp_path.iterdir())]
     assert len(models) == 4
     assert all(model == models[0] for model in models)
+
+
+def test_a_draft_lists_no_ids_of_persons(tmp_path):
+    visits = table().assign(customer=[f"customer-{row % 10}" for row in range(400)])
+    visits.to_csv(tmp_path / "visits.csv", index=False)
+    target = table().columns[-1]
+    assert "customer-3" in draft_table(tmp_path / "visits.csv", target).terms.model_dump_json()
+    assert "customer" not in draft_table(tmp_path / "visits.csv", target, person="customer").terms.model_dump_json()

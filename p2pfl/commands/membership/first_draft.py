@@ -103,7 +103,8 @@ def _base_draft(
     earlier_table = earlier.task.table if isinstance(earlier, Charter) else None
     earlier_target = None if earlier_table is None else earlier_table.target.column
     if options.target and options.target != earlier_target:
-        columns = draft_table(Path(home.data["path"]), options.target, options_of(home.data))
+        person = home.dataset().person_column()
+        columns = draft_table(Path(home.data["path"]), options.target, options_of(home.data), person=person)
         for line in columns.review:
             say(f"- {line}")
         say("these columns come from your file, with rounded ranges; all whom you invite will see them")
