@@ -34,7 +34,7 @@ def _describe_dataset(dataset: DatasetStatus) -> str:
         text = f"{', '.join(dataset.unreadable)} CANNOT BE READ"
     if dataset.budget is None:
         return text
-    return f"{text}; epsilon {rounded_up(dataset.spent)} of {dataset.budget:g} spent"
+    return f"{text}; epsilon {rounded_up(dataset.spent)} of {dataset.budget:g} spent for each {dataset.unit}"
 
 
 def _short(ids: list[str]) -> str:

@@ -7,11 +7,13 @@ from dataclasses import dataclass
 from p2pfl.core.ledger import Approve
 from p2pfl.gossip.consortium.limits import DAY
 from p2pfl.node.consortium.budgets import epsilon_spent_on
+from p2pfl.node.consortium.charges import limits_with_person
 from p2pfl.node.consortium.job_folder import JOBS_FOLDER
 from p2pfl.node.consortium.ledger_file import LedgerFile
 from p2pfl.node.consortium.peer_state import read_peer_state
 from p2pfl.node.consortium.views import job_views
 from p2pfl.node.disk.dataset import Dataset
+from p2pfl.node.disk.training_starts import unit_of
 from p2pfl.node.upkeep.cleaning import all_leftovers, bytes_under
 from p2pfl.node.upkeep.outbox_file import read_queues
 from p2pfl.node.upkeep.retention import is_expiring
@@ -28,6 +30,7 @@ class DatasetStatus:
         unreadable: its files that are missing, or that this user cannot read.
         budget: its privacy budget, as epsilon; None if it has no limit.
         spent: the epsilon of all jobs with noise on it.
+        unit: whom `budget` and `spent` protect: `row` or `person`.
     """
 
     name: str
@@ -35,6 +38,7 @@ class DatasetStatus:
     unreadable: list[str]
     budget: float | None
     spent: float
+    unit: str
 
 
 @dataclass(frozen=True)
@@ -125,8 +129,9 @@ def overview_of(file: LedgerFile, now: float) -> Overview:
 
 def _dataset_status(file: LedgerFile, dataset: Dataset) -> DatasetStatus:
     spent = epsilon_spent_on(file, dataset.name)
-    paths = local_files(dataset)
-    return DatasetStatus(dataset.name, paths.get("path", ""), unreadable_files(dataset), dataset.limits.epsilon, spent)
+    path = local_files(dataset).get("path", "")
+    unit = unit_of(limits_with_person(dataset))
+    return DatasetStatus(dataset.name, path, unreadable_files(dataset), dataset.limits.epsilon, spent, unit)
 
 
 def local_files(dataset: Dataset) -> dict[str, str]:

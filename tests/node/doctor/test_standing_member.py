@@ -101,7 +101,7 @@ def test_status_shows_jobs_data_sets_and_policies(banks, p2pfl):  # noqa: F811
         assert "policy    1: describe on loans; 0 of 10 approved in 24 hours" in shown
         assert f"next: job {job.id[:8]} waits for you" in shown
         banks.add_dataset("bank-a", "cards", "cards.csv", epsilon=8.0)
-        assert "cards.csv CANNOT BE READ; epsilon 0 of 8 spent" in p2pfl("status", folder)
+        assert "cards.csv CANNOT BE READ; epsilon 0 of 8 spent for each row" in p2pfl("status", folder)
         standing = json.loads(p2pfl("status", folder, "--json"))["standing"]
     assert (standing["serving"], standing["jobs"], standing["waiting"]) == (True, {"waiting": 1}, [job.id])
 
