@@ -46,6 +46,7 @@ def open_model(
         trained = load_trained(folder, member, unfinished=unfinished, best=best)
         # A network that was fine-tuned on request comes before the personalized model, which is made unasked.
         if finetuned and (trained.table is None or has_finetuned_network(trained)):
+            del trained  # A large model should not be in memory twice.
             trained = load_trained(folder, member, finetuned=True)
         if job is not None:
             trained = replace(trained, stated=job.figures())

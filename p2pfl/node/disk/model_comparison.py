@@ -59,7 +59,10 @@ class Interval:
 
     def __str__(self) -> str:
         """Return the three numbers."""
-        form = "+.3f" if 0.002 <= max(-self.low, self.high) < 1000 else "+.3g"
+        size = max(-self.low, self.high)
+        form = "+.4f" if size < 0.02 else "+.3f"
+        if 0 < size < 0.0005 or size >= 1000:
+            form = "+.2e"
         return f"{self.estimate:{form}} ({self.low:{form}} to {self.high:{form}})"
 
 

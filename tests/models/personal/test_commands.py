@@ -19,10 +19,11 @@ from p2pfl.learning.task import make_model, read_data
 from p2pfl.learning.vector import save_model
 from p2pfl.models.opening import open_model
 from p2pfl.models.personal.blend import Blend
+from p2pfl.models.personal.comparing import SHARED_PERSONS
 from p2pfl.models.personal.encoding import encoded
 from p2pfl.models.personal.files import PERSONALIZED_FILE, StoredModel
 from p2pfl.models.personal.learners import fit_correction, fit_trees
-from p2pfl.models.personal.making import personalize_run
+from p2pfl.models.personal.making import personalize_job, personalize_run
 from p2pfl.models.personal.own_rows import global_inputs, read_own_rows
 from p2pfl.node.disk.model_comparison import COMPARISON_FILE, read_comparison
 from p2pfl.node.disk.person_file import task_settings
@@ -34,6 +35,7 @@ from p2pfl.report.run_folder import open_run
 from p2pfl.report.trained_model import load_trained
 from p2pfl.web.scoring.row_model import row_model_of
 from tests.commands.running import Commands
+from tests.living import BANKS, living  # noqa: F401
 from tests.node.jobs.peers import found
 
 COLUMNS = {
@@ -198,6 +200,31 @@ def test_the_held_out_rows_are_those_of_the_training_after_the_table_has_changed
     assert np.array_equal(inputs, trained.data().test.inputs)
     assert sorted(inputs.tolist()) == sorted(before.inputs.tolist())
     assert "has changed" in personalize_run(home.path).warnings[0]
+
+
+def test_a_member_without_a_held_out_row_gets_a_model_and_no_advice(tmp_path, p2pfl):
+    home = finished(tmp_path, "sold", rows=2)
+    assert "Your held-out rows (0) cannot tell" in p2pfl.well("finetune", home.path)
+    assert "there is none" in p2pfl.well("alone", home.path)
+    assert len(p2pfl("predict", home.path, tmp_path / "new.csv", "--finetuned").out.splitlines()) == 61
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("epsilon", [3.0, "none"])
+def test_a_job_splits_by_the_persons_that_its_dataset_names(living, tmp_path, epsilon):  # noqa: F811
+    dataset = f"sites-{epsilon}".replace(".", "")
+    for seed, name in enumerate(BANKS[:3]):
+        site(400, seed).drop(columns=["price", "grade"]).to_csv(tmp_path / f"{name}.csv", index=False)
+        living.add_dataset(name, dataset, tmp_path / f"{name}.csv", person="id")
+    job = living["bank-a"].propose(
+        dataset=dataset, members=BANKS[1:3], target="sold", epsilon=epsilon, training={"rounds": 3}
+    )
+    living.finish(living.approve(job, dataset=dataset)).wait()
+    comparison = personalize_job(living.folders["bank-a"], job.id)
+    if epsilon == "none":  # Such a training holds out rows.
+        assert comparison.warnings == (SHARED_PERSONS,)
+    else:
+        assert (comparison.rows % 2, comparison.rows + comparison.fitted_rows, comparison.warnings) == (0, 400, ())
 
 
 @pytest.mark.parametrize("target", TARGETS)
