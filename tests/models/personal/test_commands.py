@@ -19,7 +19,6 @@ from p2pfl.learning.task import make_model, read_data
 from p2pfl.learning.vector import save_model
 from p2pfl.models.opening import open_model
 from p2pfl.models.personal.blend import Blend
-from p2pfl.models.personal.comparing import SHARED_PERSONS
 from p2pfl.models.personal.encoding import encoded
 from p2pfl.models.personal.files import PERSONALIZED_FILE, StoredModel
 from p2pfl.models.personal.learners import fit_correction, fit_trees
@@ -39,8 +38,8 @@ from tests.living import BANKS, living  # noqa: F401
 from tests.node.jobs.peers import found
 
 COLUMNS = {
-    "size": {"kind": "number", "low": 0.0, "high": 10.0, "outside": "clip"},
-    "age": {"kind": "number", "low": 0.0, "high": 100.0, "missing": "zero"},
+    "size": {"kind": "number", "low": 0.0, "high": 10.0, "mean": 4.0, "deviation": 3.0, "outside": "clip"},
+    "age": {"kind": "number", "low": 0.0, "high": 100.0, "mean": 50.0, "deviation": 30.0, "missing": "zero"},
     "town": {"kind": "category", "values": ("Bonn", "Ulm"), "other": True, "missing": "zero"},
 }
 TARGETS = {
@@ -48,6 +47,7 @@ TARGETS = {
     "sold": {"classes": ("no", "yes")},
     "grade": {"classes": ("a", "b", "absent", "c")},
 }
+NOISY = {"training": {"rounds": 2, "clip_norm": 1.0}, "privacy": {"noise": 1.0, "epsilon": 8.0}}
 
 
 def site(count, seed=0):
@@ -68,11 +68,13 @@ def site(count, seed=0):
     )
 
 
-def finished(folder, target="price", rows=120, terms=None, **data):
+def finished(folder, target="price", rows=None, terms=None, **data):
     """Return a member whose training has ended with an untrained model."""
-    site(rows).to_csv(folder / "own.csv", index=False)
+    (site(120) if rows is None else rows).to_csv(folder / "own.csv", index=False)
     site(60, seed=1).to_csv(folder / "new.csv", index=False)
-    table = TableTerms.model_validate({"columns": COLUMNS, "target": {"column": target, **TARGETS[target]}})
+    table = TableTerms.model_validate(
+        {"columns": COLUMNS, "scaling": "charter", "target": {"column": target, **TARGETS[target]}}
+    )
     torch.manual_seed(0)
     home = found(folder, 3, "tabular", terms, table, [{"path": str(folder / "own.csv"), **data}] * 3)[0]
     federation = open_run(home.path).federation
@@ -185,15 +187,17 @@ def test_alone_needs_no_global_model(member, p2pfl):
 
 
 def test_no_model_learns_from_a_test_file(tmp_path):
-    home = finished(tmp_path, rows=30, test_path=str(tmp_path / "new.csv"))
+    home = finished(tmp_path, rows=site(30), test_path=str(tmp_path / "new.csv"))
     assert personalize_run(home.path).rows == 60
     assert StoredModel.model_validate_json((home.run_path / PERSONALIZED_FILE).read_text()).final.rows == 30
 
 
 def test_the_held_out_rows_are_those_of_the_training_after_the_table_has_changed(tmp_path):
-    home = finished(tmp_path, "sold", rows=38)
+    own_rows = site(38)
+    own_rows.loc[::2, "size"] = np.nan  # The training reads these as the charter's mean.
+    home = finished(tmp_path, "sold", own_rows)
     before = load_trained(home.path, None).data().test
-    pd.concat([site(38)[::-1], site(5, seed=2)]).to_csv(tmp_path / "own.csv", index=False)
+    pd.concat([own_rows[::-1], site(5, seed=2)]).to_csv(tmp_path / "own.csv", index=False)
     trained = load_trained(home.path, None)
     own = read_own_rows(trained.run, trained.peer, trained.task, trained.table, None)
     inputs = global_inputs(trained.table, own.rows.cells[own.held_out])
@@ -203,34 +207,28 @@ def test_the_held_out_rows_are_those_of_the_training_after_the_table_has_changed
 
 
 def test_a_member_without_a_held_out_row_gets_a_model_and_no_advice(tmp_path, p2pfl):
-    home = finished(tmp_path, "sold", rows=2)
+    home = finished(tmp_path, "sold", rows=site(1), terms=NOISY)  # Without noise, the training refuses such a table.
     assert "Your held-out rows (0) cannot tell" in p2pfl.well("finetune", home.path)
     assert "there is none" in p2pfl.well("alone", home.path)
     assert len(p2pfl("predict", home.path, tmp_path / "new.csv", "--finetuned").out.splitlines()) == 61
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("epsilon", [3.0, "none"])
-def test_a_job_splits_by_the_persons_that_its_dataset_names(living, tmp_path, epsilon):  # noqa: F811
-    dataset = f"sites-{epsilon}".replace(".", "")
+def test_a_job_splits_by_the_persons_that_its_dataset_names(living, tmp_path):  # noqa: F811
+    dataset = "sites-of-persons"
     for seed, name in enumerate(BANKS[:3]):
         site(400, seed).drop(columns=["price", "grade"]).to_csv(tmp_path / f"{name}.csv", index=False)
         living.add_dataset(name, dataset, tmp_path / f"{name}.csv", person="id")
-    job = living["bank-a"].propose(
-        dataset=dataset, members=BANKS[1:3], target="sold", epsilon=epsilon, training={"rounds": 3}
-    )
+    job = living["bank-a"].propose(dataset=dataset, members=BANKS[1:3], target="sold", training={"rounds": 3})
     living.finish(living.approve(job, dataset=dataset)).wait()
     comparison = personalize_job(living.folders["bank-a"], job.id)
-    if epsilon == "none":  # Such a training holds out rows.
-        assert comparison.warnings == (SHARED_PERSONS,)
-    else:
-        assert (comparison.rows % 2, comparison.rows + comparison.fitted_rows, comparison.warnings) == (0, 400, ())
+    assert (comparison.rows % 2, comparison.rows + comparison.fitted_rows, comparison.warnings) == (0, 400, ())
 
 
 @pytest.mark.parametrize("target", TARGETS)
 def test_onnx_gives_the_same_predictions(tmp_path, target):
     onnxruntime = pytest.importorskip("onnxruntime", reason="onnxruntime is not installed")
-    home = finished(tmp_path, target, rows=38)
+    home = finished(tmp_path, target, rows=site(38))
     personalize_run(home.path)
     model = open_model(home.path, None, finetuned=True).model
     # Whatever the folds have chosen, all three parts are to count here.
