@@ -34,7 +34,7 @@ from p2pfl.tables.guess import guess_answers, misfit_warnings
 from p2pfl.tables.input_layout import InputLayout, encode, places_of
 from p2pfl.tables.kept_reading import BATCH_BYTES, GUESS_AGAIN, header_names, kept_batches, shown_texts
 from p2pfl.tables.notes import Note, merged
-from p2pfl.tables.persons import NO_KEY, person_keys
+from p2pfl.tables.persons import NO_KEY, loose_keys, person_keys
 from p2pfl.tables.profile import ColumnProfile, profile_of_tally
 from p2pfl.tables.read_options import ReadOptions
 from p2pfl.tables.reading_context import current_options, remember_file
@@ -46,6 +46,10 @@ from p2pfl.tables.translate_categories import translate_category
 from p2pfl.tables.translate_numbers import translate_numbers
 
 _NO_ROWS = Note("row_left_out", f"has no rows; {GUESS_AGAIN}")
+_IDS_ALIKE = (
+    "some ids differ only in letter case or zeros, as 7, 007 and 7.0 do, and count as several persons; "
+    "write each person's id in one way, or epsilon does not hold for them"
+)
 
 
 @dataclass(frozen=True)
@@ -157,6 +161,7 @@ class _Encoder:
         self._without_id = RowCount()
         self._rows = 0
         self._persons: list[NDArray[np.int64]] = []
+        self._loose_persons: list[NDArray[np.int64]] = []
         self._inputs: list[NDArray[np.float32]] = []
         self._targets: list[NDArray[Any]] = []
 
@@ -169,6 +174,7 @@ class _Encoder:
             self._without_id.add(columns.numbers_of_rows[is_used & (persons == NO_KEY)])
             is_used &= persons != NO_KEY
             self._persons.append(persons[is_used])
+            self._loose_persons.append(loose_keys(columns, self._person)[is_used])
         if not is_used.all():
             self._count_unused(columns, np.flatnonzero(target.missing))
             target = Column(target.terms, target.values[is_used], target.missing[is_used])
@@ -210,6 +216,9 @@ class _Encoder:
             notes.append(Note("no_row", f"nothing or the header is in {self._blank}, which is left out"))
         if self._without_id.count:
             notes.append(Note("row_left_out", f"no id in {self._without_id}, which is left out", self._person))
+        persons = self.persons()
+        if persons is not None and len(np.unique(persons)) > len(np.unique(np.concatenate(self._loose_persons))):
+            notes.append(Note("suspect", _IDS_ALIKE, self._person))
         if self._without_target.count:
             problem = f"no usable target in {self._without_target}"
             notes.append(Note("row_left_out", f"{problem}; the model learns from {counted(self._rows, 'row')}"))

@@ -55,9 +55,16 @@ def test_a_person_with_equal_rows_moves_nobody(read):
 
 
 def test_rows_without_an_id_are_left_out_with_a_warning(read):
-    data = read([*ids_of(40, 1), "", "NA", "x" * 1000])
+    data = read([*ids_of(40, 1), "", "NA", "n/a", "-", "?", "x" * 1000])
     assert len(data.train) + len(data.test) == 40
     assert any("no id in" in note and note.is_warning for note in data.notes)
+
+
+@pytest.mark.parametrize(("last", "is_alike"), [("007", True), ("7.0", True), ("P1", True), ("70", False)])
+def test_ids_that_may_be_one_persons_get_a_warning(read, monkeypatch, last, is_alike):
+    monkeypatch.setattr(translate, "BATCH_BYTES", 1000)
+    data = read(["7", *ids_of(100, 2), last])
+    assert any("count as several persons" in note and note.is_warning for note in data.notes) == is_alike
 
 
 def test_with_a_file_of_held_out_rows_all_persons_are_trained_on(read, tmp_path):

@@ -47,6 +47,7 @@ from p2pfl.node.disk.tensor_file import tensors_in
 from p2pfl.node.jobs.kind import Job, Request, Values
 from p2pfl.node.jobs.training.draft_releases import fitted_to_releases
 from p2pfl.node.jobs.training.job_file import SECTIONS, JobFile, job_file_of
+from p2pfl.tables.columns import matched_names
 from p2pfl.tables.draft import BATCH, with_scales
 from p2pfl.tables.notes import Note
 from p2pfl.tables.read_options import options_of
@@ -335,7 +336,8 @@ def _drafted_table(
         )
     # Ids predict nothing, and as the values of a category they would be in the terms, which all invited members see.
     person = request.dataset.person_column()
-    ids = set() if person is None else {person}
+    spellings = matched_names(list(usable), [person] if person else None)  # The reader takes "ID" for "id".
+    ids = {person, *(name for name, spelling in zip(usable, spellings, strict=True) if spelling == person)}
     unused = ids if wanted is None else usable.keys() - set(wanted)
     if not usable.keys() - unused:
         raise InvalidConfig(f"{path}: has no usable column beside the target and the ids of persons; add one")
