@@ -33,6 +33,7 @@ from p2pfl.node.disk.home import Home
 from p2pfl.node.disk.port_lock import RUNNING
 from p2pfl.node.disk.run_owner import has_finished
 from p2pfl.node.disk.store import exclusive
+from p2pfl.node.disk.training_starts import Starts
 from p2pfl.node.libp2p.circuits import Needs
 from p2pfl.node.libp2p.host import Libp2pTransport
 from p2pfl.node.monitoring.health import Endpoint, listen
@@ -220,6 +221,10 @@ class _StandingPeer:
 
     async def _train(self, home: Home, charter: Charter, stop: trio.Event) -> None:
         """Run the charter's own training until it is done. Restart it after a failure, with growing pauses."""
+        try:  # If an earlier release has finished it, no process below would record that it is paid for.
+            Starts.of_own_training(home, charter).catch_up(home.run_path, charter)
+        except P2pflError as error:
+            self._tell(str(error), logging.ERROR)
         pause = 1.0
         while not stop.is_set() and not has_finished(home.run_path, charter):
             try:

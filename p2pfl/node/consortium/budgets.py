@@ -22,7 +22,7 @@ from p2pfl.node.consortium.dataset_names import names_of, remember_datasets
 from p2pfl.node.consortium.ledger_file import LedgerFile
 from p2pfl.node.disk.dataset import Dataset
 from p2pfl.node.disk.training_starts import has_begun
-from p2pfl.node.jobs.kind import Family, Kind, family_of, kind_named
+from p2pfl.node.jobs.kind import Family, Kind, OwnJob, family_of, kind_named
 
 _AGAINST_A_BOUND = ("privacy", "task.sha256", "training.window")
 """The weak settings that take a bound away. Others only matter once there is none."""
@@ -88,6 +88,21 @@ def verify_budget_covers(
         raise InvalidConfig(
             f"{what}, of which {rounded_up(epsilon_spent(account.charges))} is spent; this job {effect}; "
             f"{request} {remedy}"
+        )
+
+
+def verify_approved_unit(job: OwnJob[Any]) -> None:
+    """Check that a job which this member has approved samples the persons whom the dataset's budget protects now.
+
+    Raises:
+        InvalidConfig: `peer.toml` has changed since the approval, or an earlier release has approved the job.
+    """
+    dataset = job.dataset
+    person = kind_named(job.kind).person(job.charter, dataset)
+    if dataset.limits.epsilon is not None and person not in (None, job.person):
+        raise InvalidConfig(
+            f"the data set {dataset.name} has a privacy budget for each {person}, and this job was approved without "
+            "that; refuse the job, and have it proposed again"
         )
 
 

@@ -26,7 +26,7 @@ from p2pfl.node.consortium.job_objects import open_job
 from p2pfl.node.consortium.ledger_file import LedgerFile
 from p2pfl.node.disk.dataset import PERSON, Dataset
 from p2pfl.node.disk.spending import REPLACEMENT_FACTOR
-from p2pfl.node.disk.training_starts import ROW, recorded_starts, unit_of
+from p2pfl.node.disk.training_starts import ROW, has_begun, recorded_starts, unit_of
 from p2pfl.node.jobs.kind import Kind, kind_named
 
 DIVERGENCES = "divergences"
@@ -130,7 +130,8 @@ def _spent_by_job(file: LedgerFile, job: SignedJob, limits: DatasetLimits) -> Sp
         charge = _row_charge(*terms, limits)
         if charge is None:
             return Spent(name, job.cost, _signed_charge(job.cost), ROW)
-    bounds_persons = bound["unit"] == PERSON or PERSON in job.conditions  # The latter holds also without a budget.
+    sampled = job.conditions.get(PERSON)  # Another column, such as that of visits, may have named other units.
+    bounds_persons = bound["unit"] == PERSON if sampled is None else sampled == limits.person
     lacks = PERSON if unit_of(limits) == PERSON and not bounds_persons else ""
     return Spent(name, job.cost, charge or _signed_charge(job.cost), lacks)
 
@@ -140,7 +141,9 @@ def _spent_by_version(file: LedgerFile, digest: str, charter: Charter, limits: D
     name = f"version {charter.version}"
     cost = kind.cost(charter)
     starts = recorded_starts(file.home.path, digest)
-    may_have_used_rows = ROW in starts if starts else digest != file.ledger.present
+    # A training that has begun without a record is of an earlier release, which sampled rows.
+    is_to_come = not starts and digest == file.ledger.present and not has_begun(file.home.run_path, charter)
+    may_have_used_rows = ROW in starts if starts else not is_to_come
     if not may_have_used_rows and (charge := charge_of(kind, charter, limits)) is not None:
         return Spent(name, cost, charge)
     if (charge := _row_charge(kind, charter, limits)) is None:

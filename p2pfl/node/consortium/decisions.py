@@ -22,7 +22,7 @@ from p2pfl.gossip.consortium.ledger import JobEntries
 from p2pfl.gossip.consortium.limits import MAX_OPEN_JOBS, open_jobs
 from p2pfl.gossip.consortium.participants import proposal_of
 from p2pfl.gossip.consortium.status import State, job_status
-from p2pfl.node.consortium.budgets import verify_budget_covers
+from p2pfl.node.consortium.budgets import verify_approved_unit, verify_budget_covers
 from p2pfl.node.consortium.dataset_names import remember_datasets
 from p2pfl.node.consortium.job_objects import own_job
 from p2pfl.node.consortium.ledger_file import LedgerFile
@@ -112,6 +112,7 @@ def sign(file: LedgerFile, signer: Signer, job: JobEntries) -> None:
         kind = kind_named(own.kind)
         # Checked here, and not only at the approval: else two jobs that are approved together could each use it all.
         verify_budget_covers(file, own.dataset, kind, own.charter, is_proposer=own.member == own.proposer)
+        verify_approved_unit(own)
         try:
             kind.verify_members(own)
         except CannotStart as error:

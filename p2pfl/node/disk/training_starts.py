@@ -70,16 +70,11 @@ class Starts:
         Raises:
             InvalidConfig: the dataset has a budget, and the training has begun before in a folder that is gone.
         """
-        has_account = (self.home / STARTS_FOLDER).parent.exists()
-        if charter.privacy is None or not has_account:
+        if not self._is_counted(charter) or has_begun(run, charter):
+            self.catch_up(run, charter)
             yield
             return
         earlier = recorded_starts(self.home, self.training)
-        if has_begun(run, charter):
-            if not earlier:  # It began under an earlier release, or the peer died before the record was written.
-                self._record([ROW])
-            yield
-            return
         if earlier and self.limits.epsilon is not None and read_owner(run / STATE_FOLDER) is None:
             raise InvalidConfig(
                 f"{run}: this training has begun before and its state is gone, and the dataset's privacy budget has "
@@ -87,6 +82,15 @@ class Starts:
             )
         yield
         self._record([*earlier, PERSON if has_persons else unit_of(self.limits)])
+
+    def catch_up(self, run: Path, charter: Charter) -> None:
+        """Record a start that only the run folder shows: of an earlier release, or just before the peer died."""
+        if self._is_counted(charter) and has_begun(run, charter) and not recorded_starts(self.home, self.training):
+            self._record([ROW])
+
+    def _is_counted(self, charter: Charter) -> bool:
+        has_account = (self.home / STARTS_FOLDER).parent.exists()
+        return charter.privacy is not None and has_account
 
     def _record(self, units: list[str]) -> None:
         make_folder(self.home / STARTS_FOLDER)

@@ -6,6 +6,7 @@ from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
+import trio
 
 from p2pfl import Consortium
 from p2pfl.commands.text.dataset_budgets import describe_datasets
@@ -17,8 +18,9 @@ from p2pfl.core.privacy import noise_for, rho_for
 from p2pfl.core.privacy_account import Account, Charge
 from p2pfl.core.settings import merged
 from p2pfl.gossip.consortium.ledger import Version
+from p2pfl.node import server
 from p2pfl.node.charter.noise_terms import with_noise
-from p2pfl.node.consortium import approval_check, budgets
+from p2pfl.node.consortium import approval_check, budgets, charges
 from p2pfl.node.consortium.budget_report import dataset_budgets
 from p2pfl.node.consortium.charges import Spent, charge_of, spent_on
 from p2pfl.node.disk import training_starts
@@ -196,6 +198,27 @@ def test_a_version_without_a_bound_stays_charged_and_goes_on_only_if_it_has_begu
         budgets.charge_own_training(file)
     monkeypatch.setattr(budgets, "has_begun", lambda *_: True)
     budgets.charge_own_training(file)
+
+
+def test_a_version_that_the_release_has_trained_covers_no_person(banks, monkeypatch):
+    banks.add_dataset("bank-a", "default", "loans.csv", epsilon=8.0, person="income")
+    put_version(banks["bank-a"].file, charter_of(DEFAULT))
+    assert budget_of(banks["bank-a"], "default")["uncovered"] == {}
+    monkeypatch.setattr(charges, "has_begun", lambda *_: True)
+    assert budget_of(banks["bank-a"], "default")["uncovered"] == {"version 1": "person"}
+
+
+def test_a_version_that_the_release_has_finished_is_not_free_once_its_folder_is_gone(banks, monkeypatch):
+    banks.add_dataset("bank-a", "default", "loans.csv", epsilon=8.0)
+    home, charter = banks["bank-a"].file.home, charter_of(DEFAULT)
+    (home.path / "ledger").mkdir(exist_ok=True)  # as a peer that serves has it
+    with monkeypatch.context() as finished:
+        finished.setattr(training_starts, "has_begun", lambda *_: True)
+        finished.setattr(server, "has_finished", lambda *_: True)
+        trio.run(server._StandingPeer._train, None, home, charter, trio.Event())
+    beginning = Starts.of_own_training(home, charter).beginning(home.run_path, charter, has_persons=False)
+    with pytest.raises(InvalidConfig, match="has begun before"), beginning:
+        pass
 
 
 def test_each_start_is_charged_and_a_budget_refuses_the_second(banks, monkeypatch):

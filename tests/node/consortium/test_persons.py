@@ -7,7 +7,8 @@ import pytest
 import tomlkit
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.core.ledger import Approve
+from p2pfl.core.ledger import Approve, Sign
+from p2pfl.node.consortium.budget_report import dataset_budgets
 from p2pfl.node.consortium.policies import apply_policies
 from p2pfl.node.disk.home import open_home
 from p2pfl.node.disk.person_file import PERSON_FILE, keep_person, person_of_run, task_settings
@@ -15,6 +16,7 @@ from p2pfl.node.disk.run_files import STATE_FOLDER
 from p2pfl.node.disk.upload_log import UPLOAD_LOG_FILE
 from p2pfl.node.jobs.training.job import home_of
 from p2pfl.node.jobs.training.setup import Peer
+from p2pfl.web.advice import for_people
 from p2pfl.web.language import reword
 from p2pfl.web.verdict import training_verdict
 from tests.living import BANKS
@@ -97,6 +99,35 @@ def test_the_ids_of_persons_are_not_drafted_as_a_column(banks):
     job = banks["bank-b"].propose(target="default", tell=told.append, confirm=lambda *_: None)
     assert any(line.startswith("noise protects each person") for line in told)
     assert "c19" not in json.dumps(job.terms().charter.terms())
+
+
+def test_the_ids_are_not_drafted_if_the_file_writes_their_column_in_another_case(banks):
+    path = banks.folders["bank-b"] / "loans.csv"
+    loans = pd.read_csv(path)
+    loans.assign(customer=[f"patient{row % 5}" for row in loans.index]).to_csv(path, index=False)
+    banks = with_settings(banks, "bank-b", datasets={"loans": PERSONS | {"person": "Customer"}})
+    job = banks["bank-b"].propose(target="default", confirm=lambda *_: None)
+    assert "patient4" not in json.dumps(job.terms().charter.terms())
+
+
+def test_a_budget_for_persons_signs_no_job_that_was_approved_for_rows(banks):
+    job = proposed(banks)
+    for name in BANKS[1:3]:
+        banks[name].job(job.id).approve(confirm=lambda *_: None)
+    banks.carry()
+    banks = with_settings(banks, "bank-c", datasets={"loans": PERSONS})
+    banks.step("bank-a", job)
+    with pytest.raises(InvalidConfig, match="for each customer, and this job was approved without") as refusal:
+        banks.step("bank-c", job)
+    assert banks["bank-c"].file.find(job.id).first(Sign, "bank-c") is None
+    assert "job" not in for_people("zh", str(refusal.value))
+
+
+def test_a_job_does_not_cover_the_persons_of_another_column(banks):
+    job = signed(banks)
+    banks = with_settings(banks, "bank-b", datasets={"loans": PERSONS | {"person": "household"}})
+    (budget,) = dataset_budgets(banks["bank-b"].file)
+    assert budget["uncovered"] == {f"job {job.id[:8]}": "person"}
 
 
 @pytest.mark.long
