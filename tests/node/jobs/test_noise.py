@@ -1,5 +1,6 @@
 """Peers under noise: one count serves all starts, and no row ends a training or is told."""
 
+import math
 import signal
 import subprocess
 import sys
@@ -10,6 +11,7 @@ import pandas as pd
 import pytest
 
 from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.fitted_noise import fitted_noise
 from p2pfl.core.settings import merged
 from p2pfl.core.table_terms import TableTerms
 from p2pfl.crypto.masking.sum_header import WEIGHT_ONE
@@ -99,8 +101,8 @@ home, step = Path(sys.argv[1]), PrivateTrainer._step
 def noted(trainer, *arguments):
     step(trainer, *arguments)
     with (home / "divisors").open("a") as file:
-        print(trainer._divisor, file=file)
-    if len((home / "divisors").read_text().split()) == 7:  # within a round
+        print(trainer._divisor, trainer._rate, trainer._noise.terms.noise, file=file)
+    if len((home / "divisors").read_text().splitlines()) == 7:  # within a round
         os.kill(os.getpid(), signal.SIGKILL)
 
 PrivateTrainer._step = noted
@@ -110,9 +112,10 @@ run_peer(Peer.prepare(open_home(home)))
 
 @pytest.mark.long
 @pytest.mark.timeout(600)
-def test_a_real_peer_that_is_killed_keeps_its_count_and_pays_for_every_step(tmp_path):
+@pytest.mark.parametrize("fitting", [{}, {"steps_max": 5, "batch_size": 256}], ids=["same steps", "fitted"])
+def test_a_real_peer_that_is_killed_keeps_its_count_and_pays_for_every_step(tmp_path, fitting):
     table, data = tables(tmp_path, [2000, 300, 300])
-    terms = with_noise({"training": {"rounds": 8}}, 3.0)
+    terms = with_noise({"training": {"rounds": 8, **fitting}}, 3.0)
     home, *others = create_federation(tmp_path, "tabular", terms, data, 0, table=table).homes
     with ExitStack() as running:
 
@@ -127,10 +130,16 @@ def test_a_real_peer_that_is_killed_keeps_its_count_and_pays_for_every_step(tmp_
         pd.read_csv(tmp_path / "0.csv").head(10).to_csv(tmp_path / "0.csv", index=False)
         peers.append(start("-c", WATCHED_PEER, home.path))
         assert [peer.wait() for peer in peers] == [0, 0, 0]
-    divisors = [float(line) for line in (home.path / "divisors").read_text().split()]
-    assert set(divisors) == {count / 4}
-    spent = spendings(home, load_charter(home.charter_path)).example
-    assert 7 < len(divisors) == spent.steps - 1, "the round in which it was killed is paid in full"
+    steps = (home.path / "divisors").read_text().splitlines()
+    (same_in_all_steps,) = set(steps)
+    divisor, rate, noise = map(float, same_in_all_steps.split())
+    charter = load_charter(home.charter_path)
+    steps_in_round = fitting.get("steps_max", 2)
+    assert (divisor, rate) == pytest.approx((256, 256 / count) if fitting else (count / 4, 0.25))
+    assert noise == fitted_noise(charter.example_budget, rate, steps_in_round)
+    spent = spendings(home, charter).example
+    assert len(steps) > 7
+    assert spent.steps == 2 * math.ceil(len(steps) / steps_in_round), "the round in which it was killed is paid in full"
     assert spent.epsilon <= 3
     assert len({tensors_digest(each.run_path / AVERAGE_FILE) for each in (home, *others)}) == 1
 
