@@ -15,6 +15,7 @@ from p2pfl.core.settings import Settings, merged, validate
 from p2pfl.core.table_terms import ColumnTerms, TableTerms, TargetTerms
 from p2pfl.tables.arrow import text_array
 from p2pfl.tables.cells.numerals import ANSWERS, NO, YES, read_numerals
+from p2pfl.tables.columns import matched_names
 from p2pfl.tables.faults import listed
 from p2pfl.tables.input_layout import InputLayout
 from p2pfl.tables.matching import folded
@@ -97,7 +98,9 @@ def draft_table(
         InvalidConfig: see `describe_table` and `draft_columns`.
     """
     described = describe_table(path, target, options, stays_here=stays_here)
-    columns = {name: column for name, column in described.summary.columns.items() if name != person}
+    names = list(described.summary.columns)
+    spellings = dict(zip(names, matched_names(names, [person] if person else None), strict=True))
+    columns = {name: column for name, column in described.summary.columns.items() if spellings[name] != person}
     summary = described.summary.model_copy(update={"columns": columns})
     return draft_columns({str(path): Described(summary, described.notes)}, target)
 

@@ -64,4 +64,4 @@ def test_a_draft_lists_no_ids_of_persons(tmp_path):
     visits.to_csv(tmp_path / "visits.csv", index=False)
     target = table().columns[-1]
     assert "customer-3" in draft_table(tmp_path / "visits.csv", target).terms.model_dump_json()
-    assert "customer" not in draft_table(tmp_path / "visits.csv", target, person="customer").terms.model_dump_json()
+    assert "customer" not in draft_table(tmp_path / "visits.csv", target, person="Customer").terms.model_dump_json()
