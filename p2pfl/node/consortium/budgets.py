@@ -17,7 +17,7 @@ from p2pfl.core.verdict import Verdict
 from p2pfl.gossip.consortium.exposure import exposure
 from p2pfl.gossip.consortium.ledger import Ledger
 from p2pfl.gossip.consortium.participants import proposal_of
-from p2pfl.node.consortium.charges import Spent, charge_of, own_trainings, recorded_charge, spent_on, times_started
+from p2pfl.node.consortium.charges import Spent, charge_of, own_trainings, recorded_charge, spent_on
 from p2pfl.node.consortium.dataset_names import names_of, remember_datasets
 from p2pfl.node.consortium.ledger_file import LedgerFile
 from p2pfl.node.disk.dataset import Dataset
@@ -167,7 +167,7 @@ def policy_total(file: LedgerFile, dataset: str) -> PolicyTotal | None:
     if not policies:
         return None
     approved = file.derived(_approved_by_policies, file.me, frozenset(names))
-    charges = [charge for job, charge in approved.items() if charge for _ in range(times_started(file, job))]
+    charges = [charge for charge in approved.values() if charge]
     limit = min(policy.training_epsilon for policy in policies)
     return PolicyTotal(Account(limit, tuple(charges)), sum(charge is None for charge in approved.values()))
 

@@ -26,7 +26,7 @@ from p2pfl.node.consortium.job_objects import open_job
 from p2pfl.node.consortium.ledger_file import LedgerFile
 from p2pfl.node.disk.dataset import PERSON, Dataset
 from p2pfl.node.disk.spending import REPLACEMENT_FACTOR
-from p2pfl.node.disk.training_starts import ROW, has_begun, recorded_starts, unit_of
+from p2pfl.node.disk.training_starts import ROW, has_begun, recorded_start, unit_of
 from p2pfl.node.jobs.kind import Kind, kind_named
 
 DIVERGENCES = "divergences"
@@ -80,11 +80,6 @@ def recorded_charge(conditions: Mapping[str, Any]) -> Charge | None:
     return replace(charge, epsilon=conditions[BOUND]["epsilon"]) if BOUND in conditions else charge
 
 
-def times_started(file: LedgerFile, training: str) -> int:
-    """Return how often a job, or the charter with this hash, is charged: once for each start, and at least once."""
-    return max(1, len(recorded_starts(file.home.path, training)))
-
-
 def limits_with_person(dataset: Dataset) -> DatasetLimits:
     """Return a dataset's limits, with its column of persons also if it has no budget. Trainings sample them anyway."""
     return dataset.limits.model_copy(update={"person": dataset.person_column()})
@@ -104,11 +99,11 @@ def spent_on(file: LedgerFile, dataset: str, except_version: str = "") -> list[S
     for name in sorted(names):
         for job in file.derived(signed_jobs, file.me, name):
             if job.cost:
-                spent += [_spent_by_job(file, job, limits)] * times_started(file, job.id)
+                spent.append(_spent_by_job(file, job, limits))
     if DEFAULT_DATASET in names:
         for digest, charter in own_trainings(file):
             if digest != except_version and charter.privacy is not None:
-                spent += [_spent_by_version(file, digest, charter, limits)] * times_started(file, digest)
+                spent.append(_spent_by_version(file, digest, charter, limits))
     return spent
 
 
@@ -140,11 +135,10 @@ def _spent_by_version(file: LedgerFile, digest: str, charter: Charter, limits: D
     kind = kind_named("training")
     name = f"version {charter.version}"
     cost = kind.cost(charter)
-    starts = recorded_starts(file.home.path, digest)
+    unit = recorded_start(file.home.path, digest)
     # A training that has begun without a record is of an earlier release, which sampled rows.
-    is_to_come = not starts and digest == file.ledger.present and not has_begun(file.home.run_path, charter)
-    may_have_used_rows = ROW in starts if starts else not is_to_come
-    if not may_have_used_rows and (charge := charge_of(kind, charter, limits)) is not None:
+    is_to_come = unit is None and digest == file.ledger.present and not has_begun(file.home.run_path, charter)
+    if (unit == PERSON or is_to_come) and (charge := charge_of(kind, charter, limits)) is not None:
         return Spent(name, cost, charge)
     if (charge := _row_charge(kind, charter, limits)) is None:
         return Spent(name, cost, _signed_charge(cost), ROW)

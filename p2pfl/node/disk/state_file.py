@@ -59,7 +59,7 @@ def recovery_advice(folder: Path) -> str:
     """Return what an operator can do about a damaged state folder, as the end of an error message."""
     return (
         f"restore {folder} from a backup, or move it away: "
-        "the peer then starts from scratch, without a record of the rounds it took part in"
+        "a training without DP then starts from scratch, without a record of the rounds that this peer took part in"
     )
 
 

@@ -1,6 +1,6 @@
-"""Records each time that a training with noise begins from scratch, because each time costs its privacy anew.
+"""Records that a training with noise has begun. A second start from scratch would spend its epsilon again.
 
-    ledger/starts/ID    a line for each start, with the unit that the noise protects: `row` or `person`
+    ledger/starts/ID    the unit that the noise protects: `row` or `person`
 
 ID is the job's, or the hash of a charter that trains by itself. The record lies beside the ledger, so it survives the
 removal of the run folder, which has the noisy count and the steps.
@@ -29,10 +29,10 @@ def unit_of(limits: DatasetLimits) -> str:
     return PERSON if isinstance(limits.person, str) else ROW
 
 
-def recorded_starts(home: Path, training: str) -> list[str]:
-    """Return the unit of each start of a training in a member's folder."""
+def recorded_start(home: Path, training: str) -> str | None:
+    """Return the unit with which a training in a member's folder has begun; None without a record."""
     path = home / STARTS_FOLDER / training
-    return read_text(path, "the record of a training's starts").split() if path.exists() else []
+    return read_text(path, "the record of a training's start").strip() if path.exists() else None
 
 
 def has_begun(run: Path, charter: Charter) -> bool:
@@ -43,7 +43,7 @@ def has_begun(run: Path, charter: Charter) -> bool:
 
 @dataclass(frozen=True)
 class Starts:
-    """The starts of one training.
+    """The start of one training.
 
     Attributes:
         home: the member's folder.
@@ -57,7 +57,7 @@ class Starts:
 
     @classmethod
     def of_own_training(cls, home: Home, charter: Charter) -> "Starts":
-        """Return the starts of the training that is in the charter itself, and is no job."""
+        """Return the start of the training that is in the charter itself, and is no job."""
         limits = home.dataset().limits if DEFAULT_DATASET in home.config.datasets else DatasetLimits()
         return cls(home.path, charter.hash().hex(), limits)
 
@@ -68,30 +68,29 @@ class Starts:
         `has_persons` says whether the training samples persons.
 
         Raises:
-            InvalidConfig: the dataset has a budget, and the training has begun before in a folder that is gone.
+            InvalidConfig: the training has begun before in a folder that is gone.
         """
         if not self._is_counted(charter) or has_begun(run, charter):
             self.catch_up(run, charter)
             yield
             return
-        earlier = recorded_starts(self.home, self.training)
-        if earlier and self.limits.epsilon is not None and read_owner(run / STATE_FOLDER) is None:
+        if recorded_start(self.home, self.training):
             raise InvalidConfig(
-                f"{run}: this training has begun before and its state is gone, and the dataset's privacy budget has "
-                "paid for one start; put that folder back, or agree on a new training"
+                f"{run}: this training has begun before and its state is gone, and its epsilon covers one start; "
+                "put that folder back, or agree on a new training"
             )
         yield
-        self._record([*earlier, PERSON if has_persons else unit_of(self.limits)])
+        self._record(PERSON if has_persons else unit_of(self.limits))
 
     def catch_up(self, run: Path, charter: Charter) -> None:
         """Record a start that only the run folder shows: of an earlier release, or just before the peer died."""
-        if self._is_counted(charter) and has_begun(run, charter) and not recorded_starts(self.home, self.training):
-            self._record([ROW])
+        if self._is_counted(charter) and has_begun(run, charter) and not recorded_start(self.home, self.training):
+            self._record(ROW)
 
     def _is_counted(self, charter: Charter) -> bool:
         has_account = (self.home / STARTS_FOLDER).parent.exists()
         return charter.privacy is not None and has_account
 
-    def _record(self, units: list[str]) -> None:
+    def _record(self, unit: str) -> None:
         make_folder(self.home / STARTS_FOLDER)
-        replace_durably(self.home / STARTS_FOLDER / self.training, [f"{unit}\n".encode() for unit in units])
+        replace_durably(self.home / STARTS_FOLDER / self.training, [f"{unit}\n".encode()])

@@ -221,7 +221,7 @@ def test_a_version_that_the_release_has_finished_is_not_free_once_its_folder_is_
         pass
 
 
-def test_each_start_is_charged_and_a_budget_refuses_the_second(banks, monkeypatch):
+def test_a_second_start_is_refused_with_and_without_a_budget(banks, monkeypatch):
     banks.add_dataset("bank-a", "default", "loans.csv")
     put_version(file := banks["bank-a"].file, charter := charter_of(DEFAULT))
     budgets.charge_own_training(file)
@@ -232,12 +232,12 @@ def test_each_start_is_charged_and_a_budget_refuses_the_second(banks, monkeypatc
             pass
 
     start(epsilon=8.0)
-    with pytest.raises(InvalidConfig, match="has begun before and its state is gone"):
-        start(epsilon=8.0)
-    start()
+    for limits in ({"epsilon": 8.0}, {}):
+        with pytest.raises(InvalidConfig, match="has begun before and its state is gone"):
+            start(**limits)
     monkeypatch.setattr(training_starts, "has_begun", lambda *_: True)  # a restart, which costs nothing
     start(epsilon=8.0)
-    assert len(spent_on(file, "default")) == 2
+    assert len(spent_on(file, "default")) == 1
 
 
 @pytest.mark.long
