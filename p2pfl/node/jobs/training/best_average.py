@@ -235,9 +235,10 @@ class OwnBest:
         is_costly = peer.trainer.size > ALONE_PARAMETERS or isinstance(task, LoopTask)
         if is_costly or federation.charter.privacy is not None or not terms.rounds:
             return None
-        rounds = min(terms.rounds, math.ceil(ALONE_STEPS / terms.local_steps))
+        steps = terms.steps_for(len(peer.data.train))
+        rounds = min(terms.rounds, math.ceil(ALONE_STEPS / steps))
         until = time.monotonic() + ALONE_SECONDS
-        training = Training(terms.local_steps, terms.batch_size, terms.clip_norm, peer.seed)
+        training = Training(steps, terms.batch_size, terms.clip_norm, peer.seed)
         try:
             model = make_model(task)
             load_model(federation.model_path, model)
