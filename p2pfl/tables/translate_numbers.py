@@ -217,6 +217,8 @@ def _range_notes(columns: Columns, name: str, terms: ColumnTerms, tally: ColumnT
         advice = unit_advice(name, tally.sample.values, span, columns.options.derive)
         if is_target:  # The unit may well be right, and the proposer's prices or costs at another level.
             text += f"; the global model learns wrong targets for {outside / present:.0%} of your rows; {_WIDER_TARGET}"
+        else:  # Or the proposer's column is constant. A conversion would then spoil the member's later jobs.
+            text += "; if your numbers are right, ask the proposer for a wider range"
         return [Note("unit", f"{text}; is the unit the same? Another unit spoils the model; {advice}")]
     notes = [Note("clipped", text)] if outside else []
     if terms.notation == "fraction" and PERCENT_NOTES["fraction"] not in tally.notes:

@@ -301,3 +301,13 @@ def test_a_member_with_targets_outside_the_range_is_told_before_it_signs(banks):
     shown = []
     banks["bank-b"].job(job.id).approve(confirm=lambda _, checked: shown.extend(checked.warnings))
     assert any("wrong targets for 80% of your rows; ask the proposer for a wider range" in line for line in shown)
+
+
+def test_a_member_whose_inputs_are_outside_the_range_is_not_only_told_to_convert_them(banks):
+    own_rows(banks, "bank-a", age=AGES, y=AGES)
+    own_rows(banks, "bank-b", age=[age + 1000 for age in AGES], y=AGES)
+    job = propose(banks, target="y")
+    banks.carry()
+    shown = []
+    banks["bank-b"].job(job.id).approve(confirm=lambda _, checked: shown.extend(checked.warnings))
+    assert any("if your numbers are right, ask the proposer for a wider range" in line for line in shown)
