@@ -50,6 +50,8 @@ PARTS = {
     "slow_links",
     "table_training",
     "large_tables",
+    "natural_sites",
+    "site_tables",
     "__init__",
     "calibration",
     "measured_peers",

@@ -123,7 +123,7 @@ def read_own_rows(
 
     path, *test_paths = tables_of(home.data)
     options = options_of(home.data)
-    rows, own_values = _read(path, terms, options, person, own_values)
+    rows, own_values = read_rows(path, terms, options, person, own_values)
     holds_out_persons = person_of_run(home, run.charter) is not None
     if holds_out_persons:  # As in the training, rows without an id are left out.
         rows = rows.take(np.asarray(rows.persons) >= 0)
@@ -131,7 +131,7 @@ def read_own_rows(
         raise InvalidConfig(f"{path}: has no row with a usable target; p2pfl data check says what is wrong with it")
     candidates = np.arange(len(rows))
     if test_paths:
-        test, _ = _read(test_paths[0], terms, options, None, own_values)
+        test, _ = read_rows(test_paths[0], terms, options, None, own_values)
         candidates = np.arange(len(rows), len(rows) + len(test))
         rows = _joined(rows, test)
     elif holds_out_persons:  # Of equal rows, those of held-out persons are meant.
@@ -155,7 +155,7 @@ def _training_data(run: Run, peer: PeerRun, task: Task) -> Data:
     return for_measuring(data, home.run_path, run.charter, home.data)
 
 
-def _read(
+def read_rows(
     path: Path, terms: TableTerms, options: ReadOptions, person: str | None, own_values: OwnValues | None
 ) -> tuple[Rows, OwnValues]:
     """Return the rows with a usable target. A row without an id is a person of its own, with a negative key."""
