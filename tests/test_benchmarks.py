@@ -25,6 +25,7 @@ TINY = {
     "noisy_studies": "--draws 2 --large-draws 0 --only 'skewed.*epsilon 3'",
     "papers": "--restarts 1",
     "paths": "--megabytes 4 --repeats 1 --round-trip 0.02 --rate 5 --only relay",
+    "personalized": "--rows 2000",
     "private_step": "--repeats 1 --only linear",
     "ranks": "--megabytes 1 --rounds 2",
     "real_tables": "--seeds 1 --only progression",
