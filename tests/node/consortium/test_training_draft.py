@@ -204,7 +204,7 @@ def test_several_groups_get_cohorts_that_work_for_each_number_of_members(tmp_pat
 
 
 @pytest.mark.parametrize("proposer", ["bank-a", "bank-b", "bank-c"])
-def test_any_bank_can_propose_the_training_of_the_tutorial(banks, proposer, tmp_path, monkeypatch):
+def test_any_bank_can_propose_a_training_on_the_example_loans(banks, proposer, tmp_path, monkeypatch):
     monkeypatch.setattr(sys, "argv", ["loans.py", str(tmp_path)])
     runpy.run_path(str(Path(__file__).parents[3] / "examples/loans.py"))
     for name, folder in banks.folders.items():
