@@ -148,7 +148,7 @@ def local_outputs(margins: Array, rows: int) -> Array:
     classes = margins.shape[1]
     if classes == 1:
         return margins
-    return (outputs_of(margins) * rows + PSEUDO_ROWS) / (rows + classes * PSEUDO_ROWS)
+    return np.asarray((outputs_of(margins) * rows + PSEUDO_ROWS) / (rows + classes * PSEUDO_ROWS))
 
 
 def forest_margins(forest: Forest, x: Array) -> Array:
