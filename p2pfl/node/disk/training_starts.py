@@ -16,6 +16,7 @@ from p2pfl.core.config import DEFAULT_DATASET, DatasetLimits
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.node.disk.dataset import PERSON
 from p2pfl.node.disk.home import Home
+from p2pfl.node.disk.person_file import PERSON_FILE
 from p2pfl.node.disk.run_files import STATE_FOLDER
 from p2pfl.node.disk.store import make_folder, read_text, replace_durably
 from p2pfl.node.disk.upload_log import read_owner
@@ -85,7 +86,8 @@ class Starts:
     def catch_up(self, run: Path, charter: Charter) -> None:
         """Record a start that only the run folder shows: of an earlier release, or just before the peer died."""
         if self._is_counted(charter) and has_begun(run, charter) and not recorded_start(self.home, self.training):
-            self._record(ROW)
+            file = run / PERSON_FILE  # Earlier releases have none, and sampled rows.
+            self._record(PERSON if file.exists() and read_text(file, "the column of persons") else ROW)
 
     def _is_counted(self, charter: Charter) -> bool:
         has_account = (self.home / STARTS_FOLDER).parent.exists()

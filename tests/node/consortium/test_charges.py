@@ -25,6 +25,7 @@ from p2pfl.node.consortium.budget_report import dataset_budgets
 from p2pfl.node.consortium.charges import Spent, charge_of, spent_on
 from p2pfl.node.disk import training_starts
 from p2pfl.node.disk.dataset import Dataset
+from p2pfl.node.disk.person_file import PERSON_FILE
 from p2pfl.node.disk.training_starts import Starts
 from p2pfl.node.jobs.training.job import KIND
 from p2pfl.node.jobs.training.run import run_charter
@@ -219,6 +220,16 @@ def test_a_version_that_the_release_has_finished_is_not_free_once_its_folder_is_
     beginning = Starts.of_own_training(home, charter).beginning(home.run_path, charter, has_persons=False)
     with pytest.raises(InvalidConfig, match="has begun before"), beginning:
         pass
+
+
+@pytest.mark.parametrize(("column", "unit"), [("customer", "person"), ("", "row"), (None, "row")])
+def test_a_peer_that_died_before_its_start_was_recorded_keeps_its_unit(tmp_path, monkeypatch, column, unit):
+    (tmp_path / "ledger").mkdir()
+    if column is not None:
+        (tmp_path / PERSON_FILE).write_text(column)
+    monkeypatch.setattr(training_starts, "has_begun", lambda *_: True)
+    Starts(tmp_path, "training", DatasetLimits()).catch_up(tmp_path, charter_of(DEFAULT))
+    assert training_starts.recorded_start(tmp_path, "training") == unit
 
 
 def test_a_second_start_is_refused_with_and_without_a_budget(banks, monkeypatch):
