@@ -13,6 +13,7 @@ from scipy.stats import t as student
 
 from p2pfl.learning.metrics import ranking
 from p2pfl.models.personal.blend import Blend
+from p2pfl.models.personal.copies import copies_in, originals_of
 from p2pfl.models.personal.fitting import fit, log_losses, sample_size
 from p2pfl.models.personal.rows import Rows
 from p2pfl.models.probabilities import placements
@@ -28,6 +29,23 @@ SHARED_PERSONS = (
     "the training held out rows and not persons, so the global model has seen other rows of the persons on whom it is "
     "measured, which favors it"
 )
+PERSONS_IN_BOTH_FILES = (
+    "some persons are both in your table and in test_path, which favors your own models, since trees recognize them"
+)
+COPIES = (
+    "held-out rows that are copies of training rows are not measured; remove the copies from your data before the next "
+    "training"
+)
+
+
+@dataclass(frozen=True)
+class Fits:
+    """The model without the held-out rows, the final one, the rows on which to measure the first, and their flaws."""
+
+    before_refit: Blend
+    final: Blend
+    measured: Rows
+    warnings: tuple[str, ...]
 
 
 @dataclass(frozen=True)
@@ -52,7 +70,8 @@ def personalize(rows: Rows, is_held_out: Array, *, refit: bool = True) -> Person
     """
     if rows.global_outputs is None:
         raise ValueError("a comparison needs the outputs of the global model")
-    before_refit, final, held_out = fit_twice(rows, is_held_out, refit=refit)
+    fits = fit_twice(rows, is_held_out, refit=refit)
+    before_refit, held_out = fits.before_refit, fits.measured
     predictions = {
         LOCAL_ONLY: before_refit.local_only().predict(held_out.cells),
         GLOBAL: np.asarray(held_out.global_outputs),
@@ -62,17 +81,25 @@ def personalize(rows: Rows, is_held_out: Array, *, refit: bool = True) -> Person
         compare(held_out, predictions),
         fitted_rows=before_refit.rows,
         is_sample=int((~is_held_out).sum()) > sample_size(rows),
-        warnings=(SHARED_PERSONS,) if refit and rows.on_both_sides(is_held_out).any() else (),
+        warnings=fits.warnings,
     )
-    return Personalized(final, before_refit, comparison)
+    return Personalized(fits.final, before_refit, comparison)
 
 
-def fit_twice(rows: Rows, is_held_out: Array, *, refit: bool) -> tuple[Blend, Blend, Rows]:
-    """Return the model without the held-out rows, the final one, and the rows on which to measure the first."""
-    is_fitted, is_measured = ~is_held_out, is_held_out
+def fit_twice(rows: Rows, is_held_out: Array, *, refit: bool) -> Fits:
+    """Fit without the held-out rows and, if `refit`, with them."""
+    originals = originals_of(rows)
+    is_copy, is_shared = copies_in(is_held_out, originals), rows.on_both_sides(is_held_out)
+    if refit:  # A person's own copies are kept apart below, like that person's other rows.
+        is_copy &= ~is_shared
+    warnings = [COPIES] if is_copy.any() else []
+    if is_shared.any():
+        warnings.append(SHARED_PERSONS if refit else PERSONS_IN_BOTH_FILES)
+    if rows.persons is None:  # Copies share a fold, and count once in an interval.
+        rows = replace(rows, persons=originals)
+    is_fitted, is_measured = ~is_held_out, is_held_out & ~is_copy
     if refit:
         # Trees recognize a person, so each must be on one side. Every fifth of those on both is measured.
-        is_shared = rows.on_both_sides(is_held_out)
         is_chosen = rows.person_numbers() % ONE_IN == 0
         is_fitted = is_fitted & ~(is_shared & is_chosen)
         is_measured = is_measured & ~(is_shared & ~is_chosen)
@@ -80,7 +107,8 @@ def fit_twice(rows: Rows, is_held_out: Array, *, refit: bool) -> tuple[Blend, Bl
         is_fitted, is_measured = np.ones_like(is_fitted), np.zeros_like(is_fitted)
     first = fit(rows.take(is_fitted))
     can_learn_more = refit and first.rows < min(len(rows), sample_size(rows))
-    return first, fit(rows) if can_learn_more else first, rows.take(is_measured).sample(MAX_HELD_OUT)
+    final = fit(rows) if can_learn_more else first
+    return Fits(first, final, rows.take(is_measured).sample(MAX_HELD_OUT), tuple(warnings))
 
 
 def compare(rows: Rows, predictions: Mapping[str, Array]) -> Comparison:

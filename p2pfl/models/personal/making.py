@@ -101,10 +101,10 @@ def make_local_only(path: Path, member: str | None, person: str | None = None) -
         return None
     person = _person(run, peer, person)
     own = read_own_rows(run, peer, task_of(run.federation, peer.home), terms, person)
-    before_refit, final, held_out = fit_twice(own.rows, own.is_held_out, refit=not own.has_test_file)
+    fits = fit_twice(own.rows, own.is_held_out, refit=not own.has_test_file)
     file = peer.home.run_path / LOCAL_ONLY_FILE
-    write_model(file, _stored(run, own, person, before_refit, final))
-    return LocalOnly(peer.name, file, _metrics(before_refit, held_out) if len(held_out) else {})
+    write_model(file, _stored(run, own, person, fits.before_refit, fits.final))
+    return LocalOnly(peer.name, file, _metrics(fits.before_refit, fits.measured) if len(fits.measured) else {})
 
 
 def _person(run: Run, peer: PeerRun, named: str | None) -> str | None:

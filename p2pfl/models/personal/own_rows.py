@@ -131,7 +131,10 @@ def read_own_rows(
         raise InvalidConfig(f"{path}: has no row with a usable target; p2pfl data check says what is wrong with it")
     candidates = np.arange(len(rows))
     if test_paths:
-        test, _ = read_rows(test_paths[0], terms, options, None, own_values)
+        try:
+            test, _ = read_rows(test_paths[0], terms, options, person, own_values)
+        except InvalidConfig:  # This file need not have the column of persons.
+            test, _ = read_rows(test_paths[0], terms, options, None, own_values)
         candidates = np.arange(len(rows), len(rows) + len(test))
         rows = _joined(rows, test)
     elif holds_out_persons:  # Of equal rows, those of held-out persons are meant.
@@ -205,8 +208,11 @@ def _own_levels(file: Columns, name: str, column: Column) -> list[str]:
 
 
 def _joined(rows: Rows, test: Rows) -> Rows:
-    """Return the rows of both files. Each of the `test` rows is a person of its own."""
-    persons = None if rows.persons is None else np.r_[rows.persons, -1 - len(rows) - np.arange(len(test))]
+    """Return the rows of both files. Each of the `test` rows without an id is a person of its own."""
+    persons = rows.persons
+    if persons is not None:
+        unnamed = min(int(persons.min()), 0) - 1 - np.arange(len(test))
+        persons = np.r_[persons, unnamed if test.persons is None else np.where(test.persons < 0, unnamed, test.persons)]
     return replace(
         rows, cells=np.r_[rows.cells, test.cells], targets=np.r_[rows.targets, test.targets], persons=persons
     )

@@ -11,6 +11,7 @@ from p2pfl.core.table_terms import ColumnTerms
 from p2pfl.models.finetuning import finetuned_network
 from p2pfl.models.network_model import NetworkModel, usable_rows
 from p2pfl.models.personal.blend import LEAST_PROBABILITY, Blend
+from p2pfl.models.personal.copies import copies_in, originals_of
 from p2pfl.models.personal.files import LOCAL_ONLY_FILE, PERSONALIZED_FILE, StoredModel, read_model
 from p2pfl.models.personal.own_rows import cells_of, chunks_of, global_inputs, own_columns, read_own_rows
 from p2pfl.models.table_model import Array, Inputs, LabelledRows, TableModel
@@ -22,6 +23,7 @@ from p2pfl.tables.table import Table
 
 NO_BOUND = "it has no differential privacy for this member's own rows"
 SHARED_PERSONS = "some persons have both held-out rows and others, so figures on the held-out ones may be too good"
+COPIES = "some held-out rows are copies of training rows, so figures on them may be too good"
 ONLY_A_NETWORK = (
     "warning: safetensors hold only a network, so this is the global one after further rounds on this member's rows; "
     "for the personalized model, write a file that ends in .onnx"
@@ -152,6 +154,8 @@ class PersonalModel:
         notes = own.notes
         if own.rows.on_both_sides(own.is_held_out).any():
             notes = (*notes, SHARED_PERSONS)
+        if copies_in(own.is_held_out, originals_of(own.rows)).any():
+            notes = (*notes, COPIES)
         source = (
             "held-out examples" if stored.before_refit is None else "held-out examples (before it learned from them)"
         )

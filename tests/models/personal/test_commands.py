@@ -19,10 +19,11 @@ from p2pfl.learning.task import make_model, read_data
 from p2pfl.learning.vector import save_model
 from p2pfl.models.opening import open_model
 from p2pfl.models.personal.blend import Blend
+from p2pfl.models.personal.comparing import PERSONS_IN_BOTH_FILES
 from p2pfl.models.personal.encoding import encoded
 from p2pfl.models.personal.files import PERSONALIZED_FILE, StoredModel
 from p2pfl.models.personal.learners import fit_correction, fit_trees
-from p2pfl.models.personal.making import personalize_job, personalize_run
+from p2pfl.models.personal.making import personalize_job, personalize_model, personalize_run
 from p2pfl.models.personal.own_rows import global_inputs, read_own_rows
 from p2pfl.node.disk.model_comparison import COMPARISON_FILE, read_comparison
 from p2pfl.node.disk.person_file import task_settings
@@ -190,6 +191,14 @@ def test_no_model_learns_from_a_test_file(tmp_path):
     home = finished(tmp_path, rows=site(30), test_path=str(tmp_path / "new.csv"))
     assert personalize_run(home.path).rows == 60
     assert StoredModel.model_validate_json((home.run_path / PERSONALIZED_FILE).read_text()).final.rows == 30
+
+
+@pytest.mark.parametrize(("dropped", "warnings"), [([], (PERSONS_IN_BOTH_FILES,)), (["id"], ())])
+def test_a_test_file_may_name_its_persons(tmp_path, dropped, warnings):
+    site(20, seed=2).drop(columns=dropped).to_csv(tmp_path / "test.csv", index=False)
+    home = finished(tmp_path, rows=site(30), test_path=str(tmp_path / "test.csv"))
+    comparison = personalize_model(load_trained(home.path, None), "id")
+    assert (comparison.rows, comparison.warnings) == (20, warnings)
 
 
 def test_the_held_out_rows_are_those_of_the_training_after_the_table_has_changed(tmp_path):

@@ -11,7 +11,8 @@ from sklearn.ensemble import HistGradientBoostingClassifier
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.models.personal import fitting
 from p2pfl.models.personal.blend import Blend, forest_margins, outputs_of
-from p2pfl.models.personal.comparing import SHARED_PERSONS, compare, personalize
+from p2pfl.models.personal.comparing import COPIES, SHARED_PERSONS, compare, personalize
+from p2pfl.models.personal.copies import originals_of
 from p2pfl.models.personal.encoding import inputs_for
 from p2pfl.models.personal.fitting import fit
 from p2pfl.models.personal.learners import fit_trees
@@ -53,6 +54,25 @@ def test_trees_find_what_the_global_and_the_linear_model_miss():
     assert (model.predict(cells[300:], rows.global_outputs[300:]).argmax(1) == rows.targets[300:]).mean() > 0.95
     stored = Blend.model_validate_json(model.model_dump_json())
     assert np.array_equal(stored.predict(cells, rows.global_outputs), model.predict(cells, rows.global_outputs))
+
+
+def test_copies_of_training_rows_are_no_test_of_the_trees():
+    rows = numbers(60)
+    rows = replace(rows, targets=rows.targets + 3 * np.random.RandomState(1).randn(60))
+    repeated = rows.take(np.r_[np.arange(60), np.tile(np.arange(50), 3)])
+    is_held_out = np.arange(len(repeated)) < 60
+    fitted = personalize(repeated, is_held_out, refit=False)
+    assert (fitted.comparison.rows, fitted.comparison.warnings) == (10, (COPIES,))
+    assert fitted.final.tree_share < 1  # It is 1 if copies lie in different folds.
+
+
+@pytest.mark.parametrize(("repeats", "noise"), [(1, 0.0), (8, 0.2)], ids=["few columns", "columns that say the same"])
+def test_equal_rows_of_different_cases_are_no_copies(repeats, noise):
+    random = np.random.RandomState(0)
+    cells = random.randint(4, size=(500, 3)).astype(float)
+    targets = (cells[:, 0] > 1) ^ (random.rand(500) < noise)
+    rows = Rows(np.tile(cells, repeats), targets.astype(int), (4,) * 3 * repeats, 2)
+    assert np.array_equal(originals_of(rows), np.arange(500))
 
 
 def test_one_mistyped_cell_does_not_flatten_its_column():
