@@ -168,12 +168,12 @@ def draft(path, terms):
 
 
 def test_a_script_sees_the_noise_that_its_peer_adds(tmp_path):
-    terms = {"training": {"rounds": 3, "clip_norm": 1.0}, "privacy": {"noise": 5.0, "epsilon": 4.0}}
+    terms = {"training": {"rounds": 3, "clip_norm": 1.0}, "privacy": {"noise": 5.0, "epsilon": 3.0}}
     charter = draft(tmp_path, terms)
     folder = make_consortium(tmp_path, BANKS, charter)[BANKS[0]]
     (folder / charter.model.file).write_bytes((tmp_path / "draft" / charter.model.file).read_bytes())
     with p2pfl.join(folder, torch.nn.Linear(2, 1)) as federation:
-        assert (federation.noise.noise, federation.noise.epsilon) == (5, 4)
+        assert (federation.noise.noise, federation.noise.epsilon) == (5, 3)
         assert federation.verdict == "bounded by noise"
         assert "epsilon 4" in federation.verdict_reason
 
