@@ -175,7 +175,7 @@ def test_a_script_sees_the_noise_that_its_peer_adds(tmp_path):
     with p2pfl.join(folder, torch.nn.Linear(2, 1)) as federation:
         assert (federation.noise.noise, federation.noise.epsilon) == (5, 3)
         assert federation.verdict == "bounded by noise"
-        assert "epsilon 4" in federation.verdict_reason
+        assert "epsilon 3" in federation.verdict_reason
 
 
 def test_no_charter_promises_noise_for_each_row_of_a_script(tmp_path):
