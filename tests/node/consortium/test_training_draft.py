@@ -142,7 +142,8 @@ def test_a_wrong_epsilon_is_refused(banks, values, fault):
 
 def test_naming_a_version_gives_terms_that_release_0_2_reads(banks):
     assert oldest_release(terms(banks, target="default", task="tabular@2", epsilon="none"))[0] == "0.2.0"
-    assert oldest_release(terms(banks, target="default", epsilon="none", deadlines={"training": 0}))[0] == "0.3.0"
+    without_new_terms = {"deadlines": {"training": 0}, "training": {"local_steps": 4}}
+    assert oldest_release(terms(banks, target="default", epsilon="none", **without_new_terms))[0] == "0.3.0"
 
 
 def test_a_task_of_ones_own_has_noise_only_if_asked(banks, tmp_path):
