@@ -31,8 +31,8 @@ from p2pfl.node.jobs.training.job import KIND
 from p2pfl.node.jobs.training.run import run_charter
 from p2pfl.node.jobs.training.setup import Peer
 from p2pfl.web.advice import for_people
-from tests.node.consortium.test_policies import OTHERS, training
-from tests.node.jobs.test_noise import begin, noisy
+from tests.node.consortium.proposals import OTHERS, training
+from tests.node.jobs.table_members import begin, noisy
 from tests.node.verdict_terms import PLAIN, outside
 from tests.released.answers import unpack
 from tests.released.folders import HERE

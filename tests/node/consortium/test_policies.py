@@ -21,34 +21,17 @@ from p2pfl.node.disk.kept_answers import dialects_of
 from p2pfl.node.doctor.policy_checks import policy_findings
 from p2pfl.node.jobs.kind import EarlierJob, Job, JobFailed
 from p2pfl.node.jobs.training.job import start_without_noise
+from tests.node.consortium.proposals import OTHERS, proposed, training
 from tests.node.verdict_terms import BOUNDED, PLAIN, SAFE, outside
 
-OTHERS = ("bank-b", "bank-c")
 KINDS = ["toy", "training", "describe", "regression", "vertical"]
 POLICY = {"kinds": KINDS, "proposers": ["bank-a"], "members": ["bank-a", "bank-c"], "dataset": "loans"}
 DESCRIBE = {"kind": "describe", "columns": ["income", "region"]}
 LOGISTIC = {"kind": "regression", "formula": "default ~ log(income) + region", "family": "logistic"}
-NOISE = {"examples": {"noise": 4.29, "clip": 1.0, "epsilon": 3.0, "rate": 0.25}}
 
 
 def set_policy(banks, **keys):
     banks.configure("bank-b", lambda values: values.update(approve=[POLICY | {"rare_combinations": True} | keys]))
-
-
-def proposed(banks, *terms, **keys):
-    job = banks["bank-a"].propose(*terms, tell=print, **keys)
-    banks.carry()
-    return job
-
-
-def training(banks, income=100_000.0, regions=("north", "south"), classes=("no", "yes")):
-    """Propose a training with the default noise, and with a range and lists that the proposer has chosen."""
-    columns = {
-        "income": {"kind": "number", "low": 0.0, "high": income, "mean": 1.0, "deviation": 1.0},
-        "region": {"kind": "category", "values": regions},
-    }
-    table = {"target": {"column": "default", "classes": classes}, "columns": columns, "scaling": "charter"}
-    return proposed(banks, task={"source": "tabular", "table": table}, training={"local_steps": 2}, privacy=NOISE)
 
 
 def answer(banks, job):
