@@ -55,7 +55,7 @@ def test_a_study_is_proposed_again_with_all_that_is_not_changed(banks, p2pfl):
     assert changed == first.terms().charter.study.changed(min_rows=9)
 
 
-@pytest.mark.long
+@pytest.mark.long_except("tabular@2")
 @pytest.mark.parametrize("task", ["tabular", "tabular@2"])
 def test_a_training_is_proposed_again_also_without_its_initial_model(banks, task):
     first = banks["bank-a"].propose(target="default", task=task).withdraw()

@@ -113,7 +113,8 @@ def finished_draft(draft: Charter, request: Request, given: JobFile) -> Charter:
         request.tell(advice)
     # A version, as in `tabular@2`, is how a proposer asks for terms that older releases read.
     _, version = source_and_version(given.task.source or "")
-    draft = fitted_to_releases(draft, request, expects_old=version is not None)
+    *older_versions, _ = BUILT_IN.get(draft.task.source, [None])  # `--like` keeps a version without naming it.
+    draft = fitted_to_releases(draft, request, expects_old=version is not None or draft.task.sha256 in older_versions)
     return draft if "start" in (given.deadlines or {}) else with_start_for_scripts(draft)
 
 
