@@ -3,11 +3,13 @@
 A loader has one iterator across rounds, so that short rounds still reach all of a large dataset.
 """
 
+import math
 import sys
 import warnings
 from collections.abc import Iterable, Iterator, Sized
 from contextlib import suppress
 from dataclasses import dataclass
+from fractions import Fraction
 from typing import Any
 
 from p2pfl.core.errors import InvalidConfig
@@ -81,7 +83,7 @@ class _Round:
     window: Window
     loaders: dict[int, _Passes]
     steps: int = 0
-    epochs: float | None = None
+    epochs: Fraction | None = None
 
 
 class Batches:
@@ -119,7 +121,7 @@ class Batches:
         for step in range(1, round.terms.local_steps + 1):
             if step > round.steps:
                 round.steps = step
-                round.epochs = step * accumulate / passes.length if passes.length else None
+                round.epochs = Fraction(step * accumulate, passes.length) if passes.length else None
             for _ in range(accumulate):
                 if round is not self._round:
                     raise InvalidConfig(OUTSIDE_ROUND)
@@ -138,6 +140,7 @@ class Batches:
         if self._prints:
             self._prints = False
             sys.stderr.write(f"p2pfl.join: {_describe(round)}\n")
+            _warn_if_default_is_short(round)
         return round.steps
 
 
@@ -147,7 +150,22 @@ def _describe(round: _Round) -> str:
     if round.epochs is None:
         return steps
     rounds = round.terms.rounds
-    return f"{steps}: {round.epochs:.4g} epochs per round, {round.epochs * rounds:.5g} in {counted(rounds, 'round')}"
+    epochs = float(round.epochs)
+    return f"{steps}: {epochs:.4g} epochs per round, {epochs * rounds:.5g} in {counted(rounds, 'round')}"
+
+
+def _warn_if_default_is_short(round: _Round) -> None:
+    """Warn if the default `local_steps` ends the job within the first epoch. A chosen number may be meant to."""
+    terms = round.terms
+    is_default = round.steps == terms.local_steps == TrainingTerms.model_fields["local_steps"].default
+    if not is_default or round.epochs is None or round.epochs * terms.rounds >= 1:
+        return
+    warnings.warn(
+        f"federation.batches: with the default of {counted(round.steps, 'step')} per round, the whole job uses only "
+        f"{float(100 * round.epochs * terms.rounds):.3g}% of this member's batches; for one epoch per round, run the "
+        f"trial or propose the job with --set training.local_steps={math.ceil(round.steps / round.epochs)}",
+        stacklevel=1,
+    )
 
 
 def _length_of(loader: Iterable[Any]) -> int | None:

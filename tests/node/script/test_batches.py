@@ -66,7 +66,7 @@ class Stream(IterableDataset):
 @pytest.mark.parametrize(
     ("loader", "accumulate", "batches", "printed"),
     [
-        (range(100), 1, [[0, 1], [2, 3], [4, 5]], ": 0.02 epochs per round, 0.06 in 3 rounds"),
+        (range(6), 1, [[0, 1], [2, 3], [4, 5]], ": 0.3333 epochs per round, 1 in 3 rounds"),
         (range(5), 2, [[0, 1, 2, 3], [4, 0, 1, 2], [3, 4, 0, 1]], ": 0.8 epochs per round, 2.4 in 3 rounds"),
         ([7], 1, [[7, 7]] * 3, ": 2 epochs per round, 6 in 3 rounds"),
         (itertools.count(), 1, [[0, 1], [2, 3], [4, 5]], ""),
@@ -76,6 +76,17 @@ class Stream(IterableDataset):
 def test_rounds_have_equal_steps_and_go_on_in_the_loader(capsys, loader, accumulate, batches, printed):
     assert drawn(loader, accumulate) == batches
     assert capsys.readouterr().err == f"p2pfl.join: round 1 had 2 steps, by training.local_steps{printed}\n"
+
+
+@pytest.mark.parametrize(("length", "accumulate", "used", "steps"), [(49, 1, "12.2%", 49), (101, 4, "23.8%", 26)])
+def test_default_steps_that_end_the_job_within_an_epoch_are_warned_of_once(length, accumulate, used, steps):
+    with pytest.warns(UserWarning, match=f"only {used} .* training.local_steps={steps}$") as caught:
+        drawn(range(length), accumulate)
+    assert sum("local_steps" in str(each.message) for each in caught) == 1
+
+
+def test_chosen_steps_may_end_the_job_within_an_epoch():
+    assert drawn(range(100), local_steps=1) == [[0], [1], [2]]
 
 
 @pytest.mark.parametrize("is_wrapped", [False, True])
