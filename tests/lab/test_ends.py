@@ -129,6 +129,7 @@ def test_a_note_says_when_the_last_average_of_real_peers_would_change_the_result
     run.frame.loc[1, "peer_accuracy"] = of_peers
     run = replace(run, scenario=scenario(peers=8, engine=engine, averaging={"topology": "groups", "group_size": size}))
     assert ("groups end apart" in compare([run]).to_latex()) == is_said
+    assert ("groups end apart" in grid_latex([run], methods_of([run], ["a"], None), "peer_accuracy", (), "")) == is_said
     assert "one average" not in compare([run], "accuracy").to_latex()
 
 

@@ -10,6 +10,8 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.lab import open_runs
 from p2pfl.lab.dense.evaluation import Evaluator, LoopEvaluator
 from p2pfl.lab.results.comparison import compare
+from p2pfl.lab.results.grid_table import grid_latex
+from p2pfl.lab.results.methods import methods_of
 from p2pfl.lab.scenario_draft import draft_from
 from p2pfl.lab.scenario_task import task_and_data
 from p2pfl.lab.simulate import compute, simulate
@@ -42,6 +44,19 @@ def test_personal_models_are_good_on_their_own_data(engine):
     assert row["own"] == pytest.approx(last["own_accuracy"].mean())
     assert row["own"] > 0.75
     assert row["median"] < 0.3
+    assert "Own data: without" not in compare([run]).to_latex()
+
+
+def test_tables_say_how_many_peers_have_no_auc_on_their_own_data():
+    data = {"task": "credit", "partition": "dirichlet", "alpha": 0.1}
+    run = simulate(scenario(peers=8, data=data, training={"rounds": 1}, evaluation={"times": 2, "peers": 6}))
+    defined = run.peers[run.peers["round"] == 1]["own_auc"].count()
+    assert 0 < defined < 6
+    note = f"Own data: without up to {6 - defined} of 6 peers"
+    assert note in compare([run]).to_latex()
+    grid = methods_of([run], ["a"], None)
+    assert note in grid_latex([run], grid, "own_auc", (), "")
+    assert note not in grid_latex([run], grid, "peer_auc", (), "")
 
 
 @pytest.mark.parametrize("stacked", [True, False])

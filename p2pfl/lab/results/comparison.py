@@ -23,7 +23,6 @@ from rich.text import Text
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.metrics import OWN
-from p2pfl.core.terms.averaging import MAX_IN_GROUPS
 from p2pfl.core.text import size_text
 from p2pfl.lab.results.drawing import AXES, files_of, png
 from p2pfl.lab.results.ends import (
@@ -41,7 +40,7 @@ from p2pfl.lab.results.grid_table import grid_latex
 from p2pfl.lab.results.labels import labels_of, metric_words, trend_of
 from p2pfl.lab.results.markup import html_of, latex_text, tabular
 from p2pfl.lab.results.methods import Methods, methods_of
-from p2pfl.lab.results.notes import BOLD, TUNED_ON_TEST, interval_notes, models_notes
+from p2pfl.lab.results.notes import BOLD, TUNED_ON_TEST, interval_notes, models_notes, own_data_notes
 from p2pfl.lab.results.outdated import edited_files, faults_of
 from p2pfl.lab.results.results import Results
 from p2pfl.lab.results.tidy import key_columns
@@ -54,9 +53,6 @@ logger = logging.getLogger(__name__)
 
 NEAR = 0.95
 """The column `rounds to` counts the rounds to this fraction of the best final value. A guess."""
-
-APART = 0.01
-"""From this relative difference on, peers' models count as different from their mean. A guess."""
 
 GAP = 2
 """The number of blanks between columns."""
@@ -179,11 +175,9 @@ class Comparison:
     def _notes(self, *, has_hints: bool = True) -> list[str]:
         """Return what a reader must know about the table, in short lines. Hints name options of the command."""
         notes = models_notes(self.runs, self.metric)
-        if any(_lacks_last_average(run, self.metric) for run in self.runs):
-            notes.append("On dense, groups end apart. Real peers and simnet end with one average of all.")
-            notes.append("The mean model is close to that.")
         if notes and has_hints:
             notes.append(f"p2pfl compare --metric {self.metric.removeprefix('peer_')} shows the mean model.")
+        notes += own_data_notes(self.runs, self.metric)
         if (self.table["worst_peer"].notna() & (self.table["seeds"] > 1)).any():
             notes.append("Worst: the median over the seeds of each seed's worst peer.")
         if not math.isnan(self.level):
@@ -403,19 +397,6 @@ def _worst(run: Results, metric: str) -> float:
     is_diverged = worst_of_seed.index.isin(diverged_seeds(run.summary))
     worst = worst_value(column, run.summary.get("lower_is_better", ()))
     return quartiles(np.where(is_diverged, worst, worst_of_seed.to_numpy(np.float64))).median
-
-
-def _lacks_last_average(run: Results, metric: str) -> bool:
-    """Return whether a metric would be another if the last round averaged all groups, as that of real peers does."""
-    scenario = run.scenario
-    averaging = scenario.averaging
-    size = averaging.options.get("size", averaging.group_size)
-    has_groups = averaging.topology == "groups" and 2 * size <= scenario.peers <= MAX_IN_GROUPS
-    # Personal layers stay apart among real peers, too.
-    if scenario.engine != "dense" or not has_groups or scenario.training.algorithm == "partial-sharing":
-        return False
-    of_mean = at_end(run, metric.removeprefix("peer_")).median
-    return abs(at_end(run, metric).median - of_mean) > APART * abs(of_mean)
 
 
 def _sample_words(run: Results) -> str:
