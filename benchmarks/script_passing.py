@@ -70,9 +70,10 @@ def measure(folder: Path, model: Any, arrays: list[np.ndarray], rounds: int) -> 
     peers_model = task.model()
     copy_seconds = seconds_of_a_copy(arrays, [parameter.detach().numpy() for parameter in peers_model.parameters()])
     run = Path(tempfile.mkdtemp(dir=folder))
-    peer = threading.Thread(target=serve, args=(task, peers_model, run, rounds + 1))
+    # A daemon, or a failure on the side of the script would leave the peer waiting forever.
+    peer = threading.Thread(target=serve, args=(task, peers_model, run, rounds + 1), daemon=True)
     peer.start()
-    home = SimpleNamespace(charter_path=folder / "charter.toml")
+    home = SimpleNamespace(charter_path=folder / "charter.toml", run_path=run)
     link = PeerLink(SimpleNamespace(home=lambda: home, connect=lambda: wait_for_peer(run)))
     # What the preparation has freed must be gone by now, or its release would lower the peak.
     gc.collect()
