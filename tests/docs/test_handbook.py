@@ -89,7 +89,7 @@ def test_each_block_is_run_or_says_by_its_language_why_not(page: str) -> None:
 
 
 def test_only_commands_that_need_a_container_engine_are_left_out_of_the_deployment() -> None:
-    """tests/packaging/test_containers.py builds the image and trains in it, where there is an engine."""
+    """tests/packaging/test_containers.py runs these, where podman is installed."""
     left_out = [block.text for block in blocks_of(text_of("deploy.md")) if block.language == "console"]
     assert {line.split()[0] for line in "".join(left_out).splitlines()} == {"podman"}
 

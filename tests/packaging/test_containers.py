@@ -1,4 +1,4 @@
-"""The Compose file and the Kubernetes manifests: their linters, and that they fit the image and the peer."""
+"""The Compose file, the Kubernetes manifests and the manual's podman commands fit the image and the peer."""
 
 import json
 import os
@@ -10,13 +10,17 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from safetensors.numpy import load_file
 
 from p2pfl import __version__
 from p2pfl.core.config import PeerConfig
 from p2pfl.crypto.charter.signing import charter_faults
 from p2pfl.node.disk.charter_file import load_charter
 from p2pfl.node.disk.home import open_home
-from tests.packaging.sources import LEAVING, ROOT, instructions
+from tests.docs.handbook import blocks_of
+from tests.docs.session import text_of
+from tests.living import Living, make_consortium
+from tests.packaging.sources import LEAVING, ROOT, instructions, run
 
 yaml = pytest.importorskip("yaml")
 
@@ -129,7 +133,8 @@ def said(*command: str) -> str:
 @pytest.mark.timeout(3600)
 def test_the_image_is_built_and_the_banks_of_the_compose_file_train_in_it() -> None:
     name = engine()
-    said(name, "build", "-f", str(PACKAGING / "Containerfile"), "-t", IMAGE, str(ROOT))
+    with_health_check = ("--format", "docker") if name == "podman" else ()
+    said(name, "build", *with_health_check, "-f", str(PACKAGING / "Containerfile"), "-t", IMAGE, str(ROOT))
     assert said(name, "run", "--rm", IMAGE, "--version").startswith("p2pfl ")
     program = next(filter(shutil.which, (f"{name}-compose", "docker-compose")), None)
     if program is None:
@@ -139,10 +144,50 @@ def test_the_image_is_built_and_the_banks_of_the_compose_file_train_in_it() -> N
         said(*compose, "up", "setup")  # some versions do not wait for it
         said(*compose, "up", "--detach")
         for bank in BANKS:
-            status = (*compose, "exec", "-T", bank, "p2pfl", "status", "/peer", "--json")
+            # Not through compose: podman-compose 1.0 mixes lines of its own into the output.
+            container = said(name, "ps", "--quiet", "--filter", f"name=p2pfl-test.{bank}").strip()
+            status = (name, "exec", container, "p2pfl", "status", "/peer", "--json")
             while not (outcome := (json.loads(said(*status))["peer"] or {}).get("outcome")):
                 time.sleep(5)
             assert outcome == "done"
-            assert json.loads(said(*compose, "exec", "-T", bank, "p2pfl", "jobs", "/peer", "--json"))["jobs"] == []
+            assert json.loads(said(name, "exec", container, "p2pfl", "jobs", "/peer", "--json"))["jobs"] == []
     finally:
         said(*compose, "down", "--volumes")
+
+
+@pytest.mark.alone
+@pytest.mark.long
+@pytest.mark.timeout(3600)
+def test_the_container_of_the_manual_trains_with_members_outside(tmp_path: Path) -> None:
+    if engine() != "podman":
+        pytest.skip("the manual's commands need podman")
+    folders = make_consortium(tmp_path, BANKS[:3], settings={"bank-a": {"listen": ("/ip4/0.0.0.0/tcp/4001",)}})
+    mounted = folders.pop("bank-a")
+    port = open_home(mounted).config.announce[0].rpartition("/")[2]
+    container = f"p2pfl-test-{port}"  # The reader's own bank-a may run here.
+    (commands,) = (block.text for block in blocks_of(text_of("deploy.md")) if block.language == "console")
+    commands = commands.replace(" bank-a ", f" {container} ").replace("/path/to/bank-a", str(mounted))
+    commands = commands.replace("-p 4001:", f"-p 127.0.0.1:{port}:")
+    inside = ("podman", "exec", container, "p2pfl")
+    try:
+        run("/bin/bash", "-ec", commands, folder=ROOT)
+        with Living(folders) as others:
+            others.start()
+            job = others["bank-b"].propose(target="default", training={"rounds": 3})
+            others.approve(job, "bank-c")
+            others.until(lambda: job.id[:8] in said(*inside, "jobs", "/peer"), "the container has the proposal")
+            said(*inside, "approve", "/peer", job.id, "--yes")
+            others.finish(job)
+            said(*inside, "jobs", "/peer", job.id, "--wait")
+        assert "bank-a, bank-b, bank-c in 3 of 3 rounds" in said(*inside, "export", "/peer", "inside.safetensors")
+        said("podman", "cp", f"{container}:/peer/inside.safetensors", str(tmp_path))
+        said("podman", "healthcheck", "run", container)
+        said("podman", "stop", container)
+        assert said("podman", "wait", container).strip() == "0"
+    finally:
+        succeeds("podman", "rm", "--force", container)
+        succeeds("podman", "unshare", "rm", "-r", str(mounted))  # Without root, the folder is no longer ours.
+    run(BIN / "p2pfl", "export", "bank-b", "outside.safetensors", folder=tmp_path)
+    ours, theirs = (load_file(tmp_path / f"{where}.safetensors") for where in ("inside", "outside"))
+    assert ours.keys() == theirs.keys()
+    assert all((ours[name] == theirs[name]).all() for name in ours)
