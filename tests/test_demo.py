@@ -360,7 +360,7 @@ def test_peers_finish_without_their_launcher(tmp_path: Path, start: Callable[...
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("seen", "sent"), [("training", signal.SIGTERM), ("masked", signal.SIGINT)])
+@pytest.mark.parametrize(("seen", "sent"), [("training", signal.SIGTERM), ("secure aggregation", signal.SIGINT)])
 @with_peers
 def test_what_a_terminal_sends_to_all_processes_stops_them_in_order(
     tmp_path: Path, start: Callable[..., Demo], seen: str, sent: signal.Signals
