@@ -20,13 +20,13 @@ ROOT = Path(__file__).parents[2]
 PACKAGE = ROOT / "clients" / "r"
 SCRIPTS = Path(__file__).parent / "r"
 RSCRIPT = shutil.which("Rscript")
-MISSING = "needs R: apt-get install r-base-core r-recommended r-cran-jsonlite"
+MISSING = "needs R: apt-get install r-base-core r-recommended r-cran-jsonlite r-cran-sandwich"
 
 
 @pytest.fixture(scope="module")
 def environment(tmp_path_factory):
     """Install the package in a library of its own, and return the environment in which R finds it and this p2pfl."""
-    has_packages = "library(jsonlite); library(survival); library(MASS); library(nnet)"
+    has_packages = "library(jsonlite); library(survival); library(MASS); library(nnet); library(sandwich)"
     if not RSCRIPT or subprocess.run([RSCRIPT, "-e", has_packages], capture_output=True, check=False).returncode:
         pytest.skip(MISSING)
     library = tmp_path_factory.mktemp("library")

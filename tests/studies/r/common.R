@@ -19,12 +19,12 @@ expect_printed <- function(x, pattern) {
 }
 
 # Estimates agree within 1e-5 standard errors, and covariances within 1e-5 of the product of two.
-expect_same_model <- function(ours, pooled) {
-  errors <- sqrt(diag(vcov(pooled)))
+expect_same_model <- function(ours, pooled, covariance = vcov) {
+  errors <- sqrt(diag(covariance(pooled)))
   stopifnot(
     length(coef(ours)) == length(errors),
     abs(coef(ours) - coef(pooled)) < 1e-5 * errors,
-    abs(vcov(ours) - vcov(pooled)) < 1e-5 * outer(errors, errors)
+    abs(vcov(ours) - covariance(pooled)) < 1e-5 * outer(errors, errors)
   )
 }
 

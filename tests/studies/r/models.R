@@ -70,7 +70,7 @@ births <- transform(births, visited = ftv > 0, care = factor(pmin(ftv, 2), 0:2, 
 scores <- p2pfl_glm(smoke ~ lwt + race + visited, binomial, births, split = "member", output = tempfile())
 chance <- fitted(glm(smoke ~ lwt + race + visited, binomial, births, control = exactly))
 ours <- p2pfl_glm(bwt ~ smoke, data = births, split = "member", propensity = scores, weights = ATO, complete = "care")
-expect_same_model(ours, lm(bwt ~ smoke, births, weights = ifelse(smoke, 1 - chance, chance)))
+expect_same_model(ours, lm(bwt ~ smoke, births, weights = ifelse(smoke, 1 - chance, chance)), sandwich::sandwich)
 
 ours <- p2pfl_study("mixed", births, bwt ~ lwt + (1 | race), split = "member")
 expect_equal(sqrt(diag(vcov(ours))), ours$error)
