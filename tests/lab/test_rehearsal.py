@@ -32,6 +32,7 @@ TERMS = [
     {"training.window": 2.0, "training.patience": 4},
     {"averaging.topology": "edges", "averaging.edges": [["a", "b"], ["b", "c"], ["c", "d"]]},
     {"averaging.topology": "random-regular", "averaging.topology_seed": 3, "peers": 6},
+    {"averaging.stars": "whole", "averaging.topology": "exponential", "averaging.masks": "on"},
     {"averaging.regroup": "never", "averaging.group_size": 6, "averaging.colluders": 0, "averaging.audit": "off"},
     {**WEIGHTED, "averaging.weight_classes": 2, "averaging.alpha_min": 0.1},
     {"averaging.masks": "on", "averaging.clip": 8.0, "averaging.bits": 16, "averaging.change_clip": 0.25},

@@ -30,7 +30,7 @@ HARMLESS = {
     "privacy.examples": "noise clip rate",
     "training": "algorithm options clip_norm patience",
     "model": "file sha256 parameters averaged constant",
-    "averaging": "edges topology_seed weights samples_max clip bits change_clip random_parts parts defense "
+    "averaging": "edges stars topology_seed weights samples_max clip bits change_clip random_parts parts defense "
     "bounds combine_groups tolerance settle_rounds",
     # The six lines name foreign code, and a policy must list its hash.
     "task": "source",

@@ -36,9 +36,13 @@ class AveragingTerms(Settings):
 
     Attributes:
         topology: `groups` draws new groups for each round. Any other topology is a fixed graph; `edges` is the one
-            given by `edges`. With secure aggregation, each round draws stars on that graph: a member and all its
+            given by `edges`. With secure aggregation, each round draws stars on that graph: a member and its
             neighbors, who form one sum. Without it, all neighbors average with each other.
         edges: pairs of members' names, for the topology `edges`.
+        stars: `whole` draws only stars of a member and all its neighbors, which can leave half of the members
+            without a sum in a round. With `filled`, each member that is left then takes its free neighbors, if
+            they are enough for `colluders` and `privacy.survivors`. That learns faster, and its smaller sums reveal
+            more. New jobs get `filled`. None for `whole`.
         regroup: `each-round` draws new groups in each round. `never` divides the members once into small cohorts, and
             makes each group of whole cohorts, so that comparing the sums of several rounds singles out no member.
         group_size: the intended number of members in a group. A group has at most twice as many, less one. With the
@@ -86,6 +90,7 @@ class AveragingTerms(Settings):
 
     topology: Topology = "groups"
     edges: Annotated[tuple[Edge, ...], Field(strict=False)] = ()
+    stars: Literal["filled", "whole"] | None = None
     regroup: Literal["each-round", "never"] = "each-round"
     group_size: Annotated[int, Field(ge=3, le=32)] = 8
     colluders: Annotated[int, Field(ge=0, le=30)] = 1
@@ -181,6 +186,11 @@ class AveragingTerms(Settings):
     def can_combine(self) -> bool:
         """Whether the other settings allow `combine_groups`."""
         return self.topology == "groups" and self.protection == PROTECTION
+
+    @property
+    def can_fill_stars(self) -> bool:
+        """Whether `stars` can change a draw. Whole stars leave no room for a sum on a ring, path or complete graph."""
+        return self.masks == "on" and self.topology not in ("groups", "ring", "path", "complete")
 
     @property
     def parts_key(self) -> str | None:

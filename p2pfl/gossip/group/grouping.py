@@ -81,28 +81,40 @@ def _cut(order: Sequence[int], count: int) -> list[Sequence[int]]:
     return [order[end - width : end] for end, width in zip(ends, sizes, strict=True)]
 
 
-def stars(beacon: bytes, round: Round, graph: "nx.Graph", colluders: int) -> tuple[tuple[int, tuple[int, ...]], ...]:
-    """Return the stars of a round: centers with all their neighbors. No peer is in two stars, and so in two sums.
+def stars(
+    beacon: bytes, round: Round, graph: "nx.Graph", colluders: int, min_filled: int | None = None
+) -> tuple[tuple[int, tuple[int, ...]], ...]:
+    """Return the stars of a round: centers with their neighbors. No peer is in two stars, and so in two sums.
 
     Peers are sorted by SHA-256(beacon, round, place). In that order, each peer that is at least three hops from all
-    earlier centers becomes a center, so no further star would fit in.
+    earlier centers becomes the center of a *whole* star, with all its neighbors. Then the gaps are *filled*: in the
+    same order, each peer that is still free takes its free neighbors, if they are enough.
 
     Args:
         beacon: a random value, fixed for the consortium, that no member could know before it joined.
         round: the round's number.
         graph: the overlay.
         colluders: how many colluding members each star must tolerate; smaller neighborhoods are no stars.
+        min_filled: the fewest members of a star that fills a gap; None to draw only whole stars.
 
     Returns:
         the center of each star, and all its members, the center included, in ascending order.
     """
     taken: set[int] = set()
     drawn = []
-    for center in _drawn(beacon, round, list(graph)):
+    order = _drawn(beacon, round, list(graph))
+    for center in order:
         around = {center, *graph[center]}
         if tolerates(len(around), colluders) and taken.isdisjoint(around):
             taken |= around
             drawn.append((center, tuple(sorted(around))))
+    if min_filled is None:
+        return tuple(drawn)
+    for center in order:
+        free = {center, *graph[center]} - taken
+        if center in free and len(free) >= min_filled and tolerates(len(free), colluders):
+            taken |= free
+            drawn.append((center, tuple(sorted(free))))
     return tuple(drawn)
 
 

@@ -81,6 +81,7 @@ class GroupPlan:
         stops_together: whether training may stop early under masks. All members then need the same average in every
             round, because they read in it whether to stop.
         combines: whether members are too many for one sum, and take the mean of their groups' averages instead.
+        fills_stars: whether members that are in no whole star form smaller ones; see `grouping.stars`.
     """
 
     me: int
@@ -114,6 +115,7 @@ class GroupPlan:
     stops_together: bool = False
     combines: bool = False
     start_timeout: float | None = None
+    fills_stars: bool = False
 
     @classmethod
     def for_peer(cls, charter: Charter, me: PeerId) -> "GroupPlan":
@@ -164,6 +166,7 @@ class GroupPlan:
             is_audited=averaging.audit == "full",
             stops_together=stops_together(charter),
             combines=combines_groups(charter),
+            fills_stars=averaging.stars == "filled",
         )
 
     @property
@@ -236,6 +239,12 @@ class GroupPlan:
         """
         return self._recent_groups(round)
 
+    def stars(self, round: Round) -> tuple[tuple[int, tuple[int, ...]], ...]:
+        """Return the center and the members of each star of a round; none if members average in groups."""
+        if self.graph is None:
+            return ()
+        return stars(self.beacon, round, self.graph, self.colluders, self.min_survivors if self.fills_stars else None)
+
     @cached_property
     def _recent_groups(self) -> Callable[[Round], tuple[tuple[int, ...], ...]]:
         """`_draw_groups` with a cache, because a draw computes a hash for every member and is needed often."""
@@ -243,7 +252,7 @@ class GroupPlan:
 
     def _draw_groups(self, round: Round) -> tuple[tuple[int, ...], ...]:
         if self.graph is not None:
-            return tuple(star for _, star in stars(self.beacon, round, self.graph, self.colluders))
+            return tuple(star for _, star in self.stars(round))
         places = range(len(self.roster))
         if self.has_committee(round):
             return (committee(self.beacon, round, places, self.group_size),)
@@ -316,8 +325,7 @@ class GroupPlan:
         """Return the terms of all groups or stars of a round."""
         if self.graph is None:
             return tuple(self._terms(round, group, center=None) for group in self.groups(round))
-        drawn = stars(self.beacon, round, self.graph, self.colluders)
-        return tuple(self._terms(round, star, center) for center, star in drawn)
+        return tuple(self._terms(round, star, center) for center, star in self.stars(round))
 
     def _terms(self, round: Round, group: tuple[int, ...], center: int | None) -> RoundConfig:
         return RoundConfig(

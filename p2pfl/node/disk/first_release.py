@@ -58,6 +58,12 @@ class NewTerm(NamedTuple):
 
 NEW_TERMS = (
     NewTerm(
+        "averaging.stars",
+        "0.5.0",
+        lambda charter: charter.averaging.stars is not None,
+        "only whole stars are drawn, and the members between them have no sum in that round",
+    ),
+    NewTerm(
         "deadlines.training",
         "0.4.0",
         lambda charter: charter.deadlines.training is not None,

@@ -9,12 +9,12 @@ from hypothesis import strategies as st
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.ids import Round
-from p2pfl.core.terms import AveragingTerms
+from p2pfl.core.terms import AveragingTerms, PrivacyTerms
 from p2pfl.gossip.group.feasibility import averaging_faults
 from p2pfl.gossip.group.grouping import max_star_colluders, stars
 from p2pfl.gossip.group.plan import GroupPlan
 from p2pfl.gossip.overlay.topology import named_edges, overlay
-from p2pfl.gossip.round.rules import max_colluders
+from p2pfl.gossip.round.rules import max_colluders, tolerates
 from tests.pump import ANY_SIZE, charter_for
 
 
@@ -124,3 +124,35 @@ def test_grids_and_cubes_have_the_degree_that_they_should(name: str, n: int, deg
 def test_numbers_that_no_grid_or_cube_has_are_refused(name: str, n: int) -> None:
     with pytest.raises(InvalidConfig, match="choose exponential"):
         overlay(name, n, 0)
+
+
+@settings(max_examples=60, deadline=None)
+@given(name=st.sampled_from(ANY_SIZE), n=st.integers(3, 40), colluders=st.integers(0, 4), least=st.integers(3, 5))
+def test_filling_adds_disjoint_stars_that_are_large_enough(name: str, n: int, colluders: int, least: int) -> None:
+    graph = overlay(name, n, 0)
+    whole = stars(b"beacon", Round(0), graph, colluders)
+    filled = stars(b"beacon", Round(0), graph, colluders, least)
+    assert filled[: len(whole)] == whole
+    assert filled == whole or AveragingTerms(topology=name).can_fill_stars
+    for center, members in filled[len(whole) :]:
+        assert {center} <= set(members) <= {center, *graph[center]}
+        assert len(members) >= least
+        assert tolerates(len(members), colluders)
+    summed = [member for _, members in filled for member in members]
+    assert len(summed) == len(set(summed))
+
+
+@pytest.mark.parametrize(
+    ("draw", "survivors", "sizes"),
+    [(None, 3, {5}), ("whole", 3, {5}), ("filled", 3, {3, 4, 5}), ("filled", 4, {4, 5})],
+)
+def test_only_a_charter_that_asks_has_smaller_stars_and_none_is_too_small_for_its_noise(draw, survivors, sizes) -> None:
+    terms = {
+        "averaging": AveragingTerms(topology="torus", stars=draw),
+        "privacy": PrivacyTerms(noise=9.0, epsilon=8.0, survivors=survivors),
+    }
+    charter = charter_for(25, 4).model_copy(update=terms)
+    plan = GroupPlan.for_peer(charter, charter.roster()[0])
+    drawn = [terms for number in range(20) for terms in plan.all_terms(Round(number))]
+    assert {len(terms.group) for terms in drawn} == sizes
+    assert all(terms.allows(terms.group) for terms in drawn)
