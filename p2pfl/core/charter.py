@@ -61,15 +61,6 @@ class Charter(BaseCharter):
         return self
 
     @model_validator(mode="after")
-    def _check_deadlines(self) -> "Charter":
-        if self.deadlines.training is not None and self.averaging.topology != "groups":
-            raise ValueError(
-                f"deadlines.training does not work with averaging.topology = {self.averaging.topology}; set it to 0, "
-                "and give rounds of equal time with training.window"
-            )
-        return self
-
-    @model_validator(mode="after")
     def _check_defense(self) -> "Charter":
         if self.averaging.defense is not None and self.training.algorithm in ("k-gt", "gradient-tracking"):
             raise ValueError(

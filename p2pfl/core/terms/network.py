@@ -40,8 +40,7 @@ class Deadlines(Settings):
         absent: how long a peer waits in a round in which too few members are there for a sum, before it ends. None for
             no limit.
         training: how long a peer that has trained waits for connected members that still train, and before the first
-            round for all members to start. With 0 or None, `round` and `start` limit these waits. Only for the topology
-            `groups`.
+            round for all members to start. With 0 or None, `round` and `start` limit these waits.
     """
 
     start: Annotated[float, Field(gt=0, le=86_400)] = 300.0

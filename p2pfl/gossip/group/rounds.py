@@ -462,7 +462,7 @@ class Rounds:
             session, outcome, self._contributor.contributed, now - running.began, has_sat_out=has_sat_out
         )
         self._current = _Pause(session, record, _MemberWait(state))
-        self._pace.enter_at = now + state.plan.deadlines.round  # the deadline for the neighbors to catch up
+        self._pace.enter_at = now + state.plan.deadlines.round + state.plan.training_timeout(state.round)
         checkpoint = state.carried.checkpoint(Round(state.round + 1), session.output.results())
         return [*effects, Persist(CHECKPOINT, checkpoint)]
 

@@ -79,7 +79,7 @@ class StarPace:
         is_new_wait = self._last_incomplete_round != round
         if is_new_wait:
             self._last_incomplete_round = round
-            self.enter_at = now + self._plan.deadlines.round
+            self.enter_at = now + self._plan.deadlines.round + self._plan.training_timeout(round)
         # First, wait for neighbors that are in earlier rounds, since they may complete the star.
         if self._waits_for_neighbors(round, now):
             self.skip_at = self.enter_at

@@ -7,9 +7,9 @@ from p2pfl.learning.loading.built_in import BUILT_IN
 
 
 def with_training_deadline(draft: Charter) -> Charter:
-    """Return a draft with the default, unless it has a value or averages over a fixed graph."""
+    """Return a draft with the default, unless it has a value."""
     deadlines = draft.deadlines
-    if deadlines.training is not None or draft.averaging.topology != "groups":
+    if deadlines.training is not None:
         return draft
     is_built_in = draft.task.source in BUILT_IN and draft.task.source != "script"
     default = BUILT_IN_SECONDS if is_built_in else OWN_CODE_SECONDS
@@ -31,7 +31,7 @@ def pace_advice(draft: Charter) -> str:
     if draft.training.window or (draft.task.source in BUILT_IN and draft.task.source != "script"):
         return ""
     advice = "if members differ in speed, give rounds of equal time with training.window"
-    if draft.averaging.topology != "groups":
+    if draft.averaging.topology != "groups" and draft.deadlines.training is None:
         return f"on a fixed graph, a member that trains {draft.deadlines.round:g} s longer is left out; {advice}"
     if draft.averaging.regroup == "never":
         return f"a cohort that trains longer than the others can miss rounds; {advice}"

@@ -2,14 +2,12 @@
 
 import tomllib
 from pathlib import Path
-from typing import Any
 
 import tomlkit
 
 from p2pfl.core.charter import BaseCharter, Charter, ConsortiumCharter, Member
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.settings import parse_toml, validate
-from p2pfl.core.terms.network import BUILT_IN_SECONDS, OWN_CODE_SECONDS
 from p2pfl.crypto.identity import public_key
 from p2pfl.learning.loading.built_in import BUILT_IN
 from p2pfl.node.disk.addresses import check_address
@@ -63,7 +61,6 @@ def parse_any_charter(text: str, where: str) -> Charter | ConsortiumCharter:
     if "name" in values and has_no_training:
         charter = validate(ConsortiumCharter, values, where)
     else:
-        _drop_default_for_groups(values)
         charter = validate(Charter, values, where)
     for member in charter.members:
         _check_peer_id(member, where)
@@ -77,14 +74,6 @@ def parse_any_charter(text: str, where: str) -> Charter | ConsortiumCharter:
                 f"{where}: relays: {relay!r} must be ADDRESS/p2p/PEER-ID, with the id of a relay that is not a member"
             )
     return charter
-
-
-def _drop_default_for_groups(values: dict[str, Any]) -> None:
-    """Remove the `deadlines.training` that `charter new` wrote, if the draft was since edited to a fixed graph."""
-    match values:
-        case {"averaging": {"topology": topology}, "deadlines": {"training": seconds}}:
-            if topology != "groups" and seconds in (BUILT_IN_SECONDS, OWN_CODE_SECONDS):
-                del values["deadlines"]["training"]
 
 
 def _check_peer_id(member: Member, where: str) -> None:

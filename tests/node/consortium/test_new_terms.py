@@ -43,7 +43,7 @@ def script(tmp_path):
         ({"deadlines": {"training": 5}}, 5),
         ({"deadlines": {"training": 0}}, None),
         ({"deadlines": {"round": 900}}, 900),
-        ({"averaging": RING}, None),
+        ({"averaging": RING}, 600),
     ],
 )
 def test_the_default_of_a_built_in_task(tmp_path, terms, seconds):
@@ -59,9 +59,7 @@ def test_a_chosen_wait_for_the_start_holds(tmp_path, start, task_waits, script_w
 
 def test_a_draft_can_be_edited_to_a_fixed_graph(tmp_path):
     ring = render_charter(draft_charter(tmp_path, "x", "quadratics", {})).replace('"groups"', '"ring"')
-    assert parse_charter(ring, "draft").deadlines.training is None
-    with pytest.raises(InvalidConfig, match="set it to 0"):
-        parse_charter(ring.replace("training = 600.0", "training = 900.0"), "draft")
+    assert parse_charter(ring, "draft").deadlines.training == 600
 
 
 def test_a_draft_with_a_task_s_version_suits_older_releases(tmp_path):
@@ -73,15 +71,11 @@ def test_an_own_task_gets_two_hours(tmp_path):
     assert draft_charter(tmp_path, "x", "own.py:Größe", {}).deadlines.training == 7200
 
 
-def test_the_term_follows_a_change_of_the_topology_and_no_other(tmp_path):
+def test_the_term_outlasts_other_changes(tmp_path):
     groups = draft_charter(tmp_path, "x", "quadratics", {})
-    ring = with_settings(groups, {}, ["averaging.topology=ring"])
-    assert ring.deadlines.training is None
-    assert with_settings(ring, {}, ["averaging.topology=groups"]).deadlines.training == 600
+    assert with_settings(groups, {}, ["averaging.topology=ring"]).deadlines.training == 600
     without = with_settings(groups, {}, ["deadlines.training=0"])
     assert with_settings(without, {}, ["training.rounds=3"]).deadlines.training is None
-    with pytest.raises(InvalidConfig, match="set it to 0"):
-        with_settings(groups, {}, ["averaging.topology=ring", "deadlines.training=9"])
 
 
 def test_new_terms_are_left_out_for_an_old_member_until_it_upgrades(banks, script):
@@ -100,12 +94,12 @@ def test_only_invited_members_count_and_an_unknown_release_is_named(banks, scrip
     assert "bank-b must run p2pfl 0.4.0" in told
 
 
-def test_a_job_that_moves_to_a_fixed_graph_loses_the_term_and_is_advised_a_window(banks, script):
+def test_a_job_that_moves_to_a_fixed_graph_keeps_the_term(banks, script):
     job, _, told = propose(banks, **script)
     assert "training.window" not in told
     _, charter, told = propose(banks, like=job.id, averaging=RING)
-    assert (charter.deadlines.training, charter.deadlines.start) == (None, 7200)
-    assert "training.window" in told
+    assert (charter.deadlines.training, charter.deadlines.start) == (7200, 300)
+    assert "training.window" not in told
 
 
 @pytest.mark.parametrize("key", ["window", "patience"])

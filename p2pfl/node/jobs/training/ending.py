@@ -35,10 +35,9 @@ def why_no_average(charter: Charter, last: RoundEnded | None) -> str:
     if not late and not (last.steps or last.loss is not None):
         late = ["this member"]
     if late:
-        timeout = "deadlines.training" if charter.averaging.topology == "groups" else "deadlines.round"
         return (
             f"{problem}: in {round_text(last.round)}, no update of {', '.join(sorted(late))} came in time; "
-            f"train again with all peers up and a longer {timeout}, or with shorter local rounds"
+            "train again with all peers up and a longer deadlines.training, or with shorter local rounds"
         )
     reasons = ", ".join(f"{name} ({why})" for name, why in sorted(last.absent.items())) or "its result"
     return (

@@ -30,7 +30,7 @@ def summarize(job: Job[Charter]) -> Summary:
 
 
 def _members(job: Job[Charter]) -> str:
-    if job.charter.averaging.topology == "groups" and job.charter.deadlines.training is None:
+    if job.charter.deadlines.training is None:
         return f"{job.who()}; without deadlines.training, members that train slower than the others fall out of rounds"
     return job.who()
 
