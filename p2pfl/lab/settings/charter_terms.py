@@ -12,7 +12,6 @@ from typing import Any
 from p2pfl.core.charter import Charter, Member
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.privacy import Budget
-from p2pfl.core.settings import validate
 from p2pfl.core.terms import NOT_FOR_PEERS, AveragingTerms, TrainingTerms
 from p2pfl.gossip.group.feasibility import averaging_faults, privacy_faults
 from p2pfl.lab.settings.noise import noise_of_scenario
@@ -22,9 +21,8 @@ from p2pfl.lab.settings.tables.rounds import GRAPHS_OF_PEERS
 from p2pfl.lab.theory.robust import MedianOfGroups, NormChecked
 from p2pfl.learning.loading.built_in import BUILT_IN
 from p2pfl.learning.loading.class_files import is_own, short
-from p2pfl.node.charter.new_charter import with_new_defaults
+from p2pfl.node.charter.defaults import new_draft, with_defaults
 from p2pfl.node.charter.noise_terms import with_least_noise
-from p2pfl.node.charter.training_deadline import with_training_deadline
 
 NOT_SIMULATED: Mapping[str, str] = {
     "name": "a scenario has its own",
@@ -44,6 +42,8 @@ NOT_SIMULATED: Mapping[str, str] = {
     "security": "ciphers change no model; [cost] has no time for computing them",
 }
 """The keys and tables of a charter that a run does not follow, each with the reason. It follows all others."""
+WITHOUT_DEFAULT = ("averaging.regroup", "averaging.bounds", "training.steps_max")
+"""These keys are the scenario's, and get no default of a draft: the engine dense reads them, too, and both agree."""
 MAX_PEERS = 256
 """The most peers on the engine simnet: a guess at how long anybody waits."""
 ONLY_SIMULATED = ("attackers", "faults", "stopping", "participation")
@@ -130,9 +130,7 @@ def charter_of(scenario: Scenario, parameters: int, steps: int, seed: int) -> Ch
         "model": {"file": "m.safetensors", "sha256": "0" * 64, "parameters": parameters, "averaged": averaged},
         "members": tuple(Member(name=name, peer_id=name, addresses=("/memory",)) for name in _names(scenario)),
     }
-    charter = validate(Charter, with_new_defaults(tables) | values, "real peers cannot run this").grown()
-    if "training" not in tables["deadlines"]:
-        charter = with_training_deadline(charter)
+    charter = with_defaults(new_draft(tables | values, "real peers cannot run this"), tables, without=WITHOUT_DEFAULT)
     faults = averaging_faults(scenario.peers, charter.averaging) or privacy_faults(charter)
     if faults:
         raise InvalidConfig(faults[0])

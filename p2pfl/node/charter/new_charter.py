@@ -16,7 +16,7 @@ from p2pfl.core.charter import AnyCharter, Charter
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.settings import validate
 from p2pfl.core.table_terms import TableTerms
-from p2pfl.core.terms import ABSENT, PROTECTION, SEEDS, WEIGHT_CLASSES, ModelTerms, TaskTerms, can_stop
+from p2pfl.core.terms import SEEDS, ModelTerms, TaskTerms, can_stop
 from p2pfl.gossip.group.grouping import group_count
 from p2pfl.gossip.overlay.topology import TOPOLOGIES
 from p2pfl.gossip.theory.graphs import parse
@@ -45,11 +45,12 @@ from p2pfl.learning.trainers.trial import constant_buffers
 from p2pfl.learning.vector import flatten, layout, save_model, untrained
 from p2pfl.node.charter.cohorts import with_cohorts
 from p2pfl.node.charter.default_bounds import with_bounds
+from p2pfl.node.charter.defaults import new_draft, with_defaults
 from p2pfl.node.charter.draft_settings import with_settings
 from p2pfl.node.charter.noise_terms import SCALES_ARE_SEEN, Epsilon, with_epsilon
-from p2pfl.node.charter.training_deadline import with_training_deadline
 from p2pfl.node.disk.charter_check import CREATED_FOR, purpose_of
 from p2pfl.node.disk.charter_file import CHARTER_FILE
+from p2pfl.node.disk.first_release import NEW_TERMS
 from p2pfl.node.disk.store import read_text, sha256_of, write_atomic
 from p2pfl.tables.draft import PATIENCE, training_for, with_scales
 from p2pfl.tables.read_options import options_of
@@ -99,31 +100,17 @@ def draft_charter(
         "task": TaskTerms(source=task_source, sha256=loaded.sha256, table=table).model_dump(),
         # A placeholder, until the model is written.
         "model": ModelTerms(file=INITIAL_FILE, sha256="0" * 64, parameters=1).model_dump(),
-        **with_new_defaults(terms),
+        **terms,
         "training": _training(terms, table),
     }
-    draft = validate(Charter, values, "draft").grown()  # adds the settings that a large number of members needs
-    is_for_older_release = version is not None  # That is why a task's version is named.
-    if "training" not in terms.get("deadlines", {}) and not is_for_older_release:
-        draft = with_training_deadline(draft)
-    is_size_known = bool(draft.invited)  # `invited` lists the names of all future members.
-    sets_regroup = "regroup" in terms.get("averaging", {})  # the setting that turns cohorts on or off
-    if is_size_known and not sets_regroup:
-        draft = with_cohorts(draft, [draft.size])
+    draft = new_draft(values, "draft")
     task = with_learning_rate(loaded.task, draft.training.learning_rate)
     verify_terms(task, draft.training, draft.averaging, draft.example_budget is not None)
     draft = _with_initial_model(folder, draft, loaded, seed, data, tell, names_seed=names_seed)
-    return draft if "bounds" in terms.get("averaging", {}) else with_bounds(draft, loaded.task)
-
-
-def with_new_defaults(terms: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a charter's sections with the keys that each new draft has, and that stored charters may lack."""
-    return {
-        **terms,
-        "deadlines": {"absent": ABSENT, **terms.get("deadlines", {})},
-        # `weight_classes` has no effect on equal weights. It is set in case `weights = "samples"` is chosen later.
-        "averaging": {"weight_classes": WEIGHT_CLASSES, "protection": PROTECTION, **terms.get("averaging", {})},
-    }
+    without = {"training.steps_max"}  # Only jobs fit their steps to a member's rows.
+    if version is not None:  # A task's version is named for members with an older release.
+        without |= {term.key for term in NEW_TERMS}
+    return with_defaults(draft, terms, task=loaded.task, without=without)
 
 
 def source_and_version(task: str) -> tuple[str, str | None]:

@@ -8,6 +8,7 @@ excludes noise is an error if the proposer asked for noise; else the training ge
 """
 
 import shutil
+from collections.abc import Collection
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
@@ -21,9 +22,8 @@ from p2pfl.core.terms import PrivacyTerms
 from p2pfl.learning.loading.built_in import BUILT_IN
 from p2pfl.learning.task import load_agreed_task, make_model
 from p2pfl.learning.vector import load_model
-from p2pfl.node.charter.cohorts import with_cohorts
 from p2pfl.node.charter.default_bounds import with_bounds
-from p2pfl.node.charter.default_steps import with_steps_max
+from p2pfl.node.charter.defaults import with_defaults
 from p2pfl.node.charter.new_charter import draft_charter, source_and_version
 from p2pfl.node.charter.noise_terms import (
     COST_OF_NOISE,
@@ -38,7 +38,7 @@ from p2pfl.node.charter.noise_terms import (
     with_least_noise,
     with_noise,
 )
-from p2pfl.node.charter.training_deadline import pace_advice, with_start_for_scripts, with_training_deadline
+from p2pfl.node.charter.training_deadline import pace_advice, with_start_for_scripts
 from p2pfl.node.disk.charter_file import files_of
 from p2pfl.node.disk.run_files import AVERAGE_FILE
 from p2pfl.node.disk.start_file import metadata_in, write_over
@@ -71,7 +71,6 @@ def draft_training(request: Request) -> tuple[str, Values]:
         draft = _new_training(request, given)
     else:
         draft = continued_training(request, request.continues, given)
-    draft = _fitted_to_members(draft, request, given)
     draft = finished_draft(draft, request, given)
     # The fields of `BaseCharter`, such as name and members, describe the consortium, so the job's terms leave them out.
     terms = draft.model_dump(mode="json", exclude=set(BaseCharter.model_fields), exclude_none=True)
@@ -82,30 +81,19 @@ def draft_training(request: Request) -> tuple[str, Values]:
     return given.name or title_of(draft), terms
 
 
-def _fitted_to_members(draft: Charter, request: Request, given: JobFile) -> Charter:
-    """Return the draft with the invited members, and with the settings of averaging that suit their number."""
-    draft = draft.model_copy(update={"invited": tuple(request.invited)})
-    draft = draft.grown()  # adds the settings for many members
-    if "regroup" in (given.averaging or {}):  # The proposer has chosen how groups are drawn.
-        return draft
-    # By default, members stay in fixed cohorts, if that works however many of them approve.
-    possible_sizes = range(request.min_members, len(request.invited) + 1)
-    return with_cohorts(draft, possible_sizes)
-
-
 def title_of(draft: Charter) -> str:
     """Return the title of a training whose proposer gives none."""
     table = draft.task.table
     return f"train {draft.task.source}" if table is None else f"predict {table.target.column}"
 
 
-def finished_draft(draft: Charter, request: Request, given: JobFile) -> Charter:
-    """Return the draft as the invited members can read it, and tell the proposer what its settings cost."""
-    if "training" not in (given.deadlines or {}):  # The terms may come from an earlier job that lacks it.
-        draft = with_training_deadline(draft)
-    if "bounds" not in (given.averaging or {}):
-        draft = with_bounds(draft)
-    draft = with_steps_max(draft, chosen=given.training or {})
+def finished_draft(draft: Charter, request: Request, given: JobFile, kept: Collection[str] = ()) -> Charter:
+    """Return the draft as the invited members can read it, and tell the proposer what its settings cost.
+
+    `kept` has the dotted names of keys that stay as an earlier job had them, and so get no default.
+    """
+    draft = draft.model_copy(update={"invited": tuple(request.invited)})
+    draft = with_defaults(draft, given.sections(), min_members=request.min_members, without=kept)
     if has_least_noise(draft):
         has_persons = draft.can_sample_persons and request.dataset.person_column() is not None
         request.tell(COST_OF_NOISE.replace("each row", "each person") if has_persons else COST_OF_NOISE)

@@ -11,7 +11,6 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.settings import merged, validate
 from p2pfl.core.terms import ModelTerms
 from p2pfl.learning.loading.built_in import BUILT_IN
-from p2pfl.node.charter.cohorts import with_cohorts
 from p2pfl.node.charter.new_charter import draft_charter
 from p2pfl.node.disk.charter_file import files_of
 from p2pfl.node.disk.store import sha256_of
@@ -34,10 +33,10 @@ def draft_training_again(request: Request, earlier: Job[Charter]) -> tuple[str, 
         values = merged(values, {"task": {"table": given.task.table}})
     draft = validate(Charter, values, "the job")
     model = _write_files(request, earlier, draft)
-    draft = draft.model_copy(update={"model": model, "invited": tuple(request.invited)})
-    if draft.invited != before.invited:
-        draft = _for_other_members(draft, before, request, given)
-    draft = finished_draft(draft, request, given)
+    draft = draft.model_copy(update={"model": model})
+    has_same_groups = tuple(request.invited) == before.invited and draft.averaging.topology == before.averaging.topology
+    kept = ("averaging.regroup", "averaging.combine_groups") if has_same_groups else ()
+    draft = finished_draft(draft, request, given, kept)
     # The fields of `BaseCharter`, such as the members, are not part of a proposal's terms.
     terms = draft.model_dump(mode="json", exclude=set(BaseCharter.model_fields), exclude_none=True)
     if before.contributions is not None:
@@ -54,16 +53,6 @@ def _verify_changeable(given: JobFile, before: Charter) -> None:
         refused.add("task.table")
     if refused:
         raise InvalidConfig(f"the job: {min(refused)} does not apply with --like, which keeps the task and the model")
-
-
-def _for_other_members(draft: Charter, before: Charter, request: Request, given: JobFile) -> Charter:
-    """Return a draft with the defaults that depend on the number of members, which may have changed."""
-    draft = draft.grown(before=len(before.invited or ()))  # adds the settings of a large consortium
-    if "regroup" in (given.averaging or {}):  # The proposer has chosen how groups are formed.
-        return draft
-    # Members stay in fixed groups (cohorts), if that works however many of the invited ones take part.
-    possible_sizes = range(request.min_members, len(request.invited) + 1)
-    return with_cohorts(draft, possible_sizes)
 
 
 def _write_files(request: Request, earlier: Job[Charter], draft: Charter) -> ModelTerms:

@@ -1,0 +1,66 @@
+"""The defaults of a draft, for charters, trials, proposals and simulations alike.
+
+In the charter these keys are optional, so that the hashes of stored charters stay. Only drafts get them.
+"""
+
+from collections.abc import Callable, Collection, Mapping
+from typing import Any
+
+from p2pfl.core.charter import Charter
+from p2pfl.core.settings import validate
+from p2pfl.core.terms import ABSENT, PROTECTION, WEIGHT_CLASSES
+from p2pfl.learning.task import Task
+from p2pfl.node.charter.cohorts import with_cohorts
+from p2pfl.node.charter.default_bounds import with_bounds
+from p2pfl.node.charter.default_stars import with_filled_stars
+from p2pfl.node.charter.default_steps import with_steps_max
+from p2pfl.node.charter.training_deadline import with_training_deadline
+
+
+def new_draft(values: Mapping[str, Any], where: str) -> Charter:
+    """Validate a new draft, with the constant defaults on which its checks depend. `with_defaults` adds the others.
+
+    Raises:
+        InvalidConfig: a setting is wrong. The message begins with `where`.
+    """
+    completed = {
+        **values,
+        "deadlines": {"absent": ABSENT, **values.get("deadlines", {})},
+        # `weight_classes` has no effect on equal weights. It is set in case `weights = "samples"` is chosen later.
+        "averaging": {"weight_classes": WEIGHT_CLASSES, "protection": PROTECTION, **values.get("averaging", {})},
+    }
+    return validate(Charter, completed, where)
+
+
+def with_defaults(
+    draft: Charter,
+    chosen: Mapping[str, Any],
+    *,
+    task: Task | None = None,
+    min_members: int | None = None,
+    without: Collection[str] = (),
+) -> Charter:
+    """Return a draft with the defaults that follow from its other terms. A second call changes nothing.
+
+    Args:
+        draft: with the terms of its initial model, and with its members or `invited` if these are known.
+        chosen: the sections as the author gave them. A key in them gets no default, even if its value is None.
+        task: the draft's task; None if its code must not run here.
+        min_members: the fewest members with which the training may start; None for all.
+        without: the dotted names of further keys that get no default.
+    """
+    sizes = range(min_members or draft.size, draft.size + 1) if draft.size else ()
+    # Each default may depend on those above it.
+    defaults: dict[str, Callable[[Charter], Charter]] = {
+        "averaging.combine_groups": Charter.grown,
+        "averaging.regroup": lambda so_far: with_cohorts(so_far, sizes),
+        "averaging.stars": with_filled_stars,
+        "averaging.bounds": lambda so_far: with_bounds(so_far, task),
+        "deadlines.training": with_training_deadline,
+        "training.steps_max": lambda so_far: with_steps_max(so_far, chosen.get("training", {})),
+    }
+    for name, with_default in defaults.items():
+        section, key = name.split(".")
+        if key not in chosen.get(section, {}) and name not in without:
+            draft = with_default(draft)
+    return draft

@@ -1,0 +1,64 @@
+"""A trial, a proposal and a simulation get the same terms, except where one of them says why not."""
+
+import pytest
+import torch
+from safetensors.torch import save_file
+
+from p2pfl.demo.trial.peers import create_peers
+from p2pfl.lab.settings.charter_terms import WITHOUT_DEFAULT, charter_of
+from p2pfl.lab.settings.scenario import Scenario
+from p2pfl.node.charter.defaults import with_defaults
+from p2pfl.node.charter.new_charter import draft_charter
+from p2pfl.node.disk.charter_file import CHARTER_FILE, load_charter
+from p2pfl.node.jobs.kind import Request
+from p2pfl.node.jobs.training.draft import draft_training
+from p2pfl.node.jobs.training.job_file import SECTIONS
+from p2pfl.node.script.trial.role import START_FILE
+
+
+def differing(charter, proposed):
+    """Return the keys in which a charter differs from a proposal's terms."""
+    terms = charter.model_dump(mode="json", exclude_none=True)
+    return {
+        f"{section}.{key}"
+        for section in SECTIONS
+        for key in {*terms.get(section, {}), *proposed.get(section, {})}
+        if terms[section].get(key) != proposed[section].get(key)
+    }
+
+
+@pytest.mark.parametrize(
+    ("peers", "topology", "masks"), [(3, "groups", "on"), (16, "groups", "on"), (9, "torus", "on"), (6, "ring", "off")]
+)
+def test_trial_proposal_and_simulation_agree(tmp_path, peers, topology, masks):
+    chosen = {
+        "training": {"rounds": 5, "local_steps": 3, "batch_size": 8},
+        "averaging": {"topology": topology, "masks": masks},
+    }
+    save_file({"weight": torch.ones(4)}, tmp_path / START_FILE)
+    home = create_peers(tmp_path, peers, chosen, seed=0).homes[0]
+    trial = load_charter(tmp_path / CHARTER_FILE)
+
+    def proposed(**task):
+        files = tmp_path / task["task"]
+        request = Request(
+            "training", chosen | task, tmp_path, files, home, home.dataset(), None, trial.invited, None, print, peers
+        )
+        return draft_training(request)[1]
+
+    # Only where no `deadlines.training` covers it, people get longer to start their scripts than a trial's copies.
+    expected = set() if trial.deadlines.training else {"deadlines.start"}
+    assert differing(trial, proposed(task="script", start=START_FILE)) == expected
+    simulated = charter_of(Scenario.model_validate({"peers": peers, "engine": "simnet", **chosen}), 4, 3, seed=0)
+    assert differing(simulated, proposed(task="digits")) <= set(WITHOUT_DEFAULT)
+    assert with_defaults(trial, chosen) == trial
+
+
+def test_a_chosen_key_gets_no_default(tmp_path):
+    invited = [f"member-{number:02}" for number in range(16)]
+    usual = draft_charter(tmp_path, "x", "digits", {"invited": invited})
+    assert (usual.averaging.regroup, usual.averaging.combine_groups) == ("never", True)
+    assert usual.deadlines.training
+    chosen = {"averaging": {"regroup": "each-round"}, "deadlines": {"training": None}}
+    own = draft_charter(tmp_path, "x", "digits", {"invited": invited, **chosen})
+    assert (own.averaging.regroup, own.deadlines.training) == ("each-round", None)
