@@ -27,6 +27,11 @@ from p2pfl.learning.tasks.script import Script
 from p2pfl.node.charter.new_charter import draft_charter
 from p2pfl.node.disk.charter_file import save_charter
 from p2pfl.node.jobs.training.script_channel import Channel, connect
+from p2pfl.node.jobs.training.script_messages import (
+    Evaluate,
+    Evaluated,
+    Trained,
+)
 from p2pfl.node.jobs.training.script_task import JoinedScript, ScriptLink
 from p2pfl.node.script.frameworks import weights_of
 from p2pfl.node.script.joined import Joined
@@ -91,7 +96,7 @@ def measure(folder: Path, model: Any, arrays: list[np.ndarray], rounds: int) -> 
             break
     counted_twice = shared_memory() / 2  # Both ends map the shared memory.
     peak = memory("VmHWM") - counted_twice - before
-    link.exchange({"loss": None}, lambda _: None)  # so that the peer ends
+    link.exchange(Trained(None), lambda _: None)  # so that the peer ends
     link.disconnect()
     peer.join()
     seconds = float(np.median(np.diff(starts))) / 2
@@ -110,7 +115,7 @@ def serve(task: Script, model: torch.nn.Module, run: Path, rounds: int) -> None:
     joined.accept_hello(link.hello, link)
     for number in range(rounds):
         joined.train(model, number)
-    link.ask({})  # The script ends the connection.
+    link.ask(Evaluate(), Evaluated)  # The script ends the connection.
 
 
 def wait_for_peer(run: Path) -> Channel:

@@ -3,11 +3,19 @@
 import socket
 
 import numpy as np
+import pytest
 import torch
 
 from p2pfl.learning.raw_tensor import RawTensor
 from p2pfl.learning.tasks.script import Script
 from p2pfl.node.jobs.training.script_channel import Channel
+from p2pfl.node.jobs.training.script_messages import (
+    Evaluate,
+    Train,
+    Trained,
+    packed,
+    unpacked,
+)
 from p2pfl.node.jobs.training.script_task import JoinedScript
 from p2pfl.node.script.frameworks import weights_of
 
@@ -29,3 +37,19 @@ def test_what_a_script_kept_under_version_0_2_is_restored():
     generator = torch.Generator()
     weights_of(torch.nn.Linear(1, 1), [generator]).restore(task.state_dict()["kept"].numpy().tobytes())
     assert generator.initial_seed() == 7
+
+
+def test_closing_ends_the_connection_although_a_worker_holds_the_socket():
+    near, far = socket.socketpair()
+    peer = Channel(far)
+    with near.dup():
+        Channel(near).close()
+        assert not peer.is_silent_for(0)
+    with pytest.raises(ConnectionError):
+        peer.receive()
+
+
+def test_messages_have_the_keys_of_0_4_0_and_unknown_keys_are_ignored():
+    assert packed(Train(2, {}, b"x", ["w"])).items() >= {"round": 2, "kept": [b"x"], "warnings": ["w"]}.items()
+    assert "round" not in packed(Evaluate())
+    assert unpacked(Trained, {"loss": 1.0, "tensors": {}, "kept": b"x", "newer": 1}) == Trained(1.0, {}, [b"x"])

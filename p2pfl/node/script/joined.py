@@ -1,7 +1,7 @@
 """The script's side of `p2pfl.join`. It reaches the model only through `Weights`, and so imports no framework.
 
-After the script's hello, requests and answers alternate on a `Link` until the peer ends. A request with a `round`
-becomes one pass of the user's `for` loop; any other asks for metrics. Messages have tensors by name, never by key.
+After the script's hello, requests and answers alternate on a `Link` until the peer ends. Each `Train` becomes
+one pass of the user's `for` loop. Messages have tensors by name, never by key.
 """
 
 import os
@@ -19,6 +19,13 @@ from p2pfl.core.terms import PrivacyTerms
 from p2pfl.core.text import round_text
 from p2pfl.core.verdict import Verdict
 from p2pfl.learning.raw_tensor import RawTensor
+from p2pfl.node.jobs.training.script_messages import (
+    Answer,
+    Evaluated,
+    Hello,
+    Train,
+    Trained,
+)
 from p2pfl.node.jobs.training.verdict import judge_training
 from p2pfl.node.script.batches import Batches
 from p2pfl.node.script.digests import digests_of
@@ -207,28 +214,29 @@ class Joined:
 
     def _answer_requests(self) -> Iterator[int]:
         """Answer the peer until it ends. For a request to train, yield the round, so that the user's loop does it."""
-        message = self._hello()
+        message: Answer = self._hello()
         stage = "at the start"
         # `exchange` sends the message, waits for the next request, and writes its tensors into the model with `_load`.
         while (request := self._link.exchange(message, self._load)) is not None:
-            for warning in request.get("warnings", ()):
+            for warning in request.warnings:
                 warnings.warn(f"p2pfl.join: {warning}", stacklevel=3)  # the user's `for`
-            if "round" in request:
-                if request["kept"]:  # After a restart: the saved states of the objects in `keep`, such as optimizers.
-                    self._weights.restore(request.pop("kept"))
+            if isinstance(request, Train):
+                if request.kept:  # After a restart: the saved states of the objects in `keep`, such as optimizers.
+                    self._weights.restore(request.kept)
+                    request.kept = b""  # frees the memory
                 frozen_before = self._weights.frozen_checksums()
                 self._loss = None
-                self._begin_steps(request["round"])
-                with self._weights.watch_round(request["round"]):  # warns if the script discards the average
-                    yield request["round"]
-                self._warn_if_window_is_ignored(request["round"])
-                message = self._trained(frozen_before) | {"steps": self._batches.end_round()}
+                self._begin_steps(request.round)
+                with self._weights.watch_round(request.round):  # warns if the script discards the average
+                    yield request.round
+                self._warn_if_window_is_ignored(request.round)
+                message = self._trained(frozen_before)
                 self._warn_if_unchanged(request, message)
                 self._warn_if_averages_are_ignored(request, message)
-                stage = f"after round {request['round'] + 1} of {self.rounds}"
+                stage = f"after round {request.round + 1} of {self.rounds}"
             else:
-                message = {"metrics": self._metrics()}
-                self._show(stage, message["metrics"])
+                message = Evaluated(self._metrics())
+                self._show(stage, message.metrics)
 
     def _show(self, stage: str, metrics: Mapping[str, float]) -> None:
         """Print the average's metrics under `p2pfl run --config`."""
@@ -261,7 +269,7 @@ class Joined:
         self._window = Window(training.window, self._ranks)
         self._batches.begin_round(round, training, self._window)
 
-    def _hello(self) -> dict[str, Any]:
+    def _hello(self) -> Hello:
         """Return the script's first message.
 
         It has only the personal tensors whose shapes differ from the charter's. The peer has all others already, in
@@ -271,12 +279,7 @@ class Joined:
         if examples is None and self._terms.charter.averaging.weights == "samples":
             examples = partitioned_examples()
             warn_of_several_lengths()
-        return {
-            "tensors": self._read(self._reshaped_personal),
-            "examples": examples,
-            "evaluates": bool(self._evaluate),
-            "same": self._digests,
-        }
+        return Hello(examples, bool(self._evaluate), self._digests, self._read(self._reshaped_personal))
 
     def _load(self, tensors: Mapping[str, RawTensor]) -> None:
         self._weights.write({self._key_of_name[name]: tensor for name, tensor in tensors.items()})
@@ -292,7 +295,7 @@ class Joined:
             raise InvalidConfig(f"p2pfl.join: evaluate returned {type(metrics).__name__}; return a dict of numbers")
         return {str(name): _metric(name, value) for name, value in metrics.items()}
 
-    def _trained(self, frozen_before: Mapping[str, int]) -> dict[str, Any]:
+    def _trained(self, frozen_before: Mapping[str, int]) -> Trained:
         """Return the answer after a round's training.
 
         Frozen tensors, which the script does not train, are left out unless they have changed all the same.
@@ -301,7 +304,7 @@ class Joined:
         frozen_after = self._weights.frozen_checksums()
         unchanged = {key for key, checksum in frozen_before.items() if frozen_after.get(key) == checksum}
         names = [name for name, key in self._key_of_name.items() if key not in unchanged]
-        return {"tensors": self._read(names), "loss": self._loss, "kept": self._weights.kept_state()}
+        return Trained(self._loss, self._read(names), self._weights.kept_state(), self._batches.end_round())
 
     def _warn_if_window_is_ignored(self, round: int) -> None:
         if self._window.is_ignored() and self._is_first_rank and not self._has_warned_of_window:
@@ -310,22 +313,22 @@ class Joined:
             warning = IGNORES_WINDOW.format(round=round_text(round), seconds=seconds)
             warnings.warn(warning, stacklevel=4)  # the user's `for`
 
-    def _warn_if_unchanged(self, request: Mapping[str, Any], answer: Mapping[str, Any]) -> None:
+    def _warn_if_unchanged(self, request: Train, answer: Trained) -> None:
         """Warn once if the script returns the tensors as it got them, and so has not trained this model."""
         if self._has_warned_of_no_change:
             return
-        if is_unchanged(request["tensors"], answer["tensors"], self._terms.buffers):
+        if is_unchanged(request.tensors, answer.tensors, self._terms.buffers):
             self._has_warned_of_no_change = True
-            warnings.warn(UnchangedModel(request["round"]), stacklevel=4)  # the user's `for`
+            warnings.warn(UnchangedModel(request.round), stacklevel=4)  # the user's `for`
 
-    def _warn_if_averages_are_ignored(self, request: Mapping[str, Any], answer: Mapping[str, Any]) -> None:
+    def _warn_if_averages_are_ignored(self, request: Train, answer: Trained) -> None:
         """Warn once if the script seems to train alone: it goes on from its own weights, and not from the averages."""
-        self._progress.note_round(request["round"], request["tensors"], answer["tensors"], self._terms.buffers)
+        self._progress.note_round(request.round, request.tensors, answer.tensors, self._terms.buffers)
         # `Weights.watch_round` looks for the same fault during a round, and may have been first.
         has_warned = self._has_warned_of_training_alone or self._weights.has_warned
         if self._progress.trains_alone and not has_warned:
             self._has_warned_of_training_alone = True
-            warnings.warn(TRAINS_ALONE.format(round=round_text(request["round"])), stacklevel=4)  # the user's `for`
+            warnings.warn(TRAINS_ALONE.format(round=round_text(request.round)), stacklevel=4)  # the user's `for`
 
 
 def _metric(name: object, value: Any) -> float:

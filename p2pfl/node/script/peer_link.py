@@ -9,7 +9,7 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Protocol
 
 from safetensors import SafetensorError, safe_open
 
@@ -24,6 +24,14 @@ from p2pfl.node.disk.warnings_file import read_warnings
 from p2pfl.node.jobs.training.ending import model_warning
 from p2pfl.node.jobs.training.participation import participation_in
 from p2pfl.node.jobs.training.script_channel import Channel
+from p2pfl.node.jobs.training.script_messages import (
+    Answer,
+    Refusal,
+    Request,
+    packed,
+    request_in,
+    unpacked,
+)
 from p2pfl.node.monitoring.status_file import progress_in
 from p2pfl.node.script.job_peer import JobPeer
 from p2pfl.node.script.peer_process import PeerProcess
@@ -96,7 +104,7 @@ class Link(Protocol):
     def connect(self) -> bool:
         """Connect to the peer. Return False if it has completed all rounds."""
 
-    def exchange(self, answer: Mapping[str, Any], load: Load) -> dict[str, Any] | None:
+    def exchange(self, answer: Answer, load: Load) -> Request | None:
         """Send the greeting, or the answer to the last request. Return the next request; None if the peer has ended.
 
         The request's tensors are first copied into the script's model with `load`.
@@ -169,19 +177,20 @@ class PeerLink:
         self._run = self._peer.home().run_path  # A new charter has another.
         return self._channel is not None
 
-    def exchange(self, answer: Mapping[str, Any], load: Load) -> dict[str, Any] | None:
+    def exchange(self, answer: Answer, load: Load) -> Request | None:
         """See `Link.exchange`."""
         if self._channel is None:
             return None
         try:
-            self._channel.send(answer)
+            self._channel.send(packed(answer))
             self._tell_if_waiting(self._channel)
-            request = self._channel.receive()
+            received = self._channel.receive()
         except OSError:
             return None
-        if "refusal" in request:
-            raise InvalidConfig(request["refusal"])
-        load(request["tensors"])
+        if "refusal" in received:
+            raise InvalidConfig(unpacked(Refusal, received).refusal)
+        request = request_in(received)
+        load(request.tensors)
         return request
 
     def _tell_if_waiting(self, channel: Channel) -> None:

@@ -97,7 +97,7 @@ def test_a_script_without_a_usable_count_is_refused_and_the_peer_waits_for_the_n
     monkeypatch.setattr(script_task, "listen", mock.MagicMock())
     monkeypatch.setattr(script_task, "Channel", mock.Mock(side_effect=channels))
     link = script_task.ScriptLink(tmp_path, AveragingTerms(**weighting_terms(100)))
-    assert link.hello["examples"] == 100
+    assert link.hello.examples == 100
     assert "examples=len(dataset)" in channels[0].send.call_args.args[0]["refusal"]
     assert "has 101 training examples" in channels[1].send.call_args.args[0]["refusal"]
 

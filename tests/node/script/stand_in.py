@@ -12,6 +12,10 @@ import torch.distributed as dist
 
 from p2pfl.core.terms import AveragingTerms, TrainingTerms
 from p2pfl.learning.raw_torch import raw_of, tensor_of
+from p2pfl.node.jobs.training.script_messages import (
+    Train,
+    Trained,
+)
 from p2pfl.node.script import frameworks, peer_link
 from p2pfl.node.script.ranks import meeting
 
@@ -47,11 +51,11 @@ class StandIn:
         return bool(self.numbers)
 
     def exchange(self, answer, load):
-        is_after_round = "loss" in answer
+        is_after_round = isinstance(answer, Trained)
         if is_after_round:
-            trained = {name: tensor_of(raw).clone() for name, raw in answer["tensors"].items()}
+            trained = {name: tensor_of(raw).clone() for name, raw in answer.tensors.items()}
             self.tensors |= {name: self.average(name, tensor) for name, tensor in trained.items()}
-            self.answers.append({**answer, "tensors": trained, "kept": bytearray().join(answer["kept"])})
+            self.answers.append({**vars(answer), "tensors": trained, "kept": bytearray().join(answer.kept)})
             self.numbers.pop(0)
         if not self.numbers:
             return None
@@ -61,7 +65,7 @@ class StandIn:
         kept = self.answers[-1]["kept"] if self.answers and not is_after_round else b""
         tensors = {name: raw_of(tensor) for name, tensor in self.tensors.items()}
         load(tensors)
-        return {"round": self.numbers[0], "tensors": tensors, "kept": kept}
+        return Train(self.numbers[0], tensors, kept)
 
     def load_last_average(self, load):
         tensors = {name: raw_of(tensor) for name, tensor in self.tensors.items()}

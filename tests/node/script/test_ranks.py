@@ -16,6 +16,10 @@ from p2pfl.core.errors import InvalidConfig, RoundFailed
 from p2pfl.learning.raw_torch import raw_of, tensor_of
 from p2pfl.learning.tensor_codec import decode, encode
 from p2pfl.node.disk.home import create_home
+from p2pfl.node.jobs.training.script_messages import (
+    Hello,
+    Trained,
+)
 from p2pfl.node.script.ranks import heartbeat, link, meeting
 from p2pfl.node.script.shards import whole
 from tests.node.script.stand_in import Crash, StandIn, run_ranks, verify_success
@@ -38,10 +42,10 @@ def one_round(peer, kept_of):
     def rank_of(group):
         ranks = link.RanksLink(group, peer if group.rank == 0 else None)
         loaded = {}
-        request = ranks.exchange({}, loaded.update)
-        answer = {"tensors": {"bias": raw_of(torch.ones(2))}, "loss": group.rank, "kept": [kept_of(group.rank)]}
+        request = ranks.exchange(Hello(None, False, {}), loaded.update)
+        answer = Trained(group.rank, {"bias": raw_of(torch.ones(2))}, [kept_of(group.rank)])
         ranks.exchange(answer, loaded.update)
-        return request["round"], request["kept"], tensor_of(loaded["bias"]).tolist()
+        return request.round, request.kept, tensor_of(loaded["bias"]).tolist()
 
     return rank_of
 

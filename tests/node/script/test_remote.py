@@ -20,6 +20,11 @@ from p2pfl.core.errors import InvalidConfig, RoundFailed
 from p2pfl.learning.raw_tensor import RawTensor
 from p2pfl.learning.raw_torch import raw_of, tensor_of
 from p2pfl.node.jobs.training.script_channel import connect
+from p2pfl.node.jobs.training.script_messages import (
+    Evaluated,
+    Hello,
+    Trained,
+)
 from p2pfl.node.jobs.training.script_task import same_of, warn_script
 from p2pfl.node.script import frameworks, opening, peer_link
 from p2pfl.node.script.callbacks.rounds import TrainerRounds
@@ -220,7 +225,7 @@ def test_the_link_returns_while_the_script_still_trains(pipes, peer, model):
     hellos, original = threading.Semaphore(0), peer.exchange
 
     def exchange(answer, load):
-        if "same" in answer and pipes.connections > 1:
+        if isinstance(answer, Hello) and pipes.connections > 1:
             hellos.release()
         return original(answer, load)
 
@@ -239,7 +244,7 @@ def test_an_update_is_not_sent_for_another_round_or_average(pipes, peer, model, 
     original = peer.exchange
 
     def exchange(answer, load):
-        if "loss" in answer and pipes.connections == 1:
+        if isinstance(answer, Trained) and pipes.connections == 1:
             peer.numbers, peer.tensors["bias"] = list(numbers), torch.tensor([bias])
             raise ConnectionError
         return original(answer, load)
@@ -294,17 +299,17 @@ def test_warnings_and_errors_reach_the_script(peer, model):
 @pytest.mark.parametrize(
     ("answer", "told"),
     [
-        ({"loss": 1.0, "tensors": {"bias": raw_of(torch.ones(2))}}, r"'bias' of shape \[2\] instead of \[1\]"),
-        ({"loss": 1.0, "tensors": {"other": raw_of(torch.ones(1))}}, "'other', which the model lacks"),
-        ({"loss": "low"}, "does not fit"),
-        ({"loss": 1.0, "steps": 0}, "does not fit"),
-        ({"metrics": {}}, "does not fit"),
+        (Trained(1.0, {"bias": raw_of(torch.ones(2))}), r"'bias' of shape \[2\] instead of \[1\]"),
+        (Trained(1.0, {"other": raw_of(torch.ones(1))}), "'other', which the model lacks"),
+        (Trained("low"), "does not fit"),
+        (Trained(1.0, steps=0), "does not fit"),
+        (Evaluated({}), "does not fit"),
     ],
 )
 def test_a_wrong_answer_does_not_reach_the_peer(pipes, peer, answer, told):
     with closing(link.RemoteLink(pipes.dial, None)) as remote:
         remote.connect()
-        remote.exchange(HELLO, Mock())
+        remote.exchange(Hello(**HELLO), Mock())
         with pytest.raises(InvalidConfig, match=told):
             remote.exchange(answer, Mock())
     assert not peer.answers

@@ -12,6 +12,10 @@ from torch.utils.data import DataLoader
 import p2pfl
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.learning.tensor_codec import decode, encode
+from p2pfl.node.jobs.training.script_messages import (
+    Evaluate,
+    Evaluated,
+)
 from p2pfl.node.script.callbacks.evaluation import default_evaluate, plain_metrics
 from p2pfl.node.script.callbacks.rounds import TrainerRounds
 from p2pfl.node.script.frameworks import weights_of
@@ -44,11 +48,11 @@ class Evaluating(StandIn):
         self.metrics = []
 
     def exchange(self, answer, load):
-        if "metrics" in answer:
-            self.metrics.append(answer["metrics"])
+        if isinstance(answer, Evaluated):
+            self.metrics.append(answer.metrics)
             return self.request
         self.request = super().exchange(answer, load)
-        return {"tensors": self.load_last_average(load)}
+        return Evaluate(self.load_last_average(load))
 
 
 @pytest.mark.parametrize(

@@ -15,6 +15,11 @@ import p2pfl
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.demo.trial.peers import create_peers
 from p2pfl.learning.raw_tensor import RawTensor
+from p2pfl.node.jobs.training.script_messages import (
+    Hello,
+    Train,
+    Trained,
+)
 from p2pfl.node.script import partitioning
 from p2pfl.node.script.opening import FOLDER, JOB, folder_and_job
 from p2pfl.node.script.peer_link import read_terms
@@ -191,10 +196,10 @@ def test_the_norm_of_an_update_leaves_out_statistics_and_tied_names(become, tmp_
         return dict.fromkeys(("weight", "bias", "running_var"), RawTensor.of(np.full(4, value, np.float32)))
 
     peer = BaselineLink(role, read_terms(tmp_path / "charter.toml"))
-    peer.exchange = lambda *_: {"round": 0, "tensors": filled(1)}
+    peer.exchange = lambda *_: Train(0, filled(1))
     link = TrialLink(role, peer, tied=["bias"])
-    link.exchange({}, print)
-    link.exchange({"tensors": filled(4)}, print)
+    link.exchange(Hello(None, False, {}), print)
+    link.exchange(Trained(None, filled(4)), print)
     assert events(role, "trained")[0]["norm"] == 6
 
 

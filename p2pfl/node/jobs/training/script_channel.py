@@ -1,6 +1,6 @@
 """Carries messages between a peer and its script, over a Unix socket that only their user can open. No torch.
 
-The two send in turns. A message is a dict of JSON values, with two special entries:
+The two send in turns. A message of `script_messages` is packed as a dict of JSON values, with two special entries:
 
 * `tensors`: a `RawTensor` by name, in shared memory, which spares the copies through the kernel. The memory has no
   name: only a process that gets its descriptor can map it, and it is freed when both have ended.
@@ -19,7 +19,7 @@ import struct
 import tempfile
 import weakref
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -55,6 +55,7 @@ class Channel:
     def __init__(self, connection: socket.socket) -> None:
         connection.settimeout(None)  # whatever default the script has set
         self._socket = connection
+        self._owner = os.getpid()
         self._shared = _SharedTensors()
         weakref.finalize(self, connection.close)
 
@@ -100,6 +101,9 @@ class Channel:
 
     def close(self) -> None:
         """End the connection, and give up the shared memory."""
+        if os.getpid() == self._owner:  # A forked process that ends must leave its parent's connection alone.
+            with suppress(OSError):
+                self._socket.shutdown(socket.SHUT_RDWR)  # A loader's forked workers hold the socket, too.
         self._socket.close()
         self._shared = _SharedTensors()
 

@@ -12,8 +12,9 @@ import time
 import weakref
 from collections.abc import Mapping
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import torch
 from torch import Tensor, nn
@@ -34,6 +35,18 @@ from p2pfl.node.disk.run_files import SOCKET_FILE
 from p2pfl.node.disk.run_owner import has_finished
 from p2pfl.node.disk.store import KEY_MODE, is_held, make_folder, read_bytes, write_atomic
 from p2pfl.node.jobs.training.script_channel import SCRIPT, Channel, listen
+from p2pfl.node.jobs.training.script_messages import (
+    Evaluate,
+    Evaluated,
+    Hello,
+    Message,
+    Refusal,
+    Request,
+    Train,
+    Trained,
+    packed,
+    unpacked,
+)
 
 HELLO_FILE = "script.state"
 """In the run folder: the script's first message, without which the shapes in a checkpoint are unknown."""
@@ -77,8 +90,7 @@ class ScriptLink:
     """The connection to the current script. The constructor returns when the first one has connected.
 
     Attributes:
-        hello: what the script has said of itself. `examples` is its number of training examples, `evaluates` whether it
-            can evaluate a model, and `own` has its tensors whose shapes differ from those in the charter's model.
+        hello: what the current script has said of itself.
         same: by key, the digests of the values that must be equal at all members, as the first script gave them.
         warnings: what the script is to show with its next round.
         is_awaited: whether `wait` blocks, because no script is connected. Any thread may read it.
@@ -92,7 +104,7 @@ class ScriptLink:
         weakref.finalize(self, self._listener.close)
         weakref.finalize(self, (run / SOCKET_FILE).unlink, missing_ok=True)  # programs for backups stumble over it
         self._channel: Channel | None = None
-        self.same: dict[str, str] | None = None
+        self.same: Mapping[str, str] | None = None
         self.warnings: list[str] = []
         self.wait()
 
@@ -120,32 +132,32 @@ class ScriptLink:
 
     def _greet(self, channel: Channel) -> None:
         """Read a script's hello, and either accept the script or tell it why not."""
-        hello = channel.receive()
+        hello = unpacked(Hello, channel.receive())
         if self.same is None:  # This is the first script, whose count gives the member's weight.
-            if fault := count_fault(self._averaging, hello["examples"]):
-                channel.send({"refusal": f"p2pfl.join: {fault}"})
+            if fault := count_fault(self._averaging, hello.examples):
+                channel.send(packed(Refusal(f"p2pfl.join: {fault}")))
                 return
-            self.same = hello["same"]
+            self.same = hello.same
         # The other members have compared their values with those of the first script, so these must not change.
-        if differences := hello["same"].items() ^ self.same.items():
+        if differences := hello.same.items() ^ self.same.items():
             key, _ = min(differences)
             refusal = f"p2pfl.join: same[{key!r}] is not as when this training began; give what the first script gave"
-            channel.send({"refusal": refusal})
+            channel.send(packed(Refusal(refusal)))
             return
-        tensors = {name: tensor_of(raw).clone() for name, raw in hello["tensors"].items()}
-        self.hello = {"own": tensors, "examples": hello["examples"], "evaluates": hello["evaluates"]}
+        copies = {name: replace(raw, data=raw.data.copy()) for name, raw in hello.tensors.items()}
+        self.hello = replace(hello, tensors=copies)
         self._channel = channel
         self.needs_constants = True
         self.needs_kept_state = True
 
-    def ask(self, request: dict[str, object]) -> dict[str, Any] | None:
+    def ask(self, request: Request | Refusal, expected: type[Message]) -> Message | None:
         """Return the script's answer; None if it is gone. The first request to a script must include the constants."""
         if self._channel is None:
             return None
         try:
-            self._channel.send(request)
+            self._channel.send(packed(request))
             self.needs_constants = False
-            return self._channel.receive()
+            return unpacked(expected, self._channel.receive())
         except OSError:
             self._channel.close()
             self._channel = None
@@ -160,7 +172,9 @@ def _wait_for_script(run: Path, script_pid: str | None, averaging: AveragingTerm
         threading.Thread(target=_end_with, args=(int(script_pid),), daemon=True).start()
     make_folder(run)
     link = ScriptLink(run, averaging)
-    write_atomic(run / HELLO_FILE, encode(link.hello, "the script's model"), KEY_MODE)
+    own = {name: tensor_of(raw) for name, raw in link.hello.tensors.items()}
+    stored = {"own": own, "examples": link.hello.examples, "evaluates": link.hello.evaluates}
+    write_atomic(run / HELLO_FILE, encode(stored, "the script's model"), KEY_MODE)
     return link
 
 
@@ -169,7 +183,9 @@ def _as_last_joined(task: Task, run: Path) -> Task:
     if not (run / HELLO_FILE).exists():
         return task
     joined = JoinedScript(task)
-    joined.accept_hello(decode(read_bytes(run / HELLO_FILE, "what the script has told")))
+    stored = decode(read_bytes(run / HELLO_FILE, "what the script has told"))
+    own = {name: raw_of(tensor) for name, tensor in stored["own"].items()}
+    joined.accept_hello(Hello(stored["examples"], stored["evaluates"], same={}, tensors=own))
     return joined
 
 
@@ -194,10 +210,10 @@ class JoinedScript(ScriptLoop):
         self._kept = bytearray()
         """The states of what the script gave as `keep`, such as its optimizer, after its last round."""
 
-    def accept_hello(self, hello: Mapping[str, Any], link: ScriptLink | None = None) -> None:
+    def accept_hello(self, hello: Hello, link: ScriptLink | None = None) -> None:
         """Store what a script has said of itself, and the link to it. Without a link, this task cannot train."""
-        self._personal = hello["own"]  # Stored hellos have the personal tensors under this key.
-        self._examples = hello["examples"]
+        self._personal = {name: tensor_of(raw) for name, raw in hello.tensors.items()}
+        self._examples = hello.examples
         vars(self)[OWN_SHAPES] = frozenset(self._personal)  # so that loading a model does not insist on their shapes
         if link is not None:
             self._p2pfl_link = link
@@ -221,33 +237,31 @@ class JoinedScript(ScriptLoop):
         answer = None
         while answer is None:  # `ask` returns None if the script has died.
             link.wait()
-            kept = [self._kept] if link.needs_kept_state else []  # Only a newly connected script gets the states.
+            kept = self._kept if link.needs_kept_state else b""  # Only a newly connected script gets the states.
             link.needs_kept_state = False
-            answer = link.ask(
-                {"round": round, "tensors": self._tensors(model), "kept": kept, "warnings": link.warnings}
-            )
+            answer = link.ask(Train(round, self._tensors(model), kept, link.warnings), Trained)
         link.warnings = []
         tensors = tensors_of(model)
         with torch.no_grad():
-            for name, raw in answer["tensors"].items():
+            for name, raw in answer.tensors.items():
                 tensors[name].copy_(tensor_of(raw))
-        self._kept = answer["kept"]
-        self.steps_made = answer.get("steps")
-        return answer["loss"]
+        self._kept = cast("bytearray", answer.kept[0])  # It arrives in one piece.
+        self.steps_made = answer.steps
+        return answer.loss
 
     def evaluate(self, model: nn.Module) -> Any:
         """Return the script's metrics. It does not wait for a script, because a peer that stops evaluates, too."""
         link = self._p2pfl_link
         answer = None
-        while answer is None and link.has_script() and link.hello["evaluates"]:  # A script may have reconnected.
-            answer = link.ask({"tensors": self._tensors(model)})
-        return {} if answer is None else answer["metrics"]
+        while answer is None and link.has_script() and link.hello.evaluates:  # A script may have reconnected.
+            answer = link.ask(Evaluate(self._tensors(model)), Evaluated)
+        return {} if answer is None else answer.metrics
 
     def wait_for_script(self) -> None:
         self._p2pfl_link.wait()
 
     def refuse_script(self, reason: str) -> None:
-        self._p2pfl_link.ask({"refusal": f"p2pfl.join: {reason}"})  # The script raises it, and disconnects.
+        self._p2pfl_link.ask(Refusal(f"p2pfl.join: {reason}"), Hello)  # The script raises it, and disconnects.
 
     def state_dict(self) -> dict[str, object]:
         """Return the states of what the script keeps."""

@@ -7,7 +7,7 @@ receives at all others.
 
 import struct
 from collections.abc import Mapping
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -16,6 +16,14 @@ from blake3 import blake3
 
 from p2pfl.learning.raw_tensor import RawTensor
 from p2pfl.learning.tensor_codec import decode, encode_in_parts
+from p2pfl.node.jobs.training.script_messages import (
+    Answer,
+    Request,
+    Train,
+    Trained,
+    json_of,
+    request_in,
+)
 from p2pfl.node.script.peer_link import Link, Load, Terms
 from p2pfl.node.script.ranks.group import Group
 from p2pfl.node.script.torch_weights import OF_RANKS, other_number_of_ranks
@@ -66,13 +74,13 @@ class RanksLink:
         """Let rank 0 connect to the peer. Return False if that has completed all rounds."""
         return bool(self._group.broadcast_json(self._peer is not None and self._peer.connect()))
 
-    def exchange(self, answer: Mapping[str, Any], load: Load) -> dict[str, Any] | None:
+    def exchange(self, answer: Answer, load: Load) -> Request | None:
         """Send the ranks' answer, `load` the tensors of the next request, and return it; None if the peer has ended.
 
         Except at rank 0, the returned request has no tensors.
         """
-        if "loss" in answer:  # The ranks have trained.
-            answer = {**answer, **self._loss_and_kept_state(answer["loss"], answer["kept"])}
+        if isinstance(answer, Trained):
+            answer = self._of_all_ranks(answer)
         if self._peer is None:
             return self._receive_request(load)
         request = self._peer.exchange(answer, load)
@@ -100,8 +108,10 @@ class RanksLink:
         if self._peer is not None:
             self._peer.disconnect()
 
-    def _loss_and_kept_state(self, loss: float | None, kept: Parts) -> dict[str, Any]:
-        """Return the mean of the ranks' losses, and at rank 0 the kept state of all."""
+    def _of_all_ranks(self, answer: Trained) -> Trained:
+        """Return the answer with the mean of the ranks' losses, and at rank 0 with the kept state of all."""
+        loss = answer.loss
+        kept: Parts = [memoryview(part) for part in answer.kept]
         kept_hash = blake3()
         for part in kept:
             kept_hash.update(part)
@@ -113,7 +123,7 @@ class RanksLink:
         # be restarted with another number of ranks.
         if len({summary.kept_hash for summary in summaries}) > 1:
             kept = self._gather_kept_states(kept, [summary.kept_size for summary in summaries])
-        return {"loss": mean_loss, "kept": kept}
+        return replace(answer, loss=mean_loss, kept=kept)
 
     def _gather_kept_states(self, kept: Parts, sizes: list[int]) -> Parts:
         """Send each rank's kept state to rank 0. Return all of them packed together there, and nothing elsewhere."""
@@ -125,7 +135,7 @@ class RanksLink:
         states = [torch.from_numpy(state) for state in (own, *others)]
         return encode_in_parts({OF_RANKS: states}, "the ranks' states")
 
-    def _send_request(self, request: dict[str, Any] | None) -> dict[str, Any] | None:
+    def _send_request(self, request: Request | None) -> Request | None:
         """At rank 0, pass a request on: its plain values, its tensors, and to each rank that rank's kept state.
 
         Returns the request with rank 0's own kept state. None, for a peer that has ended, is passed on, too.
@@ -133,16 +143,16 @@ class RanksLink:
         if request is None:
             self._group.broadcast_json(None)
             return None
-        kept_states = _kept_states_by_rank(request["kept"], self._group.size)
-        values = {key: value for key, value in request.items() if key not in ("tensors", "kept")}
-        self._group.broadcast_json({"values": values, "kept sizes": [len(state) for state in kept_states]})
-        self._send_tensors(request["tensors"])
+        kept = request.kept if isinstance(request, Train) else b""
+        kept_states = _kept_states_by_rank(kept, self._group.size)
+        self._group.broadcast_json({"values": json_of(request), "kept sizes": [len(state) for state in kept_states]})
+        self._send_tensors(request.tensors)
         for rank, state in enumerate(kept_states):
             if rank != 0 and state:
                 self._group.send(np.frombuffer(state, np.uint8), rank)
-        return request | {"kept": kept_states[0]}
+        return replace(request, kept=kept_states[0]) if isinstance(request, Train) else request
 
-    def _receive_request(self, load: Load) -> dict[str, Any] | None:
+    def _receive_request(self, load: Load) -> Request | None:
         """At any other rank, receive what `_send_request` sends."""
         head = self._receive_json()
         if head is None:
@@ -150,7 +160,7 @@ class RanksLink:
         self._receive_tensors(load)
         kept_size = head["kept sizes"][self._group.rank]
         kept = self._group.receive(kept_size, 0).tobytes() if kept_size else b""
-        return {**head["values"], "tensors": {}, "kept": kept}
+        return request_in(head["values"] | {"kept": kept})
 
     def _send_tensors(self, tensors: Mapping[str, RawTensor]) -> None:
         """At rank 0, broadcast a list that describes the tensors, and then the bytes of each."""
@@ -177,7 +187,7 @@ class RanksLink:
         return self._group.broadcast_json(None)  # Only rank 0's argument matters.
 
 
-def _kept_states_by_rank(kept: bytearray, ranks: int) -> list[bytearray]:
+def _kept_states_by_rank(kept: bytes | bytearray, ranks: int) -> list[bytes | bytearray]:
     """Return each rank's part of what the peer has stored.
 
     Raises:

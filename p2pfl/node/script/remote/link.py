@@ -20,6 +20,14 @@ from p2pfl.core import errors
 from p2pfl.core.errors import InvalidConfig, P2pflError, RoundFailed
 from p2pfl.core.text import printable
 from p2pfl.learning.raw_tensor import RawTensor
+from p2pfl.node.jobs.training.script_messages import (
+    Answer,
+    Hello,
+    Request,
+    bytes_of,
+    json_of,
+    request_in,
+)
 from p2pfl.node.script.peer_link import Load, Terms
 from p2pfl.node.script.remote.wire import Message, Wire, allowed_shapes, invalid
 
@@ -50,10 +58,10 @@ class RemoteLink:
         self._warnings: list[str] = []
         self._is_connected = False
         """Whether the script is between `connect` and `disconnect`."""
-        self._hello: Mapping[str, Any] | None = None
-        self._given: Message | None = None
+        self._hello: Hello | None = None
+        self._given: Request | None = None
         """The request on which the script works."""
-        self._pending: Message | None = None
+        self._pending: Request | None = None
         """The request with which the peer waits on this connection."""
 
     def terms(self) -> Terms:
@@ -64,11 +72,11 @@ class RemoteLink:
         """See `Link.connect`."""
         return self._for_script(self._connect)
 
-    def exchange(self, answer: Mapping[str, Any], load: Load) -> Message | None:
+    def exchange(self, answer: Answer, load: Load) -> Request | None:
         """See `Link.exchange`."""
         request = self._for_script(lambda: self._exchange(answer))
         if request is not None:
-            load(request["tensors"])
+            load(request.tensors)
         return request
 
     def load_last_average(self, load: Load) -> Mapping[str, RawTensor]:
@@ -101,27 +109,24 @@ class RemoteLink:
         self._is_connected = bool(self._call("connect").get("value"))
         return self._is_connected
 
-    def _exchange(self, answer: Mapping[str, Any]) -> Message | None:
-        if self._hello is None:
+    def _exchange(self, answer: Answer) -> Request | None:
+        if isinstance(answer, Hello) and self._hello is None:  # A new connection has sent it again already.
             self._hello = answer
             self._send(answer)
         elif self._given and self._pending and _repeats(self._pending, self._given):
-            shown = self._given.get("warnings", ())
-            self._warnings += [f"p2pfl.join: {each}" for each in self._pending.get("warnings", ()) if each not in shown]
+            shown = self._given.warnings
+            self._warnings += [f"p2pfl.join: {each}" for each in self._pending.warnings if each not in shown]
             self._send(answer)
         # Otherwise the peer has gone on: it got the answer before the connection broke, or needs it no longer.
         self._given = self._pending
         return self._given
 
-    def _send(self, answer: Mapping[str, Any]) -> None:
+    def _send(self, answer: Answer) -> None:
         """Send the hello or an answer, and wait for the next request."""
-        value = dict(answer)
-        tensors = value.pop("tensors", {})
-        kept = value.pop("kept", [])
-        reply = self._call("exchange", value=value, tensors=tensors, kept=kept)
+        reply = self._call("exchange", value=json_of(answer), **bytes_of(answer))
         self._pending = None
         if reply.get("value") is not None:
-            self._pending = reply["value"] | {"tensors": reply["tensors"], "kept": bytearray(reply["kept"])}
+            self._pending = request_in(reply["value"] | {"tensors": reply["tensors"], "kept": bytearray(reply["kept"])})
 
     def _call(self, method: str, **arguments: Any) -> Message:
         if self._wire is None:
@@ -202,13 +207,13 @@ class RemoteLink:
         self._failures += 1
 
 
-def _repeats(request: Message, earlier: Message) -> bool:
+def _repeats(request: Request, earlier: Request) -> bool:
     """Return whether a request asks for the same as an earlier one. It may have the frozen tensors in addition."""
     if request is earlier:
         return True
-    tensors = request["tensors"]
-    return request.get("round") == earlier.get("round") and all(
-        name in tensors and np.array_equal(tensors[name].data, raw.data) for name, raw in earlier["tensors"].items()
+    tensors = request.tensors
+    return getattr(request, "round", None) == getattr(earlier, "round", None) and all(
+        name in tensors and np.array_equal(tensors[name].data, raw.data) for name, raw in earlier.tensors.items()
     )
 
 

@@ -14,13 +14,23 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager, ExitStack, suppress
 from dataclasses import asdict
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Any
 
-from pydantic import BaseModel, Field, PositiveInt, ValidationError
+from pydantic import ValidationError
 
 from p2pfl.core.errors import InvalidConfig, P2pflError
 from p2pfl.node.consortium.client import Consortium
-from p2pfl.node.jobs.training.script_channel import MAX_SAME_KEYS
+from p2pfl.node.jobs.training.script_messages import (
+    Answer,
+    Evaluated,
+    Hello,
+    Train,
+    Trained,
+    bytes_of,
+    json_of,
+    unpacked,
+    verify_types,
+)
 from p2pfl.node.script.peer_link import AnotherScript, Link, open_link
 from p2pfl.node.script.remote.wire import SILENCE_SECONDS, Message, Wire, allowed_shapes, invalid
 
@@ -31,21 +41,6 @@ _LAST_REPLY_SECONDS = 1.0
 
 Opener = Callable[[str | None], AbstractContextManager[Link]]
 """Opens the link to the peer, given the `job` that the script has passed to `p2pfl.join`."""
-
-
-class _Hello(BaseModel, strict=True):
-    examples: int | None
-    evaluates: bool
-    same: Annotated[dict[str, Annotated[str, Field(pattern="^[0-9a-f]{64}$")]], Field(max_length=MAX_SAME_KEYS)]
-
-
-class _Trained(BaseModel, strict=True):
-    loss: float | None
-    steps: PositiveInt | None = None
-
-
-class _Evaluated(BaseModel, strict=True):
-    metrics: dict[str, float]
 
 
 def serve(wire: Wire, opener: Opener) -> None:
@@ -63,7 +58,7 @@ class _Server:
     def __init__(self, wire: Wire, opener: Opener) -> None:
         self._wire = wire
         self._opener = opener
-        self._expected: type[BaseModel] = _Hello
+        self._expected: type[Answer] = Hello
         """What the next `exchange` must carry."""
 
     def run(self) -> None:
@@ -104,7 +99,7 @@ class _Server:
             case "terms":
                 return {"value": asdict(link.terms())}
             case "connect":
-                self._expected = _Hello
+                self._expected = Hello
                 self._wire.shapes = allowed_shapes(link.terms())
                 return {"value": link.connect()}
             case "exchange":
@@ -120,18 +115,17 @@ class _Server:
 
     def _exchange(self, link: Link, call: Message) -> Message:
         try:
-            self._expected.model_validate(call.get("value"))
-        except ValidationError as error:
+            answer = unpacked(self._expected, call["value"] | {"tensors": call["tensors"], "kept": call["kept"]})
+            verify_types(answer)
+        except (KeyError, TypeError, ValidationError) as error:
             raise invalid("an answer that does not fit the peer's request") from error
-        if self._expected is _Hello:
-            self._wire.shapes = allowed_shapes(link.terms(), call)
-        request = link.exchange(call["value"] | {"tensors": call["tensors"], "kept": [call["kept"]]}, _load_nothing)
+        if isinstance(answer, Hello):
+            self._wire.shapes = allowed_shapes(link.terms(), answer)
+        request = link.exchange(answer, _load_nothing)
         if request is None:
             return {"value": None}
-        self._expected = _Trained if "round" in request else _Evaluated
-        tensors = request.pop("tensors")
-        kept = request.pop("kept")
-        return {"value": request, "tensors": tensors, "kept": [kept]}
+        self._expected = Trained if isinstance(request, Train) else Evaluated
+        return {"value": json_of(request), **bytes_of(request)}
 
 
 def open_job(folder: Path, job: str, asked: str | None) -> AbstractContextManager[Link]:

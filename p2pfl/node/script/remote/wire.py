@@ -28,6 +28,7 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.text import printable, size_text
 from p2pfl.learning.raw_tensor import DTYPES, RawTensor
 from p2pfl.node.jobs.training.script_channel import MAX_MESSAGE
+from p2pfl.node.jobs.training.script_messages import Hello
 from p2pfl.node.script.matching import is_personal
 from p2pfl.node.script.peer_link import Terms
 
@@ -57,11 +58,11 @@ class _Header(BaseModel):
     kept: NonNegativeInt
 
 
-def allowed_shapes(terms: Terms, hello: Mapping[str, Any] | None = None) -> Shapes:
+def allowed_shapes(terms: Terms, hello: Hello | None = None) -> Shapes:
     """Return the tensors that may travel. The shapes of personal ones are open until a script's hello fixes them."""
     if hello is None:
         return {name: None if is_personal(terms.charter, name) else shape for name, shape in terms.shapes.items()}
-    return {**terms.shapes, **{name: tensor.shape for name, tensor in hello["tensors"].items()}}
+    return {**terms.shapes, **{name: tensor.shape for name, tensor in hello.tensors.items()}}
 
 
 class Wire:

@@ -3,12 +3,19 @@
 from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
 
 import tomlkit
 
 from p2pfl.core.settings import merged, parse_toml
 from p2pfl.learning.raw_tensor import RawTensor, read_raw_tensors
+from p2pfl.node.jobs.training.script_messages import (
+    Answer,
+    Evaluate,
+    Evaluated,
+    Request,
+    Train,
+    Trained,
+)
 from p2pfl.node.script.peer_link import Load, Terms
 from p2pfl.node.script.trial.role import Role
 
@@ -28,18 +35,17 @@ class BaselineLink:
     def connect(self) -> bool:
         return not self._is_finished
 
-    def exchange(self, answer: Mapping[str, Any], load: Load) -> dict[str, Any] | None:
-        if "metrics" in answer:
-            self._role.tell("evaluated", rounds=self._rounds_done, metrics=answer["metrics"])
+    def exchange(self, answer: Answer, load: Load) -> Request | None:
+        if isinstance(answer, Evaluated):
+            self._role.tell("evaluated", rounds=self._rounds_done, metrics=answer.metrics)
             self._is_finished = self._rounds_done == self._terms.charter.training.rounds
-            return None if self._is_finished else {"round": self._rounds_done, "tensors": {}, "kept": b""}
-        is_hello = "evaluates" in answer
-        if not is_hello:
+            return None if self._is_finished else Train(self._rounds_done)
+        if isinstance(answer, Trained):
             self._rounds_done += 1
         elif self._rounds_done == 0:
-            own_shapes = answer["tensors"]
+            own_shapes = answer.tensors
             load({name: tensor for name, tensor in self.initial_model().items() if name not in own_shapes})
-        return {"tensors": {}}
+        return Evaluate()
 
     def load_last_average(self, load: Load) -> Mapping[str, RawTensor]:
         del load  # The script has the last model already.

@@ -7,7 +7,6 @@ from collections.abc import Collection, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from importlib import import_module
 from pathlib import Path
-from typing import Any
 
 import numpy as np
 
@@ -16,6 +15,12 @@ from p2pfl.learning.raw_tensor import RawTensor
 from p2pfl.learning.tensor_names import running_statistics
 from p2pfl.node.disk.charter_file import CHARTER_FILE
 from p2pfl.node.disk.run_files import PEERS_FOLDER
+from p2pfl.node.jobs.training.script_messages import (
+    Answer,
+    Request,
+    Train,
+    Trained,
+)
 from p2pfl.node.script.frameworks import has_several_ranks, is_torch_model
 from p2pfl.node.script.matching import is_personal
 from p2pfl.node.script.peer_link import Link, Load, Terms, open_link, read_terms
@@ -76,7 +81,7 @@ class TrialLink:
         terms = inner.terms()
         personal = [name for name in terms.shapes if is_personal(terms.charter, name)]
         self._outside_norm = {*tied, *personal, *running_statistics(terms.buffers)}
-        self._request: Mapping[str, Any] = {}
+        self._request: Request | None = None
         self._steps = 0
         self._is_reseeded = False
 
@@ -90,13 +95,14 @@ class TrialLink:
     def connect(self) -> bool:
         return self._inner.connect()
 
-    def exchange(self, answer: Mapping[str, Any], load: Load) -> dict[str, Any] | None:
-        if "round" in self._request:  # Measure first: sending overwrites the request's tensors.
-            norm = self._distance(self._request["tensors"], answer["tensors"])
-            self._role.tell("trained", rounds=self._request["round"] + 1, steps=self._steps, norm=norm)
+    def exchange(self, answer: Answer, load: Load) -> Request | None:
+        if isinstance(self._request, Train) and isinstance(answer, Trained):
+            # Measure first: sending overwrites the request's tensors.
+            norm = self._distance(self._request.tensors, answer.tensors)
+            self._role.tell("trained", rounds=self._request.round + 1, steps=self._steps, norm=norm)
         request = self._inner.exchange(answer, load)
-        self._request = request or {}
-        if "round" in self._request and not self._is_reseeded:
+        self._request = request
+        if isinstance(request, Train) and not self._is_reseeded:
             # Until here all copies drew alike, so that they split their data alike. Their dropout must differ.
             self._is_reseeded = True
             seed_generators(self._role.seed + 1 + self._role.index)
@@ -120,5 +126,5 @@ class TrialLink:
         return self._inner.initial_model()
 
     def disconnect(self) -> None:
-        self._request = {}
+        self._request = None
         self._inner.disconnect()

@@ -1,0 +1,134 @@
+"""The messages between a script and its peer. No torch.
+
+A script begins with `Hello`. It answers `Train` with `Trained`, and `Evaluate` with `Evaluated`. `Refusal` ends it.
+
+The two may run different releases. So a field keeps its name, a new one has a default, and an unknown one is ignored.
+"""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, fields
+from typing import Annotated, Any, TypeVar
+
+from pydantic import Field, PositiveInt, TypeAdapter
+
+from p2pfl.learning.raw_tensor import RawTensor
+from p2pfl.node.jobs.training.script_channel import MAX_SAME_KEYS
+
+Digest = Annotated[str, Field(pattern="^[0-9a-f]{64}$")]
+
+
+@dataclass
+class Hello:
+    """What a script says of itself.
+
+    Attributes:
+        examples: its number of training examples.
+        evaluates: whether it can evaluate a model.
+        same: by key, the digests of the values that must be equal at all members.
+        tensors: its personal tensors whose shapes differ from those in the charter's model.
+    """
+
+    examples: int | None
+    evaluates: bool
+    same: Annotated[Mapping[str, Digest], Field(max_length=MAX_SAME_KEYS)]
+    tensors: Mapping[str, RawTensor] = field(default_factory=dict)
+
+
+@dataclass
+class Train:
+    """Asks for the local steps of a round, counted from 0.
+
+    Attributes:
+        tensors: the model to begin with.
+        kept: the last `Trained.kept`, for a script that has just connected.
+        warnings: what the script is to show.
+    """
+
+    round: int
+    tensors: Mapping[str, RawTensor] = field(default_factory=dict)
+    kept: bytes | bytearray = b""
+    warnings: Sequence[str] = ()
+
+
+@dataclass
+class Trained:
+    """The result of a round's local steps.
+
+    Attributes:
+        loss: the mean training loss, if the script has reported it.
+        kept: the states of the objects in `keep`, in parts, since joining them would copy them.
+        steps: how many steps `federation.batches` has counted.
+    """
+
+    loss: float | None
+    tensors: Mapping[str, RawTensor] = field(default_factory=dict)
+    kept: Sequence[bytes | bytearray | memoryview] = ()
+    steps: PositiveInt | None = None
+
+
+@dataclass
+class Evaluate:
+    """Asks for the metrics of a model. The script also shows the `warnings`."""
+
+    tensors: Mapping[str, RawTensor] = field(default_factory=dict)
+    warnings: Sequence[str] = ()
+
+
+@dataclass
+class Evaluated:
+    """A model's metrics, by name."""
+
+    metrics: dict[str, float]
+
+
+@dataclass
+class Refusal:
+    """The script raises this text as `InvalidConfig`, and disconnects."""
+
+    refusal: str
+
+
+Request = Train | Evaluate
+Answer = Hello | Trained | Evaluated
+Message = TypeVar("Message", bound=Request | Answer | Refusal)
+_NOT_JSON = ("tensors", "kept")
+
+
+def json_of(message: Request | Answer | Refusal) -> dict[str, Any]:
+    """Return the fields that travel as JSON."""
+    return {name: value for name, value in vars(message).items() if name not in _NOT_JSON}
+
+
+def bytes_of(message: Request | Answer | Refusal) -> dict[str, Any]:
+    """Return the fields that travel as bytes: `tensors`, and `kept` in parts."""
+    kept = [message.kept] if isinstance(message, Train) else getattr(message, "kept", [])
+    return {"tensors": getattr(message, "tensors", {}), "kept": kept}
+
+
+def packed(message: Request | Answer | Refusal) -> dict[str, Any]:
+    """Return a message as `Channel.send` takes it."""
+    return json_of(message) | bytes_of(message)
+
+
+def unpacked(kind: type[Message], received: Mapping[str, Any]) -> Message:
+    """Return the message in what `Channel.receive` has returned. Raises `TypeError` if a field is missing."""
+    values = {each.name: received[each.name] for each in fields(kind) if each.name in received}
+    if kind is Trained:
+        values["kept"] = [received["kept"]]
+    make: Any = kind
+    message: Message = make(**values)
+    return message
+
+
+def request_in(received: Mapping[str, Any]) -> Request:
+    """Return a request of either kind."""
+    if "round" in received:
+        return unpacked(Train, received)
+    return unpacked(Evaluate, received)
+
+
+def verify_types(answer: Answer) -> None:
+    """Check the JSON of an answer from another machine. Raises pydantic's `ValidationError`."""
+    for each in fields(answer):
+        if each.name not in _NOT_JSON:
+            TypeAdapter(each.type).validate_python(getattr(answer, each.name), strict=True)
