@@ -8,8 +8,8 @@ from p2pfl.core.charter import AnyCharter, Charter
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.settings import validate
 from p2pfl.core.terms import can_stop
+from p2pfl.node.charter.default_stars import with_filled_stars
 from p2pfl.node.charter.noise_terms import has_least_noise, with_least_noise
-from p2pfl.node.charter.training_deadline import with_training_deadline
 
 
 def with_settings(
@@ -20,7 +20,7 @@ def with_settings(
     Some settings depend on others. They are adjusted, unless `changes` sets them:
 
     * `training.patience`, for stopping early, is removed if the new settings do not allow stopping early.
-    * `deadlines.training` is removed for a fixed graph, and gets its default on a change to groups.
+    * `averaging.stars` gets its default on a change to a graph under masks, and is removed on a change from one.
     * `privacy.examples.noise` is computed again, if it was the least noise that the privacy budget allows.
     * `averaging.combine_groups` is turned on if the draft has just become a large federation (`Charter.grown`).
 
@@ -44,20 +44,13 @@ def with_settings(
         changed["training"]["patience"] = None
     if isinstance(draft, Charter) and has_least_noise(draft) and not is_set("privacy.examples.noise"):
         changed = with_least_noise(changed)
-    follows_topology = _has_other_topology(draft, changed) and not is_set("deadlines.training")
-    if follows_topology and isinstance(changed["deadlines"], dict):
-        changed["deadlines"]["training"] = None
     result = validate(type(draft), changed, "draft")
-    if follows_topology and isinstance(result, Charter) and result.continues is None:
-        result = result.model_copy(update={"deadlines": with_training_deadline(result).deadlines})
+    if isinstance(draft, Charter) and isinstance(result, Charter) and not is_set("averaging.stars"):
+        has_other_draw = result.averaging.can_fill_stars != draft.averaging.can_fill_stars
+        # The members of an existing charter may run an older release, so its next version gets no new key unasked.
+        if has_other_draw and (result.continues is None or result.averaging.stars is not None):
+            result = result.model_copy(update={"averaging": with_filled_stars(result).averaging})
     return result if is_set("averaging.combine_groups") else result.grown(draft.size)
-
-
-def _has_other_topology(draft: AnyCharter, changed: Mapping[str, Any]) -> bool:
-    averaging = changed.get("averaging")
-    if not isinstance(draft, Charter) or not isinstance(averaging, dict):
-        return False
-    return averaging.get("topology") != draft.averaging.topology
 
 
 def _set(values: dict[str, Any], change: str, *, has_task: bool) -> None:

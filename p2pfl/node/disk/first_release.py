@@ -58,6 +58,12 @@ class NewTerm(NamedTuple):
 
 NEW_TERMS = (
     NewTerm(
+        "deadlines.training",
+        "0.5.0",
+        lambda charter: charter.deadlines.training is not None and charter.averaging.topology != "groups",
+        "a member that trains longer than its neighbors by deadlines.round misses the round",
+    ),
+    NewTerm(
         "averaging.stars",
         "0.5.0",
         lambda charter: charter.averaging.stars is not None,
