@@ -1,4 +1,4 @@
-"""The example scripts of release 0.3.0 train unchanged."""
+"""The example scripts of releases 0.3.0 and 0.4.0 train unchanged. Those with callbacks are equal in both."""
 
 import os
 import re
@@ -102,3 +102,13 @@ def test_three_of_hugging_faces_trainers_end_with_one_model(tmp_path):
     first, *others = (load_file(tmp_path / f"{name}-output" / "model.safetensors") for name in BANKS)
     torch.testing.assert_close(others, [first, first], rtol=0, atol=0)
     assert not torch.equal(first["classifier.weight"], model.classifier.weight)
+
+
+@pytest.mark.long
+@pytest.mark.timeout(1800)
+def test_the_script_of_release_0_4_runs_as_a_trial(tmp_path):
+    script = Path(__file__).parent / "85447b2b" / "examples" / "train.py"
+    run_together(tmp_path, [[sys.executable, "-m", "p2pfl", "run", script, "--rounds", "3", "--run", "trial"]])
+    first, *others = (torch.load(path)["4.weight"] for path in tmp_path.glob("trial/**/federated*/**/digits.pt"))
+    assert len(others) >= 2
+    assert all(torch.equal(first, other) for other in others)
