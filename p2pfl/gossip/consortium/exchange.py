@@ -131,6 +131,11 @@ class Exchange:
         """The members that this one has caught up with since the machine began, or has waited for long enough."""
         return {each.name for each in self._neighbors.values() if each.is_compared}
 
+    @property
+    def fetched(self) -> set[str]:
+        """Those of `compared` whose ledger has really been equal to this one."""
+        return {each.name for each in self._neighbors.values() if each.was_equal}
+
     def holders(self, entry: str) -> set[str]:
         """Return the other members that are known to have an entry of the present version."""
         place = self._ledger.place(entry)
@@ -388,7 +393,8 @@ class _Neighbor:
         differing_earlier: the earlier versions for which its last digest differed from ours.
         pulls: for each version, how often entries were requested of it.
         in_step_at: for each bucket, the length of our ledger when both members last had the same hash for that bucket.
-        is_compared: whether we have caught up with its ledger at least once since this peer began. Jobs wait for that.
+        was_equal: whether we have caught up with its ledger at least once since this peer began.
+        is_compared: whether we have, or have tried long enough. Jobs wait for that.
     """
 
     name: str
@@ -401,6 +407,7 @@ class _Neighbor:
     differing_earlier: set[str] = field(default_factory=set)
     pulls: Counter[str] = field(default_factory=Counter)
     in_step_at: list[int] = field(default_factory=lambda: [0] * BUCKETS)
+    was_equal: bool = False
     is_compared: bool = False
 
     def has(self, bucket: int, place: int) -> bool:
@@ -413,6 +420,7 @@ class _Neighbor:
             self.in_step_at[bucket] = ledger_length
         # A restored member needs the earlier versions too: its signatures there count toward its privacy budget.
         if len(buckets) == BUCKETS and not self.differing_earlier:
+            self.was_equal = True
             self.is_compared = True
 
     def note_link_down(self) -> None:

@@ -149,7 +149,7 @@ class Neighbors:
         # For each member, so that one that sends slowly holds up no other member's proposals.
         self._fetching = defaultdict[str, trio.CapacityLimiter](lambda: trio.CapacityLimiter(files.AT_ONCE))
         self._compared_earlier: set[str] = set()
-        """The members whose entries were fetched under earlier versions of the charter; see `compared`."""
+        """`compared` under earlier versions of the charter."""
         self.contacts = Contacts(file)
         self.releases = Releases()
 
@@ -213,8 +213,13 @@ class Neighbors:
         return set() if self._links is None else self._links.exchange.linked
 
     @property
+    def fetched(self) -> set[str]:
+        """The members whose entries have all been fetched, up to the present version of the charter."""
+        return set() if self._links is None else self._links.exchange.fetched
+
+    @property
     def compared(self) -> set[str]:
-        """The members whose entries have been fetched since the start."""
+        """The members whose entries have been fetched since the start, or awaited long enough."""
         return self._compared_earlier | (set() if self._links is None else self._links.exchange.compared)
 
     @property

@@ -19,7 +19,8 @@ class PeerState(Settings):
         is_serving: whether `p2pfl serve` runs. If not, only `received`, `contacts` and `releases` are known.
         linked: the members to which this peer is connected.
         without_jobs: connected members whose programs keep no ledger, and so cannot take part in jobs.
-        compared: the members whose ledger entries this peer has fetched since it started.
+        compared: the members whose ledger entries this peer has fetched since it started, or awaited long enough.
+        fetched: those of them whose entries have all arrived.
         received: for each open proposal of a job, the members that are known to have received it.
         turned_away_by: the members that answer, but refuse this peer's connection.
         contacts: how each other member last said that it can be contacted; may be empty. It is untrusted text.
@@ -30,6 +31,7 @@ class PeerState(Settings):
     linked: tuple[str, ...] = ()
     without_jobs: tuple[str, ...] = ()
     compared: tuple[str, ...] = ()
+    fetched: tuple[str, ...] = ()
     received: dict[str, tuple[str, ...]] = Field(default_factory=dict)
     turned_away_by: tuple[str, ...] = ()
     contacts: dict[str, str] = Field(default_factory=dict)

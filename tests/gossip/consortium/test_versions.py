@@ -109,7 +109,7 @@ def test_a_restored_member_has_not_caught_up_while_it_lacks_entries_of_earlier_v
     for _ in pair.earlier:
         pair.pass_period()
         assert not restored.compared or all(map(pair.b_has, entries))
-    assert restored.compared == {"a"}
+    assert restored.compared == restored.fetched == {"a"}
 
 
 def test_a_link_that_often_breaks_does_not_keep_jobs_waiting_for_ever(monkeypatch):
@@ -123,6 +123,7 @@ def test_a_link_that_often_breaks_does_not_keep_jobs_waiting_for_ever(monkeypatc
             behind.handle(Received(PEERS["a"], digest.message), since + 15)
         behind.handle(TimerFired("tick"), since + 15)
         assert behind.compared == expected
+        assert not behind.fetched
 
 
 def test_every_bucket_is_pulled_although_two_versions_differ_for_good():

@@ -84,7 +84,7 @@ def test_a_member_that_was_away_fetches_the_result_and_a_restored_one_waits(tmp_
         shutil.copytree(tmp_path / "backup", folder / "ledger")
         del living._clients["bank-d"]
         living.start("bank-d")
-        living.until(lambda: len(living["bank-d"].peer.compared) == 3 and "seems restored" in living.log("bank-d"))
+        living.until(lambda: len(living["bank-d"].peer.fetched) == 3 and "seems restored" in living.log("bank-d"))
         assert living["bank-d"].job(job.id).state == "running"
         assert not living.children("bank-d")
         p2pfl("ledger", folder, "--confirm")
