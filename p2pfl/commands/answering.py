@@ -8,13 +8,13 @@ This file only reads options and prints; `p2pfl.node.consortium` does the work. 
 themselves, so that the command line starts quickly.
 """
 
-import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 import typer
 
 from p2pfl.commands.common import say
+from p2pfl.commands.consent import Consent
 from p2pfl.commands.job_common import Folder, JobId, Options, arrived_job, say_all, warn_if_peer_is_down
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.text import datasets_text, quoted
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 answering_app = typer.Typer()
 
 Reason = Annotated[str, typer.Option(help="Why. All members see it, and it stays in the ledger.")]
-Yes = Annotated[bool, typer.Option("--yes", "-y", help="Do not ask on a terminal.")]
+Yes = Annotated[bool, typer.Option("--yes", "-y", help="Do not ask.")]
 
 
 @answering_app.command(epilog="Next: p2pfl jobs. The job runs when all its members have approved.")
@@ -51,7 +51,7 @@ def approve(
 ) -> None:
     """Show what a job does, check this member's data against it, and approve it.
 
-    On a terminal it asks first. Without one, as after a pipe, it reads no answer and approves, also despite warnings.
+    It asks first, and also reads the answer from a pipe. Without a terminal and without any answer, it approves.
     The check runs the job's own task file, if it has one.
     """
     from p2pfl.commands.text.jobs import heading, terms_lines
@@ -59,18 +59,19 @@ def approve(
     from p2pfl.node.consortium.dataset_choice import reads_own_data
 
     handle = _job(folder, job)
-    is_interactive = sys.stdin.isatty() and not yes
+    questions = Consent(yes=yes)
     say_all([*heading(handle.view()), *terms_lines(handle, dataset)])
-    if is_interactive and reads_own_data(handle.terms(dataset).charter, dataset):
-        typer.confirm("approve it, for the data that your script reads?", abort=True)
-    elif is_interactive:
-        typer.confirm(f"check this member's dataset {dataset or handle.dataset()}, and approve it?", abort=True)
+    if reads_own_data(handle.terms(dataset).charter, dataset):
+        questions.ask("approve it, for the data that your script reads?")
+    else:
+        questions.ask(f"check this member's dataset {dataset or handle.dataset()}, and approve it?")
 
     def confirm(_: "OwnJob[Any]", checked: "Checked") -> None:
         for line in (*(f"warning: {line}" for line in checked.warnings), *checked.notes):
             say(line)
-        if is_interactive and checked.warnings:
-            typer.confirm("approve it all the same?", abort=True)
+        if checked.warnings:
+            questions.ask("approve it all the same?")
+        questions.verify_no_late_refusal()
 
     from_options = {"id": id_columns, "consent": consent, "min_rows": min_rows}
     given = {key: value for key, value in from_options.items() if value is not None}
@@ -80,9 +81,10 @@ def approve(
     waits_only_for_proposer = view.waits_for == (view.proposer,)
     status = "all have answered" if waits_only_for_proposer else view.status()
     say(f"approved job {handle.id[:8]}; {status}")
-    if not is_interactive and not yes:
+    if not questions.is_given:
         say(
-            f"approved without asking, as there is no terminal; to leave: p2pfl refuse {quoted(folder)} {handle.id[:8]}"
+            "approved without a terminal or an answer; in a program, write --yes; "
+            f"to leave: p2pfl refuse {quoted(folder)} {handle.id[:8]}"
         )
     say(datasets_text(view.datasets))
     warn_if_peer_is_down(handle)

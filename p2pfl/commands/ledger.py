@@ -4,7 +4,6 @@ The *ledger* is the consortium's signed record of all decisions about jobs; each
 part of it about one finished job. A member exports either to a file, which it signs ("seals") for the auditor.
 """
 
-import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -12,6 +11,7 @@ import typer
 
 from p2pfl.commands.answering import Yes
 from p2pfl.commands.common import AsJson, MemberFolder, emit, say
+from p2pfl.commands.consent import Consent
 from p2pfl.commands.job_common import say_all
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.text import counted, quoted
@@ -83,16 +83,15 @@ def _confirm_restored_folder(consortium: "Consortium", *, yes: bool) -> None:
     from p2pfl.node.disk.page_access import Access
 
     file = consortium.file
-    fetched_from = consortium.peer.compared
+    fetched_from = consortium.peer.fetched
     if not file.is_restored:
         say("this folder does not seem restored, so there is nothing to confirm")
         return
-    not_heard_from = sorted({*consortium.members} - {consortium.name, *fetched_from})
+    incomplete = sorted({*consortium.members} - {consortium.name, *fetched_from})
     say(f"the peer has fetched the entries of: {', '.join(fetched_from) or 'nobody'}")
-    if not_heard_from:
-        say(f"it has not heard from: {', '.join(not_heard_from)}")
-    # `fetched_from` also names members whose entries did not all arrive before the wait ran out.
-    say("more entries may still arrive: until all have, a privacy budget can show too little as spent")
+    if incomplete:
+        say(f"entries may be missing from: {', '.join(incomplete)}")
+        say("until they have arrived, a privacy budget can show too little as spent")
     say("a job that only silent or dishonest members know of stays unknown: it is not charged to any privacy budget")
     for job in file.doubtful_jobs():
         say(f"job {job.id[:8]} will end as failed, and counts as run: it is signed, and may have run after the backup")
@@ -101,12 +100,10 @@ def _confirm_restored_folder(consortium: "Consortium", *, yes: bool) -> None:
         say("all access to the web UI will end, since the backup may predate a revocation; p2pfl page gives it anew")
     for person in access.people():
         say(f"{person.name} will lose the roles: {', '.join(person.roles)}")
-    if not yes and sys.stdin.isatty():
-        typer.confirm("sign and run jobs again?", abort=True)
-    elif not yes and not_heard_from:
-        raise InvalidConfig(
-            f"not confirmed: wait with `p2pfl serve` until {not_heard_from[0]} has answered, or add --yes"
-        )
+    consent = Consent(yes=yes)
+    consent.ask("sign and run jobs again?")
+    if incomplete and not consent.is_given:
+        raise InvalidConfig(f"not confirmed: wait with `p2pfl serve` for the entries of {incomplete[0]}, or add --yes")
     access.remove_everybody()  # first, because the page opens as soon as the folder is confirmed
     file.confirm()
     say(f"confirmed, with {counted(len(file.ledger.entries), 'line')} in the ledger")

@@ -263,6 +263,6 @@ def test_a_restored_folder_signs_nothing_until_it_is_confirmed_and_gets_its_cost
     assert "seems to be restored" in p2pfl("approve", folder, job.id, code=2)
     assert "not confirmed" in p2pfl("ledger", folder, "--confirm", code=2)
     confirmed = p2pfl("ledger", folder, "--confirm", "--yes")
-    assert "has not heard from: bank-a, bank-c" in confirmed
+    assert "may be missing from: bank-a, bank-c" in confirmed
     assert "more entries may still arrive" in confirmed
     assert "is spent; this job would make it 9." in p2pfl("approve", folder, job.id, code=2)

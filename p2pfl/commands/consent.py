@@ -1,0 +1,97 @@
+"""Asks for consent, with or without a terminal. Any answer but yes ends the command."""
+
+import ctypes
+import os
+import re
+import select
+import sys
+from contextlib import suppress
+
+import typer
+
+from p2pfl.commands.common import say
+from p2pfl.core.errors import InvalidConfig
+
+ANSWER_SECONDS = 20
+"""How long an open pipe may stay silent: a person at `ssh` can type, and a program does not hang. A guess."""
+_LINE_BYTES = 1024
+_CALLERS_LINE = re.compile(rb"(?!\W*no?\b).*([0-9a-f]{8}|p2pfl |[$=#])", re.IGNORECASE)
+"""A job's id or a line of shell: the input of `while read job` or `bash < script`, which this command has inherited."""
+
+
+class Consent:
+    """The questions of one command.
+
+    Attributes:
+        is_given: whether `--yes` or an answer of yes has come. If not, the command decides what silence means.
+    """
+
+    def __init__(self, *, yes: bool) -> None:
+        self.is_given = yes
+        self._asks = not yes
+        self._seconds = ANSWER_SECONDS
+
+    def ask(self, question: str) -> None:
+        """Return after a yes, or if there is neither a terminal nor an answer.
+
+        Raises:
+            typer.Abort, InvalidConfig: there is another answer, on a terminal or from a pipe.
+        """
+        if not self._asks:
+            return
+        if sys.stdin is not None and sys.stdin.isatty():
+            typer.confirm(question, abort=True)
+            self.is_given = True
+        else:
+            say(f"{question} [y/n, within {self._seconds} s]" if self._seconds else question)
+            self._take_answer()
+
+    def verify_no_late_refusal(self) -> None:
+        """Raise `InvalidConfig` if a no has come after the wait for it."""
+        if not self.is_given:
+            self._take_answer()
+
+    def _take_answer(self) -> None:
+        line = _answer(self._seconds)
+        if not line:
+            self._seconds = 0
+        elif line.strip("\ufeff \t\r\n").lower() in ("y", "yes"):
+            self.is_given = True
+        else:
+            raise InvalidConfig("the answer on standard input is not yes, so nothing was signed; to agree, add --yes")
+
+
+def _answer(seconds: float) -> str:
+    """Take a line from standard input; empty if no answer comes in time."""
+    try:
+        descriptor = sys.stdin.fileno()
+    except (AttributeError, OSError, ValueError):  # It is closed, or a program has replaced it.
+        with suppress(AttributeError, OSError, ValueError):
+            return str(sys.stdin.readline(_LINE_BYTES))
+        return ""
+    line = b""
+    with suppress(OSError):  # `nohup` leaves an input that cannot be read.
+        while len(line) < _LINE_BYTES and not line.endswith(b"\n") and select.select([descriptor], [], [], seconds)[0]:
+            if not line and _CALLERS_LINE.match(_peek(descriptor).lstrip()):
+                break
+            byte = os.read(descriptor, 1)  # Further lines may be for the next command.
+            if not byte:
+                break
+            line += byte
+    return line.decode(errors="replace")
+
+
+def _peek(descriptor: int) -> bytes:
+    """Return what is ready in a file, or on Linux in a pipe, and leave it there; else nothing."""
+    with suppress(OSError):
+        return os.pread(descriptor, _LINE_BYTES, os.lseek(descriptor, 0, os.SEEK_CUR))
+    tee = getattr(ctypes.CDLL(None), "tee", None)
+    if tee is None:
+        return b""
+    reading, writing = os.pipe()
+    try:
+        copied = tee(descriptor, writing, ctypes.c_size_t(_LINE_BYTES), 0)
+        return os.read(reading, copied) if copied > 0 else b""
+    finally:
+        os.close(reading)
+        os.close(writing)

@@ -1,0 +1,55 @@
+"""Questions without a terminal, on real pipes."""
+
+import os
+import sys
+
+import pytest
+
+from p2pfl.commands import consent
+from p2pfl.commands.consent import Consent
+from p2pfl.core.errors import InvalidConfig
+
+
+@pytest.fixture
+def pipe(monkeypatch):
+    monkeypatch.setattr(consent, "ANSWER_SECONDS", 0)
+    reading, writing = os.pipe()
+    with os.fdopen(reading) as stdin, os.fdopen(writing, "wb", buffering=0) as other_end:
+        monkeypatch.setattr(sys, "stdin", stdin)
+        yield other_end
+
+
+@pytest.mark.parametrize("answer", ["n\n", "No\r\n", "n", "\n", "否\n", "0\n", "not yet\n", "no, not 1a2b3c4d\n"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+def test_any_answer_but_yes_refuses(pipe, answer, encoding):
+    pipe.write(answer.encode(encoding))
+    with pytest.raises(InvalidConfig, match="is not yes"):
+        Consent(yes=False).ask("approve it?")
+
+
+def test_each_question_takes_its_own_line(pipe):
+    pipe.write(b"Yes\r\nn\n")
+    questions = Consent(yes=False)
+    questions.ask("approve it?")
+    assert questions.is_given
+    with pytest.raises(InvalidConfig):
+        questions.ask("all the same?")
+
+
+def test_silence_is_no_answer_and_a_late_no_counts(pipe):
+    questions = Consent(yes=False)
+    questions.ask("approve it?")
+    assert not questions.is_given
+    pipe.write(b"n\n")
+    with pytest.raises(InvalidConfig):
+        questions.verify_no_late_refusal()
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux can look into a pipe")
+@pytest.mark.parametrize("text", ["", "1a2b3c4d\n5e6f7a8b\n", "\np2pfl jobs b\n"])
+def test_the_input_of_a_calling_shell_stays_unread(pipe, text):
+    pipe.write(text.encode())
+    pipe.close()
+    questions = Consent(yes=False)
+    questions.ask("approve it?")
+    assert (questions.is_given, sys.stdin.read()) == (False, text)
