@@ -309,7 +309,7 @@ def export(
     ] = False,
 ) -> None:
     """Save a run's model for other programs: as safetensors for PyTorch, or as ONNX with its preprocessing."""
-    from p2pfl.models.opening import open_model
+    from p2pfl.models.opening import open_model, was_stopped
 
     job = job or newest_training(run, ("done", "failed") if unfinished else ("done",))
     handle = chosen_job(run, job)
@@ -317,6 +317,8 @@ def export(
         raise InvalidConfig("--passport is for the model that a job's members name; add --job, and not --finetuned")
     if (passport or finetuned) and (unfinished or best):
         raise InvalidConfig("--passport and --finetuned are for a final model; remove them, or --unfinished and --best")
+    if handle is None and not (unfinished or finetuned or best):
+        unfinished = was_stopped(run, member)
     model = with_warning(open_model(run, handle, member, finetuned=finetuned, unfinished=unfinished, best=best))
     for line in model.export(output):
         say(line)

@@ -68,6 +68,16 @@ def is_study(run: Path, job: "JobHandle | None") -> bool:
     return _family(run, job) is Family.STUDY
 
 
+def was_stopped(run: Path, member: str | None) -> bool:
+    """Return whether a folder has a training that was stopped early. Its model file may then hold local steps."""
+    if _family_of_files(run) is not Family.TRAINING:
+        return False
+    from p2pfl.report.run_folder import open_run
+    from p2pfl.report.trained_model import choose_peer
+
+    return choose_peer(open_run(run), member).outcome.kind == "stopped"
+
+
 def training_folder(run: Path, job: "JobHandle | None", *, unfinished: bool = False) -> Path:
     """Return the folder of a training: that of `job`, or without a job `run` itself.
 

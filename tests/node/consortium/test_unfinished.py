@@ -23,6 +23,8 @@ from p2pfl.node.jobs.training import run
 from p2pfl.node.jobs.training.job import KIND, home_of
 from p2pfl.web.outcomes import of_training
 from tests.node.jobs.peers import Peers
+from tests.released.answers import unpack
+from tests.released.folders import HERE
 
 NAMES = ("bank-a", "bank-b", "bank-c")
 
@@ -186,3 +188,12 @@ def test_members_continue_without_the_one_that_dropped_out(training, banks, roun
     terms = following.terms()
     start = flatten(KIND.model_in(training.own[0], terms.files / terms.charter.model.file))
     assert np.array_equal(start, node.checkpoints[3].base[: len(start)])
+
+
+def test_a_stopped_single_training_exports_its_last_average(p2pfl, tmp_path):
+    unpack(HERE / "1a3f03c", tmp_path)
+    member = tmp_path / "half" / "bank-a"
+    at_stop = member / "run" / "model.safetensors"
+    save_file({name: values + 1 for name, values in load_file(at_stop).items()}, at_stop, metadata_in(at_stop))
+    assert "unfinished" in p2pfl("export", member, tmp_path / "out.safetensors")
+    np.testing.assert_equal(load_file(tmp_path / "out.safetensors"), load_file(member / "run" / "average.safetensors"))
