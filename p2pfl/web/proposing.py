@@ -15,6 +15,7 @@ from typing import Any
 from starlette.responses import Response
 
 from p2pfl.core.errors import InvalidConfig, P2pflError
+from p2pfl.node.consortium.dataset_names import other_budgets
 from p2pfl.web import content, forms
 from p2pfl.web.approval import earlier_options
 from p2pfl.web.families import page_of
@@ -112,7 +113,12 @@ def _kind(visit: Visit) -> str:
 
 
 def _chosen_dataset(visit: Visit) -> str:
-    return visit.get("dataset") or content.dataset_names(visit.consortium)[0]
+    if chosen := visit.get("dataset"):
+        return chosen
+    file = visit.consortium.file
+    first = content.dataset_names(visit.consortium)[0]
+    budgeted = other_budgets(file, first)  # No form opens on a name that would evade its file's budget.
+    return budgeted[0].name if budgeted and file.home.dataset(first).limits.epsilon is None else first
 
 
 def _with_consent_boxes(visit: Visit, fields: tuple[Field, ...]) -> list[Field]:

@@ -7,8 +7,8 @@ from typing import Any
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.gossip.consortium.costs import RHO
 from p2pfl.node.consortium.budget_report import (
+    evaded_budgets,
     missing_spending,
-    names_with_lower_budget,
     spending_with,
     unseen_jobs_without_noise,
 )
@@ -47,8 +47,8 @@ def check_for_approval(file: LedgerFile, job: OwnJob[Any], *, is_by_policy: bool
     if is_noisy_study:
         notes.append(_spending_note(file, job, checked))
         warnings += unseen_jobs_without_noise(file, job.dataset.name)
-    if not is_by_policy:  # A policy's author has chosen its dataset, and `p2pfl doctor` gives this warning there.
-        warnings += names_with_lower_budget(file, job.dataset.name)
+    if not (cost or is_by_policy):  # A policy's author has chosen its dataset, and `p2pfl doctor` warns there.
+        warnings += evaded_budgets(file, job.dataset.name)
     warnings += _member_warnings(job)
 
     # The charge is stored in the approval itself, so no approval can reach other members without having been counted.

@@ -60,7 +60,7 @@ def approve(
         raise InvalidConfig(
             f"job {job.id[:8]}: {missing[0]} has not arrived; `p2pfl serve` fetches it from a member that is up"
         )
-    name = dataset or dataset_for(file.home, job)
+    name = dataset or dataset_for(file, job)
     job_with_data = with_own_part(file, open_job(file, job), name, options)
     # If a person adds options to a policy's approval, the check must be the policy's again, for the same conditions.
     is_by_policy = policy is not None or (earlier_approval is not None and earlier_approval.policy is not None)

@@ -7,7 +7,6 @@ import math
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
-from p2pfl.core.config import DEFAULT_DATASET
 from p2pfl.core.ledger import Approve, Sign
 from p2pfl.core.privacy_account import Account, Charge, delta_spent, epsilon_spent
 from p2pfl.core.text import counted, rounded_up
@@ -15,7 +14,7 @@ from p2pfl.gossip.consortium.costs import RHO, Cost, studies_spent
 from p2pfl.gossip.consortium.exposure import exposure
 from p2pfl.node.consortium.budgets import charges_of, jobs_without_noise, policy_total
 from p2pfl.node.consortium.charges import DIVERGENCES, limits_with_person, spent_on
-from p2pfl.node.consortium.dataset_names import names_of
+from p2pfl.node.consortium.dataset_names import names_of, other_budgets
 from p2pfl.node.consortium.ledger_file import LedgerFile
 from p2pfl.node.disk.dataset import Dataset
 from p2pfl.node.disk.training_starts import unit_of
@@ -47,7 +46,7 @@ def dataset_budgets(file: LedgerFile) -> list[dict[str, Any]]:
             policies = {"epsilon": total.account.limit, "used": used, "unbounded": total.unbounded}
         warnings = [
             *missing_spending(file, name),
-            *names_with_lower_budget(file, name),
+            *evaded_budgets(file, name),
             *pending_without_noise(file, name),
         ]
         budgets.append({
@@ -117,20 +116,14 @@ def missing_spending(file: LedgerFile, dataset: str) -> Iterator[str]:
         )
 
 
-def names_with_lower_budget(file: LedgerFile, dataset: str) -> Iterator[str]:
-    """Yield a warning for each other dataset that reads the same file, and has a lower privacy budget."""
-    own = file.home.dataset(dataset).limits.epsilon
-    for name in sorted(names_of(file, dataset) & {*file.home.dataset_names()}):
-        budget = file.home.dataset(name).limits.epsilon
-        if budget is None or (own is not None and own <= budget):
-            continue
-        problem = f"the dataset {dataset} names the same file as {name}, and does not keep to its epsilon {budget:g}"
-        if own is not None:
-            yield f"{problem}; give both the same epsilon"
-        elif dataset == DEFAULT_DATASET:  # A job gets this one if nobody chooses.
-            yield f"{problem}; give {dataset} that epsilon, and use another name for jobs without DP"
-        else:
-            yield f"{problem}; choose {name} for every job with DP"
+def evaded_budgets(file: LedgerFile, dataset: str) -> Iterator[str]:
+    """For a dataset without a privacy budget, yield a warning for each budget that its file has under another name."""
+    if file.home.dataset(dataset).limits.epsilon is None:
+        for other in other_budgets(file, dataset):
+            yield (
+                f"the dataset {dataset} names the same file as {other.name}, without its privacy budget; "
+                "no epsilon covers what a job without DP reveals"
+            )
 
 
 def pending_without_noise(file: LedgerFile, dataset: str) -> Iterator[str]:

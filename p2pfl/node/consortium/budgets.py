@@ -18,7 +18,7 @@ from p2pfl.gossip.consortium.exposure import exposure
 from p2pfl.gossip.consortium.ledger import Ledger
 from p2pfl.gossip.consortium.participants import proposal_of
 from p2pfl.node.consortium.charges import Spent, charge_of, own_trainings, recorded_charge, spent_on
-from p2pfl.node.consortium.dataset_names import names_of, remember_datasets
+from p2pfl.node.consortium.dataset_names import names_of, other_budgets, remember_datasets
 from p2pfl.node.consortium.ledger_file import LedgerFile
 from p2pfl.node.disk.dataset import Dataset
 from p2pfl.node.disk.training_starts import has_begun
@@ -62,12 +62,31 @@ def verify_budget_covers(
 ) -> None:
     """Check that a dataset's privacy budget, if it has one, covers a job on top of what has been spent.
 
+    A job with DP counts as spent under all names of its file, so it must fit the budgets of all.
+
     `except_version` is the hash of a charter's version that does not count as spent, because it is `charter`. A
     proposer is advised to change the job, and not to refuse it.
 
     Raises:
         InvalidConfig: the job's noise gives no bound on this dataset, or too little of the budget is left.
     """
+    _verify_fits(file, dataset, kind, charter, except_version, is_proposer=is_proposer)
+    if not kind.cost(charter):
+        return
+    for other in other_budgets(file, dataset.name):
+        _verify_fits(file, other, kind, charter, except_version, is_proposer=is_proposer)
+        # The job samples persons, and sizes a study's noise, by the dataset that it runs on.
+        has_same_persons = other.person_column() in (None, dataset.person_column())
+        if not has_same_persons or dataset.limits.colluders < other.limits.colluders:
+            raise InvalidConfig(
+                f"the dataset {dataset.name} names the same file as {other.name}, without its person or colluders; "
+                f"choose {other.name} for every job with DP"
+            )
+
+
+def _verify_fits(
+    file: LedgerFile, dataset: Dataset, kind: Kind[Any], charter: BaseCharter, except_version: str, *, is_proposer: bool
+) -> None:
     budget = dataset.limits.epsilon
     if budget is None:
         return
@@ -134,7 +153,8 @@ def charge_own_training(file: LedgerFile) -> None:
     """
     charter: BaseCharter = file.charter
     home = file.home
-    if isinstance(charter, Charter) and charter.rounds and DEFAULT_DATASET in home.config.datasets:
+    may_have_budget = DEFAULT_DATASET in home.config.datasets or other_budgets(file, DEFAULT_DATASET)
+    if isinstance(charter, Charter) and charter.rounds and may_have_budget:
         is_paid = charter.privacy is not None and has_begun(home.run_path, charter)
         try:
             if not is_paid:

@@ -339,7 +339,7 @@ class JobHandle:
             InvalidConfig: this member has several others, and must choose.
         """
         file, job = self._entries()
-        return dataset_for(file.home, job)
+        return dataset_for(file, job)
 
     def approve(
         self,

@@ -5,21 +5,33 @@ from p2pfl.core.config import DEFAULT_DATASET
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.ledger import Approve
 from p2pfl.gossip.consortium.ledger import JobEntries
+from p2pfl.node.consortium.dataset_names import other_budgets
+from p2pfl.node.consortium.ledger_file import LedgerFile
 from p2pfl.node.disk.home import Home
 
 
-def usual_dataset(home: Home) -> str:
+def usual_dataset(file: LedgerFile) -> str:
     """Return the dataset that a job gets if nobody names one: `[data]`, or else the only one.
 
     Raises:
-        InvalidConfig: the member has several datasets, and none is the default.
+        InvalidConfig: the member has several datasets, and none is the default; or the default would evade a budget.
     """
-    named = home.config.datasets
-    if home.config.data or not named or DEFAULT_DATASET in named:
-        return DEFAULT_DATASET
-    if len(named) > 1:
-        raise InvalidConfig(f"{home.config.name} has the datasets {', '.join(named)}; choose one with --dataset")
-    return next(iter(named))
+    names = file.home.dataset_names()
+    if len(names) > 1 and DEFAULT_DATASET not in names:
+        raise InvalidConfig(f"{file.me} has the datasets {', '.join(names)}; choose one with --dataset")
+    name = DEFAULT_DATASET if DEFAULT_DATASET in names else names[0]
+    verify_evades_no_budget(file, name)
+    return name
+
+
+def verify_evades_no_budget(file: LedgerFile, dataset: str) -> None:
+    """Raise `InvalidConfig` if a dataset has no budget, and its file has one. Only the operator may choose it."""
+    budgeted = other_budgets(file, dataset)
+    if budgeted and file.home.dataset(dataset).limits.epsilon is None:
+        raise InvalidConfig(
+            f"the dataset {dataset} names the same file as {budgeted[0].name}, without its privacy budget; "
+            "choose one with --dataset"
+        )
 
 
 def proposed_dataset(job: JobEntries) -> str | None:
@@ -34,15 +46,18 @@ def meant_dataset(home: Home, job: JobEntries) -> str | None:
     return name if name in home.dataset_names() else None
 
 
-def dataset_for(home: Home, job: JobEntries) -> str:
+def dataset_for(file: LedgerFile, job: JobEntries) -> str:
     """Return the dataset that this member has approved a job with; before that, the one that it would use.
 
     Raises:
         InvalidConfig: see `usual_dataset`.
     """
-    if (approval := job.first(Approve, home.config.name)) is not None:
+    if (approval := job.first(Approve, file.me)) is not None:
         return approval.dataset
-    return meant_dataset(home, job) or usual_dataset(home)
+    if (meant := meant_dataset(file.home, job)) is None:
+        return usual_dataset(file)
+    verify_evades_no_budget(file, meant)
+    return meant
 
 
 def other_name(job: JobEntries, dataset: str) -> str:

@@ -10,6 +10,7 @@ import os
 from p2pfl.core.config import DEFAULT_DATASET
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.node.consortium.ledger_file import LedgerFile
+from p2pfl.node.disk.dataset import Dataset
 from p2pfl.node.disk.home import Home
 from p2pfl.node.disk.store import KEY_MODE, read_bytes, write_atomic
 
@@ -33,6 +34,13 @@ def names_of(file: LedgerFile, dataset: str) -> set[str]:
         for name in linked_names:
             linked_files = linked_files | files_of[name]
     return names
+
+
+def other_budgets(file: LedgerFile, dataset: str) -> list[Dataset]:
+    """Return the other datasets of the same file that have a privacy budget."""
+    home = file.home
+    names = (names_of(file, dataset) & {*home.dataset_names()}) - {dataset}
+    return [other for other in map(home.dataset, sorted(names)) if other.limits.epsilon is not None]
 
 
 def remember_datasets(file: LedgerFile) -> None:

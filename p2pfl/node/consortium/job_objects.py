@@ -99,7 +99,7 @@ def _person(file: LedgerFile, job: JobEntries, charter: BaseCharter, dataset: st
     if (approval := job.first(Approve, file.me)) is not None:
         return approved_person(approval)
     try:
-        given = file.home.dataset(dataset or dataset_for(file.home, job))
+        given = file.home.dataset(dataset or dataset_for(file, job))
     except InvalidConfig:  # An approval reports that.
         return None
     return kind_named(proposal_of(job).kind).person(charter, given)

@@ -9,11 +9,10 @@ Their failure leaks too, so policies then approve nothing on that dataset until 
 tells something and each job spends privacy, so a policy also has a daily limit and a total.
 """
 
-import json
 import time
 from collections.abc import Collection, Mapping
 from contextlib import suppress
-from typing import Any, NamedTuple
+from typing import Any
 
 from p2pfl.core.config import Policy
 from p2pfl.core.errors import InvalidConfig
@@ -22,22 +21,18 @@ from p2pfl.core.privacy_account import Account
 from p2pfl.core.verdict import Judgment, Verdict
 from p2pfl.crypto.keyring import Signer
 from p2pfl.gossip.consortium.ledger import JobEntries
-from p2pfl.gossip.consortium.limits import DAY
 from p2pfl.gossip.consortium.participants import proposal_of
 from p2pfl.node.consortium import decisions
 from p2pfl.node.consortium.approving import approve
 from p2pfl.node.consortium.budgets import policy_total
 from p2pfl.node.consortium.charges import charge_of
-from p2pfl.node.consortium.dataset_choice import meant_dataset
+from p2pfl.node.consortium.dataset_choice import meant_dataset, verify_evades_no_budget
 from p2pfl.node.consortium.job_folder import JobFolder
 from p2pfl.node.consortium.job_objects import open_job
 from p2pfl.node.consortium.ledger_file import LedgerFile
+from p2pfl.node.consortium.policy_counts import answered_by, count_check
 from p2pfl.node.disk.home import Home
-from p2pfl.node.disk.store import KEY_MODE, read_bytes, write_atomic
 from p2pfl.node.jobs.kind import Checked, Job, OwnJob, Scope, judgment_of, kind_named, kind_names
-
-FAILED_CHECKS_FILE = "failed-checks.json"
-"""In the ledger's folder: for each job whose check has failed in the last day, the policy's number and the time."""
 
 NAMED_COLUMNS = 4
 """The most absent columns that a refusal names."""
@@ -80,10 +75,10 @@ def apply_policies(file: LedgerFile, signer: Signer, job: JobEntries) -> None:
     """
     objections = []
     for number in _willing_policies(file, job, reads_terms=True):
+        count_check(file, job.id, file.home.config.approve[number - 1])
         try:
             _approve(file, signer, job, number)
         except InvalidConfig as error:
-            _count_failed_check(file, job, number)
             objections.append(f"policy {number} does not approve it: {error}")
         else:
             return
@@ -94,7 +89,10 @@ def apply_policies(file: LedgerFile, signer: Signer, job: JobEntries) -> None:
 def _approve(file: LedgerFile, signer: Signer, job: JobEntries, number: int) -> None:
     """Approve a job by a policy that has no objection; raise if a column is absent, or the check fails or warns."""
     terms = open_job(file, job)
-    dataset = file.home.config.approve[number - 1].dataset
+    policy = file.home.config.approve[number - 1]
+    dataset = policy.dataset
+    if "dataset" not in policy.model_fields_set:
+        verify_evades_no_budget(file, dataset)
     scope = kind_named(terms.kind).scope(terms)
     if absent := absent_columns(file.home, dataset, scope):
         reason = f"its data set has no column {', '.join(absent[:NAMED_COLUMNS])}"
@@ -118,7 +116,7 @@ def _stop_at_warnings(_: OwnJob[Any], checked: Checked) -> None:
 def _willing_policies(file: LedgerFile, job: JobEntries, *, reads_terms: bool) -> list[int]:
     """Return the numbers of the policies that allow a job; raise if some are for its kind, and none allows it."""
     objections = {
-        number: _objection(file, job, policy, number, reads_terms=reads_terms)
+        number: _objection(file, job, policy, reads_terms=reads_terms)
         for number, policy in enumerate(file.home.config.approve, 1)
         if proposal_of(job).kind in policy.kinds
     }
@@ -129,12 +127,12 @@ def _willing_policies(file: LedgerFile, job: JobEntries, *, reads_terms: bool) -
     return willing
 
 
-def _objection(file: LedgerFile, job: JobEntries, policy: Policy, number: int, *, reads_terms: bool) -> str:
+def _objection(file: LedgerFile, job: JobEntries, policy: Policy, *, reads_terms: bool) -> str:
     """Return a policy's first objection: to what the ledger says of the job, and then to its terms."""
     objection = (
         _against_proposal(policy, job, file.me)
         or _other_dataset(file.home, policy, job)
-        or _beyond_daily_limit(file, job, policy, number)
+        or _beyond_daily_limit(file, job, policy)
     )
     if objection or not reads_terms:
         return objection
@@ -253,13 +251,6 @@ def _too_large(policy: Policy, scope: Scope) -> str:
     return ""
 
 
-class _FailedCheck(NamedTuple):
-    """Which policy's check of a job has failed, and when, in seconds since 1970."""
-
-    policy: int
-    at: float
-
-
 def _beyond_total(file: LedgerFile, policy: Policy, job: Job[Any]) -> str:
     """Object to a training that would exceed what all policies together may spend on the dataset."""
     charge = charge_of(kind_named(job.kind), job.charter, file.home.dataset(policy.dataset).limits)
@@ -294,39 +285,12 @@ def _failure_on_rows(file: LedgerFile, policy: Policy) -> str:
     return ""
 
 
-def _beyond_daily_limit(file: LedgerFile, job: JobEntries, policy: Policy, number: int) -> str:
-    """Object if the policy has answered `per_day` other jobs in the last 24 hours.
-
-    The ledger knows a policy only by `number`, its position in `peer.toml`. So a count stays with the position when the
-    operator reorders the policies.
-    """
-    since = time.time() - DAY
-    recent = (entry.body.content for entry in file.ledger.entries if entry.author == file.me and entry.body.at > since)
-    approved = {content.job for content in recent if isinstance(content, Approve) and content.policy == number}
+def _beyond_daily_limit(file: LedgerFile, job: JobEntries, policy: Policy) -> str:
+    """Object if the policy has answered `per_day` other jobs in the last 24 hours."""
     # The proposer also learns something from a failed check, so that counts like an approval.
-    failed = {other for other, check in _failed_checks(file).items() if check.policy == number}
-    failed -= {*approved, job.id}  # No job counts twice, or against itself.
+    approved, failed = answered_by(file, policy, time.time())
+    failed.discard(job.id)
     if len(approved) + len(failed) < policy.per_day:
         return ""
     reason = f"it has approved {len(approved)} jobs in the last 24 hours"
     return f"{reason}, and its check has failed for {len(failed)}" if failed else reason
-
-
-def _failed_checks(file: LedgerFile) -> dict[str, _FailedCheck]:
-    """Return the checks that have failed in the last day, by the job's id."""
-    path = file.folder / FAILED_CHECKS_FILE
-    since = time.time() - DAY
-    if not path.exists():
-        return {}
-    try:
-        stored = json.loads(read_bytes(path, "the record of failed checks"))
-        return {job: _FailedCheck(number, at) for job, (number, at) in stored.items() if at > since}
-    except (ValueError, TypeError, AttributeError) as error:
-        raise InvalidConfig(f"{path}: is damaged, so no policy approves; remove it") from error
-
-
-def _count_failed_check(file: LedgerFile, job: JobEntries, number: int) -> None:
-    """Record that the check of policy `number` has failed for a job, so that it counts towards the daily limit."""
-    with file.locked():
-        failed = {job.id: _FailedCheck(number, time.time())} | _failed_checks(file)  # a job's first failure stays
-        write_atomic(file.folder / FAILED_CHECKS_FILE, json.dumps(failed).encode(), KEY_MODE)

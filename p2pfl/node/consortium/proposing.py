@@ -84,7 +84,7 @@ def propose(
     file.create()
     file.verify_not_restored()  # from a backup, which may lack this member's latest entries
     invited = _invited(file, request.members)
-    dataset = home.dataset(request.dataset or usual_dataset(home))
+    dataset = home.dataset(request.dataset or usual_dataset(file))
     min_members = _min_members(request, invited)
     options = validate(kind.options, dict(request.options), f"the options of a job of the kind {request.kind}")
     continued_job = _continued(file, signer, request)

@@ -4,13 +4,12 @@ import os
 from collections import Counter
 from dataclasses import dataclass
 
-from p2pfl.core.ledger import Approve
-from p2pfl.gossip.consortium.limits import DAY
 from p2pfl.node.consortium.budgets import epsilon_spent_on
 from p2pfl.node.consortium.charges import limits_with_person
 from p2pfl.node.consortium.job_folder import JOBS_FOLDER
 from p2pfl.node.consortium.ledger_file import LedgerFile
 from p2pfl.node.consortium.peer_state import read_peer_state
+from p2pfl.node.consortium.policy_counts import answered_by
 from p2pfl.node.consortium.views import job_views
 from p2pfl.node.disk.dataset import Dataset
 from p2pfl.node.disk.training_starts import unit_of
@@ -146,10 +145,7 @@ def unreadable_files(dataset: Dataset) -> list[str]:
 
 
 def _policy_statuses(file: LedgerFile, now: float) -> list[PolicyStatus]:
-    own_entries = (entry.body for entry in file.ledger.entries if entry.author == file.me)
-    of_last_day = (body.content for body in own_entries if body.at > now - DAY)
-    approvals_by_number = Counter(content.policy for content in of_last_day if isinstance(content, Approve))
     return [
-        PolicyStatus(number, policy.kinds, policy.dataset, policy.per_day, approvals_by_number[number])
+        PolicyStatus(number, policy.kinds, policy.dataset, policy.per_day, len(answered_by(file, policy, now).approved))
         for number, policy in enumerate(file.home.config.approve, 1)
     ]

@@ -1,7 +1,9 @@
 """What policies approve of real kinds of job, what their answers tell a proposer, and what budgets count."""
 
+import io
 import json
 import shutil
+import time
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -301,18 +303,66 @@ def test_a_policys_total_follows_its_file_too(banks):
     assert policy_total(banks["bank-b"].file, "credits").account.used > 0.1
 
 
-@pytest.mark.parametrize(
-    ("name", "limits", "advice"),
-    [
-        ("open", {}, "choose loans for every job with DP"),
-        ("default", {}, "give default that epsilon"),
-        ("open", {"epsilon": 9.0}, "give both the same epsilon"),
-    ],
-)
-def test_a_second_name_without_the_budget_is_a_warning(banks, name, limits, advice):
-    rename(banks, loans={"path": "loans.csv", "epsilon": 8.0}, **{name: {"path": "loans.csv", **limits}})
-    with pytest.warns(UserWarning, match=f"names the same file as loans.*; {advice}"):
-        banks["bank-b"].job(banks.propose(epsilon=1.0).id).approve(name)
+BUDGETED = {"path": "loans.csv", "epsilon": 8.0}
+
+
+@pytest.mark.parametrize("limits", [{}, {"epsilon": 20.0}])
+def test_a_job_with_dp_must_fit_the_budgets_of_all_names(banks, limits):
+    rename(banks, loans=BUDGETED, open={"path": "loans.csv", **limits})
+    banks.run(banks.propose(approvers=OTHERS, epsilon=7.0))
+    with pytest.raises(InvalidConfig, match=r"dataset loans has a privacy budget.* is spent"):
+        banks["bank-b"].job(banks.propose(epsilon=5.0).id).approve("open")
+    assert banks["bank-b"].job(banks.propose(epsilon=0.1).id).approve("open").dataset() == "open"
+
+
+@pytest.mark.parametrize("limits", [{"person": "age"}, {"colluders": 2}])
+def test_a_second_name_does_not_weaken_what_a_budget_protects(banks, limits):
+    rename(banks, loans=BUDGETED | limits, open={"path": "loans.csv"})
+    with pytest.raises(InvalidConfig, match="without its person or colluders"):
+        banks["bank-b"].job(training(banks).id).approve("open")
+
+
+@pytest.mark.parametrize("name", ["loans", "default"])
+def test_only_the_operator_chooses_a_name_without_the_budget(banks, name):
+    rename(banks, private=BUDGETED, **{name: {"path": "loans.csv"}})
+    job = banks["bank-b"].job(banks.propose().id)
+    with pytest.raises(InvalidConfig, match="without its privacy budget; choose one"):
+        job.approve()
+    with pytest.warns(UserWarning, match="no epsilon covers"):
+        job.approve(name)
+
+
+def test_a_policy_without_a_dataset_evades_no_budget(banks):
+    rename(banks, private=BUDGETED, default={"path": "loans.csv"})
+    policy = {key: value for key, value in POLICY.items() if key != "dataset"}
+    banks.configure("bank-b", lambda values: values.update(approve=[policy]))
+    with pytest.raises(InvalidConfig, match="without its privacy budget"):
+        answer(banks, banks.propose())
+
+
+@pytest.mark.parametrize("edit", [{}, {"max_rounds": 77}])
+def test_a_daily_count_moves_with_its_policy(banks, edit):
+    toys, studies = (POLICY | {"kinds": [kind], "per_day": 1} for kind in ("toy", "describe"))
+    banks.configure("bank-b", lambda values: values.update(approve=[toys, studies]))
+    answer(banks, banks.propose())
+    banks.configure("bank-b", lambda values: values.update(approve=[studies, toys | edit]))
+    with pytest.raises(InvalidConfig, match="has approved 1 jobs"):
+        answer(banks, banks.propose())
+    answer(banks, proposed(banks, DESCRIBE))
+
+
+def test_a_failed_check_of_release_0_4_still_counts(banks):
+    set_policy(banks, per_day=1)
+    (banks["bank-b"].file.folder / "failed-checks.json").write_text(json.dumps({banks.propose().id: [2, time.time()]}))
+    with pytest.raises(InvalidConfig, match="its check has failed for 1"):
+        answer(banks, banks.propose())
+
+
+def test_a_piped_no_approves_nothing(banks, p2pfl, monkeypatch):
+    job = banks.propose()
+    monkeypatch.setattr("sys.stdin", io.StringIO("n\n"))
+    assert "is not yes" in p2pfl("approve", banks.folders["bank-b"], job.id, code=2)
+    assert banks["bank-b"].file.find(job.id).first(Approve, "bank-b") is None
 
 
 def lose_name(banks):

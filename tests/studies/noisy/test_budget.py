@@ -140,7 +140,7 @@ def test_a_data_set_says_who_a_person_is(banks, limits, message):
 def test_a_second_name_without_a_budget_points_to_the_first(banks):
     banks.add_dataset("bank-a", "exact", "loans.csv")
     said = refusal(banks["bank-a"].propose, CROSSTAB, dataset="exact")
-    assert "under another data set, choose that one" in said
+    assert "choose loans for every job with DP" in said
     assert not re.search("choose|otherwise", for_people("zh", said))
 
 
