@@ -8,7 +8,7 @@ Read `task_contract.py` first, then `trainers/trainer.py`.
 * The *plain* loss is the ordinary one. The *fitted* loss is measured after fitting the outputs' bias to a member's
   examples, so that a model is not blamed for label shift.
 * Users' code runs inside `blame`, which turns its exceptions into one line. What p2pfl notes about a user's task or
-  model is kept in attributes that begin with `_p2pfl`.
+  model is kept in its `Record`.
 
 Importing this package imports nothing else, because loading torch takes seconds and most commands do not train.
 """

@@ -10,17 +10,9 @@ import torch
 from torch import Tensor, nn
 
 from p2pfl.core.terms import ModelTerms
+from p2pfl.learning.record import note, record_of
 from p2pfl.learning.task_contract import Task
 
-_CONSTANTS = "_p2pfl_constants"
-"""The attribute of a task with its constant tensors, by name."""
-_NOT_IN_VECTOR = "_p2pfl_not_in_vector"
-"""The attribute of a model with the names of the floating point tensors that its vector leaves out."""
-_INITIAL_INTEGERS = "_p2pfl_integers"
-"""The attribute of a task with the initial values of its tensors that are not floating point, by name."""
-OWN_SHAPES = "_p2pfl_own_shapes"
-"""The attribute of a task and its models with the names of tensors whose shapes differ from member to member, such as
-a personal output layer. Loading a model does not insist on their shapes."""
 _HUGE = 1e30
 """A buffer with a value of this size is a mask or the like, and no running statistic that should be averaged."""
 
@@ -35,7 +27,7 @@ def store_constants(task: Task, model: nn.Module, buffers: Iterable[str]) -> Non
     """
     tensors = tensors_of(model)
     names = [*frozen_parameters(model), *(name for name in buffers if name in tensors)]
-    setattr(task, _CONSTANTS, {name: tensors[name].detach() for name in names})
+    note(task, constants={name: tensors[name].detach() for name in names})
     _store_integers(task, model)
 
 
@@ -45,9 +37,8 @@ def _store_integers(task: Task, model: nn.Module) -> None:
     A task may draw them at random, as for a permutation. Each member would then keep a different draw forever, because
     integers are never averaged. So all members copy those of the common initial model.
     """
-    vars(task)[_INITIAL_INTEGERS] = {
-        name: tensor.detach().clone() for name, tensor in tensors_of(model).items() if not tensor.is_floating_point()
-    }
+    integers = {name: tensor for name, tensor in tensors_of(model).items() if not tensor.is_floating_point()}
+    note(task, integers={name: tensor.detach().clone() for name, tensor in integers.items()})
 
 
 def store_agreed_constants(task: Task, model: nn.Module, terms: ModelTerms) -> None:
@@ -65,7 +56,7 @@ def apply_constants(task: Task, model: nn.Module) -> None:
     The vector leaves out the constants, and buffers with infinite values, such as causal masks, which have no mean.
     """
     constants = constants_of(task)
-    initial_integers = vars(task).get(_INITIAL_INTEGERS, {})
+    initial_integers = record_of(task).integers
     tensors = tensors_of(model)
     for name, value in constants.items():
         if name in tensors and tensors[name].shape == value.shape:
@@ -73,10 +64,9 @@ def apply_constants(task: Task, model: nn.Module) -> None:
     for name, value in initial_integers.items():
         if name in tensors and tensors[name].shape == value.shape:
             tensors[name].data = value.clone()  # a copy, because a model may change it, as batch norm does its counter
-    # `vars` is used because a wrapper such as torch.compile would pass `setattr` on to the module inside it.
-    vars(model)[OWN_SHAPES] = vars(task).get(OWN_SHAPES, frozenset())
+    note(model, own_shapes=record_of(task).own_shapes)
     if left_out := frozenset([*constants, *_infinite_buffers(model)]):
-        vars(model)[_NOT_IN_VECTOR] = left_out
+        note(model, not_in_vector=left_out)
 
 
 def _infinite_buffers(model: nn.Module) -> list[str]:
@@ -87,14 +77,12 @@ def _infinite_buffers(model: nn.Module) -> list[str]:
 
 def constants_of(task: Task) -> Mapping[str, Tensor]:
     """Return the values that `store_constants` stored in a task, by name."""
-    constants: Mapping[str, Tensor] = vars(task).get(_CONSTANTS, {})
-    return constants
+    return record_of(task).constants
 
 
 def names_not_in_vector(model: nn.Module) -> frozenset[str]:
     """Return the names of the tensors that the model's vector leaves out although they are floating point."""
-    names: frozenset[str] = vars(model).get(_NOT_IN_VECTOR, frozenset())
-    return names
+    return record_of(model).not_in_vector
 
 
 def tensors_of(model: nn.Module) -> dict[str, Tensor]:

@@ -14,12 +14,12 @@ from torch import Tensor, nn
 from p2pfl.core.errors import InvalidConfig, P2pflError, RoundFailed
 from p2pfl.learning.copies import send
 from p2pfl.learning.examples import classes_in
-from p2pfl.learning.loading.task_loader import EVALUATION_BATCH
 from p2pfl.learning.metrics import IGNORED, evaluation_of
 from p2pfl.learning.metrics import Evaluation as Evaluation  # noqa: PLC0414 - programs import it from here
 from p2pfl.learning.metrics import Ranking as Ranking  # noqa: PLC0414
 from p2pfl.learning.metrics import ranking as ranking  # noqa: PLC0414 - released tasks import it from here
 from p2pfl.learning.nested import Nested, call, each, on_tensors, scores_in, tensors
+from p2pfl.learning.record import note, record_of
 from p2pfl.learning.task import Examples, Task, blame
 
 CHUNK = 1024
@@ -27,8 +27,6 @@ CHUNK = 1024
 takes 128 MiB."""
 MAX_JOINED = 1 << 28
 """The most bytes of outputs that a task's loss and metrics get at once: 6 million examples with 10 classes. A guess."""
-_NEEDS_GRADIENTS = "_p2pfl_needs_gradients"
-"""The attribute with which `_outputs` marks a model whose forward pass works only with gradients enabled."""
 
 
 def evaluate(task: Task, model: nn.Module, examples: Examples) -> Evaluation:
@@ -184,7 +182,7 @@ class _Batch(NamedTuple):
 def _batches(model: nn.Module, examples: Examples) -> Iterator[_Batch]:
     """Yield the outputs for one batch after another, on the CPU."""
     device = _device_of(model)
-    batch_size = vars(model).get(EVALUATION_BATCH) or CHUNK  # The task's choice is stored on its model.
+    batch_size = record_of(model).evaluation_batch or CHUNK  # The task's choice is stored on its model.
     previous = None
     for chosen in torch.arange(len(examples)).split(batch_size):
         inputs, targets = examples.take(chosen)
@@ -200,14 +198,14 @@ def _batches(model: nn.Module, examples: Examples) -> Iterator[_Batch]:
 def _outputs(model: nn.Module, inputs: Nested) -> Nested:
     """Return the tensors that a model gives in evaluation mode. Other values, such as caches, become None."""
     # Not `inference_mode`: a tensor that the model keeps from there could never take part in training.
-    with _evaluating(model), torch.set_grad_enabled(_NEEDS_GRADIENTS in vars(model)):
+    with _evaluating(model), torch.set_grad_enabled(record_of(model).needs_gradients):
         try:
             outputs = call(model, inputs)
         except RuntimeError as error:
             if "require grad" not in str(error) or torch.is_grad_enabled():
                 raise
             # The model takes derivatives in its forward pass, as models of physical forces do. Retry with gradients.
-            vars(model)[_NEEDS_GRADIENTS] = True
+            note(model, needs_gradients=True)
             return _outputs(model, inputs)
     return each(lambda value: value.detach() if isinstance(value, Tensor) else None, outputs)
 

@@ -15,8 +15,8 @@ from safetensors.torch import save
 from torch import Tensor, nn
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.learning.constants import OWN_SHAPES, names_not_in_vector, tensors_of
-from p2pfl.learning.starting_point import CARRIED
+from p2pfl.learning.constants import names_not_in_vector, tensors_of
+from p2pfl.learning.record import record_of
 
 
 def save_model(
@@ -42,7 +42,7 @@ def save_model(
         if only is None or first_name in only:
             for name in all_names[first_name] if every_name else [first_name]:
                 tensors[name] = tensor.detach().clone(memory_format=torch.contiguous_format)
-    from_checkpoint = vars(model).get(CARRIED, {})  # such as a tokenizer; see `p2pfl.learning.starting_point`
+    from_checkpoint = record_of(model).carried  # such as a tokenizer; see `p2pfl.learning.starting_point`
     header, values = _in_order(save(tensors, {**from_checkpoint, **metadata}))
     temporary = path.with_name(f".{path.name}.tmp")
     try:
@@ -108,7 +108,7 @@ def load_model(path: Path, model: nn.Module, *, verify_ties: bool = False) -> di
         if copies:
             stored[first_name] = _one_of_equal(path, copies) if verify_ties else next(iter(copies.values()))
     # A member's personal tensors may have other shapes than those in the charter's file. Then they keep their values.
-    for name in vars(model).get(OWN_SHAPES, ()):
+    for name in record_of(model).own_shapes:
         if name in stored and stored[name].shape != wanted[name].shape:
             stored[name] = wanted[name].detach()
     _verify_same(path, stored, wanted)

@@ -21,9 +21,8 @@ from pathlib import Path
 from safetensors import SafetensorError, safe_open
 
 from p2pfl.core.errors import InvalidConfig
+from p2pfl.learning.record import note, record_of
 
-CARRIED = "_p2pfl_carried"
-"""The name of an attribute that p2pfl sets on a torch model: the metadata to write into each file of that model."""
 FILE = "carried.file."
 """The prefix of the metadata keys that hold files. The file's name follows it."""
 KINDS = "carried.kinds"
@@ -34,20 +33,18 @@ SUFFIXES = (".json", ".txt", ".model", ".jinja", ".tiktoken")
 """Only files with these suffixes are carried, so that no code is."""
 MAX_FILES = 64 << 20
 """The most bytes of all carried files together. The largest tokenizers have 35 MB, and safetensors allows 100 MB."""
-_START = "_p2pfl_start"
-"""The name of the attribute in which `start_from` stores the path on a task."""
 _folders: dict[int, tempfile.TemporaryDirectory[str]] = {}
 """The folders that `files_of` has made, by the hash of their contents. They are removed when the process ends."""
 
 
 def start_from(task: object, path: Path | None) -> None:
     """Let a task start from this file or folder, in place of its own `starts_from`; None undoes it."""
-    vars(task)[_START] = None if path is None else path.absolute()
+    note(task, start=None if path is None else path.absolute())
 
 
 def start_of(task: object) -> Path | None:
     """Return the file or folder that a task starts from; None if it has none."""
-    given = vars(task).get(_START) or getattr(task, "starts_from", None)
+    given = record_of(task).start or getattr(task, "starts_from", None)
     return Path(given).expanduser() if isinstance(given, str | Path) else None
 
 

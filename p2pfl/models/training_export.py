@@ -9,7 +9,8 @@ from pathlib import Path
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.text import printable
 from p2pfl.learning.loading.weights import unwrapped
-from p2pfl.learning.starting_point import CARRIED, FILE, carried_by, write_files
+from p2pfl.learning.record import note
+from p2pfl.learning.starting_point import FILE, carried_by, write_files
 from p2pfl.learning.vector import save_model
 from p2pfl.node.disk.charter_check import CREATED_FOR, purpose_of
 from p2pfl.node.jobs.training.participation import participation_in
@@ -112,7 +113,7 @@ def _save_pretrained(folder: Path, trained: TrainedModel) -> None:
         )
     write_files(carried_by(trained.task), folder)
     if transformer is None:
-        vars(model).pop(CARRIED, None)  # The files are in the folder now, and need not be in the metadata, too.
+        note(model, carried={})  # The files are in the folder now, and need not be in the metadata, too.
         save_model(folder / "model.safetensors", model, metadata_of(trained) | {"format": "pt"})
     else:  # It writes the configuration as it is now, such as with the labels of a new head.
         transformer.save_pretrained(folder)  # type: ignore[operator]

@@ -26,7 +26,8 @@ from p2pfl.lab.dense.sampling import Indices
 from p2pfl.learning.constants import tensors_of
 from p2pfl.learning.devices import moved
 from p2pfl.learning.evaluation import forward, score
-from p2pfl.learning.loading.task_loader import EVALUATION_BATCH, copy_of
+from p2pfl.learning.loading.task_loader import copy_of
+from p2pfl.learning.record import note
 from p2pfl.learning.safetensors_file import overwrite
 from p2pfl.learning.space import Block, Space
 from p2pfl.learning.task import Examples, Task, blame, make_model
@@ -161,7 +162,7 @@ class LoopEvaluator(Evaluator):
         self._examples = examples
         with drawing_from(0):
             self._model = moved(model_maker(task, examples)(self._task), device)
-        vars(self._model)[EVALUATION_BATCH] = task.evaluation_batch or LOOP_BATCH
+        note(self._model, evaluation_batch=task.evaluation_batch or LOOP_BATCH)
         self._order = layout(self._model)
         self._device = device
 

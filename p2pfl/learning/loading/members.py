@@ -5,9 +5,10 @@ from collections.abc import Mapping
 from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.learning.algorithms import PartialSharing
-from p2pfl.learning.constants import OWN_SHAPES, tensors_of
+from p2pfl.learning.constants import tensors_of
 from p2pfl.learning.loading.task_errors import blame
 from p2pfl.learning.loading.task_loader import copy_of, make_model
+from p2pfl.learning.record import note
 from p2pfl.learning.seeding import seeded
 from p2pfl.learning.task_contract import Task
 from p2pfl.learning.training_terms import algorithm_of
@@ -41,7 +42,7 @@ def task_of_member(task: Task, charter: Charter, settings: Mapping[str, object])
                 f"{common.get(name, 'missing')} in the charter; only the shapes of tensors may differ that "
                 'training.algorithm = "partial-sharing" names as personal'
             )
-    vars(own)[OWN_SHAPES] = frozenset(differing)
+    note(own, own_shapes=frozenset(differing))
     return own
 
 

@@ -25,7 +25,8 @@ from p2pfl.learning.loading.class_files import ClassFile, is_own
 from p2pfl.learning.loading.task_errors import blame
 from p2pfl.learning.loop_task import LoopData, LoopTask
 from p2pfl.learning.nested import tensors
-from p2pfl.learning.starting_point import CARRIED, carried_by, start_from
+from p2pfl.learning.record import ATTRIBUTE, note, record_of
+from p2pfl.learning.starting_point import carried_by, start_from
 from p2pfl.learning.task_contract import Data, Task
 from p2pfl.tables.reading_context import files_read, reading_of
 
@@ -43,11 +44,6 @@ MAX_COPIED = 1 << 20
 """Larger attributes of a task, in bytes, are taken for data that nobody changes. A guess."""
 _OBJECT_BYTES = 64
 """About what one small Python object takes."""
-EVALUATION_BATCH = "_p2pfl_evaluation_batch"
-"""The attribute of a model with the `evaluation_batch` of its task."""
-_HAS_EXAMPLE_NOISE = "_p2pfl_has_example_noise"
-_TAKES_ANY_EXAMPLES = "_p2pfl_takes_any_examples"
-"""The attribute of a task that is true if its data may be empty, or not finite."""
 
 
 @dataclass(frozen=True)
@@ -132,15 +128,15 @@ def load_agreed_task(charter: Charter, base: Path) -> LoadedTask:
     evaluate_in_batches(loaded.task, charter.training.batch_size)
     # With differential privacy, a member that refused its own data as unusable would tell the others about that data.
     if charter.hides_failures:
-        vars(loaded.task)[_TAKES_ANY_EXAMPLES] = True
+        note(loaded.task, takes_any_examples=True)
     if charter.example_budget is not None:
-        vars(loaded.task)[_HAS_EXAMPLE_NOISE] = True
+        note(loaded.task, has_example_noise=True)
     return replace(loaded, task=with_learning_rate(loaded.task, charter.training.learning_rate))
 
 
 def has_example_noise(task: Task) -> bool:
     """Return whether a task was loaded for a charter with DP-SGD, under which no example may move another."""
-    return bool(vars(task).get(_HAS_EXAMPLE_NOISE))
+    return record_of(task).has_example_noise
 
 
 def evaluate_in_batches(task: Task, batch_size: int) -> None:
@@ -159,7 +155,7 @@ def copy_of(task: T) -> T:
     twin = copy.copy(task)
     for name, value in vars(task).items():
         with suppress(Exception):  # such as an open file, or a loader without a length
-            is_shared = name.startswith("_p2pfl") or callable(value)
+            is_shared = name == ATTRIBUTE or callable(value)
             if not is_shared and _estimated_bytes(value) <= MAX_COPIED:
                 vars(twin)[name] = copy.deepcopy(value)
     return twin
@@ -224,7 +220,7 @@ def read_data(task: Task, settings: Mapping[str, object]) -> Data:
     if data.test_owners is not None and len(data.test_owners) != len(data.test):
         count = len(data.test_owners)
         raise InvalidConfig(f"{name} returned {count} test_owners of {len(data.test)} test examples; name each")
-    reading_notes = [note for notes in notes_by_file.values() for note in notes]
+    reading_notes = [line for notes in notes_by_file.values() for line in notes]
     return replace(data, notes=(*data.notes, *reading_notes))
 
 
@@ -245,7 +241,7 @@ def _examples(task: Task, part: str, given: Any) -> Examples:
                 f"{what} a {type(given).__name__} as {part} examples; give Examples, or a Dataset with a length and an "
                 "item for each index; a p2pfl.LoopTask can use any loader"
             )
-        if vars(task).get(_TAKES_ANY_EXAMPLES):
+        if record_of(task).takes_any_examples:
             return examples
         if len(examples) == 0:
             raise InvalidConfig(f"{what} no {part} examples; check the paths and the shares in [data]")
@@ -298,7 +294,5 @@ def make_model(task: Task) -> Module:
     if not isinstance(model, nn.Module):
         raise InvalidConfig(f"{type(task).__name__}.model returned {type(model).__name__}; return a torch.nn.Module")
     apply_constants(task, model)
-    # `CARRIED` has the metadata for the model's files, such as the tokenizer of a pretrained model. Both are written to
-    # `vars`, because wrappers such as torch.compile would pass a setattr on to the module in them.
-    vars(model).update({EVALUATION_BATCH: task.evaluation_batch, CARRIED: carried_by(task)})
+    note(model, evaluation_batch=task.evaluation_batch, carried=carried_by(task))
     return model

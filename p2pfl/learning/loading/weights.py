@@ -14,7 +14,8 @@ from safetensors import SafetensorError, safe_open
 from torch import Tensor, nn
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.learning.starting_point import CARRIED, STARTED, weight_files
+from p2pfl.learning.record import note, record_of
+from p2pfl.learning.starting_point import STARTED, weight_files
 from p2pfl.learning.tensor_names import bare
 
 _COPIES = re.compile(r"\.(original_module|modules_to_save\.[^.]+)(?=\.)")
@@ -69,7 +70,7 @@ def load_checkpoint(path: Path, model: nn.Module) -> list[str]:
             if isinstance(tensor, nn.Parameter) and not bool(saved[name].isfinite().all()):
                 raise InvalidConfig(f"{path}: {name} has nan or inf; take a checkpoint from before training diverged")
             tensor.data = saved[name].to(tensor.dtype, copy=True)
-    vars(model)[CARRIED] = {**vars(model).get(CARRIED, {}), STARTED: "true"}  # for the metadata of the model's files
+    note(model, carried={**record_of(model).carried, STARTED: "true"})  # for the metadata of the model's files
 
     which = f"{len(loaded)} of its tensors" if unused or missing else f"all its tensors ({len(loaded)})"
     lines = [f"{path}: training starts from {which}"]

@@ -31,8 +31,9 @@ from p2pfl.core.text import round_text
 from p2pfl.learning.constants import constants_of, fingerprints
 from p2pfl.learning.devices import CPU, moved
 from p2pfl.learning.evaluation import score
-from p2pfl.learning.loading.task_loader import EVALUATION_BATCH, is_built_in
+from p2pfl.learning.loading.task_loader import is_built_in
 from p2pfl.learning.loop_task import LoopData, LoopTask
+from p2pfl.learning.record import note
 from p2pfl.learning.seeding import seeded
 from p2pfl.learning.task import Data, Task, blame, make_model
 from p2pfl.learning.tensor_codec import DECODE_ERRORS, Encoding, decode
@@ -111,7 +112,7 @@ class Trainer:
         self._model = moved(make_model(task), device)
         if task.evaluation_batch is None and not is_built_in(task):
             # A user's model may be large, so evaluation takes no more examples at a time than training does.
-            vars(self._model)[EVALUATION_BATCH] = batch_size
+            note(self._model, evaluation_batch=batch_size)
         self._layout = layout(self._model)
         self.may_measure = True
         """Whether `Task.measure` is called before a round's steps."""

@@ -22,10 +22,11 @@ from torch import Tensor, nn
 from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.terms import AveragingTerms
-from p2pfl.learning.constants import OWN_SHAPES, constants_of, tensors_of
+from p2pfl.learning.constants import constants_of, tensors_of
 from p2pfl.learning.loop_task import ScriptLoop
 from p2pfl.learning.raw_tensor import RawTensor
 from p2pfl.learning.raw_torch import raw_of, tensor_of
+from p2pfl.learning.record import note, record_of
 from p2pfl.learning.task import Task
 from p2pfl.learning.tasks.script import Script
 from p2pfl.learning.tensor_codec import decode, encode
@@ -200,11 +201,8 @@ class JoinedScript(ScriptLoop):
     """Wraps the charter's task: the model is that task's, but a script trains and evaluates it."""
 
     def __init__(self, task: Task) -> None:
-        # p2pfl notes facts about a task, such as its constants, in attributes named `_p2pfl…`. They hold here, too.
-        vars(self).update({name: value for name, value in vars(task).items() if name.startswith("_p2pfl")})
-        # `task_loader.copy_of` makes no deep copy of an attribute with that prefix. Hence the names `_p2pfl_task` and
-        # `_p2pfl_link`: all copies of this wrapper share one task and one link.
-        self._p2pfl_task = task
+        note(self, **vars(record_of(task)))  # What is noted about the task, such as its constants, holds here, too.
+        note(self, wrapped=task)  # In the record, so that all copies of this wrapper share one task and one link.
         self._personal: dict[str, Tensor] = {}
         """The script's personal tensors whose shapes differ from those in the charter's model."""
         self._kept = bytearray()
@@ -214,13 +212,18 @@ class JoinedScript(ScriptLoop):
         """Store what a script has said of itself, and the link to it. Without a link, this task cannot train."""
         self._personal = {name: tensor_of(raw) for name, raw in hello.tensors.items()}
         self._examples = hello.examples
-        vars(self)[OWN_SHAPES] = frozenset(self._personal)  # so that loading a model does not insist on their shapes
+        note(self, own_shapes=frozenset(self._personal))  # so that loading a model does not insist on their shapes
         if link is not None:
-            self._p2pfl_link = link
+            note(self, link=link)
+
+    @property
+    def _link(self) -> ScriptLink:
+        link: ScriptLink = record_of(self).link
+        return link
 
     def model(self) -> nn.Module:
         """Return the task's model, with the script's personal tensors where these have other shapes."""
-        model = self._p2pfl_task.model()
+        model: nn.Module = record_of(self).wrapped.model()
         tensors = tensors_of(model)
         for name, value in self._personal.items():
             tensors[name].data = value.clone()
@@ -233,7 +236,7 @@ class JoinedScript(ScriptLoop):
 
     def train(self, model: nn.Module, round: int) -> Any:
         """Let the script train `model`, and return its loss. If it dies, wait for a new one to repeat the round."""
-        link = self._p2pfl_link
+        link = self._link
         answer = None
         while answer is None:  # `ask` returns None if the script has died.
             link.wait()
@@ -251,17 +254,17 @@ class JoinedScript(ScriptLoop):
 
     def evaluate(self, model: nn.Module) -> Any:
         """Return the script's metrics. It does not wait for a script, because a peer that stops evaluates, too."""
-        link = self._p2pfl_link
+        link = self._link
         answer = None
         while answer is None and link.has_script() and link.hello.evaluates:  # A script may have reconnected.
             answer = link.ask(Evaluate(self._tensors(model)), Evaluated)
         return {} if answer is None else answer.metrics
 
     def wait_for_script(self) -> None:
-        self._p2pfl_link.wait()
+        self._link.wait()
 
     def refuse_script(self, reason: str) -> None:
-        self._p2pfl_link.ask(Refusal(f"p2pfl.join: {reason}"), Hello)  # The script raises it, and disconnects.
+        self._link.ask(Refusal(f"p2pfl.join: {reason}"), Hello)  # The script raises it, and disconnects.
 
     def state_dict(self) -> dict[str, object]:
         """Return the states of what the script keeps."""
@@ -277,7 +280,7 @@ class JoinedScript(ScriptLoop):
 
     def _tensors(self, model: nn.Module) -> dict[str, RawTensor]:
         """Return the tensors to send. A script gets the constants only once."""
-        already_sent = () if self._p2pfl_link.needs_constants else constants_of(self)
+        already_sent = () if self._link.needs_constants else constants_of(self)
         return {name: raw_of(tensor) for name, tensor in tensors_of(model).items() if name not in already_sent}
 
 
@@ -296,5 +299,5 @@ def warn_script(task: Task, warning: str) -> None:
 
 def link_of(task: Task) -> ScriptLink | None:
     """Return the link that `JoinedScript.accept_hello` has stored in a task; None for a task without a script."""
-    link: ScriptLink | None = vars(task).get("_p2pfl_link")
+    link: ScriptLink | None = record_of(task).link
     return link
