@@ -8,6 +8,7 @@ import torch
 import p2pfl
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.node.disk.charter_file import load_charter
+from p2pfl.node.script.arrays.holders import holder_of
 from p2pfl.node.script.frameworks import weights_of
 from tests.models.joining import banks, rounds_that_add
 from tests.node.script.stand_in import StandIn
@@ -113,4 +114,4 @@ def test_the_rate_falls_on_a_plateau_as_in_one_fit(tmp_path):
 def test_the_kernel_under_lora_is_frozen_and_statistics_are_not():
     model = keras.Sequential([keras.Input((2,)), keras.layers.Dense(2), keras.layers.BatchNormalization()])
     model.layers[0].enable_lora(1)
-    assert list(weights_of(model, []).frozen_checksums()) == ["0.kernel"]
+    assert holder_of(model).frozen() == ["0.kernel"]

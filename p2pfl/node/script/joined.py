@@ -28,6 +28,7 @@ from p2pfl.node.jobs.training.script_messages import (
 )
 from p2pfl.node.jobs.training.verdict import judge_training
 from p2pfl.node.script.batches import Batches
+from p2pfl.node.script.constant_watch import ConstantWatch
 from p2pfl.node.script.digests import digests_of
 from p2pfl.node.script.frameworks import link_for, weights_of
 from p2pfl.node.script.matching import match
@@ -123,6 +124,7 @@ class Joined:
         self._has_warned_of_no_change = False
         self._has_warned_of_training_alone = False
         self._progress = ProgressWatch()  # compares the models of successive rounds, to warn of lost training
+        self._constants = ConstantWatch(weights)
         self._ranks = link if isinstance(link, Ranks) else None
         self._is_first_rank = self._ranks is None or self._ranks.is_first_rank
         self._batches = Batches(prints=self._is_first_rank)
@@ -205,6 +207,7 @@ class Joined:
             self._read_charter()  # The members may have signed a new version meanwhile.
             yield from self._answer_requests()
             self.disconnect()
+            self._constants.end()
         last_model = self._link.load_last_average(self._load)
         if self._terms.charter.training.patience is not None:
             return  # Early stopping goes back to an earlier model on purpose.
@@ -218,19 +221,19 @@ class Joined:
         stage = "at the start"
         # `exchange` sends the message, waits for the next request, and writes its tensors into the model with `_load`.
         while (request := self._link.exchange(message, self._load)) is not None:
+            self._constants.begin()
             for warning in request.warnings:
                 warnings.warn(f"p2pfl.join: {warning}", stacklevel=3)  # the user's `for`
             if isinstance(request, Train):
                 if request.kept:  # After a restart: the saved states of the objects in `keep`, such as optimizers.
                     self._weights.restore(request.kept)
                     request.kept = b""  # frees the memory
-                frozen_before = self._weights.frozen_checksums()
                 self._loss = None
                 self._begin_steps(request.round)
                 with self._weights.watch_round(request.round):  # warns if the script discards the average
                     yield request.round
                 self._warn_if_window_is_ignored(request.round)
-                message = self._trained(frozen_before)
+                message = self._trained(request.round)
                 self._warn_if_unchanged(request, message)
                 self._warn_if_averages_are_ignored(request, message)
                 stage = f"after round {request.round + 1} of {self.rounds}"
@@ -251,6 +254,7 @@ class Joined:
     def _read_charter(self) -> None:
         self._terms = self._link.terms()
         self._key_of_name, self._reshaped_personal = match(self._weights, self._terms)
+        self._constant_names = frozenset(self._terms.constants)
         training = self._terms.charter.training
         self.rounds = training.rounds
         self.local_steps = training.local_steps
@@ -283,6 +287,7 @@ class Joined:
 
     def _load(self, tensors: Mapping[str, RawTensor]) -> None:
         self._weights.write({self._key_of_name[name]: tensor for name, tensor in tensors.items()})
+        self._constants.note_loaded(self._key_of_name[name] for name in tensors.keys() & self._constant_names)
 
     def _read(self, names: Sequence[str]) -> dict[str, RawTensor]:
         keys = {name: self._key_of_name[name] for name in names}
@@ -295,15 +300,12 @@ class Joined:
             raise InvalidConfig(f"p2pfl.join: evaluate returned {type(metrics).__name__}; return a dict of numbers")
         return {str(name): _metric(name, value) for name, value in metrics.items()}
 
-    def _trained(self, frozen_before: Mapping[str, int]) -> Trained:
-        """Return the answer after a round's training.
-
-        Frozen tensors, which the script does not train, are left out unless they have changed all the same.
-        `frozen_before` has their checksums from before the round, by key.
-        """
-        frozen_after = self._weights.frozen_checksums()
-        unchanged = {key for key, checksum in frozen_before.items() if frozen_after.get(key) == checksum}
-        names = [name for name, key in self._key_of_name.items() if key not in unchanged]
+    def _trained(self, round: int) -> Trained:
+        """Return the answer after a round's training. Raise `InvalidConfig` if that has changed a constant."""
+        self._constants.verify()
+        if round == self.rounds - 1:  # After this answer, it would be too late to correct the script.
+            self._constants.end()
+        names = [name for name in self._key_of_name if name not in self._constant_names]
         return Trained(self._loss, self._read(names), self._weights.kept_state(), self._batches.end_round())
 
     def _warn_if_window_is_ignored(self, round: int) -> None:

@@ -6,7 +6,7 @@ import sys
 import warnings
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from pathlib import Path
 from typing import Protocol
@@ -26,6 +26,7 @@ from p2pfl.node.jobs.training.participation import participation_in
 from p2pfl.node.jobs.training.script_channel import Channel
 from p2pfl.node.jobs.training.script_messages import (
     Answer,
+    Hello,
     Refusal,
     Request,
     packed,
@@ -61,6 +62,7 @@ class Terms:
         shapes: the shapes of its tensors, by name.
         buffers: the names of the tensors that are not trained, such as the statistics of batch norm.
         tied: for each further name of a tied buffer, its first name.
+        constants: the names of the frozen tensors and constant buffers, which stay as in the initial model.
     """
 
     charter_text: str
@@ -68,6 +70,7 @@ class Terms:
     shapes: dict[str, list[int]]
     buffers: list[str]
     tied: dict[str, str] = field(default_factory=dict)
+    constants: list[str] = field(default_factory=list)
 
     @cached_property
     def charter(self) -> Charter:
@@ -78,7 +81,8 @@ class Terms:
 def read_terms(path: Path) -> Terms:
     """Return the terms of a charter's file. Raises `InvalidConfig` if it or its initial model cannot be read."""
     text = read_text(path, "the charter")
-    initial = path.parent / parse_charter(text, str(path)).model.file
+    model = parse_charter(text, str(path)).model
+    initial = path.parent / model.file
     try:
         with safe_open(initial, "np") as file:
             shapes = {name: file.get_slice(name).get_shape() for name in file.keys()}  # noqa: SIM118 - no mapping
@@ -92,7 +96,9 @@ def read_terms(path: Path) -> Terms:
         if first in buffers:
             buffers.append(name)
             tied[name] = tied.get(first, first)
-    return Terms(text, str(initial), shapes, buffers, tied)
+    first_names = {*kinds.get("frozen", ()), *(model.constant or ())} if model.averaged else set()
+    constants = [name for name in shapes if kinds.get("tied", {}).get(name, name) in first_names]
+    return Terms(text, str(initial), shapes, buffers, tied, constants)
 
 
 class Link(Protocol):
@@ -181,6 +187,10 @@ class PeerLink:
         """See `Link.exchange`."""
         if self._channel is None:
             return None
+        constants = {}
+        if isinstance(answer, Hello):
+            constants = {name: raw for name, raw in self._constants().items() if name not in answer.tensors}
+            answer = replace(answer, constants=list(constants))
         try:
             self._channel.send(packed(answer))
             self._tell_if_waiting(self._channel)
@@ -190,8 +200,14 @@ class PeerLink:
         if "refusal" in received:
             raise InvalidConfig(unpacked(Refusal, received).refusal)
         request = request_in(received)
+        request.tensors = {**constants, **request.tensors}
         load(request.tensors)
         return request
+
+    def _constants(self) -> dict[str, RawTensor]:
+        """Return the tensors that stay in the initial model's file. The peer neither sends nor saves them."""
+        initial = self.initial_model()
+        return {name: initial[name] for name in self.terms().constants}
 
     def _tell_if_waiting(self, channel: Channel) -> None:
         """Until the peer's next request, say whom it waits for. A script that waits in silence would seem to hang."""
@@ -217,7 +233,7 @@ class PeerLink:
         run = self._peer.home().run_path
         path = run / MODEL_FILE
         try:
-            tensors = read_raw_tensors(path)
+            tensors = self._constants() | read_raw_tensors(path)
         except (OSError, SafetensorError) as error:
             raise InvalidConfig(
                 f"{path}: cannot read the last average; p2pfl status says what became of the run"

@@ -105,16 +105,6 @@ def copy_into(tensor: Any, values: Tensor) -> None:
     shard_of(tensor).copy_(values)
 
 
-def sum_over_shards(tensor: Any, number: int) -> int:
-    """Sum each rank's `number` modulo 2**64, if `tensor` is sharded. Then all ranks must call this together."""
-    if not is_sharded(tensor):
-        return number
-    total = torch.tensor([number], device=_collective_device(tensor))
-    for group in tensor.device_mesh.get_all_groups():
-        dist.all_reduce(total, group=group)
-    return int(total)
-
-
 def with_plain_shards(state: Any) -> Any:
     """Make a nested state, such as an optimizer's, storable: replace each `DTensor` by its shard and its layout."""
     if is_sharded(state):

@@ -1,5 +1,6 @@
 """The `Weights` of a `torch.nn.Module`, which may be sharded. Its keys are those of the `state_dict`."""
 
+import zlib
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
@@ -9,8 +10,8 @@ import torch
 from torch import Tensor, nn
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.learning.constants import checksum
 from p2pfl.learning.loading.weights import unwrapped
+from p2pfl.learning.pieces import checksum, widened
 from p2pfl.learning.raw_tensor import RawTensor
 from p2pfl.learning.raw_torch import raw_of, tensor_of
 from p2pfl.learning.tasks.script import save_model
@@ -19,7 +20,7 @@ from p2pfl.learning.trainers.kept_state import load_into, state_of
 from p2pfl.node.script import shards
 from p2pfl.node.script.jump_watch import JumpWatch
 from p2pfl.node.script.optimizers import groups_of, restore_groups, storable
-from p2pfl.node.script.weights import Evaluate, Parts
+from p2pfl.node.script.weights import Evaluate, Mark, Parts, grid_of
 
 OF_RANKS = "ranks"
 """If the ranks' kept states differ, `ranks/link.py` stores them as a list under this key."""
@@ -103,10 +104,15 @@ class TorchWeights:
         """Whether `watch_round` has warned."""
         return self._jump_watch.has_warned
 
-    def frozen_checksums(self) -> dict[str, int]:
-        """Return by key the checksum of each parameter that requires no gradient, summed over its shards."""
-        frozen = {key: tensor for key, tensor in self._state().items() if _is_frozen(tensor)}
-        return {key: shards.sum_over_shards(each, checksum(shards.shard_of(each))) for key, each in frozen.items()}
+    def marks(self, keys: Collection[str]) -> dict[str, Mark]:
+        """Return the marks of this rank's shards of these tensors."""
+        state = self._state_with(keys)
+        return {key: _mark_of(shards.shard_of(state[key])) for key in keys}
+
+    def checksums(self, keys: Collection[str]) -> dict[str, int]:
+        """Return the checksums of this rank's shards of these tensors."""
+        state = self._state_with(keys)
+        return {key: checksum(shards.shard_of(state[key])) for key in keys}
 
     def metrics(self, evaluate: Evaluate) -> object:
         """Call the user's function with the model in the mode `eval`, and restore each module's mode afterwards."""
@@ -190,5 +196,6 @@ def other_number_of_ranks(before: int, now: int) -> InvalidConfig:
     )
 
 
-def _is_frozen(tensor: Tensor) -> bool:
-    return isinstance(tensor, nn.Parameter) and not tensor.requires_grad and tensor.is_floating_point()
+def _mark_of(tensor: Tensor) -> Mark:
+    writes = None if tensor.is_inference() else tensor._version  # Tensors from `inference_mode` have no counter.
+    return Mark(zlib.crc32(raw_of(widened(grid_of(tensor))).data.data), (tensor.data_ptr(), writes))

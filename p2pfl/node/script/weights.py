@@ -1,9 +1,10 @@
 """What `p2pfl.join` needs of a script's model, whatever its framework."""
 
+import math
 from collections.abc import Callable, Collection, Mapping
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
 from p2pfl.learning.raw_tensor import RawTensor
 
@@ -11,6 +12,28 @@ Evaluate = Callable[[Any], Mapping[str, Any]]
 """The user's function from the model to its metrics by name."""
 Parts = list[bytes | memoryview]
 """Bytes in several pieces. An optimizer's state is larger than the model, and joining the pieces would copy it."""
+_SAMPLE_SIZE = 1024
+
+
+class Mark(NamedTuple):
+    """What is cheap to know of a tensor.
+
+    Attributes:
+        sample: a checksum of the values that `grid_of` picks.
+        version: changes when the framework writes or replaces the tensor; None if it does not tell.
+    """
+
+    sample: int
+    version: object = None
+
+
+def grid_of(array: Any) -> Any:
+    """Return evenly spaced values of any framework's array, at most `_SAMPLE_SIZE`."""
+    shape = tuple(getattr(array, "shape", ()))
+    if math.prod(shape) <= _SAMPLE_SIZE:
+        return array
+    per_axis = int(_SAMPLE_SIZE ** (1 / sum(side > 1 for side in shape)))
+    return array[tuple(slice(None, None, math.ceil(side / per_axis)) for side in shape)]
 
 
 @dataclass(frozen=True)
@@ -61,8 +84,11 @@ class Weights(Protocol):
     def has_warned(self) -> bool:
         """Whether `watch_round` has warned."""
 
-    def frozen_checksums(self) -> dict[str, int]:
-        """Return a checksum of each frozen tensor, by key. Such a tensor travels to the peer only if it changes."""
+    def marks(self, keys: Collection[str]) -> dict[str, Mark]:
+        """Return the marks of these tensors, or of this rank's shards, in a time that their sizes do not change."""
+
+    def checksums(self, keys: Collection[str]) -> dict[str, int]:
+        """Return a checksum over all values of each of these tensors, or of this rank's shards."""
 
     def metrics(self, evaluate: Evaluate) -> object:
         """Return what the user's function says of the model."""

@@ -37,6 +37,7 @@ class StandIn:
         self.tensors = {name: tensor.clone() for name, tensor in model.state_dict().items()}
         self.initial = dict(self.tensors)
         self.buffers = [name for name, _ in model.named_buffers()]
+        self.constants = [name for name, each in model.named_parameters() if not each.requires_grad]
         self.rounds = rounds
         self.numbers = list(range(rounds))
         self.average = average
@@ -45,7 +46,7 @@ class StandIn:
 
     def terms(self):
         shapes = {name: list(tensor.shape) for name, tensor in self.tensors.items()}
-        return peer_link.Terms(str(self.rounds), "start.safetensors", shapes, self.buffers)
+        return peer_link.Terms(str(self.rounds), "start.safetensors", shapes, self.buffers, constants=self.constants)
 
     def connect(self):
         return bool(self.numbers)

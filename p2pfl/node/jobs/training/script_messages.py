@@ -26,12 +26,14 @@ class Hello:
         evaluates: whether it can evaluate a model.
         same: by key, the digests of the values that must be equal at all members.
         tensors: its personal tensors whose shapes differ from those in the charter's model.
+        constants: the names of the tensors that it reads from the initial model's file, and so needs in no request.
     """
 
     examples: int | None
     evaluates: bool
     same: Annotated[Mapping[str, Digest], Field(max_length=MAX_SAME_KEYS)]
     tensors: Mapping[str, RawTensor] = field(default_factory=dict)
+    constants: Sequence[str] = ()
 
 
 @dataclass
@@ -92,6 +94,15 @@ Request = Train | Evaluate
 Answer = Hello | Trained | Evaluated
 Message = TypeVar("Message", bound=Request | Answer | Refusal)
 _NOT_JSON = ("tensors", "kept")
+
+
+def changed_constant(name: str) -> str:
+    """Return why a script that has changed a frozen tensor or a constant is refused."""
+    return (
+        f"the script has changed {name}, which this job keeps constant and never averages; leave it alone (merge LoRA "
+        "adapters after the last round, or into a copy), and start the script again; to train it, propose a job "
+        "whose start file has it unfrozen, and whose key constant is a list without it"
+    )
 
 
 def json_of(message: Request | Answer | Refusal) -> dict[str, Any]:

@@ -15,7 +15,7 @@ from p2pfl.node.script.arrays.holders import KerasModel, Nest, holder_of
 from p2pfl.node.script.arrays.kept import Kept
 from p2pfl.node.script.arrays.keras_fit import KerasFit
 from p2pfl.node.script.arrays.leaves import has_fractions, shape_of, values_of
-from p2pfl.node.script.weights import Evaluate, Parts
+from p2pfl.node.script.weights import Evaluate, Mark, Parts, grid_of
 
 AVERAGE_NOT_TAKEN = (
     "p2pfl.join: {round} has set federation.model without reading it, so it may not have trained from the "
@@ -117,9 +117,16 @@ class ArrayWeights:
             self.has_warned = True
             warnings.warn(AVERAGE_NOT_TAKEN.format(round=round_text(round)), stacklevel=1)
 
-    def frozen_checksums(self) -> dict[str, int]:
-        """Return the checksums of the arrays that are never trained, and so never sent."""
-        return {key: zlib.crc32(values.data.data) for key, values in self.read(self._holder.frozen()).items()}
+    def marks(self, keys: Collection[str]) -> dict[str, Mark]:
+        """Return the marks of these arrays."""
+        self._verify_shapes()
+        leaves = self._holder.leaves()
+        return {key: Mark(zlib.crc32(values_of(grid_of(leaves[key]), key).data.data)) for key in keys}
+
+    def checksums(self, keys: Collection[str]) -> dict[str, int]:
+        """Return the checksums of these arrays. They leave their device one by one."""
+        leaves = self._holder.leaves()
+        return {key: zlib.crc32(values_of(leaves[key], key).data.data) for key in keys}
 
     def metrics(self, evaluate: Evaluate) -> object:
         """Call the user's evaluation function on the model, and return its result."""
