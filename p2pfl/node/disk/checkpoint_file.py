@@ -1,9 +1,9 @@
 """The format of a checkpoint's file, which holds a peer's model before a round.
 
-    magic | length of the head (4 bytes) | head, JSON | base | update | results | trainer | SHA-256 of all before
+    magic | length of the head (4 bytes) | head, JSON | base | update | results | trainer | BLAKE3 of all before
 
 `p2pfl.core.upload_log.Checkpoint` describes the parts. Vectors are float32 in little endian. Nothing is unpickled,
-so a file from elsewhere cannot run code.
+so a file from elsewhere cannot run code. Format 2 ends with SHA-256 instead.
 """
 
 import hashlib
@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 import numpy as np
+from blake3 import blake3
 from numpy.typing import NDArray
 
 from p2pfl.core.ids import Round
@@ -23,7 +24,6 @@ from p2pfl.core.upload_log import (
     Checkpoint,
 )
 from p2pfl.node.disk.state_file import (
-    FORMAT,
     INVALID_JSON_VALUE,
     Foreign,
     Owner,
@@ -32,6 +32,7 @@ from p2pfl.node.disk.state_file import (
 )
 from p2pfl.node.disk.store import store_failed
 
+FORMAT = 3
 CHECKPOINT_MAGIC = b"p2pfl checkpoint\n"
 HEAD_BYTES = 1 << 12
 """Largest size of a head. It holds a handful of numbers and names."""
@@ -99,8 +100,8 @@ def _slices(content: bytes | memoryview) -> Iterator[memoryview]:
 
 
 def _with_hash(parts: Iterable[bytes | memoryview]) -> Iterator[bytes | memoryview]:
-    """Yield the parts in slices, and then the SHA-256 of all of them."""
-    digest = hashlib.sha256()
+    """Yield the parts in slices, and then the hash of all of them."""
+    digest = blake3()
     for part in parts:
         for piece in _slices(part):
             digest.update(piece)
@@ -183,7 +184,7 @@ class _HashingReader:
 
     def __init__(self, file: FileIO) -> None:
         self._file = file
-        self.digest = hashlib.sha256()
+        self.digest: blake3 | hashlib._Hash = blake3()
 
     def fill(self, target: memoryview) -> None:
         """Read as many bytes as `target` has."""
@@ -218,6 +219,7 @@ class _HashingReader:
 class _Head(NamedTuple):
     """What the head of a file says. `trainer_bytes` is None if the file has no trainer's state."""
 
+    format: int
     parameters: int
     trainer_bytes: int | None
     results_bytes: int
@@ -230,7 +232,7 @@ class _Head(NamedTuple):
 
     @property
     def body_bytes(self) -> int:
-        """The size of all that lies between the head and the SHA-256."""
+        """The size of all that lies between the head and the hash."""
         vectors = 2 if self.has_update else 1
         return 4 * self.parameters * vectors + self.results_bytes + (self.trainer_bytes or 0)
 
@@ -238,8 +240,9 @@ class _Head(NamedTuple):
 def _parse_head(encoded: bytes) -> _Head:
     try:
         head = json.loads(encoded)
-        verify_format(head)
+        verify_format(head, FORMAT)
         return _Head(
+            format=head["format"],
             parameters=int(head["parameters"]),
             trainer_bytes=None if head["trainer"] is None else int(head["trainer"]),
             results_bytes=int(head["results"]),
@@ -261,7 +264,10 @@ def _read(file: _HashingReader, size: int, owner: Owner, parameters: int) -> tup
     (length,) = struct.unpack("<I", file.read(4))
     if length > HEAD_BYTES:
         raise Unusable(f"is damaged: its head would have {length} bytes")
-    head = _parse_head(file.read(length))
+    encoded = file.read(length)
+    head = _parse_head(encoded)
+    if head.format == 2:
+        file.digest = hashlib.sha256(CHECKPOINT_MAGIC + struct.pack("<I", length) + encoded)
     # Checked before memory is allocated: a damaged head may name any size.
     expected = _PREFIX_BYTES + length + head.body_bytes + file.digest.digest_size
     has_negative_size = min(head.parameters, head.results_bytes, head.trainer_bytes or 0) < 0
@@ -274,7 +280,7 @@ def _read(file: _HashingReader, size: int, owner: Owner, parameters: int) -> tup
     trainer = None if head.trainer_bytes is None else file.read(head.trainer_bytes)
     digest = file.digest.digest()
     if file.read(len(digest)) != digest:
-        raise Unusable("is damaged: its SHA-256 does not match its content")
+        raise Unusable("is damaged: its hash does not match its content")
     owner.verify(head.owner)
     if head.parameters != parameters:
         raise Foreign(f"is of a model with {head.parameters} parameters, but this model has {parameters}")

@@ -5,7 +5,7 @@ from pathlib import Path
 from typing import Any
 
 FORMAT = 2
-"""Version of the format of both files."""
+"""Version of the upload log's format, and the oldest one of checkpoints."""
 INVALID_JSON_VALUE = (ArithmeticError, LookupError, RecursionError, TypeError, ValueError)
 """What is raised when JSON from a damaged file is decoded, or does not have the expected values."""
 
@@ -42,15 +42,15 @@ class Owner:
             raise Foreign(f"belongs to peer {named.peer}, but this peer is {self.peer}")
 
 
-def verify_format(head: dict[str, Any]) -> None:
+def verify_format(head: dict[str, Any], newest: int = FORMAT) -> None:
     """Check that this version reads the format that a file's head names.
 
     Raises:
         Unusable: the head names another format.
     """
-    if head["format"] != FORMAT:
+    if head["format"] not in range(FORMAT, newest + 1):
         raise Unusable(
-            f"has format {head['format']}, but this version of p2pfl reads format {FORMAT}; "
+            f"has format {head['format']}, but this version of p2pfl reads format {newest}; "
             "use the version that wrote it"
         )
 

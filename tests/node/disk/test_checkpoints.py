@@ -1,6 +1,7 @@
 """A peer finds its persisted state again after any damage to its files, or says what is wrong."""
 
 import fcntl
+import hashlib
 import json
 import os
 import shutil
@@ -19,8 +20,8 @@ from hypothesis import strategies as st
 from p2pfl.core.errors import InvalidConfig, OutOfTurn, StoreFailed
 from p2pfl.core.ids import PeerId, Round
 from p2pfl.core.upload_log import Checkpoint, Resume, Stepped, Uploading, Voted
-from p2pfl.node.disk import checkpoint_file, upload_log
 from p2pfl.node.disk import checkpoints as module
+from p2pfl.node.disk import upload_log
 from p2pfl.node.disk.checkpoint_file import read_checkpoint
 from p2pfl.node.disk.checkpoints import Checkpoints, Opened
 from p2pfl.node.disk.state_file import Owner, Unusable
@@ -306,10 +307,10 @@ def test_a_damaged_checkpoint_is_named_and_the_one_before_is_used(tmp_path: Path
         ("it was cut short, or is damaged", content[:-1]),
         ("it was cut short, or is damaged", content + b"\0"),
         ("it was cut short, or is damaged", content.replace(b'"parameters": 100', b'"parameters": 900')),
-        ("its SHA-256 does not match its content", content[:-1] + bytes([content[-1] ^ 1])),
-        ("its SHA-256 does not match its content", content[:700] + bytes([content[700] ^ 16]) + content[701:]),
-        ("its SHA-256 does not match its content", content.replace(b'"round": 5', b'"round": 6')),
-        ("has format 9, but this version of p2pfl reads format 2", content.replace(b'"format": 2', b'"format": 9')),
+        ("its hash does not match its content", content[:-1] + bytes([content[-1] ^ 1])),
+        ("its hash does not match its content", content[:700] + bytes([content[700] ^ 16]) + content[701:]),
+        ("its hash does not match its content", content.replace(b'"round": 5', b'"round": 6')),
+        ("has format 9, but this version of p2pfl reads format 3", content.replace(b'"format": 3', b'"format": 9')),
         ("was renamed: it is the checkpoint of round 4", (newest.parent / "round-4.checkpoint").read_bytes()),
     ]
     for number, (reason, damaged) in enumerate(damages):
@@ -547,7 +548,6 @@ def test_a_checkpoint_with_results_comes_back_without_them(tmp_path: Path) -> No
 
 
 def test_another_format_is_not_guessed_at(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(checkpoint_file, "FORMAT", 3)
     monkeypatch.setattr(upload_log, "FORMAT", 3)
     live(tmp_path, range(2))
     monkeypatch.undo()
@@ -610,7 +610,7 @@ def test_the_head_of_a_checkpoint_can_be_read_by_a_person(tmp_path: Path) -> Non
     content = (tmp_path / "round-2.checkpoint").read_bytes()
     head = json.JSONDecoder().raw_decode(content[content.index(b"{") :].decode("latin-1"))[0]
     assert head == {
-        "format": 2, "charter": CHARTER.hex(), "peer": PEER, "round": 2, "records": 4, "parameters": SIZE,
+        "format": 3, "charter": CHARTER.hex(), "peer": PEER, "round": 2, "records": 4, "parameters": SIZE,
         "update": True, "released": -1, "results": 0, "mixed": True, "trainer": len(trainer_at(2)),
     }  # fmt: skip
 
@@ -711,3 +711,14 @@ def test_who_asks_what_is_spent_is_told_what_is_wrong_with_an_upload_log(tmp_pat
     live(tmp_path / "state", range(2))
     with pytest.raises(InvalidConfig, match="belongs to charter"):
         read_spent(tmp_path / "state", bytes(32), PEER)
+
+
+def test_a_checkpoint_of_format_2_is_checked_with_sha256(tmp_path: Path) -> None:
+    live(tmp_path, range(2))
+    path = tmp_path / "round-2.checkpoint"
+    content = path.read_bytes()[:-32].replace(b'"format": 3', b'"format": 2')
+    for digest, round in ((hashlib.sha256(content).digest(), 2), (bytes(32), 1)):
+        path.write_bytes(content + digest)
+        state = opened(tmp_path)
+        state.checkpoints.close()
+        assert state.trainer == trainer_at(round)
