@@ -6,13 +6,15 @@ list that starts with the name of its type. Floats survive exactly, since Python
 
     ["tensor", dtype, shape]    ["sparse", indices, values, shape]    ["list", item, ...]    ["tuple", item, ...]
     ["dict", [key, value], ...]
+
+Contents are in row-major order. A tensor with another layout, or on a GPU, has its strides and device after its shape.
 """
 
 import json
 import math
 import struct
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import torch
@@ -97,7 +99,8 @@ def _packed(value: object, tensors: list[Tensor], where: str) -> object:
             return value
         case Tensor() if value.layout == torch.strided and value.dtype in _DTYPES.values():
             tensors.append(value)
-            return ["tensor", str(value.dtype).removeprefix("torch."), list(value.shape)]
+            placement = [] if value.is_cpu and value.is_contiguous() else [list(value.stride()), str(value.device)]
+            return ["tensor", str(value.dtype).removeprefix("torch."), list(value.shape), *placement]
         case Tensor() if value.layout == torch.sparse_coo:  # such as the momentum of sparse embeddings
             parts = (value._indices(), value._values(), list(value.shape))
             return ["sparse", *(_packed(part, tensors, where) for part in parts)]
@@ -122,14 +125,16 @@ def _key(key: object, where: str) -> object:
     )
 
 
-def decode(state: bytes) -> dict[str, Any]:
+def decode(state: bytes, devices: Sequence[torch.device] = ()) -> dict[str, Any]:
     """Return the dict that `encode` got.
+
+    A tensor from a GPU returns to it if that is among `devices`, else to the first of them, and without any to the CPU.
 
     Raises:
         Exception: one of `DECODE_ERRORS` if the bytes are not in this format.
     """
     (length,) = struct.unpack_from("<I", state)
-    reader = _Reader(memoryview(state)[4 + length :])
+    reader = _Reader(memoryview(state)[4 + length :], devices)
     values = reader.unpack(json.loads(state[4 : 4 + length]))
     if reader.unread or not isinstance(values, dict):
         raise ValueError(f"{len(reader.unread)} bytes after the last tensor")
@@ -139,7 +144,8 @@ def decode(state: bytes) -> dict[str, Any]:
 class _Reader:
     """Undoes `_packed`. It takes the contents of each tensor from the front of `unread`."""
 
-    def __init__(self, contents: memoryview) -> None:
+    def __init__(self, contents: memoryview, devices: Sequence[torch.device]) -> None:
+        self._devices = {str(device): device for device in devices}
         self.unread = contents
 
     def unpack(self, packed: Any) -> Any:
@@ -156,7 +162,7 @@ class _Reader:
             return torch.sparse_coo_tensor(*contents, check_invariants=True)
         return {"list": list, "tuple": tuple}[word](contents)
 
-    def _tensor(self, dtype_name: str, sides: list[int]) -> Tensor:
+    def _tensor(self, dtype_name: str, sides: list[int], strides: Sequence[int] = (), device: str = "cpu") -> Tensor:
         dtype = _DTYPES[dtype_name]
         shape = [int(side) for side in sides]
         size = math.prod(shape) * dtype.itemsize
@@ -166,4 +172,9 @@ class _Reader:
         if size:  # torch cannot view an empty tensor as bytes
             _memory(tensor)[:] = self.unread[:size]
         self.unread = self.unread[size:]
+        if strides:  # Fused optimizers need their moments in the layout of the weights, such as channels_last.
+            outermost_first = sorted(range(len(shape)), key=lambda axis: -strides[axis])
+            tensor = torch.empty_permuted(shape, outermost_first, dtype=dtype, device="cpu").copy_(tensor)
+        if device != "cpu" and self._devices:
+            tensor = tensor.to(self._devices.get(device, next(iter(self._devices.values()))))
         return tensor
