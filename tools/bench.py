@@ -45,6 +45,7 @@ NAMES = (
     "scoring",
     "ranks",
     "script_passing",
+    "script_round",
     "lost_averages",
 )
 ARGUMENTS = {"noisy_studies": ("--draws", "200", "--large-draws", "50")}

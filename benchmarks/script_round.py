@@ -1,0 +1,161 @@
+"""What a script waits from one local round to the next, with real peers, checkpoints and default terms.
+
+Each figure comes from a trial, `p2pfl run`, of this same file. A local round is one cheap pass over the trained
+weights, and a round's time is the median over all members and all rounds but the first.
+
+* `weights`: four members, against gloo's all-reduce of the same tensors, which protects and stores nothing.
+* `base`: three members with an adapter, with and without a frozen base in bfloat16. Memory is from Linux's /proc.
+"""
+
+import argparse
+import json
+import math
+import os
+import re
+import statistics
+import subprocess
+import sys
+import tempfile
+import time
+from contextlib import suppress
+from itertools import pairwise
+from pathlib import Path
+
+import torch
+import torch.distributed as dist
+from torch import nn
+
+import p2pfl
+
+LAYERS = 10
+ADAPTER_WEIGHTS = 65_000
+BASE_TENSORS = 32
+STARTS_FILE = "starts.json"
+TARGETS = {"over_gloo": 7.0, "over_no_base": 1.5, "bases_in_memory": 0.1, "bases_on_disk": 2.0}
+
+
+def make_model(weights: int, base_bytes: int = 0) -> nn.Module:
+    """Return a model with about so many trained weights and frozen bytes."""
+    width = math.isqrt(weights // LAYERS)
+    model = nn.ModuleDict({"trained": nn.Sequential(*(nn.Linear(width, width) for _ in range(LAYERS)))})
+    if values := base_bytes // 2 // BASE_TENSORS:
+        tensors = (torch.full((values,), 0.01, dtype=torch.bfloat16) for _ in range(BASE_TENSORS))
+        model["base"] = nn.ParameterList(tensors).requires_grad_(False)
+    return model
+
+
+@torch.no_grad()
+def local_round(model: nn.Module, starts: list[float]) -> None:
+    """Note the time, and change each trained weight."""
+    starts.append(time.monotonic())
+    for parameter in model["trained"].parameters():
+        parameter.add_(0.001)
+
+
+def member(weights: int, base_bytes: int) -> None:
+    """Be the script of a trial."""
+    model = make_model(weights, base_bytes)
+    starts: list[float] = []
+    with p2pfl.join(model=model) as federation:
+        for _ in federation:
+            local_round(model, starts)
+    (federation.output / STARTS_FILE).write_text(json.dumps(starts))
+
+
+def gloo_member(rank: int, folder: Path, weights: int, rounds: int) -> None:
+    """Be one of four ranks that average with all-reduce."""
+    dist.init_process_group("gloo", init_method=(folder / "store").as_uri(), rank=rank, world_size=4)
+    model = make_model(weights)
+    starts: list[float] = []
+    for _ in range(rounds):
+        local_round(model, starts)
+        for parameter in model.parameters():
+            dist.all_reduce(parameter.data)
+            parameter.data /= 4
+    (folder / f"{rank}.json").write_text(json.dumps(starts))
+    dist.destroy_process_group()
+
+
+def round_seconds(folder: Path, pattern: str) -> float:
+    """Return the median time between the starts in some files."""
+    series = [json.loads(path.read_text())[1:] for path in folder.glob(pattern)]
+    return statistics.median(later - earlier for starts in series for earlier, later in pairwise(starts))
+
+
+def gloo_seconds(weights: int, rounds: int) -> float:
+    """Return the time of a round with all-reduce."""
+    with tempfile.TemporaryDirectory() as name:
+        torch.multiprocessing.spawn(gloo_member, (Path(name), weights, rounds), nprocs=4)
+        return round_seconds(Path(name), "*.json")
+
+
+def peer_bytes(folder: Path) -> int:
+    """Return the most anonymous memory of a trial's peers. A peer is known by the lock on its state folder."""
+    states = {str(path.stat().st_ino) for path in folder.rglob("state")}
+    locks = re.findall(r"WRITE (\d+) \w+:\w+:(\d+) ", Path("/proc/locks").read_text())
+    statuses = "".join(Path(f"/proc/{pid}/status").read_text() for pid, inode in locks if inode in states)
+    return 1024 * max(map(int, re.findall(r"RssAnon:\s+(\d+)", statuses)), default=0)
+
+
+def disk_bytes(folder: Path) -> int:
+    """Return the size of all files. Hard links to one file count once."""
+    return sum({each.st_ino: each.st_size for each in map(Path.lstat, folder.rglob("*"))}.values())
+
+
+def trial(peers: int, rounds: int, weights: int, base_bytes: int = 0) -> dict[str, float]:
+    """Run a trial; return a round's time, and the peaks of a peer's memory and of the disk, sampled each second."""
+    with tempfile.TemporaryDirectory() as name:
+        folder = Path(name) / "trial"
+        options = ["--peers", peers, "--rounds", rounds, "--run", folder, "--", "--member", weights, base_bytes]
+        command = [sys.executable, "-m", "p2pfl", "run", __file__, *map(str, options)]
+        memory = disk = 0
+        with subprocess.Popen(command, stdout=subprocess.DEVNULL) as process:
+            while process.returncode is None:
+                with suppress(subprocess.TimeoutExpired):
+                    process.wait(1)
+                with suppress(FileNotFoundError, ProcessLookupError):
+                    memory = max(memory, peer_bytes(folder))
+                    disk = max(disk, disk_bytes(folder))
+        if process.returncode or not memory:
+            sys.exit("the trial has failed, or was too short to sample its peers")
+        seconds = round_seconds(folder, f"federated-*/**/{STARTS_FILE}")
+    return {"seconds": round(seconds, 3), "peer_bytes": memory, "disk_bytes": disk}
+
+
+def main() -> None:
+    """Measure the chosen parts."""
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--parts", nargs="+", choices=("weights", "base"), default=("weights", "base"))
+    parser.add_argument("--millions", type=float, default=11, help="of trained weights")
+    parser.add_argument("--gigabytes", type=float, default=1, help="of the frozen base")
+    parser.add_argument("--rounds", type=int, default=12)
+    parser.add_argument("--member", type=int, nargs=2, help=argparse.SUPPRESS)
+    options = parser.parse_args()
+    if options.member:
+        member(*options.member)
+        return
+    os.environ.update(OMP_NUM_THREADS="1", GLOO_SOCKET_IFNAME="lo")
+    figures = {}
+    values = {}
+    if "weights" in options.parts:
+        weights = int(options.millions * 1e6)
+        figures["gloo"] = {"seconds": round(gloo_seconds(weights, options.rounds), 4)}
+        figures["weights"] = trial(4, options.rounds, weights)
+        values["over_gloo"] = figures["weights"]["seconds"] / figures["gloo"]["seconds"]
+    if "base" in options.parts:
+        size = int(options.gigabytes * 1e9)
+        rounds = 3 * options.rounds  # These rounds are short.
+        without = figures["no_base"] = trial(3, rounds, ADAPTER_WEIGHTS)
+        beside = figures["base"] = trial(3, rounds, ADAPTER_WEIGHTS, size)
+        values["over_no_base"] = beside["seconds"] / without["seconds"]
+        values["bases_in_memory"] = (beside["peer_bytes"] - without["peer_bytes"]) / size
+        values["bases_on_disk"] = (beside["disk_bytes"] - without["disk_bytes"]) / size
+    targets = {
+        name: {"value": round(value, 2), "target": TARGETS[name], "met": round(value, 2) <= TARGETS[name]}
+        for name, value in values.items()
+    }
+    print(json.dumps({"benchmark": "script_round", "figures": figures, "targets": targets}))
+
+
+if __name__ == "__main__":
+    main()
