@@ -1,5 +1,6 @@
 """Stores and restores what the `state_dict` of a torch optimizer lacks, or refuses to give."""
 
+import warnings
 from collections.abc import Mapping, Sequence
 from typing import Any
 
@@ -42,6 +43,17 @@ def restore_groups(optimizer: Any, groups: Groups, model_state: Mapping[str, Ten
                 "the model; add that group before p2pfl.join"
             )
         optimizer.add_param_group({"params": parameters})
+
+
+def warn_of_lost_accountant(keep: Sequence[Any]) -> None:
+    """After a restart, warn if Opacus's optimizer goes on while its accountant begins at zero."""
+    has_optimizer = any(is_instance(each, "opacus.optimizers", "DPOptimizer") for each in keep)
+    if has_optimizer and not any(is_instance(each, "opacus.accountants", "IAccountant") for each in keep):
+        warnings.warn(
+            "p2pfl.join: Opacus's epsilon is too low, because it lacks the steps before this restart; count them "
+            "yourself, and put engine.accountant into keep in the next job",
+            stacklevel=1,
+        )
 
 
 def storable(kept: Any) -> Any:

@@ -417,3 +417,13 @@ def test_a_command_that_does_not_fit_gets_its_cause_named(monkeypatch, model, co
     monkeypatch.setenv("P2PFL_VIA", command)
     with pytest.raises(InvalidConfig, match=f"^P2PFL_VIA: .*{told}"):
         train(model)
+
+
+@pytest.mark.parametrize(("code", "attempts"), [(255, 3), (127, 1)])
+def test_a_first_connection_is_tried_again_only_if_ssh_itself_fails(monkeypatch, model, tmp_path, code, attempts):
+    monkeypatch.setattr(link, "MAX_FIRST_ATTEMPTS", 2)
+    monkeypatch.setattr(link, "MAX_PAUSE_SECONDS", 0)
+    monkeypatch.setenv("P2PFL_VIA", shlex.join(["sh", "-c", f'echo >> "$0"; exit {code}', str(tmp_path / "tried")]))
+    with pytest.raises(InvalidConfig, match="did not reach"):
+        train(model)
+    assert (tmp_path / "tried").read_text() == "\n" * attempts

@@ -1,6 +1,7 @@
 """Options of trainers that keep a copy of the weights or change the plan, and the evaluation of the global model."""
 
 import copy
+import signal
 from types import SimpleNamespace
 
 import pytest
@@ -362,3 +363,23 @@ def test_hugging_face_stops_early_and_follows_the_others(transformers, tmp_path)
     assert trainer.state.global_step == 3
     assert len(peer.answers) == 4
     assert_same(trainer.model.state_dict(), peer.tensors)
+
+
+@pytest.mark.long
+def test_sigterm_ends_lightning_while_it_waits_for_the_others(lightning):
+    def wait(name, trained):
+        signal.raise_signal(signal.SIGTERM)
+        pytest.fail("the wait goes on")
+
+    with StandIn(module_of(lightning), 2, wait).as_peer(), pytest.raises(SystemExit, match="143"):
+        fit(lightning, [p2pfl.LightningCallback("bank")])
+
+
+@pytest.mark.long
+def test_the_checkpoint_of_lightnings_requeue_is_named(lightning, tmp_path, monkeypatch):
+    fit(lightning, [], max_epochs=1).trainer.save_checkpoint(tmp_path / "hpc_ckpt_1.ckpt")
+    monkeypatch.setenv("SLURM_NTASKS", "1")
+    for name in ("PROCID", "LOCALID", "NODEID"):
+        monkeypatch.setenv(f"SLURM_{name}", "0")
+    with pytest.raises(InvalidConfig, match=r"hpc_ckpt_1\.ckpt.*auto_requeue=False"):
+        fit(lightning, [p2pfl.LightningCallback("bank")], default_root_dir=tmp_path)

@@ -1,12 +1,17 @@
 """The callback that makes Lightning's `Trainer` a member, by connecting its hooks to `TrainerRounds`."""
 
 import math
+import signal
 import sys
+import threading
 import warnings
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from pathlib import Path
+from types import FrameType
 from typing import TYPE_CHECKING, Any
 
+import torch.distributed as dist
 from torch import Tensor
 
 from p2pfl.core.errors import InvalidConfig
@@ -81,7 +86,8 @@ class LightningCallback(Callback):
         planned = _planned_steps(trainer)
         self._planned_epoch_steps = None if planned in (None, trainer.max_steps) else _steps_in_epoch(trainer)
         self._is_fitting = True
-        self._rounds = TrainerRounds(self._folder, pl_module, keep, planned, options, unfreezes=bool(finetuners))
+        with _ending_on_sigterm():
+            self._rounds = TrainerRounds(self._folder, pl_module, keep, planned, options, unfreezes=bool(finetuners))
         self._losses = []
         self._global_step = trainer.global_step
         self._averaged_steps = {trainer.global_step}
@@ -110,7 +116,8 @@ class LightningCallback(Callback):
             loss = float(sum(self._losses) / len(self._losses)) if self._losses else math.nan
             self._losses = []
             # With float16 a loss may overflow. Lightning then skips the step, and the peer should not stop for it.
-            self._rounds.next_round(loss if math.isfinite(loss) else None)
+            with _ending_on_sigterm():
+                self._rounds.next_round(loss if math.isfinite(loss) else None)
             self._averaged_steps.add(trainer.global_step)
             if self._rounds.is_finished:
                 _stop(trainer)
@@ -124,7 +131,8 @@ class LightningCallback(Callback):
         del pl_module
         self._is_fitting = False
         if self._rounds is not None:
-            self._rounds.take_last_average()
+            with _ending_on_sigterm():
+                self._rounds.take_last_average()
             for checkpoint in _callbacks_of(trainer, callbacks.ModelCheckpoint):
                 self._warn_unless_global(checkpoint)
 
@@ -192,9 +200,34 @@ class _AfterAll(Callback):
         self._rounds.finish()
 
 
+@contextmanager
+def _ending_on_sigterm() -> Iterator[None]:
+    """Let SIGTERM end a wait for other members. Lightning's handler only sets a flag, which the next batch reads."""
+    handler = signal.getsignal(signal.SIGTERM)
+    if not callable(handler) or threading.current_thread() is not threading.main_thread():
+        yield
+        return
+
+    def end(number: int, frame: FrameType | None) -> None:
+        if not (dist.is_available() and dist.is_initialized()):  # Else it broadcasts, which no waiting rank answers.
+            handler(number, frame)
+        raise SystemExit(128 + number)
+
+    signal.signal(signal.SIGTERM, end)
+    try:
+        yield
+    finally:
+        signal.signal(signal.SIGTERM, handler)
+
+
 def _verify_settings(trainer: Trainer) -> None:
     if "deepspeed" in type(trainer.strategy).__name__.lower():
         raise InvalidConfig("DeepSpeed steps its own copy of the weights, which no average reaches; use DDP")
+    if trainer.global_step and Path(trainer.ckpt_path or "").name.startswith("hpc_ckpt_"):
+        raise InvalidConfig(
+            f"under Slurm, Lightning has loaded {trainer.ckpt_path}, but p2pfl itself goes on where the training was; "
+            "remove all hpc_ckpt files, and give the Trainer plugins=[SLURMEnvironment(auto_requeue=False)]"
+        )
     if trainer.global_step:
         raise InvalidConfig("p2pfl itself goes on where the training was; call fit of a new Trainer, without ckpt_path")
     if averaging := _callbacks_of(trainer, _AVERAGING):

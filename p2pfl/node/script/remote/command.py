@@ -46,7 +46,7 @@ def run_command(command: str) -> Iterator[Wire]:
     finally:
         wire.close()
         try:
-            process.wait(_EXIT_SECONDS)
+            wire.exit_code = process.wait(_EXIT_SECONDS)
         except subprocess.TimeoutExpired:  # The network hangs, or a loader's forked workers hold the pipe open.
             with suppress(ProcessLookupError):
                 os.killpg(process.pid, signal.SIGKILL)

@@ -33,7 +33,11 @@ from p2pfl.node.script.remote.wire import Message, Wire, allowed_shapes, invalid
 
 MAX_RECONNECTS = 180
 """So many attempts in a row take about half an hour (a guess at how long a GPU is worth holding)."""
+MAX_FIRST_ATTEMPTS = 35
+"""About five minutes, so that a short outage does not use up the jobs in a cluster's queue. A guess."""
 MAX_PAUSE_SECONDS = 10.0
+_SSH_FAILED = 255
+"""The exit code of ssh for its own errors. It does not tell an outage from a wrong key."""
 _Result = TypeVar("_Result")
 
 
@@ -163,8 +167,9 @@ class RemoteLink:
                     self._open()
                 return step()
             except ConnectionError as error:
+                wire = self._wire
                 self._hang_up()
-                self._pause_after(error)
+                self._pause_after(error, may_be_outage=wire is not None and wire.exit_code == _SSH_FAILED)
             except BaseException:  # After Ctrl-C, too: the next call must not get this one's reply.
                 self._hang_up()
                 raise
@@ -189,9 +194,9 @@ class RemoteLink:
         self._wire = self._pending = None
         self._connection.pop_all().close()
 
-    def _pause_after(self, error: ConnectionError) -> None:
+    def _pause_after(self, error: ConnectionError, *, may_be_outage: bool) -> None:
         """Wait before the next attempt, or raise if there is to be none."""
-        if not self._has_reached_server:
+        if not (self._has_reached_server or (may_be_outage and self._failures < MAX_FIRST_ATTEMPTS)):
             raise InvalidConfig(
                 f"P2PFL_VIA: its command did not reach p2pfl script-link: {error}; see what it has printed above, and "
                 "check that it needs no password or confirmation"
@@ -202,7 +207,8 @@ class RemoteLink:
                 "start the script again when the peer's machine can be reached"
             ) from error
         if not self._failures and not self._closed.is_set():
-            sys.stderr.write(f"p2pfl.join: lost the peer's machine: {error}; reconnecting\n")
+            problem = "lost" if self._has_reached_server else "cannot reach"
+            sys.stderr.write(f"p2pfl.join: {problem} the peer's machine: {error}; reconnecting\n")
         self._closed.wait(min(self._failures, MAX_PAUSE_SECONDS))
         self._failures += 1
 

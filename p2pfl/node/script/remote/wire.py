@@ -72,11 +72,13 @@ class Wire:
         shapes: the tensors that the other end may send.
         is_greeted: whether the other end has sent its greeting.
         ended: set once nothing more will be received.
+        exit_code: that of the command at the other end, once it has ended by itself.
     """
 
     def __init__(self, incoming: FileIO, outgoing: FileIO) -> None:
         self.shapes: Shapes = {}
         self.is_greeted = False
+        self.exit_code: int | None = None
         self.ended = threading.Event()
         self._incoming = incoming
         self._outgoing = outgoing
