@@ -1,0 +1,29 @@
+"""Trainers send what those of release 0.4.0 sent, within the same bounds, and go on from their checkpoints."""
+
+from functools import partial
+
+import numpy as np
+import pytest
+
+from p2pfl.learning.tensor_codec import decode
+from tests.learning.pinned import CASES, ROUNDS, STORED_BEFORE, Member, read_pins, record
+
+PINNED = read_pins()
+# CPUs round differently, and the last bit of a bias near 17 is 2e-6.
+assert_close = partial(np.testing.assert_allclose, rtol=1e-4, atol=5e-5)
+
+
+@pytest.mark.parametrize("case", CASES)
+def test_vectors_bounds_and_checkpoints_are_as_pinned(case):
+    pinned, today = PINNED[case], record(case)
+    assert_close(today["sent"], pinned["sent"])
+    assert_close(today["model"], pinned["model"])
+    assert today["bound"] == pytest.approx(pinned["bound"])
+    assert today["places"] == pinned["places"]
+    states = [bytes.fromhex(each["state"]) for each in (pinned, today)]
+    assert decode(states[0]).keys() == decode(states[1]).keys()
+    for state in states:
+        member = Member(case)
+        assert member.trainer.restore(state) == []
+        for round in range(STORED_BEFORE, ROUNDS):
+            assert_close(member.send(pinned["sent"][round], round), pinned["sent"][round + 1])
