@@ -15,6 +15,7 @@ from p2pfl.core.charter import Charter
 from p2pfl.core.verdict import Judgment, Verdict
 from p2pfl.learning.loading.built_in import BUILT_IN
 from p2pfl.node.jobs.kind import Job, Summary, judgment_of, kind_named
+from p2pfl.node.jobs.training.star_price import star_price
 from p2pfl.node.jobs.training.verdict import has_local_bound
 
 A_MODEL = "a global model"
@@ -77,6 +78,7 @@ class PlainVerdict:
         summary: the technical description of the job, likewise.
         columns: the columns that the job reads; None if the terms do not list them.
         holder: the label holder of a vertical job, for `{holder}` in `what`.
+        price: what the sums of a training on a graph reveal; empty for other jobs.
     """
 
     sentence: str
@@ -86,6 +88,7 @@ class PlainVerdict:
     summary: Summary
     columns: tuple[str, ...] | None
     holder: str = ""
+    price: str = ""
 
 
 def plain_verdict(job: Job[Any], what: str, limits_of_noise: tuple[str, ...] = ()) -> PlainVerdict:
@@ -119,7 +122,7 @@ def training_verdict(job: Job[Charter]) -> PlainVerdict:
         sentence, limits = ROW_SENTENCE, [NOISE_IS_A_LIMIT, SEVERAL_ROWS]
     if has_own_code(job):
         limits.append(UNLESS_CODE_LIES)
-    plain = plain_verdict(job, A_MODEL, tuple(limits))
+    plain = replace(plain_verdict(job, A_MODEL, tuple(limits)), price="; ".join(star_price(job.charter)))
     return replace(plain, sentence=sentence) if plain.judgment.verdict is Verdict.BOUNDED else plain
 
 

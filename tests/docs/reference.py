@@ -19,6 +19,7 @@ from p2pfl.cli import app
 from p2pfl.core.charter import Charter
 from p2pfl.core.config import DatasetLimits, PeerConfig
 from p2pfl.crypto.charter.differences import Difference
+from p2pfl.gossip.theory.star_sums import StarSums
 from p2pfl.lab.topology.modes import Mode
 from p2pfl.lab.topology.schedule_report import ScheduleReport
 from p2pfl.node.disk.spending import Spending, Spendings
@@ -49,6 +50,7 @@ OBJECTS = {
     "`spent` of `privacy`, `privacy` of `status`": Spendings,
     "`member` and `example` of `spent`": Spending,
     "`modes` of `topology`, each": Mode,
+    "`filled_stars` and `whole_stars` of `topology`": StarSums,
     "`topology`, if only the simulator has it": ScheduleReport,
     "`summary.json` of a report": Summary,
     "`peers` of `summary.json`, each": PeerSummary,

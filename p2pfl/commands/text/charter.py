@@ -28,6 +28,7 @@ from p2pfl.gossip.round.longest_update import SLACK
 from p2pfl.gossip.round.rules import MIN_MASKED, max_colluders, threshold, tolerates
 from p2pfl.learning.training_terms import algorithm_of, vectors_of
 from p2pfl.node.charter.training_deadline import pace_advice
+from p2pfl.node.jobs.training.star_price import star_price, starless_warnings, sums_of
 from p2pfl.node.jobs.training.summary import what_script_losses_show
 from p2pfl.node.jobs.training.verdict import missing_bound
 from p2pfl.node.monitoring.status import what_others_see
@@ -239,6 +240,8 @@ def describe_sums(charter: Charter) -> Iterator[str]:
     elif star_sizes := _star_sizes(charter):
         yield from _smallest_and_largest("star", star_sizes)
         yield "a star skips the round if its center is absent; members that are in no star wait for the next round"
+        yield from star_price(charter)
+        yield from (f"WARNING: {warning}" for warning in starless_warnings(charter))
 
 
 def _smallest_and_largest(kind: str, sizes: Sequence[int]) -> Iterator[str]:
@@ -254,7 +257,9 @@ def _star_sizes(charter: Charter) -> list[int]:
         graph = overlay_of(charter)
     except InvalidConfig:
         return []
-    return [1 + degree for _, degree in graph.degree if tolerates(1 + degree, charter.averaging.colluders)]
+    whole = [1 + degree for _, degree in graph.degree if tolerates(1 + degree, charter.averaging.colluders)]
+    sums = sums_of(charter)
+    return whole if sums is None else [*whole, len(sums.smallest)]
 
 
 def describe_defense(charter: Charter) -> Iterator[str]:

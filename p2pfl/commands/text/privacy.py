@@ -19,6 +19,7 @@ from p2pfl.core.text import counted
 from p2pfl.gossip.contribution import min_survivors, noise_of
 from p2pfl.gossip.group.grouping import group_sizes
 from p2pfl.node.disk.spending import Spending, Spendings
+from p2pfl.node.jobs.training.star_price import sums_of
 
 NO_NOISE = (
     "no [privacy] in the charter: without differential privacy, other members can reconstruct some rows from the "
@@ -128,7 +129,8 @@ def _extreme_group_sizes(charter: Charter) -> tuple[int, int] | None:
         degrees = [degree for _, degree in overlay_of(charter).degree]
     except InvalidConfig:
         return None
-    return 1 + min(degrees), 1 + max(degrees)
+    sums = sums_of(charter)
+    return None if sums is None else (len(sums.smallest), 1 + max(degrees))
 
 
 def describe_spent(spent: Spendings) -> Iterator[str]:

@@ -5,7 +5,7 @@ part, because peers can differ about that.
 """
 
 import hashlib
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from itertools import accumulate
 from math import ceil
 from typing import TYPE_CHECKING
@@ -18,6 +18,9 @@ from p2pfl.gossip.round.rules import min_masked, tolerates
 
 if TYPE_CHECKING:  # networkx is slow to load, and only fixed graphs need it.
     import networkx as nx
+
+Stars = tuple[tuple[int, tuple[int, ...]], ...]
+"""The center and the members of each star of a round."""
 
 
 def groups(beacon: bytes, round: Round, members: Sequence[int], size: int) -> tuple[tuple[int, ...], ...]:
@@ -81,9 +84,7 @@ def _cut(order: Sequence[int], count: int) -> list[Sequence[int]]:
     return [order[end - width : end] for end, width in zip(ends, sizes, strict=True)]
 
 
-def stars(
-    beacon: bytes, round: Round, graph: "nx.Graph", colluders: int, min_filled: int | None = None
-) -> tuple[tuple[int, tuple[int, ...]], ...]:
+def stars(beacon: bytes, round: Round, graph: "nx.Graph", colluders: int, min_filled: int | None = None) -> Stars:
     """Return the stars of a round: centers with their neighbors. No peer is in two stars, and so in two sums.
 
     Peers are sorted by SHA-256(beacon, round, place). In that order, each peer that is at least three hops from all
@@ -100,19 +101,27 @@ def stars(
     Returns:
         the center of each star, and all its members, the center included, in ascending order.
     """
+    around = {node: frozenset({node, *graph[node]}) for node in graph}
+    return stars_in_order(_drawn(beacon, round, list(graph)), around, colluders, min_filled)
+
+
+def stars_in_order(
+    order: Sequence[int], around: Mapping[int, frozenset[int]], colluders: int, min_filled: int | None
+) -> Stars:
+    """Return the `stars` for a given order of the peers. `around` has each peer's neighbors, and the peer itself."""
     taken: set[int] = set()
     drawn = []
-    order = _drawn(beacon, round, list(graph))
     for center in order:
-        around = {center, *graph[center]}
-        if tolerates(len(around), colluders) and taken.isdisjoint(around):
-            taken |= around
-            drawn.append((center, tuple(sorted(around))))
+        if taken.isdisjoint(around[center]) and tolerates(len(around[center]), colluders):
+            taken |= around[center]
+            drawn.append((center, tuple(sorted(around[center]))))
     if min_filled is None:
         return tuple(drawn)
     for center in order:
-        free = {center, *graph[center]} - taken
-        if center in free and len(free) >= min_filled and tolerates(len(free), colluders):
+        if center in taken:
+            continue
+        free = around[center] - taken
+        if len(free) >= min_filled and tolerates(len(free), colluders):
             taken |= free
             drawn.append((center, tuple(sorted(free))))
     return tuple(drawn)

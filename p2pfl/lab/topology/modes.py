@@ -32,6 +32,7 @@ from p2pfl.gossip.theory.leakage import (
     lying_colluders,
     worst_cosine,
 )
+from p2pfl.gossip.theory.star_sums import StarSums
 from p2pfl.gossip.theory.sums import neighborhood_sums
 
 
@@ -112,22 +113,22 @@ def neighborhoods_mode(graph: nx.Graph, names: Sequence[str], colluders: int) ->
     )
 
 
-def stars_mode(graph: nx.Graph, names: Sequence[str], colluders: int, alpha_min: float) -> Mode:
-    """Describe masked sums in stars, by the smallest star that is private against so many colluders."""
+def stars_mode(graph: nx.Graph, names: Sequence[str], colluders: int, alpha_min: float, sums: StarSums | None) -> Mode:
+    """Describe masked sums in stars, by the smallest of `sums`, which is None if no star tolerates the colluders."""
     min_survivors = min_masked(colluders)
     # A star is a center with its neighbors. Only a peer whose star is large enough may be a center.
     sizes = {node: 1 + int(degree) for node, degree in graph.degree}
     centers = [node for node, size in sizes.items() if size >= min_survivors and max_colluders(size) >= colluders]
-    if not centers:
+    if sums is None:
         tolerated = max(max_colluders(size) for size in sizes.values())
         text = f"no star is private against {colluders} colluders; the largest, with {max(sizes.values())} members, is "
         text += f"private against {tolerated}"
         return Mode(name="stars", offered=True, meaning=text, refused=text)
-    smallest = min(centers, key=lambda node: (sizes[node], node))
-    members = sizes[smallest]
-    others = frozenset(graph[smallest])
-    victim = max(others)  # Any neighbor of the center would do as the example. The rest of the star colludes.
-    isolation = Isolation((others - {victim}) | {smallest}, victim, at_least=members - 1)
+    members = len(sums.smallest)
+    *others, victim = sums.smallest  # Any member would do as the example. The rest of the star colludes.
+    # A rare draw that the sample lacks may fill a gap with a smaller star, if any fits beside a whole one.
+    has_gaps = len(graph) - min(sizes[node] for node in centers) >= min_survivors
+    isolation = Isolation(frozenset(others), victim, at_least=(min_survivors if has_gaps else members) - 1)
     return Mode(
         name="stars",
         offered=True,

@@ -25,10 +25,11 @@ from p2pfl.core.ids import Round
 from p2pfl.core.text import size_text
 from p2pfl.gossip.group.grouping import groups
 from p2pfl.gossip.overlay.topology import diameter
-from p2pfl.gossip.round.rules import MIN_MASKED
+from p2pfl.gossip.round.rules import MIN_MASKED, min_masked
 from p2pfl.gossip.theory.consensus import consensus_rounds, spectral_gap
 from p2pfl.gossip.theory.graphs import GRAPHS, MAX_PEERS, draw, parse
 from p2pfl.gossip.theory.leakage import rounds_until_isolated
+from p2pfl.gossip.theory.star_sums import MAX_SOLVED, StarSums, star_sums
 from p2pfl.gossip.theory.sums import group_sums
 from p2pfl.lab.theory.catalog import describe, verify_options
 from p2pfl.lab.theory.matrix import Stochastic, to_dense
@@ -38,8 +39,6 @@ from p2pfl.lab.topology.schedule_report import BYTES_PER_PARAMETER, CHANGING
 
 MAX_BYTES = 16 << 20
 """The largest file of a graph that is read. A list of all edges between 1000 nodes takes 4 MB."""
-MAX_SOLVED = 128
-"""The most peers for which rounds of groups are solved as equations, which takes some seconds."""
 DEFAULT_PEERS = 20
 """The size of a named graph, unless the user gives one."""
 
@@ -70,6 +69,8 @@ class TopologyReport:
         modes: the ways of averaging.
         seed: of random graphs and groups.
         places: the nodes' positions in the unit square; None: the topology has none.
+        filled_stars: the sums of the stars that new jobs draw; None: no star tolerates the colluders.
+        whole_stars: the same with `averaging.stars = "whole"`.
     """
 
     name: str
@@ -91,6 +92,8 @@ class TopologyReport:
     modes: tuple[Mode, ...]
     seed: int
     places: tuple[tuple[float, float], ...] | None
+    filled_stars: StarSums | None = None
+    whole_stars: StarSums | None = None
 
     def to_json(self) -> str:
         """Return everything as JSON, with `bytes_mean` and `bytes_most` of each mode if parameters are known."""
@@ -153,6 +156,7 @@ def analyze(
     kept_by_neighbors = (1 - gap) ** 2
     # Of the n - 1 degrees of freedom among n peers, averaging in g random groups leaves the g - 1 between their means.
     kept_by_groups = (group_count - 1) / (len(graph) - 1)
+    filled_stars = star_sums(graph, colluders, min_masked(colluders))
     return TopologyReport(
         name=source,
         options=dict(options),
@@ -173,11 +177,13 @@ def analyze(
         modes=(
             neighbors_mode(graph, names),
             neighborhoods_mode(graph, names, colluders),
-            stars_mode(graph, names, colluders, alpha_min),
+            stars_mode(graph, names, colluders, alpha_min, filled_stars),
             groups_mode(len(graph), size, colluders, alpha_min),
         ),
         seed=seed,
         places=tuple((float(x), float(y)) for x, y in positions.values()) or None,
+        filled_stars=filled_stars,
+        whole_stars=star_sums(graph, colluders, None),
     )
 
 

@@ -14,11 +14,13 @@ from rich.table import Table
 from rich.text import Text
 
 from p2pfl.core.text import counted, size_text
+from p2pfl.gossip.theory.star_sums import MAX_SOLVED
 from p2pfl.lab.theory.catalog import SCHEDULES, describe
 from p2pfl.lab.theory.matrix import Stochastic
 from p2pfl.lab.topology.modes import Mode
-from p2pfl.lab.topology.report import MAX_SOLVED, TopologyReport
+from p2pfl.lab.topology.report import TopologyReport
 from p2pfl.lab.topology.schedule_report import BYTES_PER_PARAMETER, ScheduleReport
+from p2pfl.node.jobs.training.star_price import REMEDIES, price_clauses
 
 KINDS: Mapping[Stochastic, str] = {
     "doubly": "rows and columns sum to 1: peers agree on the exact mean",
@@ -36,9 +38,9 @@ def render_topology(report: TopologyReport) -> Group:
     for mode in report.modes:
         modes.add_row(*_row(mode, report))
     notes = [Text(f"{mode.name}: {mode.meaning}") for mode in report.modes]
-    return Group(
-        _two_columns(_facts(report)), Text(), modes, Text(), *notes, Text(f"many rounds: {_many_rounds_text(report)}")
-    )
+    notes += map(Text, _price_lines(report))
+    notes.append(Text(f"many rounds in groups: {_many_rounds_text(report)}"))
+    return Group(_two_columns(_facts(report)), Text(), modes, Text(), *notes)
 
 
 def render_schedule(report: ScheduleReport) -> Group:
@@ -127,6 +129,16 @@ def _colluders_needed(mode: Mode) -> str:
 
 def _listed(names: Sequence[str]) -> str:
     return ", ".join(names) if len(names) <= 5 else f"{', '.join(names[:4])}, ... ({len(names)})"
+
+
+def _price_lines(report: TopologyReport) -> Iterator[str]:
+    """Say what stars reveal over many rounds: those of new jobs, and whole ones if they differ."""
+    filled, whole = report.filled_stars, report.whole_stars
+    if report.name == "groups" or filled is None or whole is None:
+        return
+    yield f"many rounds in stars: {'; '.join(price_clauses(filled, REMEDIES))}"
+    if whole != filled:
+        yield f'with averaging.stars = "whole": {"; ".join(price_clauses(whole))}'
 
 
 def _many_rounds_text(report: TopologyReport) -> str:

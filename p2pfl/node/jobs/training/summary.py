@@ -7,6 +7,7 @@ from p2pfl.gossip.contribution import min_survivors
 from p2pfl.learning.loading.built_in import BUILT_IN
 from p2pfl.learning.starting_point import carried_digest
 from p2pfl.node.jobs.kind import Job, Summary
+from p2pfl.node.jobs.training.star_price import star_price
 from p2pfl.node.jobs.training.verdict import has_several_groups, judge_training, missing_bound
 
 SCRIPT = "script"
@@ -116,7 +117,7 @@ def _of_updates(charter: Charter) -> list[str]:
     # Averages over different sets of members can be compared, which isolates one member's part over time.
     has_overlapping_sums = is_divided or averaging.topology != "groups"
     if has_overlapping_sums:
-        return [averages, "over many rounds, an estimate of your own update"]
+        return [averages, "over many rounds, an estimate of your own update", *star_price(charter)]
     return [averages, own_update]
 
 
