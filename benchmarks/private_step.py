@@ -28,7 +28,7 @@ from p2pfl.crypto.masking.ring import Ring
 from p2pfl.crypto.suite import suite
 from p2pfl.learning.task import Data, Examples
 from p2pfl.learning.tasks.tabular_3 import Tabular3
-from p2pfl.learning.trainers.private_trainer import ExampleNoise, PrivateTrainer
+from p2pfl.learning.trainers.private_trainer import ExampleNoise
 from p2pfl.learning.trainers.trainer import Trainer
 
 TARGET = 5.0
@@ -90,9 +90,7 @@ def measure(case: Case, repeats: int) -> tuple[float, float]:
     noise = ExampleNoise(NOISE, suite("aes", clock=time.perf_counter), os.urandom, count=case.rows)
     rate, _ = noise.sampling(case.rows, BATCH_SIZE)
     plain = Trainer(task, data, local_steps=STEPS, batch_size=round(rate * case.rows), clip_norm=0.0, seed=0)
-    private = PrivateTrainer(
-        task, data, example_noise=noise, local_steps=STEPS, batch_size=BATCH_SIZE, clip_norm=0.0, seed=0
-    )
+    private = Trainer(task, data, example_noise=noise, local_steps=STEPS, batch_size=BATCH_SIZE, clip_norm=0.0, seed=0)
     pairs = [(seconds_of_step(plain), seconds_of_step(private)) for _ in range(1 + repeats)]
     of_plain, of_private = zip(*pairs[1:], strict=True)  # The first pair builds the tables of the noise.
     return statistics.median(of_plain), statistics.median(of_private)

@@ -20,6 +20,7 @@ from numpy.typing import NDArray
 from p2pfl.core.charter import Charter
 from p2pfl.core.machine import Vector
 from p2pfl.core.statements import MAX_GROUP
+from p2pfl.core.vector_layout import VectorLayout
 from p2pfl.crypto.masking.sum_header import WEIGHT_ONE
 from p2pfl.gossip.contribution import min_survivors, min_weight, noise_of
 from p2pfl.gossip.statistics_bound import Statistics, Variances
@@ -47,7 +48,7 @@ class NormBound:
         has_table_statistics: whether the vector has table statistics.
         local_steps: the number of training steps in a round, for `OwnSteps`; 0 if the charter gives C.
         steps_max: the most steps of any member in a round, if members fit them to their data; else 0.
-        has_tracker: whether the second half of a vector is a tracker. A false one would stay in gradient tracking's
+        tracker: where a vector has its tracker and alarm, if any. A false tracker would stay in gradient tracking's
             corrections for ever.
         statistics: where the vector has bounded statistics, None if nowhere. `has_table_statistics` says of which kind.
         exempt: the buffers that count in no norm of the vector (`Charter.exempts_statistics`); None if there are none.
@@ -63,7 +64,7 @@ class NormBound:
     has_table_statistics: bool = False
     local_steps: int = 0
     steps_max: int = 0
-    has_tracker: bool = False
+    tracker: slice | None = None
     statistics: Statistics | None = None
     exempt: Statistics | None = None
     only_warns: bool = False
@@ -85,11 +86,9 @@ class NormBound:
             return None
         training = charter.training
         bound = cls._with_errors(charter, 0.0, values)
-        algorithm = (training.options or {}).get("inner", training.algorithm)  # One algorithm may wrap another.
-        has_tracker = algorithm in ("k-gt", "gradient-tracking")
         only_warns = charter.averaging.bounds == "agreed"
         bound = replace(bound, local_steps=training.local_steps, steps_max=training.steps_max or 0)
-        return replace(bound, has_tracker=has_tracker, only_warns=only_warns)
+        return replace(bound, only_warns=only_warns)
 
     @classmethod
     def _with_errors(cls, charter: Charter, step: float, values: int) -> "NormBound":
@@ -119,8 +118,41 @@ class NormBound:
 
     def without_tracker(self, limited: Vector) -> Vector:
         """Return a clipped average with zeros for its tracker. The trainer takes them as the sign of a lie."""
-        half = len(limited) // 2
-        return np.pad(limited[:half], (0, len(limited) - half)) if self.has_tracker else limited
+        if self.tracker is None:
+            return limited
+        cleared = limited.copy()
+        cleared[self.tracker] = 0
+        return cleared
+
+
+def bound_for(charter: Charter, step: float, layout: VectorLayout) -> NormBound | None:
+    """Return the bound of a charter's vectors. `step` is C, or 0 to let each peer measure its own steps."""
+    bound = NormBound.of(charter, step, layout.bounded) or NormBound.by_own_steps(charter, layout.bounded)
+    if bound is None:
+        return None
+    if layout.tracker:
+        bound = replace(bound, tracker=layout.span("tracker", "alarm"))
+    averaging = charter.averaging
+    if averaging.bounds is not None and len(layout.variances):
+        center = layout.center
+        offsets = np.zeros(len(layout.variances), np.float32) if center is None else center[layout.variances]
+        bound = replace(bound, variances=Variances(*layout.places_of(layout.variances), offsets))
+    exempt = _statistics_at(layout, layout.exempt)
+    if layout.places is None:
+        return replace(bound, exempt=exempt)
+    positions = layout.places.positions
+    others = _statistics_at(layout, np.setdiff1d(positions[positions < layout.model], layout.exempt))
+    if not charter.exempts_statistics or bound.has_table_statistics:
+        return replace(bound, exempt=exempt, statistics=others)
+    # A value that changes its place makes a long step in the vector, so no place may count in the vector's norm.
+    # Compressed, such a change takes several rounds. Only the looser limit of statistics allows that.
+    is_compressed = averaging.max_change is not None or averaging.parts_key is not None
+    statistics = others if is_compressed else None
+    return replace(bound, exempt=Statistics(*layout.places), buffers=others, statistics=statistics)
+
+
+def _statistics_at(layout: VectorLayout, positions: NDArray[np.int64]) -> Statistics | None:
+    return Statistics(*layout.places_of(positions)) if len(positions) else None
 
 
 def _error_of_one_value(charter: Charter) -> float:

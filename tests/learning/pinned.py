@@ -19,7 +19,7 @@ from p2pfl.learning.loop_task import LoopTask
 from p2pfl.learning.task import Data, Examples, Task
 from p2pfl.learning.trainers.make_trainer import make_trainer
 from p2pfl.learning.trainers.private_trainer import ExampleNoise
-from p2pfl.learning.trainers.ranges import for_sums
+from p2pfl.learning.trainers.ranges import SumTerms
 from p2pfl.learning.vector import flatten
 from p2pfl.node.jobs.training.setup import plan_for
 from tests.pump import charter_for
@@ -126,10 +126,11 @@ class Member:
         charter = charter.model_copy(update=terms)
         self._random = random.Random(0)  # noqa: S311 - the noise must be repeatable
         noise = ExampleNoise.of(charter, self._random.randbytes)
-        trainer = make_trainer(task, read_data(task, {}), charter.training, charter.averaging, 1, noise)
-        self.trainer = for_sums(trainer, charter)
+        self.trainer = make_trainer(
+            task, read_data(task, {}), charter.training, charter.averaging, 1, noise, sums=SumTerms.of(charter)
+        )
         self.first = self.trainer.begin(start)
-        self.plan = plan_for(charter, charter.roster()[0], task, self.trainer, len(self.first))
+        self.plan = plan_for(charter, charter.roster()[0], task, self.trainer.layout)
 
     def send(self, last_sent, round):
         """Train from what stands for the average of the last vector with those of others."""

@@ -8,9 +8,7 @@ from torch import nn
 from p2pfl.core.errors import InvalidConfig, OutOfTurn
 from p2pfl.core.terms import AveragingTerms, TrainingTerms
 from p2pfl.learning.task import Data, Examples, Task
-from p2pfl.learning.trainers.algorithm_trainer import AlgorithmTrainer
 from p2pfl.learning.trainers.make_trainer import make_trainer
-from p2pfl.learning.trainers.trainer import Trainer
 from p2pfl.learning.training_terms import algorithm_of
 from p2pfl.learning.vector import initial
 
@@ -106,8 +104,6 @@ def test_a_trainer_goes_on_where_another_left_off_bit_for_bit(algorithm, options
 def test_local_sgd_without_options_is_d_psgd(optimizer):
     task, start = Small(lambda p: optimizer(p, lr=0.05)), initial(Small(), 0)
     plain, own = trainer("d-psgd", task), trainer("local-sgd", task)
-    assert type(plain) is Trainer
-    assert isinstance(own, AlgorithmTrainer)
     expected, *_ = rounds(plain, start, False, range(3))
     found, *_ = rounds(own, own.begin(start), False, range(3))
     np.testing.assert_array_equal(np.stack(found), np.stack(expected))
@@ -137,7 +133,7 @@ def test_what_corrections_keep_is_kept_whoever_misses_rounds(algorithm):
         mixed = [i in here for i in range(4)]
         # Whoever missed it goes on from the others' mean, and its own update; the rest of the vector means nothing.
         vectors = [mean if i in here else np.concatenate([(mean + sent[i])[:SIZE] / 2, mean[SIZE:]]) for i in range(4)]
-    after = [one._state_after(vectors[i], mixed[i]) for i, one in enumerate(peers)]
+    after = [one._rounds._state_after(vectors[i], mixed[i]) for i, one in enumerate(peers)]
     if algorithm == "k-gt":
         kept = sum(state["correction"] for state in after)
         largest = max(float(state["correction"].abs().max()) for state in after)
@@ -151,12 +147,12 @@ def test_what_corrections_keep_is_kept_whoever_misses_rounds(algorithm):
 def test_a_missed_round_takes_the_model_from_where_the_peer_stands_and_keeps_the_momentum():
     one = trainer("qg-dsgdm")
     _, vector, mixed = rounds(one, one.begin(initial(Small(), 0)), False, range(3))
-    momentum = one._state_after(vector, mixed)["momentum"]
+    momentum = one._rounds._state_after(vector, mixed)["momentum"]
     sent = one.train(vector, 3, mixed=mixed).vector
     elsewhere = sent + np.float32(1)
     np.testing.assert_array_equal(one.model_after(elsewhere, False), elsewhere)
-    torch.testing.assert_close(one._state_after(elsewhere, False)["momentum"], momentum, rtol=0, atol=0)
-    assert not torch.equal(one._state_after(elsewhere, True)["momentum"], momentum)
+    torch.testing.assert_close(one._rounds._state_after(elsewhere, False)["momentum"], momentum, rtol=0, atol=0)
+    assert not torch.equal(one._rounds._state_after(elsewhere, True)["momentum"], momentum)
 
 
 def test_heads_stay_at_home_and_take_no_place_in_what_is_sent():
@@ -165,7 +161,7 @@ def test_heads_stay_at_home_and_take_no_place_in_what_is_sent():
     begun = one.begin(start)
     np.testing.assert_array_equal(begun, start[:SHARED])
     trained = one.train(begun, 0)
-    assert (trained.vector.shape, one.fixed) == ((SHARED,), 0)
+    assert (trained.vector.shape, one.layout.tail_length) == ((SHARED,), 0)
     model = one.model_after(np.zeros(SHARED, np.float32), True)
     assert not model[:SHARED].any()
     assert model[SHARED:].any()
@@ -184,7 +180,10 @@ def test_steps_that_a_window_left_out_are_not_counted():
     np.testing.assert_array_equal(first.vector, two.train(two.begin(start), 0).vector)
     mixed = first.vector * np.float32(0.9)
     torch.testing.assert_close(
-        few._state_after(mixed, True)["momentum"], two._state_after(mixed, True)["momentum"], rtol=0, atol=0
+        few._rounds._state_after(mixed, True)["momentum"],
+        two._rounds._state_after(mixed, True)["momentum"],
+        rtol=0,
+        atol=0,
     )
 
 
@@ -192,7 +191,7 @@ def test_steps_that_a_window_left_out_are_not_counted():
 def test_buffers_are_averaged_whatever_becomes_of_parameters(algorithm):
     one = trainer(algorithm, Normed())
     start = initial(Normed(), 0)
-    names = [block.name for block in one._space.blocks]
+    names = [block.name for block in one._rounds._space.blocks]
     place = SHARED + 8 + 8
     assert names[4] == "1.running_mean"
     sent = one.train(one.begin(start), 0).vector
@@ -212,7 +211,7 @@ def test_personal_statistics_are_those_that_the_local_steps_measured(inner, mixe
     statistics = slice(SHARED + 16, SHARED + 32)
     for number in range(2):
         vector = one.train(vector, number, mixed=mixed).vector
-        layer = one._model[1]
+        layer = one.model[1]
         measured = torch.cat([layer.running_mean, layer.running_var]).numpy()
         assert measured[:8].any()
         restarted, _ = make()

@@ -14,9 +14,10 @@ from p2pfl.crypto.suite import suite
 from p2pfl.learning.task import Data, Examples, read_data
 from p2pfl.learning.tasks.tabular_3 import Tabular3
 from p2pfl.learning.trainers import table_gradients
-from p2pfl.learning.trainers.private_trainer import ExampleNoise, PrivateTrainer
+from p2pfl.learning.trainers.private_trainer import ExampleNoise
 from p2pfl.learning.trainers.sampling_units import SamplingUnits
 from p2pfl.learning.trainers.table_gradients import TableGradients
+from p2pfl.learning.trainers.trainer import Trainer
 from p2pfl.learning.vector import flatten
 from p2pfl.tables import translate
 
@@ -100,7 +101,7 @@ def test_a_person_with_twelve_equal_rows_moves_the_model_like_one_row():
         # Seeds are the same in both runs. The choice among equal rows does not matter.
         entropy = lambda size: np.random.default_rng(next(draws)).bytes(size)  # noqa: E731
         noise = ExampleNoise(terms, suite("aes", clock=time.perf_counter), entropy, count=1)
-        trainer = PrivateTrainer(
+        trainer = Trainer(
             TASK, data_of(persons), example_noise=noise, local_steps=2, batch_size=4, clip_norm=0.0, seed=0
         )
         return trainer.train(np.full_like(flatten(trainer.model), 0.01), 0).vector

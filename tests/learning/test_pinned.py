@@ -13,12 +13,22 @@ PINNED = read_pins()
 assert_close = partial(np.testing.assert_allclose, rtol=1e-4, atol=5e-5)
 
 
-@pytest.mark.parametrize("case", CASES)
+def is_quick(case):
+    return case.startswith("clipped") or case.endswith(("/32/buffers", "dp-sgd/32/bare", "tracking/plain/buffers"))
+
+
+@pytest.mark.parametrize(
+    "case", [pytest.param(case, marks=[] if is_quick(case) else pytest.mark.long) for case in CASES]
+)
 def test_vectors_bounds_and_checkpoints_are_as_pinned(case):
     pinned, today = PINNED[case], record(case)
     assert_close(today["sent"], pinned["sent"])
     assert_close(today["model"], pinned["model"])
-    assert today["bound"] == pytest.approx(pinned["bound"])
+    if case.startswith("personal") and case.endswith("buffers") and "k-gt" not in case:
+        # In place of the 4 personal values, 0.4.0 counted 4 of the scales as part of the model.
+        assert today["bound"] == pytest.approx([*pinned["bound"][:2], len(today["model"]) - 4], abs=1e-4)
+    else:
+        assert today["bound"] == pytest.approx(pinned["bound"])
     assert today["places"] == pinned["places"]
     states = [bytes.fromhex(each["state"]) for each in (pinned, today)]
     assert decode(states[0]).keys() == decode(states[1]).keys()

@@ -19,7 +19,8 @@ from p2pfl.learning.trainers import example_gradients
 from p2pfl.learning.trainers.example_gradients import ExampleGradients
 from p2pfl.learning.trainers.make_trainer import make_trainer
 from p2pfl.learning.trainers.noisy_sum import CLIP_UNITS, DEVIATION, with_noise
-from p2pfl.learning.trainers.private_trainer import ExampleNoise, PrivateTrainer
+from p2pfl.learning.trainers.private_trainer import ExampleNoise
+from p2pfl.learning.trainers.trainer import Trainer
 from p2pfl.learning.vector import Vector, flatten
 
 LITTLE = 0.01
@@ -52,11 +53,11 @@ def trainer(
     clip: float = 1.0,
     samples_min: int = 1,
     **changes: int,
-) -> PrivateTrainer:
+) -> Trainer:
     terms = ExampleTerms(noise=noise, clip=clip, epsilon=8.0, samples_min=samples_min)
     arguments = {"local_steps": 1, "batch_size": len(examples), "seed": 0} | changes
     example_noise = ExampleNoise(terms, SUITE, os.urandom)
-    return PrivateTrainer(
+    return Trainer(
         task or Linear(),
         Data(examples, examples),
         example_noise=example_noise,
@@ -65,13 +66,13 @@ def trainer(
     )
 
 
-def step_of(one: PrivateTrainer, start: Vector | None = None) -> Tensor:
+def step_of(one: Trainer, start: Vector | None = None) -> Tensor:
     """Return the mean gradient, with noise, that one step took."""
     start = flatten(one.model) if start is None else start
     return torch.from_numpy((start - one.train(start, 0).vector) / RATE)
 
 
-def clipped_mean(one: PrivateTrainer, examples: Examples, clip: float) -> Tensor:
+def clipped_mean(one: Trainer, examples: Examples, clip: float) -> Tensor:
     """Compute by hand what `step_of` is without noise, example by example."""
     total = torch.zeros(one.size)
     for input, target in zip(examples.inputs, examples.targets, strict=True):

@@ -9,10 +9,11 @@ from torch import nn
 
 from p2pfl.core.errors import RoundFailed
 from p2pfl.core.terms import AveragingTerms
+from p2pfl.core.vector_layout import VectorLayout
 from p2pfl.crypto.masking.ring import Ring
 from p2pfl.learning.seeding import seeded
 from p2pfl.learning.task import Data, Examples, Task
-from p2pfl.learning.trainers.ranges import Conversion, MaskedTrainer, places_for
+from p2pfl.learning.trainers.ranges import Conversion, SumTerms, places_for
 from p2pfl.learning.trainers.trainer import Trainer
 
 TERMS = {32: AveragingTerms(), 16: AveragingTerms(bits=16)}
@@ -41,11 +42,11 @@ sizes = st.floats(-18, 36).map(lambda exponent: 2.0**exponent)
 @settings(max_examples=50, derandomize=True, deadline=None)
 @given(st.lists(st.lists(sizes, min_size=3, max_size=3), min_size=2, max_size=MEMBERS))
 def test_an_average_is_as_precise_as_its_largest_value_whatever_the_sizes(members):
-    ranges = Conversion(TERMS[32], 1, np.array([0, 2, 3]), None)
+    ranges = Conversion(TERMS[32], VectorLayout(4, tracker=1), np.array([0, 2, 3]))
     vectors = [np.float32([a, 0.5, b, c, 7.0]) for a, b, c in members]
     sent = [ranges.sent(vector) for vector in vectors]
     assert all(
-        len(each) == 5 + ranges.added_values and each[-1] == 7.0 and np.abs(each[:-1]).max() <= 64 for each in sent
+        len(each) == 5 + ranges.layout.scales and each[-1] == 7.0 and np.abs(each[:-1]).max() <= 64 for each in sent
     )
     found = ranges.received(summed(sent, Ring(32, MEMBERS, 64.0)))
     exact = np.mean(vectors, axis=0, dtype=np.float64)
@@ -54,7 +55,7 @@ def test_an_average_is_as_precise_as_its_largest_value_whatever_the_sizes(member
 
 @pytest.mark.parametrize("bits", TERMS)
 def test_what_is_sent_comes_back_exactly(bits):
-    ranges = Conversion(TERMS[bits], 0, np.arange(6), None)
+    ranges = Conversion(TERMS[bits], VectorLayout(6), np.arange(6))
     vector = np.float32([0.0, 1.0, -1e-7, 3.5e5, -4.2e11, 1e-4])
     np.testing.assert_array_equal(ranges.received(ranges.sent(vector)), vector)
     assert len(places_for(TERMS[bits])) == {32: 5, 16: 11}[bits]
@@ -62,7 +63,7 @@ def test_what_is_sent_comes_back_exactly(bits):
 
 def test_changes_of_statistics_fit_into_words_of_16_bits():
     terms = TERMS[16]
-    ranges = Conversion(terms, 0, np.arange(3), None)
+    ranges = Conversion(terms, VectorLayout(3), np.arange(3))
     change = ranges.sent(np.float32([2.0, 3.5e5, 1e-5])) - ranges.sent(np.float32([1.0, 1.0, 1.0]))
     assert np.abs(change).max() <= terms.max_change
 
@@ -87,13 +88,12 @@ INPUTS = torch.randn(60, 3, generator=torch.Generator().manual_seed(1)) * torch.
 DATA = Data(Examples(INPUTS, (INPUTS[:, 0] > 0).long()), Examples(INPUTS, (INPUTS[:, 0] > 0).long()))
 
 
-def masked(task, converts=True):
-    trainer = Trainer(task, DATA, local_steps=10, batch_size=30, clip_norm=0.0, seed=0)
-    return MaskedTrainer(trainer, TERMS[32], converts)
+def masked(task, converts=True, averaging=TERMS[32]):
+    return Trainer(task, DATA, local_steps=10, batch_size=30, clip_norm=0.0, seed=0, sums=SumTerms(averaging, converts))
 
 
 def test_statistics_of_any_size_are_sent():
-    one, plain = masked(Raw()), masked(Raw())._trainer
+    one, plain = masked(Raw()), masked(Raw(), averaging=None)
     start = plain.start()
     sent = one.train(one.begin(start), 0).vector
     assert np.abs(sent).max() <= 64
@@ -104,7 +104,7 @@ def test_statistics_of_any_size_are_sent():
 
 def test_an_older_charter_gets_a_note_once():
     one = masked(Raw(), converts=False)
-    trained = one.train(one.begin(one._trainer.start()), 0)
+    trained = one.train(one.begin(one.start()), 0)
     assert "0.running_var reached" in trained.note
     assert (
         "beyond averaging.clip = 64, so secure aggregation cuts it off; agree on a charter with a larger clip"
@@ -120,13 +120,13 @@ def test_a_parameter_that_leaves_the_range_ends_the_round():
     with pytest.raises(
         RoundFailed, match=r"round 1: 1.weight reached .* beyond averaging.clip = 64, so secure aggregation would"
     ):
-        one.train(one.begin(one._trainer.start()), 0)
+        one.train(one.begin(one.start()), 0)
 
 
 def test_an_average_beyond_the_range_ends_nobodys_run():
     """A member that contributes false updates can bring the model there."""
     one = masked(Raw())
-    average = one.begin(one._trainer.start())
+    average = one.begin(one.start())
     average[0] = 70.0
     assert (
         "0.weight reached 70, beyond averaging.clip = 64, so secure aggregation cuts it off"
@@ -143,7 +143,7 @@ def test_parameters_that_start_with_large_values_are_sent_as_differences():
             return layer
 
     one = masked(Large())
-    start = one._trainer.start()
+    start = one.start()
     begun = one.begin(start)
     assert np.abs(begun).max() < 16
     np.testing.assert_array_equal(one.model_after(begun, mixed=True), start)

@@ -15,7 +15,7 @@ from p2pfl.lab.dense.mixing import Mixing
 from p2pfl.lab.dense.sampling import Shares, Uniform
 from p2pfl.learning.algorithms import LocalSgd
 from p2pfl.learning.algorithms.engine import Request
-from p2pfl.learning.trainers.algorithm_trainer import AlgorithmTrainer
+from p2pfl.learning.trainers.trainer import Trainer
 from p2pfl.models.own_model import train_own
 from p2pfl.node.jobs.training.setup import Peer
 from tests.models import unusual
@@ -108,7 +108,7 @@ class Twice(LocalSgd):
 def test_an_algorithm_takes_two_gradients_on_one_minibatch():
     task = unusual.Plain()
     data = task.data({})
-    trainer = AlgorithmTrainer(Twice(), task, data, local_steps=1, batch_size=4, clip_norm=0.0, seed=0)
+    trainer = Trainer(task, data, algorithm=Twice(), local_steps=1, batch_size=4, clip_norm=0.0, seed=0)
     assert trainer.train(trainer.begin(trainer.start()), 0).norm > 0
     sampler = Uniform(Shares.of([torch.arange(24).numpy()] * 3), 4, 0)
     mixing = Mixing(p2pfl.lab.schedule("ring", 3, 0))

@@ -20,7 +20,7 @@ from p2pfl.learning.baselines import Training, alone, central
 from p2pfl.learning.devices import moved
 from p2pfl.learning.nested import call
 from p2pfl.learning.task import make_model, read_data
-from p2pfl.learning.trainers.private_trainer import ExampleNoise, PrivateTrainer
+from p2pfl.learning.trainers.private_trainer import ExampleNoise
 from p2pfl.learning.trainers.trainer import Trainer
 from p2pfl.learning.vector import initial, layout
 from tests.models.unusual import Around, Dicts, InDataset, Plain, TwoOutputs, clouds
@@ -174,7 +174,7 @@ def test_a_peer_can_choose_among_several_gpus():
 
 def private_round(task):
     terms = ExampleTerms(noise=1.0, clip=1.0, epsilon=8.0, samples_min=24)
-    trainer = trainer_of(task, PrivateTrainer, example_noise=ExampleNoise(terms, suite("aes"), os.urandom))
+    trainer = trainer_of(task, Trainer, example_noise=ExampleNoise(terms, suite("aes"), os.urandom))
     return trainer.train(initial(task, 0), 0)
 
 

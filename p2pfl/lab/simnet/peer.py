@@ -30,7 +30,7 @@ from p2pfl.learning.loading.task_loader import copy_of
 from p2pfl.learning.task import Data, Task
 from p2pfl.learning.trainers.make_trainer import make_trainer
 from p2pfl.learning.trainers.private_trainer import ExampleNoise
-from p2pfl.learning.trainers.ranges import MaskedTrainer, for_sums
+from p2pfl.learning.trainers.ranges import SumTerms
 from p2pfl.learning.trainers.trainer import Trainer
 from p2pfl.node.jobs.training.member_data import member_weight
 from p2pfl.node.jobs.training.setup import RING_BITS, plan_for
@@ -114,26 +114,30 @@ class SimulatedPeer:
 
         self._trainer = self._new_trainer()
         self._first_vector = self._trainer.begin(start)
-        """The vector of the first round. The trainer may append `fixed` values of its own to the model."""
-        self._model_width = len(self._first_vector) - self._trainer.fixed
         self._states: dict[Round, bytes] = {}
         """By round, the trainer's state after it. Only the last two rounds are kept."""
         self._checkpoint_state: bytes | None = None
         """The trainer's state that belongs to the last checkpoint."""
         self._ended_in: int | None = None
 
-        self._plan = plan_for(charter, peer, task, self._trainer, len(self._first_vector))
+        self._plan = plan_for(charter, peer, task, self._trainer.layout)
         if not measures_bound and not charter.training.clip_norm:
             self._plan = replace(self._plan, norm_bound=None)
 
-    def _new_trainer(self) -> Trainer | MaskedTrainer:
+    def _new_trainer(self) -> Trainer:
         """Return a trainer with a task of its own, because a task may keep something from step to step."""
         charter = self._charter
         seed = derived(self._seed, "trainer", self._place)
-        trainer = make_trainer(
-            copy_of(self._task), self._data, charter.training, charter.averaging, seed, self._noise, clock=self._clock
+        return make_trainer(
+            copy_of(self._task),
+            self._data,
+            charter.training,
+            charter.averaging,
+            seed,
+            self._noise,
+            clock=self._clock,
+            sums=SumTerms.of(charter),
         )
-        return for_sums(trainer, charter)  # If sums are masked, this wraps it to keep its vectors within their range.
 
     def _make_machine(self, resumed: Resume | None) -> Machine:
         """Return the machine that a real peer has: from what its disk holds after a return, or from None at first."""
@@ -159,7 +163,7 @@ class SimulatedPeer:
             change_clip=averaging.max_change,
             audit=averaging.audit == "full",
             noise=noise_of(self._charter),
-            ranges=getattr(self._trainer, "ranges", 0),  # Only a trainer for sums of 8 bits has any.
+            ranges=self._trainer.layout.ranges,
         )
 
     def spec(self) -> PeerSpec:
@@ -211,7 +215,7 @@ class SimulatedPeer:
             self._states[round] = self._trainer.state()
         sent = trained.vector
         if self._liar is not None:
-            sent = self._liar.sent(vector, sent, round, self._model_width)
+            sent = self._liar.sent(vector, sent, round, self._trainer.layout.span("tracker").start)
         return sent, trained.loss, trained.steps
 
 

@@ -59,6 +59,11 @@ class Algorithm(ABC):
         """Return whether the algorithm works with matrices of this kind."""
         return kind in ("doubly", self.needs)
 
+    def stays(self, tensor: str) -> bool:
+        """Return whether the model's tensor of this name is personal, and so is not averaged."""
+        del tensor
+        return False
+
     @abstractmethod
     def init(self, x: Tensor, space: Space) -> State:
         """Return the state before the first round of the models `x`, flat. It has all names that later states have."""

@@ -21,82 +21,74 @@ from p2pfl.learning.constants import tensors_of
 from p2pfl.learning.loading.task_loader import open_loop
 from p2pfl.learning.loop_task import LoopData, LoopTask, ScriptLoop
 from p2pfl.learning.seeding import seeded
-from p2pfl.learning.task import Task, blame
+from p2pfl.learning.task import Data, Task, blame
 from p2pfl.learning.trainers.kept_state import load_into, state_of
-from p2pfl.learning.trainers.task_steps import verify_finite
+from p2pfl.learning.trainers.local_steps import verify_finite
+from p2pfl.learning.trainers.model_steps import ModelSteps
 
 _Simple = bool | int | float | Tensor
 _MAX_ITEMS = 64
 """So many items of a list or dict are searched for objects with a state. Longer ones are data, and not optimizers."""
 
 
-class LoopSteps:
-    """Has the methods of `p2pfl.learning.trainers.task_steps.TaskSteps`, for a task with its own loop.
+class LoopSteps(ModelSteps):
+    """The local steps of a task with its own loop.
 
     Args:
         task: the task. It does not change: the loop runs in a copy.
         data: what `read_data` returned for it.
-        model: the model, on its device.
-        local_steps, batch_size, seed: see `p2pfl.learning.trainers.trainer.Trainer`.
+        local_steps, batch_size, seed, device: see `p2pfl.learning.trainers.trainer.Trainer`.
 
     Raises:
         InvalidConfig: the task fails.
     """
 
-    rate = math.nan
-    """The learning rate, which only the task's own loop knows."""
-
     def __init__(
-        self, task: LoopTask, data: LoopData, model: nn.Module, local_steps: int, batch_size: int, seed: int
+        self, task: LoopTask, data: LoopData, local_steps: int, batch_size: int, seed: int, device: torch.device
     ) -> None:
+        super().__init__(task, Data(data, data), batch_size, seed, device)
         # `data` holds one copy of the task that has opened its files, and hands it out once. A second trainer on the
         # same data has to open another copy.
         loop = data.opened()
         if not loop:
             loop, _ = open_loop(task, data.settings)
         self._loop = loop
-        self._model = model
         self._local_steps = local_steps
-        self._seed = seed
         loop.local_steps = local_steps
         loop.batch_size = batch_size
         with blame(loop, "setup"), seeded(seed):
-            loop.setup(model)
+            loop.setup(self.model)
         self._at_start = {name: (value, getattr(value, "_version", 0)) for name, value in vars(loop).items()}
         """Each attribute after `setup`, with torch's count of the writes into it, so that changes can be found."""
 
-    def run(self, number: int, goes_on: Callable[[int], bool], steer: Callable[[], None]) -> tuple[float, int]:
-        """Run the task's loop for the round `number`; return its loss, nan if it has none, and its steps.
+    def _run(self, round: int, goes_on: Callable[[int], bool], steer: Callable[[], None]) -> tuple[float, int]:
+        """Run the task's loop for a round; return its loss, nan if it has none, and its steps.
 
         `TaskSteps` calls `goes_on` and `steer` between steps. They are ignored here, as p2pfl never gets in between.
         """
         del goes_on, steer
-        self._model.train()
-        with blame(self._loop, "train", RoundFailed, f"{round_text(number)}: "), torch.enable_grad():
+        self.model.train()
+        with blame(self._loop, "train", RoundFailed, f"{round_text(round)}: "), torch.enable_grad():
             # The method is taken from the class, because the user may have stored a data loader as `self.train`.
-            returned = type(self._loop).train(self._loop, self._model, number)
+            returned = type(self._loop).train(self._loop, self.model, round)
             if isinstance(returned, Tensor):
                 returned = returned.detach()
             loss = None if returned is None else float(returned)
         if loss is not None:
-            verify_finite(number, "loss", loss)
+            verify_finite(round, "loss", loss)
         counted_steps = self._loop.steps_made if isinstance(self._loop, ScriptLoop) else None
         return (math.nan if loss is None else loss), counted_steps or self._local_steps
 
-    def evaluate(self) -> dict[str, float]:
+    def _evaluate(self) -> dict[str, float]:
         """Return the task's metrics. Each call draws the same random numbers, so that two models compare."""
-        self._model.eval()
+        self.model.eval()
         with blame(self._loop, "evaluate", RoundFailed), seeded(self._seed):
-            metrics = type(self._loop).evaluate(self._loop, self._model)
+            metrics = type(self._loop).evaluate(self._loop, self.model)
             if not isinstance(metrics, Mapping):
                 raise TypeError(f"it returned {type(metrics).__name__}, and not a dict of numbers")
             return {str(name): torch.as_tensor(value, dtype=torch.float64).item() for name, value in metrics.items()}
 
-    def reset(self) -> None:
-        """Do nothing: only the task knows its optimizers."""
-
-    def state(self) -> dict[str, object]:
-        """Return what `restore` takes."""
+    def _state(self) -> dict[str, object]:
         loop = self._loop
         with blame(loop, "state_dict"):
             return {
@@ -105,12 +97,7 @@ class LoopSteps:
                 "set": dict(self._changed_values()),
             }
 
-    def restore(self, values: dict[str, Any], restore_trainer: Callable[[], None]) -> list[str]:
-        """Continue from a state; return notes on what could not be restored.
-
-        `restore_trainer` is a callback that restores the trainer's part of the checkpoint. It runs after the keys of
-        `values` were found, and before the task changes.
-        """
+    def _restore(self, values: dict[str, Any], restore_trainer: Callable[[], None]) -> list[str]:
         loop = self._loop
         task_state = values["loop"]
         saved_states = values["kept"]
@@ -147,7 +134,7 @@ class LoopSteps:
 
     def _model_tensors(self) -> set[int]:
         """Return the identities of the model's tensors."""
-        return {id(tensor) for tensor in tensors_of(self._model).values()}
+        return {id(tensor) for tensor in tensors_of(self.model).values()}
 
     def _changed_values(self) -> Iterator[tuple[str, object]]:
         """Yield the numbers and tensors that were set or written since `setup`. The data is not among them."""

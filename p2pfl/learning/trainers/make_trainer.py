@@ -1,11 +1,5 @@
 """Makes the trainer that a charter asks for, and checks that the task supports it.
 
-    the charter has                  the trainer is a
-    `privacy.examples`               `PrivateTrainer`, which adds noise to each step
-    `training.patience`              `StoppingTrainer`, which stops when the held-out loss no longer falls
-    an algorithm other than d-psgd   `AlgorithmTrainer`
-    none of these                    `Trainer`
-
 The default, d-psgd, makes local steps and averages the models; it needs no `Algorithm`, so None stands for it here.
 An algorithm is `plain` if it computes with the learning rate, so that its steps must be plain SGD.
 A `LoopTask` runs the user's own training loop, whose single steps p2pfl cannot change.
@@ -17,7 +11,6 @@ from typing import Any
 
 import torch
 
-from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.guards import guards_of
 from p2pfl.core.terms import AveragingTerms, TrainingTerms
@@ -28,9 +21,10 @@ from p2pfl.learning.loop_task import LoopTask, ScriptLoop
 from p2pfl.learning.task import Data, Task, blame, make_model, with_learning_rate
 from p2pfl.learning.tasks.tabular_3 import Tabular3
 from p2pfl.learning.tasks.tabular_guards import with_guards
-from p2pfl.learning.trainers.algorithm_trainer import AlgorithmTrainer
+from p2pfl.learning.trainers.algorithm_trainer import verify_algorithm
 from p2pfl.learning.trainers.loop_steps import refusal
-from p2pfl.learning.trainers.private_trainer import ExampleNoise, PrivateTrainer
+from p2pfl.learning.trainers.private_trainer import ExampleNoise
+from p2pfl.learning.trainers.ranges import SumTerms
 from p2pfl.learning.trainers.script_stopping import ScriptStoppingTrainer
 from p2pfl.learning.trainers.stopping_rule import Stopping
 from p2pfl.learning.trainers.stopping_trainer import StoppingTrainer
@@ -55,7 +49,7 @@ def verify_task(algorithm: Algorithm | None, task: Task) -> None:
             if inner.name == "fedprox":
                 in_own_loop = "keep fedavg and add the proximal term to your loss"
             raise refusal(task, f"{inner.name} has to change single steps", f"{in_own_loop}, or use a p2pfl.Task")
-    AlgorithmTrainer.verify(algorithm, task)
+    verify_algorithm(algorithm, make_model(task))
     if algorithm.plain:
         learning_rate(with_plain_steps(task))  # Raises unless the optimizer is plain SGD.
 
@@ -89,6 +83,7 @@ def make_trainer(
     example_noise: ExampleNoise | None = None,
     device: torch.device = CPU,
     clock: Callable[[], float] = time.monotonic,
+    sums: SumTerms | None = None,
 ) -> Trainer:
     """Make the trainer of one peer.
 
@@ -101,6 +96,7 @@ def make_trainer(
         example_noise: the noise that protects single examples; None for exact steps.
         device: where local steps and evaluations compute.
         clock: the seconds by which `training.window` ends the steps of a round.
+        sums: what the charter's sums ask of vectors; None for nothing.
 
     Raises:
         InvalidConfig: the terms conflict with each other, the task or the data.
@@ -125,44 +121,24 @@ def make_trainer(
         "seed": seed,
         "device": device,
         "clock": clock,
+        "algorithm": algorithm,
+        "has_alarm": guards_of(averaging.protection).alarms,
+        "sums": sums,
     }
     if example_noise is not None:
         if algorithm is not None:
             raise InvalidConfig(f"privacy.examples supports only d-psgd, not {algorithm.name}")
-        return PrivateTrainer(task, data, example_noise=example_noise, steps_max=training.most_steps, **terms)
+        return Trainer(task, data, example_noise=example_noise, steps_max=training.most_steps, **terms)
     terms["local_steps"] = training.steps_for(len(data.train))
     if type(task) is Tabular3:
         # Without noise, the built-in task for tables gets guards that keep single rows from showing in an average. They
-        # make a row's gradient depend on other rows, so the `PrivateTrainer` above must not have them.
+        # make a row's gradient depend on other rows, so DP-SGD must not have them.
         task, data = with_guards(task, data, training.batch_size * terms["local_steps"])
     if training.patience is not None:
         stopping = Stopping(training.patience, training.rounds, averaging.clip)
         kind = ScriptStoppingTrainer if isinstance(task, ScriptLoop) else StoppingTrainer
         return kind(task, data, stopping=stopping, **terms)
-    if algorithm is None:
-        return Trainer(task, data, **terms)
-    return AlgorithmTrainer(algorithm, task, data, has_alarm=guards_of(averaging.protection).alarms, **terms)
-
-
-def largest_step(task: Task, charter: Charter) -> float:
-    """Return the largest L2 norm by which a round's local steps move the vector that is averaged; 0 for no limit.
-
-    The limit is `training.clip_norm`, unless the vector can also move in a way that this setting does not clip.
-    """
-    algorithm = algorithm_of(charter.training, charter.averaging)
-    begins_away_from_average = algorithm is not None and algorithm.outer  # as DiLoCo, after its outer step
-    appends_losses = charter.training.patience is not None  # Early stopping averages losses behind the model.
-    appends_ranges = charter.averaging.bits == 8  # Compression to 8 bits averages its scales there.
-    if _writes_statistics(task, charter) or begins_away_from_average or appends_losses or appends_ranges:
-        return 0.0
-    return charter.training.clip_norm
-
-
-def _writes_statistics(task: Task, charter: Charter) -> bool:
-    """Return whether the task writes measured values into the model, such as the means of a table's columns."""
-    if charter.task.table is None:
-        return type(task).measure is not Task.measure  # It does if it overrides `measure`.
-    return charter.task.all_member_rounds > 0  # the first rounds, in which all members pool these values
+    return Trainer(task, data, **terms)
 
 
 def with_plain_steps(task: Task) -> Task:

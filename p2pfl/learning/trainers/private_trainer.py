@@ -27,17 +27,17 @@ from p2pfl.crypto.masking.coins import Coins
 from p2pfl.crypto.masking.gaussian import Gaussian
 from p2pfl.crypto.masking.session_keys import SEED_BYTES
 from p2pfl.crypto.suite import Suite, suite
-from p2pfl.learning.devices import CPU
 from p2pfl.learning.examples import classes_in
 from p2pfl.learning.nested import Nested, call, on_tensors
 from p2pfl.learning.task import Data, Examples, Task, blame
 from p2pfl.learning.tasks.tabular_3 import Tabular3
 from p2pfl.learning.trainers.example_gradients import ExampleGradients, verify_layers
+from p2pfl.learning.trainers.local_steps import Stepped
 from p2pfl.learning.trainers.noisy_sum import DEVIATION, verify_rounding, with_noise
 from p2pfl.learning.trainers.sampling_units import SamplingUnits
 from p2pfl.learning.trainers.table_gradients import TableGradients
-from p2pfl.learning.trainers.trainer import Trained, Trainer
-from p2pfl.learning.vector import Vector, assign
+from p2pfl.learning.trainers.task_steps import TaskSteps
+from p2pfl.learning.vector import Vector
 
 _SAMPLE_SIZE = 64
 """The test uses this many random examples, and one each of at most this many classes. A guess."""
@@ -135,8 +135,8 @@ class ExampleNoise:
         return min(1.0, batch_size / examples), min(batch_size, examples)
 
 
-class PrivateTrainer(Trainer):
-    """A `Trainer` that adds noise to each step.
+class PrivateSteps(TaskSteps):
+    """Adds noise to each step. `local_steps` is the number of steps that this member may make in a round.
 
     Its steps are not reproducible. It reports nan as its training loss, because no noise would protect the real one.
 
@@ -148,9 +148,7 @@ class PrivateTrainer(Trainer):
         local_steps: see `Trainer`.
         steps_max: the most steps in a round, if `example_noise` has a price to fit them to.
         batch_size: the expected number of examples in a step, unless the terms' rate allows fewer.
-        clip_norm: see `Trainer`.
         seed: see `Trainer`. Sampling and noise do not depend on it.
-        clock: see `Trainer`.
         device: see `Trainer`.
 
     Raises:
@@ -164,40 +162,29 @@ class PrivateTrainer(Trainer):
         *,
         example_noise: ExampleNoise,
         local_steps: int,
-        steps_max: int = 1,
+        steps_max: int,
         batch_size: int,
-        clip_norm: float,
         seed: int,
-        clock: Callable[[], float] = time.monotonic,
-        device: torch.device = CPU,
+        device: torch.device,
     ) -> None:
-        super().__init__(
-            task,
-            data,
-            local_steps=local_steps,
-            batch_size=batch_size,
-            clip_norm=clip_norm,
-            seed=seed,
-            clock=clock,
-            device=device,
-        )
+        super().__init__(task, data, batch_size, seed, device)
         self._units = SamplingUnits(data, example_noise.entropy)
-        example_noise, self._local_steps = example_noise.fitted(len(self._units), batch_size, local_steps, steps_max)
+        example_noise, self.local_steps = example_noise.fitted(len(self._units), batch_size, local_steps, steps_max)
         self._noise = example_noise
         self._rate, self._divisor = example_noise.sampling(len(self._units), batch_size)
-        verify_model(self._model, example_noise.terms, type(task).__name__)
-        optimized = {parameter for group in self._task_steps.optimizer.param_groups for parameter in group["params"]}
-        self._parameters = [each for each in self._model.parameters() if each.requires_grad and each in optimized]
+        verify_model(self.model, example_noise.terms, type(task).__name__)
+        optimized = {parameter for group in self.optimizer.param_groups for parameter in group["params"]}
+        self._parameters = [each for each in self.model.parameters() if each.requires_grad and each in optimized]
         self._gradients: TableGradients | ExampleGradients
         clip = example_noise.terms.clip
         # The built-in task for tables has a faster way. A subclass may have another model or loss, and cannot use it.
         if type(task) is Tabular3:
-            self._gradients = TableGradients(self._model, data.train, clip)
+            self._gradients = TableGradients(self.model, data.train, clip)
             self._unused_loss_test_seeds: list[int] = []  # Its loss is known to be a mean.
         else:
             expected_batch_size = math.ceil(self._divisor)
             self._gradients = ExampleGradients(
-                task, self._model, self._parameters, data.train, clip, expected_batch_size, example_noise.entropy
+                task, self.model, self._parameters, data.train, clip, expected_batch_size, example_noise.entropy
             )
             self._unused_loss_test_seeds = list(_LOSS_TEST_SEEDS)
         self._noted_templates: set[str] = set()
@@ -205,25 +192,28 @@ class PrivateTrainer(Trainer):
         if not len(data.train):
             self._note(NO_EXAMPLES)
 
-    def train(self, vector: Vector, round: int, seconds: float = math.inf, mixed: bool = True) -> Trained:
-        """See `Trainer.train`. The result's `note` joins the notes that were not reported before."""
-        trained = super().train(vector, round, seconds, mixed)
+    def gradient(self, start: Vector, round: int, *, again: bool) -> Stepped:
+        """Refuse: such a gradient would have no noise."""
+        del start, round, again
+        raise LocalError("no gradient without noise may be computed under privacy.examples")
+
+    def take_note(self) -> str:
+        """Return the notes that were not reported before."""
         if self._gradients.fault:
             self._note(COUNTS_AS_ZERO, reason=self._gradients.fault)
         if self._unused_loss_test_seeds:
             self._test_loss(self._unused_loss_test_seeds.pop(0))
         note = "; ".join(self._unreported_notes)
         self._unreported_notes.clear()
-        return replace(trained, note=note)
+        return note
 
-    def evaluate(self, vector: Vector) -> dict[str, float]:
-        """See `Trainer.evaluate`. If there are no test examples, or the task fails on them, there are no metrics."""
-        assign(self._model, vector)
+    def _evaluate(self) -> dict[str, float]:
+        """Return no metrics if there are no test examples, or if the task fails on them."""
         if not len(self._data.test):
             self._note(NOT_EVALUATED, reason="it has none")
             return {}
         try:
-            return self._work.evaluate()
+            return super()._evaluate()
         except Exception as error:  # noqa: BLE001 - no example may end a training
             self._note(NOT_EVALUATED, reason=" ".join(str(error).split()))
             return {}
@@ -238,48 +228,40 @@ class PrivateTrainer(Trainer):
         """Warn the operator if the task's loss is not a mean over examples, as gradients of single examples assume."""
         try:
             batch_size = max(2, math.ceil(self._divisor))
-            is_a_mean = _is_loss_a_mean(self._task, self._model, self._data.train, self._device, batch_size, seed)
+            is_a_mean = _is_loss_a_mean(self._task, self.model, self._data.train, self._device, batch_size, seed)
         except Exception:  # noqa: BLE001 - no example may end a training, and the steps note those that fail
             return
         if not is_a_mean:
             self._note(NO_MEAN, task=type(self._task).__name__)
 
-    def _without_steps(self, round: int, vector: Vector) -> Trained:
-        """Refuse a round in which the task's `measure` wrote statistics of the data into the model, without noise.
-
-        `Trainer` calls this instead of `_steps` in such a round.
-        """
-        del vector
+    def _without_steps(self, round: int) -> Stepped:
+        """Refuse a round in which the task's `measure` wrote statistics of the data into the model, without noise."""
         raise RoundFailed(
             f"{round_text(round)}: {type(self._task).__name__}.measure took numbers from the data that no noise hides; "
             "nothing was sent: with privacy.examples a task measures nothing"
         )
 
-    def _steps(self, round: int, until: float, steer: Callable[[], None] | None = None) -> tuple[float, int]:
-        """Make up to `local_steps` steps of a round; return nan as the loss, and the number of steps.
-
-        No step but the first begins after the time `until`. `steer`, a callback that changes gradients, is refused.
-        """
-        if steer is not None:
-            raise LocalError("nothing that is computed from the data may change gradients with noise")
+    def _run(self, round: int, goes_on: Callable[[int], bool], steer: Callable[[], None]) -> tuple[float, int]:
+        """Return nan as the loss. `steer` sees only noisy gradients, and the models that came of them."""
         noise = self._noise
         coins = Coins(noise.suite, noise.entropy(SEED_BYTES), self._rate)
         gaussian = noise.gaussian(DEVIATION)  # `with_noise` scales these draws to the noise of the terms
-        self._model.train()
+        self.model.train()
         steps = 0
-        while steps < self._local_steps and (steps == 0 or self._clock() < until):
+        while goes_on(steps):
             chosen = self._units.rows(coins.take(len(self._units)))
             noisy_sum = with_noise(self._gradients.sum(chosen), noise.terms, gaussian)
-            self._step(round, torch.from_numpy(noisy_sum / self._divisor))
+            self._step(round, torch.from_numpy(noisy_sum / self._divisor), steer)
             steps += 1
         return math.nan, steps
 
-    def _step(self, round: int, gradient: torch.Tensor) -> None:
+    def _step(self, round: int, gradient: torch.Tensor, steer: Callable[[], None]) -> None:
         parts = gradient.split([parameter.numel() for parameter in self._parameters])
         for parameter, part in zip(self._parameters, parts, strict=True):
             parameter.grad = part.view_as(parameter).to(parameter)
+        steer()
         with blame(self._task, "optimizer", RoundFailed, f"{round_text(round)}: "):
-            self._task_steps.optimizer.step()
+            self.optimizer.step()
 
 
 def verify_model(model: nn.Module, terms: ExampleTerms, task: str) -> None:

@@ -9,8 +9,7 @@ from p2pfl.learning.training_terms import algorithm_of
 def honest_step(task: Task, charter: Charter) -> float:
     """Return the L2 norm by which a member's model may differ from the last average; 0 if nothing limits it.
 
-    Unlike `p2pfl.learning.trainers.make_trainer.largest_step`, this is only about the model, and not about the first
-    average.
+    Unless `VectorLayout.is_clipped`, this says nothing of the vector's other sections, or of the first average.
     """
     training = charter.training
     if charter.task.table is None and type(task).measure is not Task.measure and not charter.exempts_statistics:

@@ -20,6 +20,7 @@ import torch
 from torch import nn
 
 from p2pfl.core.errors import InvalidConfig, RoundFailed
+from p2pfl.core.vector_layout import VectorLayout
 from p2pfl.learning.evaluation import forward, has_one_output
 from p2pfl.learning.examples import classes_in
 from p2pfl.learning.task import Data, Task, blame
@@ -94,21 +95,17 @@ class StoppingTrainer(Trainer):
 
     def _new_curve(self) -> OwnLosses:
         task = self._task
-        if not _can_compare_losses(task, self._model, self._data):
+        if not _can_compare_losses(task, self.model, self._data):
             raise InvalidConfig(
                 f"{type(task).__name__}: training.patience needs classes as targets, or one tensor each of outputs and "
                 "targets; remove it, and agree on a number of rounds"
             )
         return ValidationCurve(task, self._data.test.targets, self._stopping.patience)
 
-    def begin(self, initial: Vector) -> Vector:
-        """Return the vector that `train` takes in the first round: the initial model, and no losses yet."""
-        return self._shared.appended_to(initial, self._stopping.rounds)
-
-    def model_after(self, vector: Vector, mixed: bool) -> Vector:
-        """Return the model, float32 [size], in a vector."""
-        del mixed
-        return vector[: self.size]
+    def _first_vector(self, initial: Vector) -> tuple[Vector, VectorLayout]:
+        """Return the initial model, and no losses yet."""
+        first = self._shared.appended_to(initial, self._stopping.rounds)
+        return first, VectorLayout(self.size, losses=len(first) - self.size, is_clipped=False)
 
     def evaluate(self, vector: Vector) -> dict[str, float]:
         """See `Trainer.evaluate`. The last result is kept, because a peer also evaluates for its trace."""
@@ -118,7 +115,7 @@ class StoppingTrainer(Trainer):
             self._last_evaluation = (vector.copy(), metrics)
         return dict(metrics)
 
-    def train(self, vector: Vector, round: int, seconds: float = math.inf, mixed: bool = True) -> Trained:
+    def _next_vector(self, vector: Vector, round: int, seconds: float, mixed: bool) -> Trained:
         """Make local steps from `vector` and add this member's held-out loss to it, or return the best average.
 
         `mixed` is False if the last round's averaging has failed, so that `vector` is this member's own.
@@ -242,7 +239,7 @@ class StoppingTrainer(Trainer):
 
     def _trained(self, model: Vector, vector: Vector, round: int, seconds: float) -> Trained:
         """Train a model, and put the losses of `vector` behind it."""
-        trained = super().train(model, round, seconds)
+        trained = super()._next_vector(model, round, seconds, mixed=True)
         if trained.steps:
             self._record_own_loss(round, model)
         return replace(trained, vector=np.concatenate([trained.vector, vector[self.size :]]))
@@ -271,9 +268,9 @@ class StoppingTrainer(Trainer):
         return self.evaluate(model)["loss"]
 
     def _outputs(self, model: Vector) -> torch.Tensor:
-        assign(self._model, model)
+        assign(self.model, model)
         with blame(self._task, "model", RoundFailed):
-            return forward(self._model, self._data.test)
+            return forward(self.model, self._data.test)
 
     def _extra_state(self) -> dict[str, object]:
         """Return what a checkpoint needs beyond the state of `Trainer`; `_restore_extra` reads it."""

@@ -5,7 +5,7 @@ from collections.abc import Callable
 from typing import Any
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 
 from p2pfl.core.errors import InvalidConfig, RoundFailed
 from p2pfl.core.text import round_text
@@ -14,26 +14,25 @@ from p2pfl.learning.evaluation import score
 from p2pfl.learning.nested import Nested, call, on_tensors
 from p2pfl.learning.task import Data, Examples, Task, blame
 from p2pfl.learning.trainers.kept_state import restore_task, task_state
+from p2pfl.learning.trainers.local_steps import Stepped, verify_finite
+from p2pfl.learning.trainers.model_steps import ModelSteps
+from p2pfl.learning.vector import Vector, assign, flatten
 
 
-class TaskSteps:
+class TaskSteps(ModelSteps):
     """Makes optimizer steps on a model, and keeps the optimizer and the order of the examples.
 
     Args:
         task, data, batch_size, seed, device: see `p2pfl.learning.trainers.trainer.Trainer`.
-        model: the model, on the device.
 
     Raises:
         InvalidConfig: the task fails to make its optimizer.
     """
 
-    def __init__(
-        self, task: Task, data: Data, model: nn.Module, batch_size: int, seed: int, device: torch.device
-    ) -> None:
-        self._task = task
-        self._test = data.test
-        self._model = model
-        self._device = device
+    state_source = "optimizer"
+
+    def __init__(self, task: Task, data: Data, batch_size: int, seed: int, device: torch.device) -> None:
+        super().__init__(task, data, batch_size, seed, device)
         self.optimizer = self._make_optimizer()
         self._batches = _Batches(data.train, batch_size, seed)
         self._last_batch: tuple[Nested, Nested] | None = None
@@ -44,26 +43,27 @@ class TaskSteps:
         rates = {float(group["lr"]) for group in self.optimizer.param_groups if "lr" in group}
         return rates.pop() if len(rates) == 1 else math.nan
 
-    def run(self, round: int, goes_on: Callable[[int], bool], steer: Callable[[], None]) -> tuple[float, int]:
-        """Make the steps of a round; return their mean loss and their number.
+    def gradient(self, start: Vector, round: int, *, again: bool) -> Stepped:
+        """See `LocalSteps.gradient`."""
+        assign(self.model, start)
+        self.model.train()
+        with self._training(round):
+            loss = self._backward(round, again=again)
+        return Stepped(flatten(self.model), loss, steps=1)
 
-        Args:
-            round: the number of the round, for error messages.
-            goes_on: gets the number of steps made so far, and returns whether to make another one.
-            steer: is called between the backward pass and the optimizer's step, and may change the gradients.
-        """
-        self._model.train()
+    def _run(self, round: int, goes_on: Callable[[int], bool], steer: Callable[[], None]) -> tuple[float, int]:
+        self.model.train()
         total = 0.0
         steps = 0
         while goes_on(steps):
-            total += self.backward(round)
+            total += self._backward(round)
             steer()
             with blame(self._task, "optimizer", RoundFailed, f"{round_text(round)}: "):
                 self.optimizer.step()
             steps += 1
         return total / steps, steps
 
-    def backward(self, round: int, *, again: bool = False) -> float:
+    def _backward(self, round: int, *, again: bool = False) -> float:
         """Compute the gradients on the next minibatch, and return its loss. With `again`, reuse the last minibatch."""
         task = self._task
         context = f"{round_text(round)}: "
@@ -73,7 +73,7 @@ class TaskSteps:
         inputs, targets = on_tensors(lambda tensor: send(tensor, self._device), self._last_batch)
         self.optimizer.zero_grad(set_to_none=True)
         with blame(task, "model", RoundFailed, context):
-            outputs = call(self._model, inputs)
+            outputs = call(self.model, inputs)
         with blame(task, "loss", RoundFailed, context):
             loss = task.loss(outputs, targets)
             value = float(loss.detach())
@@ -81,16 +81,16 @@ class TaskSteps:
             loss.backward()
         return value
 
-    def evaluate(self) -> dict[str, float]:
+    def _evaluate(self) -> dict[str, float]:
         """Return the loss and the metrics of the model on the test examples."""
-        return score(self._task, self._model, self._test, RoundFailed)
+        return score(self._task, self.model, self._data.test, RoundFailed)
 
     def reset(self) -> None:
         """Begin with a new optimizer after a round that failed: its momentum may not be finite either."""
         self.optimizer = self._make_optimizer()
 
-    def state(self) -> dict[str, object]:
-        """Return the state of the optimizer, the task and the order of examples, for a checkpoint; see `restore`."""
+    def _state(self) -> dict[str, object]:
+        """Return the state of the optimizer, the task and the order of examples, for a checkpoint."""
         batches = self._batches
         with blame(self._task, "optimizer"):
             optimizer_state = self.optimizer.state_dict()
@@ -103,14 +103,7 @@ class TaskSteps:
             "generator": batches.generator.get_state(),
         }
 
-    def restore(self, values: dict[str, Any], restore_trainer: Callable[[], None]) -> list[str]:
-        """Continue from a checkpoint; return notes on what could not be restored.
-
-        Args:
-            values: what `state` returned.
-            restore_trainer: restores the trainer's part of the checkpoint. It is called once `values` are known to fit
-                and before this object changes, so that a checkpoint that does not fit changes neither.
-        """
+    def _restore(self, values: dict[str, Any], restore_trainer: Callable[[], None]) -> list[str]:
         if values["optimizer"] != self._signature():
             raise InvalidConfig("the trainer's state belongs to another optimizer or model; was the task changed?")
         optimizer = self._make_optimizer()
@@ -129,7 +122,7 @@ class TaskSteps:
 
     def _make_optimizer(self) -> torch.optim.Optimizer:
         name = type(self._task).__name__
-        parameters = [p for p in self._model.parameters() if p.requires_grad]
+        parameters = [p for p in self.model.parameters() if p.requires_grad]
         if not parameters:
             raise InvalidConfig(f"{name}.model has no parameters that require a gradient")
         with blame(self._task, "optimizer"):
@@ -137,19 +130,6 @@ class TaskSteps:
         if not isinstance(optimizer, torch.optim.Optimizer):
             raise InvalidConfig(f"{name}.optimizer returned {type(optimizer).__name__}; return a torch.optim.Optimizer")
         return optimizer
-
-
-def verify_finite(round: int, what: str, value: float) -> None:
-    """Check that a result of training is finite.
-
-    Raises:
-        RoundFailed: the value is nan or infinite.
-    """
-    if not math.isfinite(value):
-        raise RoundFailed(
-            f"training diverged in {round_text(round)}: the {what} is {value}; "
-            "lower the learning rate in the task's optimizer, or bring its inputs to a smaller scale"
-        )
 
 
 class _Batches:

@@ -1,71 +1,51 @@
 """Trains one peer's model on its own data for one round: takes a vector, and returns the trained and clipped vector.
 
-A trainer owns the model, the state of the optimizer and the order of the examples, and can save and restore them.
-Vectors are on the CPU; the model, and what it computes, may be on another device.
+A trainer is composed of three parts, and can save and restore their state:
 
-In `Trainer`, a vector holds just the model's values. Subclasses (see `make_trainer.py`) append extra values, such as a
-tracked gradient. So callers convert between the two with methods that are trivial here:
+    local steps   `TaskSteps`, `PrivateSteps` for DP-SGD, `LoopSteps` for a user's loop, or those of a script
+    an algorithm  `Rounds` for FedAvg, or `AlgorithmRounds`
+    an encoding   `SumEncoding`, which fits vectors into masked sums
+
+Vectors are on the CPU, and may hold more than the model (`VectorLayout`). So callers convert between the two:
 
     vector = trainer.begin(initial_model)
     for round in rounds:
         vector = average_with_others(trainer.train(vector, round).vector)
     model = trainer.model_after(vector, mixed=True)
-
-The optimizer steps are made by `TaskSteps`, or by `LoopSteps` for a task with a training loop of its own.
 """
 
 import math
 import time
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
-from dataclasses import dataclass
+from collections.abc import Callable
+from dataclasses import replace
 from typing import Any
 
-import numpy as np
 import torch
-from numpy.typing import NDArray
-from torch import Tensor, nn
+from torch import nn
 
 from p2pfl.core.errors import InvalidConfig, RoundFailed
 from p2pfl.core.text import round_text
-from p2pfl.learning.constants import constants_of, fingerprints
-from p2pfl.learning.devices import CPU, moved
-from p2pfl.learning.evaluation import score
-from p2pfl.learning.loading.task_loader import is_built_in
-from p2pfl.learning.loop_task import LoopData, LoopTask
-from p2pfl.learning.record import note
-from p2pfl.learning.seeding import seeded
-from p2pfl.learning.task import Data, Task, blame, make_model
+from p2pfl.core.vector_layout import Positions, VectorLayout
+from p2pfl.learning.algorithms import Algorithm
+from p2pfl.learning.constants import float_buffers
+from p2pfl.learning.devices import CPU
+from p2pfl.learning.loop_task import LoopData, LoopTask, ScriptLoop
+from p2pfl.learning.task import Data, Task
 from p2pfl.learning.tensor_codec import DECODE_ERRORS, Encoding, decode
-from p2pfl.learning.trainers.kept_state import HeldTensors
-from p2pfl.learning.trainers.loop_steps import LoopSteps, refusal
-from p2pfl.learning.trainers.task_steps import TaskSteps, verify_finite
-from p2pfl.learning.vector import Vector, assign, flatten, layout, lost_by_rounding, share_the_rest
+from p2pfl.learning.tensor_names import running_variances
+from p2pfl.learning.trainers.algorithm_trainer import AlgorithmRounds
+from p2pfl.learning.trainers.local_steps import LocalSteps
+from p2pfl.learning.trainers.loop_steps import LoopSteps
+from p2pfl.learning.trainers.private_trainer import ExampleNoise, PrivateSteps
+from p2pfl.learning.trainers.ranges import SumEncoding, SumTerms, positions_of
+from p2pfl.learning.trainers.rounds import Rounds, RoundTerms, Trained
+from p2pfl.learning.trainers.task_steps import TaskSteps
+from p2pfl.learning.vector import Vector, flatten, layout
+
+__all__ = ["Trained", "Trainer"]
 
 STATE_FORMAT = 1
-
-
-@dataclass(frozen=True)
-class Trained:
-    """The result of a round of local steps.
-
-    Attributes:
-        vector: the model after the steps, float32 [size]. It belongs to the caller.
-        loss: the mean loss of the minibatches; nan if a task's own loop reports none.
-        norm: the L2 norm of the update before clipping.
-        clipped: whether the update was scaled down.
-        steps: the number of optimizer steps; fewer than configured if time ran out.
-        note: a message for the operator; empty for none.
-        ended_in: None, unless the members have stopped training early; see `p2pfl.core.machine.Trained`.
-    """
-
-    vector: Vector
-    loss: float
-    norm: float
-    clipped: bool
-    steps: int
-    note: str = ""
-    ended_in: int | None = None
+NO_UPDATE = "this member sends only noise in rounds whose steps fail, as they do without usable rows: {reason}"
 
 
 class Trainer:
@@ -84,6 +64,13 @@ class Trainer:
         seed: determines the order of the examples; at least 0.
         clock: returns the time in seconds, and never goes back.
         device: where the model is, and where local steps and evaluations compute.
+        example_noise, steps_max: for DP-SGD; see `PrivateSteps`.
+        algorithm, has_alarm: for another algorithm than FedAvg; see `AlgorithmRounds`.
+        sums: what the charter's sums ask of vectors. With these, `begin` must be called first.
+
+    Attributes:
+        steps: makes the local steps and the evaluations.
+        size: the length of a model's vector.
 
     Raises:
         InvalidConfig: a number is out of range, or the task fails to make its model or optimizer.
@@ -100,78 +87,89 @@ class Trainer:
         seed: int,
         clock: Callable[[], float] = time.monotonic,
         device: torch.device = CPU,
+        example_noise: ExampleNoise | None = None,
+        steps_max: int = 1,
+        algorithm: Algorithm | None = None,
+        has_alarm: bool = False,
+        sums: SumTerms | None = None,
     ) -> None:
         _verify_settings(local_steps, batch_size, clip_norm, seed)
         self._task = task
         self._data = data
         self._local_steps = local_steps
-        self._clip_norm = clip_norm
-        self._seed = seed
         self._clock = clock
-        self._device = device
-        self._model = moved(make_model(task), device)
-        if task.evaluation_batch is None and not is_built_in(task):
-            # A user's model may be large, so evaluation takes no more examples at a time than training does.
-            note(self._model, evaluation_batch=batch_size)
-        self._layout = layout(self._model)
-        self.may_measure = True
-        """Whether `Task.measure` is called before a round's steps."""
-        self.exempt: NDArray[np.int64] = np.zeros(0, np.int64)
-        """The positions in the model's vector that `clip_norm` neither counts nor scales."""
-        self._held_tensors = HeldTensors(task, self._model)
-        """The model's tensors that are not averaged, such as integer counters. `state` must save them."""
-        self._checksums: dict[str, int] | None = None
-        """Those of the constant tensors before the first steps."""
-        self._work: TaskSteps | LoopSteps
-        """Makes the optimizer steps and the evaluations, and owns the optimizer."""
-        if isinstance(task, LoopTask) and isinstance(data.train, LoopData):
-            self._work = LoopSteps(task, data.train, self._model, local_steps, batch_size, seed)
+        self._sums = sums or SumTerms()
+        self._has_measure = type(task).measure is not Task.measure
+        self._may_measure = True
+        self._has_noted_failure = False
+
+        self.steps: LocalSteps
+        if example_noise is None:
+            self.steps = _exact_steps(task, data, local_steps, batch_size, seed, device)
         else:
-            self._work = TaskSteps(task, data, self._model, batch_size, seed, device)
+            private = PrivateSteps(
+                task,
+                data,
+                example_noise=example_noise,
+                local_steps=local_steps,
+                steps_max=steps_max,
+                batch_size=batch_size,
+                seed=seed,
+                device=device,
+            )
+            self.steps = private
+            self._local_steps = private.local_steps
+        self.size = layout(self.model).size
 
-    @property
-    def size(self) -> int:
-        """The length of a model's vector."""
-        return self._layout.size
-
-    def start(self) -> Vector:
-        """Return the values of the untrained model that the task made, float32 [size]. Call it before `train`."""
-        return flatten(self._model)
-
-    @property
-    def fixed(self) -> int:
-        """How many extra values a subclass appends to the model's values in a vector."""
-        return 0
-
-    def begin(self, initial: Vector) -> Vector:
-        """Return the vector for the first call of `train`, given the values of the members' common initial model."""
-        return initial
-
-    @property
-    def has_measure(self) -> bool:
-        """Whether the task overrides `Task.measure`, and so may write statistics into any buffer."""
-        return type(self._task).measure is not Task.measure
-
-    def shared_positions(self, positions: NDArray[np.int64]) -> NDArray[np.int64]:
-        """Return where these values of the model are in an averaged vector, without those that stay with the peer."""
-        return positions
-
-    def model_after(self, vector: Vector, mixed: bool) -> Vector:
-        """Return the model's values in a vector.
-
-        `mixed` says whether this peer's last update went into the vector; it is false if the averaging failed. Only
-        subclasses need it.
-        """
-        del mixed
-        return vector
+        buffers = float_buffers(self.model)
+        self._exempt = self._sums.exempt_buffers(buffers, clips=clip_norm > 0, has_measure=self._has_measure)
+        exempt = positions_of(self.model, self._exempt)
+        if algorithm is None:
+            self._rounds = Rounds(self.steps, clip_norm, exempt)
+        else:
+            self._rounds = AlgorithmRounds(algorithm, self.steps, clip_norm, exempt, has_alarm=has_alarm)
+        self._encoding = SumEncoding(self._sums, self.model, self._rounds.layout)
 
     @property
     def model(self) -> nn.Module:
         """The model as the last call of `train` or `evaluate` left it."""
-        return self._model
+        return self.steps.model
+
+    @property
+    def layout(self) -> VectorLayout:
+        """The layout of the vectors that `train` takes and returns; complete after `begin`."""
+        return self._encoding.layout
+
+    def start(self) -> Vector:
+        """Return the values of the untrained model that the task made, float32 [size]. Call it before `train`."""
+        return flatten(self.model)
+
+    def begin(self, initial: Vector) -> Vector:
+        """Return the vector for the first call of `train`, given the values of the members' common initial model."""
+
+        def positions(names: list[str]) -> Positions:
+            return self._rounds.shared_positions(positions_of(self.model, names))
+
+        first, sections = self._first_vector(initial)
+        buffers = float_buffers(self.model)
+        writes_statistics = self._sums.measures_once if self._sums.has_table else self._has_measure
+        unencoded = replace(
+            sections,
+            exempt=positions(self._exempt),
+            variances=positions(running_variances(buffers)),
+            is_clipped=sections.is_clipped and not writes_statistics,
+        )
+        return self._encoding.begin(first, unencoded, positions(buffers))
+
+    def model_after(self, vector: Vector, mixed: bool) -> Vector:
+        """Return the model, float32 [size], of a peer that has this vector.
+
+        `mixed` says whether this peer's last update went into the vector; it is false if the averaging failed.
+        """
+        return self._rounds.model_after(self._encoding.received(vector), mixed)
 
     def train(self, vector: Vector, round: int, seconds: float = math.inf, mixed: bool = True) -> Trained:
-        """Make `local_steps` optimizer steps from `vector`, float32 [size], which is not changed.
+        """Make `local_steps` optimizer steps from `vector`, float32 [layout.size], which is not changed.
 
         No further step starts after `seconds`, except that the first step always runs. A step is never interrupted, so
         the call may take longer by one step.
@@ -185,32 +183,21 @@ class Trainer:
 
         Raises:
             RoundFailed: the task fails, or the loss or the vector is not finite. The optimizer is then reset.
+                See also `SumEncoding.sent` and `SumTerms.hides_failures`.
             InvalidConfig: the vector does not fit the model, or `seconds` is nan.
         """
-        del mixed
-        until = self._deadline(round, seconds)
-        assign(self._model, vector)
+        self._may_measure = self._encoding.may_measure(vector)
         try:
-            if self._writes_statistics(round):
-                return self._without_steps(round, vector)
-            # A model in half precision rounds the vector. The difference is added back after the steps.
-            rounding_error = lost_by_rounding(self._model, vector)
-            with seeded(round_seed(self._seed, round), self._device), self._checking_constants(round):
-                loss, steps = self._steps(round, until)
-            trained = flatten(self._model)
-            if rounding_error is not None:
-                trained += rounding_error
-            norm = _distance(trained, vector, self.exempt)
-            verify_finite(round, "model", norm)
-        except Exception:
-            self._work.reset()
-            raise
-        if self._clip_norm and norm > self._clip_norm:
-            scale = np.float32(self._clip_norm / norm)
-            scaled = vector + (trained - vector) * scale
-            scaled[self.exempt] = trained[self.exempt]
-            return Trained(scaled, loss, norm, clipped=True, steps=steps)
-        return Trained(trained, loss, norm, clipped=False, steps=steps)
+            trained = self._next_vector(self._encoding.received(vector), round, seconds, mixed)
+            sent, note = self._encoding.sent(trained.vector, vector, round)
+        except RoundFailed as error:
+            if not self._sums.hides_failures:
+                raise
+            note = "" if self._has_noted_failure else NO_UPDATE.format(reason=error)
+            self._has_noted_failure = True
+            return Trained(vector.copy(), math.nan, 0.0, clipped=False, steps=0, note=note)
+        notes = (trained.note, self.steps.take_note(), note)
+        return replace(trained, vector=sent, note="; ".join(filter(None, notes)))
 
     def evaluate(self, vector: Vector) -> dict[str, float]:
         """Return the loss and the task's metrics on the test examples for a vector, float32 [size].
@@ -219,8 +206,12 @@ class Trainer:
             RoundFailed: the task fails.
             InvalidConfig: the vector does not fit the model.
         """
-        assign(self._model, vector)
-        return self._work.evaluate()
+        try:
+            return self.steps.evaluate(vector)
+        except Exception:
+            if not self._sums.hides_failures:
+                raise
+            return {}
 
     def state(self) -> bytes:
         """Return everything besides the vector and the round that a new trainer needs to continue identically.
@@ -241,9 +232,8 @@ class Trainer:
 
         Any thread may call that function, also while further steps are made.
         """
-        state = self._extra_state() | self._work.state() | {"format": STATE_FORMAT, "held": self._held_tensors.state()}
-        method_to_blame = "optimizer" if isinstance(self._work, TaskSteps) else "train"  # if it cannot be encoded
-        return Encoding(state, f"{type(self._task).__name__}.{method_to_blame}: its state")
+        state = self._extra_state() | self.steps.state() | {"format": STATE_FORMAT}
+        return Encoding(state, f"{type(self._task).__name__}.{self.steps.state_source}: its state")
 
     def restore(self, state: bytes) -> list[str]:
         """Continue from a state that `state` returned.
@@ -263,81 +253,42 @@ class Trainer:
                 raise InvalidConfig(
                     f"the trainer's state has format {values['format']}; this version of p2pfl reads {STATE_FORMAT}"
                 )
-            # A state that does not fit must change nothing. So `_work.restore` first checks its own part, then
-            # calls `restore_own_part`, and only then changes the optimizer. The model's tensors are overwritten last.
-            tensors_and_values: list[tuple[Tensor, Tensor]] = []
-
-            def restore_own_part() -> None:
-                tensors_and_values.extend(self._held_tensors.matching(values["held"]))
-                self._restore_extra(values)
-
-            notes = self._work.restore(values, restore_own_part)
+            return self.steps.restore(values, lambda: self._restore_extra(values))
         except DECODE_ERRORS as error:
             raise InvalidConfig(f"not the state of a trainer for this task: {' '.join(str(error).split())}") from error
-        with torch.no_grad():
-            for tensor, restored in tensors_and_values:
-                tensor.copy_(restored)
-        return notes
 
-    def _deadline(self, round: int, seconds: float) -> float:
-        """Return the time after which no further step starts."""
+    # `StoppingTrainer` overrides the rest. It works between the algorithm and the encoding.
+
+    def _first_vector(self, initial: Vector) -> tuple[Vector, VectorLayout]:
+        return self._rounds.begin(initial), self._rounds.layout
+
+    def _next_vector(self, vector: Vector, round: int, seconds: float, mixed: bool) -> Trained:
         if math.isnan(seconds):
             raise InvalidConfig(f"{round_text(round)}: the time to train is {seconds}; it must be a number of seconds")
-        return self._clock() + seconds
-
-    @contextmanager
-    def _checking_constants(self, round: int) -> Iterator[None]:
-        """Raise `RoundFailed` at the end of the context if a constant tensor has changed: it is never averaged."""
-        names = constants_of(self._task)
-        if self._checksums is None:
-            self._checksums = fingerprints(self._model, names)
-        yield
-        after = fingerprints(self._model, names)
-        changed = [name for name in names if self._checksums[name] != after[name]]
-        if changed:
-            raise RoundFailed(
-                f"{round_text(round)}: training changes {changed[0]}, which stays as in the initial model under this "
-                "charter; unfreeze it in that model, or make it a buffer and name it in the task's changing_buffers; "
-                "then draw the model again: p2pfl charter model"
-            )
-
-    def _writes_statistics(self, round: int) -> bool:
-        """Let the task write statistics into the model; return whether it did."""
-        return self.may_measure and _write_statistics(self._task, self._model, self._data, self._device, round)
-
-    def _without_steps(self, round: int, vector: Vector) -> Trained:
-        """Return the model with the statistics that the task wrote into its buffers."""
-        loss = score(self._task, self._model, self._data.train, RoundFailed, only_loss=True)["loss"]
-        measured = flatten(self._model)
-        norm = _distance(measured, vector, self.exempt)
-        verify_finite(round, "loss", loss)
-        verify_finite(round, "model", norm)
-        return Trained(measured, loss, norm, clipped=False, steps=0)
+        until = self._clock() + seconds
+        terms = RoundTerms(round, self._local_steps, lambda: self._clock() < until, self._may_measure)
+        try:
+            return self._rounds.train(vector, terms, mixed)
+        except Exception:
+            self.steps.reset()
+            raise
 
     def _extra_state(self) -> dict[str, object]:
-        """Return what a subclass saves in addition."""
-        return {}
+        return self._rounds.state()
 
     def _restore_extra(self, values: dict[str, Any]) -> None:
-        """Restore what `_extra_state` returned. Must change nothing if it raises an error."""
+        self._rounds.restore(values)
 
-    def _steps(self, round: int, until: float, steer: Callable[[], None] = lambda: None) -> tuple[float, int]:
-        """Make up to `local_steps` steps; return their mean loss and their number.
 
-        `steer` is called before each step and may change the gradients.
-        """
-
-        def goes_on(steps: int) -> bool:
-            return steps < self._local_steps and (steps == 0 or self._clock() < until)
-
-        return self._work.run(round, goes_on, steer)
-
-    @property
-    def _task_steps(self) -> TaskSteps:
-        """`_work`, for a subclass that needs single gradients or the optimizer, which a task's own loop hides."""
-        if not isinstance(self._work, TaskSteps):
-            raise refusal(self._task, "this needs the gradients of single steps", "use a p2pfl.Task")
-        return self._work
+def _exact_steps(
+    task: Task, data: Data, local_steps: int, batch_size: int, seed: int, device: torch.device
+) -> LocalSteps:
+    """Return the local steps of a task, without noise."""
+    if isinstance(task, ScriptLoop) and (of_script := task.make_steps(local_steps)) is not None:
+        return of_script
+    if isinstance(task, LoopTask) and isinstance(data.train, LoopData):
+        return LoopSteps(task, data.train, local_steps, batch_size, seed, device)
+    return TaskSteps(task, data, batch_size, seed, device)
 
 
 def _verify_settings(local_steps: int, batch_size: int, clip_norm: float, seed: int) -> None:
@@ -346,40 +297,3 @@ def _verify_settings(local_steps: int, batch_size: int, clip_norm: float, seed: 
             raise InvalidConfig(f"{name} is {value}; it must be at least {minimum}")
     if not (math.isfinite(clip_norm) and clip_norm >= 0):
         raise InvalidConfig(f"clip_norm is {clip_norm}; it must be at least 0, where 0 does not clip")
-
-
-def round_seed(seed: int, round: int) -> int:
-    """Combine the peer's seed and the round into a seed for torch. Knuth's odd multiplier keeps peers apart."""
-    return (seed * 6364136223846793005 + round) % 2**63
-
-
-def _distance(new: Vector, old: Vector, exempt: NDArray[np.int64]) -> float:
-    # In float64, so that large updates do not overflow and the sum over many parameters stays accurate.
-    with np.errstate(over="ignore", invalid="ignore"):  # the caller reports values that are not finite
-        difference = torch.from_numpy(new - old)
-    difference[exempt] *= 0  # Unlike an assignment, this keeps values that are not finite visible.
-    return float(torch.linalg.vector_norm(difference, dtype=torch.float64))
-
-
-def _write_statistics(task: Task, model: nn.Module, data: Data, device: torch.device, round: int) -> bool:
-    """Call `Task.measure` with the training examples. Return whether it has written into the model on `device`.
-
-    Raises:
-        RoundFailed: the task fails.
-    """
-    if type(task).measure is Task.measure:
-        return False
-    on_cpu = model
-    if device != CPU:  # The examples are on the CPU, so the task gets a copy of the model there.
-        on_cpu = make_model(task)
-        _copy(model, on_cpu)
-    with blame(task, "measure", RoundFailed, f"{round_text(round)}: "), torch.no_grad():
-        has_written = task.measure(on_cpu, data.train)
-    if on_cpu is not model:
-        _copy(on_cpu, model)
-    return has_written
-
-
-def _copy(source: nn.Module, target: nn.Module) -> None:
-    assign(target, flatten(source))
-    share_the_rest(source, target)  # the tensors that are in no vector

@@ -22,7 +22,7 @@ from p2pfl.learning.devices import accelerators, device_of
 from p2pfl.learning.loading.members import task_of_member
 from p2pfl.learning.task import Data, LoopTask, Task, load_agreed_task
 from p2pfl.learning.tasks.script import Script
-from p2pfl.learning.trainers.private_trainer import ExampleNoise, PrivateTrainer
+from p2pfl.learning.trainers.private_trainer import ExampleNoise
 from p2pfl.learning.trainers.trainer import Trainer
 from p2pfl.learning.training_terms import vectors_of
 from p2pfl.learning.vector import flatten, load_model
@@ -246,8 +246,7 @@ def _time_steps(
 
     terms = charter.training
     noise = ExampleNoise.of(charter, os.urandom)
-    make = Trainer if noise is None else partial(PrivateTrainer, example_noise=noise)
-    trainer = make(
+    trainer = Trainer(
         task,
         data,
         local_steps=_TIMED_STEPS,
@@ -255,6 +254,7 @@ def _time_steps(
         clip_norm=terms.clip_norm,
         seed=home.config.seed,
         clock=clock,
+        example_noise=noise,
         device=device,
     )
     load_model(home.charter_path.parent / charter.model.file, trainer.model)

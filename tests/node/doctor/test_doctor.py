@@ -24,7 +24,7 @@ from p2pfl.core.ids import PeerId
 from p2pfl.core.wire import Versions
 from p2pfl.crypto.charter.signing import sign_charter
 from p2pfl.demo.local_federation import free_ports
-from p2pfl.learning.trainers import task_steps, trainer
+from p2pfl.learning.trainers import model_steps, task_steps
 from p2pfl.node.charter.membership import join_charter
 from p2pfl.node.charter.new_charter import draft_charter
 from p2pfl.node.disk.charter_file import CHARTER_FILE, load_charter, save_charter
@@ -323,12 +323,12 @@ def test_a_step_is_timed_on_each_device_and_copies_count_once(banks: Banks, monk
         spent.append(0.05 if device.type == "cpu" else 0.001)
         return tensor.to(device)
 
-    def assign(model: torch.nn.Module, vector: Any, usual: Any = trainer.assign) -> None:
+    def assign(model: torch.nn.Module, vector: Any, usual: Any = model_steps.assign) -> None:
         spent.append(0.0 if next(model.parameters()).is_cpu else 0.1)
         usual(model, vector)
 
     monkeypatch.setattr(task_steps, "send", send)
-    monkeypatch.setattr(trainer, "assign", assign)
+    monkeypatch.setattr(model_steps, "assign", assign)
     monkeypatch.setattr(training_checks, "accelerators", lambda: ("meta",))
     with OtherDevice():
         findings = banks.findings(replace(Environment(), stopwatch=lambda: sum(spent)), present=False).findings

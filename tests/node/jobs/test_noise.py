@@ -53,12 +53,12 @@ def test_the_first_count_serves_all_starts_and_gives_the_weight(tmp_path, monkey
 WATCHED_PEER = """
 import os, signal, sys
 from pathlib import Path
-from p2pfl.learning.trainers.private_trainer import PrivateTrainer
+from p2pfl.learning.trainers.private_trainer import PrivateSteps
 from p2pfl.node.disk.home import open_home
 from p2pfl.node.jobs.training.run import run_peer
 from p2pfl.node.jobs.training.setup import Peer
 
-home, step = Path(sys.argv[1]), PrivateTrainer._step
+home, step = Path(sys.argv[1]), PrivateSteps._step
 
 def noted(trainer, *arguments):
     step(trainer, *arguments)
@@ -67,7 +67,7 @@ def noted(trainer, *arguments):
     if len((home / "divisors").read_text().splitlines()) == 7:  # within a round
         os.kill(os.getpid(), signal.SIGKILL)
 
-PrivateTrainer._step = noted
+PrivateSteps._step = noted
 run_peer(Peer.prepare(open_home(home)))
 """
 

@@ -11,7 +11,7 @@ from p2pfl.learning.devices import device_of
 from p2pfl.learning.task import Data, Task, read_data
 from p2pfl.learning.trainers.make_trainer import make_trainer
 from p2pfl.learning.trainers.private_trainer import ExampleNoise
-from p2pfl.learning.trainers.ranges import MaskedTrainer, for_sums
+from p2pfl.learning.trainers.ranges import SumTerms
 from p2pfl.learning.trainers.trainer import Trainer
 from p2pfl.learning.trainers.trial import verify_copies
 from p2pfl.node.disk.count_file import kept_count
@@ -59,7 +59,7 @@ def noisy_count(home: Home, charter: Charter, data: Data) -> int | None:
 
 def trainer_of(
     home: Home, charter: Charter, task: Task, data: Data, seed: int = 0, count: int | None = None
-) -> Trainer | MaskedTrainer:
+) -> Trainer:
     """Return the trainer of a member's peer; `seed` is its random seed, and `count` is from `noisy_count`.
 
     Raises:
@@ -68,8 +68,7 @@ def trainer_of(
     verify_copies(task, data)
     noise = ExampleNoise.of(charter, os.urandom, count)
     device = device_of(home.config.device)
-    trainer = make_trainer(task, data, charter.training, charter.averaging, seed, noise, device)
-    return for_sums(trainer, charter)
+    return make_trainer(task, data, charter.training, charter.averaging, seed, noise, device, sums=SumTerms.of(charter))
 
 
 def member_weight(charter: Charter, count: int) -> int:

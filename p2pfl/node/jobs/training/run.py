@@ -26,7 +26,6 @@ from p2pfl.core.trace import Bounded, Bounding, Evaluated, Event, Note, PeerFini
 from p2pfl.core.upload_log import Checkpoint, Record, Stepped
 from p2pfl.gossip.group.plan import GroupPlan
 from p2pfl.learning.task import make_model
-from p2pfl.learning.trainers.ranges import MaskedTrainer
 from p2pfl.learning.trainers.trainer import Trainer
 from p2pfl.learning.vector import assign, save_model, share_the_rest
 from p2pfl.node.chunk_pool import reusing_chunks
@@ -433,7 +432,7 @@ class LocalTraining:
 
     def __init__(
         self,
-        trainer: Trainer | MaskedTrainer,
+        trainer: Trainer,
         evaluate_every: int,
         state: bytes | None = None,
         pay: Callable[[Round], bool] | None = None,

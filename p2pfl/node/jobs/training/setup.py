@@ -8,8 +8,6 @@ import time
 from dataclasses import dataclass, field, replace
 from typing import Protocol
 
-import numpy as np
-
 from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.ids import PeerId
@@ -17,6 +15,7 @@ from p2pfl.core.machine import Machine, Vector
 from p2pfl.core.terms import ABSENT
 from p2pfl.core.trace import PeerStarted
 from p2pfl.core.upload_log import Resume
+from p2pfl.core.vector_layout import VectorLayout
 from p2pfl.crypto.keyring import Keyring, Signer
 from p2pfl.crypto.suite import suite
 from p2pfl.gossip.contribution import noise_of
@@ -24,19 +23,13 @@ from p2pfl.gossip.group.machine import GroupMachine
 from p2pfl.gossip.group.plan import GroupPlan
 from p2pfl.gossip.group.star_machine import StarMachine
 from p2pfl.gossip.last_average import LastAverage
-from p2pfl.gossip.norm_bound import NormBound
+from p2pfl.gossip.norm_bound import bound_for
 from p2pfl.gossip.overlay.machine import PeerMachine
 from p2pfl.gossip.overlay.plan import Plan
 from p2pfl.gossip.round.secure_sum import MaskTerms
-from p2pfl.gossip.statistics_bound import Statistics, Variances
-from p2pfl.learning.constants import float_buffers
 from p2pfl.learning.task import Data, Task
-from p2pfl.learning.tensor_names import running_variances
-from p2pfl.learning.trainers.make_trainer import largest_step
-from p2pfl.learning.trainers.ranges import MaskedTrainer, positions_of
 from p2pfl.learning.trainers.step_size import honest_step
 from p2pfl.learning.trainers.trainer import Trainer
-from p2pfl.learning.training_terms import vectors_of
 from p2pfl.learning.vector import flatten, load_model
 from p2pfl.node.charter.membership import own_membership
 from p2pfl.node.disk.federation import Federation, open_federation
@@ -111,7 +104,7 @@ class Peer:
     federation: Federation
     transport: PeerTransport
     signer: Signer
-    trainer: Trainer | MaskedTrainer
+    trainer: Trainer
     initial: InitialVector
     started: PeerStarted
     plan: Plan | GroupPlan
@@ -157,7 +150,7 @@ class Peer:
         trainer = trainer_of(home, charter, task, data, seed, count)
         weight = member_weight(charter, data.count() if count is None else count)
         initial = _initial_vector(home, federation, trainer)
-        plan = plan_for(charter, identity.peer_id, task, trainer, initial.size)
+        plan = plan_for(charter, identity.peer_id, task, trainer.layout)
 
         started = PeerStarted(
             member=member.name,
@@ -215,7 +208,7 @@ class Peer:
             return None
         cipher_suite = suite(charter.security.suite, clock=time.perf_counter)
         audit = averaging.audit == "full"
-        ranges = self.trainer.ranges if isinstance(self.trainer, MaskedTrainer) else 0
+        ranges = self.trainer.layout.ranges
         return MaskTerms(
             cipher_suite, RING_BITS, averaging.clip, os.urandom, averaging.max_change, audit, noise_of(charter), ranges
         )
@@ -229,7 +222,7 @@ class Peer:
         }
 
 
-def _initial_vector(home: Home, federation: Federation, trainer: Trainer | MaskedTrainer) -> InitialVector:
+def _initial_vector(home: Home, federation: Federation, trainer: Trainer) -> InitialVector:
     """Load the starting model into the trainer, and return it as the vector that peers average."""
     continued_model = home.run_path / START_FILE  # exists only if the charter continues an earlier training
     load_model(continued_model if continued_model.exists() else federation.model_path, trainer.model)
@@ -245,23 +238,23 @@ def _own_transport(home: Home, charter: Charter, signer: Signer, model_bytes: in
     return Libp2pTransport.under(charter, signer.identity.seed(), site, relay=home.config.relay, needs=needs)
 
 
-def plan_for(charter: Charter, me: PeerId, task: Task, trainer: Trainer | MaskedTrainer, size: int) -> Plan | GroupPlan:
-    """Return a peer's plan with all that depends on its task, for an averaged vector of `size` values."""
-    plan = _plan_of(charter, me, size, trainer.fixed, largest_step(task, charter))
-    plan = replace(plan, norm_bound=_norm_bound_of(charter, task, trainer, size))
+def plan_for(charter: Charter, me: PeerId, task: Task, layout: VectorLayout) -> Plan | GroupPlan:
+    """Return a peer's plan with all that depends on its task, and on the layout of the averaged vector."""
+    step = honest_step(task, charter)
+    plan = _plan_of(charter, me, layout, max_step=step if layout.is_clipped else 0.0)
+    plan = replace(plan, norm_bound=bound_for(charter, step, layout))
     if isinstance(plan, GroupPlan):
         plan = replace(plan, start_timeout=charter.start_timeout)
     return plan if charter.continues is None else replace(plan, gather=GATHER_SECONDS)
 
 
-def _plan_of(charter: Charter, me: PeerId, parameters: int, fixed: int, max_step: float) -> Plan | GroupPlan:
+def _plan_of(charter: Charter, me: PeerId, layout: VectorLayout, max_step: float) -> Plan | GroupPlan:
     """Return what a peer's protocol needs to know of the charter.
 
     Args:
         charter: the charter.
         me: this peer's id.
-        parameters: the length of the averaged vector.
-        fixed: the number of extra values at its end.
+        layout: that of the averaged vector.
         max_step: the largest L2 norm by which a round's local steps move it; 0 for no limit.
 
     Raises:
@@ -269,70 +262,16 @@ def _plan_of(charter: Charter, me: PeerId, parameters: int, fixed: int, max_step
             members have to prove.
     """
     if charter.averaging.topology == "groups" or charter.averaging.masks == "on":
-        plan = replace(GroupPlan.for_peer(charter, me), parameters=parameters, fixed=fixed, max_step=max_step)
+        plan = replace(
+            GroupPlan.for_peer(charter, me), parameters=layout.size, fixed=layout.tail_length, max_step=max_step
+        )
         if plan.are_measured and not max_step:
             raise InvalidConfig(
                 "averaging.defense is norm-check, and the task's `measure` writes statistics into the model, which no "
                 "norm limits; remove `measure` from the task, or defense from the charter"
             )
         return plan
-    return replace(Plan.for_peer(charter, me), parameters=parameters, max_step=max_step)
-
-
-def _norm_bound_of(charter: Charter, task: Task, trainer: Trainer | MaskedTrainer, size: int) -> NormBound | None:
-    """Return the bound on how far an average may move the model, for an averaged vector of `size` values."""
-    # If the algorithm averages further vectors beside the model, the bound covers them too, because false ones would
-    # enter all later updates. Otherwise it covers only the model's values.
-    has_further_vectors = vectors_of(charter.training, charter.averaging) > 1
-    bounded_values = size if has_further_vectors else min(trainer.size, size - trainer.fixed)
-    # The bound follows from the charter if that limits a step, and otherwise from the steps that this peer measures.
-    bound = NormBound.of(charter, honest_step(task, charter), bounded_values)
-    bound = bound or NormBound.by_own_steps(charter, bounded_values)
-    if bound is None:
-        return None
-    if charter.averaging.bounds is not None:
-        bound = replace(bound, variances=_variances_of(trainer))
-    bound = _with_statistics(bound, trainer)
-    places = trainer.places if isinstance(trainer, MaskedTrainer) else None
-    if places is None or not charter.exempts_statistics or bound.has_table_statistics:
-        return bound
-    # A value that changes its place makes a long step in the vector, so no place may count in the vector's norm.
-    bound = replace(bound, exempt=Statistics(*places), buffers=bound.statistics)
-    averaging = charter.averaging
-    if averaging.max_change is not None or averaging.parts_key is not None:
-        return bound  # Compressed, such a change takes several rounds. Only the looser limit of statistics allows that.
-    return replace(bound, statistics=None)
-
-
-def _variances_of(trainer: Trainer | MaskedTrainer) -> Variances | None:
-    """Return where the averaged vector has running variances; None if nowhere."""
-    names = running_variances(float_buffers(trainer.model))
-    if not names:
-        return None
-    shared = trainer.shared_positions(positions_of(trainer.model, names))
-    offsets = np.zeros(len(shared), np.float32)
-    if isinstance(trainer, MaskedTrainer):
-        if trainer.center is not None:
-            offsets = trainer.center[shared]
-        if trainer.places is not None:
-            positions, factors = trainer.places
-            return Variances(positions[:, np.isin(positions, shared).any(axis=0)], factors, offsets)
-    return Variances(shared[None], np.ones(1), offsets)
-
-
-def _with_statistics(bound: NormBound, trainer: Trainer | MaskedTrainer) -> NormBound:
-    """Return the bound with the places of the statistics: the exempt ones, and those with a limit of their own."""
-    exempt = trainer.shared_positions(trainer.exempt)
-    if isinstance(trainer, MaskedTrainer) and trainer.places is not None:
-        positions, factors = trainer.places
-    else:
-        positions, factors = exempt[None], np.ones(1)
-    is_exempt = np.isin(positions, exempt).any(axis=0)
-    return replace(
-        bound,
-        statistics=None if is_exempt.all() else Statistics(positions.compress(~is_exempt, axis=1), factors),
-        exempt=Statistics(positions.compress(is_exempt, axis=1), factors) if is_exempt.any() else None,
-    )
+    return replace(Plan.for_peer(charter, me), parameters=layout.size, max_step=max_step)
 
 
 def _neighbor_names(plan: Plan | GroupPlan) -> tuple[str, ...]:
