@@ -31,6 +31,7 @@ from p2pfl.core.wire.messages import (
     MAX_SEQUENCE,
     MAX_WEIGHT,
     SIGNATURE_BYTES,
+    Activity,
     Bye,
     Hello,
     JobMessage,
@@ -45,7 +46,8 @@ from p2pfl.core.wire.versions import MAX_VERSION, SPOKEN, VERSION, Versions
 __all__ = [
     "DIGEST_BYTES", "LENGTH_BYTES", "MAX_ADDRESSES", "MAX_ADDRESS_BYTES", "MAX_HEADER_BYTES", "MAX_MESSAGE_BYTES",
     "MAX_PAYLOAD_BYTES", "MAX_PEER_ID_BYTES", "MAX_SEQUENCE", "MAX_VERSION", "MAX_WEIGHT", "SIGNATURE_BYTES", "SPOKEN",
-    "VERSION", "Bye", "Chunk", "Have", "Hello", "JobMessage", "Message", "Part", "Ping", "Proof", "StatementMessage",
+    "VERSION", "Activity",
+    "Bye", "Chunk", "Have", "Hello", "JobMessage", "Message", "Part", "Ping", "Proof", "StatementMessage",
     "Update", "Versions", "Want", "Whereabouts", "Withheld", "decode_header", "digest", "encode_header", "fits_proof",
     "has_digest", "header_length", "payload_length",
 ]  # fmt: skip

@@ -41,6 +41,7 @@ from p2pfl.core.wire.messages import (
     MAX_TOPIC,
     MAX_WEIGHT,
     SIGNATURE_BYTES,
+    Activity,
     Bye,
     Hello,
     JobMessage,
@@ -148,8 +149,8 @@ def _message(kind: object, charter: bytes, round: Round, rest: list[object]) -> 
     match kind, rest:
         case StatementMessage.kind, [signer, body, signature]:
             return StatementMessage(charter, round, _statement([signer, body, signature]))
-        case Ping.kind, []:
-            return Ping(charter, round)
+        case Ping.kind, [] | [_]:
+            return Ping(charter, round, Activity(integer("activity", rest[0], max(Activity))) if rest else None)
         case Bye.kind, []:
             return Bye(charter, round)
         case Update.kind, [length, spread, bool(complete), weight]:

@@ -24,6 +24,7 @@ from p2pfl.core.wire.messages import (
     Hello,
     JobMessage,
     Message,
+    Ping,
     Update,
     Whereabouts,
 )
@@ -58,6 +59,8 @@ def _fields(message: Message) -> list[object]:
             return _packed(message.statement)
         case Hello() if message.versions.highest != message.versions.lowest:
             return [message.versions.highest]
+        case Ping() if message.activity is not None:
+            return [int(message.activity)]
         case Update():
             return [message.length, message.spread, message.complete, message.weight]
         case Have():

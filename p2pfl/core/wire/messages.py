@@ -1,6 +1,7 @@
 """The messages by which peers keep a link, find each other, average with their neighbors, and run other jobs."""
 
 from dataclasses import dataclass
+from enum import IntEnum
 from typing import ClassVar
 
 from p2pfl.core.ids import Round
@@ -31,13 +32,25 @@ class Hello:
     versions: Versions = SPOKEN
 
 
+class Activity(IntEnum):
+    """What a peer does in its round, in the order of time: it waits for links, makes local steps, or is past them."""
+
+    STARTING = 0
+    TRAINING = 1
+    WAITING = 2
+
+
 @dataclass(frozen=True, slots=True)
 class Ping:
-    """The sender is alive, and in this round."""
+    """The sender is alive, and in this round.
+
+    `activity` is sent only on fixed graphs with `deadlines.training`. Releases that cannot read it refuse such terms.
+    """
 
     kind: ClassVar[int] = 1
     charter: bytes
     round: Round
+    activity: Activity | None = None
 
 
 @dataclass(frozen=True, slots=True)

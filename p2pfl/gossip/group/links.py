@@ -5,6 +5,7 @@ from p2pfl.core.machine import DropLink, Effect, Send, SetTimer
 from p2pfl.core.wire import Ping
 from p2pfl.gossip.group.members import Members
 from p2pfl.gossip.group.plan import GroupPlan
+from p2pfl.gossip.neighbor_waits import NeighborWaits
 
 HEARTBEAT = "heartbeat"
 """The key of the timer that calls `Links.on_heartbeat`."""
@@ -13,7 +14,8 @@ HEARTBEAT = "heartbeat"
 class Links:
     """One peer's links. It notes their state in `members`."""
 
-    def __init__(self, plan: GroupPlan, members: Members) -> None:
+    def __init__(self, plan: GroupPlan, members: Members, waits: NeighborWaits | None = None) -> None:
+        self._waits = waits
         self._plan = plan
         self._members = members
         self._heartbeat_due = 0.0
@@ -41,7 +43,8 @@ class Links:
 
     def ping(self, place: int, round: Round) -> Effect:
         """Tell a member that this peer is there, and in which round."""
-        return Send(self._plan.roster[place], Ping(self._plan.charter, round))
+        activity = None if self._waits is None else self._waits.activity
+        return Send(self._plan.roster[place], Ping(self._plan.charter, round, activity))
 
     def announce(self, round: Round) -> list[Effect]:
         """Tell the linked members that this peer enters a round. Those who are left out learn it from a heartbeat."""

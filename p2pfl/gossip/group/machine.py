@@ -103,6 +103,7 @@ class GroupMachine:
         self._state = state
         self._plan = plan
         self.weight = weight
+        self.waits = state.waits
         self._inbox = Inbox(state)
         self._bounds = Bounds(plan, initial, masks, weight)  # limits how far an average moves the model
         self._sessions = Sessions(state, weight)  # opens the session of each round
@@ -128,6 +129,8 @@ class GroupMachine:
         """Take one input; see `p2pfl.core.machine.Machine`."""
         if self._state.has_finished:
             return [RefuseBulk("this peer has finished")] if isinstance(input, BulkOffered) else []
+        if self.waits is not None:
+            self.waits.record(input, self.round, now)
         effects = self._take(input, now)
         if self._skips_advance(input, effects):
             return effects
@@ -399,8 +402,8 @@ class GroupMachine:
 
     def _on_checkpoint_written(self, written: Persisted, now: Seconds) -> list[Effect]:
         """Go on after a round, now that it is on the disk, unless neighbors have to be waited for."""
-        self._rounds.on_checkpoint_written(written)
-        return self._after_round(now) if self._rounds.may_close(now) else []
+        reports = self._rounds.on_checkpoint_written(written)
+        return reports + self._after_round(now) if self._rounds.may_close(now) else reports
 
     def _after_round(self, now: Seconds) -> list[Effect]:
         """Close the round, and enter the next one, catch up, or leave."""
@@ -535,6 +538,11 @@ class GroupMachine:
         """Return whether to begin before the deadline, given how many members of the own group have begun."""
         plan = self._plan
         members = self._state.members
+        if plan.awaits_neighbors:
+            # Neighbors that have begun wait for this peer, and know nothing of its other ones. They enter round 2 only
+            # if they have given it up.
+            have_all_reported = members.claiming(plan.neighbors, Round(0)) == len(plan.neighbors)
+            return have_all_reported or members.front(plan.colluders) >= max(2, self._state.round)
         # If more members than may collude are under way, in this round or a later one, the consortium runs.
         # Luring: colluders alone cannot make this peer begin without its other neighbors.
         if members.front(plan.colluders) >= max(1, self._state.round):

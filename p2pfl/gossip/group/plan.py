@@ -201,6 +201,22 @@ class GroupPlan:
         """Return the seconds that a round waits for members' local steps; 0 if only `deadlines.round` applies."""
         return (self.deadlines.training or 0.0) if round < self.rounds else 0.0
 
+    @property
+    def awaits_neighbors(self) -> bool:
+        """Whether members average in stars, and wait for neighbors that still train."""
+        return self.graph is not None and self.deadlines.training is not None
+
+    @cached_property
+    def rounds_with_steps(self) -> int:
+        """In how many rounds this peer trains. Steps after its last star would be in no model.
+
+        Without `awaits_neighbors` it makes them all the same, or it would settle before its neighbors have trained.
+        """
+        rounds = self.rounds
+        while self.awaits_neighbors and rounds and self.terms(Round(rounds - 1)).center is None:
+            rounds -= 1
+        return rounds
+
     def part(self, round: Round) -> ModelPart:
         """Return the part of the vector that a round averages.
 

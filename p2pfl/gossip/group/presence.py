@@ -174,6 +174,8 @@ class Presence:
         """
         plan = self._plan
         members = self._members
+        if plan.awaits_neighbors:
+            return round < plan.rounds and self._does_star_wait(plan.terms(round))
         front = members.front(plan.colluders)
         is_lead_normal = plan.training_timeout(round) > 0 or (plan.combines and front < round + LEAD)
         if not is_lead_normal or front >= plan.rounds:
@@ -185,6 +187,11 @@ class Presence:
         group = plan.terms(round).group
         not_gone_on = len(members.present(group)) - members.claiming(group, Round(round + 1))
         return 1 + not_gone_on >= threshold(len(group))  # With this peer, they are still a quorum.
+
+    def _does_star_wait(self, terms: RoundConfig) -> bool:
+        """Return whether this peer is in a star whose members have not gone on, as far as it sees them."""
+        remaining = {who for who in self._members.present(terms.group) if self._members[who].claim <= terms.round}
+        return terms.may_begin({terms.me, *remaining}) if terms.center == terms.me else terms.center in remaining
 
     # Whether enough members are here
 

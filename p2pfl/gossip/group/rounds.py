@@ -34,6 +34,7 @@ from p2pfl.gossip.group.first_statistics import FirstStatistics
 from p2pfl.gossip.group.inbox import Inbox
 from p2pfl.gossip.group.median_fetcher import LAST_STAGES, LONGEST_HOLD
 from p2pfl.gossip.group.model_state import read_only
+from p2pfl.gossip.group.patient_pace import PatientPace
 from p2pfl.gossip.group.presence import GroupStatus
 from p2pfl.gossip.group.sessions import Sessions
 from p2pfl.gossip.group.star_pace import StarPace
@@ -94,7 +95,7 @@ class _Pause:
 
     Attributes:
         session: that of the round.
-        record: the event that reports the round. It is emitted when the peer goes on.
+        record: the event that reports the round. It is emitted once the checkpoint is written.
         member_wait: ends the run if the neighbors stay away for too long.
         is_checkpoint_written: whether the round's result is on the disk.
     """
@@ -189,6 +190,7 @@ class _RunningRound:
     def _advance_session(self, status: GroupStatus, now: Seconds) -> list[Effect]:
         """Give the session up if it cannot succeed, let it take its next steps, and exclude proven liars."""
         session = self.session
+        expected = self._pace.expected(session, status, now)
         self._give_up_if_in_vain(session, now)
         if session.training_ends is None:
             session.training_ends = self._training.latest_end(now)
@@ -197,7 +199,7 @@ class _RunningRound:
         is_in_no_star = self._state.plan.graph is not None and len(session.terms.group) <= 1
         if is_in_no_star or session.needs_unready:
             return []
-        effects = [*session.advance(now, status.expected, status.lagging)]
+        effects = [*session.advance(now, expected, status.lagging)]
         for conviction in [*session.convictions.values()]:
             effects += self._state.convict(conviction)
         return effects
@@ -212,7 +214,8 @@ class _RunningRound:
         is_short = session.is_short
         if wait is not None and now >= wait.since + plan.deadlines.heartbeat:
             if wait.training:
-                waiting = events.waits_for_training(plan, state.round, wait.training, wait.since + timeout - now)
+                seconds = self._pace.training_left(session, wait.since, now)
+                waiting = events.waits_for_training(plan, state.round, wait.training, seconds)
                 return self._member_wait.report(waiting)
             is_short = not wait.are_enough
         if timeout and self._collects_since is not None:
@@ -402,7 +405,8 @@ class Rounds:
         statistics = FirstStatistics(state, resume)
         self._contributor = Contributor(state, bounds, self._training, statistics)
         self._adopter = Adopter(state, bounds, self._training, statistics)
-        self._pace = StarPace(state.plan, state.members, state.presence)
+        waits = state.waits
+        self._pace = StarPace(state.plan, state.members, state.presence) if waits is None else PatientPace(state, waits)
         self._syncing = syncing
         self._is_cut_noted = False
         self._current: _RunningRound | _Pause | None = None
@@ -426,10 +430,18 @@ class Rounds:
         self._pace.unready = self._sessions.unready  # members that have delayed earlier sums, and are not awaited
         # Members may still wait for this peer's average of an earlier round. They are told that there is none.
         effects += self._inbox.announced.end_round(Round(state.round - 1), session=None)
+        has_steps = state.round < state.plan.rounds_with_steps
+        if state.waits is not None and has_steps:
+            state.waits.begin_steps(now)
+        elif state.waits is not None and not self._training.is_under_way:
+            state.waits.end_steps(now)
         effects += state.links.announce(state.round)
-        if state.round < state.plan.rounds:
+        if has_steps:
             effects += state.enter(State.TRAINING)
             effects += self._training.begin(state.round, state.carried, now, state.step_timeout)
+        elif state.round < state.plan.rounds:
+            effects += state.enter(State.AVERAGING)
+            session.give_up()
         else:
             effects += state.enter(State.SETTLING)
             self._contributor.offer_untrained(session, now)
@@ -437,7 +449,12 @@ class Rounds:
 
     def on_trained(self, trained: Trained, now: Seconds) -> list[Effect]:
         """Take the result of the local steps."""
-        return self._contributor.on_trained(trained, now)
+        state = self._state
+        effects = self._contributor.on_trained(trained, now)
+        if state.waits is None:
+            return effects
+        state.waits.end_steps(now)
+        return effects + state.links.announce(state.round)
 
     def advance(self, now: Seconds) -> list[Effect]:
         """Do whatever the round allows now. In a pause that lasts too long, report who is missing."""
@@ -450,7 +467,9 @@ class Rounds:
         are_neighbors_overdue = now >= self._pace.enter_at
         if not are_neighbors_overdue:
             return []
-        missing_neighbors = self._pace.waiting(self._state.round)
+        missing_neighbors = self._pace.waiting(self._state.round, now)
+        if missing_neighbors.training:
+            return current.member_wait.report(missing_neighbors)
         return current.member_wait.wait(missing_neighbors, now)
 
     def _end(self, running: _RunningRound, outcome: Outcome, now: Seconds) -> list[Effect]:
@@ -462,12 +481,12 @@ class Rounds:
             session, outcome, self._contributor.contributed, now - running.began, has_sat_out=has_sat_out
         )
         self._current = _Pause(session, record, _MemberWait(state))
-        self._pace.enter_at = now + state.plan.deadlines.round + state.plan.training_timeout(state.round)
+        self._pace.enter_at = now + state.plan.deadlines.round  # the deadline for the neighbors to catch up
         checkpoint = state.carried.checkpoint(Round(state.round + 1), session.output.results())
         return [*effects, Persist(CHECKPOINT, checkpoint)]
 
-    def on_checkpoint_written(self, written: Persisted) -> None:
-        """Note that the checkpoint is on the disk. Its vectors come back as views of the file, which save memory."""
+    def on_checkpoint_written(self, written: Persisted) -> list[Effect]:
+        """Report the round, now that it is on the disk. Vectors come back as views of the file, which save memory."""
         state = self._state
         pause = self._pause()
         # The model is carried as two vectors: the last average (`base`), and what training has added (`update`).
@@ -478,6 +497,8 @@ class Rounds:
         if written.results is not None and pause.session.is_released:
             pause.session.output.keep_results(written.results)
         pause.is_checkpoint_written = True
+        reports: list[Event] = [*events.refutations(state.plan, pause.session), pause.record]
+        return [Emit(report) for report in reports]
 
     def may_close(self, now: Seconds) -> bool:
         """Return whether the round has ended, is on the disk, and nobody has to be waited for."""
@@ -488,14 +509,13 @@ class Rounds:
         return self._state.stop_asked or self._pace.may_enter_next(self._state.round, now, had_sum=had_sum)
 
     def close(self) -> tuple[list[Effect], AggregationRound]:
-        """Leave the round; return the events that report it, and its session."""
+        """Leave the round; return the event that ends a reported wait, and the session."""
         state = self._state
         pause = self._pause()
         self._inbox.past.add(state.round, pause.session)
         state.session = None
         self._current = None
-        reports: list[Event] = [*events.refutations(state.plan, pause.session), pause.record]
-        return [Emit(report) for report in reports], pause.session
+        return pause.member_wait.end(), pause.session
 
     def _pause(self) -> _Pause:
         if not isinstance(self._current, _Pause):
@@ -506,10 +526,10 @@ class Rounds:
         """Return the future times at which to call `advance`, even without an input."""
         current = self._current
         if isinstance(current, _RunningRound):
-            times = (*current.deadlines(), self._pace.skip_at)
+            times = (*current.deadlines(), self._pace.skip_at, *self._pace.deadlines())
             return [at for at in times if at is not None and now < at < math.inf]
         if current is not None and current.is_checkpoint_written:
-            times = (self._pace.enter_at, current.member_wait.fails_at)
+            times = (self._pace.enter_at, current.member_wait.fails_at, *self._pace.deadlines())
             return [at for at in times if at is not None and now < at]
         return []
 

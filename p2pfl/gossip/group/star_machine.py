@@ -181,7 +181,7 @@ class StarMachine:
     def _settling_from(self, resume: Resume) -> PeerMachine:
         """Return a settling machine that starts at this checkpoint."""
         plan = replace(self._settling_plan, norm_bound=self._rounds.norm_bound)
-        return PeerMachine(plan, resume.checkpoint.base, resume, self.weight)
+        return PeerMachine(plan, resume.checkpoint.base, resume, self.weight, self._rounds.waits)
 
     def _hand_over(self, base: Vector, now: Seconds) -> list[Effect]:
         """Begin to settle: pass the links and the received messages of the neighbors to the settling machine."""

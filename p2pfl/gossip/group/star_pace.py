@@ -2,16 +2,18 @@
 
 A star is *complete* if its center and enough leaves are present. Before a peer gives up an incomplete one, it waits
 while neighbors are in earlier rounds, and then for one more timeout. After a round, it waits until its neighbors have
-entered that round, or until a deadline. Without an overlay nothing waits here.
+entered that round, or until a deadline. Without an overlay nothing waits here. Under `deadlines.training`,
+`patient_pace.py` replaces these deadlines.
 """
 
+from collections.abc import Iterable
 from typing import NamedTuple
 
 from p2pfl.core.ids import Round, Seconds
 from p2pfl.core.trace import Waiting
 from p2pfl.gossip.group.members import Members
 from p2pfl.gossip.group.plan import GroupPlan
-from p2pfl.gossip.group.presence import Presence
+from p2pfl.gossip.group.presence import GroupStatus, Presence
 from p2pfl.gossip.round.rules import RoundConfig
 from p2pfl.gossip.round.session import AggregationRound
 
@@ -48,6 +50,18 @@ class StarPace:
         self._timed_out_waits: dict[int, _TimedOutWait] = {}
         """For each neighbor, the last wait for it that timed out."""
 
+    def deadlines(self) -> Iterable[float]:
+        """Return further times at which the peer must be woken."""
+        return ()
+
+    def expected(self, session: AggregationRound, status: GroupStatus, now: Seconds) -> frozenset[int]:  # noqa: ARG002
+        """Return the members that a session waits for. Call this before `sits_out`."""
+        return status.expected
+
+    def training_left(self, session: AggregationRound, since: float, now: Seconds) -> float:
+        """Return the seconds that a session still waits for local steps, if this peer adverted at `since`."""
+        return since + session.terms.training_timeout - now
+
     def sits_out(self, session: AggregationRound, round: Round, now: Seconds, step_timeout: float) -> bool:
         """Return whether this peer should give up the round's sum, and update `skip_at`.
 
@@ -68,23 +82,28 @@ class StarPace:
         if session.needs_unready or self._have_too_many_leaves_left(terms):
             self.skip_at = now
             return True
-        is_complete = self._presence.are_enough_for_sum(terms, round)
-        if is_complete:
+        if self._is_complete(session):
             self.skip_at = None
             return False
         return self._wait_for_star(round, now, step_timeout)
+
+    def _is_complete(self, session: AggregationRound) -> bool:
+        return self._presence.are_enough_for_sum(session.terms, session.terms.round)
 
     def _wait_for_star(self, round: Round, now: Seconds, step_timeout: float) -> bool:
         """Begin or continue the wait for an incomplete star; return whether it is over."""
         is_new_wait = self._last_incomplete_round != round
         if is_new_wait:
             self._last_incomplete_round = round
-            self.enter_at = now + self._plan.deadlines.round + self._plan.training_timeout(round)
+            self.enter_at = now + self._plan.deadlines.round
         # First, wait for neighbors that are in earlier rounds, since they may complete the star.
         if self._waits_for_neighbors(round, now):
             self.skip_at = self.enter_at
             return False
-        # Then the star gets at most one more timeout. Later calls never put that deadline off.
+        return self._is_last_timeout_over(round, now, step_timeout)
+
+    def _is_last_timeout_over(self, round: Round, now: Seconds, step_timeout: float) -> bool:
+        """Give an incomplete star one more timeout. Later calls never put that deadline off."""
         self.skip_at = now + step_timeout if self.skip_at is None else min(self.skip_at, now + step_timeout)
         return now >= self.skip_at and self._has_company(round)
 
@@ -122,7 +141,7 @@ class StarPace:
             return True
         return not self._waits_for_neighbors(round, now) and (had_sum or self._has_company(round))
 
-    def waiting(self, round: Round) -> Waiting:
+    def waiting(self, round: Round, now: Seconds) -> Waiting:  # noqa: ARG002
         """Return the event that tells the operator which neighbors have not reached `round` yet."""
         plan = self._plan
         missing = tuple(plan.names[who] for who in plan.neighbors if not self._has_reached(who, round))

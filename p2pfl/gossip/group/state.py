@@ -15,6 +15,7 @@ from p2pfl.gossip.group.model_state import ModelState
 from p2pfl.gossip.group.plan import GroupPlan
 from p2pfl.gossip.group.presence import Presence
 from p2pfl.gossip.membership import NO_ROUND
+from p2pfl.gossip.neighbor_waits import NeighborWaits
 from p2pfl.gossip.round.blame.conviction import Conviction
 from p2pfl.gossip.round.deadlines import REPEATS, RttEstimator
 from p2pfl.gossip.round.keyring import Keyring
@@ -46,6 +47,7 @@ class GroupState:
         session: the sum of `round`, also once it has ended; None while this peer is in no round.
         patience: how long to wait for an answer. Each session adapts it to how fast the others answer.
         members: what each other member has said of its round, and when it was last heard.
+        waits: the deadlines for neighbors; None in groups, and without `deadlines.training`.
         links: the connections to the others.
         presence: decides whom a round waits for.
         catch_up: fetches an average that this peer has missed.
@@ -70,7 +72,8 @@ class GroupState:
         self.patience = RttEstimator(shortest=MIN_WAIT, longest=longest_wait)
         members = Members(place for place in range(len(plan.roster)) if place != plan.me)
         self.members = members
-        self.links = Links(plan, members)
+        self.waits = NeighborWaits(plan.deadlines, plan.start_timeout) if plan.awaits_neighbors else None
+        self.links = Links(plan, members, self.waits)
         self.presence = Presence(plan, members)
         self.catch_up = CatchUp(plan, members)
         self.ending = Ending(plan, members)
@@ -93,7 +96,10 @@ class GroupState:
         last_possible = self.plan.rounds
         if self.plan.graph is None:  # In groups, up to `settle_rounds` rounds follow the training.
             last_possible += max(0, self.plan.settle_rounds - 1)
-        return Round(min(self.members.front(self.plan.colluders), last_possible))
+        front = Round(min(self.members.front(self.plan.colluders), last_possible))
+        if self.plan.awaits_neighbors:  # Neighbors are in different rounds, and a star that waits is not passed over.
+            return next(filter(self.presence.is_awaited_in, map(Round, range(self.round, front))), front)
+        return front
 
     @property
     def wanted(self) -> Round:

@@ -2,7 +2,8 @@
 
 In a round it trains, sends its model, waits for its neighbors' until a deadline, and averages. A neighbor that has lost
 its link, left, or missed a deadline is not awaited until its updates come in time again, so it costs at most one
-deadline. Its weight goes to the peer itself. A peer that is far behind the front jumps ahead.
+deadline. Its weight goes to the peer itself. A peer that is far behind the front jumps ahead. Under
+`deadlines.training`, a round also waits for neighbors that still train or wait themselves (`NeighborWaits`).
 
 Memory is allocated only for one update of each neighbor in this round and in each of the next `LOOKAHEAD`.
 """
@@ -56,17 +57,19 @@ from p2pfl.core.trace import (
     Note,
     RoundEnded,
     State,
+    Waiting,
 )
 from p2pfl.core.upload_log import Resume
-from p2pfl.core.wire import Bye, Hello, Message, Ping, Update
+from p2pfl.core.wire import Activity, Bye, Hello, Message, Ping, Update
 from p2pfl.crypto.masking.sum_header import WEIGHT_ONE
 from p2pfl.gossip.last_average import LastAverage
 from p2pfl.gossip.membership import NO_ROUND
+from p2pfl.gossip.neighbor_waits import NeighborWaits
 from p2pfl.gossip.overlay.average import Average
 from p2pfl.gossip.overlay.neighborhood import MAX_LIARS, NeighborUpdate
 from p2pfl.gossip.overlay.own_model import OwnModel
 from p2pfl.gossip.overlay.plan import Plan
-from p2pfl.gossip.overlay.settle import Claim, Settling
+from p2pfl.gossip.overlay.settle import Claim, Settling, why_unproven, why_unsettled
 from p2pfl.gossip.overlay.state import LOOKAHEAD, PeerState
 
 START = "start"
@@ -90,9 +93,21 @@ class PeerMachine:
         initial: the common initial model, float32 [parameters].
         resume: the state that this peer saved before it was restarted, if it was.
         weight: this peer's weight in averages, in units of 1 / WEIGHT_ONE.
+        waits: those of the stars that this machine settles after, if they had any.
     """
 
-    def __init__(self, plan: Plan, initial: Vector, resume: Resume | None = None, weight: int = WEIGHT_ONE) -> None:
+    def __init__(
+        self,
+        plan: Plan,
+        initial: Vector,
+        resume: Resume | None = None,
+        weight: int = WEIGHT_ONE,
+        waits: NeighborWaits | None = None,
+    ) -> None:
+        if waits is None and plan.deadlines.training:
+            waits = NeighborWaits(plan.deadlines, plan.start_timeout)
+        self._waits = waits
+        self._reported_wait: tuple[str, ...] = ()
         self._plan = plan
         self._state = PeerState(plan, Round(0) if resume is None else resume.checkpoint.round)
         self._model = OwnModel(self._state, initial, resume, weight)
@@ -103,6 +118,8 @@ class PeerMachine:
         self._heartbeat_due = Seconds(0.0)
         self._stage = _Stage.NOT_EXCHANGING
         self._round_began = Seconds(0.0)
+        self._sent_at = Seconds(0.0)
+        self._wakes_at = Seconds(0.0)
         self._loss: float | None = None
         self._settling = self._new_settling()
 
@@ -111,11 +128,18 @@ class PeerMachine:
         """The last vector of this run that was mixed with a neighbor's; None before the first."""
         return self._model.last_average
 
-    def handle(self, input: Input, now: Seconds) -> list[Effect]:  # noqa: PLR0912 - a case for each input
+    def handle(self, input: Input, now: Seconds) -> list[Effect]:
         """Handle one input; see `p2pfl.core.machine.Machine`."""
-        state = self._state
-        if state.phase in (State.DONE, State.FAILED):
+        if self._state.phase in (State.DONE, State.FAILED):
             return [RefuseBulk("this peer has finished")] if isinstance(input, BulkOffered) else []
+        if self._waits is None:
+            return self._take(input, now)
+        repeated = self._repeat_update(self._waits, input)
+        self._waits.record(input, self._state.round, now)
+        return [*repeated, *self._take(input, now), *self._wait_patiently(self._waits, now)]
+
+    def _take(self, input: Input, now: Seconds) -> list[Effect]:  # noqa: PLR0912 - a case for each input
+        state = self._state
         match input:
             case Started():
                 return self._on_started(now)
@@ -153,7 +177,7 @@ class PeerMachine:
             bypasses = [] if state.phase in (State.LINKING, State.LEAVING) else self._update_bypasses(now)
             pings = self._ping_or_drop(now)
             return [self._set_heartbeat(now), *bypasses, *pings]
-        if key == ROUND:
+        if key == ROUND and self._waits is None:
             return self._on_round_deadline()
         if key == LEAVE and state.phase is State.LEAVING:
             return state.finish(None)
@@ -179,11 +203,13 @@ class PeerMachine:
 
     def _on_averaged(self, result: object, now: Seconds) -> list[Effect]:
         """End the round, and begin the next one or leave."""
+        if self._stage is not _Stage.AVERAGING or not isinstance(result, Average):
+            raise OutOfTurn(f"an average arrived that round {self._state.round} did not ask for")
         effects = self._end_round(result, now)
         if self._state.stop_asked:
             return effects + self._leave(now)
         effects += self._catch_up() + self._state.report_standings()
-        if self._state.is_settling and self._is_settled():
+        if self._state.is_settling and self._is_settled(result, now):
             return effects + self._leave(now)
         return effects + self._begin_round(now)
 
@@ -228,8 +254,7 @@ class PeerMachine:
         neighbor.heard_at = now
         neighbor.left_after = None
         neighbor.offered_round = NO_ROUND
-        ping = Send(peer, Ping(self._plan.charter, self._state.round))
-        effects: list[Effect] = [Emit(LinkChanged(self._state.name(peer), up=True)), ping]
+        effects: list[Effect] = [Emit(LinkChanged(self._state.name(peer), up=True)), self._ping(peer)]
         if self._state.phase is State.LINKING:
             return effects + self._state.report_standings() + self._begin_if_ready(now)
         # Rounds do not wait for this neighbor until it has sent an update in time again.
@@ -297,13 +322,29 @@ class PeerMachine:
 
     # Waiting for the first links
 
+    @property
+    def _start_timeout(self) -> float:
+        """Seconds to wait for all neighbors. Before round 0, a member's script may still be in a batch queue."""
+        if self._state.round == 0 and self._plan.start_timeout:
+            return self._plan.start_timeout
+        return self._plan.deadlines.start
+
+    @property
+    def _timeout_alone(self) -> float:
+        """Seconds to wait for the first neighbor."""
+        if self._waits is None or self._state.is_settling:
+            return self._start_timeout
+        return self._start_timeout + (self._plan.deadlines.absent or 0.0)
+
     def _await_links(self, now: Seconds) -> Effect:
-        self._give_up_at = now + self._plan.deadlines.start
-        return self._set_start_timer(min(self._give_up_at, now + self._state.plan.gather))
+        self._give_up_at = now + self._timeout_alone
+        return self._set_start_timer(now + min(self._start_timeout, self._plan.gather))
 
     def _is_ready(self) -> bool:
         """Return whether all neighbors are linked, or more than may lie say that the rounds have begun."""
         neighborhood = self._state.neighborhood
+        if self._waits is not None and any(each.linked and each.claim == NO_ROUND for _, each in neighborhood):
+            return False  # Its greeting follows, and says in which round to begin.
         return len(neighborhood.linked()) == len(neighborhood.weights) or self._neighbors_ahead() > MAX_LIARS
 
     def _hasten_start(self, now: Seconds) -> list[Effect]:
@@ -318,7 +359,7 @@ class PeerMachine:
         if now < self._give_up_at:
             return [self._set_start_timer(min(now + self._plan.deadlines.heartbeat, self._give_up_at))]
         names = ", ".join(map(self._state.name, self._state.neighborhood.weights))
-        waited = f"no neighbor answered within {self._plan.deadlines.start:g} s"
+        waited = f"no neighbor answered within {self._timeout_alone:g} s"
         return self._state.finish(RoundFailed(f"{waited}: {names}; check their addresses, and that they run"))
 
     def _neighbors_ahead(self) -> int:
@@ -337,6 +378,10 @@ class PeerMachine:
         self._heartbeat_due = Seconds(now + self._plan.deadlines.heartbeat)
         return SetTimer(HEARTBEAT, self._heartbeat_due)
 
+    def _ping(self, peer: PeerId) -> Effect:
+        activity = None if self._waits is None else self._waits.activity
+        return Send(peer, Ping(self._plan.charter, self._state.round, activity))
+
     def _ping_or_drop(self, now: Seconds) -> list[Effect]:
         """Ping each linked member, or drop its link. Call this when the timer has fired, before it is set again."""
         # A late timer means that this peer was suspended, not that its neighbors were silent: their messages wait.
@@ -351,7 +396,7 @@ class PeerMachine:
             if silent > self._plan.deadlines.silence:
                 effects.append(DropLink(peer, f"no sign of life for {silent:.0f} s"))
             else:
-                effects.append(Send(peer, Ping(self._plan.charter, self._state.round)))
+                effects.append(self._ping(peer))
         return effects
 
     # One round
@@ -362,13 +407,24 @@ class PeerMachine:
         members = len(self._plan.names)
         return Settling(self._plan.diameter, members, step=rounds_since_training, joined=rounds_since_training)
 
+    def _round_to_join(self) -> Round:
+        """Return the round in which this peer should go on: its own, unless the neighbors have left that behind."""
+        state = self._state
+        front = state.neighborhood.front()  # the latest round that enough neighbors report
+        if self._waits is None:
+            return front if state.is_behind else state.round
+        # They would wait while this peer trains for rounds that they have ended. So it joins the slowest of them.
+        rounds = [min([each.claim, *each.updates]) for _, each in state.neighborhood if each.linked]
+        slowest = Round(max(state.round, min([front, *rounds])))
+        return front if front > slowest + LOOKAHEAD else slowest
+
     def _catch_up(self) -> list[Effect]:
         """Jump to the neighbors' round if it is far ahead, with the model that this peer has."""
         state = self._state
-        if not state.is_behind:
-            return []
         before = state.round
-        state.round = state.neighborhood.front()  # the latest round that enough neighbors report
+        state.round = self._round_to_join()
+        if state.round == before:
+            return []
         self._settling = self._new_settling()
         skipped_training_rounds = max(0, min(state.round, self._plan.rounds) - before)
         # The neighbors have trained on, so their averages may move this peer's model further than usual.
@@ -385,7 +441,10 @@ class PeerMachine:
         if state.is_settling:
             return [*state.enter(State.SETTLING), *self._exchange(now)]
         train = Train(state.round, self._model.vector, self._plan.window, self._model.mixed)
-        return [*state.enter(State.TRAINING), train]
+        if self._waits is None:
+            return [*state.enter(State.TRAINING), train]
+        self._waits.begin_steps(now)
+        return [*state.enter(State.TRAINING), *map(self._ping, state.neighborhood.linked()), train]
 
     def _on_trained(self, trained: Trained, now: Seconds) -> list[Effect]:
         """Take the result of the local steps, and send it."""
@@ -398,12 +457,46 @@ class PeerMachine:
 
     def _exchange(self, now: Seconds) -> list[Effect]:
         self._stage = _Stage.WAITING
-        deadline = Seconds(now + self._plan.deadlines.round)
-        return [
-            self._send_update(self._state.neighborhood.linked()),
-            SetTimer(ROUND, deadline),
-            *self._end_wait_if_done(),
-        ]
+        self._sent_at = now
+        update = self._send_update(self._state.neighborhood.linked())
+        if self._waits is None:
+            return [update, SetTimer(ROUND, Seconds(now + self._plan.deadlines.round)), *self._end_wait_if_done()]
+        self._waits.end_steps(now)
+        if self._state.is_settling:
+            self._waits.begin_settling(self._plan.diameter, now)
+        self._waits.begin_wait(self._state.round, now)
+        self._wakes_at = now  # `_wait_patiently` runs after each input, but `begin` is also called without one.
+        return [update, SetTimer(ROUND, now)]
+
+    def _wait_patiently(self, waits: NeighborWaits, now: Seconds) -> list[Effect]:
+        """Under `deadlines.training`, end the wait for updates once each neighbor's has come or is overdue."""
+        state = self._state
+        if self._stage is not _Stage.WAITING or state.phase in (State.DONE, State.FAILED):
+            return []
+        awaited = state.neighborhood.awaited(state.round, waits, now)
+        if not awaited or state.is_behind:
+            state.neighborhood.note_withheld(state.round, waits)
+            self._reported_wait = ()
+            return self._end_wait()
+        effects: list[Effect] = []
+        deadline = Seconds(max(awaited.values()))
+        if not now < self._wakes_at <= deadline:
+            self._wakes_at = deadline
+            effects.append(SetTimer(ROUND, deadline))
+        names = tuple(state.name(peer) for peer in awaited if not waits.has_trained(peer, state.round))
+        if names != self._reported_wait and now >= self._sent_at + self._plan.deadlines.heartbeat:
+            self._reported_wait = names
+            effects.append(Emit(Waiting(state.round, names, needed=1, seconds=deadline - now, training=True)))
+        return effects
+
+    def _repeat_update(self, waits: NeighborWaits, input: Input) -> list[Effect]:
+        """Send the update again to a neighbor that has just caught up, and had refused it as too early."""
+        match input:
+            case Received(peer, Ping(_, round, Activity())) | BulkOffered(peer, Update(round=round)):
+                has_caught_up = waits.round_of(peer) < self._state.round - LOOKAHEAD <= round
+                if has_caught_up and self._stage is _Stage.WAITING and peer in self._state.neighborhood.weights:
+                    return [self._send_update((peer,))]
+        return []
 
     def _send_update(self, peers: tuple[PeerId, ...]) -> Effect:
         """Send the model, with the spread that this peer knows of, and whether all reports of it have arrived."""
@@ -417,7 +510,7 @@ class PeerMachine:
     def _end_wait_if_done(self) -> list[Effect]:
         """End the wait if nobody is left to wait for, or if the neighbors are far ahead."""
         state = self._state
-        if self._stage is not _Stage.WAITING:
+        if self._stage is not _Stage.WAITING or self._waits is not None:
             return []
         is_anybody_awaited = any(neighbor.is_awaited(state.round) for _, neighbor in state.neighborhood)
         if is_anybody_awaited and not state.is_behind:
@@ -438,11 +531,9 @@ class PeerMachine:
         self._stage = _Stage.AVERAGING
         return [CancelTimer(ROUND), self._model.averaging()]
 
-    def _end_round(self, result: object, now: Seconds) -> list[Effect]:
+    def _end_round(self, result: Average, now: Seconds) -> list[Effect]:
         """End the round with its average, and count `state.round` up."""
         state = self._state
-        if self._stage is not _Stage.AVERAGING or not isinstance(result, Average):
-            raise OutOfTurn(f"an average arrived that round {state.round} did not ask for")
         self._stage = _Stage.NOT_EXCHANGING
         effects: list[Effect] = []
         for peer in result.rejected:
@@ -500,17 +591,31 @@ class PeerMachine:
         has_heard_all = original_neighbors <= set(result.heard)
         self._settling = self._settling.after_round(result.spread, reports, has_heard_all)
 
-    def _is_settled(self) -> bool:
+    def _is_settled(self, last: Average, now: Seconds) -> bool:
         """Return whether to stop settling: the models agree, nobody is left, or the rounds for it are used up."""
+        state = self._state
         verdict = self._settling.verdict()  # a bound on the distance between models, which comes every few rounds
         if verdict is not None and verdict.bound <= self._plan.tolerance:
             # After a lost message the bound may not hold for all members. The peer stops, but reports no agreement.
-            self._state.agreed = verdict.proven
+            state.agreed = verdict.proven
+        elif self._settling.step >= self._plan.settle_rounds:
+            state.disagreement = why_unsettled(self._plan.settle_rounds)
             return True
-        alone = all(
-            not neighbor.linked or neighbor.left_before(self._state.round) for _, neighbor in self._state.neighborhood
-        )
-        return alone or self._settling.step >= self._plan.settle_rounds
+        elif not self._is_alone(now):
+            return False
+        if not state.agreed:
+            state.disagreement = why_unproven(
+                [state.name(peer) for peer in self._plan.weights if peer not in last.heard]
+            )
+        return True
+
+    def _is_alone(self, now: Seconds) -> bool:
+        """Return whether all neighbors have left, or have no link and are not expected back."""
+        for peer, neighbor in self._state.neighborhood:
+            may_return = self._waits is not None and now < self._waits.until(peer)
+            if (neighbor.linked or may_return) and not neighbor.left_before(self._state.round):
+                return False
+        return True
 
 
 class _Stage(Enum):

@@ -11,6 +11,7 @@ from p2pfl.core.ids import PeerId, Round, Seconds
 from p2pfl.core.machine import Effect, Emit, Forsake, Seek, Vector
 from p2pfl.core.trace import MemberChanged, Note
 from p2pfl.gossip.membership import NO_ROUND, MemberView, Standing
+from p2pfl.gossip.neighbor_waits import NeighborWaits
 from p2pfl.gossip.overlay.mixing import bypasses, mixing_weight
 from p2pfl.gossip.overlay.plan import Plan
 from p2pfl.gossip.overlay.settle import Claim
@@ -64,15 +65,23 @@ class Neighbor(MemberView):
     offered_round: int = NO_ROUND
     updates: dict[Round, NeighborUpdate] = field(default_factory=dict)
 
+    @property
+    def withholds(self) -> bool:
+        """Whether the member keeps missing deadlines. A single update may have been lost."""
+        return not self.in_step and self.misses > 1
+
     def left_before(self, round: Round) -> bool:
         """Return whether the member said goodbye before `round`."""
         return self.left_after is not None and self.left_after < round
 
     def is_awaited(self, round: Round) -> bool:
         """Return whether `round` waits for the member's update."""
-        gone = not self.linked or self.left_before(round)
+        return self.linked and self.in_step and self.may_send(round)
+
+    def may_send(self, round: Round) -> bool:
+        """Return whether the member's update of `round` may still come."""
         # A member that was seen in a later round will not send an update for this one.
-        return not gone and round not in self.updates and self.in_step and self.offered_round <= round
+        return not self.left_before(round) and round not in self.updates and self.offered_round <= round
 
     def note_late(self) -> None:
         """Count an update that came after its round. After enough of them, let rounds wait for the member again.
@@ -128,6 +137,21 @@ class Neighborhood:
         credible = max(without_highest, default=min(claims))
         last_possible = self._plan.rounds + max(0, self._plan.settle_rounds - 1)  # with the rounds after training
         return Round(min(credible, last_possible))
+
+    def awaited(self, round: Round, waits: NeighborWaits, now: Seconds) -> dict[PeerId, float]:
+        """Return whose updates a round waits for under `deadlines.training`, and until when."""
+        deadlines = {}
+        for peer, neighbor in self:
+            if neighbor.may_send(round) and not neighbor.withholds:
+                deadlines[peer] = waits.update_due(peer, round)
+        return {peer: at for peer, at in deadlines.items() if now < at}
+
+    def note_withheld(self, round: Round, waits: NeighborWaits) -> None:
+        """Count a miss for each awaited neighbor that says it has trained, and whose update has not come."""
+        for peer, neighbor in self:
+            was_awaited = neighbor.linked and neighbor.may_send(round) and not neighbor.withholds
+            if was_awaited and waits.has_trained(peer, round):
+                neighbor.miss_deadline()
 
     def drop_updates_before(self, round: Round) -> None:
         """Forget updates of earlier rounds."""
@@ -195,7 +219,10 @@ class Neighborhood:
         dead_nodes = frozenset(map(roster.index, dead))
         weights = dict(self._plan.weights)
         for node, added in sorted(bypasses(self._plan.graph, roster.index(self._plan.me), dead_nodes).items()):
-            weights[roster[node]] = weights.get(roster[node], 0.0) + added
+            # Where members reach only their neighbors, all others seem dead. More weight at one end of an edge would
+            # then move the mean. Without `deadlines.training`, the other end may run a release that adds it.
+            if roster[node] not in weights or not self._plan.deadlines.training:
+                weights[roster[node]] = weights.get(roster[node], 0.0) + added
         return weights
 
     def _members_to_seek(self, dead: frozenset[PeerId]) -> frozenset[PeerId]:

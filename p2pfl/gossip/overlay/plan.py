@@ -37,6 +37,7 @@ class Plan:
         gather: seconds after which this peer begins with those who are there, if `deadlines.start` is longer.
         norm_bound: how far an average may move this peer's model; None for no limit.
         window: seconds that a round's training may take; infinite for no limit.
+        start_timeout: seconds to wait for the neighbors before round 0; None without `deadlines.training`.
     """
 
     me: PeerId
@@ -56,6 +57,7 @@ class Plan:
     gather: float = float("inf")
     norm_bound: NormBound | None = None
     window: float = float("inf")
+    start_timeout: float | None = None
 
     @classmethod
     def for_peer(cls, charter: Charter, me: PeerId) -> "Plan":
@@ -82,4 +84,5 @@ class Plan:
             deadlines=charter.deadlines,
             min_weight=min_weight(charter.averaging),
             window=charter.training.window or float("inf"),
+            start_timeout=charter.start_timeout if charter.deadlines.training else None,
         )

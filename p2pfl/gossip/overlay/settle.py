@@ -99,3 +99,17 @@ class Settling:
             return None
         hops = self.diameter if self.claim.complete else self.members - 1
         return SettlingStatus(hops**2 * self.claim.spread, self.claim.complete)
+
+
+def why_unproven(absent: Sequence[str]) -> str:
+    """Return the warning of a peer that has settled without these neighbors, or without a member farther away."""
+    who = ", ".join(absent) or "a member beyond this one's neighbors"
+    return f"the final averaging lacked {who}, so members may have different models; agree on whose model to use"
+
+
+def why_unsettled(settle_rounds: int) -> str:
+    """Return the warning of a peer that has used up the rounds for settling."""
+    return (
+        f"the models did not agree within averaging.settle_rounds = {settle_rounds}, so members may have different "
+        "models; raise it, or choose a graph with more links"
+    )

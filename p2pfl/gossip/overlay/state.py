@@ -35,6 +35,7 @@ class PeerState:
         round: the round that it is in.
         stop_asked: whether its operator has asked it to stop.
         agreed: whether the rounds after training have proved that all members' models agree.
+        disagreement: why they have ended without that proof; empty if they have not.
     """
 
     def __init__(self, plan: Plan, round: Round) -> None:
@@ -44,6 +45,7 @@ class PeerState:
         self.round = round
         self.stop_asked = False
         self.agreed = False
+        self.disagreement = ""
 
     @property
     def is_settling(self) -> bool:
@@ -79,7 +81,7 @@ class PeerState:
         outcome = "stopped" if self.stop_asked else "done"
         if error is not None:
             outcome = "failed"
-        reason = "" if error is None else str(error)
+        reason = self.disagreement if error is None else str(error)
         return [
             *self.enter(State.FAILED if error is not None else State.DONE),
             Emit(PeerFinished(outcome, self.round, self.agreed, reason)),

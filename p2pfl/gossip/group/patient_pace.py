@@ -1,0 +1,80 @@
+"""The pace of stars under `deadlines.training`: each neighbor has a deadline of its own, from `NeighborWaits`.
+
+A star waits for its members' adverts, and a peer that has ended a round waits until its neighbors have entered it.
+"""
+
+from collections.abc import Iterable
+
+from p2pfl.core.ids import Round, Seconds
+from p2pfl.core.trace import Waiting
+from p2pfl.gossip.group import events
+from p2pfl.gossip.group.presence import GroupStatus
+from p2pfl.gossip.group.star_pace import StarPace
+from p2pfl.gossip.group.state import GroupState
+from p2pfl.gossip.neighbor_waits import NeighborWaits
+from p2pfl.gossip.round.session import AggregationRound
+
+
+class PatientPace(StarPace):
+    """Decides whom a star waits for, when a peer gives it up, and when it may enter the next round."""
+
+    def __init__(self, state: GroupState, waits: NeighborWaits) -> None:
+        super().__init__(state.plan, state.members, state.presence)
+        self._excluded = state.excluded
+        self._waits = waits
+        self._awaited: dict[int, float] = {}
+        """The neighbors that were last found worth waiting for, with their deadlines."""
+
+    def deadlines(self) -> Iterable[float]:
+        """See `StarPace`."""
+        return self._awaited.values()
+
+    def _await(self, deadlines: dict[int, float], now: Seconds) -> None:
+        self._awaited = {who: at for who, at in deadlines.items() if now < at and not self._is_out(who)}
+
+    def _is_out(self, who: int) -> bool:
+        return who in self._excluded or self._members[who].left_after is not None
+
+    def expected(self, session: AggregationRound, status: GroupStatus, now: Seconds) -> frozenset[int]:  # noqa: ARG002
+        """Return a center's leaves, or a leaf's center, as far as they have adverted or may still do so."""
+        terms = session.terms
+        if session.is_trained:
+            self._waits.begin_wait(terms.round, now)
+        partners = terms.group if terms.center is None or terms.center == terms.me else (terms.center,)
+        deadlines = {}
+        for who in partners:
+            if who == terms.me or self._members[who].claim > terms.round:
+                continue
+            peer = terms.roster[who]
+            has_adverted = session.took_part(who)
+            deadlines[who] = self._waits.until(peer) if has_adverted else self._waits.update_due(peer, terms.round)
+        self._await(deadlines, now)
+        return frozenset(self._awaited)
+
+    def _is_complete(self, session: AggregationRound) -> bool:
+        terms = session.terms
+        if not session.is_trained:  # The neighbors' deadlines depend on how long this peer's steps take.
+            return True
+        if terms.center != terms.me:
+            return terms.center in self._awaited
+        return terms.may_begin({terms.me, *self._awaited})
+
+    def _wait_for_star(self, round: Round, now: Seconds, step_timeout: float) -> bool:
+        return self._is_last_timeout_over(round, now, step_timeout)
+
+    def _waits_for_neighbors(self, round: Round, now: Seconds) -> bool:
+        self._waits.begin_wait(round, now)
+        behind = (who for who in self._plan.neighbors if self._members[who].claim < round and who not in self.unready)
+        self._await({who: self._waits.until(self._plan.roster[who]) for who in behind}, now)
+        return bool(self._awaited)
+
+    def training_left(self, session: AggregationRound, since: float, now: Seconds) -> float:  # noqa: ARG002
+        """See `StarPace`."""
+        unheard = [at for who, at in self._awaited.items() if not session.took_part(who)]
+        return max(unheard or self._awaited.values(), default=now) - now
+
+    def waiting(self, round: Round, now: Seconds) -> Waiting:
+        """See `StarPace`."""
+        if not self._awaited:
+            return super().waiting(round, now)
+        return events.waits_for_training(self._plan, round, self._awaited, max(self._awaited.values()) - now)
