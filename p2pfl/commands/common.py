@@ -61,6 +61,14 @@ TOPOLOGIES_HELP = (
     "groups (new ones are drawn in each round), or a fixed graph: exponential, ring, complete, random-regular, torus, "
     "hypercube or path"
 )
+TopologyOption = Annotated[
+    str | None,
+    typer.Option(
+        metavar="GRAPH|FILE",
+        help="Gossip with neighbors on a graph: ring, torus, exponential, another of p2pfl topology, or a file with "
+        "two names in each line. Default: groups, in which all members reach each other.",
+    ),
+]
 SUITES_HELP = "The cipher suite of all connections: aes, sm4 or gm."
 MASKS_HELP = "Use secure aggregation, which reveals only the sum of the members' updates."
 MASKED = "secure aggregation: only sums are revealed"

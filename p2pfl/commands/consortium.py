@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from p2pfl.commands.common import AsJson, Changes, EpsilonOption, MemberFolder, emit, say
+from p2pfl.commands.common import AsJson, Changes, EpsilonOption, MemberFolder, TopologyOption, emit, say
 from p2pfl.commands.job_common import (
     DatasetName,
     Folder,
@@ -94,6 +94,7 @@ def propose(
             "numbers, and hides a large member's update poorly. 0, the default of a new job: equal weights.",
         ),
     ] = None,
+    topology: TopologyOption = None,
     epsilon: EpsilonOption = None,
     contributions: Annotated[
         bool, typer.Option("--contributions", help="End with each member's share. Fees: --set contributions.fee=100.")
@@ -125,7 +126,6 @@ def propose(
     from p2pfl.commands.text.jobs import comparison_json, result_lines
     from p2pfl.core.settings import merged, settings_from
     from p2pfl.node.consortium.client import Consortium
-    from p2pfl.node.script.trial.job_file import names_trial, settings_like
 
     column_names = None
     if columns is not None:
@@ -133,6 +133,8 @@ def propose(
     if task is not None and file is not None and ":" in task:
         # `--task file.py:ClassName` is relative to the current folder, but paths in settings are relative to `file`.
         task = str(Path(task).absolute())
+    if topology is not None and file is not None and Path(topology).is_file():
+        topology = str(Path(topology).absolute())
     from_options: dict[str, Any] = {
         "target": target,
         "columns": column_names,
@@ -140,17 +142,13 @@ def propose(
         "training": None if rounds is None else {"rounds": rounds},
         "start": None if start is None else str(start.absolute()),
         "weighted": weighted,
+        "topology": topology,
         "epsilon": epsilon,
         "contributions": {} if contributions else None,
     }
     given = {key: value for key, value in from_options.items() if value is not None}
     from_set = settings_from(changes or ())  # These are the values of `--set`, not changes of the charter.
     settings = merged(given, from_set)
-    if like is not None and names_trial(like):
-        if file is not None:
-            raise InvalidConfig(f"--like {like} takes the place of {file}; remove one, and give changes with --set")
-        settings = settings_like(Path(like), settings)
-        like = None
     tell = _say_on_stderr if as_json else say
     job = Consortium(folder).propose(
         file,

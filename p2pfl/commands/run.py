@@ -5,11 +5,11 @@ import sys
 from collections.abc import Sequence
 from importlib.util import find_spec
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from p2pfl.commands.common import Changes, refuse_options, say
+from p2pfl.commands.common import SUITES_HELP, Changes, TopologyOption, refuse_options, say
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.text import quoted
 
@@ -19,9 +19,10 @@ if TYPE_CHECKING:
 
 run_app = typer.Typer()
 
+USUAL_PEERS = 4
 MAX_PEERS = 32
 """Each peer of a trial is two processes, each with the model."""
-_OF_TRIALS = ("peers", "rounds", "alpha", "weighted", "seed", "changes", "folder")
+_OF_TRIALS = ("peers", "rounds", "topology", "suite", "alpha", "weighted", "seed", "changes", "folder")
 
 
 @run_app.command(epilog="Next: p2pfl propose FOLDER --like TRIAL; at a real member, p2pfl export.")
@@ -32,8 +33,13 @@ def run(
         list[str] | None, typer.Argument(metavar="[-- ARGUMENTS]", help="The script's own arguments.")
     ] = None,
     *,
-    peers: Annotated[int, typer.Option(min=3, max=MAX_PEERS, help="The number of peers on this machine.")] = 4,
+    peers: Annotated[
+        int | None,
+        typer.Option(min=3, max=MAX_PEERS, help="The number of peers on this machine. Default: 4, or a file's nodes."),
+    ] = None,
     rounds: Annotated[int, typer.Option(min=1, help="The number of rounds.")] = 10,
+    topology: TopologyOption = None,
+    suite: Annotated[str | None, typer.Option(help=f"{SUITES_HELP} Default: aes.")] = None,
     alpha: Annotated[
         float | None,
         typer.Option(help="The Dirichlet label skew; smaller is more non-IID. Default: 0.5, or IID without labels."),
@@ -67,8 +73,18 @@ def run(
         raise InvalidConfig("this installation leaves out trials; add --config FOLDER, or use a complete one")
     from p2pfl.core.settings import merged, settings_from
     from p2pfl.demo.trial.settings import TrialSettings
+    from p2pfl.node.charter.chosen_topology import nodes_of, with_topology
 
-    terms = merged({"training": {"rounds": rounds}}, settings_from(changes or ()))
+    terms: dict[str, Any] = {"training": {"rounds": rounds}}
+    if topology is not None:
+        terms["averaging"] = with_topology({}, topology)
+    if suite is not None:
+        terms["security"] = {"suite": suite}
+    if peers is None:
+        peers = len(nodes_of(terms.get("averaging", {}))) or USUAL_PEERS
+    if not 3 <= peers <= MAX_PEERS:
+        raise InvalidConfig(f"{topology}: has {peers} nodes; give a trial a graph of 3 to {MAX_PEERS}")
+    terms = merged(terms, settings_from(changes or ()))
     settings = TrialSettings(script, terms, arguments or (), peers, alpha, seed, weighted)
     _run_trial(settings, folder, debug=bool(context.obj))
 
@@ -120,11 +136,15 @@ def _show(result: "Result", folder: Path, settings: "TrialSettings") -> None:
     for note in result.notes:
         say(note)
     if result.clip_norm is not None:
-        say(
-            f"the largest update had norm {result.largest_update:.3g}; to bound poisoned updates in rounds of this "
-            f"length: --set training.clip_norm={result.clip_norm:g}"
-        )
-    if result.metrics:
+        largest = f"the largest update had norm {result.largest_update:.3g}"
+        bound = f"training.clip_norm={result.clip_norm:g}"
+        if "clip_norm" in settings.terms["training"]:
+            say(largest)
+        elif result.clip_doubt:
+            say(f"{largest}; propose --like does not set {bound}, because {result.clip_doubt}")
+        else:
+            say(f"{largest}; to bound mistaken updates, propose --like sets {bound}")
+    if result.metrics or result.gossip:
         say(f"plot: {folder / PLOT_FILE}")
     say(f"model: {folder / MODEL_FILE}")
     weighted = " --weighted MAX" if settings.weighted else ""

@@ -19,7 +19,7 @@ from p2pfl.demo.trial.results import (
     weighting_notes,
     why_no_comparison,
 )
-from p2pfl.node.script.trial.job_file import names_trial, settings_like
+from p2pfl.node.consortium.like_trial import names_trial, settings_like
 from p2pfl.node.script.trial.role import Role
 from tests.living import BANKS, make_consortium
 
@@ -33,6 +33,9 @@ from tests.living import BANKS, make_consortium
         ("train.py --set lr=1", "own arguments follow --"),
         ("train.py --set training.round=1", "unknown key"),
         ("train.py --set training.rounds=0", "at least one round"),
+        ("train.py --topology rign", "no such file"),
+        ("train.py --topology torus", "4 peers cannot form"),
+        ("train.py --suite sm5", "sm4"),
         ("train.py --job abcd", "only with --config"),
         ("train.py --config a --rounds 3", "only to a trial"),
         ("train.py --run .", "not empty"),

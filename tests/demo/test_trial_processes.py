@@ -84,7 +84,7 @@ def test_a_script_goes_from_a_trial_to_real_members(p2pfl, tmp_path):
     assert losses["centralized"] == pytest.approx([6 + error**2 for error in (4, 2, 1)])
     assert losses["federated"] == pytest.approx(losses["centralized"], rel=1e-4)
     assert losses["local-only"][-1] == pytest.approx(7 + 6 * 0.75**2)
-    assert "training.clip_norm=14\n" in output, "the largest update is 3.5 in each of four weights"
+    assert "not set training.clip_norm=14, " in output, "the largest update is 3.5 in each of four weights"
     assert Path("last.txt").read_text() == "federated-0 ['--debug']"
     assert "last written by federated-0, after its training: last.txt" in output
     assert not result["warnings"]
@@ -101,6 +101,18 @@ def test_a_script_goes_from_a_trial_to_real_members(p2pfl, tmp_path):
             assert "after round 2 of 2: loss 7.000" in output_of(script)
         assert p2pfl("export", "bank-a", "model.safetensors", "--job", job.id).code == 0
     assert load_file("model.safetensors")["w"] == pytest.approx([3] * 4, rel=1e-4)
+
+
+def test_a_trial_gossips_on_the_graph_in_a_file_under_sm4():
+    Path("links.csv").write_text("source,target\na,b\nb,c\nc,d\nd,e\ne,a")
+    output = output_of(start("--topology", "links.csv", "--suite", "sm4", "--rounds", "4", "--run", "trial"))
+    assert "starting 5 peers with secure aggregation, under sm4" in output
+    result = json.loads(Path("trial/comparison.json").read_text())
+    assert ["a", "e"] in result["graph"]["edges"]
+    distances = result["graph"]["distances"]["federated"]["values"]
+    assert distances[-1] < 0.01 < max(distances)
+    saved = load_file("trial/model.safetensors")["w"][0]
+    assert result["metrics"]["federated"]["loss"]["last"] == pytest.approx(6 + (saved - 4) ** 2, rel=1e-3)
 
 
 def test_an_error_shows_its_own_traceback_once_and_ends_all():

@@ -98,7 +98,8 @@ def charter_new(
     start: Start = None,
 ) -> None:
     """Write a new charter, with task, initial model and settings, but without members."""
-    from p2pfl.node.charter.new_charter import draft_charter, source_and_version, topology_terms
+    from p2pfl.node.charter.chosen_topology import topology_terms
+    from p2pfl.node.charter.new_charter import draft_charter, source_and_version
     from p2pfl.node.charter.noise_terms import (
         COST_OF_NOISE,
         epsilon_from,

@@ -12,8 +12,12 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
+import numpy as np
+from numpy.typing import NDArray
+
 from p2pfl.core.errors import InvalidConfig, RoundFailed
 from p2pfl.core.text import round_text
+from p2pfl.core.trace import Evaluated, Event, PeerFinished
 from p2pfl.node.script.trial.role import EVENTS_FILE, Gate, Role
 
 LOG_FILE = "log.txt"
@@ -52,6 +56,22 @@ class Record:
     largest_update: float = 0.0
     checksums: dict[str, int] = field(default_factory=dict)
     """Of each tensor that the script gave `p2pfl.join`. Only the centralized copy and federated-0 report them."""
+    drawn_steps: set[int | None] = field(default_factory=set)
+    """The numbers of steps that `federation.batches` gave its rounds; None for a round that did not use it."""
+    longest_seconds: float = 0.0
+    sketches: dict[int | None, NDArray[np.float32]] = field(default_factory=dict)
+    """On a graph, those of its model after each number of rounds; under None, that of a peer's last model."""
+    finished: PeerFinished | None = None
+    last_metrics: dict[str, float] = field(default_factory=dict)
+    """Those of its peer's last model. A peer that ends while the copy still trains cannot evaluate that."""
+
+    def note_of_peer(self, event: Event) -> None:
+        """Take in an event from the trace of the copy's peer."""
+        if isinstance(event, Evaluated):
+            self.curve[event.rounds] = event.metrics
+        elif isinstance(event, PeerFinished):
+            self.finished = event
+            self.last_metrics = self.curve.get(event.round, {})
 
 
 class Copy:
@@ -132,8 +152,12 @@ class Copy:
             case "trained":
                 record.rounds = event["rounds"]
                 record.steps = event["steps"]
+                record.drawn_steps.add(event["drawn"])
+                record.longest_seconds = max(record.longest_seconds, event["seconds"])
                 if math.isfinite(event["norm"]):
                     record.largest_update = max(record.largest_update, event["norm"])
+            case "sketched":
+                record.sketches[event["rounds"]] = np.frombuffer(bytes.fromhex(event["sketch"]), np.float32)
             case "refused":
                 kind = InvalidConfig if event["code"] == InvalidConfig.exit_code else RoundFailed
                 raise kind(f"{event['reason']} (in the copy {self.role.name})")

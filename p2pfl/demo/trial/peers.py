@@ -14,8 +14,8 @@ from p2pfl.demo.local_federation import LocalFederation, create_federation
 from p2pfl.demo.peer_process import run_process
 from p2pfl.node.disk.charter_file import CHARTER_FILE
 from p2pfl.node.disk.federation import open_federation
+from p2pfl.node.disk.trial_files import START_FILE
 from p2pfl.node.script.peer_process import OUTPUT_FILE
-from p2pfl.node.script.trial.role import START_FILE
 
 PRELOADED = ("p2pfl.node.jobs.training.run", "p2pfl.cli", __name__)
 """Unlike a demo's peers, these need neither scikit-learn nor an optimizer."""

@@ -8,11 +8,12 @@ from typing import Any
 from matplotlib.figure import Figure
 from matplotlib.ticker import MaxNLocator
 
+from p2pfl.demo.trial.gossip import draw_distances, draw_graph
 from p2pfl.demo.trial.results import Result
 from p2pfl.node.disk.store import write_atomic
+from p2pfl.node.disk.trial_files import RESULT_FILE
 from p2pfl.report.drawing import BLACK, BLUE, ORANGE, can_draw, png
 
-RESULT_FILE = "comparison.json"
 PLOT_FILE = "comparison.png"
 MAX_PLOTTED = 4
 _STYLES = {"local-only": (ORANGE, ":"), "federated": (BLUE, "-"), "centralized": (BLACK, "--")}
@@ -35,16 +36,19 @@ def _cell(result: Result, mode: str, metric: str) -> str:
 
 
 def write_report(folder: Path, result: Result) -> None:
-    """Write the figures, and a plot if there are metrics."""
+    """Write the figures, and a plot if there are metrics or a graph."""
     values = {
         "format": 1,
         "metrics": {mode: {name: _figures(result, mode, name) for name in result.metrics} for mode in result.curves},
         "largest_update": result.largest_update,
         "clip_norm": result.clip_norm,
+        "clip_norm_is_safe": result.clip_norm is not None and not result.clip_doubt,
+        "graph": None if result.gossip is None else result.gossip.to_json(),
+        "notes": result.notes,
         "warnings": result.warnings,
     }
     write_atomic(folder / RESULT_FILE, json.dumps(values, indent=1, allow_nan=False).encode())
-    if result.metrics:
+    if result.metrics or result.gossip:
         write_atomic(folder / PLOT_FILE, png(_plot(result)))
 
 
@@ -64,9 +68,12 @@ def _finite(value: float) -> float | None:
 
 def _plot(result: Result) -> Figure:
     metrics = result.metrics[:MAX_PLOTTED]
-    figure = Figure(figsize=(1 + 4 * len(metrics), 4), layout="constrained")
+    count = len(metrics) if result.gossip is None else len(metrics) + 2
+    rows = 2 if result.gossip is not None and count > 3 else 1
+    columns = math.ceil(count / rows)
+    figure = Figure(figsize=(1 + 4 * columns, 4 * rows), layout="constrained")
     for place, metric in enumerate(metrics, start=1):
-        axes = figure.add_subplot(1, len(metrics), place)
+        axes = figure.add_subplot(rows, columns, place)
         for mode in result.curves:
             series = result.series(mode, metric)
             color, style = _STYLES[mode]
@@ -75,5 +82,9 @@ def _plot(result: Result) -> Figure:
         axes.set_xlabel("rounds")
         axes.xaxis.set_major_locator(MaxNLocator(integer=True))
         axes.spines[["top", "right"]].set_visible(False)
-    figure.legend(handles=figure.axes[0].get_lines(), loc="outside lower center", ncols=3, frameon=False)
+    if result.gossip is not None:
+        draw_graph(figure.add_subplot(rows, columns, count - 1), result.gossip)
+        draw_distances(figure.add_subplot(rows, columns, count), result.gossip)
+    if metrics:
+        figure.legend(handles=figure.axes[0].get_lines(), loc="outside lower center", ncols=3, frameon=False)
     return figure

@@ -5,8 +5,11 @@ import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
+from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.demo.trial.copies import Curve, Record
+from p2pfl.demo.trial.gossip import Gossip
+from p2pfl.learning.training_terms import vectors_of
 
 CLIP_MARGIN = 2
 """The suggested `clip_norm` over the largest update of the trial. A guess."""
@@ -27,12 +30,16 @@ class Result:
     Attributes:
         curves: by mode, the mean over its copies. Without a comparison there is only `federated`.
         largest_update: the largest L2 norm of a peer's update in a round, before any clipping.
+        clip_doubt: why `clip_norm` may clip honest real members, and so stays out of the job; empty if it goes in.
+        gossip: None if the peers averaged in groups.
     """
 
     curves: Mapping[str, Curve]
     largest_update: float
     notes: Sequence[str]
     warnings: Sequence[str]
+    clip_doubt: str = ""
+    gossip: Gossip | None = None
 
     @property
     def metrics(self) -> list[str]:
@@ -62,16 +69,62 @@ class Result:
 
 
 def mean_curve(records: Sequence[Record]) -> Curve:
-    """Return the mean over copies, for the rounds and metrics that all of them have."""
-    common = set.intersection(*(set(record.curve) for record in records))
-    return {rounds: mean_metrics(records, rounds) for rounds in sorted(common)}
+    """Return for each round the mean over the copies that have evaluated it."""
+    evaluated = {rounds for record in records for rounds in record.curve}
+    return {rounds: mean_of([record.curve.get(rounds, {}) for record in records]) for rounds in sorted(evaluated)}
 
 
-def mean_metrics(records: Sequence[Record], rounds: int) -> dict[str, float]:
-    """Return the means of the metrics that all copies have after so many rounds."""
-    points = [record.curve.get(rounds, {}) for record in records]
-    names = [name for name in points[0] if all(name in point for point in points)]
+def mean_of(points: Sequence[Mapping[str, float]]) -> dict[str, float]:
+    """Return the means of the metrics that all points have. Empty points do not count."""
+    points = [point for point in points if point]
+    names = [name for name in next(iter(points), ()) if all(name in point for point in points)]
     return {name: sum(point[name] for point in points) / len(points) for name in names}
+
+
+def finishers(federated: Sequence[Record]) -> list[int]:
+    """Return the peers whose last models are the trial's result. The first one's is saved.
+
+    These are the peers that agree on their model, and have evaluated it. Without any, one peer stands for itself.
+    """
+    everyone = range(len(federated))
+    evaluated = [index for index in everyone if federated[index].last_metrics] or list(everyone)
+    agreeing = [index for index in evaluated if (end := federated[index].finished) is not None and end.agreed]
+    return agreeing or evaluated[:1]
+
+
+def federated_curve(federated: Sequence[Record], rounds: int) -> Curve:
+    """Return the mean curve of a training of so many rounds. It ends with the last model, whoever was late."""
+    last = [federated[index] for index in finishers(federated)]
+    end = min(last[0].finished.round, rounds) if last[0].finished else rounds  # Early stopping ends it sooner.
+    curve = {each: metrics for each, metrics in mean_curve(federated).items() if each < end}
+    return curve | {end: mean_of([record.last_metrics for record in last])}
+
+
+def clip_doubt(charter: Charter, federated: Sequence[Record], curve: Curve) -> str:
+    """Return why the updates of honest real members may be much longer than the trial's; empty if they are not.
+
+    Rounds of whole epochs grow with a member's data. A model that had little to learn made only short updates.
+    """
+    if charter.training.clip_norm:
+        return "the job keeps the trial's own training.clip_norm"
+    if vectors_of(charter.training, charter.averaging) > 1:
+        return "this training.algorithm cannot be clipped"
+    if {steps for record in federated for steps in record.drawn_steps} != {charter.training.local_steps}:
+        return "not all rounds had training.local_steps batches from federation.batches"
+    first = curve.get(0, {}).get("loss")
+    last = curve[max(curve)].get("loss")
+    if first is None or last is None:
+        return 'evaluate= gave no "loss"'
+    return "" if 0 <= last <= first / 2 < math.inf and first > 0 else "the loss has not halved"
+
+
+def each_once(of_peers: Mapping[str, Sequence[str]]) -> list[str]:
+    """Return the peers' lines without repetitions. One that not all peers have begins with their names."""
+    names: dict[str, list[str]] = {}
+    for name, lines in of_peers.items():
+        for line in dict.fromkeys(lines):
+            names.setdefault(line, []).append(name)
+    return [line if len(who) == len(of_peers) else f"{', '.join(who)}: {line}" for line, who in names.items()]
 
 
 def why_no_comparison(centralized: Record) -> list[str]:

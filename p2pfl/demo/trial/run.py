@@ -14,19 +14,25 @@ from typing import Any
 
 import tomlkit
 
+from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig, RoundFailed
 from p2pfl.core.settings import merged
-from p2pfl.core.trace import Evaluated
 from p2pfl.demo.launcher import Launcher, describe
 from p2pfl.demo.local_federation import LocalFederation
 from p2pfl.demo.signals import interrupted_by_signals
-from p2pfl.demo.trial.copies import Copy, Record
+from p2pfl.demo.trial.attendance import attendance_in
+from p2pfl.demo.trial.copies import Copy, Curve, Record
+from p2pfl.demo.trial.gossip import Gossip, distances_of
 from p2pfl.demo.trial.peers import create_peers, launcher_of
 from p2pfl.demo.trial.results import (
     Result,
+    clip_doubt,
     doubts,
+    each_once,
+    federated_curve,
+    finishers,
     mean_curve,
-    mean_metrics,
+    mean_of,
     start_warnings,
     verify_same_data,
     weighting_notes,
@@ -34,14 +40,16 @@ from p2pfl.demo.trial.results import (
 )
 from p2pfl.demo.trial.settings import TrialSettings
 from p2pfl.demo.trial.shared_files import shared_files
+from p2pfl.gossip.overlay.topology import overlay_of
 from p2pfl.node.charter.weighting import weighting_terms
 from p2pfl.node.disk.charter_file import CHARTER_FILE, load_charter
 from p2pfl.node.disk.run_files import MODEL_FILE, SOCKET_FILE
 from p2pfl.node.disk.store import write_atomic
+from p2pfl.node.disk.trial_files import JOB_FILE, START_FILE
 from p2pfl.node.jobs.training.ending import result_warnings
-from p2pfl.node.jobs.training.participation import participation_in
+from p2pfl.node.jobs.training.job_file import SECTIONS
 from p2pfl.node.script.runner import command_for
-from p2pfl.node.script.trial.role import JOB_FILE, START_FILE, Mode, Role
+from p2pfl.node.script.trial.role import Mode, Role
 
 POLL_SECONDS = 0.1
 QUIET_SECONDS = 15
@@ -86,7 +94,7 @@ class Trial:
             warnings = self._run_baselines(centralized)
             self._run_federation(federation)
         warnings += start_warnings(centralized.record, self._records("federated")[0])
-        shutil.copy(federation.homes[0].run_path / MODEL_FILE, self._folder / MODEL_FILE)
+        shutil.copy(self._result_run(federation) / MODEL_FILE, self._folder / MODEL_FILE)
         last_to_leave = next(copy for copy in self._copies if copy.role.mode == "federated")
         files = shared_files(Path.cwd(), first_join, last_to_leave.role.opened_at("leave"))
         return self._result(federation, files.notes, [*warnings, *files.warnings])
@@ -94,7 +102,7 @@ class Trial:
     def _found_federation(self, all_examples: int | None) -> LocalFederation:
         """Write the peers' folders, and the job's file for `p2pfl propose --like`."""
         settings = self._settings
-        terms = settings.terms
+        terms = {**settings.terms, "averaging": settings.averaging}
         job: dict[str, Any] = {"name": settings.script.name, "task": "script", "start": START_FILE}
         if settings.weighted:
             if not all_examples:
@@ -105,7 +113,8 @@ class Trial:
             terms = merged({"averaging": weighting_terms(all_examples)}, terms)
             job["weighted"] = all_examples
         federation = create_peers(self._folder, settings.peers, terms, settings.seed)
-        write_atomic(self._folder / JOB_FILE, tomlkit.dumps({**job, **settings.terms}).encode())
+        job |= {key: table for key, table in settings.terms.items() if key in SECTIONS}
+        write_atomic(self._folder / JOB_FILE, tomlkit.dumps(job).encode())
         return federation
 
     def _run_baselines(self, centralized: Copy) -> list[str]:
@@ -131,8 +140,9 @@ class Trial:
         return doubts(record, self._records("local-only"))
 
     def _run_federation(self, federation: LocalFederation) -> None:
-        is_secure = load_charter(self._folder / CHARTER_FILE).averaging.masks == "on"
-        self._tell(f"starting {self._settings.peers} peers {'with' if is_secure else 'WITHOUT'} secure aggregation")
+        charter = load_charter(self._folder / CHARTER_FILE)
+        masks = "with" if charter.averaging.masks == "on" else "WITHOUT"
+        self._tell(f"starting {self._settings.peers} peers {masks} secure aggregation, under {charter.security.suite}")
         launcher = launcher_of(federation, debug=self._debug)
         copies = [self._start("federated", index) for index in range(self._settings.peers)]
         self._launcher = launcher
@@ -142,6 +152,7 @@ class Trial:
         for copy in copies:
             copy.role.open("join")
         self._wait_until(lambda: not self._running())
+        self._look_at_peers()  # for their last events
 
     def _start(self, mode: Mode, index: int) -> Copy:
         """Start a copy, and return it when it has reached `p2pfl.join`."""
@@ -176,8 +187,7 @@ class Trial:
             raise RoundFailed(describe(failures, self._settings.peers))
         for record, entries in zip(self._records("federated"), self._launcher.read_new().values(), strict=True):
             for entry in entries:
-                if isinstance(entry.event, Evaluated):  # The last evaluation follows rounds without training.
-                    record.curve[min(entry.event.rounds, self._rounds)] = entry.event.metrics
+                record.note_of_peer(entry.event)
 
     def _let_one_leave(self) -> None:
         running = self._running()
@@ -198,11 +208,16 @@ class Trial:
             self._show_round("federated", federated)
 
     def _show_round(self, name: str, records: Sequence[Record]) -> None:
-        rounds = min(max(record.curve, default=0) for record in records)
+        reached = [record.finished.round if record.finished else max(record.curve, default=0) for record in records]
+        rounds = min(*reached, self._rounds)
         if rounds > self._rounds_shown.get(name, 0):
             self._rounds_shown[name] = rounds
             self._shown_at = time.monotonic()
-            figures = "".join(f"  {metric} {value:#.4g}" for metric, value in mean_metrics(records, rounds).items())
+            if rounds == self._rounds:  # A peer's last evaluation follows rounds without training.
+                metrics = mean_of([record.curve.get(each, {}) for record, each in zip(records, reached, strict=True)])
+            else:
+                metrics = mean_of([record.curve.get(rounds, {}) for record in records])
+            figures = "".join(f"  {metric} {value:#.4g}" for metric, value in metrics.items())
             self._tell(f"{name:<13} round {rounds} of {self._rounds}{figures}")
 
     def _running(self) -> list[Copy]:
@@ -211,21 +226,55 @@ class Trial:
     def _records(self, mode: Mode) -> list[Record]:
         return [copy.record for copy in self._copies if copy.role.mode == mode]
 
+    def _result_run(self, federation: LocalFederation) -> Path:
+        """Return the run folder of the peer whose model the trial saves."""
+        return federation.homes[finishers(self._records("federated"))[0]].run_path
+
     def _result(self, federation: LocalFederation, notes: list[str], warnings: list[str]) -> Result:
+        charter = load_charter(self._folder / CHARTER_FILE)
         federated = [copy for copy in self._copies if copy.role.mode == "federated"]
-        run = federation.homes[0].run_path
-        if (participation := participation_in(run)) is not None:
-            notes += participation.lines()
-            warnings += participation.warnings
+        records = self._records("federated")
+        runs = {home.config.name: home.run_path for home in federation.homes}
+        seconds = {name: record.longest_seconds for name, record in zip(runs, records, strict=True)}
+        attendance = attendance_in(runs, seconds, charter.deadlines)
+        curves: dict[str, Curve] = {mode: mean_curve(self._records(mode)) for mode in MODES if self._records(mode)}
+        curves["federated"] = federated_curve(records, self._rounds)
+
+        gossip = None if charter.averaging.topology == "groups" else self._gossip(charter)
+        if gossip is not None:
+            notes.append(gossip.line())
+        if renamed := [f"{peer} is {label}" for peer, label in self._settings.labels.items() if peer != label]:
+            notes.append(f"in the graph, {', '.join(renamed)}")
+        notes += attendance.notes
         if length := federated[0].round_length():
             notes.append(f"{length}; change it with --set training.local_steps=N")
         if self._settings.weighted:
-            notes += weighting_notes(self._records("federated"))
-        warnings += result_warnings(run)
-        warnings += [warning for copy in federated for warning in copy.warnings()]
+            notes += weighting_notes(records)
+
+        of_peers = {
+            name: [each for each in (*result_warnings(run), *copy.warnings()) if each not in attendance.replaced]
+            for (name, run), copy in zip(runs.items(), federated, strict=True)
+        }
         return Result(
-            curves={mode: mean_curve(self._records(mode)) for mode in MODES if self._records(mode)},
-            largest_update=max(copy.record.largest_update for copy in federated),
+            curves=curves,
+            largest_update=max(record.largest_update for record in records),
             notes=notes,
-            warnings=list(dict.fromkeys(warnings)),
+            warnings=[*warnings, *attendance.warnings, *each_once(of_peers)],
+            clip_doubt=clip_doubt(charter, records, curves["federated"]),
+            gossip=gossip,
+        )
+
+    def _gossip(self, charter: Charter) -> Gossip:
+        labels = self._settings.labels
+        ends = [record.finished.round for record in self._records("federated") if record.finished]
+        last_round = max([self._rounds, *ends])
+        distances: dict[str, dict[int, float]] = {"federated": distances_of(self._records("federated"), last_round)}
+        if alone := self._records("local-only"):
+            distances["local-only"] = {0: 0.0} | distances_of(alone, self._rounds)
+        return Gossip(
+            topology=self._settings.terms["averaging"]["topology"],
+            graph=overlay_of(charter),
+            names=[labels[name] for name in charter.names()],
+            distances=distances,
+            settling=last_round - self._rounds,
         )

@@ -18,8 +18,6 @@ from p2pfl.core.settings import validate
 from p2pfl.core.table_terms import TableTerms
 from p2pfl.core.terms import SEEDS, ModelTerms, TaskTerms, can_stop
 from p2pfl.gossip.group.grouping import group_count
-from p2pfl.gossip.overlay.topology import TOPOLOGIES
-from p2pfl.gossip.theory.graphs import parse
 from p2pfl.learning.constants import (
     apply_constants,
     float_buffers,
@@ -51,7 +49,7 @@ from p2pfl.node.charter.noise_terms import SCALES_ARE_SEEN, Epsilon, with_epsilo
 from p2pfl.node.disk.charter_check import CREATED_FOR, purpose_of
 from p2pfl.node.disk.charter_file import CHARTER_FILE
 from p2pfl.node.disk.first_release import NEW_TERMS
-from p2pfl.node.disk.store import read_text, sha256_of, write_atomic
+from p2pfl.node.disk.store import sha256_of, write_atomic
 from p2pfl.tables.draft import PATIENCE, training_for, with_scales
 from p2pfl.tables.read_options import options_of
 
@@ -268,26 +266,6 @@ def complete_draft(folder: Path, draft: Charter, task: LoadedTask) -> Charter:
         write_atomic(folder / task.path.name, task.path.read_bytes())
     sha256 = sha256_of(folder / draft.model.file, "the initial model")
     return draft.model_copy(update={"model": draft.model.model_copy(update={"sha256": sha256, "seed": None})})
-
-
-def topology_terms(topology: str) -> dict[str, Any]:
-    """Return the `[averaging]` settings for a topology.
-
-    Args:
-        topology: its name; or a file with a graph of members' names, as GraphML or as two names per line.
-
-    Raises:
-        InvalidConfig: the file has no such graph.
-    """
-    path = Path(topology)
-    if topology in TOPOLOGIES or not path.is_file():
-        return {"topology": topology}
-    try:
-        graph, names = parse(read_text(path, "a graph"), graphml=path.suffix.lower() == ".graphml", max_nodes=None)
-    except InvalidConfig as error:
-        raise InvalidConfig(f"{path}: neither GraphML (.graphml) nor two names a line: {error}") from error
-    pairs = [(names[one], names[other]) for one, other in graph.edges if one != other]
-    return {"topology": "edges", "edges": sorted((min(pair), max(pair)) for pair in pairs)}
 
 
 def _with_initial_model(

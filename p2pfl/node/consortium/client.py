@@ -42,6 +42,7 @@ from p2pfl.node.consortium.job_objects import (
     unfinished_advice,
 )
 from p2pfl.node.consortium.ledger_file import MIN_PREFIX, LedgerFile
+from p2pfl.node.consortium.like_trial import names_trial, settings_like
 from p2pfl.node.consortium.peer_state import PeerState, read_peer_state
 from p2pfl.node.consortium.proposing import JobRequest, propose
 from p2pfl.node.consortium.views import SHORT, JobView, job_view, job_views
@@ -212,7 +213,7 @@ class Consortium:
         tell: Tell = silently,
         confirm: Confirm | None = None,
         settings: Mapping[str, Any] | None = None,
-        like: "str | JobHandle | None" = None,
+        like: "str | os.PathLike[str] | JobHandle | None" = None,
         unfinished: bool = False,
         **keys: Any,
     ) -> "JobHandle":
@@ -230,11 +231,13 @@ class Consortium:
             tell: called with lines about the draft and this member's data.
             confirm: called before anything is signed; it raises to call the proposal off.
             settings: the same as `keys`.
-            like: a job that this member has approved, to propose again. The other arguments say what is to differ.
+            like: a job that this member has approved, to propose again, or the folder of a trial of `p2pfl run`. The
+                other arguments say what is to differ.
             unfinished: let `continues` be a training job that has failed, and begin with its last average here.
             **keys: further keys of a job's file, such as `target="default"` or `training={"rounds": 20}`. A training
                 job on a table has record-level DP (DP-SGD) at `epsilon=3`; give another number, or `epsilon="none"`.
                 `weighted=50_000` weights members by their training examples, of which none has more than that.
+                `topology="ring"` lets members gossip with their neighbors on that graph, or on one in a file of edges.
 
         Raises:
             InvalidConfig: a setting is wrong, this member's data does not fit, or a limit is reached.
@@ -243,6 +246,12 @@ class Consortium:
         invited = None if members is None else list(members)
         named = {"dataset": dataset, "members": invited, "min_members": min_members, "title": title, "note": note}
         arguments = keys | {key: value for key, value in named.items() if value is not None}
+        if isinstance(like, os.PathLike) or (isinstance(like, str) and names_trial(like)):
+            if isinstance(job, str | os.PathLike):
+                raise InvalidConfig(f"--like {like} takes the place of {job}; remove one, and give changes with --set")
+            changes = merged(merged(_values_of(job)[0], settings or {}), keys)
+            job = settings_like(Path(like), changes, self.file.charter.security, tell)
+            like = None
         common, of_kind, folder_of_files = _job_settings(job, settings or {}, arguments)
         earlier = continues.id if isinstance(continues, JobHandle) else continues
         request = JobRequest(

@@ -10,10 +10,10 @@ from p2pfl.lab.settings.scenario import Scenario
 from p2pfl.node.charter.defaults import with_defaults
 from p2pfl.node.charter.new_charter import draft_charter
 from p2pfl.node.disk.charter_file import CHARTER_FILE, load_charter
+from p2pfl.node.disk.trial_files import START_FILE
 from p2pfl.node.jobs.kind import Request
 from p2pfl.node.jobs.training.draft import draft_training
 from p2pfl.node.jobs.training.job_file import SECTIONS
-from p2pfl.node.script.trial.role import START_FILE
 
 
 def differing(charter, proposed):

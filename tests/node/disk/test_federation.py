@@ -24,8 +24,9 @@ from p2pfl.crypto.charter.signing import charter_faults, sign_charter
 from p2pfl.crypto.identity import Identity
 from p2pfl.learning.task import load_task, make_model
 from p2pfl.learning.vector import flatten, initial, load_model, save_model
+from p2pfl.node.charter.chosen_topology import topology_terms
 from p2pfl.node.charter.membership import join_charter, own_membership
-from p2pfl.node.charter.new_charter import INITIAL_FILE, draft_charter, redraw_model, topology_terms
+from p2pfl.node.charter.new_charter import INITIAL_FILE, draft_charter, redraw_model
 from p2pfl.node.disk import home as home_module
 from p2pfl.node.disk.addresses import check_address
 from p2pfl.node.disk.charter_check import terms_faults
@@ -645,8 +646,8 @@ def test_edges_are_read_from_a_file_and_survive_the_charter_s(tmp_path: Path) ->
     charter = draft_charter(tmp_path / "agreed", "x", "digits", {"averaging": terms})
     save_charter(tmp_path / "agreed" / "charter.toml", charter)
     assert load_charter(tmp_path / "agreed" / "charter.toml") == charter
-    for text in ("", "ant\n"):
+    for text, cause in (("", "2 nodes or more"), ("ant\n", "two names")):
         (tmp_path / "bad.txt").write_text(text)
-        assert "two" in fault(lambda: topology_terms(str(tmp_path / "bad.txt")))
+        assert cause in fault(lambda: topology_terms(str(tmp_path / "bad.txt")))
     (tmp_path / "bad.graphml").write_text("no xml")
-    assert "neither GraphML" in fault(lambda: topology_terms(str(tmp_path / "bad.graphml")))
+    assert "not GraphML" in fault(lambda: topology_terms(str(tmp_path / "bad.graphml")))

@@ -15,6 +15,7 @@ import p2pfl
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.demo.trial.peers import create_peers
 from p2pfl.learning.raw_tensor import RawTensor
+from p2pfl.node.disk.trial_files import START_FILE
 from p2pfl.node.jobs.training.script_messages import (
     Hello,
     Train,
@@ -25,7 +26,7 @@ from p2pfl.node.script.opening import FOLDER, JOB, folder_and_job
 from p2pfl.node.script.peer_link import read_terms
 from p2pfl.node.script.trial.baseline import BaselineLink
 from p2pfl.node.script.trial.link import TrialLink
-from p2pfl.node.script.trial.role import EVENTS_FILE, START_FILE, TRIAL, Role
+from p2pfl.node.script.trial.role import EVENTS_FILE, TRIAL, Role
 
 IDS = torch.arange(90)
 PAIRS = TensorDataset(IDS, IDS % 3)

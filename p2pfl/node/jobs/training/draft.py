@@ -181,7 +181,7 @@ def _with_given_model(request: Request, draft: Charter, model: Values) -> Charte
 
 def continued_training(request: Request, earlier: Job[Charter], given: JobFile) -> Charter:
     """Return an earlier job's terms with other settings, and with its last average as the initial model."""
-    changeable = {"name", "epsilon", "weighted", "security", "version", *SECTIONS}
+    changeable = {"name", "epsilon", "weighted", "topology", "security", "version", *SECTIONS}
     if fixed := sorted(given.model_fields_set - changeable):
         raise InvalidConfig(f"the job: {fixed[0]} does not apply with --continue, which keeps the task and the model")
     before = earlier.charter
@@ -214,8 +214,9 @@ def changed_terms(before: Charter, given: JobFile) -> dict[str, Any]:
     values = before.model_dump(exclude_none=True) if given.epsilon is None else with_epsilon(before, given.epsilon)
     for key in ("members", "signatures", "salts", "contributions"):  # Each job has its own.
         values.pop(key, None)
-    if (given.averaging or {}).get("topology", "groups") != "groups":
-        values["deadlines"].pop("training", None)
+    if (given.averaging or {}).get("topology") not in (None, before.averaging.topology):
+        for key in ("edges", "regroup", "combine_groups", "stars"):  # These belong to the earlier topology.
+            values["averaging"].pop(key, None)
     values = merged(values, given.sections())
     examples = given.example_settings()  # what the proposer has set in [privacy.examples]
     if "samples_min" in examples and "rate" not in examples:  # The two exclude each other, so drop the earlier rate.
@@ -297,8 +298,9 @@ def _table_terms_for(request: Request, job_file: JobFile, *, has_noise: bool) ->
     terms = merged(drafted, written)
 
     # Numbers are standardized with means and deviations. With "session", the members compute these together when the
-    # training begins. Noise would not cover those sums, so then they are fixed in the terms instead: "charter".
-    terms.setdefault("scaling", "charter" if has_noise else "session")
+    # training begins. Noise would not cover that sum, and a graph has no sum of all, so then they are in the terms.
+    has_graph = (job_file.averaging or {}).get("topology", "groups") != "groups"
+    terms.setdefault("scaling", "charter" if has_noise or has_graph else "session")
     is_all_by_hand = target is None and "scaling" in written  # Then nothing is taken from the proposer's rows.
     if terms["scaling"] == "charter" and not is_all_by_hand:
         scaled = with_scales(terms, _path_of(request), options_of(request.dataset.data))

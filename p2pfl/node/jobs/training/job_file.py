@@ -1,5 +1,6 @@
 """The settings that a member gives when it proposes a training, in a TOML file or as options, and their checks."""
 
+import os
 from typing import Annotated, Any
 
 from pydantic import Field, PlainValidator
@@ -7,6 +8,7 @@ from pydantic import Field, PlainValidator
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.settings import Settings, validate
 from p2pfl.core.terms import Names, SecurityTerms, Sha256
+from p2pfl.node.charter.chosen_topology import are_numbered, for_members, nodes_of, with_topology
 from p2pfl.node.charter.noise_terms import Epsilon, epsilon_from
 from p2pfl.node.charter.weighting import weighting_terms
 from p2pfl.node.disk.charter_file import load_any_charter
@@ -30,6 +32,7 @@ class JobFile(Settings):
         columns: the columns to predict it from; None for all that are usable.
         epsilon: the differential privacy budget of each row, or `none`. By default only the task `tabular` has noise.
         weighted: weights members by their training examples, of which none has more than this; 0 for equal weights.
+        topology: `groups`, a graph such as `ring`, or a file of edges. It replaces `averaging.topology`.
         name: a title.
         contributions: true, or the keys of `ContributionTerms`, to estimate what each member has contributed.
         seed: of the initial model.
@@ -42,6 +45,7 @@ class JobFile(Settings):
     columns: Names | None = None
     epsilon: Annotated[Epsilon | None, PlainValidator(epsilon_from)] = None
     weighted: Annotated[int, Field(ge=0, le=2**53)] | None = None
+    topology: str | None = None
     task: _Task = _Task()
     name: str | None = None
     contributions: bool | dict[str, Any] = False
@@ -73,6 +77,8 @@ def job_file_of(request: Request) -> JobFile:
     values = dict(request.values)
     if isinstance(values.get("task"), str):
         values["task"] = {"source": values["task"]}
+    if isinstance(values.get("topology"), os.PathLike):
+        values["topology"] = os.fspath(values["topology"])
     if isinstance(values.get("weighted"), bool):
         raise InvalidConfig(
             "the job: weighted is a number; give the most training examples that a member has, or 0 for equal weights"
@@ -91,4 +97,19 @@ def job_file_of(request: Request) -> JobFile:
         raise InvalidConfig("the job has both epsilon = none and privacy.examples; remove one")
     if given.epsilon is not None and examples.get("epsilon", given.epsilon) != given.epsilon:
         raise InvalidConfig("the job has both epsilon and another privacy.examples.epsilon; remove one")
-    return given
+    return given.model_copy(update={"averaging": _averaging_for(request, given) or None})
+
+
+def _averaging_for(request: Request, given: JobFile) -> dict[str, Any]:
+    """Return `[averaging]` with the chosen graph among the invited members."""
+    averaging = given.averaging or {}
+    if given.topology is not None:
+        averaging = with_topology(averaging, given.topology, request.beside)
+    nodes = nodes_of(averaging)
+    if not are_numbered(nodes) or set(nodes) & set(request.invited):  # The graph names members itself.
+        return averaging
+    placed = for_members(averaging, sorted(request.invited))
+    if placed != averaging:
+        links = ", ".join(f"{one} - {other}" for one, other in placed["edges"])
+        request.tell(f"the graph's nodes are the members in alphabetical order, so the links are {links}")
+    return placed

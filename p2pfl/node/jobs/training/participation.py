@@ -24,7 +24,7 @@ _CLIPPING = {
     "averages": Bounding.AVERAGE,
     "beyond_bound": Bounding.EXCEEDED,
 }
-_CLIPPING_TEXTS = {
+CLIPPING_TEXTS = {
     "updates": "training.clip_norm scaled this member's update down in {rounds}",
     "values": "values of this member were clipped for secure aggregation in {rounds}; raise averaging.clip, or with "
     "16 bits averaging.change_clip",
@@ -157,7 +157,7 @@ def participation_in(
     for key, count in clipped.items():
         if count:
             lines = warnings if key == "averages" else notes
-            lines.append(_CLIPPING_TEXTS[key].format(rounds=counted(count, "round")))
+            lines.append(CLIPPING_TEXTS[key].format(rounds=counted(count, "round")))
     return Participation(
         rounds, members, self_reported, without_average, missed, clipped, tuple(notes), tuple(warnings)
     )

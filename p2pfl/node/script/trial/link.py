@@ -2,6 +2,7 @@
 
 import math
 import sys
+import time
 import zlib
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
@@ -15,6 +16,7 @@ from p2pfl.learning.raw_tensor import RawTensor
 from p2pfl.learning.tensor_names import running_statistics
 from p2pfl.node.disk.charter_file import CHARTER_FILE
 from p2pfl.node.disk.run_files import PEERS_FOLDER
+from p2pfl.node.disk.trial_files import START_FILE
 from p2pfl.node.jobs.training.script_messages import (
     Answer,
     Request,
@@ -26,8 +28,9 @@ from p2pfl.node.script.matching import is_personal
 from p2pfl.node.script.peer_link import Link, Load, Terms, open_link, read_terms
 from p2pfl.node.script.saving import save_model
 from p2pfl.node.script.trial.baseline import BaselineLink
-from p2pfl.node.script.trial.role import START_FILE, Role
+from p2pfl.node.script.trial.role import Role
 from p2pfl.node.script.trial.seeding import seed_generators
+from p2pfl.node.script.trial.sketch import sketch_of
 from p2pfl.node.script.weights import Weights
 
 
@@ -82,6 +85,9 @@ class TrialLink:
         personal = [name for name in terms.shapes if is_personal(terms.charter, name)]
         self._outside_norm = {*tied, *personal, *running_statistics(terms.buffers)}
         self._request: Request | None = None
+        self._requested_at = 0.0
+        self._is_sketched = terms.charter.averaging.topology != "groups" and role.mode != "centralized"
+        self._averaged: list[str] = []
         self._steps = 0
         self._is_reseeded = False
 
@@ -97,28 +103,46 @@ class TrialLink:
 
     def exchange(self, answer: Answer, load: Load) -> Request | None:
         if isinstance(self._request, Train) and isinstance(answer, Trained):
-            # Measure first: sending overwrites the request's tensors.
-            norm = self._distance(self._request.tensors, answer.tensors)
-            self._role.tell("trained", rounds=self._request.round + 1, steps=self._steps, norm=norm)
+            self._measure(self._request, answer)  # first, because sending overwrites the request's tensors
         request = self._inner.exchange(answer, load)
         self._request = request
+        self._requested_at = time.monotonic()
         if isinstance(request, Train) and not self._is_reseeded:
             # Until here all copies drew alike, so that they split their data alike. Their dropout must differ.
             self._is_reseeded = True
             seed_generators(self._role.seed + 1 + self._role.index)
         return request
 
+    def _measure(self, request: Train, answer: Trained) -> None:
+        seconds = time.monotonic() - self._requested_at
+        floats = {name for name, tensor in answer.tensors.items() if tensor.is_floating}
+        self._averaged = sorted(floats - self._outside_norm)
+        norm = self._distance(request.tensors, answer.tensors)
+        rounds = request.round + 1
+        self._role.tell("trained", rounds=rounds, steps=self._steps, drawn=answer.steps, norm=norm, seconds=seconds)
+        if self._role.mode == "federated":
+            self._tell_sketch(request.round, request.tensors)
+        else:
+            self._tell_sketch(rounds, answer.tensors)
+
     def _distance(self, before: Mapping[str, RawTensor], after: Mapping[str, RawTensor]) -> float:
         """Return the L2 norm of an update, over the tensors that `training.clip_norm` bounds."""
         squares = 0.0
-        for name, tensor in after.items():
-            if name in before and tensor.is_floating and name not in self._outside_norm:
-                change = np.subtract(tensor.numbers(), before[name].numbers(), dtype=np.float32)
+        for name in self._averaged:
+            if name in before:
+                change = np.subtract(after[name].numbers(), before[name].numbers(), dtype=np.float32)
                 squares += float(np.vdot(change, change))
         return math.sqrt(squares)
 
+    def _tell_sketch(self, rounds: int | None, tensors: Mapping[str, RawTensor]) -> None:
+        """Report the model after so many rounds; with None, the peer's last."""
+        if self._is_sketched and self._averaged and all(name in tensors for name in self._averaged):
+            sketch = sketch_of(tensors[name] for name in self._averaged)
+            self._role.tell("sketched", rounds=rounds, sketch=sketch.tobytes().hex())
+
     def load_last_average(self, load: Load) -> Mapping[str, RawTensor]:
         tensors = self._inner.load_last_average(load)
+        self._tell_sketch(None, tensors)
         self._role.wait_at("leave")  # After their loops, all copies may save to the same file.
         return tensors
 

@@ -11,9 +11,6 @@ TRIAL = "P2PFL_TRIAL"
 """The environment variable with a copy's `Role`, as JSON."""
 OUTPUT = "P2PFL_OUTPUT"
 """The environment variable with the folder for a copy's own files."""
-JOB_FILE = "job.toml"
-START_FILE = "start.safetensors"
-"""In a trial's folder: its settings and its initial weights, which `p2pfl propose --like` reads."""
 EVENTS_FILE = "events.jsonl"
 POLL_SECONDS = 0.05
 

@@ -1,0 +1,100 @@
+"""Reads a trial's settings for `p2pfl propose --like TRIAL`."""
+
+import json
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import Any
+
+from p2pfl.core.charter import Charter
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.settings import merged, parse_toml, validate
+from p2pfl.core.terms import SecurityTerms, TrainingTerms
+from p2pfl.node.disk.charter_file import CHARTER_FILE, load_charter
+from p2pfl.node.disk.store import read_text
+from p2pfl.node.disk.trial_files import JOB_FILE, RESULT_FILE, START_FILE
+
+_SHAPING_UPDATES = ("local_steps", "steps_max", "window", "batch_size", "learning_rate", "algorithm", "options")
+"""The keys of `[training]` on which the length of an honest update depends."""
+
+
+def names_trial(like: str) -> bool:
+    """Return whether the value of `--like` is a path, and not the beginning of a job's id."""
+    is_hexadecimal = set(like.lower()) <= set("0123456789abcdef")
+    if is_hexadecimal:
+        return bool(like) and Path(like, JOB_FILE).is_file()
+    return "/" in like or Path(like).exists()
+
+
+def settings_like(
+    trial: Path,
+    changes: Mapping[str, Any],
+    security: SecurityTerms | None = None,
+    tell: Callable[[str], None] = lambda _: None,
+) -> dict[str, Any]:
+    """Return a trial's settings with these changes. They name its initial weights, never its trained ones.
+
+    Args:
+        trial: the trial's folder.
+        changes: keys of a job's file.
+        security: the consortium's, which no job can change.
+        tell: is called with what the job takes from the trial's measurements, and what it does not.
+
+    Raises:
+        InvalidConfig: the folder is no trial's, or the trial was weighted and the changes give no new bound.
+    """
+    path = trial / JOB_FILE
+    if not path.is_file():
+        raise InvalidConfig(f"--like {trial}: there is no {path}; name the folder of p2pfl run SCRIPT, or a job's id")
+    values = parse_toml(read_text(path, "the trial's settings"), str(path))
+    if values.get("weighted") and "weighted" not in changes:
+        raise InvalidConfig(
+            f"--like {trial}: the trial weighted by examples; add --weighted MAX, an upper bound on any real "
+            "member's number of examples, or --weighted 0 for equal weights"
+        )
+    values["start"] = str(trial.absolute() / str(values.get("start", START_FILE)))
+    if isinstance(changes.get("averaging"), Mapping) and changes["averaging"].get("topology", "edges") != "edges":
+        values = merged(values, {"averaging": {"edges": []}})
+    values = merged(values, changes)
+    if not (trial / CHARTER_FILE).exists():  # The job's file and the weights were copied alone.
+        return values
+    tried = load_charter(trial / CHARTER_FILE)
+    if security is not None and tried.security.suite not in (security.suite, SecurityTerms().suite):
+        tell(
+            f"WARNING: the trial ran under {tried.security.suite}, but the job runs under this consortium's suite, "
+            f"{security.suite}"
+        )
+    return _with_clip_norm(values, trial, tried, tell)
+
+
+def _with_clip_norm(values: dict[str, Any], trial: Path, tried: Charter, tell: Callable[[str], None]) -> dict[str, Any]:
+    """Add the trial's bound, unless the user has chosen one, or honest updates of the job may be longer."""
+    training = validate(TrainingTerms, values.get("training", {}), "the job: training")
+    clip_norm = _safe_clip_norm(trial / RESULT_FILE)
+    if clip_norm is None or "clip_norm" in training.model_fields_set:
+        return values
+    changed = [f"training.{key}" for key in _SHAPING_UPDATES if getattr(training, key) != getattr(tried.training, key)]
+    if training.rounds > tried.training.rounds:
+        changed.append("training.rounds")
+    if values.get("privacy") or values.get("epsilon") not in (None, "none"):  # A trial with noise has its own bound.
+        changed.append("privacy")
+    if Path(str(values["start"])).resolve() != (trial / START_FILE).resolve():
+        changed.append("start")
+    if changed:
+        tell(
+            f"the trial's training.clip_norm of {clip_norm:g} is left out, because {changed[0]} differs; for a bound "
+            "on mistaken updates, run a trial with the job's settings"
+        )
+        return values
+    tell(f"training.clip_norm is {clip_norm:g}, twice the trial's largest update; --set training.clip_norm=0 for none")
+    return merged(values, {"training": {"clip_norm": clip_norm}})
+
+
+def _safe_clip_norm(path: Path) -> float | None:
+    """Return None also for a trial that has failed, or was made by release 0.4.0."""
+    if not path.exists():
+        return None
+    try:
+        result = json.loads(read_text(path, "the trial's result"))
+        return float(result["clip_norm"]) if result.get("clip_norm_is_safe") else None
+    except (ValueError, TypeError, KeyError, AttributeError) as error:
+        raise InvalidConfig(f"{path}: is damaged; remove it, or run the trial again") from error
