@@ -37,7 +37,7 @@ def join_flower(
         node_config: its `context.node_config`.
         train_config: what the record `config` has for training, beside `server-round`.
         evaluate_config: the same for evaluating.
-        options: `examples`, `job` and `same`, as for `p2pfl.join`.
+        options: `examples`, `job`, `same` and `compare_code`, as for `p2pfl.join`.
 
     Raises:
         InvalidConfig: the folder, the charter, the model or the app's reply does not fit.

@@ -28,17 +28,18 @@ from p2pfl.node.jobs.training.script_messages import (
 )
 from p2pfl.node.jobs.training.verdict import judge_training
 from p2pfl.node.script.batches import Batches
+from p2pfl.node.script.code_digests import code_digests, script_name
 from p2pfl.node.script.constant_watch import ConstantWatch
 from p2pfl.node.script.digests import digests_of
 from p2pfl.node.script.frameworks import link_for, weights_of
 from p2pfl.node.script.matching import match
+from p2pfl.node.script.mistakes.local_weights import warn_if_local
+from p2pfl.node.script.mistakes.watch import MistakeWatch
 from p2pfl.node.script.opening import FOLDER, folder_and_job
 from p2pfl.node.script.partitioning import partitioned_examples, warn_of_several_lengths
 from p2pfl.node.script.peer_link import Link
-from p2pfl.node.script.progress_watch import FALLEN_BACK, TRAINS_ALONE, ProgressWatch
 from p2pfl.node.script.trial.link import open_trial_link
 from p2pfl.node.script.trial.role import own_role
-from p2pfl.node.script.unchanged import UnchangedModel, is_unchanged
 from p2pfl.node.script.weights import DefaultEvaluate, Evaluate, Weights
 from p2pfl.node.script.window import IGNORES_WINDOW, Ranks, Window
 
@@ -55,6 +56,7 @@ def join(
     examples: int | None = None,
     job: str | None = None,
     same: Mapping[str, Any] | None = None,
+    compare_code: bool = True,
 ) -> Iterator["Joined"]:
     """Take part in federated training with this model. Iterate over the result, and train in each round.
 
@@ -79,11 +81,13 @@ def join(
         job: the id of an approved job, or its beginning, to train beside `p2pfl serve`. None: that of `p2pfl run`,
             or else the charter's own training job, for which a peer is started.
         same: what must be equal at all members, by name, such as the list of classes. Before its first round the peer
-            compares hashes with the other members, and ends if its value is not that of most.
+            compares hashes with the other members, and ends the script if its value is not that of most.
+        compare_code: whether to compare hashes of the script and its local modules with the other members, and to
+            warn if they differ.
 
     Raises:
         InvalidConfig: the folder, the charter, the model or a value of `same` does not fit.
-        RoundFailed: the peer has ended before the last round, or another rank has failed.
+        RoundFailed: the peer has refused an update or ended before the last round, or another rank has failed.
     """
     if model is None:
         raise InvalidConfig("p2pfl.join: the model is missing; write p2pfl.join(model=model)")
@@ -96,7 +100,14 @@ def join(
     else:
         opening = open_trial_link(role, weights, partitioned_examples() if examples is None else int(examples))
     with opening as link:
-        yield Joined(link, weights, evaluate, examples, digests)
+        code = code_digests() if compare_code and role is None else {}  # The copies in a trial run one file.
+        federation = Joined(link, weights, evaluate, examples, digests, code)
+        try:
+            yield federation
+        except BaseException as error:
+            watch_of(federation).leave(has_failed=not isinstance(error, SystemExit) or bool(error.code))
+            raise
+        watch_of(federation).leave(has_failed=False)
 
 
 class Joined:
@@ -114,16 +125,15 @@ class Joined:
         evaluate: Evaluate | None,
         examples: int | None,
         digests: Mapping[str, str],
+        code: Mapping[str, str] | None = None,
     ) -> None:
         self._link = link
         self._weights = weights
         self._given_evaluate = evaluate
         self._examples = examples
         self._digests = digests
+        self._code = code or {}
         self._loss: float | None = None
-        self._has_warned_of_no_change = False
-        self._has_warned_of_training_alone = False
-        self._progress = ProgressWatch()  # compares the models of successive rounds, to warn of lost training
         self._constants = ConstantWatch(weights)
         self._ranks = link if isinstance(link, Ranks) else None
         self._is_first_rank = self._ranks is None or self._ranks.is_first_rank
@@ -131,6 +141,7 @@ class Joined:
         self._window = Window(0, self._ranks)
         self._has_warned_of_window = False
         self._read_charter()
+        self._watch = MistakeWatch(weights, self._terms, self._key_of_name, is_first_rank=self._is_first_rank)
 
     @property
     def model(self) -> Any:
@@ -143,10 +154,12 @@ class Joined:
     @model.setter
     def model(self, model: Any) -> None:
         self._weights.model = model
+        warn_if_local(model)
 
     @property
     def output(self) -> Path:
         """The folder for the script's files: in a trial one for each copy of the script, else the working folder."""
+        self._watch.note_output()
         role = own_role()
         return Path.cwd() if role is None else role.output
 
@@ -205,15 +218,12 @@ class Joined:
         # A peer may end early, as when the charter changes. `connect` is False only after all rounds.
         while self._link.connect():
             self._read_charter()  # The members may have signed a new version meanwhile.
+            self._watch.begin_loop(self._terms)
             yield from self._answer_requests()
             self.disconnect()
             self._constants.end()
         last_model = self._link.load_last_average(self._load)
-        if self._terms.charter.training.patience is not None:
-            return  # Early stopping goes back to an earlier model on purpose.
-        if last_model and self._progress.has_fallen_back(self._link.initial_model(), last_model):
-            # The last model is nearly the initial one again, as when most members do not train.
-            warnings.warn(FALLEN_BACK, stacklevel=2)  # the user's `for`
+        self._watch.end_loop(self._link, last_model)
 
     def _answer_requests(self) -> Iterator[int]:
         """Answer the peer until it ends. For a request to train, yield the round, so that the user's loop does it."""
@@ -224,6 +234,7 @@ class Joined:
             self._constants.begin()
             for warning in request.warnings:
                 warnings.warn(f"p2pfl.join: {warning}", stacklevel=3)  # the user's `for`
+            self._watch.note_request(request)
             if isinstance(request, Train):
                 if request.kept:  # After a restart: the saved states of the objects in `keep`, such as optimizers.
                     self._weights.restore(request.kept)
@@ -234,8 +245,7 @@ class Joined:
                     yield request.round
                 self._warn_if_window_is_ignored(request.round)
                 message = self._trained(request.round)
-                self._warn_if_unchanged(request, message)
-                self._warn_if_averages_are_ignored(request, message)
+                self._watch.note_trained(request, message)
                 stage = f"after round {request.round + 1} of {self.rounds}"
             else:
                 message = Evaluated(self._metrics())
@@ -283,7 +293,16 @@ class Joined:
         if examples is None and self._terms.charter.averaging.weights == "samples":
             examples = partitioned_examples()
             warn_of_several_lengths()
-        return Hello(examples, bool(self._evaluate), self._digests, self._read(self._reshaped_personal))
+        personal = self._read(self._reshaped_personal)
+        return Hello(
+            examples,
+            bool(self._evaluate),
+            self._digests,
+            personal,
+            script=script_name(),
+            code=self._code,
+            takes_notices=True,
+        )
 
     def _load(self, tensors: Mapping[str, RawTensor]) -> None:
         self._weights.write({self._key_of_name[name]: tensor for name, tensor in tensors.items()})
@@ -315,22 +334,10 @@ class Joined:
             warning = IGNORES_WINDOW.format(round=round_text(round), seconds=seconds)
             warnings.warn(warning, stacklevel=4)  # the user's `for`
 
-    def _warn_if_unchanged(self, request: Train, answer: Trained) -> None:
-        """Warn once if the script returns the tensors as it got them, and so has not trained this model."""
-        if self._has_warned_of_no_change:
-            return
-        if is_unchanged(request.tensors, answer.tensors, self._terms.buffers):
-            self._has_warned_of_no_change = True
-            warnings.warn(UnchangedModel(request.round), stacklevel=4)  # the user's `for`
 
-    def _warn_if_averages_are_ignored(self, request: Train, answer: Trained) -> None:
-        """Warn once if the script seems to train alone: it goes on from its own weights, and not from the averages."""
-        self._progress.note_round(request.round, request.tensors, answer.tensors, self._terms.buffers)
-        # `Weights.watch_round` looks for the same fault during a round, and may have been first.
-        has_warned = self._has_warned_of_training_alone or self._weights.has_warned
-        if self._progress.trains_alone and not has_warned:
-            self._has_warned_of_training_alone = True
-            warnings.warn(TRAINS_ALONE.format(round=round_text(request.round)), stacklevel=4)  # the user's `for`
+def watch_of(federation: Joined) -> MistakeWatch:
+    """Return what looks for the script's mistakes. It is not for users, and so no attribute."""
+    return federation._watch
 
 
 def _metric(name: object, value: Any) -> float:

@@ -151,8 +151,8 @@ def _is_trained(tensor: Tensor) -> bool:
     return isinstance(tensor, nn.Parameter) and tensor.requires_grad and tensor.is_floating_point() and has_values
 
 
-def sample_of(tensor: Tensor) -> Tensor:
+def sample_of(tensor: Tensor, size: int = _SAMPLE_SIZE) -> Tensor:
     """Return a copy of evenly spaced values of the part that this process holds, in float64 on the processor."""
     values = shard_of(tensor).reshape(-1)
-    stride = (values.numel() // _SAMPLE_SIZE) | 1  # odd, so that the sample does not stay in one column of a matrix
+    stride = (values.numel() // size) | 1  # odd, so that the sample does not stay in one column of a matrix
     return values[::stride].cpu().to(torch.float64, copy=True)

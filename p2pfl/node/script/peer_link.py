@@ -9,12 +9,12 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from pathlib import Path
-from typing import Protocol
+from typing import Any, Protocol
 
 from safetensors import SafetensorError, safe_open
 
 from p2pfl.core.charter import Charter
-from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.errors import InvalidConfig, RoundFailed
 from p2pfl.learning.raw_tensor import RawTensor, read_raw_tensors
 from p2pfl.learning.starting_point import KINDS
 from p2pfl.node.disk.charter_file import parse_charter
@@ -27,6 +27,7 @@ from p2pfl.node.jobs.training.script_channel import Channel
 from p2pfl.node.jobs.training.script_messages import (
     Answer,
     Hello,
+    Notice,
     Refusal,
     Request,
     packed,
@@ -35,6 +36,7 @@ from p2pfl.node.jobs.training.script_messages import (
 )
 from p2pfl.node.monitoring.status_file import progress_in
 from p2pfl.node.script.job_peer import JobPeer
+from p2pfl.node.script.mistakes.warning import warn
 from p2pfl.node.script.peer_process import PeerProcess
 
 LOCK_FILE = "script.lock"
@@ -193,12 +195,12 @@ class PeerLink:
             answer = replace(answer, constants=list(constants))
         try:
             self._channel.send(packed(answer))
-            self._tell_if_waiting(self._channel)
-            received = self._channel.receive()
+            received = self._receive(self._channel)
         except OSError:
             return None
         if "refusal" in received:
-            raise InvalidConfig(unpacked(Refusal, received).refusal)
+            refusal = unpacked(Refusal, received)
+            raise RoundFailed(refusal.refusal) if refusal.of_update else InvalidConfig(refusal.refusal)
         request = request_in(received)
         request.tensors = {**constants, **request.tensors}
         load(request.tensors)
@@ -208,6 +210,15 @@ class PeerLink:
         """Return the tensors that stay in the initial model's file. The peer neither sends nor saves them."""
         initial = self.initial_model()
         return {name: initial[name] for name in self.terms().constants}
+
+    def _receive(self, channel: Channel) -> dict[str, Any]:
+        """Return the peer's next request or refusal, and show the notices before it."""
+        while True:
+            self._tell_if_waiting(channel)
+            received = channel.receive()
+            if "notice" not in received:
+                return received
+            warn(f"p2pfl.join: {unpacked(Notice, received).notice}")
 
     def _tell_if_waiting(self, channel: Channel) -> None:
         """Until the peer's next request, say whom it waits for. A script that waits in silence would seem to hang."""

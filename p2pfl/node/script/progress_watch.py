@@ -30,7 +30,7 @@ FALLEN_BACK = (
     "little or not at all, so ask them what their scripts have warned of, and train again"
 )
 
-_WATCHED_TENSORS = 16
+WATCHED_TENSORS = 16
 _SAMPLE_SIZE = 256
 _FEWEST_VALUES = 8
 """Smaller models are not judged by `_follows_own_weights`."""
@@ -65,7 +65,7 @@ class ProgressWatch:
         """Take samples of a round's largest parameters, given the tensors before and after it, by name."""
         names = [name for name, raw in trained.items() if raw.is_floating and name in average and name not in buffers]
         names.sort(key=lambda name: trained[name].data.size, reverse=True)
-        watched = names[:_WATCHED_TENSORS]
+        watched = names[:WATCHED_TENSORS]
         if self._rounds and self._rounds[-1].number != number - 1:
             self._rounds = []
         self._rounds = [*self._rounds[-2:], _Round(number, _samples(average, watched), _samples(trained, watched))]

@@ -9,6 +9,7 @@ from p2pfl.learning.raw_tensor import to_safetensors
 from p2pfl.learning.starting_point import KINDS
 from p2pfl.node.script.arrays.holders import holder_of, tensors_in
 from p2pfl.node.script.frameworks import is_torch_model
+from p2pfl.node.script.mistakes.local_weights import warn_if_local
 
 
 def save_model(model: Any, path: str | Path) -> None:
@@ -21,6 +22,7 @@ def save_model(model: Any, path: str | Path) -> None:
     Raises:
         InvalidConfig: the model is of no known kind, or the file cannot be written.
     """
+    warn_if_local(model)
     if is_torch_model(model):
         from p2pfl.node.script.torch_weights import save_module  # noqa: PLC0415 - imports torch
 

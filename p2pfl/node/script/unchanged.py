@@ -18,8 +18,10 @@ class UnchangedModel(UserWarning):
 
     def __init__(self, round: int) -> None:
         super().__init__(
-            f"p2pfl.join: the model has not changed in {round_text(round)}, so this member adds nothing; does the "
-            "trainer or optimizer work on a copy? Join the model that it trains, or copy the result back in each round"
+            f"p2pfl.join: the model has not changed in {round_text(round)}, so this member only shrinks the others' "
+            "update; does the trainer or optimizer work on a copy? Join the model that it trains, or copy the result "
+            "back in each round. A member that only tests belongs in an evaluation job afterwards: "
+            "p2pfl propose FOLDER --continue JOB --rounds 0"
         )
 
 

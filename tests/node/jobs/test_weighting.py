@@ -10,7 +10,7 @@ import torch
 from p2pfl.core.terms import AveragingTerms
 from p2pfl.learning.vector import assign, load_model
 from p2pfl.node.charter.weighting import weight_warnings, weighting_terms
-from p2pfl.node.jobs.training import script_task
+from p2pfl.node.jobs.training import script_link
 from tests.node.jobs.peers import Peers, found
 
 ROUNDS = 3
@@ -94,9 +94,9 @@ def test_a_script_without_a_usable_count_is_refused_and_the_peer_waits_for_the_n
     channels = [mock.Mock() for _ in range(3)]
     for channel, examples in zip(channels, (None, 101, 100), strict=True):
         channel.receive.return_value = {"same": {}, "tensors": {}, "examples": examples, "evaluates": False}
-    monkeypatch.setattr(script_task, "listen", mock.MagicMock())
-    monkeypatch.setattr(script_task, "Channel", mock.Mock(side_effect=channels))
-    link = script_task.ScriptLink(tmp_path, AveragingTerms(**weighting_terms(100)))
+    monkeypatch.setattr(script_link, "listen", mock.MagicMock())
+    monkeypatch.setattr(script_link, "Channel", mock.Mock(side_effect=channels))
+    link = script_link.ScriptLink(tmp_path, AveragingTerms(**weighting_terms(100)))
     assert link.hello.examples == 100
     assert "examples=len(dataset)" in channels[0].send.call_args.args[0]["refusal"]
     assert "has 101 training examples" in channels[1].send.call_args.args[0]["refusal"]

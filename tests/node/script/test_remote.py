@@ -105,6 +105,7 @@ def uploads(peer):
     return [answer["tensors"]["bias"].item() for answer in peer.answers]
 
 
+@pytest.mark.filterwarnings("ignore:.*has replaced this script's frozen")
 def test_a_peer_and_a_restarted_script_tell_each_other_everything(tmp_path, monkeypatch, pipes):
     def network(outputs):
         return nn.Sequential(nn.Linear(2, 2).requires_grad_(False), nn.Linear(2, 2), nn.Linear(2, outputs))
@@ -143,7 +144,8 @@ def test_a_peer_and_a_restarted_script_tell_each_other_everything(tmp_path, monk
     with pytest.warns(UserWarning, match="take care") as shown:
         script(last=1)
     script(last=2)
-    assert len(shown) == 1
+    assert sum("take care" in str(each.message) for each in shown) == 1
+    assert any("frozen or constant 0.weight, 0.bias" in str(each.message) for each in shown)
     assert seen == [(0, []), (1, [3, 3]), (1, [3, 3]), (2, [6, 6])]
     assert results == [digests_of({"classes": [1]}), {"accuracy": 0.5}, (0.25, 3), (0.25, 3)]
 

@@ -1,6 +1,7 @@
 """The messages between a script and its peer. No torch.
 
 A script begins with `Hello`. It answers `Train` with `Trained`, and `Evaluate` with `Evaluated`. `Refusal` ends it.
+While it waits, it may get a `Notice`, which it does not answer.
 
 The two may run different releases. So a field keeps its name, a new one has a default, and an unknown one is ignored.
 """
@@ -15,6 +16,9 @@ from p2pfl.learning.raw_tensor import RawTensor
 from p2pfl.node.jobs.training.script_channel import MAX_SAME_KEYS
 
 Digest = Annotated[str, Field(pattern="^[0-9a-f]{64}$")]
+MAIN = "__main__"
+"""The key of the script itself in `Hello.code`."""
+MAX_CODE_FILES = 256
 
 
 @dataclass
@@ -26,6 +30,9 @@ class Hello:
         evaluates: whether it can evaluate a model.
         same: by key, the digests of the values that must be equal at all members.
         tensors: its personal tensors whose shapes differ from those in the charter's model.
+        script: the name of its file, for messages.
+        code: the digests of that file and of its local modules.
+        takes_notices: whether it knows `Notice`. Release 0.4.0 does not.
         constants: the names of the tensors that it reads from the initial model's file, and so needs in no request.
     """
 
@@ -34,6 +41,9 @@ class Hello:
     same: Annotated[Mapping[str, Digest], Field(max_length=MAX_SAME_KEYS)]
     tensors: Mapping[str, RawTensor] = field(default_factory=dict)
     constants: Sequence[str] = ()
+    script: Annotated[str, Field(max_length=255)] = ""
+    code: Annotated[Mapping[str, Digest], Field(max_length=MAX_CODE_FILES)] = field(default_factory=dict)
+    takes_notices: bool = False
 
 
 @dataclass
@@ -85,14 +95,22 @@ class Evaluated:
 
 @dataclass
 class Refusal:
-    """The script raises this text as `InvalidConfig`, and disconnects."""
+    """The script raises this text as `InvalidConfig`, or as `RoundFailed` if it is `of_update`, and disconnects."""
 
     refusal: str
+    of_update: bool = False
+
+
+@dataclass
+class Notice:
+    """A warning that the script shows at once."""
+
+    notice: str
 
 
 Request = Train | Evaluate
 Answer = Hello | Trained | Evaluated
-Message = TypeVar("Message", bound=Request | Answer | Refusal)
+Message = TypeVar("Message", bound=Request | Answer | Refusal | Notice)
 _NOT_JSON = ("tensors", "kept")
 
 
@@ -105,18 +123,18 @@ def changed_constant(name: str) -> str:
     )
 
 
-def json_of(message: Request | Answer | Refusal) -> dict[str, Any]:
+def json_of(message: Request | Answer | Refusal | Notice) -> dict[str, Any]:
     """Return the fields that travel as JSON."""
     return {name: value for name, value in vars(message).items() if name not in _NOT_JSON}
 
 
-def bytes_of(message: Request | Answer | Refusal) -> dict[str, Any]:
+def bytes_of(message: Request | Answer | Refusal | Notice) -> dict[str, Any]:
     """Return the fields that travel as bytes: `tensors`, and `kept` in parts."""
     kept = [message.kept] if isinstance(message, Train) else getattr(message, "kept", [])
     return {"tensors": getattr(message, "tensors", {}), "kept": kept}
 
 
-def packed(message: Request | Answer | Refusal) -> dict[str, Any]:
+def packed(message: Request | Answer | Refusal | Notice) -> dict[str, Any]:
     """Return a message as `Channel.send` takes it."""
     return json_of(message) | bytes_of(message)
 

@@ -51,6 +51,12 @@ class ArrayWeights:
         """The keys of the arrays that the charter's model has as integers. These are never averaged."""
         self._average = _Average.READ
         self.has_warned = False
+        self._is_assigned = False
+
+    @property
+    def is_trained_in_place(self) -> bool:
+        """Whether the model is plain arrays that the script has never handed back, so that new ones would be missed."""
+        return isinstance(self._holder, Nest) and not self._is_assigned
 
     @property
     def model(self) -> Any:
@@ -61,6 +67,7 @@ class ArrayWeights:
 
     @model.setter
     def model(self, model: Any) -> None:
+        self._is_assigned = True
         if model is self._holder.value:
             return
         if self._average is _Average.UNREAD:

@@ -20,7 +20,7 @@ from typing import Any
 from p2pfl.core.errors import InvalidConfig, RoundFailed
 from p2pfl.core.text import round_text
 from p2pfl.node.script.callbacks.overwrite_watch import OverwriteWatch
-from p2pfl.node.script.joined import join
+from p2pfl.node.script.joined import join, watch_of
 from p2pfl.node.script.trial.role import own_role
 from p2pfl.node.script.unchanged import UnchangedModel
 
@@ -108,6 +108,7 @@ class TrainerRounds:
         self._joining = join(folder, model, **{**options, "keep": all_to_keep})
         with _unfrozen(model) if unfreezes else nullcontext():
             self._federation = self._joining.__enter__()
+        watch_of(self._federation).has_trainer = True
         self._rounds = iter(self._federation)
         _open[self._folder] = self
         with self._leaving_on_error():
@@ -185,8 +186,8 @@ class TrainerRounds:
         if self._round is not None:
             warnings.warn(
                 f"p2pfl: the trainer has stopped in {round_text(self._round)} of {self._federation.rounds}, so this "
-                "member only follows the others' averages; remove what ends it before its planned steps, and set "
-                "training.patience to stop early, or training.window to limit the time",
+                "member only follows the others' averages, and shrinks their update; remove what ends it before its "
+                "planned steps, and set training.patience to stop early, or training.window to limit the time",
                 stacklevel=1,
             )
         self._follow_without_training()

@@ -1,0 +1,52 @@
+"""Takes a few values from a model of any framework. Unlike `Weights.read`, one rank can do that alone."""
+
+import math
+from collections.abc import Collection
+from typing import Any
+
+import numpy as np
+
+from p2pfl.node.script.arrays.holders import holder_of
+from p2pfl.node.script.arrays.leaves import is_instance, shape_of, values_of
+from p2pfl.node.script.frameworks import is_torch_model
+from p2pfl.node.script.progress_watch import Samples, Vector
+
+
+def bare_model(model: Any) -> Any:
+    """Return a model without wrappers such as `DistributedDataParallel`."""
+    if not is_torch_model(model):
+        return model
+    from p2pfl.learning.loading.weights import unwrapped  # noqa: PLC0415 - imports torch
+
+    return unwrapped(model)
+
+
+def frozen_keys(model: Any) -> set[str]:
+    """Return the keys of the parameters that the script does not train."""
+    if not is_torch_model(model):
+        return set(holder_of(model).frozen())
+    arrays = _arrays(model).items()
+    return {key for key, each in arrays if is_instance(each, "torch.nn", "Parameter") and not each.requires_grad}
+
+
+def samples_of(model: Any, keys: Collection[str], size: int) -> Samples:
+    """Return about `size` evenly spaced values of each of these arrays that exists and has floating point values."""
+    arrays = _arrays(model)
+    return {key: _sample(arrays[key], key, size) for key in keys if key in arrays and _has_floats(arrays[key])}
+
+
+def _arrays(model: Any) -> dict[str, Any]:
+    return dict(bare_model(model).state_dict(keep_vars=True)) if is_torch_model(model) else holder_of(model).leaves()
+
+
+def _has_floats(array: Any) -> bool:
+    return "float" in str(getattr(array, "dtype", type(array))) and not getattr(array, "is_meta", False)
+
+
+def _sample(array: Any, key: str, size: int) -> Vector:
+    if is_instance(array, "torch", "Tensor"):
+        from p2pfl.node.script.jump_watch import sample_of  # noqa: PLC0415 - imports torch
+
+        return sample_of(array, size).numpy()
+    stride = (math.prod(shape_of(array)) // size) | 1  # odd, so that the sample does not stay in one column
+    return values_of(np.asarray(array).flat[::stride], key).numbers().astype(np.float64)

@@ -1,0 +1,176 @@
+"""Shows each step of a script's loop to the detectors of mistakes, and gives each warning once."""
+
+import math
+import os
+import sys
+from collections.abc import Mapping
+from pathlib import Path
+
+from p2pfl.core.text import round_text
+from p2pfl.learning.raw_tensor import RawTensor
+from p2pfl.node.jobs.training.script_messages import Request, Train, Trained
+from p2pfl.node.script.arrays.weights import ArrayWeights
+from p2pfl.node.script.mistakes.local_weights import LocalWeights, warn_if_local
+from p2pfl.node.script.mistakes.overwritten import SAMPLE_SIZE, differing_keys, overwrite_warning
+from p2pfl.node.script.mistakes.samples import frozen_keys, samples_of
+from p2pfl.node.script.mistakes.shared_folder import SHARED_OUTPUT, WorkingFolder
+from p2pfl.node.script.mistakes.warning import some, warn
+from p2pfl.node.script.opening import FOLDER
+from p2pfl.node.script.peer_link import Link, Terms
+from p2pfl.node.script.progress_watch import FALLEN_BACK, TRAINS_ALONE, WATCHED_TENSORS, ProgressWatch, Samples
+from p2pfl.node.script.trial.role import own_role
+from p2pfl.node.script.unchanged import UnchangedModel, is_unchanged
+from p2pfl.node.script.weights import Weights
+
+NEVER_CHANGED = (
+    "p2pfl.join: training changes other arrays, but not {keys}; if it makes a new array, that is never averaged, so "
+    "put it into federation.model before each round ends; leave an array that is not trained out of the model"
+)
+LEFT_EARLY = (
+    "p2pfl.join: the script has left the loop in {round} of {rounds}, so that round's update is not sent, and its "
+    "model is not the final global one; the others go on without this member, or wait for it if too few remain; start "
+    "the script again without the break, and use training.patience to stop all members together"
+)
+NO_LOOP = (
+    "p2pfl.join: the script has trained outside any round, so nothing was averaged, and the others wait for it; train "
+    "inside `for round in federation`"
+)
+STARTS_FROM_JOB = "p2pfl.join: training starts from the job's weights, and not from those that the script had\n"
+_ROUNDS_TO_CHANGE = 2
+"""An array behind one that begins at 0, as in LoRA, has no gradient in the first step."""
+
+
+class MistakeWatch:
+    """Watches one script. Of several ranks, only the first warns.
+
+    Args:
+        weights: the script's model.
+        terms: the job's terms.
+        key_of_name: the model's key for each name in `terms`.
+        is_first_rank: true also for a script without ranks.
+
+    Attributes:
+        has_trainer: whether a trainer's callback runs the loop. That sees to the model until it leaves `join`.
+    """
+
+    def __init__(self, weights: Weights, terms: Terms, key_of_name: Mapping[str, str], *, is_first_rank: bool) -> None:
+        self.has_trainer = False
+        self._weights = weights
+        self._terms = terms
+        self._key_of_name = key_of_name
+        self._is_first_rank = is_first_rank
+        self._given: set[object] = set()
+        self._progress = ProgressWatch()
+        self._folder = WorkingFolder()
+        self._uses_output = False
+        self._own: Samples | None = self._samples()
+        """Of the script's own weights, until the first request replaces them."""
+        self._open_round: int | None = None
+        self._has_ended = False
+
+        self._constant = frozen_keys(weights.model) | {key_of_name[name] for name in terms.constants}
+        names = [name for name, key in key_of_name.items() if key not in self._constant and name not in terms.buffers]
+        names.sort(key=lambda name: math.prod(terms.shapes[name]), reverse=True)
+        self._trained = [key_of_name[name] for name in names]
+        self._local = LocalWeights(self._trained[:WATCHED_TENSORS])
+        self._never_changed = names
+        self._rounds_with_change = 0
+
+    def begin_loop(self, terms: Terms) -> None:
+        """Note that the script has connected, under these terms."""
+        self._terms = terms
+        self._has_ended = False
+        LocalWeights.watching = None
+        if self._own is not None:  # The script may have loaded weights since it joined.
+            self._own = self._samples()
+        self._look_at_folder()
+
+    def note_request(self, request: Request) -> None:
+        """Note a request whose tensors are in the model."""
+        self._look_at_folder()
+        if self._own is not None:
+            own, self._own = self._own, None
+            self._tell_overwritten(own)
+        if isinstance(request, Train):
+            self._open_round = request.round
+            self._local.note_global(self._weights.model)
+
+    def note_trained(self, request: Train, answer: Trained) -> None:
+        """Note the end of a round, before its answer is sent."""
+        self._open_round = None
+        self._local.note_trained(self._weights.model, request.round)
+        if is_unchanged(request.tensors, answer.tensors, self._terms.buffers):
+            self._warn(UnchangedModel, UnchangedModel(request.round))
+        else:
+            self._warn_of_replaced_arrays(request, answer)
+        self._progress.note_round(request.round, request.tensors, answer.tensors, self._terms.buffers)
+        # `Weights.watch_round` looks for the same fault during a round, and may have been first.
+        if self._progress.trains_alone and not self._weights.has_warned:
+            self._warn(TRAINS_ALONE, TRAINS_ALONE.format(round=round_text(request.round)))
+
+    def end_loop(self, link: Link, last_model: Mapping[str, RawTensor]) -> None:
+        """Note that the model has the last average."""
+        self._open_round = None
+        self._has_ended = True
+        self._local.note_global(self._weights.model)
+        if self._is_first_rank and not self.has_trainer:
+            self._local.watch(self._weights.model)
+        if self._terms.charter.training.patience is not None:
+            return  # Early stopping goes back to an earlier model on purpose.
+        if last_model and self._progress.has_fallen_back(link.initial_model(), last_model):
+            self._warn(FALLEN_BACK, FALLEN_BACK)
+
+    def note_output(self) -> None:
+        """Note that the script uses `federation.output`."""
+        self._uses_output = True
+        if self._folder.shared == Path.cwd():
+            self._warn(SHARED_OUTPUT, SHARED_OUTPUT.format(path=Path.cwd()))
+
+    def leave(self, *, has_failed: bool) -> None:
+        """Note that the script leaves `join`."""
+        self._folder.release()
+        if has_failed or not self._is_first_rank:
+            return
+        if self.has_trainer:
+            if self._has_ended:
+                self._local.watch(self._weights.model)
+        elif self._has_ended:
+            warn_if_local()
+        elif self._open_round is not None:
+            warn(LEFT_EARLY.format(round=round_text(self._open_round), rounds=self._terms.charter.training.rounds))
+        elif self._own is not None and differing_keys(self._own, self._samples()):
+            warn(NO_LOOP)
+
+    def _samples(self) -> Samples:
+        return samples_of(self._weights.model, self._key_of_name.values(), SAMPLE_SIZE) if self._is_first_rank else {}
+
+    def _tell_overwritten(self, own: Samples) -> None:
+        given = self._samples()
+        if warning := overwrite_warning(own, given, self._constant, set(self._trained)):
+            warn(warning)
+        elif FOLDER in os.environ and differing_keys(own, given):
+            sys.stderr.write(STARTS_FROM_JOB)
+
+    def _warn_of_replaced_arrays(self, request: Train, answer: Trained) -> None:
+        if not isinstance(self._weights, ArrayWeights) or not self._weights.is_trained_in_place:
+            return
+        sent = [name for name in self._never_changed if name in answer.tensors and answer.tensors[name].data.size]
+        self._never_changed = [name for name in sent if is_unchanged(request.tensors, {name: answer.tensors[name]}, ())]
+        self._rounds_with_change += 1
+        if self._never_changed and self._rounds_with_change >= min(
+            _ROUNDS_TO_CHANGE, self._terms.charter.training.rounds
+        ):
+            keys = [self._key_of_name[name] for name in self._never_changed]
+            self._never_changed = []
+            warn(NEVER_CHANGED.format(keys=some(keys)))
+
+    def _look_at_folder(self) -> None:
+        if self._is_first_rank and own_role() is None:  # In a trial, each copy has its own output.
+            self._folder.look()
+            if self._uses_output:
+                self.note_output()
+
+    def _warn(self, kind: object, warning: str | Warning) -> None:
+        if kind not in self._given:
+            self._given.add(kind)
+            warn(warning)
