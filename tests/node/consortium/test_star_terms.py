@@ -3,8 +3,10 @@
 import re
 from unittest.mock import Mock
 
+import numpy as np
 import pytest
 
+import p2pfl
 from p2pfl.commands.text.charter import describe_charter
 from p2pfl.core.terms import AveragingTerms
 from p2pfl.node.charter.draft_settings import with_settings
@@ -53,7 +55,8 @@ def test_the_proposer_is_warned_and_approvers_see_the_price(tmp_path):
     banks = Offline(make_consortium(tmp_path, BANKS[:4]))
     told = []
     terms = {"averaging": {"topology": "ring"}, "training": {"rounds": 1}}
-    job = banks["bank-a"].propose(target="default", epsilon="none", tell=told.append, **terms)
+    p2pfl.save_model({"w": np.ones(4, np.float32)}, tmp_path / "start.safetensors")
+    job = banks["bank-a"].propose(task="script", start=str(tmp_path / "start.safetensors"), tell=told.append, **terms)
     assert "up to 100%, a member is in no star in any round" in "\n".join(told)
     for shown in (job.summary().others_learn, training_verdict(job.terms()).price):
         assert "the smallest sum has 3 members, and 75% of the members are in a sum" in shown
