@@ -6,10 +6,10 @@ initial values of integer tensors, which are in no vector either, are handed on 
 
 from collections.abc import Iterable, Mapping
 
-import torch
 from torch import Tensor, nn
 
 from p2pfl.core.terms import ModelTerms
+from p2pfl.learning.pieces import checksum, is_finite, widened
 from p2pfl.learning.record import note, record_of
 from p2pfl.learning.task_contract import Task
 
@@ -38,7 +38,8 @@ def _store_integers(task: Task, model: nn.Module) -> None:
     integers are never averaged. So all members copy those of the common initial model.
     """
     integers = {name: tensor for name, tensor in tensors_of(model).items() if not tensor.is_floating_point()}
-    note(task, integers={name: tensor.detach().clone() for name, tensor in integers.items()})
+    constants = constants_of(task)
+    note(task, integers={name: tensor.detach().clone() for name, tensor in integers.items() if name not in constants})
 
 
 def store_agreed_constants(task: Task, model: nn.Module, terms: ModelTerms) -> None:
@@ -72,7 +73,7 @@ def apply_constants(task: Task, model: nn.Module) -> None:
 def _infinite_buffers(model: nn.Module) -> list[str]:
     parameters = {id(parameter) for parameter in model.parameters()}
     buffers = {name: tensor for name, tensor in tensors_of(model).items() if id(tensor) not in parameters}
-    return [name for name, tensor in buffers.items() if tensor.is_floating_point() and not tensor.isfinite().all()]
+    return [name for name, tensor in buffers.items() if tensor.is_floating_point() and not is_finite(tensor)]
 
 
 def constants_of(task: Task) -> Mapping[str, Tensor]:
@@ -99,7 +100,13 @@ def tensors_of(model: nn.Module) -> dict[str, Tensor]:
 def frozen_parameters(model: nn.Module) -> list[str]:
     """Return the names of the parameters that require no gradient."""
     frozen = {id(parameter) for parameter in model.parameters() if not parameter.requires_grad}
-    return [name for name, tensor in tensors_of(model).items() if id(tensor) in frozen and tensor.is_floating_point()]
+    # A task may count in an integer parameter. Those of a script are quantized weights: its file calls them frozen.
+    with_integers = record_of(model).is_mapped
+    return [
+        name
+        for name, tensor in tensors_of(model).items()
+        if id(tensor) in frozen and (with_integers or tensor.is_floating_point())
+    ]
 
 
 def float_buffers(model: nn.Module) -> list[str]:
@@ -116,16 +123,10 @@ def float_buffers(model: nn.Module) -> list[str]:
 def huge_buffers(model: nn.Module) -> list[str]:
     """Return the names of buffers with huge values, such as attention masks that are filled with the lowest float32."""
     tensors = tensors_of(model)
-    return [name for name in float_buffers(model) if not bool((tensors[name].abs() < _HUGE).all())]
+    return [name for name in float_buffers(model) if not bool((widened(tensors[name]).abs() < _HUGE).all())]
 
 
 def fingerprints(model: nn.Module, names: Iterable[str]) -> dict[str, int]:
     """Return a checksum of each of these tensors, by name. Trainers compare them to see which tensors steps change."""
     tensors = tensors_of(model)
     return {name: checksum(tensors[name]) for name in names}
-
-
-def checksum(tensor: Tensor) -> int:
-    """Return the sum of a tensor's bits, read as integers."""
-    words = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}[tensor.element_size()]
-    return int(tensor.detach().reshape(-1).view(words).sum(dtype=torch.int64))

@@ -21,6 +21,9 @@ DTYPES = {
     "bfloat16": "BF16",
     "int16": "I16",
     "uint16": "U16",
+    "float8_e4m3fn": "F8_E4M3",
+    "float8_e5m2": "F8_E5M2",
+    "float8_e8m0fnu": "F8_E8M0",
     "int8": "I8",
     "uint8": "U8",
     "bool": "BOOL",
@@ -54,10 +57,26 @@ class RawTensor:
         return "float" in self.dtype
 
     def numbers(self) -> NDArray[Any]:
-        """Return the values as an array that shares their memory; bfloat16 as a copy in float32, which is exact."""
+        """Return the values as an array that shares their memory; bfloat16 and float8 as an exact float32 copy."""
         if self.dtype == "bfloat16":  # the upper half of a float32
             return (self.data.view(np.uint16).astype(np.uint32) << 16).view(np.float32).reshape(self.shape)
+        if self.dtype.startswith("float8"):
+            return _float8_values(self.dtype)[self.data].reshape(self.shape)
         return self.data.view(self.dtype).reshape(self.shape)
+
+
+def item_size(dtype: str) -> int:
+    """Return the bytes of one value of a dtype in `DTYPES`."""
+    if dtype.startswith("float8"):
+        return 1
+    return 2 if dtype == "bfloat16" else np.dtype(dtype).itemsize
+
+
+def _float8_values(dtype: str) -> NDArray[np.float32]:
+    """Return the number that each of the 256 bytes stands for."""
+    import torch  # noqa: PLC0415 - numpy has no float8
+
+    return torch.arange(256, dtype=torch.uint8, device="cpu").view(getattr(torch, dtype)).float().numpy()
 
 
 def read_raw_tensors(path: Path) -> dict[str, RawTensor]:

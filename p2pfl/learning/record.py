@@ -30,6 +30,7 @@ class Record:
         own_shapes: the tensors of a task and its models whose shapes differ from member to member, such as a personal
             output layer. Loading a model does not insist on their shapes.
         not_in_vector: the floating point tensors that a model's vector leaves out.
+        is_mapped: whether a model's tensors are views of files, as a script's are at its peer. Nothing copies them.
         carried: the metadata to write into each file of a model, such as its tokenizer.
         evaluation_batch: how many examples a model evaluates at once.
         needs_gradients: whether a model's forward pass works only with gradients enabled.
@@ -44,6 +45,7 @@ class Record:
     link: Any = None
     own_shapes: frozenset[str] = frozenset()
     not_in_vector: frozenset[str] = frozenset()
+    is_mapped: bool = False
     carried: Mapping[str, str] = field(default_factory=dict)
     evaluation_batch: int | None = None
     needs_gradients: bool = False

@@ -16,6 +16,8 @@ from torch import Tensor, nn
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.learning.constants import names_not_in_vector, tensors_of
+from p2pfl.learning.pieces import pieces
+from p2pfl.learning.raw_torch import raw_of
 from p2pfl.learning.record import record_of
 
 
@@ -36,19 +38,21 @@ def save_model(
     Raises:
         InvalidConfig: the file cannot be written.
     """
+    verify_has_values(tensors_of(model))
     all_names = names_of(model)
     tensors = {}
     for first_name, tensor in tensors_of(model).items():
         if only is None or first_name in only:
             for name in all_names[first_name] if every_name else [first_name]:
-                tensors[name] = tensor.detach().clone(memory_format=torch.contiguous_format)
+                tensors[name] = tensor
     from_checkpoint = record_of(model).carried  # such as a tokenizer; see `p2pfl.learning.starting_point`
-    header, values = _in_order(save(tensors, {**from_checkpoint, **metadata}))
+    header, order = _header_of(tensors, {**from_checkpoint, **metadata})
     temporary = path.with_name(f".{path.name}.tmp")
     try:
         with temporary.open("wb") as file:
             file.write(header)
-            file.write(values)
+            for name in order:  # In pieces, so that neither a GPU nor the host needs room for a copy.
+                file.writelines(raw_of(piece).data.data for piece in pieces(tensors[name]))
             file.flush()
             os.fsync(file.fileno())
         temporary.replace(path)
@@ -60,18 +64,34 @@ def save_model(
             temporary.unlink()
 
 
-def _in_order(content: bytes) -> tuple[bytes, memoryview]:
-    """Return the header of a safetensors file with its metadata in order, and the rest of the file.
+def verify_has_values(tensors: Mapping[str, Tensor]) -> None:
+    """Raise `InvalidConfig` if a model's tensor is on the device `meta`."""
+    if empty := [name for name, tensor in tensors.items() if tensor.is_meta]:
+        raise InvalidConfig(
+            f"the model's {empty[0]} has no values: it is on the device meta, as when a device_map offloads it; load "
+            "the model without offloading, and quantize it or use fully_shard if it does not fit"
+        )
 
-    The library writes metadata in an order that changes from call to call. The header is JSON after its length in 8
+
+def _header_of(tensors: Mapping[str, Tensor], metadata: dict[str, str]) -> tuple[bytes, list[str]]:
+    """Return the header of a safetensors file, and the order of the tensors after it.
+
+    The library wants all values in memory, so it gets one value of each tensor, to choose the order and name the
+    dtypes. It writes metadata in an order that changes from call to call. The header is JSON after its length in 8
     bytes; spaces fill it up to a multiple of 8.
     """
-    end = 8 + int.from_bytes(content[:8], "little")
-    header = json.loads(content[8:end])
+    content = save({name: torch.empty(1, dtype=each.dtype, device="cpu") for name, each in tensors.items()}, metadata)
+    header = json.loads(content[8 : 8 + int.from_bytes(content[:8], "little")])
+    order = sorted(tensors, key=lambda name: header[name]["data_offsets"])
+    start = 0
+    for name in order:
+        end = start + tensors[name].nbytes
+        header[name] |= {"shape": list(tensors[name].shape), "data_offsets": [start, end]}
+        start = end
     header["__metadata__"] = dict(sorted(header.get("__metadata__", {}).items()))
     text = json.dumps(header, ensure_ascii=False, separators=(",", ":")).encode()
     text += b" " * (-len(text) % 8)
-    return len(text).to_bytes(8, "little") + text, memoryview(content)[end:]
+    return len(text).to_bytes(8, "little") + text, order
 
 
 def _sync_folder(folder: Path) -> None:
@@ -111,11 +131,14 @@ def load_model(path: Path, model: nn.Module, *, verify_ties: bool = False) -> di
     for name in record_of(model).own_shapes:
         if name in stored and stored[name].shape != wanted[name].shape:
             stored[name] = wanted[name].detach()
-    _verify_same(path, stored, wanted)
     constants = names_not_in_vector(model)
+    is_mapped = record_of(model).is_mapped
+    if is_mapped:  # A script's result lacks large constants. The model has them from the initial one.
+        stored = {name: wanted[name].detach() for name in constants} | stored
+    _verify_same(path, stored, wanted)
     with torch.no_grad():
         for name, tensor in wanted.items():
-            if name in constants:  # Other models may share its memory, so it is replaced and not overwritten.
+            if is_mapped or name in constants:  # Other models may share a constant's memory, so it is replaced.
                 tensor.data = stored[name].to(tensor.device)
             else:
                 overwrite(tensor, stored[name])

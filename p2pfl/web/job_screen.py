@@ -151,7 +151,10 @@ def job_file(visit: Visit) -> Response:
     job = visit.job()
     name = visit.request.path_params["name"]
     offered = content.proposed_files(content.terms_of(job))
-    source = offered.get(name) or _outcome(visit, job).files.get(name)
-    if source is None:
+    if name in offered:
+        return download(name, offered[name])
+    outcome = _outcome(visit, job)
+    if name not in outcome.files:
         raise InvalidConfig(NO_SUCH_PAGE)
-    return download(name, source)
+    outcome.before_download()
+    return download(name, outcome.files[name])

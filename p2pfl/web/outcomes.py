@@ -22,6 +22,7 @@ from p2pfl.node.consortium.comparison_state import ComparisonState
 from p2pfl.node.consortium.job_folder import JobFolder
 from p2pfl.node.disk.data_digests import notes_on_change, warnings_on_starts
 from p2pfl.node.disk.run_files import MODEL_FILE, RUN_FOLDER
+from p2pfl.node.disk.start_file import add_constants
 from p2pfl.node.disk.tracefile import TRACE_FILE, TraceReader
 from p2pfl.node.jobs.kind import OwnJob
 from p2pfl.node.jobs.training.contributions.statement import Statement
@@ -52,6 +53,7 @@ class Outcome:
     Attributes:
         figures: the headline numbers, each as (value, label).
         files: the downloads by name, each as a path, or as a function that returns the content on demand.
+        before_download: completes these files, where that costs too much for a look at the page.
         exported: the files whose hashes go into the passport.
         statement: what each member has contributed to a training, if the job measured that.
         comparing: how a table's model compares with the member's own models, or why that is not known.
@@ -62,6 +64,7 @@ class Outcome:
     plots: list[Plot] = field(default_factory=list)
     notes: list[str] = field(default_factory=list)
     files: dict[str, Path | Callable[[], bytes]] = field(default_factory=dict)
+    before_download: Callable[[], None] = field(default=lambda: None, kw_only=True)
     statement: Statement | None = None
     warnings: list[str] = field(default_factory=list)
     exported: list[Path] = field(default_factory=list)
@@ -130,6 +133,8 @@ def of_training(job: JobHandle, own_job: OwnJob[Any]) -> Outcome:
     if model.exists():
         outcome.exported.append(model)
         outcome.files[model.name] = model
+        if own_job.charter.task.source == "script":
+            outcome.before_download = partial(add_constants, own_job.files / own_job.charter.model.file, model)
     outcome.warnings += result_warnings(own_job.folder / RUN_FOLDER)
     outcome.comparing = job.comparison_state()
     if (participation := job.participation()) is not None:

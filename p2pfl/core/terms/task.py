@@ -8,7 +8,8 @@ from pydantic import Field, field_validator, model_validator
 from p2pfl.core.settings import Settings
 from p2pfl.core.table_terms import TableTerms
 
-Names = Annotated[tuple[str, ...], Field(strict=False, max_length=1000)]
+MAX_NAMES = 1000
+Names = Annotated[tuple[str, ...], Field(strict=False, max_length=MAX_NAMES)]
 Sha256 = Annotated[str, Field(pattern=r"^[0-9a-f]{64}$")]
 SEEDS = 2**32
 """How many seeds of an initial model there are."""

@@ -9,11 +9,11 @@ from collections import Counter
 from collections.abc import Collection, Iterable
 from pathlib import Path
 
-import torch
 from safetensors import SafetensorError, safe_open
 from torch import Tensor, nn
 
 from p2pfl.core.errors import InvalidConfig
+from p2pfl.learning.pieces import is_finite
 from p2pfl.learning.record import note, record_of
 from p2pfl.learning.starting_point import STARTED, weight_files
 from p2pfl.learning.tensor_names import bare
@@ -65,9 +65,9 @@ def load_checkpoint(path: Path, model: nn.Module) -> list[str]:
             "is it a checkpoint of this model?"
         )
 
-    with torch.no_grad():
+    if not record_of(model).is_mapped:  # A mapped model is this checkpoint already.
         for name, tensor in fitting.items():
-            if isinstance(tensor, nn.Parameter) and not bool(saved[name].isfinite().all()):
+            if isinstance(tensor, nn.Parameter) and not is_finite(saved[name]):
                 raise InvalidConfig(f"{path}: {name} has nan or inf; take a checkpoint from before training diverged")
             tensor.data = saved[name].to(tensor.dtype, copy=True)
     note(model, carried={**record_of(model).carried, STARTED: "true"})  # for the metadata of the model's files

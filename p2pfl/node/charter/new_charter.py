@@ -36,12 +36,13 @@ from p2pfl.learning.task import (
     read_data,
     with_learning_rate,
 )
-from p2pfl.learning.tasks.script import Script
+from p2pfl.learning.tasks.script import Script, widen_averaged
 from p2pfl.learning.trainers.make_trainer import verify_terms
 from p2pfl.learning.trainers.ranges import is_large
 from p2pfl.learning.trainers.trial import constant_buffers
 from p2pfl.learning.vector import flatten, layout, save_model, untrained
 from p2pfl.node.charter.cohorts import with_cohorts
+from p2pfl.node.charter.constant_buffers import constant_buffers_of_script, with_spared_buffers
 from p2pfl.node.charter.default_bounds import with_bounds
 from p2pfl.node.charter.defaults import new_draft, with_defaults
 from p2pfl.node.charter.draft_settings import with_settings
@@ -68,6 +69,7 @@ def draft_charter(
     start: Path | None = None,
     tell: Callable[[str], None] = lambda _: None,
     names_seed: bool = False,
+    constant: Sequence[str] | None = None,
 ) -> Charter:
     """Draft a charter without members, and write its initial model into `folder`.
 
@@ -86,6 +88,7 @@ def draft_charter(
         names_seed: whether the charter records the seed of a built-in task's model, so that members can compute the
             model themselves. Releases before 0.3.0 refuse that key. So by default it is recorded only for tasks that
             those releases do not have.
+        constant: for a script, the buffers that training leaves unchanged; None if no trial has shown them.
 
     Raises:
         InvalidConfig: the task or a term cannot be used; then nothing is written.
@@ -104,7 +107,7 @@ def draft_charter(
     draft = new_draft(values, "draft")
     task = with_learning_rate(loaded.task, draft.training.learning_rate)
     verify_terms(task, draft.training, draft.averaging, draft.example_budget is not None)
-    draft = _with_initial_model(folder, draft, loaded, seed, data, tell, names_seed=names_seed)
+    draft = _with_initial_model(folder, draft, loaded, seed, data, tell, names_seed=names_seed, constant=constant)
     without = {"training.steps_max"}  # Only jobs fit their steps to a member's rows.
     if version is not None:  # A task's version is named for members with an older release.
         without |= {term.key for term in NEW_TERMS}
@@ -172,7 +175,8 @@ def redraw_model(
     keeps_weights = not has_checkpoint and _is_pretrained(task)
     if not keeps_weights:
         start_from(task, start)
-    drawn = _with_initial_model(path.parent, charter, loaded, seed, data, tell)
+    constant = charter.model.constant if keeps_weights else None
+    drawn = _with_initial_model(path.parent, charter, loaded, seed, data, tell, constant=constant)
     if drawn.model.averaged != charter.model.averaged:  # The model may have got buffers.
         drawn = with_bounds(drawn, task)
     return charter if drawn.hash() == charter.hash() else drawn.model_copy(update={"signatures": {}})
@@ -208,7 +212,7 @@ def change_draft(folder: Path, draft: AnyCharter, values: Mapping[str, Any], cha
         changed = {"model": redrawn.model, "averaging": redrawn.averaging}
     if _are_cohorts_undecided(draft, changes) and result.size > 0:
         changed["averaging"] = with_cohorts(result.model_copy(update=changed), [result.size]).averaging
-    return result.model_copy(update=changed)
+    return with_spared_buffers(result.model_copy(update=changed), draft, folder, tell=lambda _: None)
 
 
 def _are_cohorts_undecided(draft: Charter, changes: Sequence[str]) -> bool:
@@ -277,6 +281,7 @@ def _with_initial_model(
     tell: Callable[[str], None],
     *,
     names_seed: bool = False,
+    constant: Sequence[str] | None = None,
 ) -> Charter:
     """Write an initial model into `folder`; return the draft with its size, hash and seed.
 
@@ -288,6 +293,7 @@ def _with_initial_model(
         data: a member's `[data]` settings, for a trial that shows which buffers training changes; None for no trial.
         tell: is called with lines on how far a checkpoint, if the task starts from one, fits the model.
         names_seed: whether the terms should name the seed. Releases before 0.3.0 refuse such terms.
+        constant: see `draft_charter`.
     """
     model = untrained(loaded.task, seed, tell)
     named_seed = None
@@ -297,9 +303,14 @@ def _with_initial_model(
         _draw_weights(model, draft.task.source, named_seed)
 
     averaged_terms = _averaged_terms(draft, loaded.task, model, data)
+    is_script = isinstance(loaded.task, Script)
+    if is_script and (names := constant_buffers_of_script(draft, model, constant, tell)) is not None:
+        averaged_terms = {"averaged": "trained", "constant": names}
     # Some tensors are not averaged. The task stores them, and the model gets their names, so `layout` leaves them out.
     store_agreed_constants(loaded.task, model, draft.model.model_copy(update=averaged_terms))
     apply_constants(loaded.task, model)
+    if is_script:
+        widen_averaged(model)
 
     folder.mkdir(parents=True, exist_ok=True)
     path = folder / draft.model.file
@@ -341,7 +352,7 @@ def _averaged_terms(draft: Charter, task: Task, model: nn.Module, data: Mapping[
         return {"averaged": None, "constant": None}
     # Buffers that are huge, or that a trial of training leaves unchanged, are not averaged.
     constant = huge_buffers(model)
-    if buffers and data is not None:
+    if buffers and data is not None and not isinstance(task, Script):
         with suppress(InvalidConfig):  # If the data cannot be read, there is no trial.
             constant = sorted({*constant, *constant_buffers(task, read_data(task, data))})
     return {"averaged": "trained", "constant": tuple(constant) or None}

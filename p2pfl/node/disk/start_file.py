@@ -15,6 +15,7 @@ makes a third:
 import json
 import os
 import shutil
+import threading
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -43,6 +44,7 @@ BEFORE_FIRST_ROUND = -1
 """`CONTRIBUTORS_FILE` has the round of each member's first contribution. This one means an earlier charter."""
 _FLOAT_DTYPES = ("F", "BF")
 """How safetensors' names of floating-point types begin, as in F32 and BF16."""
+_COMPLETING = threading.Lock()
 
 
 @dataclass(frozen=True, order=True)
@@ -166,6 +168,14 @@ def write_over(model: Path, update: Path, target: Path, metadata: dict[str, str]
                 raise InvalidConfig(f"{update}: has other tensors than {model}")
             sources[name] = update_file, tensor
         replace_durably(target, file_of_tensors(sources, attachments | metadata))
+
+
+def add_constants(initial: Path, result: Path) -> None:
+    """Make a script's result a whole model, if its constants are only in the initial one."""
+    with _COMPLETING:  # Two downloads would write the same temporary file.
+        names = set(tensors_in(result))
+        if tensors_in(initial).keys() - names:
+            write_over(initial, result, result, metadata_in(result), only=names)
 
 
 def link(source: Path, target: Path) -> None:

@@ -1,5 +1,6 @@
 """The `Weights` of a `torch.nn.Module`, which may be sharded. Its keys are those of the `state_dict`."""
 
+import json
 import zlib
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
@@ -10,16 +11,18 @@ import torch
 from torch import Tensor, nn
 
 from p2pfl.core.errors import InvalidConfig
+from p2pfl.learning import safetensors_file
 from p2pfl.learning.loading.weights import unwrapped
 from p2pfl.learning.pieces import checksum, widened
 from p2pfl.learning.raw_tensor import RawTensor
 from p2pfl.learning.raw_torch import raw_of, tensor_of
-from p2pfl.learning.tasks.script import save_model
+from p2pfl.learning.starting_point import KINDS
+from p2pfl.learning.tasks.script import kinds_of, save_model
 from p2pfl.learning.tensor_codec import decode, encode_in_parts
 from p2pfl.learning.trainers.kept_state import load_into, state_of
 from p2pfl.node.script import shards
 from p2pfl.node.script.jump_watch import JumpWatch
-from p2pfl.node.script.optimizers import groups_of, restore_groups, storable
+from p2pfl.node.script.optimizers import groups_of, restore_groups, storable, warn_of_lost_accountant
 from p2pfl.node.script.weights import Evaluate, Mark, Parts, grid_of
 
 OF_RANKS = "ranks"
@@ -135,7 +138,8 @@ class TorchWeights:
 
     def restore(self, kept_state: bytes) -> None:
         """Give the objects in `keep` their states from before a restart."""
-        kept = decode(kept_state)
+        kept = decode(kept_state, [each.device for each in self.model.parameters()])
+        warn_of_lost_accountant(self._keep)
         if OF_RANKS in kept:  # With several ranks, each would have been given only its own state.
             raise other_number_of_ranks(before=len(kept[OF_RANKS]), now=1)
         if kept["kinds"] != self._kinds():
@@ -161,6 +165,7 @@ class TorchWeights:
 
     def _state_with(self, keys: Collection[str]) -> dict[str, Tensor]:
         state = self._state()
+        safetensors_file.verify_has_values(state)
         if lost := [key for key in keys if key not in state]:
             raise InvalidConfig(
                 f"p2pfl.join: the model has lost its tensor {lost[0]} since it joined; prune, reparametrize or add "
@@ -181,9 +186,10 @@ def save_module(model: nn.Module, path: str | Path) -> None:
         save_model(model, path)
         return
     whole = shards.gathered(model)
+    kinds = json.dumps(kinds_of(model))
     try:
         if torch.distributed.get_rank() == 0:
-            save_model(whole, path)
+            safetensors_file.save_model(Path(path), whole, {KINDS: kinds}, every_name=True)
     finally:
         torch.distributed.barrier()  # The other ranks may read the file next.
 

@@ -214,8 +214,10 @@ class OwnBest:
         If the task has no loss for single rows, they are made from `mean_loss`. If that is None too, return None.
         """
         peer = self._peer
-        assign(peer.trainer.model, model)
-        losses = losses_of_rows(peer.federation.task.task, peer.trainer.model, peer.data.test)
+        losses = None
+        if not isinstance(peer.federation.task.task, LoopTask):  # A loop shows no rows.
+            assign(peer.trainer.model, model)
+            losses = losses_of_rows(peer.federation.task.task, peer.trainer.model, peer.data.test)
         if losses is None and mean_loss is not None:
             return losses_of_mean(mean_loss, self._best.losses)
         return losses

@@ -22,6 +22,7 @@ from p2pfl.core.terms import PrivacyTerms
 from p2pfl.learning.loading.built_in import BUILT_IN
 from p2pfl.learning.task import load_agreed_task, make_model
 from p2pfl.learning.vector import load_model
+from p2pfl.node.charter.constant_buffers import with_spared_buffers
 from p2pfl.node.charter.default_bounds import with_bounds
 from p2pfl.node.charter.defaults import with_defaults
 from p2pfl.node.charter.new_charter import draft_charter, source_and_version
@@ -198,7 +199,7 @@ def continued_training(request: Request, earlier: Job[Charter], given: JobFile) 
         draft = with_bounds(draft, load_agreed_task(draft, request.files).task)  # This member has run that code.
     if before.privacy is None and draft.privacy is not None:
         request.tell("the earlier model was trained without DP; this job's epsilon does not cover what that shows")
-    return draft
+    return with_spared_buffers(draft, before, request.files, request.tell)
 
 
 def changed_terms(before: Charter, given: JobFile) -> dict[str, Any]:

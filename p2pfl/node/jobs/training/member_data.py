@@ -7,7 +7,8 @@ from p2pfl.core.causes import Cause, caused_by
 from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.gossip.contribution import weight_for
-from p2pfl.learning.devices import device_of
+from p2pfl.learning.devices import CPU, device_of
+from p2pfl.learning.loop_task import ScriptLoop
 from p2pfl.learning.task import Data, Task, read_data
 from p2pfl.learning.trainers.make_trainer import make_trainer
 from p2pfl.learning.trainers.private_trainer import ExampleNoise
@@ -67,7 +68,7 @@ def trainer_of(
     """
     verify_copies(task, data)
     noise = ExampleNoise.of(charter, os.urandom, count)
-    device = device_of(home.config.device)
+    device = CPU if isinstance(task, ScriptLoop) else device_of(home.config.device)  # A GPU is the script's.
     return make_trainer(task, data, charter.training, charter.averaging, seed, noise, device, sums=SumTerms.of(charter))
 
 

@@ -50,6 +50,7 @@ from p2pfl.node.jobs.training.last_average import save_average
 from p2pfl.node.jobs.training.recorder import Recorder
 from p2pfl.node.jobs.training.round_log import RoundLog
 from p2pfl.node.jobs.training.run_metrics import metrics_of, traffic
+from p2pfl.node.jobs.training.script_task import saved_names
 from p2pfl.node.jobs.training.setup import Peer, TrainingMachine
 from p2pfl.node.memory import keeping_blocks, mapped, return_large_blocks
 from p2pfl.node.monitoring.logs import logging_to
@@ -345,7 +346,12 @@ class _Run:
             metadata["warning"] = warning
         if chosen.earlier is not None:
             metadata["best_rounds"] = str(chosen.earlier)
-        save_model(self.peer.home.run_path / MODEL_FILE, model, metadata)
+        save_model(
+            self.peer.home.run_path / MODEL_FILE,
+            model,
+            metadata,
+            only=saved_names(self.peer.federation.task.task, model),
+        )
 
 
 def _model_at(checkpoint: Checkpoint, peer: Peer) -> Vector:

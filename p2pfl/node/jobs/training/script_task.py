@@ -42,6 +42,8 @@ from p2pfl.node.jobs.training.script_messages import (
 HELLO_FILE = "script.state"
 """In the run folder: the script's first message, without which the shapes in a checkpoint are unknown."""
 _WATCH_SECONDS = 0.2
+_SMALL_CONSTANTS = 1 << 20
+"""Up to so many bytes of constants stay in a member's result, which is then a whole model."""
 
 
 def with_script(task: Task, charter: Charter, run: Path, *, trains: bool) -> Task:
@@ -89,6 +91,18 @@ def _wait_for_script(run: Path, script_pid: str | None, averaging: AveragingTerm
     stored = {"own": own, "examples": link.hello.examples, "evaluates": link.hello.evaluates}
     write_atomic(run / HELLO_FILE, encode(stored, "the script's model"), KEY_MODE)
     return link
+
+
+def saved_names(task: Task, model: nn.Module) -> set[str] | None:
+    """Return the tensors that a member's result must have; None for all. A script of 0.4.0 reads only that file."""
+    link = link_of(task)
+    if link is None or not record_of(model).is_mapped:
+        return None
+    tensors = tensors_of(model)
+    in_start_file = constants_of(task).keys() & link.hello.constants
+    if sum(tensors[name].nbytes for name in in_start_file) <= _SMALL_CONSTANTS:
+        return None
+    return tensors.keys() - in_start_file
 
 
 def _as_last_joined(task: Task, run: Path) -> Task:

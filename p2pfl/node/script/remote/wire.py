@@ -26,7 +26,7 @@ from pydantic import BaseModel, Field, NonNegativeInt
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.text import printable, size_text
-from p2pfl.learning.raw_tensor import DTYPES, RawTensor
+from p2pfl.learning.raw_tensor import DTYPES, RawTensor, item_size
 from p2pfl.node.jobs.training.script_channel import MAX_MESSAGE
 from p2pfl.node.jobs.training.script_messages import Hello
 from p2pfl.node.script.matching import is_personal
@@ -181,7 +181,7 @@ class Wire:
             raise invalid(f"{name!r} of shape {list(shape)} instead of {list(expected)}")
         if dtype not in DTYPES:
             raise invalid(f"{name!r} of an unknown dtype")
-        return math.prod(shape) * (2 if dtype == "bfloat16" else np.dtype(dtype).itemsize)
+        return math.prod(shape) * item_size(dtype)
 
     def _read_line(self, line: bytes = b"") -> bytes:
         """Read up to the end of the first line with text, or as much of it as there is."""
