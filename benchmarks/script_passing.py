@@ -2,7 +2,7 @@
 
 Both ends are the real ones, in two threads of this process, without a network. A round passes the model there and back.
 Time is the processor time of both ends for one way, divided by that of one copy into memory that is in use already.
-Memory is the peak above that of the two models, from Linux's /proc.
+Memory is the peak above the script's model and the peer's vectors before and after a round, from Linux's /proc.
 """
 
 import argparse
@@ -72,11 +72,11 @@ def measure(folder: Path, model: Any, arrays: list[np.ndarray], rounds: int) -> 
     """Return the figures for a model whose values are in `arrays`."""
     task = Script()
     start_from(task, folder / "initial.safetensors")
-    peers_model = task.model()
-    copy_seconds = seconds_of_a_copy(arrays, [parameter.detach().numpy() for parameter in peers_model.parameters()])
+    vector = np.concatenate(arrays)
+    copy_seconds = seconds_of_a_copy(arrays, np.split(vector, TENSORS))
     run = Path(tempfile.mkdtemp(dir=folder))
     # A daemon, or a failure on the side of the script would leave the peer waiting forever.
-    peer = threading.Thread(target=serve, args=(task, peers_model, run, rounds + 1), daemon=True)
+    peer = threading.Thread(target=serve, args=(task, vector, run, rounds + 1), daemon=True)
     peer.start()
     home = SimpleNamespace(charter_path=folder / "charter.toml", run_path=run)
     link = PeerLink(SimpleNamespace(home=lambda: home, connect=lambda: wait_for_peer(run)))
@@ -87,6 +87,7 @@ def measure(folder: Path, model: Any, arrays: list[np.ndarray], rounds: int) -> 
         libc.malloc_trim(0)
     Path("/proc/self/clear_refs").write_text("5")  # resets the peak
     before = memory("VmRSS")
+    cached = memory("RssFile")
     starts = []
     for number in Joined(link, weights_of(model, []), None, None, {}):
         starts.append(time.process_time())
@@ -95,7 +96,8 @@ def measure(folder: Path, model: Any, arrays: list[np.ndarray], rounds: int) -> 
         if number == rounds:
             break
     counted_twice = shared_memory() / 2  # Both ends map the shared memory.
-    peak = memory("VmHWM") - counted_twice - before
+    # The trained vector is the peer's result, and the pages of the mapped start file are the system's cache.
+    peak = memory("VmHWM") - counted_twice - vector.nbytes - (memory("RssFile") - cached) - before
     link.exchange(Trained(None), lambda _: None)  # so that the peer ends
     link.disconnect()
     peer.join()
@@ -108,13 +110,14 @@ def measure(folder: Path, model: Any, arrays: list[np.ndarray], rounds: int) -> 
     }
 
 
-def serve(task: Script, model: torch.nn.Module, run: Path, rounds: int) -> None:
+def serve(task: Script, vector: np.ndarray, run: Path, rounds: int) -> None:
     """Be the peer: have the script train in each round."""
     link = ScriptLink(run)
     joined = JoinedScript(task)
     joined.accept_hello(link.hello, link)
+    steps = joined.make_steps(1)
     for number in range(rounds):
-        joined.train(model, number)
+        steps.run(vector, number, lambda _: True, lambda: None)
     link.ask(Evaluate(), Evaluated)  # The script ends the connection.
 
 

@@ -57,13 +57,7 @@ class LoopTask(Task):
 
 
 class ScriptLoop(LoopTask):
-    """A loop that runs in a script with `p2pfl.join`. While no script is connected, `evaluate` returns no metrics.
-
-    Attributes:
-        steps_made: the steps of the last round, if `federation.batches` has counted them.
-    """
-
-    steps_made: int | None = None
+    """A loop that runs in a script with `p2pfl.join`. While no script is connected, `evaluate` returns no metrics."""
 
     def make_steps(self, local_steps: int) -> LocalSteps | None:
         """Return local steps that work on vectors; None to have `train` and `evaluate` called with a model."""

@@ -6,7 +6,9 @@ import numpy as np
 import pytest
 import torch
 
+import p2pfl
 from p2pfl.learning.raw_tensor import RawTensor
+from p2pfl.learning.starting_point import start_from
 from p2pfl.learning.tasks.script import Script
 from p2pfl.node.jobs.training.script_channel import Channel
 from p2pfl.node.jobs.training.script_messages import (
@@ -16,7 +18,7 @@ from p2pfl.node.jobs.training.script_messages import (
     packed,
     unpacked,
 )
-from p2pfl.node.jobs.training.script_task import JoinedScript
+from p2pfl.node.jobs.training.script_steps import ScriptSteps
 from p2pfl.node.script.frameworks import weights_of
 
 
@@ -31,11 +33,15 @@ def test_models_that_grow_and_shrink_pass_both_ways():
         sender, receiver = receiver, sender
 
 
-def test_what_a_script_kept_under_version_0_2_is_restored():
-    task = JoinedScript(Script())
-    task.load_state_dict({"kinds": ["Generator"], "states": [torch.Generator().manual_seed(7).get_state()]})
+def test_what_a_script_kept_under_version_0_2_is_restored(tmp_path):
+    p2pfl.save_model(torch.nn.Linear(1, 1), tmp_path / "start")
+    task = Script()
+    start_from(task, tmp_path / "start")
+    steps = ScriptSteps(task, None, 1)
+    kept = {"kinds": ["Generator"], "states": [torch.Generator().manual_seed(7).get_state()]}
+    steps.restore({"loop": kept, "held": {}}, lambda: None)
     generator = torch.Generator()
-    weights_of(torch.nn.Linear(1, 1), [generator]).restore(task.state_dict()["kept"].numpy().tobytes())
+    weights_of(torch.nn.Linear(1, 1), [generator]).restore(steps.state()["loop"]["kept"].numpy().tobytes())
     assert generator.initial_seed() == 7
 
 

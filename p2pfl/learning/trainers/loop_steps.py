@@ -19,7 +19,7 @@ from p2pfl.core.errors import InvalidConfig, RoundFailed
 from p2pfl.core.text import round_text
 from p2pfl.learning.constants import tensors_of
 from p2pfl.learning.loading.task_loader import open_loop
-from p2pfl.learning.loop_task import LoopData, LoopTask, ScriptLoop
+from p2pfl.learning.loop_task import LoopData, LoopTask
 from p2pfl.learning.seeding import seeded
 from p2pfl.learning.task import Data, Task, blame
 from p2pfl.learning.trainers.kept_state import load_into, state_of
@@ -76,8 +76,7 @@ class LoopSteps(ModelSteps):
             loss = None if returned is None else float(returned)
         if loss is not None:
             verify_finite(round, "loss", loss)
-        counted_steps = self._loop.steps_made if isinstance(self._loop, ScriptLoop) else None
-        return (math.nan if loss is None else loss), counted_steps or self._local_steps
+        return (math.nan if loss is None else loss), self._local_steps
 
     def _evaluate(self) -> dict[str, float]:
         """Return the task's metrics. Each call draws the same random numbers, so that two models compare."""

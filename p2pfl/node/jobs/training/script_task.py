@@ -10,17 +10,14 @@ import threading
 import time
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any, cast
+from typing import Any
 
-import torch
 from torch import Tensor, nn
 
 from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.terms import AveragingTerms
 from p2pfl.learning.constants import constants_of, tensors_of
-from p2pfl.learning.loop_task import ScriptLoop
-from p2pfl.learning.raw_tensor import RawTensor
 from p2pfl.learning.raw_torch import raw_of, tensor_of
 from p2pfl.learning.record import note, record_of
 from p2pfl.learning.task import Task
@@ -32,12 +29,9 @@ from p2pfl.node.disk.store import KEY_MODE, is_held, make_folder, read_bytes, wr
 from p2pfl.node.jobs.training.script_channel import SCRIPT
 from p2pfl.node.jobs.training.script_link import ScriptLink
 from p2pfl.node.jobs.training.script_messages import (
-    Evaluate,
-    Evaluated,
     Hello,
-    Train,
-    Trained,
 )
+from p2pfl.node.jobs.training.script_steps import ScriptSteps
 
 HELLO_FILE = "script.state"
 """In the run folder: the script's first message, without which the shapes in a checkpoint are unknown."""
@@ -123,7 +117,7 @@ def _end_with(parent: int) -> None:
     os._exit(1)  # This is as safe as a crash: all that a restart needs is on the disk.
 
 
-class JoinedScript(ScriptLoop):
+class JoinedScript(Script):
     """Wraps the charter's task: the model is that task's, but a script trains and evaluates it."""
 
     def __init__(self, task: Task) -> None:
@@ -131,8 +125,6 @@ class JoinedScript(ScriptLoop):
         note(self, wrapped=task)  # In the record, so that all copies of this wrapper share one task and one link.
         self._personal: dict[str, Tensor] = {}
         """The script's personal tensors whose shapes differ from those in the charter's model."""
-        self._kept = bytearray()
-        """The states of what the script gave as `keep`, such as its optimizer, after its last round."""
 
     def accept_hello(self, hello: Hello, link: ScriptLink | None = None) -> None:
         """Store what a script has said of itself, and the link to it. Without a link, this task cannot train."""
@@ -160,54 +152,14 @@ class JoinedScript(ScriptLoop):
         del settings
         return self._examples
 
-    def train(self, model: nn.Module, round: int) -> Any:
-        """Let the script train `model`, and return its loss. If it dies, wait for a new one to repeat the round."""
-        link = self._link
-        answer = None
-        while answer is None:  # `ask` returns None if the script has died.
-            link.wait()
-            kept = self._kept if link.needs_kept_state else b""  # Only a newly connected script gets the states.
-            link.needs_kept_state = False
-            answer = link.ask(Train(round, self._tensors(model), kept, link.warnings), Trained)
-        link.warnings = []
-        tensors = tensors_of(model)
-        with torch.no_grad():
-            for name, raw in answer.tensors.items():
-                tensors[name].copy_(tensor_of(raw))
-        self._kept = cast("bytearray", answer.kept[0])  # It arrives in one piece.
-        self.steps_made = answer.steps
-        return answer.loss
-
-    def evaluate(self, model: nn.Module) -> Any:
-        """Return the script's metrics. It does not wait for a script, because a peer that stops evaluates, too."""
-        link = self._link
-        answer = None
-        while answer is None and link.has_script() and link.hello.evaluates:  # A script may have reconnected.
-            answer = link.ask(Evaluate(self._tensors(model)), Evaluated)
-        return {} if answer is None else answer.metrics
+    def make_steps(self, local_steps: int) -> ScriptSteps:
+        return ScriptSteps(self, link_of(self), local_steps)
 
     def wait_for_script(self) -> None:
         self._link.wait()
 
     def refuse_script(self, reason: str) -> None:
         self._link.refuse(reason)
-
-    def state_dict(self) -> dict[str, object]:
-        """Return the states of what the script keeps."""
-        return {"kept": torch.frombuffer(self._kept, dtype=torch.uint8)} if self._kept else {}
-
-    def load_state_dict(self, state: Mapping[str, object]) -> None:
-        """Store the states from `state_dict`. The script gets them with its first round."""
-        kept = state.get("kept")
-        if isinstance(kept, Tensor):
-            self._kept = bytearray(kept.numpy().data)
-        elif state:  # Version 0.2 stored the states of torch's objects decoded.
-            self._kept = bytearray(encode(dict(state), "what the script keeps"))
-
-    def _tensors(self, model: nn.Module) -> dict[str, RawTensor]:
-        """Return the tensors to send. A script gets the constants only once."""
-        already_sent = () if self._link.needs_constants else constants_of(self)
-        return {name: raw_of(tensor) for name, tensor in tensors_of(model).items() if name not in already_sent}
 
 
 def same_of(task: Task) -> Mapping[str, str]:

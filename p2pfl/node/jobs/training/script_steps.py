@@ -1,0 +1,158 @@
+"""The local steps of a script's peer: it hands a vector to the script as tensors, and takes the answer as a vector.
+
+Averaged values pass only between vectors and the shared memory. The peer's model gives names and shapes, and holds the
+few tensors that stay with the member, such as batch norm's counter.
+"""
+
+import math
+from collections.abc import Callable, Mapping
+from typing import Any, cast
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.learning.constants import constants_of, tensors_of
+from p2pfl.learning.pieces import checksum
+from p2pfl.learning.raw_tensor import RawTensor
+from p2pfl.learning.raw_torch import raw_of, tensor_of
+from p2pfl.learning.task import Task, make_model
+from p2pfl.learning.tasks.script import ONLY_THERE
+from p2pfl.learning.tensor_codec import encode
+from p2pfl.learning.trainers.local_steps import LocalSteps, Stepped, verify_finite
+from p2pfl.learning.vector import Vector, layout
+from p2pfl.node.jobs.training.script_link import ScriptLink
+from p2pfl.node.jobs.training.script_messages import Evaluate, Evaluated, Train, Trained, changed_constant
+
+_HALVES = {"bfloat16": torch.bfloat16, "float16": torch.float16}
+
+
+class ScriptSteps(LocalSteps):
+    """Lets a script train and evaluate.
+
+    Args:
+        task: has the model and its constants.
+        link: None for a peer that only reads its state.
+        local_steps: what a round counts as, unless the script has counted its steps.
+    """
+
+    def __init__(self, task: Task, link: ScriptLink | None, local_steps: int) -> None:
+        super().__init__(make_model(task))
+        self._link = link
+        self._local_steps = local_steps
+        self._layout = layout(self.model)
+        tensors = tensors_of(self.model)
+        self._constants = {name: tensors[name] for name in constants_of(task)}
+        elsewhere = {*self._layout.names, *self._constants}
+        self._held = {name: tensor for name, tensor in tensors.items() if name not in elsewhere}
+        """Integers, and buffers with infinite values."""
+        self._saved = {name for name, tensor in self._held.items() if not tensor.is_floating_point()}
+        """Those of `_held` that a checkpoint needs. A mask never changes, and so never gets here."""
+        self._halves: dict[str, torch.dtype] = {}
+        """The tensors that the script has last answered in half precision. It gets them in that dtype."""
+        self._kept = bytearray()
+        """The states of what the script gave as `keep`, such as its optimizer, after its last round."""
+
+    def run(self, start: Vector, round: int, goes_on: Callable[[int], bool], steer: Callable[[], None]) -> Stepped:
+        """Let the script train. If it dies or is refused, wait for a new one to repeat the round."""
+        del goes_on, steer
+        link = self._link
+        if link is None:
+            raise InvalidConfig(ONLY_THERE)
+        answer = None
+        while answer is None:
+            link.wait()
+            kept = self._kept if link.needs_kept_state else b""  # Only a newly connected script gets the states.
+            link.needs_kept_state = False
+            request = Train(round, self._tensors(start, link), kept, link.warnings)
+            answer = link.ask(request, Trained)
+            if answer is not None and (changed := self._changed_constants(answer.tensors)):
+                link.refuse(changed_constant(changed[0]))
+                answer = None
+        link.warnings = []
+        if answer.loss is not None:
+            verify_finite(round, "loss", answer.loss)
+        self._kept = cast("bytearray", answer.kept[0])  # It arrives in one piece.
+        self._hold({name: tensor_of(raw) for name, raw in answer.tensors.items() if name in self._held})
+        self._halves = {name: _HALVES[raw.dtype] for name, raw in answer.tensors.items() if raw.dtype in _HALVES}
+        trained = self._vector(start, request.tensors, answer.tensors)
+        return Stepped(trained, math.nan if answer.loss is None else answer.loss, answer.steps or self._local_steps)
+
+    def evaluate(self, vector: Vector) -> dict[str, float]:
+        """Return the script's metrics. It does not wait for a script, because a peer that stops evaluates, too."""
+        link = self._link
+        answer = None
+        while link is not None and answer is None and link.has_script() and link.hello.evaluates:
+            answer = link.ask(Evaluate(self._tensors(vector, link)), Evaluated)
+        return {} if answer is None else answer.metrics
+
+    def state(self) -> dict[str, object]:
+        """Return what `restore` takes, under the keys of any loop's checkpoint."""
+        loop = {"kept": torch.frombuffer(self._kept, dtype=torch.uint8)} if self._kept else {}
+        held = {name: tensor for name, tensor in self._held.items() if name in self._saved}
+        return {"loop": loop, "kept": {}, "set": {}, "held": held}
+
+    def restore(self, values: dict[str, Any], restore_trainer: Callable[[], None]) -> list[str]:
+        """See `LocalSteps.restore`. The script gets its states with its first round."""
+        loop = values["loop"]
+        # Up to 0.4.0, checkpoints also had constant integers, and each name of a tied one.
+        held = {name: value for name, value in values["held"].items() if name in self._held}
+        if self._saved - held.keys() or any(value.shape != self._held[name].shape for name, value in held.items()):
+            raise ValueError("it belongs to a model with other tensors")
+        restore_trainer()
+        self._hold(held)
+        if isinstance(kept := loop.get("kept"), Tensor):
+            self._kept = bytearray(kept.numpy().data)
+        elif loop:  # Version 0.2 stored the states of torch's objects decoded.
+            self._kept = bytearray(encode(dict(loop), "what the script keeps"))
+        return []
+
+    def _views(self, vector: Vector) -> dict[str, Vector]:
+        """Return the tensors in a vector, without a copy."""
+        views = {}
+        start = 0
+        for name, shape in zip(self._layout.names, self._layout.shapes, strict=True):
+            end = start + math.prod(shape)
+            views[name] = vector[start:end].reshape(shape)
+            start = end
+        return views
+
+    def _tensors(self, vector: Vector, link: ScriptLink) -> dict[str, RawTensor]:
+        """Return the tensors to send. A script gets the constants once, unless it reads them itself."""
+        tensors = {name: raw_of(tensor) for name, tensor in self._held.items()}
+        for name, values in self._views(vector).items():
+            half = self._halves.get(name)
+            tensors[name] = RawTensor.of(values) if half is None else raw_of(torch.tensor(values, dtype=half))
+        if link.needs_constants:
+            tensors |= {name: raw_of(self._constants[name]) for name in self._constants.keys() - link.hello.constants}
+        return tensors
+
+    def _vector(self, start: Vector, sent: Mapping[str, RawTensor], answered: Mapping[str, RawTensor]) -> Vector:
+        """Return the trained vector. What half precision has rounded off `start` is added back."""
+        trained = np.empty_like(start)
+        before = self._views(start)
+        for name, values in self._views(trained).items():
+            if name not in answered:  # A script of 0.4.0 leaves out what it has frozen.
+                np.copyto(values, before[name])
+                continue
+            answer = tensor_of(answered[name])
+            torch.from_numpy(values).copy_(answer)
+            if sent[name].dtype in _HALVES or answered[name].dtype in _HALVES:
+                as_loaded = torch.tensor(sent[name].numbers(), dtype=answer.dtype).float().numpy()
+                np.add(values, before[name] - as_loaded, out=values)
+        return trained
+
+    def _changed_constants(self, answered: Mapping[str, RawTensor]) -> list[str]:
+        """Check the constants that a script has sent because it does not know them as such, as under 0.4.0."""
+        sent_back = {name: tensor_of(raw) for name, raw in answered.items() if name in self._constants}
+        return [
+            name for name, value in sent_back.items() if checksum(value) != checksum(self._constants[name].to(value))
+        ]
+
+    def _hold(self, values: Mapping[str, Tensor]) -> None:
+        for name, value in values.items():
+            tensor = self._held[name]
+            if name in self._saved or not torch.equal(tensor, value.to(tensor.dtype)):
+                self._saved.add(name)
+                tensor.data = value.to(tensor.dtype, copy=True)
