@@ -133,7 +133,7 @@ def _show(result: "Result", folder: Path, settings: "TrialSettings") -> None:
             say(line)
     for warning in result.warnings:
         say(f"warning: {warning}")
-    for note in result.notes:
+    for note in filter(None, (result.stagnation(), *result.notes)):
         say(note)
     if result.clip_norm is not None:
         largest = f"the largest update had norm {result.largest_update:.3g}"

@@ -13,7 +13,7 @@ from torch import nn
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.table_terms import TableTerms
-from p2pfl.core.text import counted
+from p2pfl.core.text import counted, printable
 from p2pfl.learning.task import Data, LoopTask, Task, make_model, read_data
 from p2pfl.learning.tasks.tabular import Tabular
 from p2pfl.learning.vector import assign, flatten, load_model
@@ -161,15 +161,23 @@ def has_finetuned_network(trained: TrainedModel) -> bool:
     return file.exists() and metadata_in(file).get("charter", charter) == charter
 
 
+def _why_no_best(peer: PeerRun, path: Path) -> str:
+    names = sorted({name for metrics in peer.evaluations().values() for name in metrics})
+    if "loss" in names or path.exists():
+        return f"{path}: is missing or damaged"
+    lack = f"evaluate returned only {printable(', '.join(names))}" if names else "nothing was evaluated"
+    return (
+        f'--best needs a held-out metric called "loss", and {lack}; in the next training, let evaluate= of p2pfl.join '
+        'return {"loss": ...}'
+    )
+
+
 def _with_best(trained: TrainedModel) -> TrainedModel:
     """Load the member's best model into `trained.model`, and return that with its origin."""
     path = trained.peer.home.run_path / BEST_FILE
     about = metadata_in(path)
     if not about:
-        raise InvalidConfig(
-            f"{path}: is missing or damaged; only a held-out loss gives a best model, for which a script passes "
-            "evaluate= to p2pfl.join; export without --best"
-        )
+        raise InvalidConfig(f"{_why_no_best(trained.peer, path)}; export without --best")
     vector = load_file(path)["model"]
     if vector.shape != flatten(trained.model).shape:
         raise InvalidConfig(f"{path}: does not fit this training's model; export without --best")

@@ -7,7 +7,8 @@ from pathlib import Path
 
 from p2pfl.core.terms import Deadlines
 from p2pfl.core.text import counted
-from p2pfl.node.jobs.training.participation import CLIPPING_TEXTS, Count, counts_text, participation_in
+from p2pfl.demo.trial.results import each_once
+from p2pfl.node.jobs.training.participation import CLIPPING_TEXTS, Count, counts_text, participation_in, remark_on_model
 from p2pfl.node.jobs.training.round_log import Facts, read_log
 
 
@@ -25,7 +26,8 @@ def attendance_in(runs: Mapping[str, Path], seconds: Mapping[str, float], deadli
     attendance = Attendance()
     merged: dict[int, Facts] = defaultdict(Facts)
     unheard: dict[int, int] = defaultdict(int)  # Without masks, an update may reach only some of the neighbors.
-    clipped: dict[tuple[str, int], list[str]] = defaultdict(list)
+    notes: dict[str, list[str]] = {name: [] for name in runs}
+    warnings: dict[str, list[str]] = {name: [] for name in runs}
     rounds = 0
     for name, run in runs.items():
         if (participation := participation_in(run)) is None:
@@ -34,7 +36,11 @@ def attendance_in(runs: Mapping[str, Path], seconds: Mapping[str, float], deadli
         attendance.replaced.update(participation.warnings)
         for key, count in participation.clipped.items():
             if count:
-                clipped[key, count].append(name)
+                lines = warnings if key == "averages" else notes
+                lines[name].append(CLIPPING_TEXTS[key].format(rounds=counted(count, "round")))
+        if (remark := remark_on_model(run, participation.clipped)) is not None:
+            lines = warnings if remark.is_warning else notes
+            lines[name].append(remark.text)
         for round, facts in read_log(run)[1].items():
             merged[round].add(facts)
             unheard[round] |= facts.unheard
@@ -55,9 +61,8 @@ def attendance_in(runs: Mapping[str, Path], seconds: Mapping[str, float], deadli
         attendance.warnings.append(
             f"averages lack the updates of {counts_text(missing)}; {_advice(seconds, deadlines)}"
         )
-    for (key, count), names in clipped.items():
-        lines = attendance.warnings if key == "averages" else attendance.notes
-        lines.append(f"{', '.join(names)}: {CLIPPING_TEXTS[key].format(rounds=counted(count, 'round'))}")
+    attendance.notes += each_once(notes)
+    attendance.warnings += each_once(warnings)
     return attendance
 
 

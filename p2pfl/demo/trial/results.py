@@ -10,6 +10,7 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.demo.trial.copies import Curve, Record
 from p2pfl.demo.trial.gossip import Gossip
 from p2pfl.learning.training_terms import vectors_of
+from p2pfl.node.jobs.training.improvement import LEAST_GAIN
 
 CLIP_MARGIN = 2
 """The suggested `clip_norm` over the largest update of the trial. A guess."""
@@ -66,6 +67,19 @@ class Result:
         if _LOWER_IS_BETTER.search(metric.lower()):
             return min(values, default=None)
         return max(values, default=None) if _HIGHER_IS_BETTER.search(metric.lower()) else None
+
+    def stagnation(self) -> str:
+        """Say so if no metric of the federated model has improved. Peers say that themselves, but only of `loss`."""
+        initial = self.curves["federated"].get(0, {})
+        judged = [name for name in initial if self.best("federated", name) is not None]
+        if not judged or "loss" in initial:
+            return ""
+        for name in judged:
+            change = self.last("federated", name) - initial[name]
+            gain = -change if _LOWER_IS_BETTER.search(name.lower()) else change
+            if gain > LEAST_GAIN * abs(initial[name]):
+                return ""
+        return f"the model is little or no better than the initial one, which had {judged[0]} {initial[judged[0]]:.4g}"
 
 
 def mean_curve(records: Sequence[Record]) -> Curve:

@@ -66,6 +66,7 @@ from p2pfl.node.jobs.kind import (
 )
 from p2pfl.node.jobs.training import ending
 from p2pfl.node.jobs.training.contributions import terms as contributions
+from p2pfl.node.jobs.training.improvement import note_continued
 from p2pfl.node.jobs.training.job_steps import JobSteps
 from p2pfl.node.jobs.training.participation import own_figures
 from p2pfl.node.jobs.training.round_log import begin_log
@@ -368,6 +369,8 @@ def _published(job: OwnJob[Charter], result: Result, **costs: float) -> Result:
 
 def _carry_best(job: OwnJob[Charter], home: Home) -> None:
     """If this job continues an earlier one, take over that one's best average as the model to beat."""
+    if job.continues is not None:
+        note_continued(home.run_path)
     if (earlier_run := _continued_run(job)) is not None:
         ending.carry_best(earlier_run, home.run_path)
 

@@ -13,6 +13,7 @@ from typing import Any
 
 from p2pfl.core.text import counted
 from p2pfl.core.trace import Bounding
+from p2pfl.node.jobs.training.improvement import Remark, no_improvement
 from p2pfl.node.jobs.training.round_log import AVERAGED, IDLE, TRAINED, VALUES_CLIPPED, Facts, Header, read_log
 
 Figures = Mapping[str, float]
@@ -72,7 +73,7 @@ class Participation:
         missed: the other rounds that gave this member no average, as while it was away.
         clipped: in how many rounds this member's `updates` were scaled down to `clip_norm`, its `values` were clipped
             for secure aggregation, `averages` were limited by a norm bound, or were `beyond_bound` and not limited.
-        notes, warnings: the same for people.
+        notes, warnings: the same for people; and if the model is no better than the initial one, that.
     """
 
     rounds: int
@@ -158,9 +159,17 @@ def participation_in(
         if count:
             lines = warnings if key == "averages" else notes
             lines.append(CLIPPING_TEXTS[key].format(rounds=counted(count, "round")))
+    if until is None and (remark := remark_on_model(run, clipped)) is not None:
+        lines = warnings if remark.is_warning else notes
+        lines.append(remark.text)
     return Participation(
         rounds, members, self_reported, without_average, missed, clipped, tuple(notes), tuple(warnings)
     )
+
+
+def remark_on_model(run: Path, clipped: Mapping[str, int]) -> Remark | None:
+    """Return the remark on a model that has not improved. `clipped` is that of the run's `Participation`."""
+    return no_improvement(run, had_far_averages=bool(clipped["beyond_bound"] or clipped["averages"]))
 
 
 def _training_rounds(header: Header, log: Mapping[int, Facts]) -> tuple[int, bool]:

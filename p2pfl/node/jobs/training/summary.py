@@ -8,7 +8,7 @@ from p2pfl.learning.loading.built_in import BUILT_IN
 from p2pfl.learning.starting_point import carried_digest
 from p2pfl.node.jobs.kind import Job, Summary
 from p2pfl.node.jobs.training.star_price import star_price
-from p2pfl.node.jobs.training.verdict import has_several_groups, judge_training, missing_bound
+from p2pfl.node.jobs.training.verdict import has_several_groups, is_unbounded, judge_training, missing_bound
 
 SCRIPT = "script"
 """The built-in task under which each member trains with a script of its own."""
@@ -24,10 +24,16 @@ def summarize(job: Job[Charter]) -> Summary:
     if (most := charter.averaging.samples_max) is not None:
         sends += f"; your update is weighted by your number of training examples, at most {most}"
     learns = _learns(charter, judgment)
-    code = "; ".join(filter(None, (_code(job), missing_bound(charter))))
+    code = "; ".join(filter(None, (_code(job), _limit_of_clipping(charter), missing_bound(charter))))
     return Summary(
         _reads(charter), sends, learns, _noise(charter, has_persons=job.person is not None), code, _members(job)
     )
+
+
+def _limit_of_clipping(charter: Charter) -> str:
+    if not charter.training.clip_norm or is_unbounded(charter):
+        return ""
+    return "training.clip_norm stops mistakes, but not a malicious member, who can ruin the model within that bound"
 
 
 def _members(job: Job[Charter]) -> str:

@@ -1,0 +1,83 @@
+"""Says so if a training has ended with a model that is no better than the initial one, by the held-out loss.
+
+The two losses have a file of their own, because the trace loses its beginning. They never leave the member.
+"""
+
+import json
+import math
+from contextlib import suppress
+from pathlib import Path
+from typing import NamedTuple
+
+from p2pfl.core.charter import Charter
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.trace import Evaluated
+from p2pfl.node.disk.store import KEY_MODE, make_folder, write_atomic
+
+LOSSES_FILE = "losses.json"
+LEAST_GAIN = 0.05
+CLEAR_LOSS = 0.1
+"""Both are shares of the initial loss, and guesses."""
+
+
+class Remark(NamedTuple):
+    """A line to show with the result."""
+
+    text: str
+    is_warning: bool
+
+
+class _Losses(NamedTuple):
+    initial: float | None = None
+    last: float | None = None
+    continues: bool = False
+
+
+def note_continued(run: Path) -> None:
+    """Record that the training begins with an earlier one's model, which may have little left to learn."""
+    make_folder(run)
+    _write(run, _read(run)._replace(continues=True))
+
+
+def note_loss(run: Path, charter: Charter, evaluated: Evaluated) -> None:
+    """Keep the loss if it is that of the initial or the last model."""
+    loss = evaluated.metrics.get("loss")
+    if loss is None or not charter.training.rounds:
+        return
+    if evaluated.rounds == 0:
+        _write(run, _Losses(initial=loss, continues=_read(run).continues or charter.continues is not None))
+    elif evaluated.rounds >= charter.rounds:
+        _write(run, _read(run)._replace(last=loss))
+
+
+def no_improvement(run: Path, *, had_far_averages: bool) -> Remark | None:
+    """Return what to say of a finished training; None if the model has improved, or that is unknown.
+
+    A ruined classifier guesses, and so has about the loss of an untrained one. `had_far_averages`, whether averages
+    went far beyond this member's own updates, tells it from one that has only learned little.
+    """
+    initial, last, continues = _read(run)
+    if initial is None or last is None or not math.isfinite(initial) or last < initial - LEAST_GAIN * abs(initial):
+        return None
+    change = f"this member's held-out loss went from {initial:.4g} to {last:.4g}"
+    advice = "compare the members' learning rates and preprocessing"
+    if math.isnan(last) or last > initial + CLEAR_LOSS * abs(initial):
+        return Remark(f"the model is worse than the initial one; {change}; {advice}", is_warning=True)
+    if continues:
+        return None
+    finding = f"the model is little or no better than the initial one; {change}"
+    if had_far_averages:
+        return Remark(f"{finding}; averages moved much farther than its own updates; {advice}", is_warning=True)
+    return Remark(f"{finding}; check the learning rate, or train longer", is_warning=False)
+
+
+def _read(run: Path) -> _Losses:
+    try:
+        return _Losses(**json.loads((run / LOSSES_FILE).read_bytes()))
+    except (OSError, ValueError, TypeError):
+        return _Losses()
+
+
+def _write(run: Path, losses: _Losses) -> None:
+    with suppress(InvalidConfig):  # A remark is not worth ending the run.
+        write_atomic(run / LOSSES_FILE, json.dumps(losses._asdict()).encode(), KEY_MODE)

@@ -1,0 +1,45 @@
+"""A model that is no better than the initial one is told with the result."""
+
+import math
+
+import pytest
+
+from p2pfl.core.trace import Bounded, Bounding, Evaluated
+from p2pfl.node.disk.charter_file import load_charter
+from p2pfl.node.jobs.training.improvement import note_continued
+from p2pfl.node.jobs.training.participation import participation_in
+from p2pfl.node.jobs.training.round_log import RoundLog
+from tests.node.jobs.peers import found
+
+
+@pytest.fixture(scope="module")
+def charter(tmp_path_factory):
+    homes = found(tmp_path_factory.mktemp("members"), 3, "quadratics", {"training": {"rounds": 2}})
+    return load_charter(homes[0].charter_path)
+
+
+@pytest.mark.parametrize(
+    ("losses", "how", "expected"),
+    [
+        ({0: 2, 1: 9, 3: 1.8}, "far", []),
+        ({0: 2, 3: 1.95}, "", ["notes"]),
+        ({0: 2, 3: 2.05}, "far", ["warnings"]),
+        ({0: 2, 3: 2.3}, "", ["warnings"]),
+        ({0: 2, 3: math.nan}, "", ["warnings"]),
+        ({0: -2, 3: -2.05}, "", ["notes"]),
+        ({0: 2, 3: 2}, "continued", []),
+        ({0: 2, 3: 3}, "continued", ["warnings"]),
+        ({0: 2, 1: 3}, "", []),
+        ({1: 2, 3: 3}, "", []),
+    ],
+)
+def test_the_last_loss_is_compared_with_the_initial_one(charter, tmp_path, losses, how, expected):
+    if how == "continued":
+        note_continued(tmp_path)
+    for rounds, loss in losses.items():
+        log = RoundLog(tmp_path, charter, charter.names()[0], plan=None, resume=None)  # as after a restart
+        log.note(Evaluated(rounds, {"loss": loss}))
+    if how == "far":
+        log.note(Bounded(0, Bounding.EXCEEDED))
+    shown = participation_in(tmp_path).to_json()
+    assert [key for key in ("notes", "warnings") if "initial one" in str(shown[key])] == expected
