@@ -29,6 +29,7 @@ class _Progress:
 
     Attributes:
         round, activity: its furthest report.
+        reported_at: when that came.
         trained_in: the last round whose local steps it has finished.
         since: when it began that activity.
         lost_at: when its link fell; infinity while it has one, and minus infinity before the first.
@@ -37,6 +38,7 @@ class _Progress:
 
     round: Round = NO_ROUND
     activity: Activity = Activity.STARTING
+    reported_at: float = -math.inf
     trained_in: Round = NO_ROUND
     since: float = -math.inf
     lost_at: float = -math.inf
@@ -127,6 +129,7 @@ class NeighborWaits:
             if activity is not neighbor.activity:
                 neighbor.since = now
             neighbor.round, neighbor.activity = round, activity
+            neighbor.reported_at = now
 
     def round_of(self, peer: PeerId) -> Round:
         """Return the furthest round that a neighbor has reported, up to the one after this peer's."""
@@ -155,5 +158,5 @@ class NeighborWaits:
         """Return until when to wait for a neighbor's update or advert. Once it has trained, that is only a message."""
         if not self.has_trained(peer, round):
             return self.until(peer)
-        sent_at = max(self._waits_since, self._neighbors[peer].since)
+        sent_at = max(self._waits_since, self._neighbors[peer].reported_at)
         return min(self.until(peer), sent_at + RECONNECT * self._deadlines.round)
