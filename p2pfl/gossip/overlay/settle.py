@@ -103,8 +103,10 @@ class Settling:
 
 def why_unproven(absent: Sequence[str]) -> str:
     """Return the warning of a peer that has settled without these neighbors, or without a member farther away."""
-    who = ", ".join(absent) or "a member beyond this one's neighbors"
-    return f"the final averaging lacked {who}, so members may have different models; agree on whose model to use"
+    advice = "agree on whose model to use"
+    if absent:
+        return f"the final averaging lacked {', '.join(absent)}, so members may have different models; {advice}"
+    return f"the final averaging did not reach all members, so members may have different models; {advice}"
 
 
 def why_unsettled(settle_rounds: int) -> str:
