@@ -5,19 +5,19 @@ from functools import partial
 import numpy as np
 import pytest
 import torch
-import trio
+from trio.testing import wait_all_tasks_blocked
 
 import p2pfl
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.ids import PeerId
 from p2pfl.node.charter.new_charter import draft_charter
 from p2pfl.node.disk.charter_file import load_charter
-from p2pfl.node.jobs.training.same_values import ComparingWorker, SameValues
+from p2pfl.node.jobs.training.same_values import SameValues
 from p2pfl.node.jobs.training.script_task import warn_script
 from p2pfl.node.script.digests import digests_of
 from tests.living import make_consortium
 from tests.models.joining import BANKS, banks, rounds_that_add
-from tests.node.charter.wires import Network, Wire
+from tests.node.charter.wires import in_memory
 
 RIGHT = {"columns": ["age"], "classes": ["cat", "dog"]}
 SWAPPED = {"columns": ["age"], "classes": ["dog", "cat"]}
@@ -52,45 +52,57 @@ def charter(tmp_path_factory):
     return load_charter(banks(tmp_path_factory.mktemp("same"), {"weight": np.zeros(1)})[0] / "charter.toml")
 
 
-class Steps:
-    def train(self, *_):
-        return "trained", []
+def outcomes(charter, *given, come_in_turn=False, corrected=None):
+    """Let each member that gives something begin a round. Return its warnings, and its error.
 
+    Afterwards, the last member begins again with `corrected`.
+    """
 
-def outcomes(charter, *given, come_in_turn=False):
-    """Let each member that gives something begin a round. Return its warnings, and its error."""
-
-    async def run():
+    async def run(network):
         ids = [PeerId(member.peer_id) for member in charter.members]
-        workers = {}
-        lines = {}
+        waiting, members, lines = [], {}, {}
 
-        def end(place, error):
-            lines[place].append(f"ended: {error.problem}")
+        def end_if_outvoted(place):
+            if fault := members[place].fault():
+                lines[place].append(f"ended: p2pfl.join: {fault.partition(';')[0]}")
+                members[place].give({})
 
         async def begin_rounds():
-            while workers:
-                place = min(workers)
-                try:
-                    await trio.to_thread.run_sync(workers.pop(place).train, 0, None, 0, True)
-                except InvalidConfig as error:
-                    end(place, error)
+            while waiting:
+                place = waiting.pop(0)
+                await members[place].ask_all()
+                end_if_outvoted(place)
+                lines[place] += members[place].warnings()
+                await wait_all_tasks_blocked()
 
-        async with trio.open_nursery() as nursery:
-            network = Network(nursery)
-            for place, same in enumerate(given):
-                wire = network.wires[ids[place]] = Wire(network, ids[place], ids)
-                wire.identity = ids[place]
-                if same:
-                    values = SameValues(digests_of(same), charter, wire)
-                    values.serve(partial(end, place))
-                    workers[place] = ComparingWorker(Steps(), values, lines.setdefault(place, []).append)
-                if come_in_turn:
-                    await begin_rounds()
-            await begin_rounds()
+        for place, same in enumerate(given):
+            wire = network.wire(ids[place], ids)
+            wire.identity = ids[place]
+            if same:
+                lines[place] = []
+                members[place] = SameValues(charter, wire, set(ids) - {ids[place]})
+                members[place].give(digests_of(same))
+                members[place].serve(partial(end_if_outvoted, place))
+                waiting.append(place)
+            if come_in_turn:
+                await begin_rounds()
+        await begin_rounds()
+        if corrected:
+            members[place].give(digests_of(corrected))
+            await members[place].ask_all()
+            return [each.fault() or each.warnings() for each in members.values()]
         return list(lines.values())
 
-    return trio.run(run)
+    return in_memory(run)
+
+
+def test_a_corrected_value_settles_the_difference(charter):
+    assert outcomes(charter, RIGHT, RIGHT, SWAPPED, corrected=RIGHT) == [[], [], []]
+
+
+def test_ended_scripts_do_not_outvote_the_first_that_returns(charter):
+    *_, last = outcomes(charter, SWAPPED, {"classes": []}, RIGHT, corrected={"classes": RIGHT["classes"]})
+    assert last == ["same['classes'] was not compared with bank-0, bank-1: not given there, or away"]
 
 
 def test_equal_values_cause_no_word(charter):
@@ -98,7 +110,7 @@ def test_equal_values_cause_no_word(charter):
 
 
 def test_the_member_that_differs_ends_and_the_others_name_it(charter):
-    warned = ["same['classes'] differs at bank-2, whose peer should end for that reason"]
+    warned = ["same['classes'] differs at bank-2, whose script ends until it is corrected"]
     ended = ["ended: p2pfl.join: same['classes'] differs from that of bank-0, bank-1"]
     assert outcomes(charter, RIGHT, RIGHT, SWAPPED) == [warned, warned, ended]
 
@@ -132,19 +144,25 @@ def test_who_gives_nothing_is_named(charter):
     ]
 
 
-def test_the_next_script_of_a_running_peer_must_give_the_same(tmp_path, act):
+def test_the_next_script_of_a_peer_that_has_trained_must_give_the_same(tmp_path, act):
     act(rounds_that_add(1, []))
     model = {"weight": np.zeros(1)}
     folder = banks(tmp_path, model)[0]
 
-    def first_round(same):
+    def first_round(same, trains=False):
         with p2pfl.join(folder, model, same=same) as federation:
-            return next(iter(federation))
+            numbers = iter(federation)
+            first = next(numbers)
+            if trains:
+                model["weight"] += 1
+                next(numbers)
+            return first
 
-    assert first_round(RIGHT) == 0
+    assert first_round(SWAPPED) == 0
+    assert first_round(RIGHT, trains=True) == 0
     with pytest.raises(InvalidConfig, match=r"same\['classes'\] is not as when this training began"):
         first_round(SWAPPED)
-    assert first_round(RIGHT) == 0
+    assert first_round(RIGHT) == 1
 
 
 def test_the_script_shows_a_warning_of_its_peer_once(tmp_path, act):

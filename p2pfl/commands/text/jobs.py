@@ -22,6 +22,7 @@ from p2pfl.node.consortium.views import SHORT, JobView, first_job_views, job_vie
 from p2pfl.node.disk.data_digests import notes_on_change, warnings_on_starts
 from p2pfl.node.disk.model_comparison import read_comparison
 from p2pfl.node.disk.run_files import RUN_FOLDER
+from p2pfl.node.disk.warnings_file import read_warnings
 from p2pfl.node.jobs.kind import Family, Summary, family_of, judgment_of
 from p2pfl.node.jobs.training.unfinished import may_have_average
 from p2pfl.node.monitoring.advice import script_step
@@ -159,6 +160,8 @@ def describe_job(job: JobHandle, *, with_terms: bool = True) -> list[str]:
         lines.append(datasets_text(view.datasets))
     if view.result is None:
         lines += _participation_lines(job)
+        run = JobFolder.of(job.consortium.file.home, job.id).path / RUN_FOLDER
+        lines += [f"WARNING: {warning}" for warning in read_warnings(run)]
     if view.state.is_open:
         lines += _peer_warnings(job.consortium)
     if step := _next_step(job, view):

@@ -30,5 +30,14 @@ def add_warning(run: Path, warning: str) -> None:
     line = printable(warning)
     if line in known or len(known) >= MAX_WARNINGS:
         return
+    _write(run, [*known, line])
+
+
+def remove_warning(run: Path, warning: str) -> None:
+    """Drop a warning that no longer holds."""
+    _write(run, [line for line in read_warnings(run) if line != printable(warning)])
+
+
+def _write(run: Path, lines: list[str]) -> None:
     with suppress(InvalidConfig):
-        write_atomic(run / WARNINGS_FILE, "".join(f"{each}\n" for each in (*known, line)).encode(), KEY_MODE)
+        write_atomic(run / WARNINGS_FILE, "".join(f"{each}\n" for each in lines).encode(), KEY_MODE)

@@ -25,7 +25,7 @@ from p2pfl.node.jobs.training.script_messages import (
     Hello,
     Trained,
 )
-from p2pfl.node.jobs.training.script_task import same_of, warn_script
+from p2pfl.node.jobs.training.script_task import link_of, warn_script
 from p2pfl.node.script import frameworks, opening, peer_link
 from p2pfl.node.script.callbacks.rounds import TrainerRounds
 from p2pfl.node.script.digests import digests_of
@@ -112,7 +112,7 @@ def test_a_peer_and_a_restarted_script_tell_each_other_everything(tmp_path, monk
 
     def rounds(peer):
         vector = peer.initial.take()
-        results.append(same_of(peer.federation.task.task))
+        results.append(link_of(peer.federation.task.task).hello.same)
         results.append(peer.trainer.evaluate(peer.trainer.model_after(vector, True)))
         warn_script(peer.federation.task.task, "take care")
         for number in range(3):

@@ -19,13 +19,12 @@ from p2pfl.core.machine import TimerFired, WorkFailed
 from p2pfl.core.trace import State, Waiting
 from p2pfl.gossip.group.machine import START
 from p2pfl.gossip.overlay.plan import Plan
-from p2pfl.node.disk.warnings_file import add_warning
 from p2pfl.node.driver import Driver, Hooks
 from p2pfl.node.jobs.training.recorder import Recorder
 from p2pfl.node.jobs.training.run_metrics import metrics_publisher
-from p2pfl.node.jobs.training.same_values import ComparingWorker, SameValues
 from p2pfl.node.jobs.training.script_absence import watch_script
-from p2pfl.node.jobs.training.script_task import link_of, same_of, warn_script
+from p2pfl.node.jobs.training.script_checks import ScriptChecks
+from p2pfl.node.jobs.training.script_task import link_of
 from p2pfl.node.jobs.training.setup import Peer, TrainingMachine
 from p2pfl.node.monitoring.status_file import StatusWriter
 from p2pfl.node.network.discovery import address_signer
@@ -61,21 +60,17 @@ async def drive(
     *,
     first_round: Round,
     dropped_out: Callable[[], set[str]],
+    checks: ScriptChecks | None = None,
 ) -> Ended:
     """Run the machine until it ends, a signal stops it, or the next charter takes over.
 
     `hooks` take the machine's events, models and checkpoints. `dropped_out` returns the members that will never come.
+    `checks` are those of the peer's script, if it has one.
     """
     charter = peer.federation.charter
     config = peer.home.config
     addresses = peer.chartered_addresses()
-    neighbors = _neighbors_of(peer)
-    # A user's script may name values that must be the same at all members, such as the order of the classes.
-    # Their hashes are compared before the first local steps.
-    comparison = None
-    if digests := same_of(peer.federation.task.task):
-        comparison = SameValues(digests, charter, peer.transport)
-        worker = ComparingWorker(worker, comparison, partial(_warn_operator_and_script, peer))
+    neighbors = neighbors_of(peer)
     driver = Driver(
         machine,
         peer.transport,
@@ -112,8 +107,8 @@ async def drive(
             if (link := link_of(peer.federation.task.task)) is not None:
                 watch = partial(watch_script, lambda: link.is_awaited, charter.deadlines, driver)
                 nursery.start_soon(watch, recorder.status, recorder.record, stop_asked)
-            if comparison is not None:
-                comparison.serve(end=lambda error: driver.feed(WorkFailed(error)))
+            if checks is not None:
+                checks.serve(nursery, end=lambda error: driver.feed(WorkFailed(error)))
             if services is not None:
                 services.start(nursery, bound, driver.hint)
 
@@ -128,11 +123,6 @@ async def drive(
         return Ended(driver.is_training, has_next_charter=False, absent=frozenset())
     has_next_charter = services.watcher.has_next_charter and not stop_asked.is_set()
     return Ended(driver.is_training, has_next_charter, services.watcher.absent)
-
-
-def _warn_operator_and_script(peer: Peer, warning: str) -> None:
-    add_warning(peer.home.run_path, warning)
-    warn_script(peer.federation.task.task, warning)
 
 
 @dataclass(frozen=True)
@@ -197,7 +187,7 @@ def _awaited_neighbors(peer: Peer, first_round: Round) -> AwaitedNeighbors:
     )
 
 
-def _neighbors_of(peer: Peer) -> Collection[PeerId]:
+def neighbors_of(peer: Peer) -> Collection[PeerId]:
     """Return the members to which a peer keeps links from the start."""
     plan = peer.plan
     if isinstance(plan, Plan):  # Averaging over a graph: the plan has a weight for each neighbor.

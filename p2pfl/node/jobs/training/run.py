@@ -43,14 +43,15 @@ from p2pfl.node.disk.warnings_file import add_warning
 from p2pfl.node.driver import Hooks
 from p2pfl.node.jobs.training.best_average import Chosen, OwnBest
 from p2pfl.node.jobs.training.contributors import Contributors
-from p2pfl.node.jobs.training.driving import Ended, drive, restoring_signal_handlers
+from p2pfl.node.jobs.training.driving import Ended, drive, neighbors_of, restoring_signal_handlers
 from p2pfl.node.jobs.training.ending import NoAverage, why_no_average
 from p2pfl.node.jobs.training.kept_split import keep_record
 from p2pfl.node.jobs.training.last_average import save_average
 from p2pfl.node.jobs.training.recorder import Recorder
 from p2pfl.node.jobs.training.round_log import RoundLog
 from p2pfl.node.jobs.training.run_metrics import metrics_of, traffic
-from p2pfl.node.jobs.training.script_task import saved_names
+from p2pfl.node.jobs.training.script_checks import ScriptChecks
+from p2pfl.node.jobs.training.script_task import link_of, saved_names
 from p2pfl.node.jobs.training.setup import Peer, TrainingMachine
 from p2pfl.node.memory import keeping_blocks, mapped, return_large_blocks
 from p2pfl.node.monitoring.logs import logging_to
@@ -248,9 +249,13 @@ class _Run:
         charter = peer.federation.charter
         config = peer.home.config
         names = {PeerId(member.peer_id): member.name for member in charter.members}
+        link = link_of(peer.federation.task.task)
+        checks = None if link is None else ScriptChecks(peer, link, neighbors_of(peer), recorder.record_text)
 
         def emit(event: Event) -> None:
             """Record an event of the machine."""
+            if checks is not None:
+                checks.note_event(event)
             if isinstance(event, PeerFinished):
                 self.finished = event  # Recorded after the model is saved, so readers of the event find the model.
             elif isinstance(event, Refused):  # The machine knows a member by its id, and people by its name.
@@ -263,7 +268,7 @@ class _Run:
         pay = None if budget is None else partial(pay_for_steps, budget, self.checkpoints)
         warn = partial(add_warning, peer.home.run_path)
         worker = LocalTraining(
-            peer.trainer, config.evaluate_every, self.trainer_state, pay, config.threads, self.best, warn
+            peer.trainer, config.evaluate_every, self.trainer_state, pay, config.threads, self.best, warn, checks
         )
 
         def persist(record: Record) -> MappedCheckpoint | None:
@@ -274,13 +279,22 @@ class _Run:
         def adopt(round: Round, vector: Vector, mixed: bool) -> None:
             """Take a round's result as the latest model. `mixed` says whether this peer's training went into it."""
             latest.adopt(round, peer.trainer.model_after(vector, mixed))
+            if checks is not None and mixed:
+                checks.note_average(round, vector)
             if round < charter.task.all_member_rounds and (statistics := self.machine.last_average) is not None:
                 self.untrained = statistics.vector.copy()
 
         hooks = Hooks(emit, adopt, persist, recorder.metrics.refused)
         try:
             return await drive(
-                peer, self.machine, worker, hooks, recorder, first_round=Round(latest.rounds), dropped_out=dropped_out
+                peer,
+                self.machine,
+                worker,
+                hooks,
+                recorder,
+                first_round=Round(latest.rounds),
+                dropped_out=dropped_out,
+                checks=checks,
             )
         except Exception as error:
             with suppress(StoreFailed):  # A failure to write the trace must not hide `error`.
@@ -434,6 +448,7 @@ class LocalTraining:
             calling thread.
         best: keeps the best model so far. It sees each evaluated one, and the one before the last round.
         warn: is given the trainer's notes, which the operator should also see beside the result.
+        checks: see each update, if a script makes the steps.
     """
 
     def __init__(
@@ -445,6 +460,7 @@ class LocalTraining:
         threads: int = 1,
         best: OwnBest | None = None,
         warn: Callable[[str], None] = lambda _: None,
+        checks: ScriptChecks | None = None,
     ) -> None:
         self._threads = threads
         self._best = best
@@ -454,6 +470,7 @@ class LocalTraining:
         self._evaluate_every = evaluate_every
         self._pay = pay
         self._warn = warn
+        self._checks = checks
         self._reported_spent = False
 
     def train(self, round: Round, vector: Vector, seconds: float, mixed: bool) -> tuple[Trained, Sequence[Event]]:
@@ -477,6 +494,8 @@ class LocalTraining:
             self._reported_spent = True
             return Trained(round, vector.copy(), loss=None, steps=0), events
         trained = self._trainer.train(vector, round, seconds, mixed)
+        if self._checks is not None:
+            self._checks.note_update(round, vector, trained)
         if trained.clipped:
             events.append(Bounded(round, Bounding.UPDATE))
         if trained.note:

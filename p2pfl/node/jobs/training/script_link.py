@@ -1,11 +1,13 @@
 """A peer's connection to its script. If the script ends, the next one that connects takes its place."""
 
 import selectors
+import threading
 import weakref
-from collections.abc import Mapping
+from collections import deque
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
+from typing import Protocol
 
 from p2pfl.core.terms import AveragingTerms
 from p2pfl.node.charter.weighting import count_fault
@@ -14,11 +16,24 @@ from p2pfl.node.jobs.training.script_channel import Channel, listen
 from p2pfl.node.jobs.training.script_messages import (
     Hello,
     Message,
+    Notice,
     Refusal,
     Request,
+    Train,
+    Trained,
     packed,
     unpacked,
 )
+
+
+class Checks(Protocol):
+    """Looks at each round. A refusal ends the script."""
+
+    def before_round(self) -> Refusal | None:
+        """Check the script that is about to train."""
+
+    def after_round(self, request: Train, answer: Trained) -> Refusal | None:
+        """Check its answer."""
 
 
 class ScriptLink:
@@ -26,12 +41,14 @@ class ScriptLink:
 
     Attributes:
         hello: what the current script has said of itself.
-        same: by key, the digests of the values that must be equal at all members, as the first script gave them.
-        warnings: what the script is to show with its next round.
+        checks: those of a running peer; None before it runs.
+        has_trained: whether an update of any script was accepted.
         is_awaited: whether `wait` blocks, because no script is connected. Any thread may read it.
         needs_constants: whether this script has not yet been sent the tensors that training never changes.
         needs_kept_state: whether it has not yet been sent the stored states, such as that of the optimizer.
     """
+
+    hello: Hello
 
     def __init__(self, run: Path, averaging: AveragingTerms | None = None) -> None:
         self._averaging = averaging or AveragingTerms()
@@ -39,8 +56,14 @@ class ScriptLink:
         weakref.finalize(self, self._listener.close)
         weakref.finalize(self, (run / SOCKET_FILE).unlink, missing_ok=True)  # programs for backups stumble over it
         self._channel: Channel | None = None
-        self.same: Mapping[str, str] | None = None
-        self.warnings: list[str] = []
+        self._turn = threading.Lock()
+        """Held from a request to its answer. While it is free, the script waits for a message."""
+        self._warnings: deque[str] = deque()
+        """Those that the script has yet to be sent."""
+        self._warned: set[str] = set()
+        self._has_greeted = False
+        self.checks: Checks | None = None
+        self.has_trained = False
         self.wait()
 
     def wait(self) -> None:
@@ -68,36 +91,88 @@ class ScriptLink:
     def _greet(self, channel: Channel) -> None:
         """Read a script's hello, and either accept the script or tell it why not."""
         hello = unpacked(Hello, channel.receive())
-        if self.same is None:  # This is the first script, whose count gives the member's weight.
-            if fault := count_fault(self._averaging, hello.examples):
-                channel.send(packed(Refusal(f"p2pfl.join: {fault}")))
-                return
-            self.same = hello.same
-        # The other members have compared their values with those of the first script, so these must not change.
-        if differences := hello.same.items() ^ self.same.items():
+        # The first script's count gives the member's weight.
+        if not self._has_greeted and (fault := count_fault(self._averaging, hello.examples)):
+            channel.send(packed(Refusal(f"p2pfl.join: {fault}")))
+            return
+        # The model has learned under the earlier values.
+        if self.has_trained and (differences := hello.same.items() ^ self.hello.same.items()):
             key, _ = min(differences)
             refusal = f"p2pfl.join: same[{key!r}] is not as when this training began; give what the first script gave"
             channel.send(packed(Refusal(refusal)))
             return
         copies = {name: replace(raw, data=raw.data.copy()) for name, raw in hello.tensors.items()}
         self.hello = replace(hello, tensors=copies)
+        self._has_greeted = True
+        self._warned = set(self._warnings)
         self._channel = channel
         self.needs_constants = True
         self.needs_kept_state = True
 
-    def ask(self, request: Request | Refusal, expected: type[Message]) -> Message | None:
-        """Return the script's answer; None if it is gone. The first request to a script must include the constants."""
-        if self._channel is None:
-            return None
-        try:
-            self._channel.send(packed(request))
-            self.needs_constants = False
-            return unpacked(expected, self._channel.receive())
-        except OSError:
-            self._channel.close()
-            self._channel = None
-            return None
+    def ask(self, request: Request, expected: type[Message]) -> Message | None:
+        """Return the script's answer; None if it is gone or was refused. Its first request must have the constants."""
+        if isinstance(request, Train) and self.checks is not None and (refusal := self.checks.before_round()):
+            self._refuse(refusal)
+        answer = self._exchange(request, expected)
+        self._send_warnings()
+        if isinstance(request, Train) and isinstance(answer, Trained):
+            if self.checks is not None and (refusal := self.checks.after_round(request, answer)):
+                self._refuse(refusal)
+                return None
+            self.has_trained = True
+        return answer
+
+    def warn(self, warning: str) -> None:
+        """Let the script show a warning once, as soon as it listens. Any thread may call this."""
+        if warning not in self._warned:
+            self._warned.add(warning)
+            self._warnings.append(warning)
+            self._send_warnings()
 
     def refuse(self, reason: str) -> None:
         """End the script with this error, if one is connected."""
-        self.ask(Refusal(f"p2pfl.join: {reason}"), Hello)  # The script raises it, and disconnects.
+        self._refuse(Refusal(f"p2pfl.join: {reason}"))
+
+    def refuse_if_waiting(self, reason: str) -> None:
+        """Do `refuse` from any thread, unless the script is at work."""
+        if self._turn.acquire(blocking=False):
+            self._send(Refusal(f"p2pfl.join: {reason}"))
+            self._turn.release()
+
+    def _exchange(self, request: Request, expected: type[Message]) -> Message | None:
+        with self._turn:
+            if self._channel is None:
+                return None
+            warnings = [self._warnings.popleft() for _ in range(len(self._warnings))]
+            try:
+                self._channel.send(packed(replace(request, warnings=warnings)))
+                self.needs_constants = False
+                return unpacked(expected, self._channel.receive())
+            except OSError:
+                self._warnings.extend(warnings)  # for the next script
+                self._hang_up()
+                return None
+
+    def _send_warnings(self) -> None:
+        if self.hello.takes_notices and self._turn.acquire(blocking=False):
+            while self._warnings and self._send(Notice(self._warnings[0])):
+                self._warnings.popleft()
+            self._turn.release()
+
+    def _refuse(self, refusal: Refusal) -> None:
+        with self._turn:
+            self._send(refusal)
+            self._hang_up()
+
+    def _send(self, message: Notice | Refusal) -> bool:
+        """Send what needs no answer; return whether that has worked."""
+        if self._channel is not None:
+            with suppress(OSError):
+                self._channel.send(packed(message))
+                return True
+        return False
+
+    def _hang_up(self) -> None:
+        if self._channel is not None:
+            self._channel.close()
+            self._channel = None

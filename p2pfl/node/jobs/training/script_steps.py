@@ -65,12 +65,11 @@ class ScriptSteps(LocalSteps):
             link.wait()
             kept = self._kept if link.needs_kept_state else b""  # Only a newly connected script gets the states.
             link.needs_kept_state = False
-            request = Train(round, self._tensors(start, link), kept, link.warnings)
+            request = Train(round, self._tensors(start, link), kept)
             answer = link.ask(request, Trained)
             if answer is not None and (changed := self._changed_constants(answer.tensors)):
                 link.refuse(changed_constant(changed[0]))
                 answer = None
-        link.warnings = []
         if answer.loss is not None:
             verify_finite(round, "loss", answer.loss)
         self._kept = cast("bytearray", answer.kept[0])  # It arrives in one piece.

@@ -162,17 +162,11 @@ class JoinedScript(Script):
         self._link.refuse(reason)
 
 
-def same_of(task: Task) -> Mapping[str, str]:
-    """Return the digests of what a task's script gave as `same`, by key; none if it has no script."""
-    link = link_of(task)
-    return {} if link is None or link.same is None else link.same
-
-
 def warn_script(task: Task, warning: str) -> None:
-    """Let a task's script show a warning when its next round begins. Do nothing if it has no script."""
+    """Let a task's script show a warning. Do nothing if it has no script."""
     link = link_of(task)
     if link is not None:
-        link.warnings.append(warning)
+        link.warn(warning)
 
 
 def link_of(task: Task) -> ScriptLink | None:

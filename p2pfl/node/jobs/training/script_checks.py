@@ -1,0 +1,177 @@
+"""What a peer checks of its script: its code and `same=` against the other members', and each of its updates.
+
+The member that has made a mistake is told in its script. A script that is ended for one leaves the peer running, and a
+corrected one takes over the same round.
+"""
+
+from collections.abc import Callable, Collection
+
+import trio
+
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.ids import PeerId
+from p2pfl.core.machine import Vector
+from p2pfl.core.text import round_text
+from p2pfl.core.trace import Event, RoundEnded
+from p2pfl.crypto.masking.sum_header import WEIGHT_ONE
+from p2pfl.gossip.overlay.plan import Plan
+from p2pfl.learning.loading.members import is_personal
+from p2pfl.learning.trainers.rounds import Trained as Update
+from p2pfl.node.disk.warnings_file import add_warning, remove_warning
+from p2pfl.node.jobs.training.same_code import SameCode
+from p2pfl.node.jobs.training.same_values import SameValues
+from p2pfl.node.jobs.training.script_link import ScriptLink
+from p2pfl.node.jobs.training.script_messages import Hello, Refusal, Train, Trained
+from p2pfl.node.jobs.training.setup import Peer
+from p2pfl.node.jobs.training.update_fault import update_fault
+from p2pfl.node.jobs.training.update_watch import UpdateWatch
+
+CLIPPED = (
+    "in {round} this member's update was {factor:.3g} times as long as training.clip_norm = {limit:g}, and was scaled "
+    "down; {advice}"
+)
+_CLIPPED_BY_MISTAKE = (
+    "check the learning rate, the number of steps and the scale of the inputs, or agree on a larger one"
+)
+_CLIPPED_FOR_NOISE = "with differential privacy a small factor is usual; for a large one, lower the learning rate"
+
+
+class ScriptChecks:
+    """The `Checks` of a running peer. These and `note_update` run in the thread that trains; the rest in trio's.
+
+    Args:
+        peer: the peer.
+        link: its connection to the script.
+        neighbors: the members that it has links with.
+        record: writes a line into the trace.
+    """
+
+    def __init__(
+        self, peer: Peer, link: ScriptLink, neighbors: Collection[PeerId], record: Callable[[str], None]
+    ) -> None:
+        self._peer = peer
+        self._link = link
+        self._record = record
+        self._charter = charter = peer.federation.charter
+        self._summed = [name for name, _ in peer.trainer.model.named_parameters() if not is_personal(charter, name)]
+        self._same = SameValues(charter, peer.transport, neighbors)
+        self._code = SameCode(charter, peer.transport, neighbors, self._warn)
+        self._warnings_of_same: list[str] = []
+        self._has_agreed_steps = False
+        self._ended: RoundEnded | None = None
+        self._meet(link.hello)
+
+    def serve(self, nursery: trio.Nursery, end: Callable[[InvalidConfig], None]) -> None:
+        """Answer the other members, and check the script, from now on. `end` ends the peer."""
+
+        def on_news() -> None:
+            fault = self._same.fault()
+            if fault is None:
+                self._warn_of_same()
+            elif self._link.has_trained:  # Only an end keeps a finished update out of the average.
+                self._link.refuse_if_waiting(fault)
+                end(InvalidConfig(f"p2pfl.join: {fault}"))
+
+        self._same.serve(on_news)
+        self._code.serve(nursery)
+        self._link.checks = self
+
+    def before_round(self) -> Refusal | None:
+        """Compare a new script with the other members'."""
+        if self._link.hello is self._hello and self._has_compared:
+            return None
+        return trio.from_thread.run(self._compare)
+
+    def after_round(self, request: Train, answer: Trained) -> Refusal | None:
+        """Check an update before the trainer gets it."""
+        training = self._charter.training
+        self._has_agreed_steps = answer.steps is not None and not training.window
+        if fault := update_fault(request, answer, self._charter, self._summed):
+            trio.from_thread.run_sync(self._record, fault)
+            return Refusal(f"p2pfl.join: {fault}", of_update=True)
+        return None if self._link.has_trained else trio.from_thread.run_sync(self._accept_first_update)
+
+    def note_update(self, round: int, start: Vector, update: Update) -> None:
+        """Note what the trainer has made of the script's answer."""
+        if update.steps:
+            self._updates.note_update(round, start, update.vector, has_agreed_steps=self._has_agreed_steps)
+        if update.clipped and not self._was_clipped:
+            self._was_clipped = True
+            limit = self._charter.training.clip_norm
+            advice = _CLIPPED_BY_MISTAKE if self._charter.privacy is None else _CLIPPED_FOR_NOISE
+            self._link.warn(
+                CLIPPED.format(round=round_text(round), factor=update.norm / limit, limit=limit, advice=advice)
+            )
+        if (
+            update.note and self._charter.training.patience is None
+        ):  # With that, the script prints all notes at its end.
+            self._link.warn(update.note)
+
+    def note_event(self, event: Event) -> None:
+        """Note an event of the machine. That of a round's end precedes its average."""
+        if isinstance(event, RoundEnded):
+            self._ended = event
+
+    def note_average(self, round: int, average: Vector) -> None:
+        """Compare this member's update with an average that contains it."""
+        ended = self._ended
+        if ended is None or ended.round != round or not ended.heard:
+            return
+        share = self._own_share(ended)
+        if 0 < share < 1 and (warning := self._updates.warning_for(round, average, share, len(ended.heard))):
+            self._warn(warning)
+
+    def _own_share(self, ended: RoundEnded) -> float:
+        plan = self._peer.plan
+        if isinstance(plan, Plan):
+            heard = [PeerId(member.peer_id) for member in self._charter.members if member.name in ended.heard]
+            return 1 - sum(plan.weights.get(peer, 0) for peer in heard)
+        return self._peer.weight / WEIGHT_ONE / ended.weight if ended.weight else 0
+
+    def _meet(self, hello: Hello) -> None:
+        """Begin anew for another script, which may have other mistakes."""
+        self._hello = hello
+        self._has_compared = False
+        self._was_clipped = False
+        self._updates = UpdateWatch(self._peer.trainer.layout)
+        self._same.give(hello.same)
+        self._code.give(hello.code, hello.script)
+
+    async def _compare(self) -> Refusal | None:
+        if self._link.hello is not self._hello:
+            self._meet(self._link.hello)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._same.ask_all)
+            nursery.start_soon(self._code.compare)
+        self._has_compared = True
+        return self._refusal_of_same()
+
+    def _accept_first_update(self) -> Refusal | None:
+        """Decide in trio's thread, so that no vote arrives between the count and `has_trained`."""
+        refusal = self._refusal_of_same()
+        self._link.has_trained = refusal is None
+        return refusal
+
+    def _refusal_of_same(self) -> Refusal | None:
+        fault = self._same.fault()
+        if fault is None:
+            self._warn_of_same()
+            return None
+        self._same.give({})  # An ended script must not outvote a corrected one at another member.
+        self._record(fault)
+        return Refusal(f"p2pfl.join: {fault}")
+
+    def _warn_of_same(self) -> None:
+        """Give the new warnings, and take back those that a corrected or late script has settled."""
+        before, self._warnings_of_same = self._warnings_of_same, self._same.warnings()
+        for line in before:
+            if line not in self._warnings_of_same:
+                remove_warning(self._peer.home.run_path, line)
+        for line in self._warnings_of_same:
+            if line not in before:
+                self._warn(line)
+
+    def _warn(self, warning: str) -> None:
+        self._record(warning)
+        add_warning(self._peer.home.run_path, warning)
+        self._link.warn(warning)

@@ -1,0 +1,59 @@
+"""Finds what is wrong with a script's update before the trainer gets it, so that a corrected script can replace it."""
+
+import math
+
+import numpy as np
+
+from p2pfl.core.charter import Charter
+from p2pfl.core.text import round_text
+from p2pfl.learning.trainers.ranges import ROOM
+from p2pfl.node.jobs.training.script_messages import Train, Trained
+
+_ADVICE = (
+    "lower the learning rate, or check the inputs for their scale and for missing values; then start the script again"
+)
+_LARGEST = float(np.finfo(np.float32).max)
+
+
+def update_fault(request: Train, answer: Trained, charter: Charter, summed: list[str]) -> str | None:
+    """Return why the peer refuses an update; None if it takes it. `summed` names the parameters that members share."""
+    fault = _fault(request, answer, charter, summed)
+    return None if fault is None else f"the peer has refused the update of {round_text(request.round)}: {fault}"
+
+
+def _fault(request: Train, answer: Trained, charter: Charter, summed: list[str]) -> str | None:
+    if answer.loss is not None and not math.isfinite(answer.loss):
+        return f"training diverged, and the loss is {answer.loss}; {_ADVICE}"
+    largest = {}
+    for name, tensor in answer.tensors.items():
+        if name in request.tensors and tensor.is_floating:
+            values = tensor.numbers()
+            largest[name] = max(float(values.max(initial=0)), -float(values.min(initial=0)))
+            # An attention mask may have been infinite from the start.
+            if not largest[name] <= _LARGEST and np.isfinite(request.tensors[name].numbers()).all():
+                return f"training diverged, and {name} is not finite; {_ADVICE}"
+    # Later, another member's false average could be the cause. The trainer then cuts values off, and warns.
+    if request.round > 0 or charter.averaging.masks == "off":
+        return None
+    clip = charter.averaging.clip
+    names = [name for name in summed if name in largest]
+    if not (large := [name for name in names if largest[name] > clip]):
+        return None
+    scale = _clipping_scale(request, answer, names, charter.training.clip_norm)
+    for name in large:
+        start = request.tensors[name].numbers().astype(np.float64)
+        # Of a value that begins large, only the change is sent.
+        sent = np.where(np.abs(start) > ROOM * clip, 0, start) + scale * (answer.tensors[name].numbers() - start)
+        if (reached := np.abs(sent).max()) > clip:
+            return (
+                f"{name} reached {reached:.3g}, beyond averaging.clip = {clip:g}; {_ADVICE}, or agree on a larger clip"
+            )
+    return None
+
+
+def _clipping_scale(request: Train, answer: Trained, names: list[str], clip_norm: float) -> float:
+    """Return the factor by which `training.clip_norm` will scale the update."""
+    if not clip_norm:
+        return 1.0
+    changes = (answer.tensors[name].numbers().astype(np.float64) - request.tensors[name].numbers() for name in names)
+    return clip_norm / max(clip_norm, math.hypot(*map(np.linalg.norm, changes)))
