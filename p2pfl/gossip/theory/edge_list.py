@@ -21,6 +21,7 @@ HEADERS = (
     ("source", "target"), ("from", "to"), ("src", "dst"), ("sender", "receiver"), ("node1", "node2"), ("u", "v"),
 )  # fmt: skip
 """Usual names of the two columns of nodes."""
+DIRECTED = "a list is undirected, so each link is used both ways; save a directed graph as GraphML"
 ADD_HEADER = "name the columns in a first line, such as source,target,weight"
 
 _SEPARATORS = str.maketrans(',;|"', "    ")
@@ -29,6 +30,8 @@ _BEFORE_COMMENT = re.compile(r'(?:"[^"]*"|\'[^\'"]*\'|[^\W\d]#|[^#])*')
 """A # is no comment in quotes, or directly after a letter."""
 _TUPLES = re.compile(r"(\([^()]*\))[\s,;]+(\([^()]*\))[\s,;]*(\S*)")
 """Two nodes of a grid of networkx, and perhaps a weight."""
+_ARROW = re.compile(r"\s*[^\s#%]+\s+[-<>=\N{RIGHTWARDS ARROW}]+\s+[^\s,;|]+;?\s*")
+"""Between two numbers, such a sign would pass for a node, and the second number for a weight."""
 _WEIGHT = re.compile(r"""['"]weight['"]:\s*(?:np\.\w+\()?([^,)}]*)""")
 
 
@@ -44,6 +47,7 @@ def read_links(text: str) -> nx.Graph:
         InvalidConfig: naming the line that is no link, or what else the text seems to be.
     """
     lines = text.removeprefix("\ufeff").splitlines()
+    _refuse_arrows(lines)
     rows = _plain_rows(lines)
     graph = nx.Graph()
     for _, cells in rows:
@@ -54,9 +58,16 @@ def read_links(text: str) -> nx.Graph:
         _refuse_row_numbers(rows)
         _refuse_column_numbers(lines[0], rows)
         _graph(rows)
+        _warn_if_directed(rows)
     except InvalidConfig as doubt:
         logger.warning("each line of the list is read as an undirected link, but check it: %s", doubt)
     return graph
+
+
+def _refuse_arrows(lines: Sequence[str]) -> None:
+    for number, line in enumerate(lines, 1):
+        if _ARROW.fullmatch(line.partition("#")[0]):
+            raise InvalidConfig(f"line {number}: an arrow or a dash; write only the two names; {DIRECTED}")
 
 
 def _plain_rows(lines: Sequence[str]) -> list[_Row]:
@@ -92,14 +103,38 @@ def _of_other_tools(lines: Sequence[str]) -> nx.Graph:
     if rows and re.fullmatch(r"\d{1,9}", ",".join(rows[0].cells)):  # decentralizepy begins with the number of nodes.
         count = int(rows.pop(0).cells[0])
         _refuse_neighbor_lists(rows, count)
+    header: list[str] = []
     if rows and _has_header(rows):
+        header = rows[0].cells
         rows = _named_columns(rows[0], rows[1:])
     else:
         _refuse_row_numbers(rows)
     graph = _graph(rows)
     if count is not None and count != len(graph):
         raise InvalidConfig(f"the first line says {count} nodes, and the links have {len(graph)}; correct one of them")
+    _warn_if_directed(rows, header)
     return graph
+
+
+def _warn_if_directed(rows: Sequence[_Row], header: Sequence[str] = ()) -> None:
+    """Warn of links without a way back, if the header or the weights show that they are meant so."""
+    written = nx.DiGraph()
+    for _, cells in rows:
+        weight = cells[2].replace(",", ".") if len(cells) == 3 else ""
+        written.add_edge(*map(_node, cells[:2]), weight=float(weight) if _is_number(weight) else math.nan)
+    if all(written.has_edge(other, one) for one, other in written.edges):
+        return
+    if {"sender", "receiver"} <= {*map(_plain_name, header)}:
+        logger.warning("the columns are sender and receiver, but %s", DIRECTED)
+    # Weights of 1 say nothing: an undirected ring has them, too.
+    elif any(weight < 1 for _, _, weight in written.edges(data="weight")) and _is_stochastic(written):
+        logger.warning("the weights sum to 1 only in the direction in which the links are written, but %s", DIRECTED)
+
+
+def _is_stochastic(graph: nx.DiGraph) -> bool:
+    """Return whether each node's outgoing weights sum to 1, or each node's incoming ones, if rounded to two digits."""
+    directions = (graph.out_degree(weight="weight"), graph.in_degree(weight="weight"))
+    return any(all(abs(total - 1) < 0.02 for _, total in totals) for totals in directions)
 
 
 def _cells(line: str, number: int) -> list[str]:
