@@ -16,6 +16,7 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
+from p2pfl.core.errors import InvalidConfig
 from p2pfl.lab.dense.engine import Engine, RoundMetrics
 from p2pfl.lab.dense.evaluation import Evaluation, peer_means
 from p2pfl.lab.dense.experiment import Experiment
@@ -23,6 +24,7 @@ from p2pfl.lab.dense.sampling import Sampler, derived, sampler_of
 from p2pfl.lab.dense.threads import one_thread_each
 from p2pfl.lab.exchange.matrices import Relabeled
 from p2pfl.lab.exchange.presence import Presence, Present
+from p2pfl.lab.exchange.stars import StarEnding, StarSchedule
 from p2pfl.lab.held_out_shares import held_out_parts
 from p2pfl.lab.results.curves import Curve, StoppingRule, evaluated_rounds, peer_columns
 from p2pfl.lab.results.measuring import backdoor_of
@@ -40,6 +42,13 @@ BEFORE_TRAINING = -1
 def _schedule_of(scenario: Scenario, seed: int, setup: Setup, presence: Presence) -> Present:
     """Return a seed's mixing matrices: those of its topology, with attackers at their places, without absent peers."""
     terms = scenario.averaging
+    if terms.has_stars:
+        if setup.algorithm.static:
+            raise InvalidConfig(
+                f"{setup.algorithm.name} is for one matrix in all rounds, and stars change; set averaging.masks to off"
+            )
+        stars = StarSchedule(scenario, seed, setup.places(seed), presence)
+        return Present(stars, presence, grouped=True, column=False, steps=terms.gossip_steps)
     topology = setup.schedule(derived(seed, "topology", terms.topology_seed) % 2**31)
     with_attackers = Relabeled(topology, setup.places(seed)) if setup.attackers else topology
     # Usually the rows of a matrix must still sum to 1 without the absent peers. Some setups need that of the columns.
@@ -89,6 +98,9 @@ class DenseRun:
         self._statistics_exchange = builder.statistics_exchange()
         self._stateful_parts = builder.stateful_parts
         """The parts of the exchange that keep vectors between rounds, each in its list `kept`."""
+        self._ending: StarEnding | None = None
+        if isinstance(schedule.schedule, StarSchedule):
+            self._ending = StarEnding(scenario, schedule.schedule, self._presence, start, setup.is_personal)
         self._cost = builder.bill()
         """The bytes and seconds that the rounds so far would have taken on a real network."""
 
@@ -137,6 +149,7 @@ class DenseRun:
             device=device,
             seeds=(self.curve.seed,),
             own_tests=held_out_parts(scenario, setup.data, self.curve.seed) or (),
+            after_round=self._ending,
         )
 
     @property
@@ -158,6 +171,7 @@ class DenseRun:
             "round": self.engine.round,
             "engine": self.engine.save(),
             "exchange": [[torch.from_numpy(rows) for rows in part.kept] for part in self._stateful_parts],
+            "bases": None if self._ending is None else torch.from_numpy(self._ending.bases.copy()),
             "bill": self._cost.state(),
             "curves": packed([self.curve]),
         }
@@ -167,6 +181,8 @@ class DenseRun:
         # vectors are paired from the end, and a part that gets none starts afresh.
         for part, kept in zip(reversed(self._stateful_parts), reversed(state["exchange"]), strict=False):
             part.kept = [rows.numpy() for rows in kept]
+        if self._ending is not None:
+            self._ending.bases = state["bases"].numpy()
         self._cost.restore(state["bill"])
         unpack(state["curves"], [self.curve])
 
@@ -201,7 +217,10 @@ class DenseRun:
         """
         if round == BEFORE_TRAINING:
             return np.empty(0)
-        peers = np.flatnonzero(self._presence.working(round)[self._honest])
+        has_trained = self._presence.working(round)
+        if self._ending is not None:
+            has_trained = has_trained & (round <= self._ending.last_rounds)
+        peers = np.flatnonzero(has_trained[self._honest])
         is_kept = ~np.isnan(losses[peers])
         if not is_kept.all():
             models = self.engine.space.rows(self._models, torch.from_numpy(peers[~is_kept]))
@@ -214,10 +233,17 @@ class DenseRun:
             "seed": self.curve.seed,
             "round": round + 1,
             "train_loss": float(honest_losses.mean()) if len(honest_losses) else math.nan,
-            "working": self._scenario.peers if round == BEFORE_TRAINING else int(self._presence.working(round).sum()),
+            "working": self._working(round),
             "modelled_bytes": self._cost.bytes,
             "modelled_seconds": self._cost.seconds,
         }
+
+    def _working(self, round: int) -> int:
+        """Return how many peers have taken part in a round. On a graph with masks, these are the peers in a sum."""
+        if round == BEFORE_TRAINING:
+            return self._scenario.peers
+        takes_part = self._presence.working(round) if self._ending is None else self._ending.schedule.summed(round)
+        return int(takes_part.sum())
 
     def _evaluation_columns(self, evaluation: Evaluation) -> dict[str, float]:
         """Return the metrics of the mean model, and the mean metrics of a sample of the peers' own models."""

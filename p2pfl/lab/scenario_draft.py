@@ -39,6 +39,8 @@ def draft_from(scenario: Scenario, folder: Path, seed: int, tell: Callable[[str]
     settings = {key: value for key, value in scenario.data.settings.items() if table is None or key != OWNERS}
     with _task_in(folder, scenario.data.task) as source:
         charter = draft_charter(folder, scenario.name, source, terms, seed, table, settings, tell=tell)
+    if names := sorted({name for edge in charter.averaging.edges for name in edge}):
+        tell(f"averaging.edges links members named {', '.join(names)}; join with these names, or change them there")
     return charter, left_out
 
 

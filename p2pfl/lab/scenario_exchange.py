@@ -129,6 +129,8 @@ class ScenarioExchange:
     def _averaging(self) -> Exchange:
         """Return the innermost parts of an exchange, which keep nothing between rounds."""
         exchange = Mixing(self._schedule) if isinstance(self._rule, Mean) else Robust(self._schedule, self._rule)
+        if self._scenario.ends_in_one_group:
+            exchange = Global(exchange, self._scenario.training.rounds, self._schedule)
         every = self._scenario.averaging.global_every
         return Global(exchange, every, self._schedule) if every else exchange
 
@@ -184,7 +186,7 @@ class ScenarioExchange:
 
     @property
     def _grouped(self) -> bool:
-        return self._scenario.averaging.topology in GROUPED
+        return self._scenario.averaging.topology in GROUPED or self._scenario.averaging.has_stars
 
     def _verify(self, schedule: Present) -> None:
         """Check that the compression and the robust rule work with a seed's topology."""

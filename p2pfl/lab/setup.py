@@ -64,6 +64,7 @@ class Setup:
         algorithm: the training algorithm.
         is_statistic: which values of a model are statistics, as of batch norm, and no parameters, bool [P].
         shared: the positions among the parameters of those that peers exchange, int64 [m]; None: all of them.
+        is_personal: which values of the model peers never exchange, bool [P].
         shared_statistics: how many statistics peers exchange.
         compress: the compressor of what is shared.
         attackers: the number of attackers. These are the last peers.
@@ -79,7 +80,8 @@ class Setup:
         self.task, self.data = task_and_data(scenario)
         training = scenario.training
         algorithm = _algorithm_of(scenario)
-        shared_shapes, self.shared, self.is_statistic, self.shared_statistics = _parts_of_model(self.task, algorithm)
+        parts = _parts_of_model(self.task, algorithm)
+        shared_shapes, self.shared, self.is_statistic, self.shared_statistics, self.is_personal = parts
         self.compress = _compressor_of(scenario, shared_shapes)
 
         self._rate_schedule = rate_schedule_of(scenario)
@@ -239,6 +241,7 @@ class _Parts(NamedTuple):
     shared: NDArray[np.int64] | None
     is_statistic: NDArray[np.bool_]
     shared_statistics: int
+    is_personal: NDArray[np.bool_]
 
 
 def _parts_of_model(task: Task, algorithm: Algorithm) -> _Parts:
@@ -252,7 +255,8 @@ def _parts_of_model(task: Task, algorithm: Algorithm) -> _Parts:
     shapes = [shape for shape, is_sent in zip(order.shapes, is_shared & ~is_statistic, strict=True) if is_sent]
     of_parameters = np.repeat(is_shared[~is_statistic], sizes[~is_statistic])
     shared = None if of_parameters.all() else np.flatnonzero(of_parameters)
-    return _Parts(shapes, shared, np.repeat(is_statistic, sizes), int(sizes[is_shared & is_statistic].sum()))
+    shared_statistics = int(sizes[is_shared & is_statistic].sum())
+    return _Parts(shapes, shared, np.repeat(is_statistic, sizes), shared_statistics, np.repeat(~is_shared, sizes))
 
 
 def _compressor_of(scenario: Scenario, shapes: list[tuple[int, ...]]) -> Compressor:

@@ -120,19 +120,6 @@ def test_text_stays_text_in_the_csv_file(tmp_path, monkeypatch):
     assert table["median"][0] == str(-1 / 3)
 
 
-@pytest.mark.parametrize(
-    ("engine", "size", "of_peers", "is_said"),
-    [("dense", 4, 0.6, True), ("dense", 4, 0.799, False), ("dense", 8, 0.6, False), ("simnet", 4, 0.6, False)],
-)
-def test_a_note_says_when_the_last_average_of_real_peers_would_change_the_result(engine, size, of_peers, is_said):
-    run = written([0.1, 0.8], metric="accuracy")
-    run.frame.loc[1, "peer_accuracy"] = of_peers
-    run = replace(run, scenario=scenario(peers=8, engine=engine, averaging={"topology": "groups", "group_size": size}))
-    assert ("groups end apart" in compare([run]).to_latex()) == is_said
-    assert ("groups end apart" in grid_latex([run], methods_of([run], ["a"], None), "peer_accuracy", (), "")) == is_said
-    assert "one average" not in compare([run], "accuracy").to_latex()
-
-
 def test_what_cannot_be_tuned_is_refused():
     runs = tuned_runs()[:2]
     with pytest.raises(InvalidConfig, match=f"do not differ in this setting; take one of {RATE}"):

@@ -32,6 +32,7 @@ TERMS = [
     {"training.window": 2.0, "training.patience": 4},
     {"averaging.topology": "edges", "averaging.edges": [["a", "b"], ["b", "c"], ["c", "d"]]},
     {"averaging.topology": "random-regular", "averaging.topology_seed": 3, "peers": 6},
+    {"averaging.tolerance": 1e-3, "averaging.settle_rounds": 7},
     {"averaging.stars": "whole", "averaging.topology": "exponential", "averaging.masks": "on"},
     {"averaging.regroup": "never", "averaging.group_size": 6, "averaging.colluders": 0, "averaging.audit": "off"},
     {**WEIGHTED, "averaging.weight_classes": 2, "averaging.alpha_min": 0.1},
@@ -84,7 +85,8 @@ def test_a_term_reaches_the_charter_that_simulated_peers_run(change):
     "change",
     [
         DP_SGD, WEIGHTED, {"training.patience": 2}, {"deadlines.round": 5.0}, {"averaging.bounds": "measured"},
-        {"faults.loss": 0.1}, {"averaging.topology": "ring", "averaging.masks": "on"},
+        {"faults.loss": 0.1}, {**MEMBER_DP, "averaging.topology": "ring"},
+        {"averaging.topology": "ring", "averaging.masks": "on", "training.algorithm": "diloco"},
     ],
 )  # fmt: skip
 def test_a_scenario_that_needs_simnet_runs_there_unless_an_engine_is_chosen(change):

@@ -89,7 +89,7 @@ def test_the_federations_part_has_a_charters_keys_and_defaults():
         ({"averaging": {"weights": "samples"}}, "weights = samples needs samples_max"),
         ({"seeds": 3}, "seeds: input should be a valid list, got 3"),
         ({"seeds": []}, "seeds: list should have at least 1 item"),
-        ({"averaging": {"topology": "grid", "masks": "on"}}, "masks are on and the topology is grid"),
+        ({"averaging": {"topology": "base", "masks": "on"}}, "masks are on and the topology is base"),
         ({"stopping": {"patience": 3}}, "need a metric"),
         ({"seeds": [1, 1]}, "the same seed is listed twice"),
         ({"data": {"alpha": 0.0}}, "data.alpha"),

@@ -18,6 +18,7 @@ from p2pfl.learning.tensor_codec import decode, encode
 from tests.lab.scenarios import scenario, swept
 
 REMEMBERING = {
+    "stars": {"averaging": {"topology": "ring", "masks": "on"}},
     "a liar under the norm bound": {
         "training": {"clip_norm": 0.05}, "attackers": {"attack": "sign-flip", "count": 1, "strength": 100.0},
     },

@@ -130,6 +130,8 @@ class Engine:
             exchange = experiment.statistics_exchange or experiment.exchange
             statistics = self._statistics.averaged(statistics, exchange, number, working)
         self.state = {**state, "x": self._statistics.joined(state["x"], statistics)}
+        if experiment.after_round is not None:
+            self.state["x"] = experiment.after_round(number, self.state["x"], self.space)
         self.round += 1
         evaluations = self.evaluate() if experiment.evaluated(number) else ()
         return RoundMetrics(number, local.loss(working), evaluations)

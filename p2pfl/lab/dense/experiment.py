@@ -77,6 +77,8 @@ class Experiment:
         statistics_exchange: how peers average the model's floating point buffers, such as the running statistics of
             batch norm, which the algorithm and `exchange` do not see. None: by a second call of `exchange`.
         own_tests: for each peer of a variant, the positions of its own examples in `test`. Default: none.
+        after_round: gets a round's number, the models after it as a flat tensor, and their layout. It returns the
+            models that are evaluated, and with which the run goes on. None: they stay.
     """
 
     task: Task
@@ -103,6 +105,7 @@ class Experiment:
     weight_decay: Mapping[str, float] | None = None
     statistics_exchange: Exchange | None = None
     own_tests: Sequence[Indices] = ()
+    after_round: Callable[[int, Tensor, Space], Tensor] | None = None
 
 
 def verify_experiment(experiment: Experiment, space: Space, tier: str) -> None:

@@ -2,7 +2,7 @@
 
 A round has local steps, and then one or more *exchanges*, in which peers average their vectors by a mixing matrix.
 Usually a peer sends its whole vector to each peer that needs it. But a group of m peers that only needs the sum does an
-all-reduce, in which each member sends just 2 (m - 1) / m times its vector. In the topologies `groups` and `stars`, the
+all-reduce, in which each member sends just 2 (m - 1) / m times its vector. In groups and in stars, the
 protocol of real peers adds to that; see `group_protocol.py`.
 
 Each peer has its own clock, and waits only for the peers whose vectors it needs, as on the engine simnet.
@@ -22,6 +22,7 @@ from p2pfl.lab.dense.mix import Rows
 from p2pfl.lab.exchange.group_protocol import (
     ANNOUNCING_BYTES,
     ANNOUNCING_LATENCIES,
+    CENTER_VECTORS,
     CONGESTED_SECONDS,
     PING,
     Floats,
@@ -29,7 +30,6 @@ from p2pfl.lab.exchange.group_protocol import (
 )
 from p2pfl.lab.exchange.presence import Present
 from p2pfl.lab.settings.scenario import Scenario
-from p2pfl.lab.settings.tables.rounds import MASKABLE
 
 logger = logging.getLogger(__name__)
 
@@ -128,9 +128,10 @@ class Bill:
         self._global_every = averaging.global_every
         self._summed = summed
         self._announced = announced
-        self._protocol = GroupProtocol(averaging) if averaging.topology in MASKABLE else None
+        self._protocol = GroupProtocol(averaging) if averaging.has_group_protocol else None
         self._is_consortium = averaging.topology == "groups" and peers <= MAX_IN_GROUPS
         """Whether real peers could run this. All of them then have links with each other, and end with one average."""
+        self._has_stars = averaging.has_stars
         self._last_round = scenario.training.rounds - 1
         self._combines = peers >= max(LARGE, 2 * averaging.group_size)
         if scenario.window_cuts_slow_peers:
@@ -239,6 +240,8 @@ class Bill:
         waited = np.maximum(others_ready - self._clocks, 0.0)
         self.bytes += float(protocol.waiting_bytes(sizes, waited).mean())
         self._add_in_step(others_ready, is_in_group * float(latencies), sent)
+        if self._has_stars:  # All wait for the center, which carries more than the mean.
+            self._clocks += np.maximum(is_in_group * CENTER_VECTORS * sizes * size - sent, 0.0) / self._cost.bandwidth
 
     def _warn_if_congested(self, statement_bytes: float, members: int) -> None:
         if statement_bytes / self._cost.bandwidth > CONGESTED_SECONDS and not self._has_warned:

@@ -21,6 +21,10 @@ ANNOUNCING_LATENCIES = 7
 """How many latencies it takes until each member has the averages of all other groups."""
 ANNOUNCING_BYTES = 530
 """What the proof of such an average has for each member of its group."""
+RELAYING_LATENCIES = 3
+"""What a star adds, whose center passes on what the leaves say."""
+CENTER_VECTORS = 2
+"""For each member of a star, about so many vectors pass the center's link one after the other."""
 
 CONGESTED_SECONDS = 0.5
 """If a round's statements alone take longer to send, members take them for lost, and ask all others for them again.
@@ -58,7 +62,7 @@ class GroupProtocol:
             self._parts.append(_MASKS)
         if terms.audit == "full" and (terms.masks == "on" or terms.colluders):
             self._parts.append(_CHECK)
-        self.latencies = sum(part.latencies for part in self._parts)
+        self.latencies = sum(part.latencies for part in self._parts) + (RELAYING_LATENCIES if terms.has_stars else 0)
 
     def statement_bytes(self, sizes: Floats) -> Floats:
         """Return the bytes that members of groups of these sizes send beside their vectors, [n]."""

@@ -89,7 +89,13 @@ class Presence:
 
         A peer that is away is a group of its own.
         """
-        is_reached = self.reached(round)
+        return self._parts_of(self.reached(round), round)
+
+    def lasting_parts(self, round: int) -> list[NDArray[np.int64]]:
+        """Return `parts` for many exchanges after a round, which only the peers that have left all miss."""
+        return self._parts_of(self._present(round), round)
+
+    def _parts_of(self, is_reached: Bools, round: int) -> list[NDArray[np.int64]]:
         sides = self.sides(round)
         # Peers with the same label form a group. A peer that is away is labelled with its own index. The sides are
         # labelled -1, -2 and so on, which no index equals.

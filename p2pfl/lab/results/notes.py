@@ -4,41 +4,20 @@ import math
 from collections.abc import Sequence
 
 from p2pfl.core.metrics import OWN
-from p2pfl.core.terms.averaging import MAX_IN_GROUPS
 from p2pfl.lab.results.ends import at_end, spread
 from p2pfl.lab.results.results import Results
 
 BOLD = "Bold: the best median, and all whose range over the seeds overlaps its range."
 TUNED_ON_TEST = "It was chosen on the test data shown here, which is optimistic."
 
-APART = 0.01
-"""From this relative difference on, peers' models count as different from their mean. A guess."""
-
 
 def models_notes(runs: Sequence[Results], metric: str) -> list[str]:
     """Return notes if a metric is that of the peers' models, and their mean model ends with another value."""
     of_mean = metric.removeprefix("peer_")
     ends = [(at_end(run, metric).median, at_end(run, of_mean).median) for run in runs]
-    notes = []
     if any(math.isfinite(peers + mean) and not math.isclose(peers, mean, rel_tol=1e-4) for peers, mean in ends):
-        notes.append(f"This is the peers' average {of_mean}, not that of their mean model.")
-    if any(_lacks_last_average(run, metric) for run in runs):
-        notes.append("On dense, groups end apart. Real peers and simnet end with one average of all.")
-        notes.append("The mean model is close to that.")
-    return notes
-
-
-def _lacks_last_average(run: Results, metric: str) -> bool:
-    """Return whether a metric would be another if the last round averaged all groups, as that of real peers does."""
-    scenario = run.scenario
-    averaging = scenario.averaging
-    size = averaging.options.get("size", averaging.group_size)
-    has_groups = averaging.topology == "groups" and 2 * size <= scenario.peers <= MAX_IN_GROUPS
-    # Personal layers stay apart among real peers, too.
-    if scenario.engine != "dense" or not has_groups or scenario.training.algorithm == "partial-sharing":
-        return False
-    of_mean = at_end(run, metric.removeprefix("peer_")).median
-    return abs(at_end(run, metric).median - of_mean) > APART * abs(of_mean)
+        return [f"This is the peers' average {of_mean}, not that of their mean model."]
+    return []
 
 
 def own_data_notes(runs: Sequence[Results], metric: str) -> list[str]:

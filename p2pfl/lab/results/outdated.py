@@ -64,6 +64,11 @@ MENDED: Mapping[str, Fault] = {
         "the column of persons was an input",
         lambda scenario: scenario.data.task == "tabular" and bool(scenario.data.settings.get("person")),
     ),
+    "stars": Fault("stars were not filled, and peers did not settle", lambda scenario: scenario.averaging.has_stars),
+    "last-average": Fault(
+        "groups did not end with one average of all",
+        lambda scenario: scenario.engine == "dense" and scenario.ends_in_one_group,
+    ),
 }
 
 

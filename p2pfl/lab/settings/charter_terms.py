@@ -9,15 +9,17 @@ The other engine, `dense`, simulates more than real peers can do. `verify_peers`
 from collections.abc import Mapping
 from typing import Any
 
-from p2pfl.core.charter import Charter, Member
+from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.privacy import Budget
 from p2pfl.core.terms import NOT_FOR_PEERS, AveragingTerms, TrainingTerms
 from p2pfl.gossip.group.feasibility import averaging_faults, privacy_faults
+from p2pfl.gossip.overlay.topology import overlay_of
 from p2pfl.lab.settings.noise import noise_of_scenario
 from p2pfl.lab.settings.plugins import attack_of
 from p2pfl.lab.settings.scenario import Scenario
-from p2pfl.lab.settings.tables.rounds import GRAPHS_OF_PEERS
+from p2pfl.lab.settings.scenario_graph import graph_terms, simulated_consortium
+from p2pfl.lab.settings.tables.rounds import FIXED_GRAPHS, GRAPHS_OF_PEERS
 from p2pfl.lab.theory.robust import MedianOfGroups, NormChecked
 from p2pfl.learning.loading.built_in import BUILT_IN
 from p2pfl.learning.loading.class_files import is_own, short
@@ -37,8 +39,6 @@ NOT_SIMULATED: Mapping[str, str] = {
     "model": "the task and the seed give the initial model",
     "contributions": "they are measured after the training, and need the consortium's ledger",
     "averaging.defense": "defense.rule says it",
-    "averaging.tolerance": "a run ends with its last round of training",
-    "averaging.settle_rounds": "a run ends with its last round of training",
     "security": "ciphers change no model; [cost] has no time for computing them",
 }
 """The keys and tables of a charter that a run does not follow, each with the reason. It follows all others."""
@@ -63,14 +63,16 @@ def _verify_terms(scenario: Scenario) -> None:
         )
     if name in NOT_FOR_PEERS:  # It maps each such algorithm to the reason.
         raise InvalidConfig(f"real peers do not support it: {NOT_FOR_PEERS[name]}")
-    topologies = ("groups", *GRAPHS_OF_PEERS)
-    if scenario.averaging.topology not in topologies:
+    averaging = scenario.averaging
+    if averaging.topology not in ("groups", *FIXED_GRAPHS):
         raise InvalidConfig(
-            f"averaging.topology: real peers do not support {short(scenario.averaging.topology)}; take one of "
-            f"{', '.join(topologies)}"
+            f"averaging.topology: real peers do not support {short(averaging.topology)}; take one of "
+            f"groups, {', '.join(GRAPHS_OF_PEERS)}, or another fixed graph"
         )
-    if scenario.averaging.options:
-        raise InvalidConfig("averaging.options: topologies of real peers have no options; leave them out")
+    if averaging.topology == "stars" and averaging.masks == "off":
+        raise InvalidConfig("averaging.topology: real peers average in stars only under masks; set masks to on")
+    if averaging.topology == "groups" and averaging.options:
+        raise InvalidConfig("averaging.options: groups of real peers have no options; set averaging.group_size instead")
 
 
 def verify_peers(scenario: Scenario) -> None:
@@ -124,30 +126,20 @@ def charter_of(scenario: Scenario, parameters: int, steps: int, seed: int) -> Ch
     # Which of the model's values are averaged: all floats (None) of a built-in task, and else those that are trained.
     averaged = None if scenario.data.task in BUILT_IN else "trained"
     values = {
-        "name": f"{scenario.name}-{seed}",
+        **simulated_consortium(scenario, seed),
         # The simulator has loaded the task and the model already, so their files and hashes are placeholders.
         "task": {"source": scenario.data.task.rpartition("/")[2], "sha256": "0" * 64},
         "model": {"file": "m.safetensors", "sha256": "0" * 64, "parameters": parameters, "averaged": averaged},
-        "members": tuple(Member(name=name, peer_id=name, addresses=("/memory",)) for name in _names(scenario)),
     }
     charter = with_defaults(new_draft(tables | values, "real peers cannot run this"), tables, without=WITHOUT_DEFAULT)
-    faults = averaging_faults(scenario.peers, charter.averaging) or privacy_faults(charter)
+    graph = None if charter.averaging.topology == "groups" else overlay_of(charter)
+    faults = averaging_faults(scenario.peers, charter.averaging, graph) or privacy_faults(charter, graph)
     if faults:
         raise InvalidConfig(faults[0])
     return charter
 
 
-def _names(scenario: Scenario) -> list[str]:
-    """Return the names of the members."""
-    if not scenario.averaging.edges:
-        return [f"peer-{place}" for place in range(scenario.peers)]
-    names = sorted({name for edge in scenario.averaging.edges for name in edge})
-    if len(names) != scenario.peers:
-        raise InvalidConfig(f"averaging.edges: has {len(names)} names, and peers is {scenario.peers}; make them equal")
-    return names
-
-
-def _tables(scenario: Scenario, steps: int) -> dict[str, Any]:
+def _tables(scenario: Scenario, steps: int, *, keeps_names: bool = False) -> dict[str, Any]:
     """Return the tables of a charter with the scenario's settings. What they leave out gets the default of a draft.
 
     `[training]` is complete, because the draft of a table would get other steps than were simulated.
@@ -160,6 +152,8 @@ def _tables(scenario: Scenario, steps: int) -> dict[str, Any]:
     if _is_d_psgd(scenario):
         training["algorithm"] = "d-psgd"
     averaging = scenario.averaging.model_dump(include=set(AveragingTerms.model_fields), exclude_none=True)
+    if scenario.averaging.topology in FIXED_GRAPHS:
+        averaging |= graph_terms(scenario, keeps_names=keeps_names)
     if scenario.defense.rule != "none":
         averaging["defense"] = scenario.defense.rule
     tables = {
@@ -204,11 +198,11 @@ def draft_terms(scenario: Scenario, steps: int = 1) -> tuple[dict[str, dict[str,
     Raises:
         InvalidConfig: real peers do not support a setting.
     """
-    _verify_terms(scenario)
-    tables = _tables(scenario, steps)
+    left_out = _left_out(scenario, scenario.model_dump(exclude_unset=True))
     if "masks" not in scenario.averaging.model_fields_set:
-        tables["averaging"]["masks"] = "on"
-    return tables, _left_out(scenario, scenario.model_dump(exclude_unset=True))
+        scenario = scenario.model_copy(update={"averaging": scenario.averaging.model_copy(update={"masks": "on"})})
+    _verify_terms(scenario)
+    return _tables(scenario, steps, keeps_names=True), left_out
 
 
 def epsilon_spent(scenario: Scenario, parameters: int, steps: int, rounds: int) -> dict[str, float]:

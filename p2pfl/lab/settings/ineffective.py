@@ -11,7 +11,6 @@ from typing import NamedTuple
 from p2pfl.lab.attacks import ATTACKS
 from p2pfl.lab.settings.dotted import get
 from p2pfl.lab.settings.scenario import Scenario
-from p2pfl.lab.settings.tables.rounds import MASKABLE
 from p2pfl.lab.theory.compress import COMPRESSORS
 from p2pfl.lab.theory.robust import RULES
 from p2pfl.learning.loading.class_files import is_own
@@ -68,7 +67,7 @@ def _sizes_groups(scenario: Scenario) -> bool:
 
 
 def _has_group_protocol(scenario: Scenario) -> bool:
-    return scenario.runs_protocol or scenario.averaging.topology in MASKABLE
+    return scenario.runs_protocol or scenario.averaging.has_group_protocol
 
 
 def _counts_colluders(scenario: Scenario) -> bool:
@@ -90,6 +89,7 @@ _MASKS = _chosen("averaging.masks", "on")
 _NOISE = _set("privacy.epsilon")
 _PROTOCOL = Need("the protocol of real peers, on the engine simnet", lambda scenario: scenario.runs_protocol)
 _SPLIT = Need("faults.parts of 2 or more", lambda scenario: scenario.faults.parts > 1)
+_STARS = Need("masks on a fixed graph", lambda scenario: scenario.averaging.has_stars)
 _WEIGHTS = _chosen("averaging.weights", "samples")
 _NOTHING = Need("a real training", lambda _: False)
 
@@ -111,8 +111,11 @@ NEEDS: Mapping[str, tuple[Need, ...]] = {
     "averaging.weight_classes": (_WEIGHTS,),
     "averaging.audit": (Need("groups, stars or the engine simnet", _has_group_protocol),),
     "averaging.protection": (_PROTOCOL,),
-    "averaging.tolerance": (_NOTHING,),
-    "averaging.settle_rounds": (_NOTHING,),
+    "averaging.stars": (
+        Need("masks on a graph with gaps between its stars", lambda run: run.averaging.can_fill_stars),
+    ),
+    "averaging.tolerance": (_STARS, _PROTOCOL),
+    "averaging.settle_rounds": (_STARS,),
     "security.suite": (_NOTHING,),
     "security.channel": (_NOTHING,),
     "privacy.delta": (_NOISE,),

@@ -20,7 +20,8 @@ from pydantic import Field, field_validator, model_validator
 from p2pfl.core.charter import check_name
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.settings import Settings
-from p2pfl.core.terms import SecurityTerms
+from p2pfl.core.terms import MAX_IN_GROUPS, SecurityTerms
+from p2pfl.gossip.round.rules import MIN_MASKED
 from p2pfl.lab.settings.former_names import with_current_names
 from p2pfl.lab.settings.named_files import identified
 from p2pfl.lab.settings.tables.data import DataTerms
@@ -28,7 +29,7 @@ from p2pfl.lab.settings.tables.defaults import set_default
 from p2pfl.lab.settings.tables.disturbances import AttackerTerms, DefenseTerms, Faults
 from p2pfl.lab.settings.tables.measuring import Cost, EvaluationTerms, Stopping
 from p2pfl.lab.settings.tables.names import class_as_name
-from p2pfl.lab.settings.tables.rounds import MASKABLE, Averaging, CompressionTerms, PrivacyTerms, Timeouts, Training
+from p2pfl.lab.settings.tables.rounds import Averaging, CompressionTerms, PrivacyTerms, Timeouts, Training
 from p2pfl.lab.theory.robust import rule, verify_masks
 from p2pfl.learning.loading.class_files import is_own
 from p2pfl.node.charter.default_steps import STEPS_MAX
@@ -36,7 +37,7 @@ from p2pfl.node.charter.noise_terms import DEFAULTS_WITH_NOISE
 
 OF_REAL_PEERS = (
     *("privacy.examples", "privacy.noise", "training.patience", "training.steps_max", "deadlines"),
-    *("averaging.edges", "averaging.regroup", "averaging.weights", "averaging.bounds", "averaging.combine_groups"),
+    *("averaging.regroup", "averaging.weights", "averaging.bounds", "averaging.combine_groups"),
     *("averaging.bits", "averaging.change_clip", "averaging.random_parts", "averaging.parts"),
 )
 """Settings of a charter that take the code of real peers, and so the engine simnet, unless they have their default."""
@@ -161,8 +162,14 @@ class Scenario(Settings):
             owner = getattr(self, table) if table else self
             if getattr(owner, name) != type(owner).model_fields[name].default:
                 return key
-        if self.averaging.masks == "on" and self.averaging.topology not in MASKABLE:
-            return f"averaging.masks with the topology {self.averaging.topology}"
+        # The topology `stars` has always run on dense, and stored scenarios name that engine.
+        if self.averaging.has_stars and self.averaging.topology != "stars":
+            # Real peers add noise, and take these algorithms' outer steps, only in the rounds in which they have a sum.
+            if self.privacy.epsilon:
+                return "privacy.epsilon on a graph"
+            algorithm = self.training.options.get("inner", self.training.algorithm)
+            if algorithm in ("diloco", "qg-dsgdm"):
+                return f"averaging.masks on a graph with {algorithm}"
         return ""
 
     @model_validator(mode="after")
@@ -228,6 +235,14 @@ class Scenario(Settings):
     def runs_protocol(self) -> bool:
         """Whether the run is made by the code of real peers."""
         return self.engine == "simnet" and self.training.algorithm != "ad-psgd"
+
+    @property
+    def ends_in_one_group(self) -> bool:
+        """Whether peers average in several groups that real peers could form, and so end with one average of all."""
+        size = self.averaging.options.get("size", self.averaging.group_size)
+        if self.averaging.topology != "groups" or self.defense.rule != "none" or not isinstance(size, int):
+            return False
+        return size >= MIN_MASKED and 2 * size <= self.peers <= MAX_IN_GROUPS
 
     @property
     def window_cuts_slow_peers(self) -> bool:

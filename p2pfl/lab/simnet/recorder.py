@@ -80,7 +80,12 @@ class _History:
             if end.event.outcome != "skip":
                 self.working += 1
 
-    def _model_after(self, round: int, place: int, network: Network) -> Vector:
+    def settle(self, network: Network) -> None:
+        """Advance the models to the last ones that the peers have adopted."""
+        for place in range(len(self.models)):
+            self.models[place] = self._model_after(math.inf, place, network)
+
+    def _model_after(self, round: float, place: int, network: Network) -> Vector:
         """Return a peer's model at the end of a round.
 
         The network lists each model that a peer has adopted, with its round. This reads on in that list from where the
@@ -135,6 +140,8 @@ class Recorder(Check):
         self._rounds = rounds
         self._planned_rounds = scenario.training.rounds
         self._stops_early = scenario.training.patience is not None
+        self._settles = scenario.averaging.has_stars
+        """Whether the last row has the models after settling, and so waits for the network's end."""
         self._evaluated_rows = evaluated
         self._watch = watch
         self._evaluator = ModelEvaluator(scenario, setup)
@@ -200,7 +207,8 @@ class Recorder(Check):
         """Add the rows that nothing can change any more: row k, once all peers that still run have ended round k."""
         last_rounds = [int(self._last_round[peer.place]) for peer in self.network.peers if not peer.finished]
         ended_by_all = min(last_rounds, default=self._rounds)
-        self._add_rows_up_to(min(ended_by_all, self._rounds))  # The curve ends with the rounds that have training.
+        last_row = self._rounds - 1 if self._settles else self._rounds  # Rounds after training have no rows.
+        self._add_rows_up_to(min(ended_by_all, last_row))
         if self.curve.outcome:
             self.network.halt()
 
@@ -211,6 +219,8 @@ class Recorder(Check):
         while not self.curve.outcome and len(self.curve.rows) <= last_row:
             rounds_done = len(self.curve.rows)
             self._history.replay(rounds_done - 1, self.network)
+            if self._settles and rounds_done == self._rounds:
+                self._history.settle(self.network)
             self._add_row(rounds_done)
 
     def _add_row(self, rounds_done: int) -> None:

@@ -16,16 +16,17 @@ from p2pfl.core.settings import Settings
 from p2pfl.core.terms import MAX_EPSILON, PROTECTION, AveragingTerms, Deadlines, ExampleTerms, TrainingTerms
 from p2pfl.core.terms.averaging import Topology
 from p2pfl.core.terms.training import stored_algorithm
+from p2pfl.gossip.theory.graphs import GRAPHS
 from p2pfl.lab.settings.rates import RATES
 from p2pfl.lab.settings.tables.defaults import set_default
 from p2pfl.lab.settings.tables.names import Name, checked_name, checked_options
 from p2pfl.lab.theory.compress import COMPRESSORS
 from p2pfl.node.charter.noise_terms import EPSILON, PRIVACY_DEFAULTS
 
-MASKABLE = ("groups", "stars")
-"""Topologies whose sums do not overlap. Only there can masks hide a single update."""
+FIXED_GRAPHS = (*GRAPHS, "graph", "edges", "stars")
+"""Topologies that name a fixed graph. With masks, peers average in its stars, whose sums do not overlap."""
 GRAPHS_OF_PEERS = tuple(name for name in get_args(Topology) if name != "groups")
-"""The fixed graphs of a charter. With masks, real peers average in their stars."""
+"""The fixed graphs that a charter has a name for."""
 FORMER_COMPRESSORS: Mapping[str, str] = {"quantise": "quantize"}
 """Compressors that had another name in release 0.1.0, with their present name."""
 
@@ -86,8 +87,9 @@ class Averaging(AveragingTerms):
         gossip_steps: how many times peers average in a round, each time with the next matrix of the topology.
         global_every: after so many rounds, all peers get the average of all, as by an all-reduce (Chen et al. 2021,
             arXiv 2105.09080). 0: never.
-        masks: whether masks hide single updates, which `groups`, `stars` and the graphs of a charter allow. Off by
-            default, unlike in a charter. If on, values are rounded to the fixed point of masked sums.
+        masks: whether masks hide single updates, which `groups` and all fixed graphs allow. Off by default, unlike in a
+            charter. If on, a graph averages in stars, and values are rounded to the fixed point of masked sums.
+        stars: how the stars of a graph with masks are drawn. Leave it out for `filled`, which new charters have.
         protection: the level of protection against dishonest members, on the engine simnet. Leave it out for the
             highest, which new charters have.
         bounds: which norm bounds may change an average. `agreed`: only that of `training.clip_norm`. `measured`:
@@ -109,11 +111,26 @@ class Averaging(AveragingTerms):
 
     @model_validator(mode="after")
     def _can_be_run(self) -> "Averaging":
-        if self.masks == "on" and self.topology not in (*MASKABLE, *GRAPHS_OF_PEERS):
+        if self.masks == "on" and self.topology not in ("groups", *FIXED_GRAPHS):
             raise ValueError(
-                f"masks are on and the topology is {self.topology}; take {' or '.join(MASKABLE)}, or set masks to off"
+                f"masks are on and the topology is {self.topology}; take groups or a fixed graph, or set masks to off"
             )
         return self
+
+    @property
+    def has_stars(self) -> bool:
+        """Whether peers average in the stars of a fixed graph, as real peers do under masks."""
+        return self.masks == "on" and self.topology != "groups"
+
+    @property
+    def star_colluders(self) -> int:
+        """How many colluders each star tolerates. The topology `stars` has an option for that, too."""
+        return int(self.options.get("colluders", self.colluders))
+
+    @property
+    def has_group_protocol(self) -> bool:
+        """Whether peers sum in groups or stars, by the protocol of real peers."""
+        return self.has_stars or self.topology in ("groups", "stars")
 
     @property
     def can_combine(self) -> bool:

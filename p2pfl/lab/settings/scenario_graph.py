@@ -1,0 +1,133 @@
+"""The fixed graph of a scenario as real peers have it, so that both engines and `charter from` get the same one."""
+
+from pathlib import Path
+from typing import Any
+
+import networkx as nx
+
+from p2pfl.core.base_charter import BaseCharter, Member, check_name
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.crypto.charter.beacon import beacon_of
+from p2pfl.gossip.overlay.topology import named_edges
+from p2pfl.gossip.theory.graphs import GRAPHS, parse
+from p2pfl.lab.settings.matrix_file import MATRIX
+from p2pfl.lab.settings.scenario import Scenario
+from p2pfl.lab.settings.tables.rounds import GRAPHS_OF_PEERS, Averaging
+from p2pfl.lab.theory.catalog import verify_options
+from p2pfl.node.disk.store import read_text
+
+WEIGHTS_OF_PEERS = "metropolis-hastings"
+
+
+def file_of(terms: Averaging) -> Path:
+    """Return the file that a topology is read from."""
+    file = terms.options.get("file")
+    if not isinstance(file, str):
+        has = "the numbers of the mixing matrix" if terms.topology == MATRIX else "GraphML or a list of links"
+        raise InvalidConfig(f"averaging.options: the topology {terms.topology} needs file, with {has}")
+    return Path(file)
+
+
+def read_graph(path: Path, *, directed: bool) -> tuple[nx.Graph, tuple[str, ...]]:
+    """Return the graph in a file, and the names of its nodes; see `parse`."""
+    text = read_text(path, "a graph")
+    try:
+        return parse(text, graphml=path.suffix.lower() == ".graphml", max_nodes=None, directed=directed)
+    except InvalidConfig as error:
+        raise InvalidConfig(f"{path}: {error}") from error
+
+
+def graph_of(scenario: Scenario) -> tuple[nx.Graph, tuple[str, ...]]:
+    """Return a scenario's graph, whose node i is peer i, and names that a charter can give these peers.
+
+    As in a charter, only `averaging.topology_seed` draws a random graph.
+
+    Raises:
+        InvalidConfig: there is no such graph of so many peers, or real peers cannot have its links or weights.
+    """
+    terms = scenario.averaging
+    name, options = _name_and_options(terms)
+    names = numbered_names(scenario.peers)
+    if name == "edges":
+        names = tuple(sorted({end for edge in terms.edges for end in edge}))
+        graph = named_edges(names, terms.edges)
+    elif name == "graph":
+        graph, in_file = read_graph(file_of(terms), directed=False)
+        if not all(map(str.isdecimal, in_file)):
+            names = in_file
+    else:
+        graph = GRAPHS[name](scenario.peers, terms.topology_seed, **options)
+        graph.remove_edges_from(list(nx.selfloop_edges(graph)))
+    if len(graph) != scenario.peers:
+        where = "averaging.edges" if name == "edges" else file_of(terms)
+        raise InvalidConfig(f"{where}: has {len(graph)} names, and peers is {scenario.peers}; make them equal")
+    is_undecided = "weights" not in terms.options and nx.get_edge_attributes(graph, "weight")
+    if is_undecided or terms.options.get("weights", WEIGHTS_OF_PEERS) != WEIGHTS_OF_PEERS:
+        raise InvalidConfig(
+            "averaging.options.weights: masked sums and real peers take no weights of links; set it to "
+            f"{WEIGHTS_OF_PEERS}"
+        )
+    return graph, names
+
+
+def _name_and_options(terms: Averaging) -> tuple[str, dict[str, Any]]:
+    """Return the name of the graph, and the options that shape it. `stars` names its graph in an option."""
+    options = {key: value for key, value in terms.options.items() if key != "weights"}
+    if terms.topology in ("graph", "edges"):
+        if unknown := options.keys() - ({"file"} if terms.topology == "graph" else set()):
+            raise InvalidConfig(f"averaging.options: {terms.topology} has no option {min(unknown)!r}; leave it out")
+        return terms.topology, options
+    verify_options(terms.topology, options)
+    if terms.topology != "stars":
+        return terms.topology, options
+    overlay = options.get("overlay", "exponential")
+    if overlay not in GRAPHS:
+        raise InvalidConfig(f"averaging.options.overlay: {overlay!r} is unknown; choose one of {', '.join(GRAPHS)}")
+    return overlay, {}
+
+
+def numbered_names(peers: int) -> tuple[str, ...]:
+    """Return names that sort by the peers' numbers, as the places in a charter do by name."""
+    digits = len(str(peers - 1))
+    return tuple(f"peer-{place:0{digits}}" for place in range(peers))
+
+
+def graph_terms(scenario: Scenario, *, keeps_names: bool) -> dict[str, Any]:
+    """Return the keys of a charter's `[averaging]` for a scenario's graph: its name there, or else its edges.
+
+    Without `keeps_names`, the edges are between `numbered_names`.
+
+    Raises:
+        InvalidConfig: see `graph_of`; or a name that is to be kept cannot be a member's.
+    """
+    terms = scenario.averaging
+    name, options = _name_and_options(terms)
+    graph, names = graph_of(scenario)
+    keys: dict[str, Any] = {"colluders": terms.star_colluders}
+    if name in GRAPHS_OF_PEERS and not options:
+        return keys | {"topology": name}
+    if not keeps_names:
+        names = numbered_names(scenario.peers)
+    try:
+        edges = sorted((check_name(names[one]), check_name(names[other])) for one, other in graph.edges)
+    except ValueError as error:
+        raise InvalidConfig(f"{file_of(terms)}: {error}") from error
+    return keys | {"topology": "edges", "edges": edges}
+
+
+def simulated_consortium(scenario: Scenario, seed: int) -> dict[str, Any]:
+    """Return the name and the members of a seed's charter. They are all that its beacon depends on."""
+    terms = scenario.averaging
+    if terms.edges:
+        _, names = graph_of(scenario)
+    elif terms.topology == "groups":
+        names = tuple(f"peer-{place}" for place in range(scenario.peers))
+    else:
+        names = numbered_names(scenario.peers)
+    members = tuple(Member(name=name, peer_id=name, addresses=("/memory",)) for name in names)
+    return {"name": f"{'stars' if terms.has_stars else scenario.name}-{seed}", "members": members}
+
+
+def beacon_for(scenario: Scenario, seed: int) -> bytes:
+    """Return the beacon of a seed's charter, also for more peers than a charter may have."""
+    return beacon_of(BaseCharter.model_construct(**simulated_consortium(scenario, seed)))

@@ -1,0 +1,136 @@
+"""A graph with masks means the same stars on both engines and in a charter, and runs end as those of real peers."""
+
+import numpy as np
+import pytest
+
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.ids import Round
+from p2pfl.gossip.group.plan import GroupPlan
+from p2pfl.gossip.theory.edge_list import read_links
+from p2pfl.lab.exchange.matrices import dense_weights
+from p2pfl.lab.exchange.presence import Presence
+from p2pfl.lab.exchange.stars import StarSchedule
+from p2pfl.lab.results.outdated import MENDED, faults_of
+from p2pfl.lab.scenario_draft import draft_from
+from p2pfl.lab.scenario_topology import topology_of
+from p2pfl.lab.settings.charter_terms import charter_of
+from p2pfl.lab.simulate import simulate
+from tests.lab.compared import scenario
+
+NAMES = ["yak", "wolf", "seal", "rat", "pig", "owl", "hen", "fox", "elk", "cat", "bee", "ant"]
+GRAPHS = {
+    "named": {"topology": "torus"},
+    "whole": {"topology": "torus", "stars": "whole"},
+    "random": {"topology": "random-regular", "topology_seed": 4},
+    "degree": {"topology": "random-regular", "options": {"degree": 3}},
+    "simulator's": {"topology": "barabasi-albert"},
+    "stars": {"topology": "stars", "options": {"overlay": "torus", "colluders": 2}},
+    "file": {"topology": "graph", "options": {"file": "links.txt"}},
+    "edges": {"topology": "edges", "edges": [[NAMES[0], name] for name in NAMES[1:-1]] + [NAMES[-2:]]},
+}
+
+
+@pytest.fixture(autouse=True)
+def links(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    pairs = [(NAMES[place - 1], name) for place, name in enumerate(NAMES)] + [("yak", "pig")]
+    (tmp_path / "links.txt").write_text("".join(f"{one} {other}\n" for one, other in pairs))
+    return pairs
+
+
+def masked(graph, peers=12, **values):
+    return scenario(peers=peers, averaging=graph | {"masks": "on"}, **values)
+
+
+def sums_in(matrix):
+    return {tuple(np.flatnonzero(row)) for row in dense_weights(matrix) if np.count_nonzero(row) > 1}
+
+
+@pytest.mark.parametrize("graph", GRAPHS.values(), ids=GRAPHS)
+def test_dense_draws_the_stars_of_real_peers(graph):
+    charter = charter_of(masked(graph), parameters=1, steps=1, seed=5)
+    plan = GroupPlan.for_peer(charter, charter.roster()[0])
+    schedule = StarSchedule(masked(graph), 5, np.arange(12), Presence(12, 5))
+    for round in range(5):
+        assert sums_in(schedule.at(round)) == set(plan.groups(Round(round)))
+
+
+@pytest.mark.long_except("ring")
+@pytest.mark.parametrize("name", ["ring", "named", "degree", "file"])
+def test_both_engines_have_the_same_curves_and_end_with_one_model(name):
+    graph, peers = (GRAPHS[name], 12) if name in GRAPHS else ({"topology": name}, 4)
+    terms = {"training": {"rounds": 3}, "evaluation": {"peers": peers}, "cost": {"bandwidth": 2e6}}
+    dense, real = (simulate(masked(graph, peers, engine=each, **terms)).frame for each in ("dense", "simnet"))
+    for column in ("working", "train_loss", "consensus", "loss", "peer_loss"):
+        np.testing.assert_allclose(real[column], dense[column], rtol=2e-3, atol=1e-6, err_msg=column)
+    for column in ("modelled_bytes", "modelled_seconds"):
+        np.testing.assert_allclose(real[column], dense[column], rtol=0.2, err_msg=column)
+    assert dense["consensus"].iloc[-1] < 1e-9 < dense["consensus"].iloc[-2]
+
+
+def test_a_star_of_three_needs_all_its_members():
+    presence = Presence(12, 0, missed=0.2)
+    faulty, whole = (StarSchedule(masked({}), 0, np.arange(12), each) for each in (presence, Presence(12, 0)))
+    for round in range(10):
+        complete = {star for star in sums_in(whole.at(round)) if presence.reached(round)[list(star)].all()}
+        assert sums_in(faulty.at(round)) == complete
+
+
+def test_a_file_becomes_a_charter_with_its_names(tmp_path, links):
+    told = []
+    charter, _ = draft_from(scenario(peers=12, averaging=GRAPHS["file"]), tmp_path, 0, told.append)
+    assert set(map(frozenset, charter.averaging.edges)) == set(map(frozenset, links))
+    assert (charter.averaging.masks, charter.averaging.stars) == ("on", "filled")
+    assert "members named ant, bee" in told[-1]
+
+
+@pytest.mark.parametrize("engine", ["dense", "simnet"])
+@pytest.mark.parametrize(
+    ("graph", "reason"),
+    [
+        ({"colluders": 2}, "tolerate at most 1"),
+        ({"options": {"weights": "uniform"}}, "take no weights of links"),
+        ({"options": {"degree": 3}}, "has no option 'degree'"),
+        (GRAPHS["file"], "has 12 names, and peers is 6"),
+    ],
+)
+def test_both_engines_refuse_the_same_graphs(engine, graph, reason):
+    with pytest.raises(InvalidConfig, match=reason):
+        simulate(masked(graph, 6, engine=engine))
+
+
+def test_several_groups_end_with_one_average():
+    consensus = simulate(scenario(averaging={"topology": "groups", "group_size": 3})).frame["consensus"]
+    assert consensus.iloc[-1] < 1e-9 < consensus.iloc[-2]
+
+
+def test_only_stored_runs_whose_results_change_are_outdated():
+    stored = {"mended": MENDED.keys() - {"stars", "last-average"}}
+    groups = {"topology": "groups", "group_size": 3}
+    assert faults_of(masked({}, engine="simnet"), stored)
+    assert faults_of(scenario(averaging=groups), stored)
+    assert not faults_of(scenario(averaging=groups, engine="simnet"), stored)
+    assert not faults_of(scenario(), stored)
+
+
+@pytest.mark.parametrize(
+    ("text", "is_directed"),
+    [
+        ("sender,receiver\na,b\nb,c\nc,a", True),
+        ("a a 0.5\na b 0.5\nb b 0.5\nb c 0.5\nc c 0.5\nc a 0.5", True),
+        ("sender,receiver\na,b\nb,a\nb,c\nc,b", False),
+        ("source,target\na,b\nb,c\nc,a", False),
+        ("a b 1\nb c 1\nc a 1", False),
+        ("a b 0.33\nb c 0.33\nc a 0.33", False),
+    ],
+)
+def test_a_list_that_is_meant_as_directed_gets_a_warning(text, is_directed, caplog):
+    read_links(text)
+    assert ("each link is used both ways" in caplog.text) == is_directed
+
+
+def test_arrows_and_push_sum_are_told_that_a_list_is_undirected(caplog):
+    with pytest.raises(InvalidConfig, match="line 1: an arrow"):
+        read_links("0 -> 1\n1 -> 2\n2 -> 0")
+    topology_of(scenario(peers=12, averaging=GRAPHS["file"], training={"algorithm": "push-sum"}), 0)
+    assert "push-sum is for directed links" in caplog.text
