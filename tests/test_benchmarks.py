@@ -52,6 +52,7 @@ TINY = {
 """The arguments of each benchmark."""
 PARTS = {
     "slow_links",
+    "star_draw",
     "table_training",
     "large_tables",
     "natural_sites",
