@@ -36,7 +36,7 @@ TINY = {
     "script_passing": "--megabytes 4 --rounds 2",
     "script_round": "--millions 0.5 --gigabytes 0.01 --rounds 8",
     "secure_round": "--parameters 0.01 --rounds 2 --only 4_peers_aes_masked.*dropouts$",
-    "sites": "--seeds 1 --rounds 1",
+    "sites": "--seeds 1 --rounds 1 --graph-rounds 1",
     "startup": "--repeats 3",
     "studies": "--scale 50 --tables progression --splits 2",
     "study_kinds": "--rows 20000",

@@ -538,10 +538,12 @@ class GroupMachine:
         """Return whether to begin before the deadline, given how many members of the own group have begun."""
         plan = self._plan
         members = self._state.members
-        if plan.awaits_neighbors:
+        if (waits := self.waits) is not None:
             # Neighbors that have begun wait for this peer, and know nothing of its other ones. They enter round 2 only
             # if they have given it up.
-            have_all_reported = members.claiming(plan.neighbors, Round(0)) == len(plan.neighbors)
+            have_all_reported = all(
+                members[who].linked and waits.round_of(plan.roster[who]) != NO_ROUND for who in plan.neighbors
+            )
             return have_all_reported or members.front(plan.colluders) >= max(2, self._state.round)
         # If more members than may collude are under way, in this round or a later one, the consortium runs.
         # Luring: colluders alone cannot make this peer begin without its other neighbors.

@@ -68,8 +68,9 @@ from p2pfl.gossip.neighbor_waits import NeighborWaits
 from p2pfl.gossip.overlay.average import Average
 from p2pfl.gossip.overlay.neighborhood import MAX_LIARS, NeighborUpdate
 from p2pfl.gossip.overlay.own_model import OwnModel
+from p2pfl.gossip.overlay.pick import picking
 from p2pfl.gossip.overlay.plan import Plan
-from p2pfl.gossip.overlay.settle import Claim, Settling, why_unproven, why_unsettled
+from p2pfl.gossip.overlay.settle import Claim, Settling, SettlingStatus, why_unproven, why_unsettled
 from p2pfl.gossip.overlay.state import LOOKAHEAD, PeerState
 
 START = "start"
@@ -107,6 +108,10 @@ class PeerMachine:
         if waits is None and plan.deadlines.training:
             waits = NeighborWaits(plan.deadlines, plan.start_timeout)
         self._waits = waits
+        self._settled: Vector | None = None
+        """The model with which this peer found that all are within the tolerance; None before."""
+        self._last_step = plan.settle_rounds
+        """After how many settling rounds this peer leaves."""
         self._reported_wait: tuple[str, ...] = ()
         self._plan = plan
         self._state = PeerState(plan, Round(0) if resume is None else resume.checkpoint.round)
@@ -343,8 +348,8 @@ class PeerMachine:
     def _is_ready(self) -> bool:
         """Return whether all neighbors are linked, or more than may lie say that the rounds have begun."""
         neighborhood = self._state.neighborhood
-        if self._waits is not None and any(each.linked and each.claim == NO_ROUND for _, each in neighborhood):
-            return False  # Its greeting follows, and says in which round to begin.
+        if self._waits is not None and NO_ROUND in map(self._waits.round_of, neighborhood.linked()):
+            return False  # A ping follows each new link, and says in which round to begin.
         return len(neighborhood.linked()) == len(neighborhood.weights) or self._neighbors_ahead() > MAX_LIARS
 
     def _hasten_start(self, now: Seconds) -> list[Effect]:
@@ -529,7 +534,8 @@ class PeerMachine:
     def _end_wait(self) -> list[Effect]:
         """Have the average computed in the background. It comes back in `_end_round`."""
         self._stage = _Stage.AVERAGING
-        return [CancelTimer(ROUND), self._model.averaging()]
+        work = self._model.averaging() if self._settled is None else picking(self._state, self._model, self._settled)
+        return [CancelTimer(ROUND), work]
 
     def _end_round(self, result: Average, now: Seconds) -> list[Effect]:
         """End the round with its average, and count `state.round` up."""
@@ -595,19 +601,29 @@ class PeerMachine:
         """Return whether to stop settling: the models agree, nobody is left, or the rounds for it are used up."""
         state = self._state
         verdict = self._settling.verdict()  # a bound on the distance between models, which comes every few rounds
-        if verdict is not None and verdict.bound <= self._plan.tolerance:
+        if self._settled is None and verdict is not None and verdict.bound <= self._plan.tolerance:
             # After a lost message the bound may not hold for all members. The peer stops, but reports no agreement.
             state.agreed = verdict.proven
-        elif self._settling.step >= self._plan.settle_rounds:
-            state.disagreement = why_unsettled(self._plan.settle_rounds)
-            return True
-        elif not self._is_alone(now):
+            self._settled = self._model.vector
+            self._last_step = min(self._last_step, self._settling.step + self._rounds_to_pick(verdict))
+        is_over = self._settling.step >= self._last_step
+        if not is_over and not self._is_alone(now):
             return False
-        if not state.agreed:
-            state.disagreement = why_unproven(
-                [state.name(peer) for peer in self._plan.weights if peer not in last.heard]
-            )
+        if is_over and self._settled is None:
+            state.disagreement = why_unsettled(self._plan.settle_rounds)
+        elif not state.agreed:
+            absent = [state.name(peer) for peer in self._plan.weights if peer not in last.heard]
+            state.disagreement = why_unproven(absent)
         return True
+
+    def _rounds_to_pick(self, verdict: SettlingStatus) -> int:
+        """Return how many rounds it takes for one of the settled models to reach all members.
+
+        An absent member can only fetch a model that several have bit for bit. Older releases do not take part in this.
+        """
+        if self._waits is None or verdict.bound == 0:
+            return 0
+        return self._plan.diameter if verdict.proven else 2 * self._plan.diameter  # A ring with a gap is a path.
 
     def _is_alone(self, now: Seconds) -> bool:
         """Return whether all neighbors have left, or have no link and are not expected back."""
