@@ -14,6 +14,7 @@ from p2pfl.core.trace import LinkChanged, State, StateChanged, Waiting
 from p2pfl.node.driver import Driver, Hooks
 from p2pfl.node.jobs.training.driving import AwaitedNeighbors
 from p2pfl.node.jobs.training.script_absence import watch_script
+from p2pfl.node.jobs.training.script_messages import Evaluated
 from p2pfl.node.monitoring.status_file import STATUS_FILE, StatusWriter
 from p2pfl.node.script.peer_link import PeerLink
 from tests.memory import MemoryNetwork, MemoryTransport
@@ -122,7 +123,7 @@ def test_a_waiting_script_prints_each_change_once(tmp_path, capsys):
     channel = SimpleNamespace(send=len, is_silent_for=is_silent_for, receive=lambda: {"tensors": {}})
     link = PeerLink(SimpleNamespace(home=lambda: SimpleNamespace(run_path=tmp_path), connect=lambda: channel))
     link.connect()
-    link.exchange({}, load=len)
+    link.exchange(Evaluated({}), load=len)
     assert capsys.readouterr().err.splitlines() == [
         f"p2pfl.join: waits for {names} to train in round 1, until 1970-01-01 02:00 UTC" for names in ("b, c", "c")
     ]
