@@ -16,7 +16,7 @@ from p2pfl.core.wire.decoding import _message
 from p2pfl.core.wire.frames import _fields
 from p2pfl.gossip.neighbor_waits import NeighborWaits
 from p2pfl.gossip.overlay.machine import PeerMachine
-from p2pfl.gossip.overlay.settle import why_unproven, why_unsettled
+from p2pfl.gossip.overlay.settle import MAY_DIFFER, why_unproven, why_unsettled
 from p2pfl.simulation.faults import Crash, Freeze
 from p2pfl.simulation.log import StepEntry
 from p2pfl.web.language import reword
@@ -98,6 +98,7 @@ def test_too_few_rounds_for_settling_give_a_warning():
 
 @pytest.mark.parametrize("warning", [why_unproven([]), why_unproven(["m1", "m2"]), why_unsettled(2)])
 def test_the_warnings_have_their_chinese(warning):
+    assert MAY_DIFFER in warning
     assert not {"models", "model", "graph"} & set(reword("zh", warning).split())
 
 

@@ -14,6 +14,7 @@ from p2pfl.core.causes import Cause
 from p2pfl.core.errors import P2pflError
 from p2pfl.core.text import datasets_text, quoted, time_text
 from p2pfl.gossip.consortium.status import State
+from p2pfl.gossip.overlay.settle import MAY_DIFFER
 from p2pfl.node.charter.change_record import Change
 from p2pfl.node.consortium.client import Consortium, JobHandle
 from p2pfl.node.consortium.comparison_state import GLOBAL_IS_WORSE
@@ -24,6 +25,7 @@ from p2pfl.node.disk.model_comparison import read_comparison
 from p2pfl.node.disk.run_files import RUN_FOLDER
 from p2pfl.node.disk.warnings_file import read_warnings
 from p2pfl.node.jobs.kind import Family, Summary, family_of, judgment_of
+from p2pfl.node.jobs.training.ending import model_warning
 from p2pfl.node.jobs.training.unfinished import may_have_average
 from p2pfl.node.monitoring.advice import script_step
 
@@ -94,10 +96,13 @@ def _status(consortium: Consortium, view: JobView) -> str:
 
 def _progress(consortium: Consortium, view: JobView) -> str:
     if family_of(view.kind) is Family.TRAINING and view.state is State.DONE:
+        run = JobFolder.of(consortium.file.home, view.id).path / RUN_FOLDER
+        if MAY_DIFFER in (warning := model_warning(run)):
+            return f"WARNING: {warning.partition(';')[0]}"
         participation = JobHandle(consortium, view.id).participation()
         if participation is not None and participation.warnings:
             return f"WARNING: {participation.warnings[0]}"
-        comparison = read_comparison(JobFolder.of(consortium.file.home, view.id).path / RUN_FOLDER)
+        comparison = read_comparison(run)
         if comparison is not None and comparison.is_global_worse:
             return f"WARNING: {GLOBAL_IS_WORSE}"
     if not view.waits_for_you:

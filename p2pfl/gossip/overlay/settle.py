@@ -21,6 +21,9 @@ only for the peers that can still reach each other. They may stop by it, but do 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
+MAY_DIFFER = "members may have different models"
+"""Each warning of a peer that ends without agreement has these words."""
+
 
 @dataclass(frozen=True, slots=True)
 class Claim:

@@ -6,15 +6,19 @@ import pytest
 import torch
 import trio
 
+from p2pfl.commands.text.jobs import list_jobs, result_lines
 from p2pfl.core.ledger import End
 from p2pfl.gossip.consortium.status import job_status
+from p2pfl.gossip.overlay.settle import why_unproven
 from p2pfl.learning.vector import assign, flatten, load_model, save_model
 from p2pfl.node.consortium import decisions, process, runner
 from p2pfl.node.disk.run_files import AVERAGE_FILE, BEST_FILE, MODEL_FILE
+from p2pfl.node.disk.start_file import metadata_in, write_over
 from p2pfl.node.jobs.kind import Result
 from p2pfl.node.jobs.training.best_average import OwnBest
 from p2pfl.node.jobs.training.job import KIND, home_of
 from p2pfl.node.jobs.training.setup import Peer
+from p2pfl.web.outcomes import of_training
 
 AWAY, OTHERS = "bank-b", ("bank-a", "bank-c")
 
@@ -111,3 +115,13 @@ def test_a_member_that_cannot_judge_still_gets_the_result_and_is_told(banks, spo
     fetch(banks, spoiled, monkeypatch, dies=True)
     assert spoiled.auc(spoiled.run / MODEL_FILE) < 0.4
     assert any("has not checked the model" in line for line in KIND.describe(spoiled.job))
+
+
+def test_jobs_and_the_web_ui_warn_if_models_may_differ(banks, spoiled, monkeypatch):
+    fetch(banks, spoiled, monkeypatch, dies=True)
+    model, warning = spoiled.run / MODEL_FILE, why_unproven(["bank-c"])
+    write_over(model, model, model, metadata_in(model) | {"warning": warning})
+    job = banks[AWAY].job(spoiled.job.id)
+    assert "WARNING: the final averaging lacked bank-c" in "".join(list_jobs(banks[AWAY], every=True))
+    assert f"WARNING: {warning}" in result_lines(job)
+    assert warning in of_training(job, spoiled.job).warnings

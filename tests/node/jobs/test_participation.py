@@ -3,12 +3,14 @@
 from dataclasses import replace
 
 import pytest
+import sites
 
 from p2pfl.core.machine import Started
 from p2pfl.core.trace import Bounded, Bounding, RoundEnded
 from p2pfl.gossip.group.plan import GroupPlan
 from p2pfl.node.jobs.training.participation import Count, own_figures, participation_in
 from p2pfl.node.jobs.training.round_log import ROUNDS_FILE, RoundLog
+from p2pfl.simulation.faults import Crash
 from tests.node.jobs.peers import Peers, found
 from tests.pump import GroupPump
 
@@ -160,3 +162,16 @@ def test_clipping_is_shown_and_not_published(counted_from, tmp_path):
     assert counts.clipped == {"updates": 2, "values": 3, "averages": 1, "beyond_bound": 1}
     assert (len(counts.notes), len(counts.warnings)) == (3, 1)
     assert own_figures(tmp_path / "run", "m0") == {"rounds.least": 6, "rounds.most": 6, "rounds.of": 6}
+
+
+def test_all_members_of_a_ring_have_the_true_counts_after_one_has_crashed_and_returned(tmp_path):
+    network = sites.run([[40] * 5] * 4, [Crash(5, 1, 140, silent=False)], topology="ring")
+    runs, true = {}, {}
+    for host in network.peers:
+        ended = [event for _, event in host.events if isinstance(event, RoundEnded)]
+        plan = GroupPlan.for_peer(network.charter, host.peer)
+        runs[host.name] = write_log(tmp_path / host.name, network.charter, plan, host.name, ended)
+        sums = sum(each.outcome == "full" for each in ended)
+        true[host.name] = Count(sums, sums, 4)
+    stated = {name: own_figures(run, name) for name, run in runs.items()}
+    assert [participation_in(run, stated).members for run in runs.values()] == [true] * 5
