@@ -292,12 +292,14 @@ class Compute:
         size: how many bytes the work reads. The driver starts a thread only for large work.
         is_sent: whether the result is a payload to send. Then large work begins only once little else waits to be sent,
             so that payloads do not fill the memory.
+        is_slow: whether the work can take long however little it reads. Then it always gets a thread.
     """
 
     key: Key
     work: Callable[[], object]
     size: int
     is_sent: bool = False
+    is_slow: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -268,7 +268,7 @@ class Driver:
         self._finished.set()
 
     def _compute(self, effect: Compute) -> None:
-        if effect.size < THREAD_BYTES:
+        if effect.size < THREAD_BYTES and not effect.is_slow:
             self._inputs.append(computed(effect))
         else:
             self._nursery.start_soon(self._compute_in_thread, effect)

@@ -204,7 +204,8 @@ class GroupMachine:
         self._state.links.link_down(place, now)
         self._state.catch_up.forget(place)
         if self.session is not None:
-            self.session.link_down(place)
+            silent_for = now - self._state.members[place].heard_at
+            self.session.link_down(place, was_silent=silent_for > 2 * self._plan.deadlines.heartbeat)
         return [Emit(LinkChanged(self._plan.names[place], up=False, reason=reason))]
 
     def _on_timer(self, key: str, now: Seconds) -> list[Effect]:

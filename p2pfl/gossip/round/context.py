@@ -57,6 +57,7 @@ class Context:
         convictions: the suspects that are proven to have lied, in this round or before.
         suspended: whom this round leaves out or waits for.
         linked: the members of the group that have a link to this peer, and this peer.
+        disconnected: the members whose last link closed while they were still heard, as it does in a crash.
         heard_at: a function that returns when a member last gave a sign of life, or `_IN_LATER_ROUND`.
     """
 
@@ -85,6 +86,7 @@ class Context:
         self.convictions: dict[int, Conviction] = {}
         self.suspended = suspended if self.remembers_unready else replace(suspended, unready=None)
         self.linked = frozenset(terms.group)
+        self.disconnected: set[int] = set()
         self.heard_at: Callable[[int], float] = lambda _: (
             math.inf
         )  # All count as here until `AggregationRound` replaces this.
@@ -155,8 +157,15 @@ class Context:
         return who == self.terms.me or (who in self.linked and self.deadlines.now <= self.heard_at(who) + lately)
 
     def is_ahead(self, who: int) -> bool:
-        """Return whether a member is in a later round."""
-        return self.heard_at(who) == _IN_LATER_ROUND
+        """Return whether a member is in a later round. A leaf judges the leaves that it cannot hear by its center."""
+        return self.heard_at(self._sender_for(who)) == _IN_LATER_ROUND
+
+    def may_be_pausing(self, members: Iterable[int]) -> set[int]:
+        """Return those of these silent members that may still go on, even if their silence has cost them the link."""
+        # After a pause of its own, this peer finds links closed although nobody has crashed.
+        crashed = set() if self.deadlines.has_paused else self.disconnected - self.linked
+        lost = crashed | self.suspects
+        return {who for who in members if who == self.terms.me or not (who in lost or self.is_ahead(who))}
 
     def are_gone(self, members: Collection[int], wait: Wait, run: int = 0) -> bool:
         """Return whether none of these members gave a sign of life for a whole stage; False if there are none.

@@ -2,6 +2,9 @@
 
 A peer never waits without a deadline, and never gives up while something useful is still coming in. Each peer measures
 its own `step_timeout`, so these differ; `longest_stage` is the limit that all have in common.
+
+A stage can be as short as a second, and a busy machine pauses for longer. So a peer does not count the time in which it
+did not run itself (`move_to`), and waits on where giving up would lose the sum (`allow_pause`).
 """
 
 import math
@@ -23,6 +26,9 @@ second and a charter's patience of five."""
 LONGEST_LAG = 24
 """For how many longest stages a liar can delay a member in a round that the others have finished: 4 for the uploads, 7
 for the votes, 10 for the results, 2 to adopt them, and one to spare."""
+
+PAUSE_STAGES = 3
+"""By how many longest stages a pause can put off a wait. Two of them make `deadlines.round`."""
 
 VERDICT_STAGES = 9
 """For how many stages members wait for the checksums that verify a summed chunk."""
@@ -148,16 +154,20 @@ class Timeouts:
     Attributes:
         now: the present time in seconds, which the session keeps up to date.
         patience: how fast the members answer.
+        has_paused: whether this peer has woken late in this round.
     """
 
     def __init__(self, now: float, patience: RttEstimator, traffic: Traffic) -> None:
         self.now = now
         self.patience = patience
+        self.has_paused = False
         self._traffic = traffic
         self._deadlines: dict[tuple[Wait, int], float] = {}
         """The time of each deadline, by wait and run."""
         self._hard_limits: dict[tuple[Wait, int], float] = {}
         """The time at which a wait for a transfer ends even if data still comes in, by wait and run."""
+        self._pause_left: dict[tuple[Wait, int], float] = {}
+        """The seconds by which `allow_pause` may still put off a wait, by wait and run."""
 
     @property
     def step_timeout(self) -> float:
@@ -170,10 +180,44 @@ class Timeouts:
         return REPEATS * self.patience.longest
 
     @property
+    def longest_pause(self) -> float:
+        """Seconds for which a sum waits for members that it needs: `deadlines.round`, and half as long to reconnect."""
+        return PAUSE_STAGES * self.longest_stage
+
+    @property
     def wakes_at(self) -> float | None:
         """The next deadline; None if there is none."""
         times = (*self._deadlines.values(), *self._hard_limits.values())
         return min([at for at in times if at > self.now], default=None)
+
+    def move_to(self, now: float) -> None:
+        """Set the clock. If this peer wakes late, its waits end later: what others sent meanwhile is still unread."""
+        wakes_at = self.wakes_at if now > self.now + self.patience.seconds else None
+        if wakes_at is not None and now > wakes_at + self.patience.seconds:
+            self.has_paused = True
+            running = [key for key, at in self._deadlines.items() if at > self.now and key[0] is not Wait.REPEAT]
+            self._shift(running, min(now - self.now, self.longest_pause))
+        self.now = now
+
+    def allow_pause(self, first: Wait, *later: Wait, run: int = _FIRST_RUN) -> None:
+        """Keep the end of the wait `first` a stage away, and the `later` ones as far behind it as they are.
+
+        A stage calls this again and again while the sum would be lost without the members that it waits for. That puts
+        a wait off by at most `longest_pause`. Members that take longer are gone, so the round then allows no more.
+        """
+        key = (first, run)
+        if key not in self._deadlines or 0.0 in self._pause_left.values():
+            return
+        pause_left = self._pause_left.get(key, self.longest_pause)
+        seconds = min(self.now + self.step_timeout - self._deadlines[key], pause_left)
+        if seconds > 0:
+            self._pause_left[key] = pause_left - seconds
+            self._shift([(wait, run) for wait in (first, *later)], seconds)
+
+    def _shift(self, keys: list[tuple[Wait, int]], seconds: float) -> None:
+        for times in (self._deadlines, self._hard_limits):
+            for key in times.keys() & keys:
+                times[key] += seconds
 
     def set(self, wait: Wait, seconds: float, run: int = _FIRST_RUN) -> None:
         """Let a wait end after so many seconds, unless it has a deadline already."""

@@ -54,6 +54,8 @@ def is_hopeless(context: Context, holdings: ChunkStore, certificate: Certificate
     is_anybody_excluded = len(not_excluded) < len(enrolled.members)
     if is_anybody_excluded and missing and not any(can_sum(chunk, not_excluded) for chunk in missing):
         stages = _STAGES_FOR_EXCLUDED
+    elif is_impossible and context.may_be_pausing(not_excluded - reachable):
+        deadlines.allow_pause(Wait.HOPELESS)
     return deadlines.lasts(Wait.HOPELESS, is_impossible, stages * deadlines.step_timeout)
 
 

@@ -185,8 +185,12 @@ class AggregationRound:
             self._forward.take_withheld(sender, withheld.uploader)
             self._note_news()
 
-    def link_down(self, who: int) -> None:
-        """Forget what was under way from and to a member."""
+    def link_down(self, who: int, *, was_silent: bool = False) -> None:
+        """Forget what was under way from and to a member. `was_silent`: it had missed heartbeats, as in a pause."""
+        if was_silent:
+            self._context.disconnected.discard(who)
+        else:
+            self._context.disconnected.add(who)
         self._context.traffic.drop_link(who)
 
     def computed(self, key: WorkKey, result: object) -> list[Effect]:
@@ -262,7 +266,7 @@ class AggregationRound:
 
     def _update_context(self, now: float) -> None:
         """Tell the stages the time, and who is there."""
-        self._context.deadlines.now = now
+        self._context.deadlines.move_to(now)
         self._context.linked = self.linked
         self._context.heard_at = self.heard_at
         self._context.traffic.advance(now)

@@ -76,6 +76,7 @@ class SessionStages:
         if self.agree is None:
             self.agree = Agree(self._context, self.holdings, began)
         agree = self.agree
+        agree.await_needed_uploads()
         effects = self._upload.begin(began, self.holdings, self._enroll.secrets)
         if self._context.terms.forwards:
             self.forward = self.forward or Forward(self._context, self.holdings)

@@ -82,6 +82,8 @@ class Recount:
             if not chunks or not self._rulings.is_judged(run):  # A recount begins when its run of the check is over.
                 continue
             self._set_deadlines(run)
+            if self._lacks_two(chunks, run):
+                self.context.deadlines.allow_pause(Wait.RECOUNT, Wait.RECOUNTED, run=run)
             effects += self._show_checksums()
             if masks is not None:
                 effects += self._compare_and_sign(chunks, run, masks, own_chunk)
@@ -100,6 +102,14 @@ class Recount:
             # begin their recount only at the deadline for checksums, so add the time that is left until then.
             others_lag = context.deadlines.left(Wait.VERDICTS, run)
         context.set_for_transfer(Wait.RECOUNTED, self.enrolled, others_lag + DECIDE_STAGES * stage, EXTRA_VECTORS, run)
+
+    def _lacks_two(self, chunks: list[int], run: int) -> bool:
+        """Return whether two survivors may be pausing, while nothing contradicts the results. One can be spared."""
+        statements = self.context.statements
+        answered = statements.signed(RECOUNTS[run], self.enrolled.id)
+        silent = set(self.survivors).difference(statements.signed(CHECKSUMS[run], self.enrolled.id))
+        silent.update(who for chunk in chunks for who in self._recounters(chunk, run) if who not in answered)
+        return self._rulings.contradicted.isdisjoint(chunks) and len(self.context.may_be_pausing(silent)) >= 2
 
     def _show_checksums(self) -> list[Effect]:
         """If a result is contradicted, forward all signed checksums to the survivors, at most once a stage.
@@ -477,7 +487,8 @@ class _Comparisons:
         context = self.context
         # Members that have adopted an average have written it over what they uploaded.
         have_adopted = context.statements.of(Adopted, self.enrolled.id)
-        can_send = any(context.is_here(who) and who not in have_adopted for who in uploaders)
+        here = set(filter(context.is_here, uploaders))
+        can_send = any(who not in have_adopted for who in here | context.may_be_pausing(uploaders))
         return can_send and not context.deadlines.is_over(Wait.RECOUNT, run)
 
     def _compare_plain(self, chunk: int, run: int) -> list[Effect]:

@@ -203,9 +203,19 @@ class StarRecount:
             # This must suffice: a center that got all checksums in time has ended its check, and shows no uploads.
             rulings.close(CHUNK, CheckResult.PASSED)
             return
+        self._await_needed_members(agreeing)
         is_waiting = self._awaits_leaves(agreeing) if self._is_center else self._awaits_center()
         if not is_waiting:
             rulings.give_up(CHUNK)
+
+    def _await_needed_members(self, agreeing: set[int]) -> None:
+        """Put off giving up a result that nothing contradicts, while silent members could still make a quorum."""
+        context = self.context
+        pausing = context.may_be_pausing(self.enrolled.members)
+        may_get_quorum = self._center in pausing and self._is_quorum(agreeing | pausing)
+        if may_get_quorum and CHUNK not in self._rulings.contradicted:
+            context.deadlines.allow_pause(Wait.RECOUNTED)
+            context.deadlines.allow_pause(Wait.RECOUNTERS_GONE)
 
     def _accept(self, agreeing: set[int]) -> None:
         """Let the result count, which the `agreeing` members have found right. The center may have to wait first."""

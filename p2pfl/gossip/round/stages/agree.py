@@ -53,6 +53,22 @@ class Agree:
 
     # Acknowledging the uploads
 
+    def await_needed_uploads(self) -> None:
+        """Put off the deadline for uploads while too few for a sum are here. A signed list cannot be taken back."""
+        context = self.context
+        holdings = self.holdings
+        if holdings.certificate is not None or not context.deadlines.is_near(Wait.COLLECT):
+            return
+        missing = {who for who in self.enrolled.members if not holdings.uploads.has_signed(who)}
+        missing.update(who for chunk, who in holdings.wanted() if not holdings.uploads.is_whole(chunk, who))
+        uploaders = set(self.enrolled.members) - missing
+        if not self._are_enough(uploaders) and self._are_enough(uploaders | context.may_be_pausing(missing)):
+            context.deadlines.allow_pause(Wait.COLLECT)
+
+    def _are_enough(self, uploaders: set[int]) -> bool:
+        has_center = self.context.terms.center in (None, *uploaders)
+        return has_center and len(self._anonymity_sets.hidden(uploaders)) >= self.enrolled.min_survivors
+
     def acknowledge(self) -> list[Effect]:
         """Close the uploads and acknowledge them, once all chunks have arrived or their deadline has passed."""
         context = self.context
@@ -248,6 +264,8 @@ class Agree:
         voters = context.reached.union(context.statements.signed(Vote, self.enrolled.id))
         are_few = self.holdings.is_closed and len(voters.intersection(members)) < threshold(len(members))
         seconds = _voting_stages(self.enrolled) * context.deadlines.step_timeout
+        if are_few and len(context.may_be_pausing(members)) >= threshold(len(members)):
+            context.deadlines.allow_pause(Wait.VOTERS)
         return context.deadlines.lasts(Wait.VOTERS, holds=are_few, seconds=seconds)
 
     # Judging proposals

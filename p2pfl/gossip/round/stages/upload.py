@@ -134,7 +134,7 @@ class Upload:
             sent = shortened(vector, last_average, max_norm) if max_norm and last_average is not None else vector
             return secrets.mask(sent, self._weight, self._metrics, chunks, base_digest=enrolled.base, base=origin)
 
-        return Compute(context.key(Step.MASK), mask, vector.nbytes)
+        return Compute(context.key(Step.MASK), mask, vector.nbytes, is_slow=context.noise is not None)
 
     def _do_enough_share_base(self, enrolled: Enrolled) -> bool:
         """Return whether enough members have announced the same base as this peer to hide its update in a sum.
