@@ -27,7 +27,7 @@ def replay(
     ] = None,
     seed: Annotated[int | None, typer.Option(help="Simulate a network with this seed, and explain its trace.")] = None,
     mix: Annotated[
-        str, typer.Option(help="With --seed: faults to simulate: none, standard, hostile or unequal.")
+        str, typer.Option(help="With --seed: faults to simulate: none, standard, hostile, unequal or pauses.")
     ] = "standard",
     peers: Annotated[int, typer.Option(help="With --seed: the number of peers.")] = 8,
     topology: Annotated[str, typer.Option(help="With --seed: groups, or the name of a fixed graph.")] = "groups",
@@ -63,6 +63,10 @@ def replay(
             min=1, max=4, help="With --seed: averaging.protection, by default as in new charters; 1 for none."
         ),
     ] = None,
+    waits: Annotated[
+        bool, typer.Option("--waits", help="With --seed: deadlines.training and filled stars, as in new jobs.")
+    ] = False,
+    noise: Annotated[float, typer.Option(min=0, help="With --seed: privacy.noise, for updates of norm 1.")] = 0.0,
 ) -> None:
     """Explain a trace of the simulated network line by line: when, which peer, its input and its reaction.
 
@@ -76,7 +80,7 @@ def replay(
 
     if (trace is None) == (seed is None):
         raise InvalidConfig("give either a trace's file or --seed; see p2pfl replay --help")
-    mix_options = ("mix", "peers", "topology", "group", "masks", "bits", "weighted")
+    mix_options = ("mix", "peers", "topology", "group", "masks", "bits", "weighted", "waits", "noise")
     if trace is not None:
         refuse_options(context, (*mix_options, "matrix", "protection"), "applies to --seed, not to a trace's file")
     if matrix:
@@ -91,7 +95,8 @@ def replay(
     elif matrix:
         lines, violation = run_matrix(replace(plan_of(seed or 0, matrix, kill, lie, role), protection=protection))
     else:
-        network = {"peers": peers, "topology": topology, "group": group, "masked": masks}
+        network = {"peers": peers, "topology": topology, "group": group, "masked": masks, "waits": waits}
+        network |= {"noise": noise, "clip_norm": 1.0 if noise else 0.0}
         lines, violation = run_mix(seed or 0, mix, **network, bits=bits, weighted=weighted, protection=protection)
     if save is not None:
         save.write_text("".join(f"{line}\n" for line in lines), encoding="utf-8")

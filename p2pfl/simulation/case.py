@@ -45,7 +45,9 @@ class Case:
         measured: whether members prove that no update is longer than `clip_norm`.
         combined: whether a large consortium takes the mean of its groups' averages where all need the same average.
         together: whether all members need the same average in each round, as with `training.patience`.
-        waits: whether groups wait for members that still train, by `deadlines.training`. The mix `unequal` implies it.
+        waits: whether the charter has what new jobs get: `deadlines.training`, and on a graph filled stars. The mixes
+            `unequal` and `pauses` imply it. `pauses` also has the default timeouts; all others have shorter ones.
+        noise: `privacy.noise`, the noise multiplier of member-level DP; 0 for none. It needs masks and `clip_norm`.
         says: a note for people on what went wrong when the case was saved. It has no effect on the run.
     """
 
@@ -68,11 +70,17 @@ class Case:
     together: bool = False
     says: str = ""
     waits: bool = False
+    noise: float = 0.0
 
     @property
     def has_training_timeout(self) -> bool:
         """Whether the charter has `deadlines.training`."""
-        return self.topology == "groups" and (self.waits or self.mix == "unequal")
+        return self.waits or self.mix in ("unequal", "pauses")
+
+    @property
+    def only_pauses(self) -> bool:
+        """Whether members only pause, under the default timeouts, so that no round may be lost."""
+        return self.mix == "pauses"
 
     def schedule(self) -> Schedule:
         """Return the faults of the run."""
@@ -82,6 +90,8 @@ class Case:
 def encode_case(case: Case) -> str:
     """Return the text of a case's file."""
     values = asdict(case) | {"faults": None if case.faults is None else encode_schedule(case.faults)}
+    if not case.noise:  # Earlier releases can then read the file.
+        del values["noise"]
     return json.dumps({"case": 1} | values, indent=1) + "\n"
 
 

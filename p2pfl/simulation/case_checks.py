@@ -24,6 +24,7 @@ from p2pfl.simulation.invariants import (
     DoneWithLastAverage,
     HonestUnharmed,
     LeastSizes,
+    NoRoundLost,
     OffersAnswered,
     SpentOnce,
 )
@@ -41,8 +42,11 @@ def invariants_of(case: Case, plan: GroupPlan, initial: Vector) -> list[Check]:
         _check_of_averages(case, plan, promise),
         HonestUnharmed(plan.roster, case.schedule().liars),
         LeastSizes(plan.min_survivors, has_median=case.median or plan.combines),
-        NearHonestMean(promise),
     ]
+    if not case.noise:  # Noise may lead anywhere. The sums of the noisy words are still checked.
+        checks.append(NearHonestMean(promise))
+    if case.only_pauses:
+        checks.append(NoRoundLost(plan))
     if case.topology == "groups":
         checks += [AgreementProven(), DoneWithLastAverage(case.rounds)]
     return checks
@@ -54,8 +58,9 @@ def _check_of_averages(case: Case, plan: GroupPlan, promise: Promise) -> Average
     checked_rounds = math.inf if case.topology == "groups" else case.rounds
     # At the highest protection, the rounds after training take medians in place of means.
     first_median_round = case.rounds if guards_of(case.protection).checks_all else math.inf
-    model_encoding = FixedPoint(CLIP)
-    change_encoding = FixedPoint(CHANGE_CLIP, 16)
+    deviation = case.noise * case.clip_norm / math.sqrt(plan.min_survivors - plan.colluders) if case.noise else 0.0
+    model_encoding = FixedPoint(CLIP, 32, deviation)
+    change_encoding = FixedPoint(CHANGE_CLIP, 16, deviation)
     # The three classes take the same arguments. They differ in how they expect the groups' averages to be combined.
     arguments = (
         promise.initial, bounds, model_encoding, checked_rounds, change_encoding, promise.radius, first_median_round,

@@ -11,12 +11,15 @@ from typing import Any, Literal, NamedTuple, get_args
 
 from p2pfl.core.charter import Charter, Member
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.core.terms import AveragingTerms, Deadlines, ModelTerms, TaskTerms, TrainingTerms
+from p2pfl.core.terms import AveragingTerms, Deadlines, ModelTerms, PrivacyTerms, TaskTerms, TrainingTerms
 from p2pfl.gossip.contribution import weight_for
 from p2pfl.gossip.group.plan import GroupPlan
 from p2pfl.gossip.norm_bound import NormBound
 from p2pfl.gossip.overlay.plan import Plan
 from p2pfl.simulation.case import LOCAL_STEPS, Case
+
+_EPSILON = 70.0
+"""A privacy budget that a few rounds do not spend."""
 
 
 class Plans(NamedTuple):
@@ -44,8 +47,10 @@ def plans_of(case: Case) -> Plans:
         raise InvalidConfig(f"no topology is named {case.topology}; there are {', '.join(known)}")
     if case.topology != "groups" and not case.masked:
         raise InvalidConfig(f"the topology {case.topology} averages in stars, which need masks; drop --no-masks")
+    if case.noise and (case.weighted or not case.masked or not case.clip_norm):
+        raise InvalidConfig("noise needs masks, equal weights and a clip_norm")
     # Plans do not depend on these fields. With fixed values, all seeds share one entry of the cache.
-    return _plans(replace(case, seed=0, mix="none", faults=None, bits=32, says="", waits=case.has_training_timeout))
+    return _plans(replace(case, seed=0, faults=None, bits=32, says=""))
 
 
 @lru_cache(maxsize=8)
@@ -63,12 +68,18 @@ def _plans(case: Case) -> Plans:
     return Plans(tuple(changed), settling, weights)
 
 
+def _deadlines(case: Case) -> Deadlines:
+    if case.only_pauses:
+        return Deadlines(training=7200.0)
+    training = 24.0 if case.has_training_timeout else None
+    return Deadlines(start=10.0, round=8.0, heartbeat=2.0, silence=6.0, training=training)
+
+
 def charter_of(case: Case) -> Charter:
     """Return the charter of a simulated consortium, without salts and signatures."""
     masks: Literal["on", "off"] = "on" if case.masked else "off"
     topology: Any = case.topology
     protection: Any = case.protection if case.protection > 1 else None  # A charter leaves out level 1.
-    training_timeout = 24.0 if case.has_training_timeout else None
     digits = len(str(case.peers - 1))  # Leading zeros make the names sort by place.
     members = tuple(
         Member(name=f"m{place:0{digits}}", peer_id=f"peer-{place}", addresses=("/memory",))
@@ -91,7 +102,10 @@ def charter_of(case: Case) -> Charter:
             samples_max=case.peers if case.weighted else None,
             protection=protection,
         ),
-        deadlines=Deadlines(start=10.0, round=8.0, heartbeat=2.0, silence=6.0, training=training_timeout),
+        deadlines=_deadlines(case),
+        privacy=PrivacyTerms(noise=case.noise, epsilon=_EPSILON) if case.noise else None,
         members=members,
     )  # fmt: skip
+    if case.has_training_timeout and charter.averaging.can_fill_stars:
+        charter = charter.model_copy(update={"averaging": charter.averaging.model_copy(update={"stars": "filled"})})
     return charter.grown() if case.combined else charter  # `grown` adds the settings for large consortia.

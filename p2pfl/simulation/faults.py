@@ -47,6 +47,15 @@ class Freeze:
 
 
 @dataclass(frozen=True, slots=True)
+class Stall:
+    """The peer answers messages, but none of the computations and writes that it begins ends before `until`."""
+
+    at: float
+    until: float
+    peer: int
+
+
+@dataclass(frozen=True, slots=True)
 class Slow:
     """The peer's local steps and computations take `factor` times as long."""
 
@@ -184,12 +193,28 @@ class Lie:
     stage: str = ""
 
 
-Fault = Crash | Freeze | Slow | Cut | Partition | Loss | Delay | Duplicate | Reorder | ClockSkew | FailWork | Stop | Lie
+Fault = (
+    Crash
+    | Freeze
+    | Stall
+    | Slow
+    | Cut
+    | Partition
+    | Loss
+    | Delay
+    | Duplicate
+    | Reorder
+    | ClockSkew
+    | FailWork
+    | Stop
+    | Lie
+)
 _KINDS: dict[str, type[Fault]] = {
     kind.__name__: kind
     for kind in (
         Crash,
         Freeze,
+        Stall,
         Slow,
         Cut,
         Partition,

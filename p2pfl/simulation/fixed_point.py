@@ -15,6 +15,8 @@ Words = NDArray[np.int64]
 _WEIGHT_SCALE = 2**16
 _FLOAT32_SIGNIFICANT_BITS = 24
 _HEADER_BYTES = 16
+_NOISE_ROOM = {8: 23, 16: 23, 32: 32}
+"""By the bits of a word, for how many standard deviations of noise it has room."""
 
 
 @dataclass(frozen=True)
@@ -24,19 +26,24 @@ class FixedPoint:
     Attributes:
         clip: the largest absolute value of weight times parameter that a word represents.
         bits: the size of a word.
+        noise: the standard deviation of each member's noise; 0 for none.
     """
 
     clip: float
     bits: int = 32
+    noise: float = 0.0
 
     def largest(self, members: int) -> int:
         """Return the largest word of one member: exact in float32, and small enough for the sum of all members."""
         largest: int = (2 ** (self.bits - 1) - 1) // members
+        largest = int(largest * (self.clip / (self.clip + _NOISE_ROOM[self.bits] * self.noise)))
         excess_bits = max(0, largest.bit_length() - _FLOAT32_SIGNIFICANT_BITS)
         return largest >> excess_bits << excess_bits
 
     def words(self, values: Vector, weight: int, members: int) -> Words:
         """Return what a member adds to a sum, int64 [k], for its values, float32 [k]."""
+        if self.noise:  # The peer has written its noisy words over the values.
+            return values.view(np.int32).astype(np.int64)
         largest = self.largest(members)
         exact = weight / _WEIGHT_SCALE * largest / self.clip
         factor = np.float32(exact)

@@ -21,6 +21,7 @@ from p2pfl.simulation.faults import (
     Reorder,
     Schedule,
     Slow,
+    Stall,
     Stop,
 )
 
@@ -28,6 +29,8 @@ LONGEST = 3.0
 """How long a fault lasts at most, in multiples of the horizon."""
 UNEQUAL_STRETCH = 8
 """About how many times as long a run takes among members of unequal speed."""
+PAUSE_SECONDS = (3.0, 8.0, 17.0, 30.0, 55.0)
+"""The lengths of pauses: all below the default `deadlines.round`, and two above `deadlines.silence`."""
 _WEIGHTS = {
     "Crash": 6,
     "Freeze": 3,
@@ -87,6 +90,18 @@ def unequal_mix(seed: int, peers: int, horizon: float) -> Schedule:
     return standard_mix(seed, peers, UNEQUAL_STRETCH * horizon)
 
 
+def pauses_mix(seed: int, peers: int, horizon: float) -> Schedule:
+    """Draw a pause each for one, two or all peers, which begin at about the same time. Nothing else goes wrong."""
+    draw = random.Random(f"{seed}/pauses")  # noqa: S311
+    first = draw.uniform(horizon / 6, 2 * horizon / 3)  # The peers have started, and not yet finished.
+    faults: list[Fault] = []
+    for peer in draw.sample(range(peers), min(peers, draw.choice((1, 2, 2, peers)))):
+        begin = first + draw.uniform(0.0, 0.2)
+        kind: type[Freeze | Stall] = draw.choice((Freeze, Freeze, Stall))
+        faults.append(kind(begin, begin + draw.choice(PAUSE_SECONDS), peer))
+    return Schedule(tuple(sorted(faults, key=lambda fault: fault.at)))
+
+
 def no_faults(seed: int, peers: int, horizon: float) -> Schedule:
     """Return an empty schedule."""
     del seed, peers, horizon
@@ -98,6 +113,7 @@ MIXES: dict[str, Callable[[int, int, float], Schedule]] = {
     "standard": standard_mix,
     "hostile": hostile_mix,
     "unequal": unequal_mix,
+    "pauses": pauses_mix,
 }
 """By name: draws the faults of a seed for this many peers and this horizon."""
 

@@ -36,7 +36,7 @@ from p2pfl.simulation.standard import Case, standard_network
 
 SHORT = 8
 """How many bytes of a byte string a trace shows."""
-_LEFT_OUT = {"charter", "signature", "body", "work"}
+_LEFT_OUT = {"charter", "signature", "body", "work", "is_slow"}
 """Fields that a trace does not show."""
 
 

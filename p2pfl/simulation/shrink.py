@@ -15,6 +15,7 @@ from p2pfl.simulation.faults import (
     Reorder,
     Schedule,
     Slow,
+    Stall,
 )
 
 
@@ -82,7 +83,7 @@ def _simpler(fault: Fault) -> Iterator[Fault]:
             yield replace(fault, restart_after=_rounder(fault.restart_after / 2))
     if isinstance(fault, Cut) and not fault.one_way:
         yield replace(fault, one_way=True)
-    if isinstance(fault, Freeze | Slow | Cut | Partition | Loss | Delay | Duplicate | Reorder):
+    if isinstance(fault, Freeze | Stall | Slow | Cut | Partition | Loss | Delay | Duplicate | Reorder):
         length = fault.until - fault.at
         if length > 1.0:
             yield replace(fault, until=fault.at + _rounder(length / 2))

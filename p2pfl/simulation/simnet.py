@@ -56,6 +56,7 @@ from p2pfl.simulation.faults import (
     Reorder,
     Schedule,
     Slow,
+    Stall,
     Stop,
 )
 from p2pfl.simulation.invariants import Check, InvariantViolated
@@ -242,6 +243,8 @@ class Network:
                 self._processes.crash(fault)
             case Freeze():
                 self._processes.freeze(fault)
+            case Stall(peer=place, until=until):
+                self.peers[place].stalled_until = until
             case ClockSkew(peer=place, rate=rate, jump=jump):
                 self.peers[place].clock.skew(self.now, rate, jump)
                 self._timers.reschedule(self.peers[place])

@@ -50,12 +50,16 @@ PATIENCE = 400.0
 BATCH = 8
 """Runs that a process makes before it reports."""
 NETWORKS: tuple[dict[str, Any], ...] = (
-    *({"group": 4}, {"group": 8}) * 4,
+    *({"waits": True, "group": 4}, {"waits": True, "group": 8}, {"waits": True, "peers": 3}) * 2,
+    {"waits": True, "peers": 4, "noise": 1.0, "clip_norm": 1.0},
+    {"waits": True, "topology": "ring"},
+    {"waits": True, "topology": "torus", "peers": 12},
+    {"group": 4},
     {"protection": 1},
     {"protection": 1, "masked": False},
     {"protection": 1, "topology": "torus", "peers": 12},
 )
-"""Fields of `Case` that `soak` takes in turn: mostly those of new charters, then those of the first release."""
+"""Fields of `Case` that `soak` takes in turn: mostly those of new charters, then those of earlier releases."""
 REGRESSIONS = Path("tests/simulation/regressions")
 
 
@@ -102,13 +106,15 @@ class Failure:
         usual = Case(0)
         options = [
             f" --{name} {value}"
-            for name in ("group", "peers", "topology", "bits", "protection")
+            for name in ("group", "peers", "topology", "bits", "protection", "noise")
             if (value := getattr(self.case, name)) != getattr(usual, name)
         ]
         if not self.case.masked:
             options.append(" --no-masks")
         if self.case.weighted:
             options.append(" --weighted")
+        if self.case.waits:
+            options.append(" --waits")
         return f"p2pfl replay --seed {self.case.seed} --mix {self.case.mix}{''.join(options)}"
 
 
@@ -196,7 +202,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser.add_argument("--keep", type=Path, default=REGRESSIONS, help="the folder for cases that fail")
     options = parser.parse_args(arguments)
     seed = random.SystemRandom().randrange(2**31) if options.seed is None else options.seed
-    mixes = options.mix or ["standard", "hostile", "unequal"]
+    mixes = options.mix or [mix for mix in MIXES if mix != "none"]
 
     def say(text: str) -> None:
         sys.stdout.write(text + "\n")

@@ -21,6 +21,7 @@ from p2pfl.core.machine import Machine, Vector
 from p2pfl.core.upload_log import Checkpoint, resume
 from p2pfl.crypto.charter.beacon import beacon_of
 from p2pfl.crypto.suite import suite
+from p2pfl.gossip.contribution import noise_of
 from p2pfl.gossip.group.machine import GroupMachine
 from p2pfl.gossip.group.plan import GroupPlan
 from p2pfl.gossip.group.star_machine import StarMachine
@@ -86,7 +87,7 @@ def standard_network(
         checks=[*invariants_of(case, plans[0], initial), *checks],
         strict=case.seed % STRICT_EVERY == 0 if strict is None else strict,
         log=log,
-        quorum=plans[0].min_survivors,
+        quorum=1 if case.only_pauses else plans[0].min_survivors,
         director=director,
     )
 
@@ -138,7 +139,8 @@ def _mask_terms(case: Case, place: int) -> MaskTerms:
     entropy = random.Random(f"{case.seed}/entropy/{place}")  # noqa: S311 - a simulation must be repeatable
     sums_changes = case.bits == 16
     change_clip = CHANGE_CLIP if sums_changes else None
-    return MaskTerms(suite("aes"), bits=32, clip=CLIP, entropy=entropy.randbytes, change_clip=change_clip)
+    noise = noise_of(charter_of(case)) if case.noise else None
+    return MaskTerms(suite("aes"), bits=32, clip=CLIP, entropy=entropy.randbytes, change_clip=change_clip, noise=noise)
 
 
 def _train(

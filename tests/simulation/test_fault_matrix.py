@@ -396,7 +396,7 @@ def test_a_case_s_command_names_it(plan: Plan, capsys: pytest.CaptureFixture[str
     assert " ".join(command) == plan.command().removeprefix("p2pfl ").replace("'", "")
 
 
-@pytest.mark.parametrize(("members", "kill", "lie"), [(3, "", ""), (4, "1/2", ""), (4, "", "truth")])
+@pytest.mark.parametrize(("members", "kill", "lie"), [(2, "", ""), (4, "1/2", ""), (4, "", "truth")])
 def test_cases_that_are_none_are_refused(members: int, kill: str, lie: str) -> None:
     with pytest.raises(InvalidConfig):
         plan_of(1, members, kill, lie)

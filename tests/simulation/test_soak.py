@@ -76,7 +76,18 @@ class Drawn:
 
 
 FIRST_RELEASE = {"protection": 1}
+NEW_JOB = {"waits": True}
+NOISE = {"noise": 1.0, "clip_norm": 1.0}
 DRAWN = {
+    "new job, three members": Drawn(0, 1, 20, network=NEW_JOB | {"peers": 3}),
+    "new job, noise": Drawn(0, 1, 15, network=NEW_JOB | NOISE | {"peers": 4}),
+    "new job, ring": Drawn(0, 0, 15, network=NEW_JOB | {"topology": "ring", "peers": 6}),
+    "new job, torus": Drawn(0, 0, 6, network=NEW_JOB | {"topology": "torus", "peers": 12}),
+    "unequal speeds, ring": Drawn(0, 0, 10, "unequal", {"topology": "ring", "peers": 6}),
+    "pauses, three members with noise": Drawn(0, 1, 20, "pauses", NOISE | {"peers": 3}),
+    "pauses, two groups": Drawn(0, 0, 10, "pauses"),
+    "pauses, ring": Drawn(0, 0, 20, "pauses", {"topology": "ring", "peers": 6}),
+    "pauses, torus": Drawn(0, 0, 6, "pauses", {"topology": "torus", "peers": 12}),
     "groups of 4": Drawn(0, 3, 500),
     "groups of 8": Drawn(20_000, 1, 100, network={"group": 8}),
     "worse than any TCP": Drawn(0, 1, 100, "hostile"),
@@ -189,7 +200,7 @@ def test_drawn_schedules_can_be_kept_and_end(seed: int, mix: str) -> None:
     drawn = MIXES[mix](seed, 8, HORIZON)
     assert decode_schedule(json.loads(json.dumps(encode_schedule(drawn)))) == drawn
     assert drawn == MIXES[mix](seed, 8, HORIZON)
-    assert drawn.healed_at <= 4 * HORIZON * (UNEQUAL_STRETCH if mix == "unequal" else 1)
+    assert drawn.healed_at <= {"unequal": 4 * HORIZON * UNEQUAL_STRETCH, "pauses": 60.0}.get(mix, 4 * HORIZON)
     gone = {fault.peer for fault in drawn.faults if isinstance(fault, Crash) and fault.restart_after is None}
     assert len(gone | drawn.liars) <= 2
 

@@ -5,9 +5,11 @@ import pytest
 from p2pfl.simulation.matrix import LIARS_OUTCOMES, LIARS_ROLES, draw_lie, draw_plan, run_plan
 from p2pfl.simulation.matrix.runner import WAITING_SEEDS
 
+SEEDS = {3: range(0, 152, 3), 4: range(152), 8: range(0, 152, 8)}
 
-@pytest.mark.long_except("4-0")
-@pytest.mark.parametrize(("members", "seed"), [*((4, n) for n in range(152)), *((8, n) for n in range(0, 152, 8))])
+
+@pytest.mark.long_except("3-0", "4-0")
+@pytest.mark.parametrize(("members", "seed"), [(members, seed) for members in SEEDS for seed in SEEDS[members]])
 def test_members_are_lost_at_each_stage_and_pair_of_stages(members, seed):
     verdict = run_plan(draw_plan(WAITING_SEEDS + seed, members))
     assert not verdict.reason, verdict

@@ -5,6 +5,7 @@
     limits.py            payloads are answered, memory is bounded, sums have enough members
     endings.py           a peer's report of its last model is true
     honest_unharmed.py   no honest member is punished
+    no_round_lost.py     short pauses cost no round
 
 The invariants about the values of averages are in `averages.py` and `distance.py`, beside this package.
 """
@@ -13,9 +14,10 @@ from p2pfl.simulation.invariants.check import Check, InvariantViolated, PeerView
 from p2pfl.simulation.invariants.endings import AgreementProven, DoneWithLastAverage
 from p2pfl.simulation.invariants.honest_unharmed import HonestUnharmed
 from p2pfl.simulation.invariants.limits import Bounds, LeastSizes, OffersAnswered
+from p2pfl.simulation.invariants.no_round_lost import NoRoundLost
 from p2pfl.simulation.invariants.spent_once import SpentOnce
 
 __all__ = [
     "AgreementProven", "Bounds", "Check", "DoneWithLastAverage", "HonestUnharmed", "InvariantViolated", "LeastSizes",
-    "OffersAnswered", "PeerView", "SpentOnce", "Step",
+    "NoRoundLost", "OffersAnswered", "PeerView", "SpentOnce", "Step",
 ]  # fmt: skip

@@ -9,9 +9,10 @@
 | `judge.py` | compares the run with that |
 | `average_check.py` | checks each adopted average against the survivors' updates |
 | `revealing.py` | checks at every step that masks come off only once, and not too early |
+| `pauses.py` | cases in which members only pause, also in stars and with noise |
 | `runner.py` | runs cases, on all cores and from the command line |
 
-    python -m p2pfl.simulation.matrix --members 4 --seeds 1000    many cases; `make matrix` runs groups of 4 and 8
+    python -m p2pfl.simulation.matrix --members 4 --seeds 1000    many cases; `make matrix` runs all kinds
     p2pfl replay --seed 7 --matrix 4                              one case, told in words
 """
 

@@ -61,8 +61,8 @@ FATES = {"killed": 5, "back": 3, "wiped": 1, "frozen": 2, "cut off": 3, "slow": 
 """What happens to a member, and how often in relation to the others; the numbers are guesses. killed: crashes for good.
 back: crashes and restarts. wiped: the same, without its disk. cut off: reaches nobody for a while. slow: its messages
 are late."""
-MIN_MEMBERS, MAX_MEMBERS = 4, 16
-"""Smaller groups cannot lose a member, and larger ones take long to run."""
+MIN_MEMBERS, MAX_MEMBERS = 3, 16
+"""Smaller groups have no masked sum, and larger ones take long to run."""
 MAX_LATE = 0.4
 """The longest delay of a slow member's messages, in seconds. With more, answers come after the stage's deadline."""
 RESTART = 1.0

@@ -27,6 +27,7 @@ from p2pfl.simulation.matrix.cases import LAST_WORDS, RECORDS, Kill, Plan, decei
 from p2pfl.simulation.matrix.director import DueFault, MatrixDirector, leader_rank, stage_of
 from p2pfl.simulation.matrix.judge import PATIENCE, Judge
 from p2pfl.simulation.matrix.outcomes import NEED_LENGTHS
+from p2pfl.simulation.matrix.pauses import run_pause
 from p2pfl.simulation.matrix.revealing import RevealedOnce
 from p2pfl.simulation.network.host import Host
 from p2pfl.simulation.replay import trace_lines
@@ -212,6 +213,13 @@ def table(verdicts: Iterable[CaseResult]) -> Iterator[str]:
         yield f"{hit} hit: {', '.join(f'{count} {outcome}' for outcome, count in counted.most_common())}"
 
 
+def _report_pauses(seeds: range) -> int:
+    with worker_pool() as pool:
+        failures = [reason for reason in pool.map(run_pause, seeds) if reason]
+    sys.stdout.write("\n".join([f"{len(seeds)} cases of pauses: {len(failures)} wrong", *failures]) + "\n")
+    return 1 if failures else 0
+
+
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run the matrix from the command line. Return 1 if a case went wrong, else 0."""
     parser = argparse.ArgumentParser(
@@ -219,9 +227,13 @@ def main(arguments: Sequence[str] | None = None) -> int:
     )
     parser.add_argument("--members", type=int, default=4, help="the size of the group")
     parser.add_argument("--seeds", type=int, default=1000, help="the number of cases")
-    parser.add_argument("--first", type=int, default=0, help="the first seed")
+    parser.add_argument("--first", type=int, default=WAITING_SEEDS, help="the first seed")
+    parser.add_argument("--pauses", action="store_true", help="let members pause, in networks that the seeds choose")
     options = parser.parse_args(arguments)
-    plans = [draw_plan(seed, options.members) for seed in range(options.first, options.first + options.seeds)]
+    seeds = range(options.first, options.first + options.seeds)
+    if options.pauses:
+        return _report_pauses(seeds)
+    plans = [draw_plan(seed, options.members) for seed in seeds]
     began = time.monotonic()
     verdicts = run_all(plans)
     failures = [verdict for verdict in verdicts if verdict.reason]

@@ -53,6 +53,13 @@ class Connections:
             direction.link.pause = FIRST_PAUSE
             self._dial_after(direction.link, self._first_dial)
 
+    def resume(self, peer: Host) -> None:
+        """Dial the links that a frozen peer has lost. Only its neighbors' dials have backed off meanwhile."""
+        for direction in peer.outgoing.values():
+            if not direction.link.connected:
+                direction.link.pause = FIRST_PAUSE
+                self._dial_after(direction.link, FIRST_PAUSE)
+
     def _dial_after(self, link: Link, pause: float) -> None:
         """Dial after a random time from half the `pause` to all of it. This cancels the link's pending dial."""
         link.dial = self._events.next_number  # `_dial` ignores events with another number.

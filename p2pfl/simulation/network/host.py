@@ -76,6 +76,7 @@ class Host:
         self.timers: dict[str, Timer] = {}
 
         # Its processor and its disk
+        self.stalled_until = 0.0
         self.slowness = 1.0
         """How many times as long its computations take."""
         self.fails = False

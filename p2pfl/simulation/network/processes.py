@@ -117,5 +117,6 @@ class Processes:
         for call, arguments in peer.backlog:
             self._events.add(self._events.now, call, *arguments)
         peer.backlog.clear()
+        self._connections.resume(peer)
         if not timers_first:
             self._timers.reschedule(peer)

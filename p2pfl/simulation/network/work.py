@@ -60,11 +60,12 @@ class Work:
         except P2pflError as error:
             answer = WorkFailed(error)
         seconds = effect.size / self._conditions.compute * peer.slowness
-        self._events.add(self._events.now + seconds, self._machines.deliver, peer, peer.incarnation, answer)
+        begins = max(self._events.now, peer.stalled_until)
+        self._events.add(begins + seconds, self._machines.deliver, peer, peer.incarnation, answer)
 
     def persist(self, peer: Host, effect: Persist) -> None:
         """Begin to write a record. It is on the disk after the earlier writes and a random time for the fsync."""
-        begins = max(self._events.now, peer.disk_free_at)
+        begins = max(self._events.now, peer.disk_free_at, peer.stalled_until)
         seconds = peer.draw.lognormvariate(math.log(self._conditions.fsync), self._conditions.spread)
         peer.disk_free_at = begins + seconds
         peer.writing.append(effect.record)
