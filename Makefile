@@ -146,6 +146,8 @@ soak: venv
 	$(BIN)/python -m p2pfl.simulation.soak --seconds $(or $(SOAK_SECONDS),0)
 
 matrix: venv
+	$(BIN)/python -m p2pfl.simulation.matrix --pauses --seeds $(or $(MATRIX_SEEDS),500)
+	$(BIN)/python -m p2pfl.simulation.matrix --members 3 --seeds $(or $(MATRIX_SEEDS),300)
 	$(BIN)/python -m p2pfl.simulation.matrix --members 4 --seeds $(or $(MATRIX_SEEDS),1000)
 	$(BIN)/python -m p2pfl.simulation.matrix --members 8 --seeds $(or $(MATRIX_SEEDS),200)
 
