@@ -10,6 +10,7 @@ from p2pfl.core.ids import PeerId
 from p2pfl.core.wire import SPOKEN
 from p2pfl.crypto.keyring import Signer
 from p2pfl.node.disk.home import Home
+from p2pfl.node.monitoring import reach
 from p2pfl.node.monitoring.doctor_messages import RELEASE, MemberInfo
 from p2pfl.node.monitoring.doctor_protocol import PROTOCOL, DoctorServer
 from p2pfl.node.network.transport import PeerTransport
@@ -46,6 +47,7 @@ class PeerServices:
         self._home = home
         self._charter_hash = charter.hash()
         self._transport = transport
+        self._reach = reach.Reach(transport, charter.roster())
         self._note = note
         others = (member for member in charter.members if member.peer_id != signer.identity.peer_id)
         self._addresses = {PeerId(member.peer_id): member.addresses for member in others}
@@ -58,6 +60,7 @@ class PeerServices:
         """
         doctor = DoctorServer(self._info, self._addresses, self._transport.probe)
         self._transport.set_stream_handler(PROTOCOL, doctor.serve)
+        self._transport.set_stream_handler(reach.PROTOCOL, self._reach.serve)
         nursery.start_soon(self._transport.keep_reachable, self._home.config.announce)
         nursery.start_soon(self.watcher.keep)
         if self._home.config.mdns:

@@ -1,7 +1,7 @@
 """Turns visits into findings about the other members: connections, charters, releases, firewalls and clocks."""
 
 import statistics
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 
 from p2pfl.core.charter import BaseCharter, Charter
@@ -50,15 +50,48 @@ def member_findings(
     is_nobody_heard = len(silent) + len(unroutable) == len(visits)
     if is_nobody_heard and len(silent) > 1:  # Then the cause is probably at this site.
         findings.append(_no_outbound_finding(in_force))
+    non_neighbors = _non_neighbors(charter, visits.keys())
     for name in sorted(visits):
         visit = visits[name]
-        findings += _reach_findings(name, visit, in_force)
+        note = _unneeded_link_finding(charter, name, visit, is_no_neighbor=name in non_neighbors)
+        findings += _reach_findings(name, visit, in_force) if note is None else [note]
         if visit.answers is not None:
             findings.append(link_finding(charter, name, visit.answers))
             findings += _version_findings(charter, name, visit.answers.info, environment)
             if listened:
                 findings.append(_firewall_finding(name, visit.answers, environment))
     return [*findings, *_clock_findings(visits)]
+
+
+def _non_neighbors(charter: BaseCharter, others: Collection[str]) -> set[str]:
+    """Return those of the other members that the charter's own training does not link with this one."""
+    if not isinstance(charter, Charter) or charter.averaging.topology == "groups":
+        return set()
+    from p2pfl.gossip.overlay.topology import overlay_of  # noqa: PLC0415 - groups need no networkx
+
+    try:
+        graph = overlay_of(charter)
+    except InvalidConfig:  # Not all have joined.
+        return set()
+    names = charter.names()
+    me = next(place for place, name in enumerate(names) if name not in others)
+    return set(others) - {names[place] for place in graph[me]}
+
+
+def _unneeded_link_finding(charter: BaseCharter, name: str, visit: Visit, *, is_no_neighbor: bool) -> Finding | None:
+    """Return a note on a member that cannot be dialed, if this member can take part all the same; else None."""
+    has_refused = any(isinstance(error, RemoteError) for error in visit.failures.values())
+    if _has_connected(visit) or has_refused:
+        return None
+    if is_no_neighbor and visit.is_reached_by_others:
+        return Finding("reach", Level.OK, "is no neighbor, and is connected through other members", member=name)
+    if is_no_neighbor:
+        what = "is no neighbor, and no member that answers knows a connection to it"
+        return Finding("reach", Level.WARN, what, "ask that member to start its peer", name)
+    if visit.is_reached_by_others and not isinstance(charter, Charter):
+        what = "is connected only through other members, which suffices on a graph on which it is no neighbor"
+        return Finding("reach", Level.WARN, what, "for other jobs with it, open its port or use a relay", name)
+    return None
 
 
 def _is_silent(visit: Visit) -> bool:

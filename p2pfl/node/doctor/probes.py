@@ -5,7 +5,7 @@ doctors get answers.
 """
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import trio
 
@@ -21,6 +21,7 @@ from p2pfl.node.doctor.findings import Environment
 from p2pfl.node.libp2p.circuits import Needs
 from p2pfl.node.libp2p.host import Libp2pTransport
 from p2pfl.node.libp2p.host_factory import ChannelTerms
+from p2pfl.node.monitoring import reach
 from p2pfl.node.monitoring.doctor_messages import MemberInfo
 from p2pfl.node.monitoring.doctor_protocol import PROTOCOL, Answers, DoctorServer, ask_member
 from p2pfl.node.network.addresses import relay_ids
@@ -43,11 +44,13 @@ class Visit:
         failures: the error for each address that failed.
         answers: the member's answers; None if it gave none.
         fault: why it gave none, if it could be dialed.
+        is_reached_by_others: whether a chain of other members' connections has led to it.
     """
 
     failures: Mapping[str, Exception]
     answers: Answers | None = None
     fault: Exception | None = None
+    is_reached_by_others: bool = False
 
 
 class Visits:
@@ -92,13 +95,16 @@ class Visits:
         )
         addresses = {PeerId(member.peer_id): member.addresses for member in self._others}
         self._server = DoctorServer(self._info, addresses, self._transport.probe)
+        self._reach = reach.Reach(self._transport, charter.roster())
+        self._reached: set[PeerId] = set()
         self._visits: dict[str, Visit] = {}
         self._limit = trio.CapacityLimiter(MAX_AT_ONCE)
 
     @property
     def results(self) -> Mapping[str, Visit]:
         """The last visit to each member, by name."""
-        return self._visits
+        reached = {member.name for member in self._others if member.peer_id in self._reached}
+        return {name: replace(visit, is_reached_by_others=name in reached) for name, visit in self._visits.items()}
 
     async def make(self, wait: float, tell: Callable[[str], None]) -> None:
         """Visit every member once; then wait for the missing ones.
@@ -114,6 +120,7 @@ class Visits:
         listen = self._home.config.listen if self._listens else ()
         async with self._transport.run(listen, _ignore_lane, _ignore_refusal):
             self._transport.set_stream_handler(PROTOCOL, self._server.serve)
+            self._transport.set_stream_handler(reach.PROTOCOL, self._reach.serve)
             async with trio.open_nursery() as nursery:
                 if self._listens:
                     nursery.start_soon(self._transport.keep_reachable, self._home.config.announce)
@@ -156,6 +163,7 @@ class Visits:
         async with trio.open_nursery() as nursery:
             for member in members:
                 nursery.start_soon(self._visit, member)
+        self._reached |= await self._reach.connected()  # It asks nobody if all are connected to this member.
 
     async def _visit(self, member: Member) -> None:
         async with self._limit:

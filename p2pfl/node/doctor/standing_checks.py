@@ -50,7 +50,7 @@ def standing_findings(home: Home) -> Iterator[Finding]:
     elif removal := peer.removal_warning():
         yield Finding("peer", Level.WARN, *problem_and_advice(removal))
     elif missing := [name for name in others if name not in peer.linked]:
-        what = f"p2pfl serve runs, but exchanges no jobs with {', '.join(missing)}"
+        what = f"p2pfl serve runs, but has no link for jobs with {', '.join(missing)}"
         yield Finding("peer", Level.WARN, what, "see the lines on reach; each member must run p2pfl serve")
     else:
         yield Finding("peer", Level.OK, "p2pfl serve runs, and is connected to all other members")

@@ -50,7 +50,7 @@ def test_the_ports_of_a_standing_peer_are_its_own(banks, doctor):  # noqa: F811
         with serving(file):
             report, (warning,) = doctor()
     assert (report.passed, report.next) == (True, "nothing to do: the peer runs")
-    assert "exchanges no jobs with bank-b, bank-c" in warning
+    assert "has no link for jobs with bank-b, bank-c" in warning
     assert has_served(file.home)
 
 
