@@ -14,6 +14,7 @@ from starlette.responses import Response
 from p2pfl.core.errors import InvalidConfig, P2pflError
 from p2pfl.core.ledger import Approve, End
 from p2pfl.gossip.consortium.ledger import JobEntries
+from p2pfl.gossip.consortium.results import agreeing_members
 from p2pfl.gossip.consortium.status import State
 from p2pfl.node.consortium.client import JobHandle
 from p2pfl.node.consortium.job_folder import JobFolder
@@ -74,6 +75,7 @@ def job_screen(visit: Visit, status: int = 200, **more: Any) -> Response:
         "dataset": dataset,
         "has_approved": entries.first(Approve, file.me) is not None,
         "signers": _signer_count(entries, view),
+        "agreeing": len(agreeing_members(entries, view.members, file.me)),
         "log": _log(entries, JobFolder.of(file.home, job.id)),
         "people": file.people(),
         "participation": job.participation(),

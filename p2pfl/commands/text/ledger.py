@@ -15,6 +15,8 @@ from p2pfl.core.text import counted, datasets_text, rounded_up, time_text
 from p2pfl.crypto.charter.comparison_code import comparison_code
 from p2pfl.gossip.consortium.costs import is_noisy_study
 from p2pfl.gossip.consortium.endings import named_cause
+from p2pfl.gossip.consortium.results import agreeing_members
+from p2pfl.gossip.consortium.status import job_status
 from p2pfl.node.consortium.audit import Audit
 from p2pfl.node.consortium.ledger_file import LedgerFile
 from p2pfl.node.jobs.kind import Family, approved_person, family_of
@@ -35,8 +37,30 @@ def entry_lines(file: LedgerFile, entries: Sequence[Entry]) -> list[str]:
         action = _action(entry.body.content, is_of_noisy_study=is_of_noisy_study, has_persons=has_persons)
         line = f"{time_text(entry.body.at)}  job {entry.job[:8]}  {entry.author:{width}}  {action}"
         lines.append(f"{line} (decided by {people[entry.id]})" if entry.id in people else line)
+    for job_id in dict.fromkeys(entry.job for entry in entries if isinstance(entry.body.content, End)):
+        if agreement := _agreement(file, job_id):
+            lines.append(f"job {job_id[:8]}: {agreement}")
     last = f"{charter.name}, version {charter.version}, has the fingerprint {comparison_code(charter)}"
     return [*(lines or ["no entries yet"]), last]
+
+
+def _agreement(file: LedgerFile, job_id: str) -> str:
+    """Say whether the members of a training agree, if their results have different hashes; else return no text."""
+    job = file.ledger.job(job_id)
+    if job is None or job.proposal is None or family_of(job.proposal.kind) is not Family.TRAINING:
+        return ""
+    participants = job_status(file.ledger, job, file.me).participants
+    members = () if participants is None else participants.members.keys()
+    results = {name: end.result for name, end in job.firsts(End).items() if name in members and end.result}
+    if len(set(results.values())) < 2:
+        return ""
+    agreeing = max((agreeing_members(job, members, name) for name in sorted(results)), key=len)
+    if len(agreeing) == 1:
+        return "WARNING: the results differ, and the members' models are not known to agree"
+    text = f"the models of {', '.join(agreeing)} agree within averaging.tolerance, as they state"
+    if others := sorted(results.keys() - {*agreeing}):
+        text += f"; WARNING: that is not known of {', '.join(others)}"
+    return text
 
 
 def _action(content: Content, *, is_of_noisy_study: bool, has_persons: bool) -> str:

@@ -1,10 +1,26 @@
 """What the participants' `End` entries show of a job's result."""
 
+from collections.abc import Collection
 from itertools import islice
 
 from p2pfl.core.ledger import End, Entry, Refuse, Sign, Start, Withdraw
 from p2pfl.gossip.consortium.ledger import JobEntries
 from p2pfl.gossip.consortium.participants import Participants
+
+AGREED = "agreed"
+"""A key in `End.figures`, after a training on a graph. There, models agree within a tolerance and not bit for bit, so
+their hashes differ. 1: settling has shown the author that all members' models agree. 0: it has not."""
+
+
+def agreeing_members(job: JobEntries, members: Collection[str], name: str) -> tuple[str, ...]:
+    """Return those of a job's members that report the result of `name`: the same hash, or agreement as it does."""
+    ends = {author: end for author, end in job.firsts(End).items() if author in members and end.result is not None}
+    if name not in ends:
+        return ()
+    results = {ends[name].result}
+    if ends[name].figures.get(AGREED) == 1:
+        results |= {end.result for end in ends.values() if end.figures.get(AGREED) == 1}
+    return tuple(sorted(author for author, end in ends.items() if end.result in results))
 
 
 def proof_of(job: JobEntries, participants: Participants) -> list[Entry]:

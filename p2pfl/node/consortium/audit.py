@@ -21,6 +21,7 @@ from p2pfl.crypto.charter.signing import charter_faults
 from p2pfl.gossip.consortium.entries import verify_entry
 from p2pfl.gossip.consortium.ledger import JobEntries, Ledger, Version
 from p2pfl.gossip.consortium.participants import Participants, proposal_of, valid_starts
+from p2pfl.gossip.consortium.results import agreeing_members
 from p2pfl.gossip.consortium.status import job_status
 from p2pfl.node.consortium.audit_file import (
     PASSPORT_SUFFIX,
@@ -283,7 +284,10 @@ def _check_job(report: Audit, ledger: Ledger, passport: Passport) -> str:
         if name in participants.members and (count := Count.stated_in(stated.figures)) is not None:
             report.rounds[name] = asdict(count)
     report.named_by = _members_naming(job, participants, end.result)
-    if others := sorted(participants.members.keys() - {*report.named_by}):
+    agreeing = agreeing_members(job, participants.members, report.sealed_by)
+    if close := sorted({*agreeing} - {*report.named_by}):
+        report.notes.append(f"{', '.join(close)}: their models agree with it within averaging.tolerance, as they state")
+    if others := sorted(participants.members.keys() - {*report.named_by, *agreeing}):
         report.notes.append(f"{', '.join(others)}: no such result is named in this file")
     return end.result
 

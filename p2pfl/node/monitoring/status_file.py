@@ -87,6 +87,7 @@ class Progress(Settings):
         waits_since: when that wait was first reported, in seconds since 1970.
         waits_for_training: whether these members are connected, and still train.
         lacks_script: whether the peer needs this member's script, which has ended.
+        agreed: whether the peer has ended with a model that is known to agree with those of all other members.
     """
 
     written_at: float
@@ -106,6 +107,7 @@ class Progress(Settings):
     waits_since: float | None = None
     waits_for_training: bool = False
     lacks_script: bool = False
+    agreed: bool = False
 
     def wait_text(self) -> str:
         """Return for whom the peer waits, and until when; empty if it does not wait."""
@@ -162,9 +164,10 @@ def fold(progress: Progress, event: Event, now: float = 0.0) -> Progress:
             return progress.model_copy(update={"lacks_script": isinstance(event, ScriptLost)})
         case Evaluated(metrics=metrics):
             return progress.model_copy(update={"metrics": dict(metrics)})
-        case PeerFinished(outcome=outcome, reason=reason):
+        case PeerFinished(outcome=outcome, agreed=agreed, reason=reason):
             last_state = "failed" if outcome == "failed" else "done"
-            return progress.model_copy(update={"state": last_state, "outcome": outcome, "reason": reason})
+            end = {"state": last_state, "outcome": outcome, "agreed": agreed, "reason": reason}
+            return progress.model_copy(update=end)
     return progress
 
 

@@ -31,6 +31,7 @@ from p2pfl.core.text import counted, quoted
 from p2pfl.core.upkeep_config import NoticesConfig
 from p2pfl.core.verdict import SAFE_DELTA, Judgment, Verdict
 from p2pfl.crypto.keyring import Signer
+from p2pfl.gossip.consortium.results import AGREED
 from p2pfl.gossip.round.rules import min_masked
 from p2pfl.learning.loading.built_in import BUILT_IN
 from p2pfl.learning.starting_point import carried_digest
@@ -269,7 +270,10 @@ class Training(Kind[Charter]):
             raise RoundFailed("no round of the training has given an average")
         result = Result(tensors_digest(average), charter.rounds if progress is None else progress.rounds)
         costs = {"sent": runtime.transport.bytes_out, "seconds": round(time.process_time())}
-        return _published(job, result, **costs)
+        result = _published(job, result, **costs)
+        if charter.averaging.topology == "groups" or progress is None:
+            return result
+        return replace(result, figures={**result.figures, AGREED: float(progress.agreed)})
 
     def digest_of(self, path: Path) -> str:
         """Return the hash of a file's tensors: each member's file has its own metadata."""

@@ -18,7 +18,7 @@ REMEDIES = (
     "against that, take a higher averaging.colluders on a graph with enough neighbors, differential privacy, "
     "or one group"
 )
-WITH_NOISE = "that leaves out the noise, whose epsilon holds all the same"
+WITH_NOISE = "the figures leave out this job's noise, whose epsilon holds all the same"
 
 
 def sums_of(charter: Charter) -> "StarSums | None":
@@ -53,7 +53,8 @@ def star_price(charter: Charter) -> list[str]:
     sums = sums_of(charter)
     if sums is None:
         return []
-    return price_clauses(sums, REMEDIES if charter.privacy is None else WITH_NOISE)
+    advice = [REMEDIES] if charter.privacy is None else [REMEDIES, WITH_NOISE]
+    return price_clauses(sums, *advice)
 
 
 def price_clauses(sums: "StarSums", *advice: str) -> list[str]:
