@@ -62,12 +62,23 @@ class Charter(BaseCharter):
 
     @model_validator(mode="after")
     def _check_defense(self) -> "Charter":
-        if self.averaging.defense is not None and self.training.algorithm in ("k-gt", "gradient-tracking"):
-            raise ValueError(
-                f"averaging.defense does not work with training.algorithm = {self.training.algorithm}, whose "
-                "corrections must sum to 0 over all members; take another algorithm, or remove defense"
-            )
+        # Up to 0.4.0, members could sign this with a wrapped algorithm. Such a charter still opens, and
+        # `terms_faults` keeps anybody from agreeing to a new one.
+        may_be_stored = self.training.traits.shares_a_part and bool(self.members)
+        if self.defense_fault and not may_be_stored:
+            raise ValueError(self.defense_fault)
         return self
+
+    @property
+    def defense_fault(self) -> str:
+        """Why the defense does not work with the algorithm; empty if it does, or if there is none."""
+        traits = self.training.traits
+        if self.averaging.defense is None or traits.vectors == 1:
+            return ""
+        return (
+            f"averaging.defense does not work with training.algorithm = {traits.name}, whose "
+            "corrections must sum to 0 over all members; take another algorithm, or remove defense"
+        )
 
     @model_validator(mode="after")
     def _check_patience(self) -> "Charter":
@@ -92,7 +103,7 @@ class Charter(BaseCharter):
             return self
         if has_noise:
             raise ValueError(f"averaging.{key} does not work with privacy.noise; remove one of them")
-        if self.training.algorithm != "d-psgd" or self.training.patience is not None:
+        if not self.training.traits.is_fedavg or self.training.patience is not None:
             raise ValueError(f"averaging.{key} needs training.algorithm = d-psgd, and no patience; remove {key}")
         return self
 
@@ -100,10 +111,11 @@ class Charter(BaseCharter):
     def _check_privacy(self) -> "Charter":
         if self.privacy is None:
             return self
-        if self.training.algorithm != "d-psgd":
+        traits = self.training.traits
+        if traits.against_privacy:
             raise ValueError(
-                f"privacy does not work with training.algorithm = {self.training.algorithm}, which also sends vectors "
-                "that have no bound; set algorithm to d-psgd"
+                f"privacy does not work with training.algorithm = {traits.name}, {traits.against_privacy}; "
+                "set algorithm to d-psgd"
             )
         if self.task.all_member_rounds:
             raise ValueError(

@@ -8,31 +8,29 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.core.terms import NOT_FOR_PEERS, AveragingTerms, TrainingTerms
+from p2pfl.core.terms import AveragingTerms, TrainingTerms
 
 if TYPE_CHECKING:
     from p2pfl.learning.algorithms import Algorithm
 
 
 def algorithm_of(training: TrainingTerms, averaging: AveragingTerms) -> Algorithm | None:
-    """Return the algorithm that peers run, or None for plain `d-psgd`, for which a `Trainer` suffices.
+    """Return the algorithm that peers run, or None for plain `d-psgd`, which needs none.
 
     Raises:
         InvalidConfig: the algorithm's options are invalid, or it conflicts with other terms of the charter.
     """
-    if training.algorithm == "d-psgd":
+    traits = training.traits
+    if traits.is_fedavg:
         if training.options:
             raise InvalidConfig("training.options: d-psgd has no options; local-sgd is the same algorithm with options")
         return None
-    from p2pfl.learning.algorithms import PartialSharing  # noqa: PLC0415 - loads torch
     from p2pfl.learning.algorithms.factory import make_algorithm  # noqa: PLC0415 - loads torch
 
     algorithm = make_algorithm(training.algorithm, training.options or {})
-    name = algorithm.name
-    if isinstance(algorithm, PartialSharing):  # It wraps another algorithm, and averages only a part of the model.
-        name = f"{name} of {algorithm.inner.name}"
-        if algorithm.inner.name in NOT_FOR_PEERS:
-            raise InvalidConfig(f"training.options: {NOT_FOR_PEERS[algorithm.inner.name]}")
+    name = traits.name
+    if traits.not_for_peers:
+        raise InvalidConfig(f"training.options: {name} {traits.not_for_peers}")
     if algorithm.single_step and training.local_steps != 1:
         raise InvalidConfig(
             f"training.local_steps: {name} makes one step a round, not {training.local_steps}; set 1, or choose k-gt"
@@ -44,22 +42,13 @@ def algorithm_of(training: TrainingTerms, averaging: AveragingTerms) -> Algorith
             f"averaging.masks: after a failed sum, {name} sends the same vector again as part of the next one, and the "
             "difference of the two would reveal an update; choose k-gt, or set masks to off"
         )
-    if algorithm.vectors > 1 and training.clip_norm:
+    if traits.vectors > 1 and training.clip_norm:
         raise InvalidConfig(
             f"training.clip_norm: {name} averages steps as well as models, and steps are not clipped; set 0"
         )
-    if algorithm.vectors > 1 and averaging.bits != 32:
+    if traits.vectors > 1 and averaging.bits != 32:
         raise InvalidConfig(
             f"averaging.bits: {name} averages steps as well as models, and {averaging.bits} bits suffice only for "
             "changes of a global model; set 32"
         )
     return algorithm
-
-
-def vectors_of(training: TrainingTerms, averaging: AveragingTerms) -> int:
-    """Return how many vectors of the model's size each round averages; 1 if the terms are invalid."""
-    try:
-        algorithm = algorithm_of(training, averaging)
-    except InvalidConfig:
-        return 1
-    return 1 if algorithm is None else algorithm.vectors

@@ -4,6 +4,7 @@ import math
 from collections.abc import Callable, Iterator
 from typing import Any
 
+from p2pfl.core.algorithm_traits import traits_of
 from p2pfl.core.charter import BaseCharter, Charter
 from p2pfl.core.verdict import Verdict
 from p2pfl.crypto.charter.differences import CharterDiff, Difference, compare
@@ -59,7 +60,7 @@ WEAKER: dict[str, tuple[Callable[[Any, Any], bool], str]] = {
     "averaging.weight_classes": (_is_higher, "others learn more about this member's number of examples"),
     "averaging.alpha_min": (_is_lower, "a sum can be closer to one member's update"),
     "training.clip_norm": (_is_higher, "one update can move the model further"),
-    "training.algorithm": (lambda before, _: before == "partial-sharing", "personal layers are shared"),
+    "training.algorithm": (lambda before, _: traits_of(before).shares_a_part, "personal layers are shared"),
     "training.options.personal": (_loses_items, "personal layers are shared"),
     "privacy.noise": (_is_lower, "sums have less noise, or none"),
     "privacy.epsilon": (_is_higher, "the privacy budget is larger, or has no limit"),

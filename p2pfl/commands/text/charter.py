@@ -26,7 +26,7 @@ from p2pfl.gossip.group.grouping import cohort_size, combines_groups, group_coun
 from p2pfl.gossip.group.plan import GroupPlan
 from p2pfl.gossip.round.longest_update import SLACK
 from p2pfl.gossip.round.rules import MIN_MASKED, max_colluders, threshold, tolerates
-from p2pfl.learning.training_terms import algorithm_of, vectors_of
+from p2pfl.learning.training_terms import algorithm_of
 from p2pfl.node.charter.training_deadline import pace_advice
 from p2pfl.node.jobs.training.star_price import star_price, starless_warnings, sums_of
 from p2pfl.node.jobs.training.summary import what_script_losses_show
@@ -200,18 +200,11 @@ def _topology_facts(charter: Charter) -> str:
     low, high = degrees[0], degrees[-1]
     neighbors = f"{low} to {high} neighbors" if low != high else f"{counted(low, 'neighbor')} each"
     gap = spectral_gap(metropolis_hastings(graph))
-    sent = max(degrees) * _BYTES_PER_VALUE * charter.model.parameters * _vectors(charter)
+    sent = max(degrees) * _BYTES_PER_VALUE * charter.model.parameters * charter.training.traits.vectors
     return (
         f": {neighbors}, diameter {diameter(graph)}, spectral gap {gap:.3f}, "
         f"each peer sends up to {size_text(sent)} per round"
     )
-
-
-def _vectors(charter: Charter) -> int:
-    """Return how many vectors of the model's size the algorithm averages in a round."""
-    if charter.training.algorithm == "d-psgd":
-        return 1
-    return vectors_of(charter.training, charter.averaging)
 
 
 def _group_facts(charter: Charter) -> str:
@@ -270,7 +263,7 @@ def describe_defense(charter: Charter) -> Iterator[str]:
     if missing := missing_bound(charter):
         yield missing
     if averaging.defense is None:
-        if vectors_of(charter.training, averaging) > 1:
+        if charter.training.traits.vectors > 1:
             yield "one false update stays in the corrections of this training.algorithm, and can spoil the model"
         elif not charter.training.clip_norm and averaging.bounds != "agreed":
             yield (

@@ -2,31 +2,25 @@
 
 from collections.abc import Mapping
 from types import MappingProxyType
-from typing import Annotated, Any, Literal
+from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 from pydantic import Field, field_validator, model_validator
 
+from p2pfl.core.algorithm_traits import TRAITS, Traits, stored_algorithm, traits_of
 from p2pfl.core.settings import Settings
 from p2pfl.core.terms.task import Names
 
-Algorithm = Literal[
-    "d-psgd", "local-sgd", "fedprox", "qg-dsgdm", "diloco", "gradient-tracking", "k-gt", "partial-sharing",
-]  # fmt: skip
-NOT_FOR_PEERS: Mapping[str, str] = MappingProxyType({
-    "push-sum": "push-sum is for links that work in one direction, but a charter's work in both; use local-sgd",
-    "choco-sgd": "choco-sgd needs a copy of each neighbor's state, which peers do not keep; use local-sgd",
-    "d2": "d2 needs the same mixing matrix in every round, and an absent peer changes it; use k-gt with one local step",
-    "ad-psgd": "ad-psgd has no rounds, and runs only in the simulator; use local-sgd",
-})  # fmt: skip
+if TYPE_CHECKING:
+    Algorithm = str
+else:
+    Algorithm = Literal[tuple(name for name, traits in TRAITS.items() if not traits.not_for_peers)]
+NOT_FOR_PEERS: Mapping[str, str] = MappingProxyType(
+    {name: f"{name} {traits.not_for_peers}" for name, traits in TRAITS.items() if traits.not_for_peers}
+)
 """The algorithms that only the simulator has, with the reason."""
 MAX_WITH_PATIENCE = 10_000
 """The most rounds of a charter with `training.patience`. Each vector that is sent then has room for the losses of all
 rounds, which take 80 kB at this limit."""
-
-
-def stored_algorithm(name: object) -> object:
-    """Return an algorithm's name as charters have it. FedAvg is `d-psgd`, which every release reads."""
-    return "d-psgd" if isinstance(name, str) and name.lower() == "fedavg" else name
 
 
 class TrainingTerms(Settings):
@@ -79,13 +73,18 @@ class TrainingTerms(Settings):
     def _check_patience(self) -> "TrainingTerms":
         if self.patience is None:
             return self
-        if self.algorithm != "d-psgd":
+        if not self.traits.is_fedavg:
             raise ValueError(f"patience does not work with algorithm = {self.algorithm}; remove it, or set d-psgd")
         if self.rounds > MAX_WITH_PATIENCE:
             raise ValueError(
                 f"with patience, rounds may be up to {MAX_WITH_PATIENCE}, because each has its losses in every vector"
             )
         return self
+
+    @property
+    def traits(self) -> Traits:
+        """What kind of algorithm this is."""
+        return traits_of(self.algorithm, self.options)
 
     @property
     def most_steps(self) -> int:
@@ -106,7 +105,7 @@ def can_stop(values: Mapping[str, Any]) -> bool:
     """Return whether a charter with these settings can have `training.patience`."""
     training = values.get("training", {})
     averaging = values.get("averaging", {})
-    if stored_algorithm(training.get("algorithm", "d-psgd")) != "d-psgd":
+    if not traits_of(training.get("algorithm", "d-psgd")).is_fedavg:
         return False
     rounds = training.get("rounds", 0)  # not validated yet, so it may be anything
     if isinstance(rounds, int) and rounds > MAX_WITH_PATIENCE:

@@ -118,12 +118,16 @@ def length_faults(charter: Charter) -> list[str]:
             "averaging.defense is norm-check, which does not work with privacy.noise, because noise hides the "
             "length of updates; remove one of them"
         ]
-    if training.patience is not None or training.algorithm == "diloco" or charter.task.all_member_rounds:
-        return [
-            "averaging.defense is norm-check, which does not work with training.patience, with algorithm = diloco, and "
-            "with task.table.scaling = session: there an update can be longer than clip_norm; change that, or remove "
-            "defense"
-        ]
+    for is_set, setting in (
+        (training.patience is not None, "training.patience"),
+        (training.traits.outer_step is not None, f"training.algorithm = {training.traits.name}"),
+        (charter.task.all_member_rounds > 0, "task.table.scaling = session"),
+    ):
+        if is_set:
+            return [
+                f"averaging.defense is norm-check, which does not work with {setting}: there an update can be longer "
+                "than clip_norm; change that, or remove defense"
+            ]
     if (cosine := revealed_cosine(charter)) > MAX_COSINE:
         return [
             f"averaging.defense is norm-check, which would tell too much of an update that never changes: a vector "

@@ -5,6 +5,7 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
+from p2pfl.core.algorithm_traits import TRAITS
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.learning.algorithms.algorithm import Algorithm, State, fraction
 from p2pfl.learning.algorithms.engine import LocalWork, Request
@@ -85,7 +86,7 @@ class DiLoCo(Algorithm):
 
     name = "diloco"
     source = "Douillard et al. 2023, arXiv 2311.08105"
-    outer = True  # The next local steps start from the outer step's result, and not from the average.
+    outer = TRAITS[name].outer_step is not None
 
     def __post_init__(self) -> None:
         fraction("beta", self.beta)

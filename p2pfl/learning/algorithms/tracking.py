@@ -14,6 +14,7 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
+from p2pfl.core.algorithm_traits import TRAITS
 from p2pfl.learning.algorithms.algorithm import Algorithm, State, fraction
 from p2pfl.learning.algorithms.engine import LocalWork, Request
 from p2pfl.learning.space import Space
@@ -50,7 +51,7 @@ class GradientTracking(Algorithm):
     source = "Pu and Nedić 2018, arXiv 1805.11454 (DSGT); Nedić, Olshevsky and Shi 2017, arXiv 1607.03218 (DIGing)"
     needs = "doubly"
     single_step = True
-    vectors = 2
+    vectors = TRAITS[name].vectors
     plain = True
     repeats = True
 
@@ -101,7 +102,7 @@ class KGradientTracking(Algorithm):
     name = "k-gt"
     source = "Liu, Lin, Koloskova and Stich 2023, arXiv 2301.01313, algorithm 1 with a communication step size of 1"
     needs = "doubly"
-    vectors = 2
+    vectors = TRAITS[name].vectors
     plain = True
 
     def __post_init__(self) -> None:

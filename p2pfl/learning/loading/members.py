@@ -4,7 +4,6 @@ from collections.abc import Mapping
 
 from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.learning.algorithms import PartialSharing
 from p2pfl.learning.constants import tensors_of
 from p2pfl.learning.loading.task_errors import blame
 from p2pfl.learning.loading.task_loader import copy_of, make_model
@@ -17,7 +16,7 @@ from p2pfl.learning.training_terms import algorithm_of
 def is_personal(charter: Charter, name: str) -> bool:
     """Return whether a tensor of this name stays with each member."""
     algorithm = algorithm_of(charter.training, charter.averaging)
-    return isinstance(algorithm, PartialSharing) and algorithm.stays(name)
+    return algorithm is not None and algorithm.stays(name)
 
 
 def task_of_member(task: Task, charter: Charter, settings: Mapping[str, object]) -> Task:

@@ -11,10 +11,11 @@ from typing import Any
 
 import torch
 
+from p2pfl.core.algorithm_traits import TRAITS, traits_of
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.guards import guards_of
 from p2pfl.core.terms import AveragingTerms, TrainingTerms
-from p2pfl.learning.algorithms import Algorithm, DiLoCo, LocalSgd, PartialSharing
+from p2pfl.learning.algorithms import Algorithm
 from p2pfl.learning.devices import CPU
 from p2pfl.learning.loading.task_loader import copy_of
 from p2pfl.learning.loop_task import LoopTask, ScriptLoop
@@ -42,13 +43,11 @@ def verify_task(algorithm: Algorithm | None, task: Task) -> None:
     if algorithm is None:
         return
     if isinstance(task, LoopTask):
-        inner = algorithm.inner if isinstance(algorithm, PartialSharing) else algorithm
-        leaves_steps_alone = type(inner) in (LocalSgd, DiLoCo) and not inner.plain
-        if not leaves_steps_alone:
-            in_own_loop = "take fedavg, diloco or partial-sharing"
-            if inner.name == "fedprox":
-                in_own_loop = "keep fedavg and add the proximal term to your loss"
-            raise refusal(task, f"{inner.name} has to change single steps", f"{in_own_loop}, or use a p2pfl.Task")
+        traits = traits_of(algorithm.name, algorithm.options())
+        if not traits.in_own_loop or algorithm.plain:
+            others = ", ".join(name for name, row in TRAITS.items() if row.in_own_loop and row.outer_step is not None)
+            advice = traits.loop_advice or f"take fedavg, {others} or partial-sharing"
+            raise refusal(task, f"{traits.name} has to change single steps", f"{advice}, or use a p2pfl.Task")
     verify_algorithm(algorithm, make_model(task))
     if algorithm.plain:
         learning_rate(with_plain_steps(task))  # Raises unless the optimizer is plain SGD.
@@ -126,8 +125,9 @@ def make_trainer(
         "sums": sums,
     }
     if example_noise is not None:
-        if algorithm is not None:
-            raise InvalidConfig(f"privacy.examples supports only d-psgd, not {algorithm.name}")
+        traits = training.traits
+        if traits.against_privacy:
+            raise InvalidConfig(f"privacy.examples does not work with {traits.name}, {traits.against_privacy}")
         return Trainer(task, data, example_noise=example_noise, steps_max=training.most_steps, **terms)
     terms["local_steps"] = training.steps_for(len(data.train))
     if type(task) is Tabular3:

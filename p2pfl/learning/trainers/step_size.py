@@ -1,7 +1,6 @@
 """How far an honest member moves the model in a round, by the charter and the task."""
 
 from p2pfl.core.charter import Charter
-from p2pfl.learning.algorithms import DiLoCo, PartialSharing
 from p2pfl.learning.task import Task
 from p2pfl.learning.training_terms import algorithm_of
 
@@ -15,10 +14,9 @@ def honest_step(task: Task, charter: Charter) -> float:
     if charter.task.table is None and type(task).measure is not Task.measure and not charter.exempts_statistics:
         return 0.0  # It may write statistics in any round.
     algorithm = algorithm_of(training, charter.averaging)
-    if isinstance(algorithm, PartialSharing):
-        algorithm = algorithm.inner
-    if isinstance(algorithm, DiLoCo):  # The momentum adds up to 1 / (1 - beta) steps.
-        return training.clip_norm * (1 + algorithm.lr / (1 - algorithm.beta))
+    outer_step = training.traits.outer_step
+    if algorithm is not None and outer_step is not None:
+        return training.clip_norm * outer_step(algorithm.options())
     if training.patience is None:
         return training.clip_norm
     # Members return to the best average, `patience` rounds back, whose loss they learned a round later.

@@ -9,12 +9,12 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any, Literal
 
+from p2pfl.core.algorithm_traits import traits_of
 from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.example_privacy import least_noise
 from p2pfl.core.settings import Settings, merged, validate
 from p2pfl.core.terms import MAX_EPSILON, MAX_WITH_PATIENCE, TABULAR_3, ExampleTerms, TrainingTerms, can_stop
-from p2pfl.core.terms.training import stored_algorithm
 
 Epsilon = float | Literal["none"]
 """What a user asks for: a budget, or no noise."""
@@ -69,7 +69,7 @@ def setting_against_noise(sections: Mapping[str, Any]) -> str:
     training = sections.get("training") or {}
     if training.get("patience") is not None:
         return "training.patience"
-    if stored_algorithm(training.get("algorithm", "d-psgd")) != "d-psgd":
+    if traits_of(training.get("algorithm", "d-psgd")).against_privacy:
         return f"training.algorithm = {training['algorithm']}"
     return ""
 

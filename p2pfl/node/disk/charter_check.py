@@ -39,6 +39,8 @@ def terms_faults(path: Path, charter: BaseCharter) -> list[str]:
     from p2pfl.gossip.group.feasibility import topology_faults  # noqa: PLC0415 - networkx is slow to load
 
     faults = [*topology_faults(charter), *_seed_faults(path, charter)]
+    if charter.defense_fault:
+        faults.append(charter.defense_fault)
     if not _has_conditions_on_model(charter) and _is_model_made_for_task(path, charter.task, charter.model):
         return faults  # the shortcut
     from p2pfl.node.disk.federation import task_faults  # noqa: PLC0415 - loads torch
@@ -63,7 +65,7 @@ def _seed_faults(path: Path, charter: Charter) -> list[str]:
 def _has_conditions_on_model(charter: Charter) -> bool:
     """Tell whether the terms may ask more of the model than plain training does, which only `task_faults` checks."""
     is_script = charter.task.source == "script"
-    has_default_algorithm = charter.training.algorithm == "d-psgd" and not charter.training.options
+    has_default_algorithm = charter.training.traits.is_fedavg and not charter.training.options
     has_noise_for_examples = charter.privacy is not None and charter.privacy.examples is not None
     return is_script or not has_default_algorithm or has_noise_for_examples
 

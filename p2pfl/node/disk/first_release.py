@@ -119,8 +119,22 @@ class Requirement(NamedTuple):
     reason: str
 
 
+def algorithm_release(charter: Charter) -> Requirement:
+    """Return the first release that runs a charter's algorithm, which cannot be left out as `NEW_TERMS` are."""
+    traits = charter.training.traits
+    if charter.privacy is not None:
+        return Requirement(traits.private_since, f"it has privacy with training.algorithm = {traits.name}")
+    return Requirement(traits.first_release, f"it has training.algorithm = {traits.name}")
+
+
 def oldest_release(charter: BaseCharter) -> Requirement:
     """Return which release the members of a charter need at least."""
+    for_terms = _release_for_terms(charter)
+    for_algorithm = algorithm_release(charter) if isinstance(charter, Charter) else for_terms
+    return for_algorithm if is_older(for_terms.release, for_algorithm.release) else for_terms
+
+
+def _release_for_terms(charter: BaseCharter) -> Requirement:
     if isinstance(charter, Charter):
         for term in NEW_TERMS:
             if term.is_in(charter):

@@ -7,7 +7,6 @@ from contextlib import suppress
 from p2pfl.core.charter import BaseCharter, Charter
 from p2pfl.core.errors import InvalidConfig, RemoteError, WrongCharter, WrongVersion
 from p2pfl.core.text import printable, size_text
-from p2pfl.learning.training_terms import vectors_of
 from p2pfl.node.disk.first_release import is_older
 from p2pfl.node.doctor.findings import Environment, Finding, Level
 from p2pfl.node.doctor.probes import Visit
@@ -172,7 +171,7 @@ def link_finding(charter: BaseCharter, name: str, answers: Answers) -> Finding:
     what = f"round trip {answers.round_trip * 1e3:.3g} ms, {size_text(speed)}/s to it"
     if not isinstance(charter, Charter):  # It describes no training, so there are no rounds.
         return Finding("link", Level.OK, what, member=name)
-    values = charter.model.parameters * vectors_of(charter.training, charter.averaging)
+    values = charter.model.parameters * charter.training.traits.vectors
     seconds = ROUND_BYTES * values / speed
     what += f": sending takes {seconds:.2g} s per round"
     if seconds > charter.deadlines.round:

@@ -14,7 +14,6 @@ from p2pfl.core.errors import RemoteError, TransportError
 from p2pfl.core.ids import PeerId, Seconds
 from p2pfl.core.wire import MAX_ADDRESSES
 from p2pfl.crypto.identity import Identity
-from p2pfl.learning.training_terms import vectors_of
 from p2pfl.node.disk.home import Home
 from p2pfl.node.disk.port_lock import LOOK, has_peer
 from p2pfl.node.doctor.findings import Environment
@@ -205,7 +204,7 @@ def _relay_needs(charter: BaseCharter) -> Needs:
     """Return what a connection through a relay must carry: the float32 values of one round, for as long as it lasts."""
     if not isinstance(charter, Charter):  # The charter has no training of its own.
         return Needs()
-    values = charter.model.parameters * vectors_of(charter.training, charter.averaging)
+    values = charter.model.parameters * charter.training.traits.vectors
     return Needs(data=4 * values, seconds=charter.deadlines.round)
 
 

@@ -24,7 +24,6 @@ from p2pfl.learning.task import Data, LoopTask, Task, load_agreed_task
 from p2pfl.learning.tasks.script import Script
 from p2pfl.learning.trainers.private_trainer import ExampleNoise
 from p2pfl.learning.trainers.trainer import Trainer
-from p2pfl.learning.training_terms import vectors_of
 from p2pfl.learning.vector import flatten, load_model
 from p2pfl.node.disk.checkpoints import KEEP, verify_state
 from p2pfl.node.disk.home import Home
@@ -55,7 +54,7 @@ for the optimizer's state."""
 def disk_finding(home: Home, charter: Charter, environment: Environment) -> Finding:
     """Check that the disk has room for a whole run."""
     model_bytes = 4 * charter.model.parameters
-    checkpoint_vectors = vectors_of(charter.training, charter.averaging) * VECTORS_KEPT
+    checkpoint_vectors = charter.training.traits.vectors * VECTORS_KEPT
     checkpoints = KEEP + 1  # An old checkpoint is deleted only once the new one is written.
     every = home.config.history_every
     history_models = math.ceil(charter.rounds / every) if every else 0

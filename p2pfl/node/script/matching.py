@@ -101,11 +101,8 @@ def _common_prefixes(names: Collection[str]) -> list[str]:
 
 
 def is_personal(charter: Charter, name: str) -> bool:
-    """Return whether a tensor is personal. This reads the options, as asking the algorithm would import torch."""
-    parts = (charter.training.options or {}).get("personal")
-    if charter.training.algorithm != "partial-sharing" or not isinstance(parts, tuple):
-        return False
-    return any(is_within(name, part) for part in parts)
+    """Return whether a tensor is personal."""
+    return any(is_within(name, part) for part in charter.training.traits.personal)
 
 
 def _differs(terms: Terms, how: str) -> InvalidConfig:

@@ -13,6 +13,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
+from p2pfl.core.algorithm_traits import traits_of
 from p2pfl.core.charter import BaseCharter, Charter
 from p2pfl.core.contribution_terms import ContributionTerms
 from p2pfl.core.errors import InvalidConfig
@@ -250,6 +251,10 @@ def _epsilon_for(request: Request, given: JobFile, source: str, version: str | N
         return "none"
     obstacle = setting_against_noise(given.sections()) or task_against_noise(source, version)
     obstacle = obstacle or _key_against_noise(request, given)
+    traits = traits_of((given.sections().get("training") or {}).get("algorithm", "d-psgd"))
+    if not (obstacle or is_asked or traits.is_fedavg):
+        request.tell(f"this job has no differential privacy; with training.algorithm = {traits.name}, add --epsilon")
+        return "none"
     if not obstacle:
         return given.epsilon or EPSILON
     if is_asked:

@@ -4,7 +4,7 @@ from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.settings import validate
 from p2pfl.learning.loading.built_in import BUILT_IN
-from p2pfl.node.disk.first_release import NEW_TERMS, NewTerm, is_older, oldest_release
+from p2pfl.node.disk.first_release import NEW_TERMS, NewTerm, algorithm_release, is_older, oldest_release
 from p2pfl.node.jobs.kind import Request
 from p2pfl.node.jobs.training.verdict import has_several_groups
 
@@ -20,6 +20,12 @@ def fitted_to_releases(draft: Charter, request: Request, *, expects_old: bool = 
         known = request.releases
         return [name for name in others if (is_older(known[name], release) if name in known else or_unknown)]
 
+    needed = algorithm_release(draft)
+    if is_older("0.1.0", needed.release) and (old := older_than(needed.release, or_unknown=False)):
+        raise InvalidConfig(
+            f"the job needs p2pfl {needed.release} at {', '.join(old)}, because {needed.reason}; ask for an upgrade, "
+            "or take another algorithm"
+        )
     for term in NEW_TERMS:
         if term.is_in(draft) and (old := older_than(term.release, or_unknown=expects_old)):
             draft = _without(draft, term)

@@ -25,7 +25,6 @@ from p2pfl.gossip.group.proven import verify_average
 from p2pfl.gossip.last_average import LastAverage
 from p2pfl.gossip.membership import NO_ROUND
 from p2pfl.gossip.round.secure_sum import MaskTerms
-from p2pfl.learning.algorithms import PartialSharing
 from p2pfl.learning.task import Task, make_model
 from p2pfl.learning.training_terms import algorithm_of
 from p2pfl.learning.vector import assign, layout, save_model
@@ -40,7 +39,7 @@ def shared_names(charter: Charter, task: Task) -> set[str]:
     """Return the names of the tensors that members average: no personal ones, constants or integer buffers."""
     algorithm = algorithm_of(charter.training, charter.averaging)
     names = layout(make_model(task)).names
-    return {name for name in names if not (isinstance(algorithm, PartialSharing) and algorithm.stays(name))}
+    return {name for name in names if not (algorithm is not None and algorithm.stays(name))}
 
 
 def save_average(peer: Peer, last: LastAverage | None) -> None:

@@ -50,7 +50,7 @@ def write_unfinished(home: Home, signer: Signer | None = None) -> Path:
     base = run / MODEL_FILE
     if not base.exists():
         base = home.charter_path.parent / charter.model.file
-        if charter.training.algorithm == "partial-sharing":
+        if charter.training.traits.shares_a_part:
             remarks.append("its personal layers are the initial ones")
     warning = "; ".join([f"unfinished: this is the average after {rounds} of {charter.rounds} rounds", *remarks])
     metadata = {key: value for key, value in metadata_in(base).items() if key not in ("best_rounds", "contributors")}

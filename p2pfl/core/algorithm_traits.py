@@ -1,0 +1,121 @@
+"""What other code needs to know of each training algorithm, without torch. Ask `traits_of`, and compare no names.
+
+The algorithms themselves are in `p2pfl.learning.algorithms`.
+"""
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, replace
+from types import MappingProxyType
+from typing import Any
+
+
+@dataclass(frozen=True)
+class Traits:
+    """One algorithm. The defaults also hold for a user's own in the simulator.
+
+    Attributes:
+        name: the name in charters and scenarios.
+        is_fedavg: whether it only averages whole models, with no options and no state.
+        vectors: how many vectors of the model's size it averages. A second one is a tracker.
+        outer_step: None if local steps begin at the average. Otherwise it takes all options, and returns the step
+            bound: how many clipped updates a member's model can be away from the last average.
+        steps_when_late: whether a member makes the outer step also with an average that lacks its update.
+        in_own_loop: whether it leaves single steps alone, and so works in a script or a `LoopTask`.
+        loop_advice: what such a loop can do instead.
+        first_release: the first release whose peers run it.
+        private_since: the first release that runs it with differential privacy; empty for none.
+        not_for_peers: why only the simulator has it; empty if peers have it, too.
+        is_asynchronous: whether it has no rounds.
+        compresses: whether it applies a scenario's compressor itself.
+        shares_a_part: whether personal tensors stay with each member. Most other traits are the inner algorithm's.
+        personal: the names or prefixes of those tensors.
+    """
+
+    name: str
+    is_fedavg: bool = False
+    vectors: int = 1
+    outer_step: Callable[[Mapping[str, float]], float] | None = None
+    steps_when_late: bool = False
+    in_own_loop: bool = False
+    loop_advice: str = ""
+    first_release: str = "0.1.0"
+    private_since: str = ""
+    not_for_peers: str = ""
+    is_asynchronous: bool = False
+    compresses: bool = False
+    shares_a_part: bool = False
+    personal: tuple[str, ...] = ()
+
+    @property
+    def against_privacy(self) -> str:
+        """Why it does not work with differential privacy, to follow its name and a comma; empty if it does."""
+        if self.private_since:
+            return ""
+        if self.vectors > 1:
+            return "which also sends vectors that have no bound"
+        if self.outer_step is not None:
+            return "whose outer step moves a model farther from the average than a clipped update"
+        if self.shares_a_part:
+            return "whose personal layers the privacy budget does not cover"
+        return "whose own momentum is not supported with noise"
+
+
+def _nesterov_bound(options: Mapping[str, float]) -> float:
+    return 1 + options["lr"] / (1 - options["beta"])  # The momentum adds up to 1 / (1 - beta) updates.
+
+
+_ROWS = (
+    Traits("d-psgd", is_fedavg=True, in_own_loop=True, private_since="0.1.0"),
+    Traits("local-sgd", in_own_loop=True),
+    Traits("fedprox", private_since="0.5.0", loop_advice="keep fedavg and add the proximal term to your loss"),
+    Traits("qg-dsgdm"),
+    Traits("diloco", outer_step=_nesterov_bound, in_own_loop=True),
+    Traits("gradient-tracking", vectors=2),
+    Traits("k-gt", vectors=2),
+    Traits("partial-sharing", shares_a_part=True, in_own_loop=True),
+    Traits(
+        "push-sum", not_for_peers="is for links that work in one direction, but a charter's work in both; use local-sgd"
+    ),
+    Traits(
+        "choco-sgd",
+        compresses=True,
+        not_for_peers="needs a copy of each neighbor's state, which peers do not keep; use local-sgd",
+    ),
+    Traits(
+        "d2",
+        not_for_peers="needs the same mixing matrix in every round, and an absent peer changes it; "
+        "use k-gt with one local step",
+    ),
+    Traits(
+        "ad-psgd", is_asynchronous=True, not_for_peers="has no rounds, and runs only in the simulator; use local-sgd"
+    ),
+)
+TRAITS: Mapping[str, Traits] = MappingProxyType({row.name: row for row in _ROWS})
+
+
+def stored_algorithm(name: object) -> object:
+    """Return an algorithm's name as charters have it. FedAvg is `d-psgd`, which every release reads."""
+    return "d-psgd" if isinstance(name, str) and name.lower() == "fedavg" else name
+
+
+def traits_of(name: object, options: Mapping[str, Any] | None = None) -> Traits:
+    """Return the traits of an algorithm, with those of its `inner` one. The arguments need not be valid."""
+    traits = _row(name)
+    if not traits.shares_a_part:
+        return traits
+    options = options or {}
+    inner = _row(options.get("inner", "local-sgd"))
+    personal = options.get("personal")
+    return replace(
+        inner,
+        name=f"{traits.name} of {inner.name}",
+        is_fedavg=False,
+        private_since="",
+        shares_a_part=True,
+        personal=tuple(personal) if isinstance(personal, list | tuple) else (),
+    )
+
+
+def _row(name: object) -> Traits:
+    stored = str(stored_algorithm(name))
+    return TRAITS.get(stored) or Traits(stored)
