@@ -46,6 +46,7 @@ class VectorLayout:
         ranges: the quantization ranges of words with 8 bits.
         places: those of all buffers, if they are spread over `scales` or hold a table's moments; else None.
         exempt: the positions of the buffers that count in no norm.
+        running: those of them that training writes anew in each round, such as the means of batch norm.
         variances: the positions of running variances.
         center: what was subtracted from each value of `model`, float32; None for nothing.
         is_clipped: whether a member moves the vector only by its update, so that `training.clip_norm` limits it all.
@@ -59,6 +60,7 @@ class VectorLayout:
     ranges: int = 0
     places: Places | None = None
     exempt: Positions = field(default_factory=nowhere)
+    running: Positions = field(default_factory=nowhere)
     variances: Positions = field(default_factory=nowhere)
     center: NDArray[np.float32] | None = None
     is_clipped: bool = True

@@ -52,11 +52,12 @@ class NormBound:
             corrections for ever.
         statistics: where the vector has bounded statistics, None if nowhere. `has_table_statistics` says of which kind.
         exempt: the buffers that count in no norm of the vector (`Charter.exempts_statistics`); None if there are none.
-            No bound changes them, unless they are also among `statistics` or `buffers`.
+            No bound changes them, unless they are also among `statistics`, `buffers` or `rewritten`.
         only_warns: whether an average beyond this bound is adopted unchanged, and puts nobody under suspicion.
         variances: those that never turn negative, even with `only_warns`; None without `averaging.bounds`.
         buffers: those that C covers although they are spread over places. The radius applies to their decoded values.
             If they are also `statistics`, as under compression, it applies only after training.
+        rewritten: the exempt running statistics, which `RunningBound` covers.
     """
 
     step: float
@@ -70,6 +71,7 @@ class NormBound:
     only_warns: bool = False
     variances: Variances | None = None
     buffers: Statistics | None = None
+    rewritten: Statistics | None = None
 
     @classmethod
     def of(cls, charter: Charter, step: float, values: int) -> "NormBound | None":
@@ -130,6 +132,8 @@ def bound_for(charter: Charter, step: float, layout: VectorLayout) -> NormBound 
     bound = NormBound.of(charter, step, layout.bounded) or NormBound.by_own_steps(charter, layout.bounded)
     if bound is None:
         return None
+    if not bound.only_warns:
+        bound = replace(bound, rewritten=_statistics_at(layout, layout.running))
     if layout.tracker:
         bound = replace(bound, tracker=layout.span("tracker", "alarm"))
     averaging = charter.averaging

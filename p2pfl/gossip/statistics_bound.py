@@ -1,4 +1,4 @@
-"""Limits how far one average may move a model's statistics. For `NormBound.exempt` statistics it only warns.
+"""Limits how far one average may move a model's statistics.
 
 The norm bound does not protect them. Masked sums have a small range, so each statistic is spread over several places of
 the vector, like digits, with factors of up to 2^36 (`p2pfl.learning.trainers.ranges`). A step that is tiny as an L2
@@ -17,6 +17,8 @@ MAX_RELATIVE_STEP = 4.0
 factor of a thousand then agree within five rounds."""
 FADING = 0.5
 """A distance that falls below this share of what it was a round before is fading; see `Jumps`."""
+MAX_GROWTH = 16.0
+"""How far a running statistic may move in a round, as a multiple of its largest magnitude so far. A guess."""
 _ROUNDING = 2.0**-12
 """A generous limit on the relative error of a value in a masked sum of 32 bits, which keeps about 19 of them."""
 _NEARLY_ZERO = 1e-4
@@ -163,3 +165,58 @@ class Jumps:
         is_averaged = distances > 0  # A round may average only a part of the vector.
         self._distances[is_averaged] = remembered[is_averaged]
         return np.where(is_frozen, 0.0, limits)
+
+
+class RunningBound:
+    """Holds back a running statistic that an average moves by more than `MAX_GROWTH` times its largest size so far.
+
+    Statistics have the unit of the data, which may differ by any factor between honest members. So the size comes from
+    earlier averages, and not from this peer's data. Members with the same averages thus decide alike.
+
+    Each time that a statistic is held back, its bound widens by `MAX_GROWTH`. Training writes it anew in each round, so
+    a member that comes late with other data is followed after a few rounds. So is a liar that keeps its lie up.
+
+    Args:
+        statistics: where the vector has them.
+        initial: the common initial model, float32 [parameters].
+        rounds: those in which the bound holds. Averages before them only set the sizes.
+    """
+
+    def __init__(self, statistics: Statistics, initial: Vector, rounds: range) -> None:
+        self._statistics = statistics
+        self._rounds = rounds
+        self._initial = statistics.of(initial)
+        self._own = self._initial
+        self._sizes = np.maximum(np.abs(self._initial), 1.0)
+        self._has_moved = np.zeros(len(self._sizes), bool)
+        self._widened = np.zeros(len(self._sizes))
+
+    def note_trained(self, trained: Vector) -> None:
+        """Note the result of this peer's local steps, float32 [parameters]."""
+        self._own = self._statistics.of(trained)
+
+    def limited(self, average: Vector, last: Vector, round: int, age: int = 1) -> Vector:
+        """Return an average with the `last` value of each statistic beyond its bound; the same object if none is.
+
+        `last` is the average that this peer adopted `age` rounds ago. Both are float32 [parameters].
+        """
+        before = self._statistics.of(last)
+        self._sizes = np.maximum(self._sizes, np.abs(before))
+        self._has_moved |= ~self._are_initial(before)
+        if round not in self._rounds:
+            return average
+        deviation = np.sqrt(self._sizes.max())  # A mean near zero varies by the root of its variance.
+        limits = MAX_GROWTH * np.maximum(np.maximum(self._sizes, deviation), self._widened)
+        # A layer that has just been unfrozen has no size yet.
+        begins_to_move = ~self._has_moved & ~self._are_initial(self._own)
+        is_beyond = (self._statistics.distances(average, last) > age * limits) & ~begins_to_move
+        if not is_beyond.any():
+            return average
+        self._widened[is_beyond] = limits[is_beyond]
+        places = self._statistics.positions[:, is_beyond]
+        limited = average.copy()
+        limited[places] = last[places]
+        return limited
+
+    def _are_initial(self, values: NDArray[np.float64]) -> NDArray[np.bool_]:
+        return np.isclose(values, self._initial, rtol=_ROUNDING)

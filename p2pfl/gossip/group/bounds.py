@@ -30,7 +30,7 @@ from p2pfl.gossip.membership import NO_ROUND
 from p2pfl.gossip.norm_bound import STEPS, NormBound, clipped, step_toward
 from p2pfl.gossip.own_steps import OwnSteps
 from p2pfl.gossip.round.secure_sum import MaskTerms
-from p2pfl.gossip.statistics_bound import Jumps, Statistics
+from p2pfl.gossip.statistics_bound import Jumps, RunningBound, Statistics
 from p2pfl.gossip.total_bound import TotalBound
 
 _INSIDE = 1.0 - 2.0**-20
@@ -59,6 +59,7 @@ class Bounds:
         self.steps = OwnSteps(plan.norm_bound, initial)
         self._total_bound = _total_bound_of(plan, initial, masks) if plan.max_step else None
         self._statistics = _StatisticsLimits(plan.norm_bound, initial)
+        self._running = _running_bound_of(plan, initial)
         self._base_age = _BaseAge(plan)
         self._sum_limit = _SumLimit(initial, masks, weight)
         self._range_count = 0 if masks is None else masks.ranges
@@ -79,6 +80,8 @@ class Bounds:
             The update's L2 norm; infinity if the norm bound does not depend on it, so that it was not measured.
         """
         self._statistics.note_trained(trained.vector)
+        if self._running is not None:
+            self._running.note_trained(trained.vector)
         is_round_of_statistics = trained.round < self._plan.all_member_rounds
         brings_table_statistics = is_round_of_statistics or self._statistics.awaits_first(carried)
         return self.steps.note(trained, start, has_statistics=brings_table_statistics)
@@ -132,6 +135,7 @@ class Bounds:
                 return bound.without_tracker(kept), math.inf
             limited, radii_away = self._within_norm_bound(average, before, part, bound, radius, at_most)
             limited = self._statistics.limited(limited, part, before, bound, age)
+            limited = self._within_running_bound(limited, round, before.base, age)
             if bound.buffers is not None and bound.statistics is None:
                 limited = _without_far(bound.buffers, limited, before.base, radius)
             if limited is not average or self._statistics.are_exempt_far(average, part, before, bound, age):
@@ -148,6 +152,14 @@ class Bounds:
             average = within(average, self._range_count, self._largest_range(bound), exempt)
         self._base_age.note_adopted(round)
         return self.within_common_limits(average, round), radii_away
+
+    def _within_running_bound(self, average: Vector, round: Round, base: Vector, age: int) -> Vector:
+        if self._running is None:
+            return average
+        part = self._plan.part(round)
+        whole = part.put(base, average)
+        limited = self._running.limited(whole, base, round, age)
+        return average if limited is whole else part.of(limited)
 
     def _fallback(self, round: Round, base: Vector) -> Vector:
         """Return what replaces false buffers and variances: the base, but after training with their initial values."""
@@ -246,6 +258,21 @@ def _positions(statistics: Statistics | None, part: ModelPart) -> NDArray[np.int
     marks = np.zeros(part.size, np.float32)
     marks[statistics.positions] = 1
     return np.flatnonzero(part.of(marks))
+
+
+def _running_bound_of(plan: GroupPlan, initial: Vector) -> RunningBound | None:
+    """Return the bound of running statistics. It begins when those of every member can have reached this peer."""
+    if plan.norm_bound is None or plan.norm_bound.rewritten is None:
+        return None
+    first = Round(plan.all_member_rounds)
+    if plan.graph is None:
+        hops = len(plan.groups(first))
+    else:
+        import networkx as nx  # noqa: PLC0415 - slow to load, and only fixed graphs need it
+
+        hops = 2 * nx.diameter(plan.graph)  # Two neighbors are not in one star in every round.
+    longest_wait = 2 * plan.parts - 1  # for a value's turn
+    return RunningBound(plan.norm_bound.rewritten, initial, range(first + hops * longest_wait, plan.rounds))
 
 
 def _total_bound_of(plan: GroupPlan, initial: Vector, masks: MaskTerms | None) -> TotalBound:

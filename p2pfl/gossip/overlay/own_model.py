@@ -9,6 +9,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 from functools import cached_property, partial
 
+import networkx as nx
 import numpy as np
 
 from p2pfl.core.errors import (
@@ -33,6 +34,7 @@ from p2pfl.gossip.overlay.mixing import mixing_weight
 from p2pfl.gossip.overlay.plan import Plan
 from p2pfl.gossip.overlay.state import PeerState
 from p2pfl.gossip.own_steps import OwnSteps
+from p2pfl.gossip.statistics_bound import RunningBound
 from p2pfl.gossip.total_bound import TotalBound
 
 CHECKPOINT_PAUSE = Seconds(1.0)
@@ -157,6 +159,13 @@ class Bounds:
         self._exempt = None if exempt is None else exempt.positions
         # A second limit, on the distance from the initial model. With `shares=1`, it grows by one step in each round.
         self._total_bound = TotalBound(initial, plan.max_step, plan.rounds, shares=1.0) if plan.max_step else None
+        self._running: RunningBound | None = None
+        if plan.norm_bound is not None and plan.norm_bound.rewritten is not None:
+            # It begins when the statistics of every member can have reached this peer.
+            rounds = range(nx.diameter(plan.graph), plan.rounds)
+            self._running = RunningBound(plan.norm_bound.rewritten, initial, rounds)
+        self._last: Vector | None = None
+        """The last average within `_running`; None before the first of this run."""
         self._after_training: Vector | None = None
         """This peer's model at the end of training; None before."""
         self._far_neighbors: set[PeerId] = set()
@@ -195,6 +204,10 @@ class Bounds:
             else:
                 vector = self._in_settling(bound, vector, own, heard, weights)
             vector = self._with_clipped_statistics(bound, vector, own)
+            if self._running is not None and heard:
+                self._running.note_trained(own)
+                vector = self._running.limited(vector, own if self._last is None else self._last, round)
+                self._last = vector
             is_exceeded = vector is not result.vector or self._are_exempt_far(bound, result.vector, own)
             if bound.only_warns:
                 vector = result.vector

@@ -32,7 +32,7 @@ from p2pfl.learning.devices import CPU
 from p2pfl.learning.loop_task import LoopData, LoopTask, ScriptLoop
 from p2pfl.learning.task import Data, Task
 from p2pfl.learning.tensor_codec import DECODE_ERRORS, Encoding, decode
-from p2pfl.learning.tensor_names import running_variances
+from p2pfl.learning.tensor_names import running_statistics, running_variances
 from p2pfl.learning.trainers.algorithm_trainer import AlgorithmRounds
 from p2pfl.learning.trainers.local_steps import LocalSteps
 from p2pfl.learning.trainers.loop_steps import LoopSteps
@@ -153,9 +153,11 @@ class Trainer:
         first, sections = self._first_vector(initial)
         buffers = float_buffers(self.model)
         writes_statistics = self._sums.measures_once if self._sums.has_table else self._has_measure
+        may_write_once = self._has_measure and not self._sums.has_table
         unencoded = replace(
             sections,
             exempt=positions(self._exempt),
+            running=positions([] if may_write_once else running_statistics(self._exempt)),
             variances=positions(running_variances(buffers)),
             is_clipped=sections.is_clipped and not writes_statistics,
         )

@@ -15,7 +15,7 @@ from p2pfl.gossip.group.bounds import Bounds
 from p2pfl.gossip.group.model_state import ModelState
 from p2pfl.gossip.norm_bound import NormBound
 from p2pfl.gossip.round.secure_sum import MaskTerms
-from p2pfl.gossip.statistics_bound import Statistics
+from p2pfl.gossip.statistics_bound import RunningBound, Statistics
 from p2pfl.learning.credit import TABLE
 from p2pfl.learning.tensor_names import running_statistics, running_variances
 from p2pfl.learning.vector import assign
@@ -290,3 +290,42 @@ def test_a_barely_negative_variance_becomes_zero_in_silence(tmp_path, way):
     pump = Peers(homes(tmp_path, averaging=WAYS[way], variance=-2.00003)).finish()
     assert tensors(pump, 1)["running_var"][0] == 0
     assert Bounding.AVERAGE not in reached(pump, 1)
+
+
+ALL_WAYS = [*WAYS.values(), *COMPRESSED]
+SOME_QUICK = [pytest.param(way, marks=[] if way in ({}, WAYS["graph"]) else pytest.mark.long) for way in ALL_WAYS]
+
+
+@pytest.mark.parametrize("averaging", SOME_QUICK, ids=str)
+@pytest.mark.parametrize(("task", "clip_norm"), [("Normed", 0.0), ("Unequal", 7.0)])
+def test_false_running_statistics_are_held_back_and_honest_ones_are_not(tmp_path, averaging, task, clip_norm):
+    def lie(place, round, vector):
+        if (place, round) == (0, 6):
+            positions, factors = pump.prepared[0].trainer.layout.places_of(np.array([6]))  # a running variance
+            vector[positions[-1]] += 1e11 / factors[-1]
+
+    pump = Peers(homes(tmp_path, task, averaging, clip_norm=clip_norm, rounds=7), lie)
+    pump.finish()
+    for place in (1, 2):
+        assert pump.model(place)[6] == pytest.approx(16 / 15 if task == "Normed" else 1e7, rel=0.02)
+        events = [each for each in pump.nodes[place].events if isinstance(each, Bounded)]
+        assert {each.round for each in events if each.how is Bounding.AVERAGE} <= {6}
+
+
+def followed(averages, own):
+    """Return what a peer adopts of the averages of one statistic, which begins as 1."""
+    adopted = [np.ones(1, np.float32)]
+    bound = RunningBound(Statistics(np.array([[0]]), np.ones(1)), adopted[0], range(1, 100))
+    bound.note_trained(np.float32([own]))
+    for round, average in enumerate(averages):
+        adopted.append(bound.limited(np.float32([average]), adopted[-1], round))
+    return [each.item() for each in adopted[1:]]
+
+
+def test_a_late_member_with_other_data_is_followed():
+    assert followed([2, 5000, 5000, 5000, 3, 5000], own=2) == [2, 2, 2, 5000, 3, 5000]
+
+
+def test_a_frozen_statistic_is_bounded_until_the_peer_trains_it_itself():
+    assert followed([1, 1, 5000], own=1) == [1, 1, 1]
+    assert followed([1, 1, 5000], own=2) == [1, 1, 5000]
