@@ -19,6 +19,7 @@ class Traits:
         vectors: how many vectors of the model's size it averages. A second one is a tracker.
         outer_step: None if local steps begin at the average. Otherwise it takes all options, and returns the step
             bound: how many clipped updates a member's model can be away from the last average.
+        has_global_momentum: whether it takes a momentum from how far each average has moved the model.
         steps_when_late: whether a member makes the outer step also with an average that lacks its update.
         in_own_loop: whether it leaves single steps alone, and so works in a script or a `LoopTask`.
         loop_advice: what such a loop can do instead.
@@ -35,6 +36,7 @@ class Traits:
     is_fedavg: bool = False
     vectors: int = 1
     outer_step: Callable[[Mapping[str, float]], float] | None = None
+    has_global_momentum: bool = False
     steps_when_late: bool = False
     in_own_loop: bool = False
     loop_advice: str = ""
@@ -68,8 +70,8 @@ _ROWS = (
     Traits("d-psgd", is_fedavg=True, in_own_loop=True, private_since="0.1.0"),
     Traits("local-sgd", in_own_loop=True),
     Traits("fedprox", private_since="0.5.0", loop_advice="keep fedavg and add the proximal term to your loss"),
-    Traits("qg-dsgdm"),
-    Traits("diloco", outer_step=_nesterov_bound, in_own_loop=True),
+    Traits("qg-dsgdm", has_global_momentum=True),
+    Traits("diloco", outer_step=_nesterov_bound, has_global_momentum=True, in_own_loop=True),
     Traits("gradient-tracking", vectors=2),
     Traits("k-gt", vectors=2),
     Traits("partial-sharing", shares_a_part=True, in_own_loop=True),

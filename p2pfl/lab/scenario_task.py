@@ -83,7 +83,7 @@ def _verify_simulable(scenario: Scenario, task: Task) -> None:
             f"{type(task).__name__}.for_member gives members different models, and simulated peers all have one; "
             "try it with p2pfl demo"
         )
-    if scenario.training.algorithm == "ad-psgd" and not is_built_in(task) and type(task).measure is not Task.measure:
+    if scenario.training.traits.is_asynchronous and not is_built_in(task) and type(task).measure is not Task.measure:
         raise InvalidConfig(f"{type(task).__name__}.measure needs a common round, and ad-psgd has none; take d-psgd")
     if not isinstance(task, LoopTask):
         return
@@ -93,7 +93,7 @@ def _verify_simulable(scenario: Scenario, task: Task) -> None:
             raise refusal(task, f"training.{key} cannot steer it", "remove that setting")
     if scenario.attackers.among(scenario.peers) and _poisons_data(scenario):
         raise refusal(task, "attackers cannot poison its examples", "take an attack on the updates")
-    if training.algorithm == "ad-psgd":
+    if training.traits.is_asynchronous:
         raise refusal(task, "ad-psgd makes all steps itself", "take d-psgd, or use a p2pfl.Task")
     if scenario.engine == "dense":
         step = "use a p2pfl.Task" if refusal_of_simnet(scenario, task) else 'use the engine "simnet"'

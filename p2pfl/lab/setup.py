@@ -34,7 +34,7 @@ from p2pfl.lab.settings.plugins import OwnCompressor, attack_of, load_own
 from p2pfl.lab.settings.scenario import Scenario
 from p2pfl.lab.theory.compress import Compressor, Identity, compressor
 from p2pfl.lab.theory.schedule import Schedule
-from p2pfl.learning.algorithms import Algorithm, ChocoSgd, PartialSharing
+from p2pfl.learning.algorithms import Algorithm, ChocoSgd
 from p2pfl.learning.algorithms.factory import make_algorithm
 from p2pfl.learning.constants import float_buffers
 from p2pfl.learning.examples import joined
@@ -249,9 +249,7 @@ def _parts_of_model(task: Task, algorithm: Algorithm) -> _Parts:
     order = layout(model)
     sizes = np.array([math.prod(shape) for shape in order.shapes])
     is_statistic = np.isin(order.names, float_buffers(model))
-    is_shared = np.array(
-        [not (isinstance(algorithm, PartialSharing) and algorithm.stays(name)) for name in order.names]
-    )
+    is_shared = np.array([not algorithm.stays(name) for name in order.names])
     shapes = [shape for shape, is_sent in zip(order.shapes, is_shared & ~is_statistic, strict=True) if is_sent]
     of_parameters = np.repeat(is_shared[~is_statistic], sizes[~is_statistic])
     shared = None if of_parameters.all() else np.flatnonzero(of_parameters)

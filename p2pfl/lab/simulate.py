@@ -201,7 +201,7 @@ def _simulate_network(
     stopped: Callable[[], bool],
 ) -> Run:  # fmt: skip
     """Run a scenario with the engine simnet, one seed after the other, and save the progress after each."""
-    is_asynchronous = scenario.training.algorithm == "ad-psgd"  # Its peers average in pairs, without rounds.
+    is_asynchronous = scenario.training.traits.is_asynchronous  # Its peers average in pairs, without rounds.
     run_seed = run_asynchronous if is_asynchronous else run_peers
     began = time.perf_counter()
     setup = Setup(scenario)

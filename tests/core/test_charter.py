@@ -204,8 +204,8 @@ def test_training_ends_with_whichever_budget_comes_first() -> None:
         (private(training__algorithm="local-sgd"), "privacy does not work with training.algorithm = local-sgd"),
         (private(training__algorithm="diloco"), "privacy does not work with training.algorithm = diloco"),
         (
-            of_examples() | {"training": {"algorithm": "fedprox"}},
-            "privacy does not work with training.algorithm = fedprox",
+            of_examples() | {"training": {"algorithm": "qg-dsgdm"}},
+            "privacy does not work with training.algorithm = qg-dsgdm",
         ),
     ],
 )

@@ -391,5 +391,5 @@ def test_a_model_that_keeps_something_of_its_inputs_is_refused() -> None:
 def test_other_algorithms_are_refused() -> None:
     example_noise = ExampleNoise(ExampleTerms(noise=1.0, clip=1.0, epsilon=8.0, samples_min=1), SUITE, os.urandom)
     terms = TrainingTerms(algorithm="local-sgd")
-    with pytest.raises(InvalidConfig, match=r"privacy\.examples supports only d-psgd, not local-sgd"):
+    with pytest.raises(InvalidConfig, match=r"privacy\.examples does not work with local-sgd"):
         make_trainer(Linear(), Data(EXAMPLES, EXAMPLES), terms, AveragingTerms(), 0, example_noise)

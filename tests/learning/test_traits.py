@@ -46,7 +46,9 @@ def test_a_defense_is_refused_with_a_wrapped_tracker_but_a_stored_charter_opens(
 @pytest.mark.parametrize("name", [name for name, traits in TRAITS.items() if traits.outer_step])
 def test_the_norm_check_refuses_an_outer_step(name):
     def faults(training):
-        return length_faults(charter_with(training | {"clip_norm": 1.0}, averaging={"defense": "norm-check"}))
+        return length_faults(
+            charter_with(training | {"clip_norm": 1.0}, averaging={"defense": "norm-check", "protection": 4})
+        )
 
     assert f"algorithm = {name}:" in faults({"algorithm": name})[0]
     assert f"algorithm = partial-sharing of {name}:" in faults(around(name))[0]

@@ -9,7 +9,6 @@ from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.demo.trial.copies import Curve, Record
 from p2pfl.demo.trial.gossip import Gossip
-from p2pfl.learning.training_terms import vectors_of
 from p2pfl.node.jobs.training.improvement import LEAST_GAIN
 
 CLIP_MARGIN = 2
@@ -121,7 +120,7 @@ def clip_doubt(charter: Charter, federated: Sequence[Record], curve: Curve) -> s
     """
     if charter.training.clip_norm:
         return "the job keeps the trial's own training.clip_norm"
-    if vectors_of(charter.training, charter.averaging) > 1:
+    if charter.training.traits.vectors > 1:
         return "this training.algorithm cannot be clipped"
     if {steps for record in federated for steps in record.drawn_steps} != {charter.training.local_steps}:
         return "not all rounds had training.local_steps batches from federation.batches"

@@ -290,7 +290,7 @@ def cost_words(runs: Sequence[Results]) -> str:
     The engine "simnet" runs the real protocol on a simulated network, and counts its messages. For other engines, and
     for the algorithm AD-PSGD, the figures come from formulas.
     """
-    counted = [run.scenario.engine == "simnet" and run.scenario.training.algorithm != "ad-psgd" for run in runs]
+    counted = [run.scenario.engine == "simnet" and not run.scenario.training.traits.is_asynchronous for run in runs]
     modelled = "are modelled: p2pfl scenario explain, [cost]."
     network = "are counted, and seconds are the simulated network's, of its latency and bandwidth."
     if not any(counted):

@@ -65,7 +65,7 @@ def unused_keys(scenario: Scenario) -> set[str]:
     keys = {f"defense.{key}" for key in ("share", "radius") if key not in defense_options}
     keys |= {f"compression.{key}" for key in ("ratio", "bits", "rank") if key not in compressor_options}
     # Vectors from a linear compressor are averaged as they are, except by CHOCO-SGD, which always uses error feedback.
-    if compression.linear and scenario.training.algorithm != "choco-sgd":
+    if compression.linear and not scenario.training.traits.compresses:
         keys |= {"compression.error_feedback", "compression.gamma"}
     elif not compression.error_feedback:  # `gamma` is the step size of averaging with error feedback.
         keys.add("compression.gamma")

@@ -46,7 +46,7 @@ def _set(key: str) -> Need:
 
 
 def _sends_differences(scenario: Scenario) -> bool:
-    return scenario.training.algorithm == "choco-sgd" or not scenario.compression.linear
+    return scenario.training.traits.compresses or not scenario.compression.linear
 
 
 def _has_strength(scenario: Scenario) -> bool:

@@ -136,7 +136,7 @@ class Scenario(Settings):
     @model_validator(mode="after")
     def _choose_engine(self) -> "Scenario":
         """Take simnet if a setting needs it, unless the user has chosen an engine."""
-        is_asynchronous = self.training.algorithm == "ad-psgd"
+        is_asynchronous = self.training.traits.is_asynchronous
         of_real_peers = self._setting_of_real_peers()
         if of_real_peers or is_asynchronous or self.faults.loss or self.window_cuts_slow_peers:
             set_default(self, "engine", "simnet")
@@ -151,7 +151,7 @@ class Scenario(Settings):
             return f"{of_real_peers}: the engine dense does not simulate it"
         if self.faults.loss:
             return "faults.loss: the engine dense sends no messages to lose"
-        if self.training.algorithm == "ad-psgd":
+        if self.training.traits.is_asynchronous:
             return "ad-psgd is asynchronous, and the engine dense runs in rounds"
         return ""
 
@@ -167,9 +167,9 @@ class Scenario(Settings):
             # Real peers add noise, and take these algorithms' outer steps, only in the rounds in which they have a sum.
             if self.privacy.epsilon:
                 return "privacy.epsilon on a graph"
-            algorithm = self.training.options.get("inner", self.training.algorithm)
-            if algorithm in ("diloco", "qg-dsgdm"):
-                return f"averaging.masks on a graph with {algorithm}"
+            traits = self.training.traits
+            if traits.has_global_momentum:
+                return f"averaging.masks on a graph with {traits.name}"
         return ""
 
     @model_validator(mode="after")
@@ -182,7 +182,7 @@ class Scenario(Settings):
                 f"masks are on, and vectors compressed by {compression} cannot be summed, so they cannot be masked; "
                 "take rand-k, or set averaging.masks to off"
             )
-        if self.training.algorithm == "choco-sgd" and (masks or not self.compression.error_feedback):
+        if self.training.traits.compresses and (masks or not self.compression.error_feedback):
             raise ValueError(
                 "choco-sgd sends its updates unmasked and always uses error feedback; set averaging.masks to off, and "
                 "leave out compression.error_feedback"
@@ -221,7 +221,7 @@ class Scenario(Settings):
         training = self.training
         if averaging.gossip_steps == 1 and not averaging.global_every:
             return self
-        if training.clip_norm or training.algorithm == "choco-sgd":
+        if training.clip_norm or training.traits.compresses:
             reason = "training.clip_norm limits" if training.clip_norm else "choco-sgd makes"
             raise ValueError(f"{reason} one average with neighbors in a round; leave out gossip_steps and global_every")
         plain = averaging.masks == "off" and self.compression.name == "none" and self.defense.rule == "none"
@@ -234,7 +234,7 @@ class Scenario(Settings):
     @property
     def runs_protocol(self) -> bool:
         """Whether the run is made by the code of real peers."""
-        return self.engine == "simnet" and self.training.algorithm != "ad-psgd"
+        return self.engine == "simnet" and not self.training.traits.is_asynchronous
 
     @property
     def ends_in_one_group(self) -> bool:

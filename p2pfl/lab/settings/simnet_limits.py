@@ -35,7 +35,7 @@ def verify_simnet(scenario: Scenario) -> None:
     Raises:
         InvalidConfig: a setting is not supported.
     """
-    if scenario.training.algorithm == "ad-psgd":
+    if scenario.training.traits.is_asynchronous:
         verify_asynchronous(scenario)
     else:
         verify_peers(scenario)
@@ -46,7 +46,7 @@ def refusal_of_simnet(scenario: Scenario, task: Task | None = None) -> str:
     on_simnet = scenario.model_copy(update={"engine": "simnet"})
     try:
         verify_simnet(on_simnet)
-        if scenario.training.algorithm != "ad-psgd":
+        if not scenario.training.traits.is_asynchronous:
             charter = charter_of(on_simnet, parameters=1, steps=1, seed=0)
             if task is not None:
                 verify_terms(task, charter.training, charter.averaging, has_example_noise=False)

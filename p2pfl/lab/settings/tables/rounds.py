@@ -12,10 +12,10 @@ from typing import Annotated, Any, Literal, get_args
 
 from pydantic import Field, ValidationInfo, field_validator, model_validator
 
+from p2pfl.core.algorithm_traits import stored_algorithm
 from p2pfl.core.settings import Settings
 from p2pfl.core.terms import MAX_EPSILON, PROTECTION, AveragingTerms, Deadlines, ExampleTerms, TrainingTerms
 from p2pfl.core.terms.averaging import Topology
-from p2pfl.core.terms.training import stored_algorithm
 from p2pfl.gossip.theory.graphs import GRAPHS
 from p2pfl.lab.settings.rates import RATES
 from p2pfl.lab.settings.tables.defaults import set_default
