@@ -66,7 +66,7 @@ class GroupPlan:
         graph: the overlay, if members average in its stars; None if they average in groups.
         min_weight: the smallest weight that a member may have in a sum, in units of 1 / WEIGHT_ONE.
         charter_rounds: the number of rounds with local training that the charter asks for; 0 if that is `rounds`.
-        fixed: how many values at the end of the vector are the trainer's own data, and not parameters of the model.
+        tail_length: see `p2pfl.core.vector_layout.VectorLayout.tail_length`.
             They stay as they are when an update is moved to a newer base.
         max_step: the largest L2 norm by which a round's local steps move the vector; 0 if nothing limits it.
         protection: the level of protection against dishonest members, from 1; see `guards`.
@@ -102,7 +102,7 @@ class GroupPlan:
     graph: "nx.Graph | None" = None
     min_weight: int = WEIGHT_ONE
     charter_rounds: int = 0
-    fixed: int = 0
+    tail_length: int = 0
     max_step: float = 0.0
     protection: int = 1
     has_median: bool = False
@@ -226,7 +226,7 @@ class GroupPlan:
         if self.parts == 1 or not self._is_ordinary(round) or self._is_last_with_training(round):
             return ModelPart(self.parameters)
         return ModelPart.in_round(
-            round, self.parameters, self.parts, self.fixed, self.beacon if self.draws_parts else None
+            round, self.parameters, self.parts, self.tail_length, self.beacon if self.draws_parts else None
         )
 
     def takes_median(self, round: Round) -> bool:

@@ -131,7 +131,6 @@ class LocalTraining:
         if old is new:
             return vector
         shift = new - old
-        # The last `fixed` values are the trainer's own data, such as losses, and no parameters of the model.
-        model_size = self._plan.parameters - self._plan.fixed
+        model_size = self._plan.parameters - self._plan.tail_length
         shift[model_size:] = 0.0
         return vector + shift

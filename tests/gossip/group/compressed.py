@@ -58,7 +58,7 @@ class Compressed(Changing):
         self.nodes = {place: Node(self.build(place, None)) for place in range(members)}
 
     def plan(self, place: int):
-        return replace(super().plan(place), parts=self.parts, draws_parts=self.draws_parts, fixed=self.ranges)
+        return replace(super().plan(place), parts=self.parts, draws_parts=self.draws_parts, tail_length=self.ranges)
 
     def masks(self, place: int):
         clip = None if self.bits == 32 else self.change_clip

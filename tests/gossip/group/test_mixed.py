@@ -51,7 +51,7 @@ def test_in_groups_only_a_full_round_mixed_what_a_member_gave(seed: int, masked:
 def test_a_vector_that_a_round_outlasts_is_not_mixed_and_only_its_model_moves_with_the_base() -> None:
     class Fixed(GroupPump):
         def plan(self, place: int) -> GroupPlan:
-            return replace(super().plan(place), fixed=4)
+            return replace(super().plan(place), tail_length=4)
 
     pump = Fixed(4, rounds=3)
     pump.slow = {3}

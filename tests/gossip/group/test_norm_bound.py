@@ -160,7 +160,7 @@ def test_false_ranges_of_changes_are_adopted_only_as_far_as_they_return_quickly(
 
 @pytest.mark.parametrize("draws_parts", [False, True])
 def test_a_part_moves_by_the_steps_of_a_cycle_and_what_is_behind_the_model_stays(draws_parts):
-    limited = bounds(NormBound(1.0, 8), parts=4, draws_parts=draws_parts, fixed=2)
+    limited = bounds(NormBound(1.0, 8), parts=4, draws_parts=draws_parts, tail_length=2)
     adopted, _ = limited.step(FAR[:4], Round(5), ModelState(ZEROS, released=Round(4)))
     assert np.linalg.norm(adopted[:2]) == pytest.approx(4 * 4 / 16, rel=1e-3)
     assert adopted[2:].tolist() == [1000, 1000]

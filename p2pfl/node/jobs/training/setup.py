@@ -263,7 +263,7 @@ def _plan_of(charter: Charter, me: PeerId, layout: VectorLayout, max_step: float
     """
     if charter.averaging.topology == "groups" or charter.averaging.masks == "on":
         plan = replace(
-            GroupPlan.for_peer(charter, me), parameters=layout.size, fixed=layout.tail_length, max_step=max_step
+            GroupPlan.for_peer(charter, me), parameters=layout.size, tail_length=layout.tail_length, max_step=max_step
         )
         if plan.are_measured and not max_step:
             raise InvalidConfig(
