@@ -56,7 +56,7 @@ class LoopSteps(ModelSteps):
         self._local_steps = local_steps
         loop.local_steps = local_steps
         loop.batch_size = batch_size
-        with blame(loop, "setup"), seeded(seed):
+        with blame(loop, "setup"), seeded(seed, device):
             loop.setup(self.model)
         self._at_start = {name: (value, getattr(value, "_version", 0)) for name, value in vars(loop).items()}
         """Each attribute after `setup`, with torch's count of the writes into it, so that changes can be found."""
@@ -81,11 +81,11 @@ class LoopSteps(ModelSteps):
     def _evaluate(self) -> dict[str, float]:
         """Return the task's metrics. Each call draws the same random numbers, so that two models compare."""
         self.model.eval()
-        with blame(self._loop, "evaluate", RoundFailed), seeded(self._seed):
+        with blame(self._loop, "evaluate", RoundFailed), seeded(self._seed, self._device):
             metrics = type(self._loop).evaluate(self._loop, self.model)
             if not isinstance(metrics, Mapping):
                 raise TypeError(f"it returned {type(metrics).__name__}, and not a dict of numbers")
-            return {str(name): torch.as_tensor(value, dtype=torch.float64).item() for name, value in metrics.items()}
+            return {str(name): _number(value) for name, value in metrics.items()}
 
     def _state(self) -> dict[str, object]:
         loop = self._loop
@@ -143,6 +143,11 @@ class LoopSteps(ModelSteps):
             is_new = value is not old or getattr(value, "_version", 0) != version
             if is_new and isinstance(value, _Simple) and id(value) not in of_model:
                 yield name, value
+
+
+def _number(value: Any) -> float:
+    """Return a metric as a float. A tensor is not converted on its device, as Apple's GPUs have no float64."""
+    return float(value.item() if isinstance(value, Tensor) else torch.as_tensor(value, dtype=torch.float64))
 
 
 def _items_of(value: Any) -> Iterable[tuple[Any, Any]]:

@@ -98,6 +98,7 @@ class Trainer:
         self._data = data
         self._local_steps = local_steps
         self._clock = clock
+        self._device = device
         self._sums = sums or SumTerms()
         self._has_measure = type(task).measure is not Task.measure
         self._may_measure = True
@@ -250,7 +251,7 @@ class Trainer:
                 unchanged.
         """
         try:
-            values = decode(state)
+            values = decode(state, [self._device])
             if values["format"] != STATE_FORMAT:
                 raise InvalidConfig(
                     f"the trainer's state has format {values['format']}; this version of p2pfl reads {STATE_FORMAT}"

@@ -161,7 +161,7 @@ class LoopPeer:
 
     def restore(self, state: Tensor, own: OwnOptimizer | None) -> None:
         """Go on from what `state` returned."""
-        values = decode(state.cpu().numpy().tobytes())
+        values = decode(state.cpu().numpy().tobytes(), [self._device])
         if own is not None and values["optimizer"] is not None:
             self._optimizer = own.for_peer(self._task, list(self._trained.values()))
             self._optimizer.load_state_dict(values["optimizer"])
