@@ -9,6 +9,7 @@ from p2pfl.learning.tensor_codec import decode
 from tests.learning.pinned import CASES, ROUNDS, STORED_BEFORE, Member, read_pins, record
 
 PINNED = read_pins()
+BUFFERS = [0, 5, 6, 7, 8]
 # CPUs round differently, and the last bit of a bias near 17 is 2e-6.
 assert_close = partial(np.testing.assert_allclose, rtol=1e-4, atol=5e-5)
 
@@ -22,6 +23,9 @@ def is_quick(case):
 )
 def test_vectors_bounds_and_checkpoints_are_as_pinned(case):
     pinned, today = PINNED[case], record(case)
+    if "k-gt" in case and case.endswith("buffers"):  # 0.4.0 also sent a tracker for the buffers, which nobody read.
+        pinned = pinned | {"sent": np.array(pinned["sent"])}
+        pinned["sent"][:, Member(case).trainer.layout.span("tracker")][:, BUFFERS] = 0
     assert_close(today["sent"], pinned["sent"])
     assert_close(today["model"], pinned["model"])
     if case.startswith("personal") and case.endswith("buffers") and "k-gt" not in case:

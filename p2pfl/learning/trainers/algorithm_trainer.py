@@ -162,6 +162,7 @@ class AlgorithmRounds(Rounds):
         self._shared = _SharedPart(algorithm, self._space)
         self._trainable = _trainable(steps.model, self._space)
         self._shared_buffers, self._personal_buffers = self._buffers()
+        self._sent_buffers = self.shared_positions(self._shared_buffers.numpy())
         self._proposed: _Proposed | None = None
         self._fades = False
         """Whether corrections shrink in each round, for good. A false update would otherwise stay in them for ever.
@@ -244,6 +245,8 @@ class AlgorithmRounds(Rounds):
         rows = joined[self.layout.span("model", "tracker")].reshape(-1, self._shared.width)
         for row, vector in zip(rows, vectors, strict=False):
             row[:] = _to_vector(self._shared.of(vector))
+        # Nothing reads the tracker of a buffer. It has the unit of the data, and could exceed the range of a sum.
+        rows[1:, self._sent_buffers] = 0
         if self._fades:
             joined[self.layout.span("alarm")] = ALARM
         return joined
