@@ -33,7 +33,7 @@ from p2pfl.learning.trainers.private_trainer import ExampleNoise
 from p2pfl.learning.trainers.ranges import SumTerms
 from p2pfl.learning.trainers.trainer import Trainer
 from p2pfl.node.jobs.training.member_data import member_weight
-from p2pfl.node.jobs.training.setup import RING_BITS, plan_for
+from p2pfl.node.jobs.training.setup import RING_BITS, TrainingMachine, plan_for
 from p2pfl.simulation.invariants import Check, Step
 from p2pfl.simulation.keyring import SimulatedKeyring
 from p2pfl.simulation.network.disk import Disk
@@ -119,6 +119,7 @@ class SimulatedPeer:
         self._checkpoint_state: bytes | None = None
         """The trainer's state that belongs to the last checkpoint."""
         self._ended_in: int | None = None
+        self._machine: TrainingMachine | None = None
 
         self._plan = plan_for(charter, peer, task, self._trainer.layout)
         if not measures_bound and not charter.training.clip_norm:
@@ -139,7 +140,7 @@ class SimulatedPeer:
             sums=SumTerms.of(charter),
         )
 
-    def _make_machine(self, resumed: Resume | None) -> Machine:
+    def _make_machine(self, resumed: Resume | None) -> TrainingMachine:
         """Return the machine that a real peer has: from what its disk holds after a return, or from None at first."""
         plan = self._plan
         vector = self._first_vector
@@ -180,6 +181,8 @@ class SimulatedPeer:
 
     def _model_after(self, vector: Vector, mixed: bool) -> Vector:
         """Return the model in a vector. `mixed` says whether the vector is an average, and not this peer's own."""
+        if not mixed and self._machine is not None and (last := self._machine.last_average) is not None:
+            self._trainer.note_late_average(last.rounds - 1, last.vector)
         return self._trainer.model_after(vector, mixed)
 
     def keep_state(self, round: Round) -> None:
@@ -192,13 +195,15 @@ class SimulatedPeer:
         """Return the machine at a start of the peer. After a return, the trainer is made again from its kept state."""
         is_first_start = disk.checkpoint is None and not disk.records
         if is_first_start:
-            return self._make_machine(None)
+            self._machine = self._make_machine(None)
+            return self._machine
         self._trainer = self._new_trainer()
         self._trainer.begin(self._start)
         if self._checkpoint_state is not None:
             self._trainer.restore(self._checkpoint_state)
         last = disk.checkpoint or Checkpoint(Round(0), self._first_vector, None)
-        return self._make_machine(resume(last, disk.records))
+        self._machine = self._make_machine(resume(last, disk.records))
+        return self._machine
 
     def _train(
         self, peer: PeerId, round: Round, vector: Vector, seconds: float, mixed: bool

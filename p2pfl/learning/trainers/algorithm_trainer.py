@@ -14,6 +14,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
+from p2pfl.core.algorithm_traits import traits_of
 from p2pfl.core.errors import OutOfTurn
 from p2pfl.core.vector_layout import Positions, VectorLayout
 from p2pfl.learning.algorithms import Algorithm, State
@@ -31,6 +32,8 @@ ALARM = 2.0**-10
 """The last value of a member's vector once its corrections fade: small beside a step, large beside a sum's rounding."""
 _FAINTEST_ALARM = ALARM / 1024
 """What is left of one member's alarm in an average of a thousand members."""
+MAX_LATE_AVERAGES = 4
+"""How many averages a member keeps while its steps go on. A guess; one that is later still has missed a round."""
 FADES = (
     "an average was beyond a member's norm bound, so from now on the algorithm's corrections fade; a false update "
     "would stay in them for ever"
@@ -47,12 +50,14 @@ class _Proposed:
         trackers: the vectors that it wants averaged beside the model, each of the model's size.
         lr: the learning rate of the steps; nan if the optimizer has several.
         count: the number of steps; 0 if the round only wrote statistics.
+        round: that of the steps; None after a restart.
     """
 
     state: State
     trackers: tuple[Tensor, ...]
     lr: float
     count: int
+    round: int | None = None
 
 
 _Trainable = list[tuple[nn.Parameter, slice]]
@@ -164,6 +169,9 @@ class AlgorithmRounds(Rounds):
         self._shared_buffers, self._personal_buffers = self._buffers()
         self._sent_buffers = self.shared_positions(self._shared_buffers.numpy())
         self._proposed: _Proposed | None = None
+        self._steps_when_late = traits_of(algorithm.name, algorithm.options()).steps_when_late
+        self._late: dict[int, Vector] = {}
+        """By round, the averages without this peer's update whose outer steps are still to be made."""
         self._fades = False
         """Whether corrections shrink in each round, for good. A false update would otherwise stay in them for ever.
 
@@ -197,13 +205,21 @@ class AlgorithmRounds(Rounds):
         """See `Rounds.model_after`."""
         return _to_vector(self._state_after(vector, mixed)["x"])
 
+    def note_late_average(self, round: int, average: Vector) -> None:
+        """See `Trainer.note_late_average`."""
+        if self._steps_when_late and len(self._late) < MAX_LATE_AVERAGES:
+            self._late[round] = average.copy()
+
     def train(self, vector: Vector, terms: RoundTerms, mixed: bool) -> Trained:
         """Apply the result of the last round, do the local work of this one, and return the vector to average.
 
         Unless `mixed`, the peer missed that round: the model is taken from `vector`, and the algorithm says what
         becomes of the rest of its state.
         """
-        state = self._state_after(vector, mixed)
+        state = self._state_after(vector, mixed, terms.round)
+        for round in list(self._late):  # Another thread may add one.
+            if round < terms.round:
+                del self._late[round]
         note = ""
         if not self._fades and self._signals_false_update(vector, mixed):
             self._fades = True
@@ -236,7 +252,7 @@ class AlgorithmRounds(Rounds):
         for tracker in trackers:
             verify_finite(terms.round, "mean step", _norm(tracker))
         # A single assignment, because another thread may ask for the model.
-        self._proposed = _Proposed(state, tuple(trackers), local.lr, local.count)
+        self._proposed = _Proposed(state, tuple(trackers), local.lr, local.count, terms.round)
         return replace(trained, vector=self._join((torch.from_numpy(trained.vector), *trackers)))
 
     def _join(self, vectors: tuple[Tensor, ...]) -> Vector:
@@ -258,7 +274,7 @@ class AlgorithmRounds(Rounds):
         parts = _to_tensor(vector[self.layout.span("model", "tracker")]).split(self._shared.width)
         return tuple(self._shared.spread(part) for part in parts)
 
-    def _state_after(self, vector: Vector, mixed: bool) -> State:
+    def _state_after(self, vector: Vector, mixed: bool, next_round: int | None = None) -> State:
         """Return the algorithm's state after the last round. If `mixed`, `vector` is that round's average."""
         averages = self._split(vector)
         model = averages[0]
@@ -271,15 +287,28 @@ class AlgorithmRounds(Rounds):
         # `apply` and `missed` make no steps. They read only the learning rate and the number of steps.
         terms = RoundTerms(round=0, steps=proposed.count, has_time=lambda: False, may_measure=False)
         local = _RoundWork(self._steps, self._trainable, terms, proposed.lr)
+        state = proposed.state
+        if self._steps_when_late and proposed.round is not None:
+            round = proposed.round
+            while round != next_round and (late := self._late.get(round)) is not None:
+                state = self._applied(proposed.state | state, self._split(late), local)
+                round += 1
+            if round == next_round:
+                return state
+            mixed = mixed and next_round in (None, round + 1)  # Otherwise some average in between is lost.
+            state = proposed.state | state
         if mixed and not self._is_tracker_cleared(vector):  # the ordinary case
-            state = self._algorithm.apply(proposed.state, Request(averages), local, self._space)
-            x = _with_values(state["x"], self._shared_buffers, model)  # Buffers take the plain average.
-        else:  # Without an average, or without its tracker, the round counts as missed.
-            # No algorithm here reads the state before its proposal, so that is not kept.
-            request = Request((model, *proposed.trackers))
-            state = self._algorithm.missed(proposed.state, proposed.state, request, local, self._space)
-            x = self._shared.merge(state["x"], model)
-        return self._with_personal_buffers({**state, "x": x}, proposed.state["x"])
+            return self._applied(state, averages, local)
+        # Without an average, or without its tracker, the round counts as missed.
+        # No algorithm here reads the state before its proposal, so that is not kept.
+        after = self._algorithm.missed(state, state, Request((model, *proposed.trackers)), local, self._space)
+        return self._with_personal_buffers({**after, "x": self._shared.merge(after["x"], model)}, state["x"])
+
+    def _applied(self, state: State, averages: tuple[Tensor, ...], local: _RoundWork) -> State:
+        """Return the state after a round's averages. Buffers take the plain average, whatever the algorithm does."""
+        after = self._algorithm.apply(state, Request(averages), local, self._space)
+        x = _with_values(after["x"], self._shared_buffers, averages[0])
+        return self._with_personal_buffers({**after, "x": x}, state["x"])
 
     def _with_personal_buffers(self, state: State, measured: Tensor) -> State:
         """Return a state whose model has the personal buffers of the model `measured`."""

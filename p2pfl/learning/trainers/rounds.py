@@ -98,6 +98,9 @@ class Rounds:
         stepped = self._steps.run(vector, terms.round, terms.goes_on, lambda: None)
         return self._clipped(stepped, vector, terms.round)
 
+    def note_late_average(self, round: int, average: Vector) -> None:
+        """Take note of an average that lacks this peer's update."""
+
     def state(self) -> dict[str, object]:
         """Return the algorithm's entries of a checkpoint."""
         return {}

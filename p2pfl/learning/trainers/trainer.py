@@ -171,6 +171,13 @@ class Trainer:
         """
         return self._rounds.model_after(self._encoding.received(vector), mixed)
 
+    def note_late_average(self, round: int, average: Vector) -> None:
+        """Take note of a round's average that lacks this peer's update. Another thread may be training meanwhile.
+
+        `train` does not get such an average by itself, and an outer optimizer needs it to stay in step with the others.
+        """
+        self._rounds.note_late_average(round, self._encoding.received(average))
+
     def train(self, vector: Vector, round: int, seconds: float = math.inf, mixed: bool = True) -> Trained:
         """Make `local_steps` optimizer steps from `vector`, float32 [layout.size], which is not changed.
 

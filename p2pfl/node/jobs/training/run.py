@@ -278,6 +278,9 @@ class _Run:
 
         def adopt(round: Round, vector: Vector, mixed: bool) -> None:
             """Take a round's result as the latest model. `mixed` says whether this peer's training went into it."""
+            last = None if mixed else self.machine.last_average
+            if last is not None and last.rounds == round + 1 < charter.rounds:
+                peer.trainer.note_late_average(round, last.vector)
             latest.adopt(round, peer.trainer.model_after(vector, mixed))
             if checks is not None and mixed:
                 checks.note_average(round, vector)
