@@ -66,12 +66,27 @@ def _nesterov_bound(options: Mapping[str, float]) -> float:
     return 1 + options["lr"] / (1 - options["beta"])  # The momentum adds up to 1 / (1 - beta) updates.
 
 
+def _adaptive_bound(options: Mapping[str, float]) -> float:
+    # The momentum is a mean of updates, and is divided by at least tau. The step begins one update from the average.
+    return 2 + options["lr"] / options["tau"]
+
+
+_FEDADAM = Traits(
+    "fedadam",
+    outer_step=_adaptive_bound,
+    has_global_momentum=True,
+    steps_when_late=True,
+    in_own_loop=True,
+    first_release="0.5.0",
+)
 _ROWS = (
     Traits("d-psgd", is_fedavg=True, in_own_loop=True, private_since="0.1.0"),
     Traits("local-sgd", in_own_loop=True),
     Traits("fedprox", private_since="0.5.0", loop_advice="keep fedavg and add the proximal term to your loss"),
     Traits("qg-dsgdm", has_global_momentum=True),
     Traits("diloco", outer_step=_nesterov_bound, has_global_momentum=True, in_own_loop=True),
+    _FEDADAM,
+    replace(_FEDADAM, name="fedyogi"),
     Traits("gradient-tracking", vectors=2),
     Traits("k-gt", vectors=2),
     Traits("partial-sharing", shares_a_part=True, in_own_loop=True),

@@ -47,6 +47,7 @@ MIXING = {
     "fedprox": ("fedprox", {"mu": 0.5}, {}),
     "qg-dsgdm": ("qg-dsgdm", {}, {"learning_rate": 0.02}),
     "diloco": ("diloco", {}, {}),
+    "fedadam": ("fedadam", {}, {}),
     "k-gt": ("k-gt", {}, {}),
     "gradient-tracking": ("gradient-tracking", {}, {"local_steps": 1}),
     "diging": ("gradient-tracking", {"step_first": False}, {"local_steps": 1, "learning_rate": 0.03}),

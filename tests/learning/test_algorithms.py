@@ -11,7 +11,9 @@ from p2pfl.learning.algorithms import (
     AdPsgd,
     ChocoSgd,
     DiLoCo,
+    FedAdam,
     FedProx,
+    FedYogi,
     GradientTracking,
     KGradientTracking,
     LocalSgd,
@@ -63,6 +65,8 @@ EVERY = [
     FedProx(mu=0.5),
     QuasiGlobalMomentum(),
     DiLoCo(),
+    FedAdam(),
+    FedYogi(),
     GradientTracking(),
     GradientTracking(step_first=False),
     KGradientTracking(),
@@ -381,7 +385,7 @@ def test_personal_tensors_are_those_of_a_peer_on_its_own(inner):
     alone = play(inner, problem, torch.eye(n, dtype=torch.float64), 20, 0.1)[1]
     together = play(inner, problem, ring(n), 20, 0.1)[1]
     assert set(state) == set(together)
-    for name in state:
+    for name in state.keys() - {"behind"}:  # That is one number for each peer.
         torch.testing.assert_close(rows_of(state, name)[:, 4:], rows_of(alone, name)[:, 4:], **NEAR)
         torch.testing.assert_close(rows_of(state, name)[:, :4], rows_of(together, name)[:, :4], **NEAR)
 
@@ -591,6 +595,8 @@ def test_options_out_of_range_are_refused():
         lambda: FedProx(mu=float("nan")),
         lambda: QuasiGlobalMomentum(mu=1.0),
         lambda: DiLoCo(lr=0.0),
+        lambda: FedAdam(lr=0.0),
+        lambda: FedYogi(tau=0.0),
         lambda: ChocoSgd(top1, gamma=0.0),
         lambda: ChocoSgd(top1, gamma=1.1),
     ):

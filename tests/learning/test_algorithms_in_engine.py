@@ -12,6 +12,7 @@ from p2pfl.learning.algorithms import (
     D2,
     ChocoSgd,
     DiLoCo,
+    FedAdam,
     FedProx,
     GradientTracking,
     KGradientTracking,
@@ -35,6 +36,7 @@ def whole(rows, random):
 
 ALGORITHMS = [
     *(LocalSgd(), LocalSgd(beta=0.5), LocalSgd(beta=0.5, restart=True), FedProx(0.1), QuasiGlobalMomentum()),
+    FedAdam(),
     *(DiLoCo(), GradientTracking(), KGradientTracking(), D2(lazy=True), PushSum(), ChocoSgd(whole, gamma=1.0)),
 ]
 

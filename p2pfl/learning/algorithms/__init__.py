@@ -15,7 +15,7 @@ from p2pfl.learning.algorithms.ad_psgd import AdPsgd
 from p2pfl.learning.algorithms.algorithm import Algorithm, State, Stochastic, conclude
 from p2pfl.learning.algorithms.choco import ChocoSgd, Compressor
 from p2pfl.learning.algorithms.local_sgd import FedProx, LocalSgd
-from p2pfl.learning.algorithms.momentum import DiLoCo, QuasiGlobalMomentum
+from p2pfl.learning.algorithms.momentum import DiLoCo, FedAdam, FedYogi, QuasiGlobalMomentum
 from p2pfl.learning.algorithms.partial_sharing import PartialSharing
 from p2pfl.learning.algorithms.push_sum import PushSum
 from p2pfl.learning.algorithms.tracking import D2, GradientTracking, KGradientTracking
@@ -28,7 +28,9 @@ __all__ = [
     "ChocoSgd",
     "Compressor",
     "DiLoCo",
+    "FedAdam",
     "FedProx",
+    "FedYogi",
     "GradientTracking",
     "KGradientTracking",
     "LocalSgd",
@@ -44,8 +46,8 @@ ALGORITHMS: Mapping[str, type[Algorithm]] = MappingProxyType(
     {
         algorithm.name: algorithm
         for algorithm in (
-            *(LocalSgd, FedProx, QuasiGlobalMomentum, DiLoCo, GradientTracking, KGradientTracking, D2),
-            *(PushSum, ChocoSgd, PartialSharing, AdPsgd),
+            *(LocalSgd, FedProx, QuasiGlobalMomentum, DiLoCo, FedAdam, FedYogi),
+            *(GradientTracking, KGradientTracking, D2, PushSum, ChocoSgd, PartialSharing, AdPsgd),
         )
     }
 )

@@ -1,4 +1,4 @@
-"""Two algorithms that take their momentum from the progress of all peers, not from a peer's own gradients."""
+"""Algorithms that take their momentum from the progress of all peers, not from a peer's own gradients."""
 
 from dataclasses import dataclass
 
@@ -115,3 +115,85 @@ class DiLoCo(Algorithm):
         """Keep the local steps and the momentum."""
         del before, local, space
         return {"x": request.vectors[0], "momentum": state["momentum"]}
+
+
+@dataclass(frozen=True)
+class FedAdam(Algorithm):
+    """Each round is one step of Adam along d = W (x after local steps) - x, which each peer makes itself.
+
+        m = beta1 m + (1 - beta1) d
+        v = beta2 v + (1 - beta2) d^2
+        x = x + lr m / (sqrt(v) + tau)
+
+    v starts at tau^2, and there is no bias correction. Peers with the same averages have the state of the paper's
+    server.
+
+    Missed round: the local steps count, and m and v are unchanged. The peer then takes its next average as it is: d
+    would be its distance from the others, which steps of about lr would take many rounds to close.
+
+    Attributes:
+        lr: the outer learning rate, which is about how far a weight moves in a round. All defaults are guesses.
+        beta1: the fraction of m that a round keeps.
+        beta2: the fraction of v that a round keeps.
+        tau: changes well below this are not normalized, but multiplied by about lr / tau.
+    """
+
+    lr: float = 0.01
+    beta1: float = 0.9
+    beta2: float = 0.99
+    tau: float = 0.001
+
+    name = "fedadam"
+    source = "Reddi et al. 2021, arXiv 2003.00295"
+    outer = TRAITS[name].outer_step is not None
+
+    def __post_init__(self) -> None:
+        fraction("beta1", self.beta1)
+        fraction("beta2", self.beta2)
+        if not 0.0 < self.lr < float("inf"):
+            raise InvalidConfig(f"the outer lr is {self.lr}; it must be above 0")
+        if not 1e-15 <= self.tau <= 1e15:  # Its square must fit into float32.
+            raise InvalidConfig(f"tau is {self.tau}; it must be from 1e-15 to 1e15")
+
+    def init(self, x: Tensor, space: Space) -> State:
+        """Start without momentum."""
+        variance = space.from_rows(x.new_full((space.size,), self.tau**2))
+        return {"x": x, "momentum": torch.zeros_like(x), "variance": variance, "behind": x.new_zeros(space.n)}
+
+    def propose(self, state: State, local: LocalWork, space: Space) -> tuple[State, Request]:
+        """Make the local steps; request the mean of the models."""
+        del space
+        return state, Request((local.steps(state["x"]).x,))
+
+    def apply(self, state: State, reply: Request, local: LocalWork, space: Space) -> State:
+        """Make the outer step."""
+        del local
+        mean = reply.vectors[0]
+        d = mean - state["x"]
+        momentum = torch.lerp(d, state["momentum"], self.beta1)
+        variance = self._next_variance(state["variance"], d.square_())
+        x = torch.addcdiv(state["x"], momentum, variance.sqrt().add_(self.tau), value=self.lr)
+        after = {"x": x, "momentum": momentum, "variance": variance}
+        is_behind = state["behind"] > 0
+        if is_behind.any():
+            caught_up = {**state, "x": mean}
+            after = {name: space.where(is_behind, caught_up[name], stepped) for name, stepped in after.items()}
+        return {**after, "behind": torch.zeros_like(state["behind"])}
+
+    def missed(self, before: State, state: State, request: Request, local: LocalWork, space: Space) -> State:
+        """Keep the local steps, m and v."""
+        del before, local, space
+        return {**state, "x": request.vectors[0], "behind": torch.ones_like(state["behind"])}
+
+    def _next_variance(self, variance: Tensor, squares: Tensor) -> Tensor:
+        return torch.lerp(squares, variance, self.beta2)
+
+
+@dataclass(frozen=True)
+class FedYogi(FedAdam):
+    """`FedAdam` with v = v - (1 - beta2) d^2 sign(v - d^2), so that v falls only slowly when the updates get small."""
+
+    name = "fedyogi"
+
+    def _next_variance(self, variance: Tensor, squares: Tensor) -> Tensor:
+        return torch.addcmul(variance, squares, (squares - variance).sign_(), value=1 - self.beta2)
