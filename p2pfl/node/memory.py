@@ -7,7 +7,7 @@ goes back when it is freed. Of the smaller ones, up to M_TRIM_THRESHOLD freed by
 import ctypes
 import resource
 import tempfile
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import cache
 from pathlib import Path
@@ -15,7 +15,7 @@ from pathlib import Path
 import numpy as np
 
 from p2pfl.core.errors import StoreFailed
-from p2pfl.core.machine import Vector
+from p2pfl.core.machine import Bytes, Vector
 
 _M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD, _M_MMAP_MAX = -1, -3, -4  # malloc.h of glibc
 _LARGEST_INT = 2**31 - 1
@@ -101,10 +101,15 @@ def mapped(vector: Vector, folder: Path) -> Vector:
     """
     if vector.nbytes < LARGE:
         return vector
+    return mapped_bytes([vector], folder).view(vector.dtype)
+
+
+def mapped_bytes(parts: Sequence[Vector | Bytes], folder: Path) -> Bytes:
+    """Return the bytes of some arrays, one after the other, as `mapped` does. The file is never synced."""
     try:
         with tempfile.TemporaryFile(dir=folder) as file:
-            file.write(vector.data)
+            file.writelines(part.data for part in parts)
             file.flush()
-            return np.memmap(file, vector.dtype, "r", shape=vector.shape)
+            return np.memmap(file, np.uint8, "r")
     except OSError as error:
-        raise StoreFailed(f"{folder}: the initial model cannot be written: {error.strerror}; make room") from error
+        raise StoreFailed(f"{folder}: a copy of the model cannot be written: {error.strerror}; make room") from error

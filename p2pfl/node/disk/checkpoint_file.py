@@ -1,9 +1,9 @@
 """The format of a checkpoint's file, which holds a peer's model before a round.
 
-    magic | length of the head (4 bytes) | head, JSON | base | update | results | trainer | BLAKE3 of all before
+    magic | length of the head (4 bytes) | head, JSON | base | update | trainer | BLAKE3 of all before
 
 `p2pfl.core.upload_log.Checkpoint` describes the parts. Vectors are float32 in little endian. Nothing is unpickled,
-so a file from elsewhere cannot run code. Format 2 ends with SHA-256 instead.
+so a file from elsewhere cannot run code. Format 2 has the round's results after the update, and ends with SHA-256.
 """
 
 import hashlib
@@ -71,7 +71,6 @@ def _parts(owner: Owner, checkpoint: Checkpoint, trainer: bytes | None, records:
         "parameters": checkpoint.base.size,
         "update": checkpoint.update is not None,
         "released": checkpoint.released,
-        "results": sum(result.nbytes for result in checkpoint.results),
         "mixed": checkpoint.mixed,
         "trainer": None if trainer is None else len(trainer),
     }
@@ -84,7 +83,6 @@ def _parts(owner: Owner, checkpoint: Checkpoint, trainer: bytes | None, records:
     yield _bytes_of(checkpoint.base)
     if checkpoint.update is not None:
         yield _bytes_of(checkpoint.update)
-    yield from (result.data.cast("B") for result in checkpoint.results)
     if trainer is not None:
         yield trainer
 
@@ -120,12 +118,12 @@ class MappedCheckpoint(NamedTuple):
 
     Attributes:
         base: float32 [parameters].
-        results: the bytes of the round's results, uint8.
+        results: the bytes of the round's results, uint8; None if they stay where they are.
         update: float32 [parameters]; None if the checkpoint has none.
     """
 
     base: NDArray[np.float32]
-    results: NDArray[np.uint8]
+    results: NDArray[np.uint8] | None
     update: NDArray[np.float32] | None
 
 
@@ -144,12 +142,10 @@ def map_checkpoint(path: Path, checkpoint: Checkpoint) -> MappedCheckpoint:
     # The offsets of the parts, in bytes.
     base_at = _PREFIX_BYTES + head_length
     update_at = base_at + checkpoint.base.nbytes
-    results_at = update_at + (0 if checkpoint.update is None else checkpoint.update.nbytes)
-    results_end = results_at + sum(result.nbytes for result in checkpoint.results)
 
     base = whole[base_at:update_at].view("<f4")
-    update = None if checkpoint.update is None else whole[update_at:results_at].view("<f4")
-    return MappedCheckpoint(base, whole[results_at:results_end], update)
+    update = None if checkpoint.update is None else whole[update_at : update_at + base.nbytes].view("<f4")
+    return MappedCheckpoint(base, None, update)
 
 
 def read_checkpoint(path: Path, owner: Owner, parameters: int, number: int) -> tuple[Checkpoint, bytes | None, int]:
@@ -245,7 +241,7 @@ def _parse_head(encoded: bytes) -> _Head:
             format=head["format"],
             parameters=int(head["parameters"]),
             trainer_bytes=None if head["trainer"] is None else int(head["trainer"]),
-            results_bytes=int(head["results"]),
+            results_bytes=int(head.get("results", 0)),
             round=int(head["round"]),
             records=int(head["records"]),
             has_update=bool(head["update"]),

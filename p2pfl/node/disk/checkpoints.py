@@ -49,6 +49,7 @@ from p2pfl.node.disk.upload_log import (
     UploadLog,
     read_upload_log,
 )
+from p2pfl.node.memory import LARGE, mapped_bytes
 
 NAMED_FAULTS = 3
 """The most faults that an error names: one for each checkpoint that a peer usually keeps."""
@@ -206,7 +207,11 @@ class Checkpoints:
             except OSError as error:
                 raise store_failed(old, error) from error
         self._damaged = []
-        return map_checkpoint(path, checkpoint)
+        mapped = map_checkpoint(path, checkpoint)
+        if sum(result.nbytes for result in checkpoint.results) < LARGE:
+            return mapped
+        # No restart needs the results. They only leave the memory, and so need no hash and no wait for the disk.
+        return mapped._replace(results=np.asarray(mapped_bytes(checkpoint.results, self._folder)))
 
     def close(self) -> None:
         """Close the files and unlock the folder. May be called again."""

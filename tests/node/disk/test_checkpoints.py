@@ -519,7 +519,7 @@ def test_an_upload_log_that_cannot_be_used_stops_the_start(
 
 def test_base_and_results_are_handed_back_as_the_file_holds_them_and_outlive_it(tmp_path: Path) -> None:
     store = opened(tmp_path).checkpoints
-    results = (np.arange(20, dtype=np.uint8), np.arange(24, dtype=np.uint8))
+    results = (np.arange(20, dtype=np.uint8), np.ones(1 << 20, np.uint8))
     kept = checkpoint(1)
     mapped = store.persist(replace(kept, results=results))
     assert mapped is not None
@@ -539,6 +539,7 @@ def test_a_checkpoint_with_results_comes_back_without_them(tmp_path: Path) -> No
     store = opened(tmp_path).checkpoints
     kept = checkpoint(3)
     store.persist(replace(kept, results=(np.ones(3 << 20, np.uint8),)), trainer_at(3))
+    assert (tmp_path / "round-3.checkpoint").stat().st_size < 1 << 20
     store.close()
     found = opened(tmp_path)
     assert found.resume is not None
@@ -611,7 +612,7 @@ def test_the_head_of_a_checkpoint_can_be_read_by_a_person(tmp_path: Path) -> Non
     head = json.JSONDecoder().raw_decode(content[content.index(b"{") :].decode("latin-1"))[0]
     assert head == {
         "format": 3, "charter": CHARTER.hex(), "peer": PEER, "round": 2, "records": 4, "parameters": SIZE,
-        "update": True, "released": -1, "results": 0, "mixed": True, "trainer": len(trainer_at(2)),
+        "update": True, "released": -1, "mixed": True, "trainer": len(trainer_at(2)),
     }  # fmt: skip
 
 

@@ -4,6 +4,7 @@ import math
 
 import numpy as np
 
+from p2pfl.core.arrays import extremes
 from p2pfl.core.charter import Charter
 from p2pfl.core.text import round_text
 from p2pfl.learning.trainers.ranges import ROOM
@@ -27,8 +28,7 @@ def _fault(request: Train, answer: Trained, charter: Charter, summed: list[str])
     largest = {}
     for name, tensor in answer.tensors.items():
         if name in request.tensors and tensor.is_floating:
-            values = tensor.numbers()
-            largest[name] = max(float(values.max(initial=0)), -float(values.min(initial=0)))
+            largest[name] = float(np.abs(extremes(tensor.numbers().reshape(-1))).max())
             # An attention mask may have been infinite from the start.
             if not largest[name] <= _LARGEST and np.isfinite(request.tensors[name].numbers()).all():
                 return f"training diverged, and {name} is not finite; {_ADVICE}"
