@@ -44,6 +44,7 @@ def create_federation(
     salts: Sequence[bytes] | None = None,
     start: Path | None = None,
     keeps_history: bool = True,
+    constant: Sequence[str] | None = None,
 ) -> LocalFederation:
     """Create the members' folders, and a charter that all members have joined and signed.
 
@@ -59,11 +60,12 @@ def create_federation(
             members' new keys, so that each federation has other groups.
         start: a checkpoint with the initial weights.
         keeps_history: whether peers keep copies of their models, for plots of the consensus distance.
+        constant: see `draft_charter`.
 
     Raises:
         InvalidConfig: the task or a setting cannot be used.
     """
-    charter = draft_charter(path, "demo", task, terms, seed, table, data[0], start=start)
+    charter = draft_charter(path, "demo", task, terms, seed, table, data[0], start=start, constant=constant)
     history_every = _history_every(charter) if keeps_history else 0
     homes = []
     addresses = addresses or _free_addresses(len(data))

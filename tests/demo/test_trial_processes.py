@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 from safetensors.numpy import load_file
 
+from p2pfl import Consortium
 from tests.living import BANKS, PATIENCE, Living, make_consortium
 
 pytestmark = pytest.mark.long
@@ -113,6 +114,32 @@ def test_a_trial_gossips_on_the_graph_in_a_file_under_sm4():
     assert distances[-1] < 0.01 < max(distances)
     saved = load_file("trial/model.safetensors")["w"][0]
     assert result["metrics"]["federated"]["loss"]["last"] == pytest.approx(6 + (saved - 4) ** 2, rel=1e-3)
+
+
+ADAPTER = """
+import torch, p2pfl
+model = torch.nn.ModuleDict({"base": torch.nn.Linear(2048, 2048).requires_grad_(False), "head": torch.nn.Linear(2, 2)})
+model["tied"] = model["head"]
+model.register_buffer("mask", torch.eye(3))
+model.register_buffer("seen", torch.zeros(1))
+with p2pfl.join(model=model) as federation:
+    for round in federation:
+        model["head"].weight.data += 0.1
+        model.seen += round
+"""
+
+
+def test_constants_are_stored_twice_at_most_and_named_in_the_job(tmp_path):
+    Path("train.py").write_text(ADAPTER)
+    assert "does not change mask" in output_of(start("--peers", "3", "--rounds", "2", "--run", "trial"))
+    sizes = {path.stat().st_ino: path.stat().st_size for path in Path("trial").rglob("*")}
+    first, last = load_file("trial/start.safetensors"), load_file("trial/model.safetensors")
+    assert sum(sizes.values()) < 2.1 * first["base.weight"].nbytes
+    assert (last["base.weight"] == first["base.weight"]).all()
+    assert last["head.weight"] == pytest.approx(first["head.weight"] + 0.2, abs=1e-5)
+    make_consortium(tmp_path, BANKS[:3])
+    model = Consortium("bank-a").propose(like="trial").terms().charter.model
+    assert (model.constant, model.parameters) == (("mask",), 7)
 
 
 def test_an_error_shows_its_own_traceback_once_and_ends_all():

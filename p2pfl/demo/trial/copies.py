@@ -58,6 +58,8 @@ class Record:
     """Of each tensor that the script gave `p2pfl.join`. Only the centralized copy and federated-0 report them."""
     drawn_steps: set[int | None] = field(default_factory=set)
     """The numbers of steps that `federation.batches` gave its rounds; None for a round that did not use it."""
+    unchanged: set[str] = field(default_factory=set)
+    """The buffers that a baseline's training has not changed so far."""
     longest_seconds: float = 0.0
     sketches: dict[int | None, NDArray[np.float32]] = field(default_factory=dict)
     """On a graph, those of its model after each number of rounds; under None, that of a peer's last model."""
@@ -156,6 +158,8 @@ class Copy:
                 record.longest_seconds = max(record.longest_seconds, event["seconds"])
                 if math.isfinite(event["norm"]):
                     record.largest_update = max(record.largest_update, event["norm"])
+            case "watched":
+                record.unchanged = set(event["unchanged"])
             case "sketched":
                 record.sketches[event["rounds"]] = np.frombuffer(bytes.fromhex(event["sketch"]), np.float32)
             case "refused":

@@ -2,9 +2,10 @@
 
 import multiprocessing
 import os
+import shutil
 import sys
 import threading
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any
@@ -12,8 +13,10 @@ from typing import Any
 from p2pfl.demo.launcher import Launcher, preload
 from p2pfl.demo.local_federation import LocalFederation, create_federation
 from p2pfl.demo.peer_process import run_process
+from p2pfl.node.charter.new_charter import INITIAL_FILE
 from p2pfl.node.disk.charter_file import CHARTER_FILE
 from p2pfl.node.disk.federation import open_federation
+from p2pfl.node.disk.run_files import PEERS_FOLDER
 from p2pfl.node.disk.trial_files import START_FILE
 from p2pfl.node.script.peer_process import OUTPUT_FILE
 
@@ -21,16 +24,27 @@ PRELOADED = ("p2pfl.node.jobs.training.run", "p2pfl.cli", __name__)
 """Unlike a demo's peers, these need neither scikit-learn nor an optimizer."""
 
 
-def create_peers(folder: Path, peers: int, terms: Mapping[str, Any], seed: int) -> LocalFederation:
-    """Write the peers' folders, and their signed charter.
+def create_peers(
+    folder: Path, peers: int, terms: Mapping[str, Any], seed: int, constant: Sequence[str] | None = ()
+) -> LocalFederation:
+    """Write the peers' folders, and their signed charter, in place of earlier ones. `constant` names buffers.
 
     Raises:
         InvalidConfig: the terms do not suit the model or the number of peers.
     """
+    shutil.rmtree(folder / PEERS_FOLDER, ignore_errors=True)
+    (folder / INITIAL_FILE).unlink(missing_ok=True)  # Else a large model would be on the disk three times for a while.
     invited = sorted(f"peer-{index}" for index in range(peers))  # Some defaults depend on their number.
     data: list[dict[str, Any]] = [{} for _ in range(peers)]
     federation = create_federation(
-        folder, "script", {**terms, "invited": invited}, data, seed, start=folder / START_FILE, keeps_history=False
+        folder,
+        "script",
+        {**terms, "invited": invited},
+        data,
+        seed,
+        start=folder / START_FILE,
+        keeps_history=False,
+        constant=constant,
     )
     open_federation(folder / CHARTER_FILE)  # refuses now what the peers would refuse after the baselines
     return federation

@@ -17,6 +17,7 @@ import tomlkit
 from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig, RoundFailed
 from p2pfl.core.settings import merged
+from p2pfl.core.terms.task import MAX_NAMES
 from p2pfl.demo.launcher import Launcher, describe
 from p2pfl.demo.local_federation import LocalFederation
 from p2pfl.demo.signals import interrupted_by_signals
@@ -41,13 +42,17 @@ from p2pfl.demo.trial.results import (
 from p2pfl.demo.trial.settings import TrialSettings
 from p2pfl.demo.trial.shared_files import shared_files
 from p2pfl.gossip.overlay.topology import overlay_of
+from p2pfl.learning.loading.weights import some
+from p2pfl.node.charter.new_charter import INITIAL_FILE
 from p2pfl.node.charter.weighting import weighting_terms
 from p2pfl.node.disk.charter_file import CHARTER_FILE, load_charter
 from p2pfl.node.disk.run_files import MODEL_FILE, SOCKET_FILE
+from p2pfl.node.disk.start_file import add_constants, link
 from p2pfl.node.disk.store import write_atomic
 from p2pfl.node.disk.trial_files import JOB_FILE, START_FILE
 from p2pfl.node.jobs.training.ending import result_warnings
 from p2pfl.node.jobs.training.job_file import SECTIONS
+from p2pfl.node.script.peer_link import read_terms
 from p2pfl.node.script.runner import command_for
 from p2pfl.node.script.trial.role import Mode, Role
 
@@ -90,20 +95,27 @@ class Trial:
         with interrupted_by_signals(), self._cleanup:
             centralized = self._start("centralized", 0)
             first_join = time.time_ns()  # What the script has downloaded until here is no output.
-            federation = self._found_federation(centralized.record.examples)
+            federation = self._found_federation(centralized.record.examples, constant=[])
             warnings = self._run_baselines(centralized)
+            baselines = [centralized.record, *self._records("local-only")]
+            if constant := sorted(set.intersection(*(record.unchanged for record in baselines))):
+                federation = self._found_federation(centralized.record.examples, self._nameable(constant))
+            self._store_constants_once()
             self._run_federation(federation)
         warnings += start_warnings(centralized.record, self._records("federated")[0])
         shutil.copy(self._result_run(federation) / MODEL_FILE, self._folder / MODEL_FILE)
+        add_constants(self._folder / INITIAL_FILE, self._folder / MODEL_FILE)
         last_to_leave = next(copy for copy in self._copies if copy.role.mode == "federated")
         files = shared_files(Path.cwd(), first_join, last_to_leave.role.opened_at("leave"))
         return self._result(federation, files.notes, [*warnings, *files.warnings])
 
-    def _found_federation(self, all_examples: int | None) -> LocalFederation:
+    def _found_federation(self, all_examples: int | None, constant: list[str] | None) -> LocalFederation:
         """Write the peers' folders, and the job's file for `p2pfl propose --like`."""
         settings = self._settings
         terms = {**settings.terms, "averaging": settings.averaging}
         job: dict[str, Any] = {"name": settings.script.name, "task": "script", "start": START_FILE}
+        if constant is not None:
+            job["constant"] = constant
         if settings.weighted:
             if not all_examples:
                 raise InvalidConfig(
@@ -112,10 +124,23 @@ class Trial:
                 )
             terms = merged({"averaging": weighting_terms(all_examples)}, terms)
             job["weighted"] = all_examples
-        federation = create_peers(self._folder, settings.peers, terms, settings.seed)
+        federation = create_peers(self._folder, settings.peers, terms, settings.seed, constant)
         job |= {key: table for key, table in settings.terms.items() if key in SECTIONS}
         write_atomic(self._folder / JOB_FILE, tomlkit.dumps(job).encode())
         return federation
+
+    def _nameable(self, constant: list[str]) -> list[str] | None:
+        """Return the constant buffers for the job; None, as without a trial, if a charter cannot name so many."""
+        if len(constant) > MAX_NAMES:
+            self._tell(f"training does not change {len(constant)} buffers, too many for a job to name")
+            return None
+        self._tell(f"training does not change {some(constant)}, which the job therefore does not average")
+        return constant
+
+    def _store_constants_once(self) -> None:
+        """Make the start file a second name of the charter's initial model, which has the same values."""
+        if read_terms(self._folder / CHARTER_FILE).constants:
+            link(self._folder / INITIAL_FILE, self._folder / START_FILE)
 
     def _run_baselines(self, centralized: Copy) -> list[str]:
         """Run the baselines, if the script allows a comparison. Return warnings about that."""
@@ -128,6 +153,8 @@ class Trial:
             how = "at random (IID), for lack of labels" if split.alpha is None else f"by label, alpha {split.alpha:g}"
             self._tell(f"{split.examples} examples in {self._settings.peers} parts, {how}")
         if reasons := why_no_comparison(record):
+            # A buffer counts as constant only if it has lasted through all rounds.
+            self._wait_until(lambda: centralized.has_ended or not record.unchanged)
             centralized.stop()
             self._copies.remove(centralized)
             self._tell("skipping the baselines, which need p2pfl.partition and evaluate=")

@@ -137,7 +137,7 @@ def test_settling_alone_gives_no_unfinished_model(training):
         training.job.result(unfinished=True)
 
 
-def test_a_killed_training_gives_its_last_and_its_best_average_only_on_request(training, tmp_path):
+def test_a_killed_training_gives_its_last_and_its_best_average_only_on_request(training, tmp_path, monkeypatch):
     node = training.pump.finish().nodes[0]
     training.kill(0, 4)
     job, file = training.job, tmp_path / "kept.safetensors"
@@ -156,7 +156,8 @@ def test_a_killed_training_gives_its_last_and_its_best_average_only_on_request(t
     assert metadata_in(file)["best_rounds"] == metadata_in(stored)["rounds"]
     assert np.array_equal(flatten(KIND.model_in(training.own[0], file)), load_file(stored)["model"])
     stored.unlink()
-    with pytest.raises(InvalidConfig, match="export without --best"):
+    monkeypatch.setattr("p2pfl.report.peer_run.PeerRun.evaluations", lambda _: {0: {"val_loss": 1.0}})
+    with pytest.raises(InvalidConfig, match=r'"loss", and evaluate returned only val_loss.*export without --best'):
         training.export(file, unfinished=True, best=True)
 
 

@@ -204,6 +204,20 @@ def test_the_norm_of_an_update_leaves_out_statistics_and_tied_names(become, tmp_
     assert events(role, "trained")[0]["norm"] == 6
 
 
+def test_a_baseline_sees_which_buffers_stay_as_they_are(become, tmp_path):
+    model = torch.nn.BatchNorm1d(2)
+    model.register_buffer("mask", torch.ones(2, dtype=torch.bfloat16))
+    model.register_buffer("late", torch.zeros(2))
+    found_trial(tmp_path, model)
+    role = become()
+    with p2pfl.join(model=model) as federation:
+        for round in federation:
+            model(torch.arange(4.0).reshape(2, 2))
+            model.weight.data += 1
+            model.late += round
+    assert events(role, "watched")[-1]["unchanged"] == ["mask"]
+
+
 def test_a_trial_refuses_several_ranks(become, monkeypatch):
     become()
     monkeypatch.setattr("p2pfl.node.script.trial.link.has_several_ranks", lambda: True)

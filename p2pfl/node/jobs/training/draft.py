@@ -112,6 +112,8 @@ def _new_training(request: Request, given: JobFile) -> Charter:
     """Return the draft of a training that starts anew, and write its initial model."""
     task = _task_source(request, given)
     source, version = source_and_version(task)
+    if given.constant and source != "script":
+        raise InvalidConfig("the job: constant applies only to scripts; remove it")
     sections, table_terms = _sections_and_table_terms(request, given, source, version)
     pretrained_model = None if given.start is None else request.beside / given.start
     draft = draft_charter(
@@ -123,6 +125,7 @@ def _new_training(request: Request, given: JobFile) -> Charter:
         table=table_terms,
         data=request.dataset.data,
         start=pretrained_model,
+        constant=given.constant,
         tell=request.tell,
         # Releases before 0.3.0 refuse terms with the initial model's seed. A proposer who asks for a certain version of
         # the task may have members with such a release.

@@ -37,6 +37,7 @@ class JobFile(Settings):
         contributions: true, or the keys of `ContributionTerms`, to estimate what each member has contributed.
         seed: of the initial model.
         start: a checkpoint to start from: a safetensors file, or a folder from `save_pretrained`.
+        constant: for scripts, the buffers that training does not change, as a trial has found them.
         model: `file` names the initial model. Other keys, such as `sha256`, must match that file.
         security, version: accepted so that a charter can serve as a job's file. A job cannot change them.
     """
@@ -51,6 +52,7 @@ class JobFile(Settings):
     contributions: bool | dict[str, Any] = False
     seed: int = 0
     start: str | None = None
+    constant: Annotated[tuple[str, ...], Field(strict=False)] | None = None
     model: dict[str, Any] | None = None
     training: dict[str, Any] | None = None
     averaging: dict[str, Any] | None = None

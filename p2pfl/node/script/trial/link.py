@@ -28,6 +28,7 @@ from p2pfl.node.script.matching import is_personal
 from p2pfl.node.script.peer_link import Link, Load, Terms, open_link, read_terms
 from p2pfl.node.script.saving import save_model
 from p2pfl.node.script.trial.baseline import BaselineLink
+from p2pfl.node.script.trial.buffer_watch import BufferWatch
 from p2pfl.node.script.trial.role import Role
 from p2pfl.node.script.trial.seeding import seed_generators
 from p2pfl.node.script.trial.sketch import sketch_of
@@ -90,6 +91,8 @@ class TrialLink:
         self._averaged: list[str] = []
         self._steps = 0
         self._is_reseeded = False
+        self._buffers = BufferWatch(terms, {} if role.mode == "federated" else inner.initial_model())
+        role.tell("watched", unchanged=self._buffers.unchanged)
 
     def count_step(self, *_: object) -> None:
         """Count a step of any of torch's optimizers."""
@@ -118,6 +121,9 @@ class TrialLink:
         floats = {name for name, tensor in answer.tensors.items() if tensor.is_floating}
         self._averaged = sorted(floats - self._outside_norm)
         norm = self._distance(request.tensors, answer.tensors)
+        if self._buffers.unchanged:
+            self._buffers.see(answer.tensors)
+            self._role.tell("watched", unchanged=self._buffers.unchanged)
         rounds = request.round + 1
         self._role.tell("trained", rounds=rounds, steps=self._steps, drawn=answer.steps, norm=norm, seconds=seconds)
         if self._role.mode == "federated":
