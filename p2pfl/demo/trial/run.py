@@ -92,6 +92,8 @@ class Trial:
             P2pflError: a copy or a peer has failed, or the settings do not suit the script.
             KeyboardInterrupt: a signal has stopped the trial.
         """
+        if renamed := [f"{peer} is {label}" for peer, label in self._settings.labels.items() if peer != label]:
+            self._tell(f"the graph has {self._settings.peers} nodes: {', '.join(renamed)}")
         with interrupted_by_signals(), self._cleanup:
             centralized = self._start("centralized", 0)
             first_join = time.time_ns()  # What the script has downloaded until here is no output.
@@ -270,8 +272,6 @@ class Trial:
         gossip = None if charter.averaging.topology == "groups" else self._gossip(charter)
         if gossip is not None:
             notes.append(gossip.line())
-        if renamed := [f"{peer} is {label}" for peer, label in self._settings.labels.items() if peer != label]:
-            notes.append(f"in the graph, {', '.join(renamed)}")
         notes += attendance.notes
         if length := federated[0].round_length():
             notes.append(f"{length}; change it with --set training.local_steps=N")
