@@ -86,6 +86,7 @@ class Progress(Settings):
         waits_until: when the peer goes on without them or ends, in seconds since 1970; None for no limit.
         waits_since: when that wait was first reported, in seconds since 1970.
         waits_for_training: whether these members are connected, and still train.
+        is_ahead: whether the peer waits for them after its round, or after training.
         lacks_script: whether the peer needs this member's script, which has ended.
         agreed: whether the peer has ended with a model that is known to agree with those of all other members.
     """
@@ -106,6 +107,7 @@ class Progress(Settings):
     waits_until: float | None = None
     waits_since: float | None = None
     waits_for_training: bool = False
+    is_ahead: bool = False
     lacks_script: bool = False
     agreed: bool = False
 
@@ -121,6 +123,8 @@ class Progress(Settings):
         until = "" if self.waits_until is None else f", until {time_text(self.waits_until)}"
         if self.state == State.LINKING:
             return f"waits for {names} to start{until}"
+        if self.waits_for_training and self.is_ahead:
+            return f"waits for {names} to catch up{until}"
         verb = "train" if self.waits_for_training else "connect"
         return f"waits for {names} to {verb} in round {self.rounds + 1}{until}"  # as in "after round 1 of 3"
 
@@ -158,6 +162,7 @@ def fold(progress: Progress, event: Event, now: float = 0.0) -> Progress:
                 "waits_until": now + seconds if seconds else None,
                 "waits_since": progress.waits_since if progress.waiting else now,
                 "waits_for_training": training,
+                "is_ahead": event.round < progress.rounds or progress.state == State.SETTLING,
             }
             return progress.model_copy(update=wait)
         case ScriptLost() | ScriptBack():

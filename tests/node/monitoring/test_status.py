@@ -259,6 +259,10 @@ def test_of_a_peer_that_waits_it_says_for_whom_and_what_comes_next(own: Folders)
     linking, waits = StateChanged(State.LINKING, 0), Waiting(0, ("bee", "cat.example"), 0, 60.0)
     written(own, linking, waits, LinkChanged("bee", True))
     with exclusive(home.run_path, "held"):
+        assert "cat.example to start, until" in status_of(home).next
+        deadlines = own.charter().deadlines.model_copy(update={"training": None})
+        save_charter(own.charter_path, own.charter().model_copy(update={"deadlines": deadlines}))
+        written(own, linking, waits, LinkChanged("bee", True))
         assert re.fullmatch(
             r"the peer waits for cat\.example; on .* it begins without them, or ends if nobody is there",
             status_of(home).next,
@@ -275,6 +279,12 @@ def test_of_a_peer_that_waits_it_says_for_whom_and_what_comes_next(own: Folders)
         ) in status_of(home).next
         written(own, Waiting(3, ("bee",), 3, 60.0))
         assert "waits for bee, and goes on when enough members are back; it ends on " in status_of(home).next
+
+
+@pytest.mark.parametrize("before", [ENDED, StateChanged(State.SETTLING, 4)])
+def test_a_wait_after_a_round_or_after_training_names_no_round(before: Event) -> None:
+    progress = fold(Progress(written_at=0.0, started_at=0.0), before)
+    assert fold(progress, Waiting(4, ("bee",), 3, 0.0, training=True)).wait_text() == "waits for bee to catch up"
 
 
 def test_what_a_peer_said_under_another_charter_does_not_count(own: Folders) -> None:
