@@ -20,6 +20,8 @@ KEPT_VECTORS = 1.8
 """The pool's limit, as a multiple of the size of the model's vector.
 
 A peer may hold three times that size in all, and the vector itself takes one of the three."""
+KEPT_BYTES = 180_000_000
+"""The lowest limit, which is that of 25 million parameters. Below it, a round's time counts more than its memory."""
 _FLOAT32_BYTES = 4
 _LINUX_ADVICE = {"MADV_FREE": 8} if sys.platform == "linux" else {}
 """From Linux's `mman-common.h`. A Python that was built for old systems, such as conda-forge's, lacks this name."""
@@ -28,7 +30,7 @@ _LINUX_ADVICE = {"MADV_FREE": 8} if sys.platform == "linux" else {}
 @contextmanager
 def reusing_chunks(parameters: int) -> Iterator[None]:
     """Take large chunks from a `ChunkPool`, also in the tasks and threads that trio starts inside this context."""
-    pool = ChunkPool(limit=int(KEPT_VECTORS * _FLOAT32_BYTES * parameters))
+    pool = ChunkPool(limit=max(KEPT_BYTES, int(KEPT_VECTORS * _FLOAT32_BYTES * parameters)))
     token = ALLOCATOR.set(pool.take)
     try:
         yield
@@ -39,8 +41,8 @@ def reusing_chunks(parameters: int) -> Iterator[None]:
 class ChunkPool:
     """Blocks of memory for chunks.
 
-    A block is reused only when no array or view refers to it any more. The pool never has more memory than was in use
-    at one time, and the system may take back the pages of idle blocks whenever it needs them (MADV_FREE). Any thread
+    A block is reused only when no array or view refers to it any more. Idle blocks never take the pool
+    beyond its limit, and the system may take back their pages whenever it needs them (MADV_FREE). Any thread
     may use it; it has no lock, because a block can come back in the middle of any call.
 
     Args:
@@ -49,7 +51,8 @@ class ChunkPool:
 
     def __init__(self, limit: int) -> None:
         self._limit = limit
-        self._blocks = weakref.WeakSet[mmap.mmap]()
+        self._sizes: dict[int, int] = {}
+        """The bytes of each block, by its id. The extra page for alignment is never touched, and does not count."""
         self._idle: deque[mmap.mmap] = deque()
 
     def take(self, size: int) -> Bytes:
@@ -63,28 +66,32 @@ class ChunkPool:
 
     def _block(self, size: int) -> mmap.mmap:
         """Return an idle block of this size, or else a new one."""
-        with suppress(IndexError):  # Another thread may take the last idle block just before `pop`.
-            while self._idle:
+        with suppress(IndexError):  # No idle block is left.
+            for _ in range(len(self._idle)):
                 block = self._idle.pop()
-                if len(block) == size:  # A block of another size is dropped, which unmaps it.
+                if len(block) == size:
                     return block
+                self._idle.appendleft(block)
+            while self._bytes() + size - HUGE_PAGE > self._limit:
+                block = self._idle.popleft()
+                del self._sizes[id(block)]
         try:
             block = mmap.mmap(-1, size, mmap.MAP_PRIVATE)
         except OSError as error:  # The networking code would mistake an OSError for a broken connection.
             raise MemoryError(f"no memory for a chunk of {size} bytes") from error
         _advise(block, "MADV_HUGEPAGE")
-        self._blocks.add(block)
+        self._sizes[id(block)] = size - HUGE_PAGE
         return block
+
+    def _bytes(self) -> int:
+        return sum(self._sizes.copy().values())
 
     def _give_back(self, block: mmap.mmap) -> None:
         """Keep a block that is no longer in use for the next `take`, or drop it if the pool is over its limit."""
-        # This assumes that all blocks have this one's size. The extra page for alignment is never touched, and so
-        # takes no memory.
-        bytes_of_all = len(self._blocks) * (len(block) - HUGE_PAGE)
-        if bytes_of_all <= self._limit and _advise(block, "MADV_FREE"):
+        if self._bytes() <= self._limit and _advise(block, "MADV_FREE"):
             self._idle.append(block)
         else:
-            self._blocks.discard(block)
+            del self._sizes[id(block)]
 
 
 def _advise(block: mmap.mmap, advice: str) -> bool:

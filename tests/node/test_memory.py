@@ -156,14 +156,14 @@ def test_a_chunk_is_reused_only_after_its_last_view(view: Callable[[Any], object
     assert block_of(third)() is block()
 
 
-def test_the_pool_keeps_no_more_than_its_limit_and_no_chunks_of_an_old_size() -> None:
+def test_the_pool_keeps_no_more_than_its_limit_and_makes_room_for_another_size() -> None:
     pool = ChunkPool(3 * CHUNK)
     chunks = [pool.take(CHUNK) for _ in range(5)]
     blocks = [block_of(chunk) for chunk in chunks]
     chunks.clear()
     assert sum(block() is not None for block in blocks) == 3
     pool.take(2 * CHUNK)
-    assert all(block() is None for block in blocks)
+    assert sum(block() is not None for block in blocks) == 1
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="the pool knows only Linux's number")
