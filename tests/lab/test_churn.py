@@ -74,7 +74,7 @@ def test_lost_messages_cost_seconds_and_no_peer():
 @pytest.mark.parametrize("engine", ["dense", "simnet"])
 def test_a_partition_keeps_halves_apart_until_it_ends(engine):
     """Their data differ; so do their models, as long as nothing passes between them."""
-    rounds = 16
+    rounds = 22  # Real peers wait for the other half when it goes, and need some rounds to find it again.
     values = {
         "data": {"partition": "classes", "classes": 2, "settings": {}}, "averaging": {"topology": "complete"},
         "training": {"rounds": rounds}, "evaluation": {"times": rounds + 1, "peers": PEERS}, "engine": engine,

@@ -105,12 +105,13 @@ def test_several_groups_end_with_one_average():
 
 
 def test_only_stored_runs_whose_results_change_are_outdated():
-    stored = {"mended": MENDED.keys() - {"stars", "last-average"}}
+    stored = {"mended": MENDED.keys() - {"stars", "waits", "last-average"}}
     groups = {"topology": "groups", "group_size": 3}
     assert faults_of(masked({}, engine="simnet"), stored)
     assert faults_of(scenario(averaging=groups), stored)
     assert not faults_of(scenario(averaging=groups, engine="simnet"), stored)
-    assert not faults_of(scenario(), stored)
+    assert faults_of(scenario(engine="simnet", faults={"leave": 0.1}), stored)
+    assert not faults_of(scenario(engine="simnet"), stored)
 
 
 @pytest.mark.parametrize(

@@ -52,6 +52,11 @@ def _weights_ran_ahead(scenario: Scenario) -> bool:
     return may_have_weights and terms.name != "none" and (terms.name == "rand-k" or terms.gamma < 1)
 
 
+def _neighbors_did_not_wait(scenario: Scenario) -> bool:
+    is_disturbed = scenario.faults != Scenario().faults or scenario.cost.slow > 0
+    return scenario.runs_protocol and scenario.averaging.topology != "groups" and is_disturbed
+
+
 MENDED: Mapping[str, Fault] = {
     "seeds": Fault("seeds influenced each other", _seeds_mixed),
     "schedule": Fault("a schedule replaced the optimizer by plain SGD", _schedule_replaced_optimizer),
@@ -65,6 +70,7 @@ MENDED: Mapping[str, Fault] = {
         lambda scenario: scenario.data.task == "tabular" and bool(scenario.data.settings.get("person")),
     ),
     "stars": Fault("stars were not filled, and peers did not settle", lambda scenario: scenario.averaging.has_stars),
+    "waits": Fault("peers on a graph did not wait for slow or absent neighbors", _neighbors_did_not_wait),
     "last-average": Fault(
         "groups did not end with one average of all",
         lambda scenario: scenario.engine == "dense" and scenario.ends_in_one_group,
