@@ -88,14 +88,14 @@ def test_only_an_update_that_no_sum_can_take_is_refused(start, trained, round, c
     assert reason is None if fault is None else fault in reason
 
 
-def judged(own, others, members=3, has_agreed_steps=True, variances=(1, 1)):
+def judged(own, others, members=3, more_steps=1, variances=(1, 1)):
     """Return the warnings for rounds with the updates `own`, from weights of 1."""
     watch = UpdateWatch(VectorLayout(3, variances=np.array([2])))
     lines = []
     for number, update in enumerate(own):
         sent = np.array([1 + update[0], 1 + update[1], variances[0]])
         mean = np.array([1 + others[0], 1 + others[1], variances[1]])
-        watch.note_update(number, np.ones(3), sent, has_agreed_steps=has_agreed_steps)
+        watch.note_update(number, np.ones(3), sent, more_steps)
         lines.append(watch.warning_for(number, (sent + (members - 1) * mean) / members, 1 / members, members - 1))
     return "\n".join(filter(None, lines))
 
@@ -110,9 +110,14 @@ def test_updates_of_many_members_that_cancel_out_are_honest():
 
 
 def test_with_unknown_steps_a_long_update_needs_a_second_sign():
-    assert not judged([(1, 0), (1, 0.1)], (0.01, 0.01), has_agreed_steps=False)
-    assert "in round 2" in judged([(1, 0), (0, 1)], (0.01, 0.01), has_agreed_steps=False)
-    assert "in round 1" in judged([(20, 0)], (0, 0.2), has_agreed_steps=False)
+    assert not judged([(1, 0), (1, 0.1)], (0.01, 0.01), more_steps=None)
+    assert "in round 2" in judged([(1, 0), (0, 1)], (0.01, 0.01), more_steps=None)
+    assert "in round 1" in judged([(20, 0)], (0, 0.2), more_steps=None)
+
+
+def test_a_members_own_steps_limit_what_more_steps_can_explain():
+    assert judged([(2, 0)], (0, 0.1), more_steps=15)
+    assert not judged([(2, 0)], (0, 0.1), more_steps=25)
 
 
 def test_statistics_on_another_scale_are_told():

@@ -103,6 +103,16 @@ def test_an_array_that_never_changes_beside_others_is_named(changes_from, hands_
     assert ["but not 2.bias;" in str(each.message) for each in caught] == [True] * count
 
 
+@pytest.mark.parametrize(("changes", "most_steps"), [(7, 7), (1, None)])
+def test_the_steps_of_a_loop_without_batches_are_counted(changes, most_steps):
+    model = network()
+    with StandIn(model, 1).as_peer() as peer, p2pfl.join("bank", model) as federation, torch.no_grad():
+        for _ in federation:
+            for _ in range(changes):
+                model[2].bias += 1
+    assert peer.answers[0]["most_steps"] == most_steps
+
+
 def test_an_idle_member_reads_what_it_does_to_the_others():
     with joined(network()) as federation, pytest.warns(UserWarning, match="shrinks the others'.*evaluation job"):
         list(federation)

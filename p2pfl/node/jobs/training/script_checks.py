@@ -57,7 +57,7 @@ class ScriptChecks:
         self._same = SameValues(charter, peer.transport, neighbors)
         self._code = SameCode(charter, peer.transport, neighbors, self._warn)
         self._warnings_of_same: list[str] = []
-        self._has_agreed_steps = False
+        self._more_steps: int | None = None
         self._ended: RoundEnded | None = None
         self._meet(link.hello)
 
@@ -85,7 +85,8 @@ class ScriptChecks:
     def after_round(self, request: Train, answer: Trained) -> Refusal | None:
         """Check an update before the trainer gets it."""
         training = self._charter.training
-        self._has_agreed_steps = answer.steps is not None and not training.window
+        has_agreed_steps = answer.steps is not None and not training.window
+        self._more_steps = 1 if has_agreed_steps else answer.steps or answer.most_steps  # The others make at least one.
         if fault := update_fault(request, answer, self._charter, self._summed):
             trio.from_thread.run_sync(self._record, fault)
             return Refusal(f"p2pfl.join: {fault}", of_update=True)
@@ -94,7 +95,7 @@ class ScriptChecks:
     def note_update(self, round: int, start: Vector, update: Update) -> None:
         """Note what the trainer has made of the script's answer."""
         if update.steps:
-            self._updates.note_update(round, start, update.vector, has_agreed_steps=self._has_agreed_steps)
+            self._updates.note_update(round, start, update.vector, self._more_steps)
         if update.clipped and not self._was_clipped:
             self._was_clipped = True
             limit = self._charter.training.clip_norm

@@ -70,12 +70,14 @@ class Trained:
         loss: the mean training loss, if the script has reported it.
         kept: the states of the objects in `keep`, in parts, since joining them would copy them.
         steps: how many steps `federation.batches` has counted.
+        most_steps: an upper bound on the steps of any loop, if its framework tells. It stays with the peer.
     """
 
     loss: float | None
     tensors: Mapping[str, RawTensor] = field(default_factory=dict)
     kept: Sequence[bytes | bytearray | memoryview] = ()
     steps: PositiveInt | None = None
+    most_steps: PositiveInt | None = None
 
 
 @dataclass

@@ -1,8 +1,8 @@
 """Compares a member's update with the mean of the others', which is the average without its own share. No I/O.
 
 With equal steps, honest updates have similar lengths. With whole epochs a large member's may be a hundred times as
-long, and nobody knows the others' steps. A long update then counts only with a second sign of too large steps.
-The limits were chosen with benchmarks/script_mistakes.py.
+long, and nobody knows the others' steps. A long update then counts if it is too long even beside a single step of
+theirs, or with a second sign of too large steps. The limits were chosen with benchmarks/script_mistakes.py.
 """
 
 from typing import NamedTuple
@@ -54,7 +54,7 @@ class _Update(NamedTuple):
     round: int
     start: _Sample
     sent: _Sample
-    has_agreed_steps: bool
+    more_steps: int | None
 
 
 class UpdateWatch:
@@ -72,10 +72,13 @@ class UpdateWatch:
         self._first_length = 0.0
         self._has_warned = False
 
-    def note_update(self, round: int, start: Vector, sent: Vector, *, has_agreed_steps: bool) -> None:
-        """Note the vectors before and after local steps. `has_agreed_steps`: all members should make as many."""
+    def note_update(self, round: int, start: Vector, sent: Vector, more_steps: int | None) -> None:
+        """Note the vectors before and after local steps.
+
+        This member has made at most `more_steps` times as many steps as the others; None if that is unknown.
+        """
         self._previous = self._update
-        self._update = _Update(round, self._sample(start), self._sample(sent), has_agreed_steps)
+        self._update = _Update(round, self._sample(start), self._sample(sent), more_steps)
         if self._previous is None:
             self._first_length = _length(self._update.start.parameters)
 
@@ -95,17 +98,18 @@ class UpdateWatch:
         is_long = ratio > max(FAR, 2 * (1 - share) / share)
         examples_ratio = max(1, others * share / (1 - share))  # Weights by examples tell the steps of an epoch.
         warning: str | None
-        if is_long and (
-            update.has_agreed_steps or self._has_large_steps(update, ratio / examples_ratio, others_length)
-        ):
+        if is_long and (self._has_large_steps(update, ratio, examples_ratio, others_length)):
             warning = LONG_UPDATE.format(round=round_text(round), factor=_factor_text(ratio))
         else:
             warning = self._warning_of_statistics(update, of_others.variances, ratio)
         self._has_warned = warning is not None
         return warning
 
-    def _has_large_steps(self, update: _Update, ratio: float, others_length: float) -> bool:
+    def _has_large_steps(self, update: _Update, ratio: float, examples_ratio: float, others_length: float) -> bool:
         """Return whether more steps do not explain an update that is `ratio` times as long as the others'."""
+        if update.more_steps is not None and ratio > update.more_steps:
+            return True
+        ratio /= examples_ratio
         if ratio > 3 * _MOST_STEPS:
             return True
         own = update.sent.parameters - update.start.parameters

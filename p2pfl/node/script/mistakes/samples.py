@@ -35,6 +35,18 @@ def samples_of(model: Any, keys: Collection[str], size: int) -> Samples:
     return {key: _sample(arrays[key], key, size) for key in keys if key in arrays and _has_floats(arrays[key])}
 
 
+def step_counter(model: Any, keys: Collection[str]) -> int:
+    """Return a number that grows by at least 1 with each step of an optimizer, or else not at all."""
+    if is_torch_model(model):  # torch counts the changes that are made in place, except through `.data`.
+        arrays = _arrays(model)
+        return max(
+            (int(arrays[key]._version) for key in keys if key in arrays and not arrays[key].is_inference()), default=0
+        )
+    if is_instance(model, "keras", "Model") and hasattr(getattr(model, "optimizer", None), "iterations"):
+        return int(model.optimizer.iterations.numpy())
+    return 0
+
+
 def _arrays(model: Any) -> dict[str, Any]:
     return dict(bare_model(model).state_dict(keep_vars=True)) if is_torch_model(model) else holder_of(model).leaves()
 

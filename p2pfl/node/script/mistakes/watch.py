@@ -12,7 +12,7 @@ from p2pfl.node.jobs.training.script_messages import Request, Train, Trained
 from p2pfl.node.script.arrays.weights import ArrayWeights
 from p2pfl.node.script.mistakes.local_weights import LocalWeights, warn_if_local
 from p2pfl.node.script.mistakes.overwritten import SAMPLE_SIZE, differing_keys, overwrite_warning
-from p2pfl.node.script.mistakes.samples import frozen_keys, samples_of
+from p2pfl.node.script.mistakes.samples import frozen_keys, samples_of, step_counter
 from p2pfl.node.script.mistakes.shared_folder import SHARED_OUTPUT, WorkingFolder
 from p2pfl.node.script.mistakes.warning import some, warn
 from p2pfl.node.script.opening import FOLDER
@@ -36,6 +36,8 @@ NO_LOOP = (
     "inside `for round in federation`"
 )
 STARTS_FROM_JOB = "p2pfl.join: training starts from the job's weights, and not from those that the script had\n"
+_FEWEST_STEPS = 4
+"""Fewer changes may only have copied the result of many steps into the model."""
 _ROUNDS_TO_CHANGE = 2
 """An array behind one that begins at 0, as in LoRA, has no gradient in the first step."""
 
@@ -75,6 +77,7 @@ class MistakeWatch:
         self._local = LocalWeights(self._trained[:WATCHED_TENSORS])
         self._never_changed = names
         self._rounds_with_change = 0
+        self._steps_before = 0
 
     def begin_loop(self, terms: Terms) -> None:
         """Note that the script has connected, under these terms."""
@@ -93,10 +96,13 @@ class MistakeWatch:
             self._tell_overwritten(own)
         if isinstance(request, Train):
             self._open_round = request.round
+            self._steps_before = step_counter(self._weights.model, self._trained)
             self._local.note_global(self._weights.model)
 
     def note_trained(self, request: Train, answer: Trained) -> None:
-        """Note the end of a round, before its answer is sent."""
+        """Note the end of a round, and give its answer the `most_steps`."""
+        steps = step_counter(self._weights.model, self._trained) - self._steps_before
+        answer.most_steps = steps if steps >= _FEWEST_STEPS else None
         self._open_round = None
         self._local.note_trained(self._weights.model, request.round)
         if is_unchanged(request.tensors, answer.tensors, self._terms.buffers):
