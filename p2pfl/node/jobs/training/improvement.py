@@ -17,7 +17,9 @@ from p2pfl.node.disk.store import KEY_MODE, make_folder, write_atomic
 LOSSES_FILE = "losses.json"
 LEAST_GAIN = 0.05
 CLEAR_LOSS = 0.1
-"""Both are shares of the initial loss, and guesses."""
+LARGE_LOSS = 0.5
+"""All are shares of the initial loss. The first two are guesses. Honest fine-tuning on few or shifted rows often
+raised it by less than the third, in benchmarks/script_mistakes.py."""
 
 
 class Remark(NamedTuple):
@@ -62,7 +64,9 @@ def no_improvement(run: Path, *, had_far_averages: bool) -> Remark | None:
     change = f"this member's held-out loss went from {initial:.4g} to {last:.4g}"
     advice = "compare the members' learning rates and preprocessing"
     if math.isnan(last) or last > initial + CLEAR_LOSS * abs(initial):
-        return Remark(f"the model is worse than the initial one; {change}; {advice}", is_warning=True)
+        may_be_honest = last <= initial + LARGE_LOSS * abs(initial) and not had_far_averages
+        text = f"the model is worse than the initial one; {change}; {advice}"
+        return Remark(text, is_warning=continues or not may_be_honest)
     if continues:
         return None
     finding = f"the model is little or no better than the initial one; {change}"
