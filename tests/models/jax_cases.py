@@ -5,6 +5,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
+import torch
 from flax import linen, nnx
 from flax.core import freeze
 
@@ -15,6 +16,7 @@ from p2pfl.node.script.arrays.holders import holder_of
 from p2pfl.node.script.arrays.leaves import new_array
 from p2pfl.node.script.frameworks import weights_of
 from tests.models.joining import banks, rounds_that_add
+from tests.node.script.stand_in import StandIn
 
 
 def variables(value):
@@ -53,6 +55,17 @@ def test_an_average_does_not_share_the_lent_memory():
     weights.write({"weight": RawTensor.of(lent)})
     lent[:] = 7
     assert (weights.model["weight"] == 1).all()
+
+
+def test_a_state_from_inside_a_round_is_called_local():
+    model = nnx.Linear(2, 2, use_bias=False, rngs=nnx.Rngs(0))
+    peer = StandIn(torch.nn.ParameterDict({"kernel": torch.zeros(2, 2)}), 2, lambda _, trained: trained / 3)
+    with peer.as_peer(), p2pfl.join("bank", model) as federation:
+        for _ in federation:
+            best = jax.tree.map(lambda values: values + 1, nnx.state(model))
+            nnx.update(model, best)
+    with pytest.warns(UserWarning, match="local weights"):
+        nnx.update(model, best)
 
 
 def test_a_donated_model_is_named():

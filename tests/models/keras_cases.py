@@ -88,6 +88,18 @@ def line(optimizer):
     return model, StandIn(torch.nn.Sequential(torch.nn.ParameterDict({"kernel": torch.zeros(2, 1)})), 6)
 
 
+def test_steps_are_counted_and_a_checkpoint_of_fit_is_called_local(tmp_path):
+    model, peer = line(keras.optimizers.SGD(0.001))
+    peer.average = lambda _, trained: trained / 2
+    best = keras.callbacks.ModelCheckpoint(tmp_path / "best.weights.h5", save_weights_only=True)
+    with peer.as_peer(), p2pfl.join("bank", model) as federation:
+        for _ in federation:
+            model.fit(INPUTS, INPUTS[:, :1], batch_size=2, verbose=0, callbacks=[best])
+    assert {answer["most_steps"] for answer in peer.answers} == {4}
+    with pytest.warns(UserWarning, match="local weights"):
+        model.load_weights(tmp_path / "best.weights.h5")
+
+
 def test_ema_is_refused_before_the_first_step():
     model, peer = line(keras.optimizers.SGD(use_ema=True))
     with pytest.raises(InvalidConfig, match="use_ema"), peer.as_peer(), p2pfl.join("bank", model) as federation:

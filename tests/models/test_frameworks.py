@@ -149,4 +149,4 @@ def test_a_member_with_another_order_of_classes_is_refused_and_the_others_wait_f
             their_rounds.get(timeout=120)
         assert member(folders[0], ["cat", "dog"], Queue()) == others[0].result() == others[1].result()
     assert refused_rounds.empty()
-    assert "same['classes'] differs at bank-0" in read_warnings(folders[1] / "run")[0]
+    assert not any("same[" in line for line in read_warnings(folders[1] / "run"))  # The difference is settled.

@@ -1,6 +1,7 @@
 """Takes a few values from a model of any framework. Unlike `Weights.read`, one rank can do that alone."""
 
 import math
+import sys
 from collections.abc import Collection
 from typing import Any
 
@@ -43,7 +44,7 @@ def step_counter(model: Any, keys: Collection[str]) -> int:
             (int(arrays[key]._version) for key in keys if key in arrays and not arrays[key].is_inference()), default=0
         )
     if is_instance(model, "keras", "Model") and hasattr(getattr(model, "optimizer", None), "iterations"):
-        return int(model.optimizer.iterations.numpy())
+        return int(sys.modules["keras"].ops.convert_to_numpy(model.optimizer.iterations))
     return 0
 
 
