@@ -16,7 +16,7 @@ from p2pfl.core.errors import RemoteError, StreamReset, TransportError
 from p2pfl.core.ids import PeerId
 from p2pfl.core.untrusted import MAX_MEMBERS
 from p2pfl.node.network.budget import Allowance
-from p2pfl.node.network.requests import decode, encode, read_answer, write_frame
+from p2pfl.node.network.requests import decode, encode, read_answer, write_frame, write_last_frame
 from p2pfl.node.network.transport import DuplexStream, PeerTransport
 
 PROTOCOL = "/p2pfl/reach/1"
@@ -64,7 +64,7 @@ class Reach:
         with trio.move_on_after(SEARCH_SECONDS):
             await self._allowances[stream.peer].spend(1.0)
             places = await self._search(await _read(stream))
-            await write_frame(stream, encode(Reached(places)), LENGTH_BYTES)
+            await write_last_frame(stream, encode(Reached(places)), LENGTH_BYTES)
 
     async def _search(self, question: Reached) -> tuple[int, ...]:
         everybody = set(range(len(self._roster)))

@@ -13,6 +13,7 @@ its own fields go into the array, one by one. A message may have a method `valid
 """
 
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from dataclasses import fields, is_dataclass
 from functools import cache
 from typing import Annotated, Any, ClassVar, Protocol, TypeVar, get_type_hints
@@ -51,6 +52,13 @@ Hash = Annotated[bytes, Field(min_length=32, max_length=32)]
 async def write_frame(stream: DuplexStream, body: bytes, length_bytes: int) -> None:
     """Send a frame."""
     await stream.write(len(body).to_bytes(length_bytes, "big") + body)
+
+
+async def write_last_frame(stream: DuplexStream, body: bytes, length_bytes: int) -> None:
+    """Send a frame, and wait until the receiver ends the stream. An earlier reset would drop what it has not read."""
+    await write_frame(stream, body, length_bytes)
+    with suppress(StreamReset):
+        await stream.read_into(memoryview(bytearray(1)))
 
 
 async def read_frame(stream: DuplexStream, max_bytes: int, length_bytes: int) -> bytes | None:

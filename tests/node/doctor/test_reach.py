@@ -5,14 +5,15 @@ from unittest.mock import AsyncMock
 
 import pytest
 import trio
-from trio.testing import MockClock
+from trio.testing import MockClock, wait_all_tasks_blocked
 
 from p2pfl.core.charter import BaseCharter
 from p2pfl.core.errors import StreamReset, Unreachable, WrongCharter
 from p2pfl.node.doctor.findings import Environment, Level
 from p2pfl.node.doctor.member_checks import member_findings
 from p2pfl.node.doctor.probes import Visit
-from p2pfl.node.monitoring.reach import Reach
+from p2pfl.node.monitoring.reach import LENGTH_BYTES, Reach, Reached
+from p2pfl.node.network.requests import encode, write_frame
 from tests.memory import MemoryLane
 from tests.pump import charter_for
 from tests.trio_tools import trio_test
@@ -68,6 +69,18 @@ def test_a_silent_or_older_member_hides_only_those_behind_it(links, silent, old,
 def test_a_search_that_collides_with_another_asks_again():
     connected, _ = trio.run(search, "ab bc cd", "", "", "c", clock=MockClock(autojump_threshold=0))
     assert connected == "abcd"
+
+
+@trio_test
+async def test_a_stream_stays_open_until_the_answer_is_read():
+    there, back = MemoryLane("a", "b"), MemoryLane("b", "a")
+    reach = Reach(SimpleNamespace(identity="b", is_connected=lambda _: False), ROSTER)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(reach.serve, stream_end("a", back, there))
+        await write_frame(there, encode(Reached(())), LENGTH_BYTES)
+        await wait_all_tasks_blocked()
+        assert nursery.child_tasks
+        await there.reset()
 
 
 @trio_test
