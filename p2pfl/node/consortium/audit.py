@@ -284,11 +284,14 @@ def _check_job(report: Audit, ledger: Ledger, passport: Passport) -> str:
         if name in participants.members and (count := Count.stated_in(stated.figures)) is not None:
             report.rounds[name] = asdict(count)
     report.named_by = _members_naming(job, participants, end.result)
-    agreeing = agreeing_members(job, participants.members, report.sealed_by)
-    if close := sorted({*agreeing} - {*report.named_by}):
-        report.notes.append(f"{', '.join(close)}: their models agree with it within averaging.tolerance, as they state")
-    if others := sorted(participants.members.keys() - {*report.named_by, *agreeing}):
+    if others := sorted(participants.members.keys() - {*report.named_by}):
         report.notes.append(f"{', '.join(others)}: no such result is named in this file")
+    # Substitution: a member can settle honestly, and then name any model. The others do not vouch for that one.
+    if set(agreeing_members(job, participants.members, report.sealed_by)) - {*report.named_by}:
+        report.notes.append(
+            "on a graph, results can differ within averaging.tolerance; that this one is so close to the others "
+            f"rests on the word of {', '.join(report.named_by)}"
+        )
     return end.result
 
 

@@ -71,6 +71,7 @@ from p2pfl.node.jobs.training.improvement import note_continued
 from p2pfl.node.jobs.training.job_steps import JobSteps
 from p2pfl.node.jobs.training.participation import own_figures
 from p2pfl.node.jobs.training.round_log import begin_log
+from p2pfl.node.jobs.training.settled_model import agrees_with_result
 from p2pfl.node.jobs.training.star_price import starless_warnings
 from p2pfl.node.jobs.training.summary import SCRIPT, summarize
 from p2pfl.node.jobs.training.unfinished import average_rounds
@@ -478,7 +479,8 @@ def _initial_model_warnings(job: OwnJob[Charter]) -> tuple[str, ...]:
     if earlier is None or not (average := earlier.folder / RUN_FOLDER / AVERAGE_FILE).exists():
         return (f"this member has no result of job {job_id}, and cannot tell whether this one begins with it",)
     averaged_names = tensors_in(average).keys()  # The initial model may have further tensors, which are not compared.
-    initial_digest = tensors_digest(job.files / job.charter.model.file, averaged_names)
+    initial = job.files / job.charter.model.file
+    initial_digest = tensors_digest(initial, averaged_names)
     warnings: tuple[str, ...] = ()
     if earlier.result is None:
         own = f"this member's last average, after {counted(average_rounds(average.parent), 'round')}"
@@ -489,7 +491,7 @@ def _initial_model_warnings(job: OwnJob[Charter]) -> tuple[str, ...]:
                 f"job {job_id} is unfinished, and the initial model is not {own}; {job.proposer} may have stopped in "
                 "another round or group, which this member cannot check",
             )
-    elif initial_digest != earlier.result:
+    elif initial_digest != earlier.result and not agrees_with_result(initial, earlier.folder):
         return (f"the initial model is not this member's result of job {job_id}",)
     earlier_members = earlier.datasets.keys()
     newcomers = ", ".join(name for name in job.charter.names() if name not in earlier_members)
