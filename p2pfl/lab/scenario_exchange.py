@@ -128,6 +128,7 @@ class ScenarioExchange:
 
     def _averaging(self) -> Exchange:
         """Return the innermost parts of an exchange, which keep nothing between rounds."""
+        exchange: Exchange
         exchange = Mixing(self._schedule) if isinstance(self._rule, Mean) else Robust(self._schedule, self._rule)
         if self._scenario.ends_in_one_group:
             exchange = Global(exchange, self._scenario.training.rounds, self._schedule)

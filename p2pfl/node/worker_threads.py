@@ -16,7 +16,7 @@ THREADS = max(1, (os.cpu_count() or 1) - 1)
 """Most computations at a time. The loop needs a core, too, and further threads only evict each other's cached data."""
 
 
-WriteRecord = Callable[[Record], tuple[Vector, Bytes, Vector | None] | None]
+WriteRecord = Callable[[Record], tuple[Vector, Bytes | None, Vector | None] | None]
 """Writes a record durably. For a checkpoint, it returns the base, the results and the update as they are stored."""
 
 
