@@ -162,4 +162,5 @@ def verify_types(answer: Answer) -> None:
     """Check the JSON of an answer from another machine. Raises pydantic's `ValidationError`."""
     for each in fields(answer):
         if each.name not in _NOT_JSON:
-            TypeAdapter(each.type).validate_python(getattr(answer, each.name), strict=True)
+            annotation: Any = each.type
+            TypeAdapter(annotation).validate_python(getattr(answer, each.name), strict=True)

@@ -82,7 +82,7 @@ def _wait_for_script(run: Path, script_pid: str | None, averaging: AveragingTerm
     make_folder(run)
     link = ScriptLink(run, averaging)
     own = {name: tensor_of(raw) for name, raw in link.hello.tensors.items()}
-    stored = {"own": own, "examples": link.hello.examples, "evaluates": link.hello.evaluates}
+    stored: dict[str, object] = {"own": own, "examples": link.hello.examples, "evaluates": link.hello.evaluates}
     write_atomic(run / HELLO_FILE, encode(stored, "the script's model"), KEY_MODE)
     return link
 
