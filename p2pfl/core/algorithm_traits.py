@@ -91,20 +91,23 @@ _ROWS = (
     Traits("k-gt", vectors=2),
     Traits("partial-sharing", shares_a_part=True, in_own_loop=True),
     Traits(
-        "push-sum", not_for_peers="is for links that work in one direction, but a charter's work in both; use local-sgd"
+        "push-sum",
+        not_for_peers="push-sum is for links that work in one direction, but a charter's work in both; use local-sgd",
     ),
     Traits(
         "choco-sgd",
         compresses=True,
-        not_for_peers="needs a copy of each neighbor's state, which peers do not keep; use local-sgd",
+        not_for_peers="choco-sgd needs a copy of each neighbor's state, which peers do not keep; use local-sgd",
     ),
     Traits(
         "d2",
-        not_for_peers="needs the same mixing matrix in every round, and an absent peer changes it; "
+        not_for_peers="d2 needs the same mixing matrix in every round, and an absent peer changes it; "
         "use k-gt with one local step",
     ),
     Traits(
-        "ad-psgd", is_asynchronous=True, not_for_peers="has no rounds, and runs only in the simulator; use local-sgd"
+        "ad-psgd",
+        is_asynchronous=True,
+        not_for_peers="ad-psgd has no rounds, and runs only in the simulator; use local-sgd",
     ),
 )
 TRAITS: Mapping[str, Traits] = MappingProxyType({row.name: row for row in _ROWS})

@@ -30,7 +30,7 @@ def algorithm_of(training: TrainingTerms, averaging: AveragingTerms) -> Algorith
     algorithm = make_algorithm(training.algorithm, training.options or {})
     name = traits.name
     if traits.not_for_peers:
-        raise InvalidConfig(f"training.options: {name} {traits.not_for_peers}")
+        raise InvalidConfig(f"training.options: {traits.not_for_peers}")
     if algorithm.single_step and training.local_steps != 1:
         raise InvalidConfig(
             f"training.local_steps: {name} makes one step a round, not {training.local_steps}; set 1, or choose k-gt"

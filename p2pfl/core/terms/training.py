@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 else:
     Algorithm = Literal[tuple(name for name, traits in TRAITS.items() if not traits.not_for_peers)]
 NOT_FOR_PEERS: Mapping[str, str] = MappingProxyType(
-    {name: f"{name} {traits.not_for_peers}" for name, traits in TRAITS.items() if traits.not_for_peers}
+    {name: traits.not_for_peers for name, traits in TRAITS.items() if traits.not_for_peers}
 )
 """The algorithms that only the simulator has, with the reason."""
 MAX_WITH_PATIENCE = 10_000
