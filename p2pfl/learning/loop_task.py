@@ -14,8 +14,6 @@ from p2pfl.learning.task_contract import Task
 if TYPE_CHECKING:
     from torch import Tensor, nn
 
-    from p2pfl.learning.trainers.local_steps import LocalSteps
-
 
 class LoopTask(Task):
     """A model and the loop that trains it, with its own loaders, optimizers and data of any size.
@@ -58,11 +56,6 @@ class LoopTask(Task):
 
 class ScriptLoop(LoopTask):
     """A loop that runs in a script with `p2pfl.join`. While no script is connected, `evaluate` returns no metrics."""
-
-    def make_steps(self, local_steps: int) -> LocalSteps | None:
-        """Return local steps that work on vectors; None to have `train` and `evaluate` called with a model."""
-        del local_steps
-        return None
 
     def wait_for_script(self) -> None:
         """Return when a script is connected."""

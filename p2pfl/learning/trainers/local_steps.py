@@ -3,7 +3,7 @@
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Protocol, runtime_checkable
 
 from torch import nn
 
@@ -86,6 +86,14 @@ class LocalSteps(ABC):
             restore_trainer: restores the trainer's part of the checkpoint. It is called once `values` are known to fit
                 and before this object changes, so that a checkpoint that does not fit changes neither.
         """
+
+
+@runtime_checkable
+class MakesSteps(Protocol):
+    """A task that brings its own local steps, as that of a script does."""
+
+    def make_steps(self, local_steps: int) -> LocalSteps:
+        """Return them, for the charter's number of steps in a round."""
 
 
 def verify_finite(round: int, what: str, value: float) -> None:

@@ -34,7 +34,7 @@ from p2pfl.learning.task import Data, Task
 from p2pfl.learning.tensor_codec import DECODE_ERRORS, Encoding, decode
 from p2pfl.learning.tensor_names import running_statistics, running_variances
 from p2pfl.learning.trainers.algorithm_trainer import AlgorithmRounds
-from p2pfl.learning.trainers.local_steps import LocalSteps
+from p2pfl.learning.trainers.local_steps import LocalSteps, MakesSteps
 from p2pfl.learning.trainers.loop_steps import LoopSteps
 from p2pfl.learning.trainers.private_trainer import ExampleNoise, PrivateSteps
 from p2pfl.learning.trainers.ranges import SumEncoding, SumTerms, positions_of
@@ -294,8 +294,8 @@ def _exact_steps(
     task: Task, data: Data, local_steps: int, batch_size: int, seed: int, device: torch.device
 ) -> LocalSteps:
     """Return the local steps of a task, without noise."""
-    if isinstance(task, ScriptLoop) and (of_script := task.make_steps(local_steps)) is not None:
-        return of_script
+    if isinstance(task, ScriptLoop) and isinstance(task, MakesSteps):
+        return task.make_steps(local_steps)
     if isinstance(task, LoopTask) and isinstance(data.train, LoopData):
         return LoopSteps(task, data.train, local_steps, batch_size, seed, device)
     return TaskSteps(task, data, batch_size, seed, device)

@@ -51,7 +51,7 @@ class Training(TrainingTerms):
             and longer at a slow peer, which so makes fewer. 0: no limit.
     """
 
-    algorithm: Name = "d-psgd"  # type: ignore[assignment]
+    algorithm: Name = "d-psgd"
     options: dict[str, Any] = Field(default_factory=dict)
     learning_rate: Annotated[float, Field(ge=0, allow_inf_nan=False)] = 0.0
     learning_rate_factor: Annotated[float, Field(gt=0, allow_inf_nan=False)] = 1.0
