@@ -127,3 +127,12 @@ def test_the_kernel_under_lora_is_frozen_and_statistics_are_not():
     model = keras.Sequential([keras.Input((2,)), keras.layers.Dense(2), keras.layers.BatchNormalization()])
     model.layers[0].enable_lora(1)
     assert holder_of(model).frozen() == ["0.kernel"]
+
+
+def test_a_corrected_learning_rate_survives_the_kept_optimizer():
+    model = keras.Sequential([keras.Input((2,)), keras.layers.Dense(1)])
+    state = b"".join(weights_of(model, [keras.optimizers.Adam(10.0)]).kept_state())
+    corrected = keras.optimizers.Adam(0.1)
+    with pytest.warns(UserWarning, match="was 10 before the restart"):
+        weights_of(model, [corrected]).restore(state)
+    assert float(corrected.learning_rate.numpy()) == pytest.approx(0.1)

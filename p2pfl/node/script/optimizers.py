@@ -1,17 +1,23 @@
 """Stores and restores what the `state_dict` of a torch optimizer lacks, or refuses to give."""
 
 import warnings
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
+from weakref import WeakKeyDictionary
 
 from torch import Tensor
 from torch.optim import Optimizer
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.node.script.arrays.leaves import is_instance
+from p2pfl.node.script.corrected_rate import correction
 
 Groups = Sequence[Sequence[tuple[str | None, bool]]]
 """For each tensor of each parameter group: its key in the model, if it has one, and whether it requires a gradient."""
+_RATES_OF_GROUP = ("lr", "initial_lr", "max_lr", "min_lr")
+_RATES_OF_SCHEDULE = ("base_lrs", "max_lrs", "_last_lr")
+_FIRST_RATES: WeakKeyDictionary[Any, list[float]] = WeakKeyDictionary()
+"""By optimizer. One that joins again, as in a notebook, may have had its rates changed by the loop."""
 
 
 def groups_of(kept: Any, model_state: Mapping[str, Tensor]) -> Groups:
@@ -43,6 +49,37 @@ def restore_groups(optimizer: Any, groups: Groups, model_state: Mapping[str, Ten
                 "the model; add that group before p2pfl.join"
             )
         optimizer.add_param_group({"params": parameters})
+
+
+def first_rates(kept: Any) -> list[float]:
+    """Return the rate with which each group of a torch optimizer began, or 0; nothing for any other object."""
+    if not isinstance(kept, Optimizer):
+        return []
+    rates = [float(group.get("initial_lr", group.get("lr")) or 0) for group in kept.param_groups]
+    return _FIRST_RATES.setdefault(kept, rates)
+
+
+def correct_rates(keep: Sequence[Any], earlier_rates: Sequence[Sequence[float]]) -> None:
+    """Scale torch's restored optimizers and schedules. `earlier_rates` has the earlier `first_rates` of each object."""
+    for optimizer, earlier in zip(keep, earlier_rates, strict=False):
+        for index, (before, now) in enumerate(zip(earlier, first_rates(optimizer), strict=False)):
+            group = optimizer.param_groups[index]
+            factor = correction(before, now, float(group.get("lr") or 0), is_scheduled="initial_lr" in group)
+            if factor == 1:
+                continue
+            group.update({key: group[key] * factor for key in _RATES_OF_GROUP if key in group})
+            for schedule in set(_schedules(keep, optimizer)):
+                for name in vars(schedule).keys() & _RATES_OF_SCHEDULE:
+                    getattr(schedule, name)[index] *= factor
+
+
+def _schedules(objects: Sequence[Any], optimizer: Any) -> Iterator[Any]:
+    for each in objects:
+        schedule = each.scheduler if is_instance(each, "accelerate.scheduler", "AcceleratedScheduler") else each
+        is_schedule = is_instance(schedule, "torch.optim.lr_scheduler", "LRScheduler")
+        if is_schedule and schedule.optimizer.param_groups is optimizer.param_groups:  # Either may be a wrapper.
+            yield schedule
+            yield from _schedules(getattr(schedule, "_schedulers", ()), optimizer)
 
 
 def warn_of_lost_accountant(keep: Sequence[Any]) -> None:

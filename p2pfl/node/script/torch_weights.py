@@ -22,7 +22,14 @@ from p2pfl.learning.tensor_codec import decode, encode_in_parts
 from p2pfl.learning.trainers.kept_state import load_into, state_of
 from p2pfl.node.script import shards
 from p2pfl.node.script.jump_watch import JumpWatch
-from p2pfl.node.script.optimizers import groups_of, restore_groups, storable, warn_of_lost_accountant
+from p2pfl.node.script.optimizers import (
+    correct_rates,
+    first_rates,
+    groups_of,
+    restore_groups,
+    storable,
+    warn_of_lost_accountant,
+)
 from p2pfl.node.script.weights import Evaluate, Mark, Parts, grid_of
 
 OF_RANKS = "ranks"
@@ -54,6 +61,7 @@ class TorchWeights:
         self.model = model
         self.is_first_rank = True
         self._keep = keep
+        self._rates = [first_rates(each) for each in keep]
         self._storables = [storable(each) for each in keep]
         self._jump_watch = JumpWatch(self._state, keep)
 
@@ -133,7 +141,7 @@ class TorchWeights:
         states = [shards.with_plain_shards(state_of(each)) for each in self._storables]
         model_state = self._state()
         groups = [groups_of(each, model_state) for each in self._keep]
-        kept: dict[str, object] = {"kinds": self._kinds(), "states": states, "groups": groups}
+        kept: dict[str, object] = {"kinds": self._kinds(), "states": states, "groups": groups, "rates": self._rates}
         return encode_in_parts(kept, "p2pfl.join: the state of what is kept")
 
     def restore(self, kept_state: bytes) -> None:
@@ -159,6 +167,7 @@ class TorchWeights:
                     f"p2pfl.join: {kind} in keep refuses its state from before the restart: {error}; make it as it "
                     "was then"
                 ) from error
+        correct_rates(self._keep, kept.get("rates", ()))  # 0.4.0 has stored none.
 
     def _kinds(self) -> list[str]:
         return [type(each).__name__ for each in self._keep]

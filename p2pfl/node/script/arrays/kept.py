@@ -13,7 +13,8 @@ import numpy as np
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.learning.raw_tensor import RawTensor, from_safetensors, to_safetensors
 from p2pfl.node.script.arrays.holders import FlaxObject, KerasOptimizer, Nest, tensors_in
-from p2pfl.node.script.arrays.leaves import is_instance
+from p2pfl.node.script.arrays.leaves import is_instance, shape_of, values_of
+from p2pfl.node.script.corrected_rate import correction
 
 _Holder = Nest | FlaxObject | KerasOptimizer
 
@@ -39,6 +40,7 @@ class Kept:
                 self._plain.append(each)
             else:
                 self._holders[str(index)] = _holder_of(each, model)
+        self._first_rates = self._rates()
         self.state()  # What cannot be stored is refused now, and not after a round's work.
 
     def state(self) -> bytes:
@@ -51,7 +53,8 @@ class Kept:
             raise InvalidConfig(
                 f"p2pfl.join: a state in keep is not plain: {error}; keep arrays in a dict, or use numpy's default_rng"
             ) from error
-        return b"".join(to_safetensors(self._tensors(), {"kinds": json.dumps(self._class_names), "plain": plain}))
+        metadata = {"kinds": json.dumps(self._class_names), "plain": plain, "rates": json.dumps(self._first_rates)}
+        return b"".join(to_safetensors(self._tensors(), metadata))
 
     def restore(self, state: bytes) -> None:
         """Give the objects what `state` returned before a restart.
@@ -75,10 +78,27 @@ class Kept:
                 f"p2pfl.join: the array {name} in keep is missing, new, or of another shape since the restart; "
                 "make all arrays of keep before p2pfl.join"
             )
+        for name, before in json.loads(metadata.get("rates", "{}")).items():  # 0.4.0 has stored none.
+            stored = tensors[name].numbers()
+            factor = correction(before, self._first_rates.get(name, 0), stored.item())
+            tensors[name] = RawTensor.of(np.asarray(stored * factor, stored.dtype))
         for index, holder in self._holders.items():
             holder.write({key: tensors[f"{index}.{key}"] for key in holder.leaves()})
         for each, plain in zip(self._plain, json.loads(metadata["plain"]), strict=True):
             _load_plain_state(each, plain)
+
+    def _rates(self) -> dict[str, float]:
+        """Return the learning rates that are arrays, by name: Keras's, and those of optax's `inject_hyperparams`."""
+        rates = {}
+        for index, holder in self._holders.items():
+            for key, leaf in holder.leaves().items():
+                if isinstance(holder, KerasOptimizer):
+                    is_rate = holder.value.variables[int(key)].name == "learning_rate"
+                else:
+                    is_rate = key.endswith("hyperparams.learning_rate")
+                if is_rate and not shape_of(leaf):
+                    rates[f"{index}.{key}"] = values_of(leaf, key).numbers().item()
+        return rates
 
     def _tensors(self) -> dict[str, RawTensor]:
         tensors: dict[str, RawTensor] = {}
