@@ -1,5 +1,6 @@
 """Chooses `model.constant` for a script's job. p2pfl cannot run a script's model, so only a trial sees what changes."""
 
+import json
 from collections.abc import Callable, Collection
 from pathlib import Path
 
@@ -9,10 +10,12 @@ from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.terms.task import MAX_NAMES
 from p2pfl.learning.constants import apply_constants, float_buffers, huge_buffers, store_constants, tensors_of
-from p2pfl.learning.loading.weights import some
+from p2pfl.learning.loading.weights import read_weights, some
+from p2pfl.learning.starting_point import KINDS
 from p2pfl.learning.task import load_agreed_task, make_model
 from p2pfl.learning.tensor_names import running_statistics
 from p2pfl.learning.vector import layout, names_of
+from p2pfl.node.disk.start_file import metadata_in
 
 
 def constant_buffers_of_script(
@@ -48,6 +51,19 @@ def constant_buffers_of_script(
     integers = sorted(constant.difference(floats), key=lambda name: (-tensors[name].nbytes, name))
     names = tuple(sorted([*floats, *integers][:MAX_NAMES]))
     return names if names or (buffers and named is not None) else None
+
+
+def verify_has_constants(start: Path) -> None:
+    """Raise `InvalidConfig` if a start file is a member's result without its constants, which no script would fit."""
+    metadata = metadata_in(start)
+    if "member" not in metadata:
+        return
+    kinds = json.loads(metadata.get(KINDS, "{}"))
+    if missing := sorted({*kinds.get("frozen", ()), *kinds.get("buffers", ())} - read_weights(start).keys()):
+        raise InvalidConfig(
+            f"{start}: lacks {some(missing)}, since a run's own file has no large constants; start from the file that "
+            "p2pfl export writes"
+        )
 
 
 def _first_names(model: nn.Module, buffers: Collection[str]) -> set[str]:

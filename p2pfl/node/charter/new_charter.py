@@ -42,7 +42,7 @@ from p2pfl.learning.trainers.ranges import is_large
 from p2pfl.learning.trainers.trial import constant_buffers
 from p2pfl.learning.vector import flatten, layout, save_model, untrained
 from p2pfl.node.charter.cohorts import with_cohorts
-from p2pfl.node.charter.constant_buffers import constant_buffers_of_script, with_spared_buffers
+from p2pfl.node.charter.constant_buffers import constant_buffers_of_script, verify_has_constants, with_spared_buffers
 from p2pfl.node.charter.default_bounds import with_bounds
 from p2pfl.node.charter.defaults import new_draft, with_defaults
 from p2pfl.node.charter.draft_settings import with_settings
@@ -295,6 +295,9 @@ def _with_initial_model(
         names_seed: whether the terms should name the seed. Releases before 0.3.0 refuse such terms.
         constant: see `draft_charter`.
     """
+    is_script = isinstance(loaded.task, Script)
+    if is_script and (start := start_of(loaded.task)) is not None and start.is_file():
+        verify_has_constants(start)
     model = untrained(loaded.task, seed, tell)
     named_seed = None
     # Releases before 0.3.0 do not have version 3 of `tabular` anyway, so its charters always name the seed.
@@ -303,7 +306,6 @@ def _with_initial_model(
         _draw_weights(model, draft.task.source, named_seed)
 
     averaged_terms = _averaged_terms(draft, loaded.task, model, data)
-    is_script = isinstance(loaded.task, Script)
     if is_script and (names := constant_buffers_of_script(draft, model, constant, tell)) is not None:
         averaged_terms = {"averaged": "trained", "constant": names}
     # Some tensors are not averaged. The task stores them, and the model gets their names, so `layout` leaves them out.

@@ -83,7 +83,8 @@ class Terms:
 def read_terms(path: Path) -> Terms:
     """Return the terms of a charter's file. Raises `InvalidConfig` if it or its initial model cannot be read."""
     text = read_text(path, "the charter")
-    model = parse_charter(text, str(path)).model
+    charter = parse_charter(text, str(path))
+    model = charter.model
     initial = path.parent / model.file
     try:
         with safe_open(initial, "np") as file:
@@ -98,7 +99,8 @@ def read_terms(path: Path) -> Terms:
         if first in buffers:
             buffers.append(name)
             tied[name] = tied.get(first, first)
-    first_names = {*kinds.get("frozen", ()), *(model.constant or ())} if model.averaged else set()
+    frozen = kinds.get("frozen", ()) if charter.task.source == "script" else ()  # A task's code decides that itself.
+    first_names = {*frozen, *(model.constant or ())} if model.averaged else set()
     constants = [name for name in shapes if kinds.get("tied", {}).get(name, name) in first_names]
     return Terms(text, str(initial), shapes, buffers, tied, constants)
 

@@ -6,6 +6,7 @@ corrected one takes over the same round.
 
 from collections.abc import Callable, Collection
 
+import numpy as np
 import trio
 
 from p2pfl.core.errors import InvalidConfig
@@ -15,7 +16,9 @@ from p2pfl.core.text import round_text
 from p2pfl.core.trace import Event, RoundEnded
 from p2pfl.crypto.masking.sum_header import WEIGHT_ONE
 from p2pfl.gossip.overlay.plan import Plan
+from p2pfl.learning.constants import float_buffers
 from p2pfl.learning.loading.members import is_personal
+from p2pfl.learning.loading.weights import some
 from p2pfl.learning.trainers.rounds import Trained as Update
 from p2pfl.node.disk.warnings_file import add_warning, remove_warning
 from p2pfl.node.jobs.training.same_code import SameCode
@@ -34,6 +37,10 @@ _CLIPPED_BY_MISTAKE = (
     "check the learning rate, the number of steps and the scale of the inputs, or agree on a larger one"
 )
 _CLIPPED_FOR_NOISE = "with differential privacy a small factor is usual; for a large one, lower the learning rate"
+NOISY_BUFFERS = (
+    "training has not changed {names} in {round}, but privacy.noise will, which ruins a mask, a table or a frozen "
+    "batch norm; if they are constant, propose a new job with --like a trial, or with their names as its key constant"
+)
 
 
 class ScriptChecks:
@@ -54,6 +61,7 @@ class ScriptChecks:
         self._record = record
         self._charter = charter = peer.federation.charter
         self._summed = [name for name, _ in peer.trainer.model.named_parameters() if not is_personal(charter, name)]
+        self._noisy_buffers = [] if charter.budget is None else float_buffers(peer.trainer.model)
         self._same = SameValues(charter, peer.transport, neighbors)
         self._code = SameCode(charter, peer.transport, neighbors, self._warn)
         self._warnings_of_same: list[str] = []
@@ -90,6 +98,7 @@ class ScriptChecks:
         if fault := update_fault(request, answer, self._charter, self._summed):
             trio.from_thread.run_sync(self._record, fault)
             return Refusal(f"p2pfl.join: {fault}", of_update=True)
+        self._warn_of_noisy_buffers(request, answer)
         return None if self._link.has_trained else trio.from_thread.run_sync(self._accept_first_update)
 
     def note_update(self, round: int, start: Vector, update: Update) -> None:
@@ -121,6 +130,19 @@ class ScriptChecks:
         share = self._own_share(ended)
         if 0 < share < 1 and (warning := self._updates.warning_for(round, average, share, len(ended.heard))):
             self._warn(warning)
+
+    def _warn_of_noisy_buffers(self, request: Train, answer: Trained) -> None:
+        """Look once for constants that the charter does not name, as when it got its noise after it was drafted."""
+        names, self._noisy_buffers = self._noisy_buffers, []
+        unchanged = [
+            name
+            for name in names
+            if name in answer.tensors
+            and np.array_equal(request.tensors[name].numbers(), answer.tensors[name].numbers())
+        ]
+        if unchanged:
+            warning = NOISY_BUFFERS.format(names=some(unchanged), round=round_text(request.round))
+            trio.from_thread.run_sync(self._warn, warning)
 
     def _own_share(self, ended: RoundEnded) -> float:
         plan = self._peer.plan
