@@ -122,6 +122,11 @@ def test_approval_says_what_the_losses_of_scripts_show(banks, script, masks, own
         assert "noise that your script adds does not cover" in text
 
 
+def test_approval_says_that_scripts_send_hashes_of_their_code(banks, script):
+    job, _, _ = propose(banks, **script)
+    assert "hashes of your script" in summarize(job.terms()).others_learn
+
+
 def test_an_old_member_cannot_split_the_one_sum_of_a_job_with_patience(banks, script):
     _, charter, _ = propose(banks, training={"patience": 5}, **script)
     invited = tuple(f"bank-{letter}" for letter in "abcdefghijklmnop")

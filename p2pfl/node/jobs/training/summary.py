@@ -86,6 +86,8 @@ def _learns(charter: Charter, judgment: Judgment) -> str:
         parts.append("your number of rows" if averaging.weight_classes is None else "roughly how many rows you have")
     if averaging.defense == "norm-check":
         parts.append("random projections of your update")
+    if charter.task.source == SCRIPT:
+        parts.append("hashes of your script and its local modules, unless it gives compare_code=False")
     if judgment.weaker:
         parts.append(f"WEAKER settings: {', '.join(each.setting for each in judgment.weaker)}")
     return "; ".join(parts)
