@@ -9,12 +9,10 @@ from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.settings import merged, parse_toml, validate
 from p2pfl.core.terms import SecurityTerms, TrainingTerms
+from p2pfl.node.charter.inherited_clip import changes_of_updates
 from p2pfl.node.disk.charter_file import CHARTER_FILE, load_charter
 from p2pfl.node.disk.store import read_text
 from p2pfl.node.disk.trial_files import JOB_FILE, RESULT_FILE, START_FILE
-
-_SHAPING_UPDATES = ("local_steps", "steps_max", "window", "batch_size", "learning_rate", "algorithm", "options")
-"""The keys of `[training]` on which the length of an honest update depends."""
 
 
 def names_trial(like: str) -> bool:
@@ -72,7 +70,7 @@ def _with_clip_norm(values: dict[str, Any], trial: Path, tried: Charter, tell: C
     clip_norm = _safe_clip_norm(trial / RESULT_FILE)
     if clip_norm is None or "clip_norm" in training.model_fields_set:
         return values
-    changed = [f"training.{key}" for key in _SHAPING_UPDATES if getattr(training, key) != getattr(tried.training, key)]
+    changed = changes_of_updates(tried.training, training)
     if training.rounds > tried.training.rounds:
         changed.append("training.rounds")
     if values.get("privacy") or values.get("epsilon") not in (None, "none"):  # A trial with noise has its own bound.

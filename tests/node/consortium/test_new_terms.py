@@ -127,6 +127,19 @@ def test_approval_says_that_scripts_send_hashes_of_their_code(banks, script):
     assert "hashes of your script" in summarize(job.terms()).others_learn
 
 
+def test_a_clip_norm_that_was_chosen_for_other_steps_is_told(banks, script):
+    job, _, _ = propose(banks, training={"clip_norm": 2.0}, **script)
+    assert "clip_norm stays 2" in propose(banks, like=job, training={"local_steps": 999})[2]
+    assert "clip_norm" not in propose(banks, like=job, training={"local_steps": 999, "clip_norm": 2.0})[2]
+
+
+@pytest.mark.parametrize("release", ["0.3.0", "0.4.0"])
+def test_a_clip_norm_that_must_cover_statistics_for_an_old_member_is_told(banks, script, release):
+    p2pfl.save_model({name: np.ones(4, np.float32) for name in ("w", "running_var")}, script["start"])
+    _, _, told = propose(banks, {"bank-b": release}, training={"clip_norm": 2.0}, **script)
+    assert ("count toward training.clip_norm" in told) == (release == "0.3.0")
+
+
 def test_an_old_member_cannot_split_the_one_sum_of_a_job_with_patience(banks, script):
     _, charter, _ = propose(banks, training={"patience": 5}, **script)
     invited = tuple(f"bank-{letter}" for letter in "abcdefghijklmnop")

@@ -26,6 +26,7 @@ from p2pfl.learning.vector import load_model
 from p2pfl.node.charter.constant_buffers import with_spared_buffers
 from p2pfl.node.charter.default_bounds import with_bounds
 from p2pfl.node.charter.defaults import with_defaults
+from p2pfl.node.charter.inherited_clip import warn_of_inherited_clip
 from p2pfl.node.charter.new_charter import draft_charter, source_and_version
 from p2pfl.node.charter.noise_terms import (
     COST_OF_NOISE,
@@ -199,6 +200,7 @@ def continued_training(request: Request, earlier: Job[Charter], given: JobFile) 
     write_over(model=path, update=last_average, target=path, metadata=metadata_in(path))
     values = merged(values, {"model": {"sha256": sha256_of(path, "the initial model"), "seed": None}})
     draft = validate(Charter, values, "the job")
+    warn_of_inherited_clip(before.training, draft.training, given.training or (), request.tell)
     if draft.averaging.bounds is None and draft.task.source not in BUILT_IN:
         draft = with_bounds(draft, load_agreed_task(draft, request.files).task)  # This member has run that code.
     if before.privacy is None and draft.privacy is not None:

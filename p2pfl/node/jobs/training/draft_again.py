@@ -12,6 +12,7 @@ from p2pfl.core.settings import merged, validate
 from p2pfl.core.terms import ModelTerms
 from p2pfl.learning.loading.built_in import BUILT_IN
 from p2pfl.node.charter.constant_buffers import with_spared_buffers
+from p2pfl.node.charter.inherited_clip import warn_of_inherited_clip
 from p2pfl.node.charter.new_charter import draft_charter
 from p2pfl.node.disk.charter_file import files_of
 from p2pfl.node.disk.store import sha256_of
@@ -33,6 +34,7 @@ def draft_training_again(request: Request, earlier: Job[Charter]) -> tuple[str, 
     if given.task.table is not None:
         values = merged(values, {"task": {"table": given.task.table}})
     draft = validate(Charter, values, "the job")
+    warn_of_inherited_clip(before.training, draft.training, given.training or (), request.tell)
     model = _write_files(request, earlier, draft)
     draft = with_spared_buffers(draft.model_copy(update={"model": model}), before, request.files, request.tell)
     has_same_groups = tuple(request.invited) == before.invited and draft.averaging.topology == before.averaging.topology

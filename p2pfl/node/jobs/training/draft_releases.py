@@ -26,6 +26,7 @@ def fitted_to_releases(draft: Charter, request: Request, *, expects_old: bool = 
             f"the job needs p2pfl {needed.release} at {', '.join(old)}, because {needed.reason}; ask for an upgrade, "
             "or take another algorithm"
         )
+    has_exempt_buffers = draft.exempts_statistics and draft.model.averaged is not None
     for term in NEW_TERMS:
         if term.is_in(draft) and (old := older_than(term.release, or_unknown=expects_old)):
             draft = _without(draft, term)
@@ -39,6 +40,11 @@ def fitted_to_releases(draft: Charter, request: Request, *, expects_old: bool = 
                 f"WARNING: {term.key} is left out, so {term.without}; it needs p2pfl {term.release} at "
                 f"{', '.join(old)}: ask for an upgrade"
             )
+    if has_exempt_buffers and not draft.exempts_statistics and draft.training.clip_norm:
+        request.tell(
+            "WARNING: without averaging.bounds, running statistics count toward training.clip_norm, so a trial's value "
+            "may scale honest updates down; choose it anew with --set training.clip_norm=N"
+        )
     release, _ = oldest_release(draft)
     runs_on_every_server = is_older(release, "0.3.0")  # Jobs came with 0.2.0.
     if not runs_on_every_server and (doubtful := older_than(release, or_unknown=True)):
