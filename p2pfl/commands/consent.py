@@ -30,6 +30,7 @@ class Consent:
         self.is_given = yes
         self._asks = not yes
         self._seconds = ANSWER_SECONDS
+        """0 once a question has got no answer."""
 
     def ask(self, question: str) -> None:
         """Return after a yes, or if there is neither a terminal nor an answer.
@@ -48,7 +49,7 @@ class Consent:
 
     def verify_no_late_refusal(self) -> None:
         """Raise `InvalidConfig` if a no has come after the wait for it."""
-        if not self.is_given:
+        if not self._seconds:
             self._take_answer()
 
     def _take_answer(self) -> None:

@@ -53,3 +53,13 @@ def test_the_input_of_a_calling_shell_stays_unread(pipe, text):
     questions = Consent(yes=False)
     questions.ask("approve it?")
     assert (questions.is_given, sys.stdin.read()) == (False, text)
+
+
+def test_a_late_no_to_the_second_question_counts(pipe):
+    pipe.write(b"y\n")
+    questions = Consent(yes=False)
+    questions.ask("approve it?")
+    questions.ask("all the same?")
+    pipe.write(b"n\n")
+    with pytest.raises(InvalidConfig):
+        questions.verify_no_late_refusal()
