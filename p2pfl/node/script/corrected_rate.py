@@ -4,7 +4,7 @@ The state is stored with the rate that the script began with. If the next script
 are scaled alike, so that a schedule goes on where it was.
 """
 
-from p2pfl.node.script.mistakes.warning import warn
+from p2pfl.node.script.warning import warn
 
 
 def correction(before: float, now: float, stored: float, *, is_scheduled: bool = False) -> float:

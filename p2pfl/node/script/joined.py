@@ -33,8 +33,8 @@ from p2pfl.node.script.constant_watch import ConstantWatch
 from p2pfl.node.script.digests import digests_of
 from p2pfl.node.script.frameworks import link_for, weights_of
 from p2pfl.node.script.matching import match
+from p2pfl.node.script.mistake_watch import MistakeWatch
 from p2pfl.node.script.mistakes.local_weights import warn_if_local
-from p2pfl.node.script.mistakes.watch import MistakeWatch
 from p2pfl.node.script.opening import FOLDER, folder_and_job
 from p2pfl.node.script.partitioning import partitioned_examples, warn_of_several_lengths
 from p2pfl.node.script.peer_link import Link
@@ -237,7 +237,7 @@ class Joined:
             self._watch.note_request(request)
             if isinstance(request, Train):
                 if request.kept:  # After a restart: the saved states of the objects in `keep`, such as optimizers.
-                    self._weights.restore(request.kept)
+                    self._weights.restore(bytes(request.kept))
                     request.kept = b""  # frees the memory
                 self._loss = None
                 self._begin_steps(request.round)

@@ -36,8 +36,8 @@ from p2pfl.node.jobs.training.script_messages import (
 )
 from p2pfl.node.monitoring.status_file import progress_in
 from p2pfl.node.script.job_peer import JobPeer
-from p2pfl.node.script.mistakes.warning import warn
 from p2pfl.node.script.peer_process import PeerProcess
+from p2pfl.node.script.warning import warn
 
 LOCK_FILE = "script.lock"
 """The file in the member's run folder that a script locks, so that no second script trains at the same time."""

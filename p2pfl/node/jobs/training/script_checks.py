@@ -53,6 +53,9 @@ class ScriptChecks:
         record: writes a line into the trace.
     """
 
+    _updates: UpdateWatch
+    _was_clipped: bool
+
     def __init__(
         self, peer: Peer, link: ScriptLink, neighbors: Collection[PeerId], record: Callable[[str], None]
     ) -> None:

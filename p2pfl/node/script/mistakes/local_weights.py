@@ -19,8 +19,8 @@ import numpy as np
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.text import round_text
 from p2pfl.node.script.mistakes.samples import bare_model, samples_of
-from p2pfl.node.script.mistakes.warning import warn
 from p2pfl.node.script.progress_watch import Vector
+from p2pfl.node.script.warning import warn
 
 LOCAL_WEIGHTS = (
     "p2pfl.join: the model now has this member's local weights from inside {round}, and not the global model; to keep "

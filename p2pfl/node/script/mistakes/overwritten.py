@@ -8,8 +8,8 @@ from collections.abc import Collection
 
 import numpy as np
 
-from p2pfl.node.script.mistakes.warning import some
 from p2pfl.node.script.progress_watch import Samples
+from p2pfl.node.script.warning import some
 
 SAMPLE_SIZE = 1024
 _ROUNDING = 2.0**-8
