@@ -33,6 +33,7 @@ TINY = {
     "real_tables": "--seeds 1 --only progression",
     "round": "--repeats 1",
     "scoring": "--people 600 --columns 5 --requests 8 --clients 4 --trees 2",
+    "script_mistakes": "--rounds 2 --every 50",
     "script_passing": "--megabytes 4 --rounds 2",
     "script_round": "--millions 0.5 --gigabytes 0.01 --rounds 8",
     "secure_round": "--parameters 0.01 --rounds 2 --only 4_peers_aes_masked.*dropouts$",
@@ -51,6 +52,7 @@ TINY = {
 }
 """The arguments of each benchmark."""
 PARTS = {
+    "numpy_members",
     "slow_links",
     "star_draw",
     "table_training",

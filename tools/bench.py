@@ -47,6 +47,7 @@ NAMES = (
     "script_passing",
     "script_round",
     "lost_averages",
+    "script_mistakes",
 )
 ARGUMENTS = {"noisy_studies": ("--draws", "200", "--large-draws", "50")}
 
