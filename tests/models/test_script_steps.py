@@ -18,6 +18,7 @@ from p2pfl.node.disk.start_file import add_constants
 from p2pfl.node.jobs.training.member_data import trainer_of
 from p2pfl.node.jobs.training.script_messages import Hello, Trained
 from p2pfl.node.jobs.training.script_task import JoinedScript, saved_names
+from p2pfl.node.script.peer_link import PeerLink
 from p2pfl.report.peer_run import task_of
 from tests.models.joining import banks
 
@@ -93,8 +94,10 @@ def test_a_result_lacks_large_constants_and_its_readers_add_them(home):
     federation = open_federation(home.charter_path)
     exported = make_model(task_of(federation, home))
     load_model(path, exported)
+    last = PeerLink(Mock(home=lambda: home)).load_last_average(Mock())
+    of_script = {name: tensor_of(raw) for name, raw in last.items()}
     add_constants(federation.model_path, path)
-    for whole in (exported.state_dict(), load_file(path)):
+    for whole in (exported.state_dict(), of_script, load_file(path)):
         torch.testing.assert_close(dict(whole), dict(model.state_dict()), rtol=0, atol=0)
 
 
