@@ -16,6 +16,7 @@ class Traits:
     Attributes:
         name: the name in charters and scenarios.
         is_fedavg: whether it only averages whole models, with no options and no state.
+        extends_fedavg: whether it is FedAvg under another name unless it has options.
         vectors: how many vectors of the model's size it averages. A second one is a tracker.
         outer_step: None if local steps begin at the average. Otherwise it takes all options, and returns the step
             bound: how many clipped updates a member's model can be away from the last average.
@@ -27,6 +28,7 @@ class Traits:
         private_since: the first release that runs it with differential privacy; empty for none.
         not_for_peers: why only the simulator has it; empty if peers have it, too.
         is_asynchronous: whether it has no rounds.
+        for_directed_links: whether it sends weights that make up for links in one direction.
         compresses: whether it applies a scenario's compressor itself.
         shares_a_part: whether personal tensors stay with each member. Most other traits are the inner algorithm's.
         personal: the names or prefixes of those tensors.
@@ -34,6 +36,7 @@ class Traits:
 
     name: str
     is_fedavg: bool = False
+    extends_fedavg: bool = False
     vectors: int = 1
     outer_step: Callable[[Mapping[str, float]], float] | None = None
     has_global_momentum: bool = False
@@ -44,6 +47,7 @@ class Traits:
     private_since: str = ""
     not_for_peers: str = ""
     is_asynchronous: bool = False
+    for_directed_links: bool = False
     compresses: bool = False
     shares_a_part: bool = False
     personal: tuple[str, ...] = ()
@@ -81,7 +85,7 @@ _FEDADAM = Traits(
 )
 _ROWS = (
     Traits("d-psgd", is_fedavg=True, in_own_loop=True, private_since="0.1.0"),
-    Traits("local-sgd", in_own_loop=True),
+    Traits("local-sgd", extends_fedavg=True, in_own_loop=True),
     Traits("fedprox", private_since="0.5.0", loop_advice="keep fedavg and add the proximal term to your loss"),
     Traits("qg-dsgdm", has_global_momentum=True),
     Traits("diloco", outer_step=_nesterov_bound, has_global_momentum=True, in_own_loop=True),
@@ -92,6 +96,7 @@ _ROWS = (
     Traits("partial-sharing", shares_a_part=True, in_own_loop=True),
     Traits(
         "push-sum",
+        for_directed_links=True,
         not_for_peers="push-sum is for links that work in one direction, but a charter's work in both; use local-sgd",
     ),
     Traits(
@@ -130,6 +135,7 @@ def traits_of(name: object, options: Mapping[str, Any] | None = None) -> Traits:
         inner,
         name=f"{traits.name} of {inner.name}",
         is_fedavg=False,
+        extends_fedavg=False,
         private_since="",
         shares_a_part=True,
         personal=tuple(personal) if isinstance(personal, list | tuple) else (),

@@ -38,7 +38,6 @@ from p2pfl.lab.settings.scenario import Scenario
 from p2pfl.lab.settings.simnet_limits import refusal_of_simnet
 from p2pfl.lab.setup import Setup
 from p2pfl.lab.theory.robust import Mean, MedianOfGroups, NormChecked, Pool, Rule, rule
-from p2pfl.learning.algorithms import ChocoSgd
 from p2pfl.learning.loading.class_files import is_own
 
 logger = logging.getLogger(__name__)
@@ -93,7 +92,7 @@ class ScenarioExchange:
         if terms.masks == "on":
             exchange = Masked(exchange, self._ring())
         # CHOCO-SGD compresses as a part of the algorithm, and so needs no compression here.
-        if scenario.compression.name != "none" and not isinstance(setup.algorithm, ChocoSgd):
+        if scenario.compression.name != "none" and not setup.algorithm.applies_compressor:
             exchange = self._compressed(exchange, start)
             self.stateful_parts.append(exchange)
         if setup.attack is not None and setup.attack.lies:  # Other attackers send what they have trained.
@@ -175,7 +174,7 @@ class ScenarioExchange:
     def bill(self) -> Bill:
         """Return the counter of a seed's modelled bytes and seconds."""
         # A group can sum by all-reduce only if compressed vectors can be added, and the rule needs only their sum.
-        can_add_vectors = self._setup.compress.linear and not isinstance(self._setup.algorithm, ChocoSgd)
+        can_add_vectors = self._setup.compress.linear and not self._setup.algorithm.applies_compressor
         uses_all_reduce = self._grouped and can_add_vectors and not self._rule.needs_individual_updates
         return Bill(
             self._scenario,
@@ -193,7 +192,7 @@ class ScenarioExchange:
         """Check that the compression and the robust rule work with a seed's topology."""
         topology = self._scenario.averaging.topology
         compression = self._scenario.compression
-        needs_copies = isinstance(self._setup.algorithm, ChocoSgd) or not self._setup.compress.linear
+        needs_copies = self._setup.algorithm.applies_compressor or not self._setup.compress.linear
         do_neighbors_change = schedule.schedule.period != 1  # The period is 1 if all rounds have the same matrix.
         needs_weights = schedule.column and not np.allclose(schedule.schedule.at(0).weights.sum(1), 1)
         if needs_copies and do_neighbors_change:

@@ -36,7 +36,7 @@ def topology_of(scenario: Scenario, seed: int) -> Schedule:
         graph, _ = graph_of(scenario)
         return make_schedule("graph", peers, seed, graph=graph)
     is_list = terms.topology == "graph" and file_of(terms).suffix.lower() != ".graphml"
-    if is_list and scenario.training.algorithm == "push-sum":
+    if is_list and scenario.training.traits.for_directed_links:
         logger.warning("%s: push-sum is for directed links, but %s", file_of(terms), DIRECTED)
     return make_schedule(terms.topology, peers, seed, **_options(terms, peers))
 

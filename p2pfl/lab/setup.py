@@ -8,7 +8,6 @@ FILE.py:CLASS. `is_own` tests a setting for that form, and `load_own` makes an o
 """
 
 import copy
-import dataclasses
 import logging
 import math
 from functools import cache
@@ -118,8 +117,8 @@ class Setup:
         if isinstance(self.task, LoopTask):  # Such a task divides its data itself, by the seed.
             setup.data = loop_data(self._scenario, setup.task, peer=0, seed=seed)
         setup.pool = setup.data.train
-        if isinstance(self.algorithm, ChocoSgd):  # It applies the compressor itself; otherwise the engine does.
-            setup.algorithm = dataclasses.replace(self.algorithm, compress=Seeded(self.compress, seed))
+        if self.algorithm.applies_compressor:
+            setup.algorithm = self.algorithm.with_options(compress=Seeded(self.compress, seed))
         return setup
 
     def _tier(self, *, all_work: bool = True) -> str:

@@ -15,7 +15,7 @@ from torch import Tensor
 
 from p2pfl.lab.dense.experiment import Algorithm
 from p2pfl.lab.dense.mixing import Exchange
-from p2pfl.learning.algorithms import PartialSharing
+from p2pfl.learning import algorithms
 from p2pfl.learning.algorithms.engine import Request
 from p2pfl.learning.space import Space
 from p2pfl.learning.tensor_names import is_within, running_variances
@@ -45,9 +45,9 @@ class Statistics:
         self.rest = replace(whole, blocks=tuple(block for block in whole.blocks if block.name not in names))
         self.algorithm = algorithm
         shared = list(names)
-        if isinstance(algorithm, PartialSharing):
+        if isinstance(algorithm, algorithms.Algorithm) and algorithm.shares_a_part:  # The engine needs no base class.
             shared = [name for name in names if not algorithm.stays(name)]
-            self.algorithm = replace(algorithm, personal=tuple(filter(self._is_for_rest, algorithm.personal)))
+            self.algorithm = algorithm.with_personal(self._is_for_rest)
         self._shared = replace(whole, blocks=tuple(block for block in whole.blocks if block.name in shared))
 
     def _is_for_rest(self, part: str) -> bool:

@@ -48,7 +48,7 @@ def _schedule_replaced_optimizer(scenario: Scenario) -> bool:
 
 def _weights_ran_ahead(scenario: Scenario) -> bool:
     terms = scenario.compression
-    may_have_weights = scenario.training.algorithm == "push-sum" or is_own(scenario.training.algorithm)
+    may_have_weights = scenario.training.traits.for_directed_links or is_own(scenario.training.algorithm)
     return may_have_weights and terms.name != "none" and (terms.name == "rand-k" or terms.gamma < 1)
 
 
@@ -63,7 +63,7 @@ MENDED: Mapping[str, Fault] = {
     "weights": Fault("the weights of push-sum did not follow the compression", _weights_ran_ahead),
     "attackers": Fault("attackers went on from the mean of all honest peers", _attackers_lied),
     "cost": Fault(
-        "bytes and seconds were not those of real peers", lambda scenario: scenario.training.algorithm != "ad-psgd"
+        "bytes and seconds were not those of real peers", lambda scenario: not scenario.training.traits.is_asynchronous
     ),
     "person": Fault(
         "the column of persons was an input",

@@ -170,7 +170,7 @@ def _tables(scenario: Scenario, steps: int, *, keeps_names: bool = False) -> dic
 
 def _is_d_psgd(scenario: Scenario) -> bool:
     """Return whether the algorithm is local-sgd without options. A charter calls that d-psgd, its default."""
-    return scenario.training.algorithm == "local-sgd" and not scenario.training.options
+    return scenario.training.traits.extends_fedavg and not scenario.training.options
 
 
 def _privacy(scenario: Scenario) -> dict[str, Any]:

@@ -16,7 +16,7 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.privacy import Noise, noise_for
 from p2pfl.gossip.round.rules import min_masked
 from p2pfl.lab.settings.scenario import Scenario
-from p2pfl.learning.algorithms import Algorithm, LocalSgd, State
+from p2pfl.learning.algorithms import Algorithm, State
 from p2pfl.learning.algorithms.engine import LocalWork, Request
 from p2pfl.learning.space import Space
 
@@ -33,7 +33,7 @@ class Noised(Algorithm):
         noise: the clipping norm, and the noise of each peer.
     """
 
-    inner: LocalSgd
+    inner: Algorithm
     noise: Noise
 
     name = "noised"
@@ -93,7 +93,7 @@ def with_noise(algorithm: Algorithm, scenario: Scenario) -> Algorithm:
     clip = scenario.training.clip_norm
     if not clip or scenario.runs_protocol:  # Real peers clip and add noise themselves.
         return algorithm
-    if not isinstance(algorithm, LocalSgd):
+    if not algorithm.is_clippable:
         raise InvalidConfig(
             f"training.clip_norm: updates are clipped for d-psgd and local-sgd, not for {algorithm.name}; leave it out"
         )

@@ -5,6 +5,7 @@ An algorithm keeps nothing between calls. Everything that outlives a round is in
 
 import dataclasses
 from abc import ABC, abstractmethod
+from collections.abc import Callable
 from typing import Any, Literal, cast
 
 import torch
@@ -38,6 +39,9 @@ class Algorithm(ABC):
         repeats: whether the algorithm sends a vector again, as part of the next one, if its averaging has failed.
         outer: whether the algorithm moves the model after averaging, as DiLoCo's outer step does, so that local steps
             do not begin at the last average.
+        applies_compressor: whether it compresses vectors itself, with its field `compress`.
+        shares_a_part: whether the simulator also asks `stays` about running statistics.
+        is_clippable: whether the simulator may clip its updates and add noise to them.
     """
 
     name: str
@@ -50,10 +54,17 @@ class Algorithm(ABC):
     plain: bool = False
     repeats: bool = False
     outer: bool = False
+    applies_compressor = False
+    shares_a_part = False
+    is_clippable = False
 
     def options(self) -> dict[str, Any]:
         """Return all options with their values, in the form that `factory.make_algorithm` takes."""
         return {field.name: getattr(self, field.name) for field in dataclasses.fields(cast(Any, self))}
+
+    def with_options(self, **options: object) -> "Algorithm":
+        """Return a copy in which these fields have other values."""
+        return cast(Algorithm, dataclasses.replace(cast(Any, self), **options))
 
     def accepts(self, kind: Stochastic) -> bool:
         """Return whether the algorithm works with matrices of this kind."""
@@ -63,6 +74,11 @@ class Algorithm(ABC):
         """Return whether the model's tensor of this name is personal, and so is not averaged."""
         del tensor
         return False
+
+    def with_personal(self, keeps: Callable[[str], bool]) -> "Algorithm":
+        """Return the algorithm with only those of its personal parts whose names pass `keeps`."""
+        del keeps
+        return self
 
     @abstractmethod
     def init(self, x: Tensor, space: Space) -> State:

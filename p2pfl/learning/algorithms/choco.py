@@ -49,6 +49,7 @@ class ChocoSgd(Algorithm):
 
     name = "choco-sgd"
     source = "Koloskova, Stich and Jaggi 2019, arXiv 1902.00340, algorithm 2; with local steps 1907.09356"
+    applies_compressor = True
     needs = "doubly"  # The rows and the columns of W must sum to 1.
     divisible = False  # No part of the model can be left out of the averaging.
 

@@ -38,6 +38,7 @@ class LocalSgd(Algorithm):
     restart: bool = False
 
     name = "local-sgd"
+    is_clippable = True
     source = (
         "Lian et al. 2017, arXiv 1705.09056 (D-PSGD); Stich 2018, arXiv 1805.09767 (local SGD); "
         "Sun, Li and Wang 2021, arXiv 2104.11375 (DFedAvgM)"

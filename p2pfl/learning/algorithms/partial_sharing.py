@@ -1,6 +1,7 @@
 """Wraps an algorithm: takes the personal tensors out of its request, and puts them back into the reply."""
 
-from dataclasses import dataclass
+from collections.abc import Callable
+from dataclasses import dataclass, replace
 from typing import Any
 
 import torch
@@ -42,6 +43,7 @@ class PartialSharing(Algorithm):
     name = "partial-sharing"
     source = "Arivazhagan et al. 2019, arXiv 1912.00818 (FedPer); Pillutla et al. 2022, arXiv 2204.03809 (FedSim)"
     divisible = False
+    shares_a_part = True
 
     def __post_init__(self) -> None:
         if not self.inner.divisible:
@@ -92,6 +94,10 @@ class PartialSharing(Algorithm):
     def stays(self, tensor: str) -> bool:
         """Return whether a tensor of the model is personal."""
         return any(is_within(tensor, name) for name in self.personal)
+
+    def with_personal(self, keeps: Callable[[str], bool]) -> Algorithm:
+        """See `Algorithm`."""
+        return replace(self, personal=tuple(filter(keeps, self.personal)))
 
     def _personal_blocks(self, space: Space) -> list[bool]:
         """Return for each block whether it is personal."""
