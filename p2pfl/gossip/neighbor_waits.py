@@ -2,7 +2,8 @@
 
 With one timeout for all, a hung member's neighbors would look hung to theirs. So pings say whether their sender starts,
 trains or waits, and a neighbor's time runs from when it began with that. It starts anew only on progress, so a hung
-member is awaited once. Reports can be false: whatever they say, `begin_wait` limits each round.
+member is awaited once. Reports can be false: whatever they say, `begin_wait` limits each round, and a neighbor that
+has used up that limit gets one turn in a round until it delivers.
 """
 
 import math
@@ -12,7 +13,7 @@ from dataclasses import dataclass
 from p2pfl.core.ids import PeerId, Round
 from p2pfl.core.machine import BulkOffered, Input, LinkDown, LinkUp, Received
 from p2pfl.core.terms import Deadlines
-from p2pfl.core.wire import Activity, Ping, Update
+from p2pfl.core.wire import Activity, Hello, Ping, Update
 from p2pfl.gossip.membership import NO_ROUND
 
 TURNS = 3
@@ -34,6 +35,7 @@ class _Progress:
         since: when it began that activity.
         lost_at: when its link fell; infinity while it has one, and minus infinity before the first.
         back_at: when its link first came back since it last finished local steps; None if it has not.
+        has_stalled: whether it has used up a round's limit, and has sent only greetings and pings since.
     """
 
     round: Round = NO_ROUND
@@ -43,6 +45,7 @@ class _Progress:
     since: float = -math.inf
     lost_at: float = -math.inf
     back_at: float | None = None
+    has_stalled: bool = False
 
 
 class NeighborWaits:
@@ -62,6 +65,8 @@ class NeighborWaits:
         self._waits_since = math.inf
         self._limit = math.inf
         self._settling_limit = math.inf
+        self._stalled_round = NO_ROUND
+        """The last round whose limit was used up."""
 
     # This peer
 
@@ -100,6 +105,10 @@ class NeighborWaits:
 
     def record(self, input: Input, own_round: Round, now: float) -> None:
         """Take note of a member's link or report. It does no harm to record an input twice."""
+        self._note_stalled(now)
+        if isinstance(input, Received | BulkOffered) and not isinstance(input.message, Hello | Ping):
+            # A late message counts, too: a liar's honest neighbor is late, and must be awaited again.
+            self._neighbors[input.peer].has_stalled = False
         match input:
             case Received(peer, Ping(_, round, activity)) if activity is not None:
                 self._on_report(self._neighbors[peer], round, activity, own_round, now)
@@ -110,6 +119,14 @@ class NeighborWaits:
             case LinkDown(peer):
                 neighbor = self._neighbors[peer]
                 neighbor.lost_at = min(neighbor.lost_at, now)
+
+    def _note_stalled(self, now: float) -> None:
+        if now < self._limit or self._stalled_round == self._round:
+            return
+        self._stalled_round = self._round
+        for peer, neighbor in self._neighbors.items():
+            if not self.has_trained(peer, self._round):
+                neighbor.has_stalled = True
 
     def _on_link_up(self, neighbor: _Progress, now: float) -> None:
         if neighbor.since == -math.inf:
@@ -152,6 +169,8 @@ class NeighborWaits:
             deadline = neighbor.since + (TURNS + 1) * self._turn
         if neighbor.back_at is not None:  # After a restart, it waits for its links and repeats its steps.
             deadline = max(deadline, neighbor.back_at + self._deadlines.start + for_steps)
+        if neighbor.has_stalled:
+            deadline = min(deadline, self._waits_since + self._turn)
         return min(deadline, self._limit, neighbor.lost_at + RECONNECT * self._deadlines.round)
 
     def update_due(self, peer: PeerId, round: Round) -> float:

@@ -2,16 +2,17 @@
 
 import math
 from dataclasses import replace
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
 from sites import count_updates, models_apart, rounds_in_model, run, starts_at
 
 from p2pfl.core.errors import Malformed
-from p2pfl.core.machine import LinkDown, LinkUp, Received, Train
+from p2pfl.core.machine import BulkOffered, LinkDown, LinkUp, Received, RefuseBulk, Send, Train
 from p2pfl.core.terms import Deadlines
 from p2pfl.core.trace import PeerFinished, RoundEnded, Waiting
-from p2pfl.core.wire import Activity, Ping
+from p2pfl.core.wire import Activity, Ping, Update, Withheld
 from p2pfl.core.wire.decoding import _message
 from p2pfl.core.wire.frames import _fields
 from p2pfl.gossip.neighbor_waits import NeighborWaits
@@ -136,6 +137,26 @@ def test_a_member_that_withholds_its_updates_is_soon_not_awaited(monkeypatch):
     assert sum(ended.seconds > 8 for _, ended in events(network, RoundEnded, 0)) == 2
 
 
+def test_a_liar_that_stays_a_round_behind_costs_its_neighbor_one_average(monkeypatch):
+    handle = PeerMachine.handle
+
+    def lying(self, input, now):
+        if self._plan.me != "peer-0":
+            return handle(self, input, now)
+        match input:
+            case BulkOffered():
+                return [RefuseBulk("no")]
+            case Received(_, Ping(round=6)):
+                return self._state.finish(None)
+            case Received(peer, Ping(charter, round)):
+                return [Send(peer, Ping(charter, max(round - 1, 0), Activity.WAITING if round else Activity.TRAINING))]
+        return []
+
+    monkeypatch.setattr(PeerMachine, "handle", lying)
+    network = ring([[10, 14, 10, 10, 10, 10]] * 7, masks="off", settle_rounds=1)
+    assert [ended.round for _, ended in events(network, RoundEnded, 2) if "m1" not in ended.heard] == [2]
+
+
 def linked():
     waits = NeighborWaits(SHORT, None)
     waits.record(LinkUp("liar"), 0, 0.0)
@@ -153,6 +174,33 @@ def test_no_reports_hold_a_round_for_more_than_three_turns():
         report(waits, round, Activity.WAITING, 10.0 * round)
         waits.begin_wait(50, 10.0 * round)
     assert waits.update_due("liar", 50) == 3 * TURN
+
+
+@pytest.mark.parametrize(
+    ("delivery", "turns"),
+    [
+        (LinkUp("liar"), 1),
+        (BulkOffered("liar", Update(b"", 50, 4, 0.0, False, 1)), 3),
+        (Received("liar", Mock(Withheld)), 3),
+    ],
+)
+def test_who_has_used_up_a_limit_gets_one_turn_until_it_delivers(delivery, turns):
+    waits = linked()
+    waits.begin_wait(50, 0.0)
+    waits.record(delivery, 50, 3 * TURN)
+    report(waits, 50, Activity.WAITING, 3 * TURN)
+    waits.begin_wait(51, 3 * TURN)
+    assert waits.update_due("liar", 51) == (3 + turns) * TURN
+
+
+def test_a_delivery_just_in_time_is_not_punished_and_gains_no_more_than_the_limit():
+    waits, now = linked(), 0.0
+    report(waits, 0, Activity.WAITING, now)
+    for round in range(1, 5):
+        waits.begin_wait(round, now)
+        assert waits.update_due("liar", round) == now + 3 * TURN
+        now += 3 * TURN - 1
+        waits.record(BulkOffered("liar", Update(b"", round, 4, 0.0, False, 1)), round, now)
 
 
 def test_all_settling_rounds_share_one_limit():
