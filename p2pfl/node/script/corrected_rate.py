@@ -12,8 +12,12 @@ def correction(before: float, now: float, stored: float, *, is_scheduled: bool =
     has_loaded_it = now == stored and not is_scheduled  # from a checkpoint of its own; a schedule knows its first rate
     if not before or not now or now == before or has_loaded_it:
         return 1.0
+    factor = now / before
+    if stored and stored != before and not is_scheduled:
+        # The script changes its rate itself, so `now` may be from its own checkpoint. Scaling would repeat that decay.
+        factor = min(now / stored, 1.0)
     warn(
         f"p2pfl.join: this script's learning rate is {now:.3g}, and was {before:.3g} before the restart; the optimizer "
-        f"in keep goes on at {stored * now / before:.3g}"
+        f"in keep goes on at {stored * factor:.3g}"
     )
-    return now / before
+    return factor

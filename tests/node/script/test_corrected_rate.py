@@ -64,6 +64,16 @@ def test_a_rate_that_the_loop_has_set_survives_a_restart():
         assert rates_of_steps(kept, 1) == [0.5]
 
 
+@pytest.mark.parametrize(("loaded", "expected"), [(0.1, 0.01), (0.001, 0.001)])
+def test_an_older_or_newer_checkpoint_of_the_script_repeats_no_decay(loaded, expected):
+    weights, keep = started(1.0)
+    keep[0].param_groups[0]["lr"] = 0.01
+    restarted, keep = started(loaded)
+    with pytest.warns(UserWarning, match=f"goes on at {expected}"):
+        restarted.restore(state_of(weights))
+    assert rates_of_steps(keep, 1) == pytest.approx([expected])
+
+
 def test_a_corrected_rate_holds_among_arrays():
     model = {"w": np.zeros(1, np.float32)}
     mistaken, corrected = ({"hyperparams": {"learning_rate": np.array(rate, np.float32)}} for rate in (10, 0.1))
