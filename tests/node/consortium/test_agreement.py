@@ -87,3 +87,10 @@ def test_rounding_is_no_difference_but_nan_and_other_tensors_are(banks, tmp_path
     assert not agrees(w=own["w"] * np.nan)
     assert not agrees(w=own["w"].reshape(2, 2))
     assert not agrees(count=own["count"] + 1)
+
+    random = np.random.default_rng(0)
+    exact = random.normal(0, 0.1, 10_000)
+    own["w"] = exact.astype(np.float16)
+    save_file(own, folder / "run" / "average.safetensors")
+    assert agrees(w=(exact + random.normal(0, 1e-5, exact.size)).astype(np.float16))
+    assert not agrees(w=np.nextafter(own["w"], np.float16(1)))

@@ -17,6 +17,8 @@ from p2pfl.node.disk.tensor_file import open_tensors, pieces_of
 _DTYPE_OF = {in_file: dtype for dtype, in_file in DTYPES.items() if "float" in dtype}
 _LAST_PLACE = {"float16": 2.0**-10, "bfloat16": 2.0**-7}
 """The relative distance between neighboring values. Nearly equal averages can be rounded to either."""
+_CHANCE_ROUNDINGS = 8
+"""How many last places the differences in a piece may add up to by chance. A guess."""
 
 
 def agrees_with_result(model: Path, job_folder: Path) -> bool:
@@ -52,6 +54,12 @@ def _of_pieces(theirs: bytes, ours: bytes, dtype: str) -> float:
     other, own = (RawTensor(dtype, (-1,), np.frombuffer(piece, np.uint8)).numbers() for piece in (theirs, ours))
     differs = other != own
     other, own = other[differs].astype(np.float64), own[differs].astype(np.float64)
-    beyond_rounding = np.maximum(np.abs(other - own) - _LAST_PLACE.get(dtype, 0.0) * np.abs(own), 0.0)
+    last_place = _LAST_PLACE.get(dtype, 0.0)
+    apart = np.abs(other - own)
+    rounding = np.minimum(apart, last_place * np.abs(own))
     # Large statistics travel scaled down, so the tolerance holds only relative to their size.
-    return float(np.square(beyond_rounding / np.maximum(np.abs(own), 1.0)).sum())
+    scale = np.maximum(np.abs(own), 1.0)
+    # Substitution: a liar could move every value by its last place. Rounding keeps the expected sum of the differences,
+    # and n differences with the sum s have squares of at least s^2 / n.
+    unexplained = np.maximum((rounding / scale).sum() - _CHANCE_ROUNDINGS * last_place, 0.0)
+    return float(np.square((apart - rounding) / scale).sum() + unexplained**2 / differs.size)
