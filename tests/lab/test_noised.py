@@ -155,7 +155,7 @@ def test_peers_of_the_simulated_network_add_the_noise_of_the_budget(monkeypatch,
         ),
         ({"averaging": {"masks": "on", "group_size": 8, "clip": 1e6}}, "too coarse for updates of norm 0.5"),
         ({"averaging": {"masks": "on", "group_size": 3, "colluders": 2}}, "groups of 4 to 4 tolerate at most 1"),
-        ({"training": {"clip_norm": 0.5, "algorithm": "local-sgd", "options": {"beta": 0.9}}}, "have no bound"),
+        ({"training": {"clip_norm": 0.5, "algorithm": "local-sgd", "options": {"beta": 0.9}}}, "own momentum"),
     ],
 )
 def test_noise_that_a_charter_refuses_is_refused_in_one_line(values, reason):
