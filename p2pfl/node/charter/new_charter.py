@@ -212,7 +212,8 @@ def change_draft(folder: Path, draft: AnyCharter, values: Mapping[str, Any], cha
         changed = {"model": redrawn.model, "averaging": redrawn.averaging}
     if _are_cohorts_undecided(draft, changes) and result.size > 0:
         changed["averaging"] = with_cohorts(result.model_copy(update=changed), [result.size]).averaging
-    return with_spared_buffers(result.model_copy(update=changed), draft, folder, tell=lambda _: None)
+    spared = with_spared_buffers(result.model_copy(update=changed), draft, folder, tell=lambda _: None)
+    return result.model_copy(update={**changed, "model": spared.model})
 
 
 def _are_cohorts_undecided(draft: Charter, changes: Sequence[str]) -> bool:
