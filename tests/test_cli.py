@@ -733,7 +733,7 @@ def test_a_peer_whose_neighbors_do_not_come_fails_with_their_names(tmp_path: Pat
     (port,) = free_ports(1)
     folders = make_folders(tmp_path / "f", OWN_TASK, port)
     text = folders.charter_path.read_text()
-    folders.charter_path.write_text(text.replace("start = 300.0", "start = 0.5"))
+    folders.charter_path.write_text(text.replace("start = 300.0", "start = 0.5").replace("86400.0", "0.5"))
     folders.sign()
     ended = process("peer", "--config", folders.homes["ant"].path, folder=tmp_path)
     assert ended.code == 1
