@@ -124,7 +124,7 @@ def _peer_warnings(consortium: Consortium) -> list[str]:
         return [*lines, f"this member's peer is not up, so this may be out of date; run: p2pfl serve {folder}"]
     connected = {file.me, *peer.linked, *peer.without_jobs}  # The last are connected, but cannot take part in jobs.
     if away := sorted(set(consortium.members) - connected):
-        lines.append(f"not reached now: {', '.join(away)}")
+        lines.append(f"not connected directly now: {', '.join(away)}")
         contacts = consortium.contacts
         lines += [f"  the contact of {name}: {in_quotes(contacts[name])}" for name in away if name in contacts]
     if warning := peer.removal_warning():

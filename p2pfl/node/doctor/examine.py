@@ -22,7 +22,7 @@ from p2pfl.node.doctor import own_checks, standing_checks
 from p2pfl.node.doctor.address_checks import announce_finding, bind_fault, port_findings
 from p2pfl.node.doctor.dataset_checks import dataset_findings
 from p2pfl.node.doctor.findings import Environment, Finding, Level, failed
-from p2pfl.node.doctor.member_checks import member_findings
+from p2pfl.node.doctor.member_checks import member_findings, reached_through_others
 from p2pfl.node.doctor.policy_checks import policy_findings
 from p2pfl.node.doctor.probes import Visits
 from p2pfl.node.doctor.start_checks import monitoring_findings
@@ -92,9 +92,13 @@ def examine(
         findings.append(own_checks.crypto_finding(charter, environment))
         findings += own_checks.charter_findings(home, charter, identity)
     findings += _work_findings(home, charter, environment)
-    findings += standing_checks.notice_findings(home, sends_test=test_notices)
+    of_notices = standing_checks.notice_findings(home, sends_test=test_notices)
+    of_members: list[Finding] = []
     if charter is not None and identity is not None and _may_visit(home, charter, identity):
-        findings += _visit_members(home, charter, identity, environment, wait, tell)
+        of_members += _visit_members(home, charter, identity, environment, wait, tell)
+    if _takes_jobs(home, charter):
+        findings += standing_checks.standing_findings(home, reached_through_others(of_members))
+    findings += [*of_notices, *of_members]
     return Report(home.config.name, tuple(findings), _next_step(home, charter, findings))
 
 
@@ -111,8 +115,7 @@ def _work_findings(home: Home, charter: BaseCharter | None, environment: Environ
     else:
         of_disk = [standing_checks.disk_finding(home, environment)]
         of_data = [*dataset_findings(home, home.dataset_names())]
-    of_jobs = standing_checks.standing_findings(home) if _takes_jobs(home, charter) else ()
-    return [*of_disk, *of_addresses, *of_data, *of_jobs]
+    return [*of_disk, *of_addresses, *of_data]
 
 
 def _takes_jobs(home: Home, charter: BaseCharter | None) -> bool:

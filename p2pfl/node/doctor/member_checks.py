@@ -23,6 +23,8 @@ CLOCK_FAIL = 60.0
 """Seconds that a clock may be off before address records of a member that moves are ignored for too long. A guess."""
 ROUND_BYTES = 9.634
 """Bytes that a peer sends per averaged value and round in groups of four; measured, see docs/benchmarks.md."""
+_NO_NEIGHBOR = "is no neighbor, and is connected through other members"
+_INDIRECT = "is connected only through other members, which suffices on a graph on which it is no neighbor"
 _COMPARE_CHARTERS = "compare it with that member's copy: p2pfl charter diff"
 _SET_CLOCK = "synchronize the clock with NTP: timedatectl set-ntp true"
 
@@ -62,6 +64,11 @@ def member_findings(
     return [*findings, *_clock_findings(visits)]
 
 
+def reached_through_others(findings: Sequence[Finding]) -> set[str]:
+    """Return the members that `member_findings` found connected, but not directly."""
+    return {finding.member for finding in findings if finding.what in (_NO_NEIGHBOR, _INDIRECT)}
+
+
 def _non_neighbors(charter: BaseCharter, others: Collection[str]) -> set[str]:
     """Return those of the other members that the charter's own training does not link with this one."""
     if not isinstance(charter, Charter) or charter.averaging.topology == "groups":
@@ -83,13 +90,12 @@ def _unneeded_link_finding(charter: BaseCharter, name: str, visit: Visit, *, is_
     if _has_connected(visit) or has_refused:
         return None
     if is_no_neighbor and visit.is_reached_by_others:
-        return Finding("reach", Level.OK, "is no neighbor, and is connected through other members", member=name)
+        return Finding("reach", Level.OK, _NO_NEIGHBOR, member=name)
     if is_no_neighbor:
         what = "is no neighbor, and no member that answers knows a connection to it"
         return Finding("reach", Level.WARN, what, "ask that member to start its peer", name)
     if visit.is_reached_by_others and not isinstance(charter, Charter):
-        what = "is connected only through other members, which suffices on a graph on which it is no neighbor"
-        return Finding("reach", Level.WARN, what, "for other jobs with it, open its port or use a relay", name)
+        return Finding("reach", Level.WARN, _INDIRECT, "for other jobs with it, open its port or use a relay", name)
     return None
 
 

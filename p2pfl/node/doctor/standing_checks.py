@@ -1,7 +1,7 @@
 """Checks a standing peer: its process, disk space, retention and notifications."""
 
 import stat
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 
 import trio
 
@@ -35,8 +35,11 @@ def disk_finding(home: Home, environment: Environment) -> Finding:
     return Finding("disk", Level.OK, what)
 
 
-def standing_findings(home: Home) -> Iterator[Finding]:
-    """Check the ledger, and say whom the standing peer reaches, and how long it keeps results."""
+def standing_findings(home: Home, indirect: Collection[str]) -> Iterator[Finding]:
+    """Check the ledger, and say whom the standing peer reaches, and how long it keeps results.
+
+    `indirect` are the members that are connected only through others. Each has its own finding.
+    """
     try:
         file = LedgerFile(home)
         file.verify_not_restored()
@@ -49,11 +52,12 @@ def standing_findings(home: Home) -> Iterator[Finding]:
         yield Finding("peer", Level.OK, "p2pfl serve does not run; its ledger can be read")
     elif removal := peer.removal_warning():
         yield Finding("peer", Level.WARN, *problem_and_advice(removal))
-    elif missing := [name for name in others if name not in peer.linked]:
+    elif missing := [name for name in others if name not in peer.linked and name not in indirect]:
         what = f"p2pfl serve runs, but has no link for jobs with {', '.join(missing)}"
         yield Finding("peer", Level.WARN, what, "see the lines on reach; each member must run p2pfl serve")
     else:
-        yield Finding("peer", Level.OK, "p2pfl serve runs, and is connected to all other members")
+        how = ", directly or through others" if indirect else ""
+        yield Finding("peer", Level.OK, f"p2pfl serve runs, and is connected to all other members{how}")
     if days := home.config.retention.days:
         yield Finding("retention", Level.OK, f"results are removed {counted(days, 'day')} after a job has ended")
 

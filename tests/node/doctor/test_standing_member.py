@@ -8,11 +8,14 @@ from contextlib import contextmanager
 
 import pytest
 
-from p2pfl.node.consortium.peer_state import SERVE_LOCK
+from p2pfl.core.errors import TransportError
+from p2pfl.node.consortium.peer_state import SERVE_LOCK, PeerState, write_peer_state
 from p2pfl.node.disk.port_lock import has_served, peers_turn
 from p2pfl.node.disk.store import exclusive
 from p2pfl.node.doctor import examine as examining
 from p2pfl.node.doctor.findings import Environment, Level
+from p2pfl.node.doctor.member_checks import member_findings
+from p2pfl.node.doctor.probes import Visit
 from p2pfl.node.network.addresses import parse
 from tests.living import free_ports
 from tests.node.consortium.conftest import banks, p2pfl  # noqa: F401
@@ -52,6 +55,18 @@ def test_the_ports_of_a_standing_peer_are_its_own(banks, doctor):  # noqa: F811
     assert (report.passed, report.next) == (True, "nothing to do: the peer runs")
     assert "has no link for jobs with bank-b, bank-c" in warning
     assert has_served(file.home)
+
+
+@pytest.mark.parametrize(("is_reached", "level"), [(True, Level.OK), (False, Level.WARN)])
+def test_the_peer_does_not_miss_a_member_behind_a_neighbor(banks, doctor, monkeypatch, is_reached, level):  # noqa: F811
+    file = banks["bank-a"].file
+    visits = {"bank-c": Visit({"address": TransportError("no")}, is_reached_by_others=is_reached)}
+    findings = member_findings(file.charter, visits, Environment(), in_force=True)
+    monkeypatch.setattr(examining, "_visit_members", lambda *_: findings)
+    with serving(file):
+        write_peer_state(file, PeerState(linked=("bank-b",)))
+        report, _ = doctor()
+    assert [each.level for each in report.findings if each.check == "peer"] == [level]
 
 
 def test_a_full_disk_fails(doctor):
