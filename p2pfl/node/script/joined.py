@@ -248,6 +248,9 @@ class Joined:
                 self._watch.note_trained(request, message)
                 stage = f"after round {request.round + 1} of {self.rounds}"
             else:
+                # After an early stop, the peer also counts rounds without training.
+                if request.after_rounds and self._terms.charter.training.patience is None:
+                    stage = f"after round {min(request.after_rounds, self.rounds)} of {self.rounds}"
                 message = Evaluated(self._metrics())
                 self._show(stage, message.metrics)
 

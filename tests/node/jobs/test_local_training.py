@@ -23,6 +23,7 @@ class Counting:
     """A trainer whose state is the number of its trainings."""
 
     count = 0
+    steps = None
 
     def train(self, vector: Vector, round: Round, seconds: float, mixed: bool) -> Any:
         self.count += 1

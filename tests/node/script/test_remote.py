@@ -25,6 +25,7 @@ from p2pfl.node.jobs.training.script_messages import (
     Hello,
     Trained,
 )
+from p2pfl.node.jobs.training.script_steps import metrics_after
 from p2pfl.node.jobs.training.script_task import link_of, warn_script
 from p2pfl.node.script import frameworks, opening, peer_link
 from p2pfl.node.script.callbacks.rounds import TrainerRounds
@@ -153,7 +154,7 @@ def test_a_peer_and_a_restarted_script_tell_each_other_everything(tmp_path, monk
 def test_a_script_that_has_reconnected_between_two_requests_gets_the_evaluation(tmp_path, monkeypatch, model):
     def evaluate(peer):
         is_back.wait()
-        results.append(peer.trainer.evaluate(peer.trainer.model_after(peer.initial.take(), True)))
+        results.append(metrics_after(2, peer.trainer, peer.trainer.model_after(peer.initial.take(), True)))
 
     is_back, results, hello = threading.Event(), [], HELLO | {"evaluates": True}
     monkeypatch.setattr(InThread, "thread", None)
@@ -166,6 +167,7 @@ def test_a_script_that_has_reconnected_between_two_requests_gets_the_evaluation(
         renewed.send({"metrics": {"loss": 2.0}})
         is_back.set()
         InThread.thread.join()
+        assert renewed.receive()["after_rounds"] == 2
     assert results == [{"loss": 2.0}]
 
 

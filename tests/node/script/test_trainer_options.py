@@ -47,13 +47,14 @@ class Evaluating(StandIn):
     def __init__(self, *arguments):
         super().__init__(*arguments)
         self.metrics = []
+        self.after_rounds = None
 
     def exchange(self, answer, load):
         if isinstance(answer, Evaluated):
             self.metrics.append(answer.metrics)
             return self.request
         self.request = super().exchange(answer, load)
-        return Evaluate(self.load_last_average(load))
+        return Evaluate(self.load_last_average(load), after_rounds=self.after_rounds)
 
 
 @pytest.mark.parametrize(
@@ -100,6 +101,19 @@ def test_a_trainers_validation_runs_only_where_it_is_needed(monkeypatch, folder,
     with Evaluating(model, 1).as_peer(patience=patience) as peer:
         TrainerRounds("bank", model, [], 1, {"evaluate": default_evaluate(lambda: {"val_loss": 1})}).close(None)
     assert peer.metrics == [{"loss": 1} if is_used else {}]
+
+
+@pytest.mark.parametrize(
+    ("rounds", "stage"),
+    [(None, "at the start"), (0, "at the start"), (2, "after round 2 of 5"), (9, "after round 5 of 5")],
+)
+def test_metrics_name_rounds_that_the_script_has_not_seen(monkeypatch, capsys, rounds, stage):
+    monkeypatch.setenv("P2PFL_FOLDER", "bank")
+    model = nn.Linear(2, 2)
+    with Evaluating(model, 5).as_peer() as peer:
+        peer.after_rounds = rounds
+        TrainerRounds("bank", model, [], 5, {"evaluate": lambda _: {"loss": 1}}).close(None)
+    assert f"p2pfl.join: {stage}: loss 1.000" in capsys.readouterr().err
 
 
 def half_frozen():

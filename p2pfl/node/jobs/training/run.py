@@ -51,6 +51,7 @@ from p2pfl.node.jobs.training.recorder import Recorder
 from p2pfl.node.jobs.training.round_log import RoundLog
 from p2pfl.node.jobs.training.run_metrics import metrics_of, traffic
 from p2pfl.node.jobs.training.script_checks import ScriptChecks
+from p2pfl.node.jobs.training.script_steps import metrics_after
 from p2pfl.node.jobs.training.script_task import link_of, saved_names
 from p2pfl.node.jobs.training.setup import Peer, TrainingMachine
 from p2pfl.node.memory import keeping_blocks, mapped, return_large_blocks
@@ -342,7 +343,7 @@ class _Run:
 
     def _choose_model(self, *, is_done: bool) -> Chosen:
         """Return the model to end with, and record its metrics. `is_done` says whether all rounds were made."""
-        metrics = self.peer.trainer.evaluate(self.latest.vector)
+        metrics = metrics_after(self.latest.rounds, self.peer.trainer, self.latest.vector)
         chosen = self.best.choose(self.latest.vector, metrics.get("loss"), is_done=is_done)
         if chosen.earlier is not None:  # The model of an earlier round replaces the last one.
             metrics = self.peer.trainer.evaluate(chosen.model)
@@ -523,7 +524,7 @@ class LocalTraining:
         if not is_due and not best_needs_it:
             return []
         model = self._trainer.model_after(vector, mixed)  # Some algorithms keep more than the model in the vector.
-        metrics = self._trainer.evaluate(model)
+        metrics = metrics_after(round, self._trainer, model)
         if self._best is not None:
             self._best.see(round, model, metrics.get("loss"))
         return [Evaluated(round, metrics)] if is_due else []

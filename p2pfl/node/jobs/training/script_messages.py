@@ -86,6 +86,8 @@ class Evaluate:
 
     tensors: Mapping[str, RawTensor] = field(default_factory=dict)
     warnings: Sequence[str] = ()
+    after_rounds: int | None = None
+    """How many rounds have ended, if the peer tells. The script has not seen them all after a skip or a restart."""
 
 
 @dataclass

@@ -21,11 +21,19 @@ from p2pfl.learning.task import Task, make_model
 from p2pfl.learning.tasks.script import ONLY_THERE
 from p2pfl.learning.tensor_codec import encode
 from p2pfl.learning.trainers.local_steps import LocalSteps, Stepped, verify_finite
+from p2pfl.learning.trainers.trainer import Trainer
 from p2pfl.learning.vector import Vector, layout
 from p2pfl.node.jobs.training.script_link import ScriptLink
 from p2pfl.node.jobs.training.script_messages import Evaluate, Evaluated, Train, Trained, changed_constant
 
 _HALVES = {"bfloat16": torch.bfloat16, "float16": torch.float16}
+
+
+def metrics_after(rounds: int, trainer: Trainer, model: Vector) -> dict[str, float]:
+    """Evaluate a model. If a script does that, it learns after how many rounds, which it prints with the metrics."""
+    if isinstance(trainer.steps, ScriptSteps):
+        trainer.steps.after_rounds = rounds
+    return trainer.evaluate(model)
 
 
 class ScriptSteps(LocalSteps):
@@ -53,6 +61,8 @@ class ScriptSteps(LocalSteps):
         """The tensors that the script has last answered in half precision. It gets them in that dtype."""
         self._kept = bytearray()
         """The states of what the script gave as `keep`, such as its optimizer, after its last round."""
+        self.after_rounds: int | None = None
+        """For `Evaluate.after_rounds`."""
 
     def run(self, start: Vector, round: int, goes_on: Callable[[int], bool], steer: Callable[[], None]) -> Stepped:
         """Let the script train. If it dies or is refused, wait for a new one to repeat the round."""
@@ -83,7 +93,7 @@ class ScriptSteps(LocalSteps):
         link = self._link
         answer = None
         while link is not None and answer is None and link.has_script() and link.hello.evaluates:
-            answer = link.ask(Evaluate(self._tensors(vector, link)), Evaluated)
+            answer = link.ask(Evaluate(self._tensors(vector, link), after_rounds=self.after_rounds), Evaluated)
         return {} if answer is None else answer.metrics
 
     def state(self) -> dict[str, object]:
