@@ -271,6 +271,7 @@ def job_json(job: JobHandle) -> dict[str, Any]:
     participation = job.participation()
     values["participation"] = None if participation is None else participation.to_json()
     values["comparison"] = comparison_json(job)
+    values["model_warning"] = model_warning(JobFolder.of(job.consortium.file.home, job.id).path / RUN_FOLDER)
     try:
         terms = job.terms().charter.model_dump(mode="json", exclude_none=True)
         return values | {"summary": job.summary()._asdict(), "judgment": job.judgment().to_json(), "terms": terms}

@@ -24,6 +24,7 @@ from p2pfl.crypto.keyring import Signer
 from p2pfl.gossip.consortium.ledger import JobEntries
 from p2pfl.gossip.consortium.participants import proposal_of
 from p2pfl.gossip.consortium.status import State
+from p2pfl.gossip.overlay.settle import MAY_DIFFER
 from p2pfl.node.charter.change_record import Change
 from p2pfl.node.charter.drafts import Drafts
 from p2pfl.node.consortium import decisions
@@ -56,6 +57,7 @@ from p2pfl.node.disk.store import read_text, write_atomic
 from p2pfl.node.disk.tracefile import TRACE_FILE
 from p2pfl.node.jobs.kind import Checked, Job, Kind, OwnJob, Summary, judgment_of, kind_named
 from p2pfl.node.jobs.training.contributions.statement import Statement, statement_of
+from p2pfl.node.jobs.training.ending import model_warning
 from p2pfl.node.jobs.training.participation import Figures, Participation, participation_in
 from p2pfl.node.jobs.training.unfinished import write_unfinished
 from p2pfl.node.monitoring.round_lines import RoundLines
@@ -492,7 +494,10 @@ class JobHandle:
         """
         failed = self.unfinished() if unfinished else None
         if failed is None:
-            result = self.implementation.result(self.finished())
+            finished = self.finished()
+            result = self.implementation.result(finished)
+            if MAY_DIFFER in (warning := model_warning(finished.folder / RUN_FOLDER)):
+                warnings.warn(f"job {self.id[:SHORT]}: {warning}", stacklevel=2)
         else:
             from p2pfl.node.jobs.training.job import KIND, home_of  # noqa: PLC0415 - kinds are loaded on demand
 

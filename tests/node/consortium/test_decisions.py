@@ -264,5 +264,5 @@ def test_a_restored_folder_signs_nothing_until_it_is_confirmed_and_gets_its_cost
     assert "not confirmed" in p2pfl("ledger", folder, "--confirm", code=2)
     confirmed = p2pfl("ledger", folder, "--confirm", "--yes")
     assert "may be missing from: bank-a, bank-c" in confirmed
-    assert "more entries may still arrive" in confirmed
+    assert "can show too little as spent" in confirmed
     assert "is spent; this job would make it 9." in p2pfl("approve", folder, job.id, code=2)

@@ -13,6 +13,7 @@ from p2pfl.core.errors import InvalidConfig, P2pflError
 from p2pfl.core.ledger import End
 from p2pfl.core.trace import PeerFinished, RoundEnded
 from p2pfl.gossip.last_average import LastAverage
+from p2pfl.gossip.overlay.settle import MAY_DIFFER
 from p2pfl.learning.vector import flatten
 from p2pfl.models.opening import open_model
 from p2pfl.node.consortium import decisions
@@ -198,3 +199,12 @@ def test_a_stopped_single_training_exports_its_last_average(p2pfl, tmp_path):
     save_file({name: values + 1 for name, values in load_file(at_stop).items()}, at_stop, metadata_in(at_stop))
     assert "unfinished" in p2pfl("export", member, tmp_path / "out.safetensors")
     np.testing.assert_equal(load_file(tmp_path / "out.safetensors"), load_file(member / "run" / "average.safetensors"))
+
+
+def test_programs_are_told_if_the_models_may_differ(training):
+    last = training.pump.finish().nodes[0].machine.last_average
+    training.run(0, [*ended("full", NAMES[1:])[:-1], PeerFinished("done", 7, agreed=False, reason=MAY_DIFFER)], last)
+    assert MAY_DIFFER in job_json(training.job)["model_warning"]
+    with pytest.warns(UserWarning, match="job") as caught:
+        training.job.result()
+    assert any(MAY_DIFFER in str(each.message) for each in caught)
