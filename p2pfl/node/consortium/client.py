@@ -556,12 +556,14 @@ class JobHandle:
         return _write_audit_file(Path(path), passport_text(file, self.consortium.signer, job, exported))
 
     def await_ends(self) -> None:
-        """Wait a moment for connected members that still run."""
+        """Wait a moment for members that still run, and may be connected directly or through others."""
         until = time.monotonic() + ARRIVAL_SECONDS
         while time.monotonic() < until:
             view = self.view()
             running = set(view.members) - view.ended.keys()
-            if not running or running.isdisjoint(self.consortium.peer.linked):
+            peer = self.consortium.peer
+            lost = set(peer.fetched) - set(peer.linked)  # One that never had a link may be behind a neighbor.
+            if not peer.linked or running <= lost:
                 break
             time.sleep(POLL_SECONDS)
 
