@@ -69,6 +69,7 @@ class Learner:
             inputs = inputs * 3 ** random.uniform(-0.5, 0.5) + random.normal(0, 0.2, 64)
         self.inputs = inputs.astype(np.float32)
         self.rate = 0.003 if setting.adam else 0.05
+        self.decay = 0.0
         self.steps = math.ceil(rows / BATCH) if setting.epochs else STEPS
         self._targets = np.eye(CLASSES, dtype=np.float32)[labels[chosen]]
         self._setting = setting
@@ -99,7 +100,8 @@ class Learner:
         """Make a round's steps in place."""
         for rows in self._random.integers(HELD_OUT, len(self.inputs), (self.steps, BATCH)):
             self._steps_made += 1
-            for name, gradient in self._gradients(model, rows).items():
+            for name, of_loss in self._gradients(model, rows).items():
+                gradient = of_loss + self.decay * model[name]
                 model[name] -= self.rate * (self._adam(name, gradient) if self._setting.adam else gradient)
 
     def _gradients(self, model: Model, rows: np.ndarray) -> Model:

@@ -41,7 +41,7 @@ from p2pfl.node.script.mistake_watch import MistakeWatch
 
 SIZES = ((100, 100, 100), (1000, 300, 3000, 1000), (30_000, 100, 100))
 PARAMETERS = ["first", "bias", "second"]
-OF_UPDATE = ("update was", "refused the update", "this member's running statistics")
+OF_UPDATE = ("update was", "shrank the weights", "refused the update", "this member's running statistics")
 MISTAKES = {
     "inputs x 16": OF_UPDATE,
     "inputs x 255": OF_UPDATE,
@@ -52,6 +52,7 @@ MISTAKES = {
     "pretrained body": ("frozen or constant body",),
     "break": ("left the loop",),
     "no training": ("shrinks the others' update",),
+    "weight decay 0.5": OF_UPDATE,
 }
 """Each with the words by which it counts as named."""
 HONEST_SHARE = 1 / 50
@@ -170,6 +171,7 @@ class Member:
         what, _, factor = mistake.partition(" x ")
         learner.inputs *= int(factor) if what == "inputs" else 1
         learner.rate *= int(factor) if what == "learning rate" else 1
+        learner.decay = 0.5 if mistake == "weight decay 0.5" else 0.0
         self.losses = [learner.loss(initial)]
 
         self.model = copy.deepcopy(initial) | {"body": np.full(4, mistake == "pretrained body", np.float32)}

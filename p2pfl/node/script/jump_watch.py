@@ -22,16 +22,16 @@ import torch
 from torch import Tensor, nn
 
 from p2pfl.core.text import round_text
-from p2pfl.node.script.shards import shard_of
+from p2pfl.node.script.shards import sample_of
+from p2pfl.node.script.stale_gradients import StaleGradients
 
 _WATCHED_TENSORS = 16
-_SAMPLE_SIZE = 256
 _NEAR = 0.25
 """A model has jumped back if: distance from its old weights < `_NEAR` * distance from the average."""
 
 
 class JumpWatch:
-    """Watches a model's rounds, and warns once.
+    """Watches a model's rounds, and warns once. `StaleGradients` gets to watch the same parameters.
 
     Args:
         state: returns the model's tensors by key.
@@ -42,6 +42,7 @@ class JumpWatch:
         self._state = state
         self._optimizers = [each for each in keep if isinstance(each, torch.optim.Optimizer)]
         self.has_warned = False
+        self._gradients = StaleGradients()
         self._samples_before_average = self._samples()
 
     @contextmanager
@@ -50,7 +51,8 @@ class JumpWatch:
         probes = [] if self.has_warned else self._probes()
         hooks = [probe.hook() for probe in probes]
         try:
-            yield
+            with self._gradients.round(self._watched()):
+                yield
         finally:
             for hook in hooks:
                 hook.remove()
@@ -149,10 +151,3 @@ def _has_jumped(probes: Sequence[_Probe]) -> bool:
 def _is_trained(tensor: Tensor) -> bool:
     has_values = not nn.parameter.is_lazy(tensor) and not tensor.is_meta
     return isinstance(tensor, nn.Parameter) and tensor.requires_grad and tensor.is_floating_point() and has_values
-
-
-def sample_of(tensor: Tensor, size: int = _SAMPLE_SIZE) -> Tensor:
-    """Return a copy of evenly spaced values of the part that this process holds, in float64 on the processor."""
-    values = shard_of(tensor).reshape(-1)
-    stride = (values.numel() // size) | 1  # odd, so that the sample does not stay in one column of a matrix
-    return values[::stride].cpu().to(torch.float64, copy=True)

@@ -27,7 +27,8 @@ TRAINS_ALONE = (
 )
 FALLEN_BACK = (
     "p2pfl.join: the last model has lost most of the training, and is nearly the initial one; most members may train "
-    "little or not at all, so ask them what their scripts have warned of, and train again"
+    "little or not at all, or one has ruined the average, so ask them what their scripts have warned of, and train "
+    "again"
 )
 
 WATCHED_TENSORS = 16

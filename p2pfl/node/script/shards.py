@@ -14,6 +14,7 @@ from p2pfl.core.errors import InvalidConfig
 
 _MODULE = "torch.distributed.tensor"
 """This module takes a second to import, so it is only looked up. Unless the script imports it, nothing is sharded."""
+_SAMPLE_SIZE = 256
 _SHARD = "p2pfl shard"
 """The key that marks a dict by which `with_plain_shards` has replaced a `DTensor`."""
 
@@ -147,3 +148,10 @@ def _rebuilt(state: Any, tensor_by_layout: Mapping[str, Any]) -> Any:
 def _layout(tensor: Any) -> str:
     """Return how a sharded tensor is divided, and among which ranks."""
     return f"{tensor.placements} on {_ranks_in(tensor.device_mesh)}"
+
+
+def sample_of(tensor: Tensor, size: int = _SAMPLE_SIZE) -> Tensor:
+    """Return a copy of evenly spaced values of the part that this process holds, in float64 on the processor."""
+    values = shard_of(tensor).reshape(-1)
+    stride = (values.numel() // size) | 1  # odd, so that the sample does not stay in one column of a matrix
+    return values[::stride].cpu().to(torch.float64, copy=True)

@@ -105,6 +105,28 @@ def test_an_update_ten_times_as_long_is_told_once():
     assert not judged([(0.9, 0)], (0, 0.1))
 
 
+@pytest.mark.parametrize(
+    ("own", "others", "noise", "more_steps", "size", "is_told"),
+    [
+        pytest.param(0.7, 1, 0.1, 1, 200, True, id="equal steps"),
+        pytest.param(0.7, 1, 0.1, 12, 200, True, id="a short epoch"),
+        pytest.param(0.7, 1, 0.1, 1000, 200, False, id="a long epoch"),
+        pytest.param(0.7, 1, 0.1, None, 200, False, id="unknown steps"),
+        pytest.param(0.7, 0.8, 0.1, 1, 200, False, id="all decay"),
+        pytest.param(0.7, 1, 0.5, 1, 200, False, id="mostly learning"),
+        pytest.param(0.97, 1, 0.01, 1, 200, False, id="slight"),
+        pytest.param(0.7, 1, 0.1, 1, 10, False, id="few weights"),
+    ],
+)
+def test_a_member_that_alone_shrinks_the_weights_is_told(own, others, noise, more_steps, size, is_told):
+    learned = np.resize([noise, -noise], size)
+    sent = own + learned
+    watch = UpdateWatch(VectorLayout(size))
+    watch.note_update(0, np.ones(size), sent, more_steps)
+    warning = watch.warning_for(0, (sent + 2 * (others + learned)) / 3, 1 / 3, 2)
+    assert "shrank the weights by 29%" in warning if is_told else warning is None
+
+
 def test_updates_of_many_members_that_cancel_out_are_honest():
     assert not judged([(1, 0)], (-1 / 31, 0), members=32)
 

@@ -183,3 +183,37 @@ def test_digests_cover_local_modules_but_neither_line_ends_nor_the_scripts_name(
     changed = digests("train.py", b"a = 1\n", b"c = 4")
     assert {key for key in first if first[key] != changed[key]} == {"__main__", "own/helper.py"}
     assert not any(key.startswith(("numpy/", "json/", "p2pfl/")) for key in first)
+
+
+def train_by(actions, rounds):
+    """In each round: b is a backward pass, s a step, n and z clear the gradients, g assigns new ones, p pickles."""
+    model = network()
+    with joined(model, rounds) as federation:
+        for action in (action for _ in federation for action in actions):
+            loss = model(torch.randn(8, 4)).square().mean()
+            if action == "b":
+                loss.backward()
+            elif action in "nz":
+                model.zero_grad(set_to_none=action == "n")
+            elif action == "p":
+                pickle.dumps(model)
+            elif action == "g":
+                for parameter in model.parameters():
+                    (parameter.grad,) = torch.autograd.grad(loss, parameter, retain_graph=True)
+            else:
+                for parameter in model.parameters():
+                    parameter.data -= 0.01 * parameter.grad
+
+
+@pytest.mark.parametrize(("actions", "rounds"), [("bsbs", 2), ("bs", 6), ("nbsbsbsbs", 1), ("bbsbbs", 2)])
+def test_gradients_that_are_not_cleared_are_told_once(actions, rounds):
+    with pytest.warns(UserWarning, match="zero_grad") as caught:
+        train_by(actions, rounds)
+    assert [each.filename for each in caught] == [__file__]
+
+
+@pytest.mark.parametrize("actions", ["nbsp", "bsz", "bbbbbsn", "nbbsb", "nbsbs", "gsgs"])
+def test_accumulation_gans_and_assigned_gradients_cause_no_warning(actions):
+    with warnings.catch_warnings(record=True, action="always") as caught:
+        train_by(actions, rounds=5)
+    assert not caught

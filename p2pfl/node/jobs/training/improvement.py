@@ -72,7 +72,8 @@ def no_improvement(run: Path, *, had_far_averages: bool) -> Remark | None:
     finding = f"the model is little or no better than the initial one; {change}"
     if had_far_averages:
         return Remark(f"{finding}; averages moved much farther than its own updates; {advice}", is_warning=True)
-    return Remark(f"{finding}; check the learning rate, or train longer", is_warning=False)
+    of_data = "if the others' losses fell, check that this member's labels belong to its inputs"
+    return Remark(f"{finding}; check the learning rate, or train longer; {of_data}", is_warning=False)
 
 
 def _read(run: Path) -> _Losses:

@@ -19,6 +19,10 @@ LONG_UPDATE = (
     "all; check the learning rate, the scale of inputs and targets, and that the loss is a mean; if these are right, "
     "the others train far less"
 )
+SHRINKING_UPDATE = (
+    "in {round} this member's training shrank the weights by {share:.0%}, far more than the others', which erases "
+    "what all have learned; check the weight decay, any penalty in the loss, and that the labels belong to the inputs"
+)
 LARGE_STATISTICS = (
     "in {round} this member's running statistics were on another scale than the others', with variances {factor} "
     "times as large, so the average fits nobody; check that the script and its arguments scale the inputs as theirs do"
@@ -39,6 +43,13 @@ _SAME_DIRECTION = 0.5
 """A cosine. The average takes only a share of an honest long update, so the next one goes the same way."""
 _BEYOND_WEIGHTS = 4
 """An update that is so many times as long as the first weights leaves nothing of them."""
+_TOWARD_ZERO = 0.7
+"""A cosine. Beyond it, about half of an update's squared length only shrinks the weights."""
+_DECAY_OF_ROUND = 0.05
+_DECAY_OF_STEP = 0.005
+"""Shares of the weights. A weight decay of 5e-4, at a rate of 0.1 with momentum 0.9, takes a tenth of the latter."""
+_FEWEST_WEIGHTS = 100
+"""An update of fewer may point toward 0 by chance."""
 _SAMPLE_SIZE = 1 << 15
 _TINY = 1e-30
 
@@ -100,6 +111,8 @@ class UpdateWatch:
         warning: str | None
         if is_long and (self._has_large_steps(update, ratio, examples_ratio, others_length)):
             warning = LONG_UPDATE.format(round=round_text(round), factor=_factor_text(ratio))
+        elif lost := _lone_decay(update, of_others.parameters, is_averaged):
+            warning = SHRINKING_UPDATE.format(round=round_text(round), share=lost)
         else:
             warning = self._warning_of_statistics(update, of_others.variances, ratio)
         self._has_warned = warning is not None
@@ -142,6 +155,22 @@ class UpdateWatch:
         positions, factors = self._variances
         variances = (factors[:, None] * vector[positions]).sum(axis=0) + self._offsets
         return _Sample(vector[self._parameters].astype(np.float64), variances)
+
+
+def _lone_decay(update: _Update, of_others: Values, is_averaged: NDArray[np.bool_]) -> float:
+    """Return the share of the weights that an update removes, if it does little else and the others do not; else 0.
+
+    Such an update is never longer than the weights, and so its length need not stand out.
+    """
+    start, sent = update.start.parameters[is_averaged], update.sent.parameters[is_averaged]
+    if start.size < _FEWEST_WEIGHTS:
+        return 0.0
+    own_decay = 1 - _length(sent) / _length(start)
+    others_decay = 1 - _length(of_others[is_averaged]) / _length(start)
+    cosine = float(((start - sent) * start).sum()) / _length(start - sent) / _length(start)
+    of_more_steps = 1 - (1 - _DECAY_OF_STEP) ** (update.more_steps or _MOST_STEPS)
+    is_alone = own_decay > max(_DECAY_OF_ROUND, of_more_steps, FAR * others_decay)
+    return own_decay if is_alone and cosine > _TOWARD_ZERO else 0.0
 
 
 def _length(values: Values) -> float:

@@ -9,8 +9,7 @@ from typing import Any
 
 from torch import Size, Tensor, nn
 
-from p2pfl.node.script.jump_watch import sample_of
-from p2pfl.node.script.shards import shard_of
+from p2pfl.node.script.shards import sample_of, shard_of
 
 _FAR = 0.25
 """Weights count as replaced if they are further from the global model than this share of the distance by which

@@ -58,7 +58,7 @@ def _has_floats(array: Any) -> bool:
 
 def _sample(array: Any, key: str, size: int) -> Vector:
     if is_instance(array, "torch", "Tensor"):
-        from p2pfl.node.script.jump_watch import sample_of  # noqa: PLC0415 - imports torch
+        from p2pfl.node.script.shards import sample_of  # noqa: PLC0415 - imports torch
 
         return sample_of(array, size).numpy()
     stride = (math.prod(shape_of(array)) // size) | 1  # odd, so that the sample does not stay in one column
