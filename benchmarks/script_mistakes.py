@@ -30,6 +30,8 @@ from p2pfl.core.charter import Charter
 from p2pfl.core.trace import Evaluated
 from p2pfl.core.vector_layout import VectorLayout
 from p2pfl.demo.trial.results import CLIP_MARGIN, clip_doubt
+from p2pfl.gossip.norm_bound import NormBound
+from p2pfl.gossip.own_steps import OwnSteps
 from p2pfl.learning.raw_tensor import RawTensor
 from p2pfl.node.charter.new_charter import draft_charter
 from p2pfl.node.jobs.training.improvement import no_improvement, note_loss
@@ -75,6 +77,8 @@ def main() -> None:
         print(f"warned: {member.setting}: {member.told[0][:110]}")
     notes = sum(member.has_note for member in honest)
     print(f"honest members: {len(warned)} of {len(honest)} warned; {notes} read a note that the model gained little")
+    only_far = sum(member.had_far_averages and not member.told for member in honest)
+    print(f"another {only_far} had an average beyond their norm bound, which their peers report")
     share = len(warned) / len(honest)
     targets = {"honest members warned": {"value": share, "target": HONEST_SHARE, "met": share <= HONEST_SHARE}}
     figures = {"honest members": len(honest), "notes": notes, "ms per round of 11 million weights": milliseconds()}
@@ -139,19 +143,18 @@ def run_job(
     """Train, and return the members. The first makes the mistake."""
     members = [Member(setting, initial, each, rounds, mistake if each is learners[0] else "") for each in learners]
     average = initial
-    longest_step = 0.0
     for number in range(rounds):
         if not all(member.train(number, average, clip_norm) for member in members):
             break
         before = average
         average = {name: np.mean([member.model[name] for member in members], axis=0) for name in initial}
-        longest_step = max(longest_step, _distance(before, average))
         for member in members:
+            member.check_bound(number, before, average)
             warning = member.updates.warning_for(number, _vector(average), 1 / len(members), len(members) - 1)
             member.told += [warning] if warning else []
     else:
         for member in members:
-            member.finish(initial, average, longest_step)
+            member.finish(initial, average)
     for member in members:
         member.script.leave(has_failed=True)
     return members
@@ -164,6 +167,7 @@ class Member:
         self.setting = setting
         self.told: list[str] = []
         self.has_note = False
+        self.had_far_averages = False
         self.longest = 0.0
         self._learner = learner
         self._mistake = mistake
@@ -182,6 +186,8 @@ class Member:
         self.script = MistakeWatch(self._weights, terms, {name: name for name in self.model}, is_first_rank=True)
         size = len(_vector(initial))
         statistics = np.arange(size - 2 * HIDDEN if setting.batch_norm else size, size)
+        parameters = sum(initial[name].size for name in PARAMETERS)
+        self._steps = OwnSteps(NormBound.by_own_steps(self._charter, parameters), _vector(initial))
         self.updates = UpdateWatch(VectorLayout(size, exempt=statistics, variances=statistics[HIDDEN:]))
 
     def train(self, number: int, average: Model, clip_norm: float) -> bool:
@@ -213,7 +219,15 @@ class Member:
         self.updates.note_update(number, _vector(average), _vector(self.model), more_steps)
         return True
 
-    def finish(self, initial: Model, last: Model, longest_step: float) -> None:
+    def check_bound(self, number: int, before: Model, average: Model) -> None:
+        """Compare an average with the norm bound that a peer derives from its own updates."""
+        self._steps.note(SimpleNamespace(round=number, vector=_vector(self.model), steps=STEPS), _vector(before))
+        if (bound := self._steps.bound) is not None:
+            radii_away = _distance(before, average) / bound.radius(1)
+            self._steps.note_average(radii_away)
+            self.had_far_averages |= radii_away > 1
+
+    def finish(self, initial: Model, last: Model) -> None:
         """End the loop and the job."""
         with self._listening():
             self._weights.write(_tensors(last))
@@ -227,8 +241,7 @@ class Member:
         with tempfile.TemporaryDirectory() as run:
             for rounds, loss in zip((0, self._charter.rounds), self.losses, strict=True):
                 note_loss(Path(run), self._charter, Evaluated(rounds, {"loss": loss}))
-            # A peer's measured bound is wider than this, so it warns less often.
-            remark = no_improvement(Path(run), had_far_averages=longest_step > 2 * self.longest)
+            remark = no_improvement(Path(run), had_far_averages=self.had_far_averages)
         if remark is not None and remark.is_warning:
             self.told.append(remark.text)
         self.has_note = remark is not None and not remark.is_warning
