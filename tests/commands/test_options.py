@@ -9,6 +9,7 @@ import pytest
 from p2pfl.commands.membership.agreeing import join_draft
 from p2pfl.core.config import PeerConfig
 from p2pfl.core.invitation import Invitation, read_invitation, text_of_mail
+from p2pfl.core.terms import Deadlines
 from p2pfl.demo.run import prepare_demo
 from p2pfl.demo.settings import DemoSettings
 from p2pfl.node.charter.draft_store import DraftStore
@@ -113,6 +114,8 @@ def test_status_says_unmasked_and_invite_what_needs_the_new_release(tmp_path, ca
     assert "NO SECURE AGGREGATION" in capsys.readouterr().out
     run("privacy", folders.homes["ant"].path)
     charter = folders.charter()
+    assert needs_new_release(charter) == "it has deadlines.training"
+    charter = charter.model_copy(update={"deadlines": Deadlines()})
     assert needs_new_release(charter) == ""
     newer = charter.model_copy(update={"averaging": charter.averaging.model_copy(update={"bits": 4})})
     assert needs_new_release(newer) == "it has averaging.bits"

@@ -1,6 +1,7 @@
 """The driver and its links, over a transport in memory."""
 
 from collections.abc import Sequence
+from unittest.mock import ANY
 
 import numpy as np
 import pytest
@@ -32,7 +33,7 @@ def test_drivers_compute_what_the_mixing_matrix_predicts() -> None:
     for round in range(5):
         expected = matrix @ (expected + (round < 3))
         np.testing.assert_allclose(np.stack([running.adopted[peer][round] for peer in roster]), expected, atol=1e-5)
-    assert all(running.events[peer][-1] == PeerFinished("done", 5, agreed=False) for peer in roster)
+    assert all(running.events[peer][-1] == PeerFinished("done", 5, agreed=False, reason=ANY) for peer in roster)
 
 
 def test_a_cut_link_comes_back_and_the_rounds_go_on() -> None:

@@ -1,5 +1,7 @@
 """Whole federations over real libp2p on the loopback interface, in one process."""
 
+from unittest.mock import ANY
+
 import numpy as np
 import pytest
 
@@ -24,7 +26,8 @@ def test_the_network_computes_what_the_mixing_matrix_predicts() -> None:
         actual = np.stack([network.adopted[peer][round] for peer in network.roster])
         np.testing.assert_allclose(actual, expected, rtol=0, atol=1e-5)
     for peer in network.roster:
-        assert network.events[peer][-1] == PeerFinished("done", rounds + 2, agreed=False)
+        assert network.events[peer][-1] == PeerFinished("done", rounds + 2, agreed=False, reason=ANY)
+        assert "may have different models" in network.events[peer][-1].reason
 
 
 def test_small_models_travel_with_two_percent_beside_their_values() -> None:

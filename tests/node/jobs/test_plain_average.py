@@ -7,6 +7,7 @@ import numpy as np
 import pytest
 
 from p2pfl.commands.text.charter import describe_defense
+from p2pfl.core.terms import Deadlines
 from p2pfl.core.trace import Bounded, Bounding
 from p2pfl.crypto.masking.scales import EXPONENT_DIVISOR
 from p2pfl.crypto.masking.sum_header import WEIGHT_ONE
@@ -168,7 +169,8 @@ def test_members_are_told_what_has_no_bound(tmp_path, clip_norm, said):
     charter = Peer.prepare(homes(tmp_path, averaging=WAYS["graph"], clip_norm=clip_norm)[0]).federation.charter
     (line,) = describe_defense(charter)
     assert said in line
-    assert oldest_release(charter) == ("0.4.0", "it has averaging.bounds")
+    without_waits = charter.model_copy(update={"deadlines": Deadlines()})
+    assert oldest_release(without_waits) == ("0.4.0", "it has averaging.bounds")
 
 
 @pytest.mark.parametrize(
