@@ -4,6 +4,7 @@ import gc
 import os
 import shutil
 import signal
+import sys
 from functools import cache
 
 import pytest
@@ -53,6 +54,12 @@ def pytest_collection():
     finally:
         gc.freeze()
         gc.enable()
+
+
+def pytest_runtest_teardown():
+    """End the watch for local weights, which lasts as long as a script's process."""
+    if module := sys.modules.get("p2pfl.node.script.mistakes.local_weights"):
+        module.LocalWeights.watching = None
 
 
 @pytest.fixture

@@ -281,7 +281,7 @@ def test_lightning_trains_beside_a_script_whose_signals_and_threads_stay(tmp_pat
         )
         with (
             pytest.warns(UserWarning, match="has not changed in round 1"),
-            p2pfl.join(folders[0], model, evaluate=lambda _: {"answer": 42}) as federation,
+            p2pfl.join(folders[0], model, evaluate=lambda _: {"answer": 42}, compare_code=False) as federation,
         ):
             for _ in federation:
                 assert process_state() == before

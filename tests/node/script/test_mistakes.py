@@ -13,7 +13,6 @@ from torch import nn
 
 import p2pfl
 from p2pfl.node.script.code_digests import code_digests
-from p2pfl.node.script.mistakes.local_weights import LocalWeights
 from p2pfl.node.script.mistakes.shared_folder import WorkingFolder
 from tests.node.script.stand_in import StandIn
 
@@ -23,8 +22,6 @@ pytestmark = pytest.mark.filterwarnings("error")
 @pytest.fixture(autouse=True)
 def own_folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    yield
-    LocalWeights.watching = None
 
 
 def network(seed=0):

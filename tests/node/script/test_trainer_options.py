@@ -397,3 +397,19 @@ def test_the_checkpoint_of_lightnings_requeue_is_named(lightning, tmp_path, monk
         monkeypatch.setenv(f"SLURM_{name}", "0")
     with pytest.raises(InvalidConfig, match=r"hpc_ckpt_1\.ckpt.*auto_requeue=False"):
         fit(lightning, [p2pfl.LightningCallback("bank")], default_root_dir=tmp_path)
+
+
+@pytest.mark.long
+def test_opacus_without_its_accountant_is_warned_after_a_restart():
+    opacus = pytest.importorskip("opacus")
+    model = nn.Linear(2, 1)
+    settings = {"noise_multiplier": 1.0, "max_grad_norm": 1.0, "expected_batch_size": 4}
+    optimizer = opacus.optimizers.DPOptimizer(torch.optim.SGD(model.parameters(), 0.1), **settings)
+
+    def restart(keep):
+        weights = weights_of(model, keep)
+        weights.restore(b"".join(weights.kept_state()))
+
+    restart([optimizer, opacus.accountants.RDPAccountant()])
+    with pytest.warns(UserWarning, match="epsilon is too low"):
+        restart([optimizer])
