@@ -78,7 +78,7 @@ def torch_member(folder):
     task = Script()
     start_from(task, folder / "initial.safetensors")
     model = task.model()
-    with p2pfl.join(folder, model) as federation:
+    with p2pfl.join(folder, model, compare_code=False) as federation:
         for _ in federation:
             for parameter in model.parameters():
                 parameter.data += 1e-4
