@@ -1,5 +1,6 @@
 """The charter of a training. Its validators refuse settings of different sections that do not work together."""
 
+from collections.abc import Mapping
 from typing import Self
 
 from pydantic import model_validator
@@ -16,6 +17,9 @@ from p2pfl.core.terms import (
     Deadlines,
     ModelTerms,
     PrivacyTerms,
+    SharedMetric,
+    SharedTerms,
+    SharedValue,
     TaskTerms,
     TrainingTerms,
 )
@@ -36,6 +40,77 @@ class Charter(BaseCharter):
     privacy: PrivacyTerms | None = None
     deadlines: Deadlines = Deadlines()
     contributions: ContributionTerms | None = None
+    shared: SharedTerms | None = None
+
+    @model_validator(mode="after")
+    def _check_shared(self) -> "Charter":
+        if self.shared is None:
+            return self
+        if self.task.source != "script":
+            raise ValueError("shared statistics and metrics need a script; remove them, or use `p2pfl study`")
+        if self.privacy is not None:
+            raise ValueError(
+                "privacy does not work with shared statistics or metrics, whose totals have no noise; train without "
+                "them, and evaluate the model in a job of its own: --continue JOB --rounds 0"
+            )
+        if self.shared.metrics and self.averaging.topology != "groups":
+            raise ValueError(
+                f"shared metrics need one global model in each round, which the topology {self.averaging.topology} "
+                "does not give; use groups, or evaluate the final model in a job of its own: --continue JOB --rounds 0"
+            )
+        if self.shared.metrics and (key := self.averaging.parts_key):
+            raise ValueError(f"shared metrics need an average of the whole model in each round; remove averaging.{key}")
+        return self
+
+    @model_validator(mode="after")
+    def _check_monitor(self) -> "Charter":
+        monitor = self.training.monitor
+        if monitor is None:
+            return self
+        if self.task.source != "script":
+            raise ValueError("training.monitor needs a script; remove it, and stop early with training.patience")
+        if not self.shared_metrics:
+            raise ValueError("training.monitor needs shared metrics; take them from a trial of a script with evaluate=")
+        if monitor not in self.shared_metrics:
+            raise ValueError(
+                f"training.monitor = {monitor} is no shared metric; name one of {', '.join(self.shared_metrics)}"
+            )
+        if self.averaging.bits != 32 or self.averaging.defense is not None:
+            raise ValueError("training.monitor needs averaging.bits = 32 and no averaging.defense; remove one of them")
+        return self
+
+    @model_validator(mode="after")
+    def _check_evaluation(self) -> "Charter":
+        if self.shared is None or not self.is_evaluation:
+            return self
+        if self.training.traits.shares_a_part:
+            raise ValueError(
+                "an evaluation job needs one whole model, and this one has personal layers; share metrics in its "
+                "training instead, with --share-metrics"
+            )
+        if self.shared.sums_statistics:
+            raise ValueError(
+                "an evaluation job sums no statistics, because the model needs those of its training; use --continue "
+                "JOB, or replace secure_sum in the script by the exported totals"
+            )
+        if self.training.monitor is not None or self.training.patience is not None:
+            raise ValueError("an evaluation job has only one model; remove training.monitor and training.patience")
+        return self
+
+    @property
+    def shared_statistics(self) -> Mapping[str, SharedValue]:
+        """What a script passes to `secure_sum`, sorted by name."""
+        return {} if self.shared is None else self.shared.statistics
+
+    @property
+    def shared_metrics(self) -> Mapping[str, SharedMetric]:
+        """The metrics that are computed over all members, sorted by name."""
+        return {} if self.shared is None else self.shared.metrics
+
+    @property
+    def is_evaluation(self) -> bool:
+        """Whether the job trains nothing, and only opens the metrics of its initial model."""
+        return self.training.rounds == 0 and bool(self.shared_metrics)
 
     @model_validator(mode="after")
     def _check_contributions(self) -> "Charter":

@@ -28,7 +28,10 @@ HARMLESS = {
     # The accountant covers them, and without noise the verdict is the worst one already.
     "privacy": "noise survivors",
     "privacy.examples": "noise clip rate",
-    "training": "algorithm options clip_norm patience",
+    "training": "algorithm options clip_norm patience monitor monitor_mode",
+    # They exclude noise, and the six lines list them.
+    "shared": "every totals statistics.shape statistics.type",
+    "shared.metrics": "kind thresholds states.shape states.type",
     "model": "file sha256 parameters averaged constant",
     "averaging": "edges stars topology_seed weights samples_max clip bits change_clip random_parts parts defense "
     "bounds combine_groups tolerance settle_rounds",

@@ -4,6 +4,7 @@
     training.py    what each member does in a round
     averaging.py   who averages with whom, and how
     privacy.py     noise for differential privacy
+    shared.py      the statistics and metrics that are summed exactly
     network.py     encryption and deadlines
 
 Each TOML table is a class, which checks what it can check alone. `p2pfl.core.charter` checks the sections against each
@@ -21,11 +22,13 @@ from p2pfl.core.terms.averaging import (
 )
 from p2pfl.core.terms.network import ABSENT, Deadlines, SecurityTerms
 from p2pfl.core.terms.privacy import MAX_EPSILON, ExampleTerms, PrivacyTerms
+from p2pfl.core.terms.shared import SharedMetric, SharedTerms, SharedValue
 from p2pfl.core.terms.task import SEEDS, TABULAR_3, ModelTerms, Names, Sha256, TaskTerms
 from p2pfl.core.terms.training import MAX_WITH_PATIENCE, NOT_FOR_PEERS, TrainingTerms, can_stop
 
 __all__ = [
     "ABSENT", "CHANGE_CLIP", "LARGE", "MAX_EPSILON", "MAX_IN_GROUPS", "MAX_WITH_PATIENCE", "NOT_FOR_PEERS",
     "PROTECTION", "SEEDS", "TABULAR_3", "WEIGHT_CLASSES", "AveragingTerms", "Deadlines", "ExampleTerms", "ModelTerms",
-    "Names", "PrivacyTerms", "SecurityTerms", "Sha256", "TaskTerms", "Topology", "TrainingTerms", "can_stop",
+    "Names", "PrivacyTerms", "SecurityTerms", "Sha256", "SharedMetric", "SharedTerms", "SharedValue", "TaskTerms",
+    "Topology", "TrainingTerms", "can_stop",
 ]  # fmt: skip

@@ -8,6 +8,7 @@ from pydantic import Field, field_validator, model_validator
 
 from p2pfl.core.algorithm_traits import TRAITS, Traits, stored_algorithm, traits_of
 from p2pfl.core.settings import Settings
+from p2pfl.core.terms.shared import MAX_NAME_LENGTH, Mode, usual_mode
 from p2pfl.core.terms.task import Names
 
 if TYPE_CHECKING:
@@ -30,7 +31,7 @@ class TrainingTerms(Settings):
         algorithm: `d-psgd` makes local steps with the task's optimizer, then averages. In one group that is FedAvg, and
             `fedavg` is another name for it.
         options: the algorithm's options, by name.
-        rounds: how many rounds have local steps.
+        rounds: how many rounds have local steps. A script's job with 0 rounds only evaluates its model.
         local_steps: the steps of a peer in a round.
         steps_max: lets a peer with many examples make more steps in a round: as many as it has whole batches, but at
             least `local_steps` and at most so many. Under DP-SGD it counts them with noise, and takes the
@@ -43,7 +44,10 @@ class TrainingTerms(Settings):
         learning_rate: the learning rate of plain SGD, which then replaces the task's own optimizer. None to keep that.
         patience: for early stopping, the number of rounds without a lower held-out loss after which all members make no
             more local steps, and return to the best average; see `p2pfl.learning.trainers.stopping_trainer`. None to
-            train in all rounds.
+            train in all rounds. With `monitor`, it counts completed evaluations without a gain in that metric.
+        monitor: for scripts, the shared metric by which all members keep the best global model, and end with it.
+        monitor_mode: whether the best value of `monitor` is the lowest or the highest. None if a usual name, such as
+            `val_loss` or `auc`, tells.
     """
 
     algorithm: Algorithm = "d-psgd"
@@ -56,6 +60,8 @@ class TrainingTerms(Settings):
     clip_norm: Annotated[float, Field(ge=0, allow_inf_nan=False)] = 0.0
     learning_rate: Annotated[float, Field(gt=0, allow_inf_nan=False)] | None = None
     patience: Annotated[int, Field(ge=1)] | None = None
+    monitor: Annotated[str, Field(min_length=1, max_length=MAX_NAME_LENGTH)] | None = None
+    monitor_mode: Mode | None = None
 
     @field_validator("algorithm", mode="before")
     @classmethod
@@ -71,7 +77,7 @@ class TrainingTerms(Settings):
 
     @model_validator(mode="after")
     def _check_patience(self) -> "TrainingTerms":
-        if self.patience is None:
+        if self.loss_patience is None:
             return self
         if not self.traits.is_fedavg:
             raise ValueError(f"patience does not work with algorithm = {self.algorithm}; remove it, or set d-psgd")
@@ -80,6 +86,28 @@ class TrainingTerms(Settings):
                 f"with patience, rounds may be up to {MAX_WITH_PATIENCE}, because each has its losses in every vector"
             )
         return self
+
+    @model_validator(mode="after")
+    def _check_monitor(self) -> "TrainingTerms":
+        if self.monitor is None and self.monitor_mode is not None:
+            raise ValueError("monitor_mode applies only with monitor; name a metric there, or remove monitor_mode")
+        if self.monitor is not None and self.mode is None:
+            raise ValueError(
+                f"monitor = {self.monitor} may be best when low or when high; set training.monitor_mode to min or max"
+            )
+        return self
+
+    @property
+    def mode(self) -> Mode | None:
+        """Whether the best value of `monitor` is the lowest or the highest; None without `monitor`."""
+        if self.monitor is None:
+            return None
+        return self.monitor_mode or usual_mode(self.monitor)
+
+    @property
+    def loss_patience(self) -> int | None:
+        """`patience`, if it goes by the losses that travel in the model's vector; None if it goes by `monitor`."""
+        return self.patience if self.monitor is None else None
 
     @property
     def traits(self) -> Traits:

@@ -11,6 +11,7 @@ from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.statements import MAX_GROUP
 from p2pfl.core.terms import MAX_IN_GROUPS, AveragingTerms
+from p2pfl.core.terms.shared import MAX_SHARING_MEMBERS
 from p2pfl.core.untrusted import MAX_MEMBERS
 from p2pfl.crypto.masking.noisy_words import verify_room
 from p2pfl.crypto.masking.projections import PROJECTIONS
@@ -18,7 +19,7 @@ from p2pfl.crypto.masking.ring import Ring
 from p2pfl.gossip.contribution import min_survivors, noise_of
 from p2pfl.gossip.group.group_median import MAX_GROUPS, MIN_GROUPS, tolerated
 from p2pfl.gossip.group.grouping import combines_groups, group_count, group_sizes, is_one_sum, max_star_colluders
-from p2pfl.gossip.round.rules import MIN_MASKED, max_colluders
+from p2pfl.gossip.round.rules import MIN_MASKED, max_colluders, min_masked
 
 if TYPE_CHECKING:  # networkx is slow to load, and only fixed graphs need it.
     import networkx as nx
@@ -45,12 +46,13 @@ def topology_faults(charter: Charter) -> list[str]:
         return [str(error)]
     if members > 1:
         faults = (
-            averaging_faults(members, charter.averaging, graph)
+            sharing_faults(charter, members)
+            or averaging_faults(members, charter.averaging, graph)
             or privacy_faults(charter, graph)
             or length_faults(charter)
         )
     else:
-        faults = length_faults(charter)
+        faults = sharing_faults(charter, members) or length_faults(charter)
     if combines_groups(charter):
         return faults or _combining_faults(charter)
     return [*faults, *scaling_faults(members, charter.task.all_member_rounds)]
@@ -90,6 +92,26 @@ def averaging_faults(members: int, averaging: AveragingTerms, graph: "nx.Graph |
         return [
             f"averaging.colluders is {averaging.colluders}, but groups of {smallest} to {largest} tolerate at most"
             f" {most_colluders}; lower it, or make the groups larger"
+        ]
+    return []
+
+
+def sharing_faults(charter: Charter, members: int) -> list[str]:
+    """Return why so many members cannot share the charter's statistics and metrics; nothing while there are none."""
+    if charter.shared is None or not charter.shared.opens_totals or not members:
+        return []
+    fewest = min_masked(charter.averaging.colluders)
+    if members < fewest:
+        return [
+            f"shared statistics and metrics need {fewest} members, not {members}, or a total would show one member's "
+            "values; add members, or share nothing"
+        ]
+    if members > MAX_SHARING_MEMBERS:
+        return [f"{members} members, and at most {MAX_SHARING_MEMBERS} can share statistics or metrics; invite fewer"]
+    if charter.shared.metrics and not charter.is_evaluation and group_count(members, charter.averaging) > 1:
+        return [
+            f"shared metrics need all {members} members in one group; raise averaging.group_size above {members // 2}, "
+            "or evaluate the final model in a job of its own: --continue JOB --rounds 0"
         ]
     return []
 

@@ -8,6 +8,7 @@ import tomlkit
 from p2pfl.core.charter import BaseCharter, Charter, ConsortiumCharter, Member
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.settings import parse_toml, validate
+from p2pfl.core.terms.shared import TOTALS_FILE
 from p2pfl.crypto.identity import public_key
 from p2pfl.learning.loading.built_in import BUILT_IN
 from p2pfl.node.disk.addresses import check_address
@@ -126,11 +127,13 @@ def render_charter(charter: BaseCharter) -> str:
 
 
 def files_of(draft: BaseCharter) -> dict[str, str]:
-    """Return the files that a draft refers to, with their SHA-256: the initial model, and the task's own file."""
+    """Return the files that a draft refers to, with their SHA-256: the initial model, a task's file, and totals."""
     if not isinstance(draft, Charter):
         return {}
     files = {draft.model.file: draft.model.sha256}
     if draft.task.source not in BUILT_IN:
         task_file, _, _ = draft.task.source.rpartition(":")
         files[task_file] = draft.task.sha256
+    if draft.shared is not None and draft.shared.totals is not None:
+        files[TOTALS_FILE] = draft.shared.totals
     return files

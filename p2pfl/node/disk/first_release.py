@@ -48,15 +48,25 @@ class NewTerm(NamedTuple):
         release: the first release that accepts it.
         is_in: returns whether a charter has it.
         without: what happens without it, to follow "so".
+        along: the keys that are left out with it, because they would mean something else alone.
     """
 
     key: str
     release: str
     is_in: Callable[[Charter], bool]
     without: str
+    along: tuple[str, ...] = ()
 
 
 NEW_TERMS = (
+    NewTerm(
+        "training.monitor",
+        "0.5.0",
+        lambda charter: charter.training.monitor is not None,
+        "scripts train in all rounds, and end with the last global model",
+        along=("training.monitor_mode", "training.patience"),
+    ),
+    NewTerm("shared", "0.5.0", lambda charter: charter.shared is not None, "each member sees only its own metrics"),
     NewTerm(
         "deadlines.training",
         "0.5.0",
