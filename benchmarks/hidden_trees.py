@@ -16,11 +16,11 @@ from sklearn.metrics import log_loss, roc_auc_score, root_mean_squared_error
 from p2pfl import studies
 from p2pfl.core.ids import PeerId
 from p2pfl.crypto.suite import suite
+from p2pfl.gossip.exact_sum.party import Party
 from p2pfl.mpc.shares.gates import Circuit
 from p2pfl.mpc.study import Array, StudyMember
 from p2pfl.simulation.simnet import Conditions, Network, PeerSpec
 from p2pfl.studies.models.fitted import Fitted, read_fitted
-from p2pfl.studies.protocol.party import Party
 from p2pfl.studies.protocol.shares_machine import SharesMachine
 from p2pfl.studies.rehearsal import rehearse_rows
 from p2pfl.studies.rows import Column, Rows, category, take

@@ -24,12 +24,12 @@ from threadpoolctl import threadpool_limits
 from p2pfl import studies
 from p2pfl.core.ids import PeerId
 from p2pfl.crypto.suite import suite
+from p2pfl.gossip.exact_sum.machine import StudyMachine
+from p2pfl.gossip.exact_sum.party import Party
 from p2pfl.mpc.study import StudyMember, SumRequest, Sums
 from p2pfl.simulation.faults import Schedule
 from p2pfl.simulation.simnet import Conditions, Network, PeerSpec
 from p2pfl.simulation.standard import Case, standard_network
-from p2pfl.studies.protocol.machine import StudyMachine
-from p2pfl.studies.protocol.party import Party
 from p2pfl.studies.rehearsal import rehearse_rows
 from p2pfl.studies.rows import Column, category
 

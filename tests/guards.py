@@ -31,7 +31,7 @@ SOURCES = [
     "p2pfl/gossip/round",
     "p2pfl/crypto",
     "p2pfl/mpc/shares",
-    "p2pfl/mpc/exact_sums.py",
+    "p2pfl/gossip/exact_sum/words.py",
     "p2pfl/mpc/small_cells.py",
     "p2pfl/vertical/crypto",
 ]

@@ -3,6 +3,7 @@
     round/        one secure aggregation in one group
     group/        a training job: round after round in groups
     overlay/      gossip averaging without masks, on a fixed graph
+    exact_sum/    secure aggregation without rounding, of all members or none
     consortium/   the replicated ledger of jobs
     theory/       mixing and leakage of topologies
 

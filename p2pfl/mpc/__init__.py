@@ -1,7 +1,6 @@
 """Secure multi-party computation (MPC) for the two add-ons, `studies` and `vertical`. Training does not use it.
 
 * `study.py`: the interface between a statistic and the secure aggregation of its sums. Begin here.
-* `exact_sums.py`: the fixed-point encoding of those sums.
 * `small_cells.py`: a private threshold test on counts, for disclosure control.
 * `shares/`: circuits on secret shares, and oblivious transfer.
 * `runtime/`: runs one party's side of a protocol over the network.

@@ -16,6 +16,7 @@ from p2pfl import studies
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.upload_log import Answered
 from p2pfl.crypto.suite import suite
+from p2pfl.gossip.exact_sum.party import Party
 from p2pfl.mpc.shares import streams
 from p2pfl.mpc.shares.clear import run_in_clear
 from p2pfl.node.jobs.kind import JobFailed
@@ -26,7 +27,6 @@ from p2pfl.studies.job.kind import KIND
 from p2pfl.studies.job.run import keep_agreed, study_machine
 from p2pfl.studies.job.shares import SECRET_BYTES, SECRET_FILE
 from p2pfl.studies.models.fitted import load_fitted
-from p2pfl.studies.protocol.party import Party
 from p2pfl.studies.protocol.shares_machine import SharesMachine
 from p2pfl.tables.read_options import options_of
 from tests.living import BANKS, living  # noqa: F401

@@ -15,7 +15,7 @@ import numpy as np
 
 from p2pfl.core.errors import OutOfTurn
 from p2pfl.crypto.draws import Array
-from p2pfl.mpc.exact_sums import add_words, from_words, to_words
+from p2pfl.gossip.exact_sum.words import add_words, from_words, to_words
 from p2pfl.mpc.shares.gates import (
     And,
     Circuit,

@@ -25,7 +25,7 @@ import numpy as np
 from p2pfl.core.canonical import canonical
 from p2pfl.crypto.draws import Array
 from p2pfl.crypto.suite import Suite
-from p2pfl.mpc.exact_sums import add_words, from_words, to_words
+from p2pfl.gossip.exact_sum.words import add_words, from_words, to_words
 from p2pfl.mpc.shares.gates import Open, Pool, Roles
 from p2pfl.mpc.shares.post import Exchanges, Post
 from p2pfl.mpc.shares.streams import Pair, Stream
@@ -80,7 +80,7 @@ class MaskedSums:
         return masked
 
     def ask(self, gate: SumRequest, chain: bytes) -> Exchanges[Array]:
-        """Return the total of all members' values. They are summed as long integers; see `exact_sums.py`."""
+        """Return the total of all members' values. They are summed as long integers; see `to_words`."""
         if not gate.values.size:
             return gate.values
         place = self._roles.place

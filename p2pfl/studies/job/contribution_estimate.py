@@ -28,6 +28,8 @@ from numpy.typing import NDArray
 from p2pfl.core.charter import Charter
 from p2pfl.core.errors import RoundFailed
 from p2pfl.crypto.suite import suite
+from p2pfl.gossip.exact_sum.machine import MAX_STARTS, StudyMachine
+from p2pfl.gossip.exact_sum.party import Party
 from p2pfl.learning.baselines import Training, alone_models
 from p2pfl.learning.task import Data, Task, make_model, read_data
 from p2pfl.learning.trainers.trainer import Trainer
@@ -41,8 +43,6 @@ from p2pfl.node.jobs.machine_job import run_machine
 from p2pfl.node.jobs.training.contributions.record import BASIS_FILE, FOLDER, MODEL_FILE, note, read_record
 from p2pfl.studies.contributions import above_chance, made_up_rows, pooled_products
 from p2pfl.studies.job.run import endings_in, keep_ending
-from p2pfl.studies.protocol.machine import MAX_STARTS, StudyMachine
-from p2pfl.studies.protocol.party import Party
 
 
 def estimate(job: OwnJob[Charter], home: Home, runtime: Runtime, min_rows: int) -> None:

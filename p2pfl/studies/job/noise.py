@@ -26,6 +26,7 @@ from p2pfl.core.settings import Settings, validate
 from p2pfl.core.text import counted, rounded_up
 from p2pfl.crypto.suite import suite
 from p2pfl.gossip.consortium.costs import HONEST, RHO, Cost
+from p2pfl.gossip.exact_sum.machine import MAX_STARTS
 from p2pfl.mpc.study import StudyMember, Sums
 from p2pfl.node.disk.dataset import Dataset
 from p2pfl.node.disk.kept_answers import KeptDialect, notes_on_answers, unconfirmed_notes, with_confirmed_answers
@@ -38,7 +39,6 @@ from p2pfl.studies.job.noise_journal import NoiseJournal
 from p2pfl.studies.job.rows import with_model_in
 from p2pfl.studies.noisy.catalog import noisy_of
 from p2pfl.studies.noisy.gate import Gate
-from p2pfl.studies.protocol.machine import MAX_STARTS
 from p2pfl.tables.read_options import KEPT, ReadOptions, key_of, options_of
 
 

@@ -18,6 +18,7 @@ from pathlib import Path
 
 from p2pfl.core.causes import Cause, caused_by
 from p2pfl.core.errors import InvalidConfig
+from p2pfl.gossip.exact_sum.machine import MAX_STARTS
 from p2pfl.node.disk.dataset import Dataset
 from p2pfl.node.jobs.kind import JobFailed, OwnJob
 from p2pfl.studies.answer import MODEL_FILE
@@ -26,7 +27,6 @@ from p2pfl.studies.job.columns import propensity_model
 from p2pfl.studies.job.history import OwnRows, keep_own_rows, near_jobs, read_own_rows
 from p2pfl.studies.levels import Schema
 from p2pfl.studies.overlap import Sketch, as_listed, digest_of, sketch_of
-from p2pfl.studies.protocol.machine import MAX_STARTS
 from p2pfl.studies.study import Prepared, Study
 
 

@@ -21,6 +21,8 @@ from typing import Any
 from p2pfl.core.ids import Round
 from p2pfl.core.upload_log import Answered, Record
 from p2pfl.crypto.suite import suite
+from p2pfl.gossip.exact_sum.machine import StudyMachine
+from p2pfl.gossip.exact_sum.party import Party
 from p2pfl.mpc.study import NoAnswer, StudyMember, Sums
 from p2pfl.node.disk.store import write_atomic
 from p2pfl.node.disk.table_warnings import keep_table_warnings, table_warnings
@@ -30,8 +32,6 @@ from p2pfl.studies.catalog import StudyCharter
 from p2pfl.studies.job.noise import OwnSums, noisy_sums
 from p2pfl.studies.job.rows import count_start, prepared_rows, with_model_in
 from p2pfl.studies.job.shares import SECRET_FILE, secret_of_draws, verify_engine
-from p2pfl.studies.protocol.machine import StudyMachine
-from p2pfl.studies.protocol.party import Party
 from p2pfl.studies.protocol.shares_machine import SharesMachine
 
 ENDINGS_FOLDER = "endings"

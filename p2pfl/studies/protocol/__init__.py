@@ -1,5 +1,1 @@
-"""The network protocols of studies, as machines without I/O.
-
-Begin with `machine.py`: exact secure aggregation of one sum after another, and agreement on the answer.
-`shares_machine.py` runs a study that needs circuits on secret shares.
-"""
+"""The protocol of studies that need circuits on secret shares. The others use `p2pfl.gossip.exact_sum`."""

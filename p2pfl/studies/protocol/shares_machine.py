@@ -12,7 +12,7 @@ two stages:
    over.
 
 A member that hears `AGREED` while it computes takes its stored answer with that chain, even one from before a crash.
-`studies/protocol/machine.py` ends in the same way. docs/design/shares.md is the specification.
+`gossip/exact_sum/machine.py` ends in the same way. docs/design/shares.md is the specification.
 """
 
 from collections.abc import Callable, Sequence
@@ -25,14 +25,14 @@ from p2pfl.core.upload_log import Answered
 from p2pfl.core.wire import JobMessage
 from p2pfl.crypto.draws import Entropy
 from p2pfl.crypto.suite import Suite
+from p2pfl.gossip.exact_sum.machine import LINGER, MAX_STARTS, TICK
+from p2pfl.gossip.exact_sum.party import Party, Tell
 from p2pfl.mpc.runtime.machine import INCARNATION_BYTES, ScriptMachine
 from p2pfl.mpc.runtime.script import Keep, Script, Write
 from p2pfl.mpc.runtime.shares_script import read_tag, run_circuit, tag_of
 from p2pfl.mpc.shares.engine import Engine
 from p2pfl.mpc.shares.gates import Circuit, roles_among
 from p2pfl.mpc.study import StudyMember
-from p2pfl.studies.protocol.machine import LINGER, MAX_STARTS, TICK
-from p2pfl.studies.protocol.party import Party, Tell
 
 AGREED = 2
 """The topic of a `JobMessage` whose sender has seen all members end with the chain in its body. The topics 0 and 1 are

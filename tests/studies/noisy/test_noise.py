@@ -11,7 +11,8 @@ import pytest
 from p2pfl.core.privacy import rho_for
 from p2pfl.crypto.masking.gaussian import Gaussian
 from p2pfl.crypto.suite import suite
-from p2pfl.mpc.exact_sums import add_words
+from p2pfl.gossip.exact_sum import attempt
+from p2pfl.gossip.exact_sum.words import add_words
 from p2pfl.mpc.study import NoAnswer
 from p2pfl.node.jobs.kind import JobFailed
 from p2pfl.studies.job import noise_journal
@@ -19,7 +20,6 @@ from p2pfl.studies.job.noise_journal import NoiseJournal
 from p2pfl.studies.noisy import gate
 from p2pfl.studies.noisy.catalog import NOISY
 from p2pfl.studies.noisy.gate import NOISE, Gate
-from p2pfl.studies.protocol import attempt
 from p2pfl.studies.rehearsal import rehearsal_members, run_together
 from tests.studies.noisy.banks import EACH, NAMES, loans, noticed, offline_banks, signed, started
 

@@ -13,7 +13,7 @@ from tests.studies.noisy.banks import EACH, NAMES, with_budgets
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 STALL = """
 import pathlib
-from p2pfl.studies.protocol.machine import StudyMachine
+from p2pfl.gossip.exact_sum.machine import StudyMachine
 
 upload = StudyMachine._upload
 

@@ -5,12 +5,12 @@ from functools import partial
 
 from p2pfl.core.ids import PeerId
 from p2pfl.crypto.suite import suite
+from p2pfl.gossip.exact_sum.machine import StudyMachine
+from p2pfl.gossip.exact_sum.party import Party
 from p2pfl.simulation.chance import stream
 from p2pfl.simulation.faults import Schedule
 from p2pfl.simulation.network.spec import PeerSpec
 from p2pfl.simulation.simnet import Network
-from p2pfl.studies.protocol.machine import StudyMachine
-from p2pfl.studies.protocol.party import Party
 
 
 def network(study, members=4, faults=(), seed=0, cipher="aes", wrap=lambda place, machine: machine, party=None, **more):

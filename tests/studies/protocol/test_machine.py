@@ -13,11 +13,11 @@ import pytest
 from p2pfl.core import machine as m
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.wire import JobMessage
-from p2pfl.mpc.exact_sums import LARGEST_COUNT, LARGEST_REAL, add_words, from_words, to_words
+from p2pfl.gossip.exact_sum.messages import Topic
+from p2pfl.gossip.exact_sum.words import LARGEST_COUNT, LARGEST_REAL, add_words, from_words, to_words
 from p2pfl.mpc.small_cells import small_cells
 from p2pfl.mpc.study import MAX_MEMBERS, MAX_SUM_BYTES, SumRequest
 from p2pfl.simulation.faults import Crash, Cut, Duplicate, Loss, Reorder
-from p2pfl.studies.protocol.messages import Topic
 from tests.studies.protocol.network import network
 
 RIGHT = [10, 10 * 19_999, -2.5, 10 * 1999, [False, True, False]]

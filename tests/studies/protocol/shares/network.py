@@ -5,11 +5,11 @@ from functools import partial
 
 from p2pfl.core.ids import PeerId
 from p2pfl.crypto.suite import suite
+from p2pfl.gossip.exact_sum.party import Party
 from p2pfl.simulation.chance import stream
 from p2pfl.simulation.faults import Schedule
 from p2pfl.simulation.network.spec import PeerSpec
 from p2pfl.simulation.simnet import Network
-from p2pfl.studies.protocol.party import Party
 from p2pfl.studies.protocol.shares_machine import SharesMachine
 
 

@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from p2pfl.core.ids import PeerId
 from p2pfl.core.machine import Block, SendBulk
-from p2pfl.studies.protocol.messages import attempt_of
+from p2pfl.gossip.exact_sum.messages import attempt_of
 
 FIRST_SUM = 0
 

@@ -19,12 +19,12 @@ import numpy as np
 from p2pfl.core import machine as m
 from p2pfl.core.ids import PeerId
 from p2pfl.core.wire import JobMessage
-from p2pfl.mpc.exact_sums import add_words
-from p2pfl.mpc.study import Array
-from p2pfl.studies.protocol.attempt import Masked
-from p2pfl.studies.protocol.messages import Topic, attempt_of
-from p2pfl.studies.protocol.parts import FIRST_SUM, Part, PartKey, Parts
-from p2pfl.studies.protocol.party import Party
+from p2pfl.gossip.exact_sum.attempt import Masked
+from p2pfl.gossip.exact_sum.messages import Topic, attempt_of
+from p2pfl.gossip.exact_sum.parts import FIRST_SUM, Part, PartKey, Parts
+from p2pfl.gossip.exact_sum.party import Party
+from p2pfl.gossip.exact_sum.study import Array
+from p2pfl.gossip.exact_sum.words import add_words
 
 EARLY_BYTES = 32 << 20
 """How many bytes this member accepts, from all others together, for a sum whose size it does not know yet."""

@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 
 from p2pfl.core.ids import PeerId
-from p2pfl.studies.protocol.messages import Topic
+from p2pfl.gossip.exact_sum.messages import Topic
 
 QUIET = 5.0
 """Seconds after which a member counts as silent."""

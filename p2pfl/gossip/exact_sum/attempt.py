@@ -1,7 +1,7 @@
 """One run of a study under one set of keys. `machine.py` gives it each total, and gets masked words to send.
 
-A study is a generator that asks for one sum over all members after another (`mpc/study.py`). Its values travel as
-*words*, unsigned 64-bit integers (`mpc/exact_sums.py`). Each pair of members derives the same mask; one adds it to
+A study is a generator that asks for one sum over all members after another (`study.py`). Its values travel as
+*words*, unsigned 64-bit integers (`words.py`). Each pair of members derives the same mask; one adds it to
 its words and the other subtracts it, so all masks cancel in the total.
 
 Masks follow from the pair's secret and from the *chain*, a hash over the keys and all questions and totals so far. So
@@ -18,9 +18,9 @@ from p2pfl.core.ids import PeerId
 from p2pfl.core.wire import digest
 from p2pfl.crypto.masking.session_keys import pair_mask_key
 from p2pfl.crypto.suite import Suite
-from p2pfl.mpc.exact_sums import add_words, from_words, to_words
-from p2pfl.mpc.study import MAX_SUM_BYTES, Array, StudyMember, Sums
-from p2pfl.studies.protocol.messages import ID_BYTES
+from p2pfl.gossip.exact_sum.messages import ID_BYTES
+from p2pfl.gossip.exact_sum.study import MAX_SUM_BYTES, Array, StudyMember, Sums
+from p2pfl.gossip.exact_sum.words import add_words, from_words, to_words
 
 DIRECT_BYTES = 256 * 1024
 """A member sends its whole vector to each other member if these copies together have at most so many bytes. That saves

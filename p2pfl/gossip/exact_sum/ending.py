@@ -8,8 +8,8 @@ from collections.abc import Sequence
 
 from p2pfl.core.ids import PeerId, Round
 from p2pfl.core.upload_log import Answered
-from p2pfl.studies.protocol.attempt import Ended
-from p2pfl.studies.protocol.messages import chain_of
+from p2pfl.gossip.exact_sum.attempt import Ended
+from p2pfl.gossip.exact_sum.messages import chain_of
 
 
 class Ending:
