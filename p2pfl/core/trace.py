@@ -181,6 +181,31 @@ class Evaluated:
 
 
 @dataclass(frozen=True, slots=True)
+class SharedEvaluated:
+    """The metrics over all members' held-out data, of the average after `rounds` rounds; 0 is the initial model.
+
+    Attributes:
+        metrics: those that are single numbers.
+        is_best: whether this average is the best so far by `training.monitor`.
+    """
+
+    name: ClassVar[str] = "shared"
+    rounds: int
+    metrics: dict[str, float]
+    is_best: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class EvaluationCanceled:
+    """The shared evaluation after `rounds` rounds gave no totals. `members` caused that, as far as this peer knows."""
+
+    name: ClassVar[str] = "canceled"
+    rounds: int
+    members: tuple[str, ...]
+    reason: str
+
+
+@dataclass(frozen=True, slots=True)
 class Refused:
     """Something that `who` sent or tried was refused. The peer goes on."""
 
@@ -253,6 +278,8 @@ Event = (
     | RoundEnded
     | Bounded
     | Evaluated
+    | SharedEvaluated
+    | EvaluationCanceled
     | Refused
     | Waiting
     | Note
@@ -269,6 +296,8 @@ _EVENTS: Mapping[str, type[Event]] = {
         RoundEnded,
         Bounded,
         Evaluated,
+        SharedEvaluated,
+        EvaluationCanceled,
         Refused,
         Waiting,
         Note,
