@@ -35,8 +35,14 @@ def read_bytes(path: Path, what: str) -> bytes:
     Raises:
         InvalidConfig: the file cannot be read.
     """
-    try:
+    with _reading(path, what):
         return path.read_bytes()
+
+
+@contextmanager
+def _reading(path: Path, what: str) -> Iterator[None]:
+    try:
+        yield
     except OSError as error:
         raise InvalidConfig(f"{path}: {what} cannot be read: {error.strerror}") from error
     except ValueError as error:  # the path, from a settings file, has a NUL character
@@ -66,7 +72,9 @@ def sha256_of(path: Path, what: str) -> str:
     Raises:
         InvalidConfig: the file cannot be read.
     """
-    return hashlib.sha256(read_bytes(path, what)).hexdigest()
+    # In pieces: a model with a frozen base can be larger than a peer's memory.
+    with _reading(path, what), path.open("rb") as file:
+        return hashlib.file_digest(file, "sha256").hexdigest()
 
 
 def write_atomic(path: Path, content: bytes, mode: int = 0o644) -> None:

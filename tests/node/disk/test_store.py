@@ -6,6 +6,7 @@ import hashlib
 import os
 import stat
 import threading
+import tracemalloc
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -340,3 +341,16 @@ def test_on_macos_a_durable_write_empties_the_cache_of_the_drive(tmp_path, monke
     refusal = errno.EIO
     with pytest.raises(InvalidConfig, match="cannot be written"):
         store.write_atomic(tmp_path / "file", b"content")
+
+
+def test_a_file_is_hashed_without_holding_it_in_memory(tmp_path):
+    content = bytes(8_000_000)
+    (tmp_path / "model").write_bytes(content)
+    tracemalloc.start()
+    try:
+        digest = sha256_of(tmp_path / "model", "the model")
+        _, peak = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert digest == hashlib.sha256(content).hexdigest()
+    assert peak < len(content) / 8
