@@ -11,7 +11,7 @@ import typer
 
 from p2pfl.commands.common import SUITES_HELP, Changes, TopologyOption, refuse_options, say
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.core.text import quoted
+from p2pfl.core.text import counted, quoted
 
 if TYPE_CHECKING:
     from p2pfl.demo.trial.results import Result
@@ -22,7 +22,7 @@ run_app = typer.Typer()
 USUAL_PEERS = 4
 MAX_PEERS = 32
 """Each peer of a trial is two processes, each with the model."""
-_OF_TRIALS = ("peers", "rounds", "topology", "suite", "alpha", "weighted", "seed", "changes", "folder")
+_OF_TRIALS = ("peers", "sites", "rounds", "topology", "suite", "alpha", "weighted", "seed", "changes", "folder")
 
 
 @run_app.command(epilog="Next: p2pfl propose FOLDER --like TRIAL; at a real member, p2pfl export.")
@@ -36,6 +36,13 @@ def run(
     peers: Annotated[
         int | None,
         typer.Option(min=3, max=MAX_PEERS, help="The number of peers on this machine. Default: 4, or a file's nodes."),
+    ] = None,
+    sites: Annotated[
+        str | None,
+        typer.Option(
+            metavar="NAME,NAME,...",
+            help="Start a peer for each name, on its own data: the name replaces {site} in the script's arguments.",
+        ),
     ] = None,
     rounds: Annotated[int, typer.Option(min=1, help="The number of rounds.")] = 10,
     topology: TopologyOption = None,
@@ -80,13 +87,25 @@ def run(
         terms["averaging"] = with_topology({}, topology)
     if suite is not None:
         terms["security"] = {"suite": suite}
+    names = () if sites is None else _site_names(context, sites)
     if peers is None:
-        peers = len(nodes_of(terms.get("averaging", {}))) or USUAL_PEERS
+        peers = len(names) or len(nodes_of(terms.get("averaging", {}))) or USUAL_PEERS
     if not 3 <= peers <= MAX_PEERS:
         raise InvalidConfig(f"{topology}: has {peers} nodes; give a trial a graph of 3 to {MAX_PEERS}")
     terms = merged(terms, settings_from(changes or ()))
-    settings = TrialSettings(script, terms, arguments or (), peers, alpha, seed, weighted)
+    settings = TrialSettings(script, terms, arguments or (), peers, alpha, seed, weighted, names)
     _run_trial(settings, folder, debug=bool(context.obj))
+
+
+def _site_names(context: typer.Context, sites: str) -> tuple[str, ...]:
+    refuse_options(context, ("peers", "alpha"), "applies only to partitions, and with --sites each has its own data")
+    names = tuple(name.strip() for name in sites.split(",") if name.strip())
+    if not 3 <= len(names) <= MAX_PEERS:
+        raise InvalidConfig(
+            f"--sites has {counted(len(names), 'name')}; give 3 to {MAX_PEERS}, with commas and without spaces, "
+            "as in north,south,east"
+        )
+    return names
 
 
 def _run_as_member(script: Path, arguments: Sequence[str], config: Path, job: str | None) -> None:

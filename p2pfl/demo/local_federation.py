@@ -45,6 +45,7 @@ def create_federation(
     start: Path | None = None,
     keeps_history: bool = True,
     constant: Sequence[str] | None = None,
+    names: Sequence[str] = (),
 ) -> LocalFederation:
     """Create the members' folders, and a charter that all members have joined and signed.
 
@@ -61,6 +62,7 @@ def create_federation(
         start: a checkpoint with the initial weights.
         keeps_history: whether peers keep copies of their models, for plots of the consensus distance.
         constant: see `draft_charter`.
+        names: of the members. Default: peer-0, peer-1 and so on.
 
     Raises:
         InvalidConfig: the task or a setting cannot be used.
@@ -71,7 +73,7 @@ def create_federation(
     addresses = addresses or _free_addresses(len(data))
     for number, (settings, (listen, announce)) in enumerate(zip(data, addresses, strict=True)):
         config = PeerConfig(
-            name=f"peer-{number}",
+            name=names[number] if names else f"peer-{number}",
             charter=f"../../{CHARTER_FILE}",
             run=".",
             listen=(listen,),

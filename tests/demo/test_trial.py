@@ -38,6 +38,13 @@ from tests.living import BANKS, make_consortium
         ("train.py --suite sm5", "sm4"),
         ("train.py --job abcd", "only with --config"),
         ("train.py --config a --rounds 3", "only to a trial"),
+        ("train.py --sites a,b -- {site}", "has 2 names"),
+        ("train.py --sites a,b,A -- {site}", "a twice"),
+        ("train.py --sites a,b,../c -- {site}", "not a valid name"),
+        ("train.py --sites a,b,c -- a.npz", "the same data"),
+        ("train.py --sites a,b,c --alpha 1 -- {site}", "only to partitions"),
+        ('train.py --sites a,b,c --set averaging.edges=[["a","b"],["b","d"]] -- {site}', "the graph has 'c'"),
+        ("train.py -- {site}.npz", "name the sites"),
         ("train.py --run .", "not empty"),
     ],
 )
@@ -113,7 +120,7 @@ def test_unfair_comparisons_are_noticed():
 def test_weighting_equal_partitions_is_said_to_do_nothing():
     no_effect, baseline = weighting_notes([Record(examples=count) for count in (1334, 1333, 1333)])
     assert "--weighted made no difference" in no_effect
-    assert "centralized" in baseline
+    assert "--sites" in baseline
     assert weighting_notes([Record(examples=count) for count in (2400, 1100, 500)]) == []
 
 

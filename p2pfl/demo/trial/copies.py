@@ -18,15 +18,13 @@ from numpy.typing import NDArray
 from p2pfl.core.errors import InvalidConfig, RoundFailed
 from p2pfl.core.text import round_text
 from p2pfl.core.trace import Evaluated, Event, PeerFinished
+from p2pfl.node.script.comparison import Curve
 from p2pfl.node.script.trial.role import EVENTS_FILE, Gate, Role
 
 LOG_FILE = "log.txt"
 SHOWN_LINES = 40
 _WARNING = re.compile(r":\d+: \w+: (?:p2pfl(?:\.join)?: |(?=federation\.|p2pfl\.))(.*)")
 _ROUND_LENGTH = re.compile(r"p2pfl\.join: (round \d+ had .*)")
-
-Curve = dict[int, dict[str, float]]
-"""Metrics by name, after each number of rounds."""
 
 
 class ScriptFailed(RoundFailed):
@@ -55,7 +53,7 @@ class Record:
     steps: int = 0
     largest_update: float = 0.0
     checksums: dict[str, int] = field(default_factory=dict)
-    """Of each tensor that the script gave `p2pfl.join`. Only the centralized copy and federated-0 report them."""
+    """Of each tensor that the script gave `p2pfl.join`. Only the first copy and one federated copy report them."""
     drawn_steps: set[int | None] = field(default_factory=set)
     """The numbers of steps that `federation.batches` gave its rounds; None for a round that did not use it."""
     unchanged: set[str] = field(default_factory=set)

@@ -25,7 +25,13 @@ PRELOADED = ("p2pfl.node.jobs.training.run", "p2pfl.cli", __name__)
 
 
 def create_peers(
-    folder: Path, peers: int, terms: Mapping[str, Any], seed: int, constant: Sequence[str] | None = ()
+    folder: Path,
+    peers: int,
+    terms: Mapping[str, Any],
+    seed: int,
+    constant: Sequence[str] | None = (),
+    *,
+    sites: Sequence[str] = (),
 ) -> LocalFederation:
     """Write the peers' folders, and their signed charter, in place of earlier ones. `constant` names buffers.
 
@@ -34,7 +40,8 @@ def create_peers(
     """
     shutil.rmtree(folder / PEERS_FOLDER, ignore_errors=True)
     (folder / INITIAL_FILE).unlink(missing_ok=True)  # Else a large model would be on the disk three times for a while.
-    invited = sorted(f"peer-{index}" for index in range(peers))  # Some defaults depend on their number.
+    names = sites or [f"peer-{index}" for index in range(peers)]
+    invited = sorted(names)  # Some defaults depend on their number.
     data: list[dict[str, Any]] = [{} for _ in range(peers)]
     federation = create_federation(
         folder,
@@ -45,6 +52,7 @@ def create_peers(
         start=folder / START_FILE,
         keeps_history=False,
         constant=constant,
+        names=names,
     )
     open_federation(folder / CHARTER_FILE)  # refuses now what the peers would refuse after the baselines
     return federation

@@ -3,8 +3,9 @@
 import json
 import math
 from pathlib import Path
-from typing import Any
 
+from matplotlib import colormaps
+from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.ticker import MaxNLocator
 
@@ -12,7 +13,8 @@ from p2pfl.demo.trial.gossip import draw_distances, draw_graph
 from p2pfl.demo.trial.results import Result
 from p2pfl.node.disk.store import write_atomic
 from p2pfl.node.disk.trial_files import RESULT_FILE
-from p2pfl.report.drawing import BLACK, BLUE, ORANGE, can_draw, png
+from p2pfl.node.script.comparison import ALL_SITES, table_of
+from p2pfl.report.drawing import BLACK, BLUE, GREY, ORANGE, VERMILION, can_draw, png
 
 PLOT_FILE = "comparison.png"
 MAX_PLOTTED = 4
@@ -20,26 +22,20 @@ _STYLES = {"local-only": (ORANGE, ":"), "federated": (BLUE, "-"), "centralized":
 
 
 def table_lines(result: Result) -> list[str]:
-    """Return a table with a row for each mode, and a column for each metric."""
-    if not result.metrics:
-        return []
-    rows = [["last (best)", *result.metrics]]
-    rows += [[mode, *(_cell(result, mode, metric) for metric in result.metrics)] for mode in result.curves]
-    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    return ["   ".join(map(str.ljust, row, widths)).rstrip() for row in rows]
-
-
-def _cell(result: Result, mode: str, metric: str) -> str:
-    last = f"{result.last(mode, metric):#.4g}"
-    best = result.best(mode, metric)
-    return last if best is None else f"{last} ({best:#.4g})"
+    """Return a table with a row for each mode, or for each site and mode, and one for the shared metrics."""
+    if result.shared is None:
+        return table_of(result.sites or {"": result})
+    return table_of({**(result.sites or {"mean": result}), ALL_SITES: result.shared})
 
 
 def write_report(folder: Path, result: Result) -> None:
     """Write the figures, and a plot if there are metrics or a graph."""
     values = {
         "format": 1,
-        "metrics": {mode: {name: _figures(result, mode, name) for name in result.metrics} for mode in result.curves},
+        "metrics": result.to_json(),
+        "sites": {name: site.to_json() for name, site in result.sites.items()},
+        "shared": None if result.shared is None else result.shared.to_json()["federated"],
+        "best_round": result.best_round,
         "largest_update": result.largest_update,
         "clip_norm": result.clip_norm,
         "clip_norm_is_safe": result.clip_norm is not None and not result.clip_doubt,
@@ -52,20 +48,6 @@ def write_report(folder: Path, result: Result) -> None:
         write_atomic(folder / PLOT_FILE, png(_plot(result)))
 
 
-def _figures(result: Result, mode: str, metric: str) -> dict[str, Any]:
-    series = result.series(mode, metric)
-    return {
-        "last": _finite(result.last(mode, metric)),
-        "best": result.best(mode, metric),
-        "rounds": list(series),
-        "values": [_finite(value) for value in series.values()],
-    }
-
-
-def _finite(value: float) -> float | None:
-    return value if math.isfinite(value) else None
-
-
 def _plot(result: Result) -> Figure:
     metrics = result.metrics[:MAX_PLOTTED]
     count = len(metrics) if result.gossip is None else len(metrics) + 2
@@ -74,10 +56,7 @@ def _plot(result: Result) -> Figure:
     figure = Figure(figsize=(1 + 4 * columns, 4 * rows), layout="constrained")
     for place, metric in enumerate(metrics, start=1):
         axes = figure.add_subplot(rows, columns, place)
-        for mode in result.curves:
-            series = result.series(mode, metric)
-            color, style = _STYLES[mode]
-            axes.plot(list(series), list(series.values()), style, color=color, linewidth=2, label=mode)
+        _draw_metric(axes, result, metric)
         axes.set_title(metric if can_draw(metric) else f"metric {place}", loc="left", parse_math=False)
         axes.set_xlabel("rounds")
         axes.xaxis.set_major_locator(MaxNLocator(integer=True))
@@ -86,5 +65,34 @@ def _plot(result: Result) -> Figure:
         draw_graph(figure.add_subplot(rows, columns, count - 1), result.gossip)
         draw_distances(figure.add_subplot(rows, columns, count), result.gossip)
     if metrics:
-        figure.legend(handles=figure.axes[0].get_lines(), loc="outside lower center", ncols=3, frameon=False)
+        lines, labels = figure.axes[0].get_legend_handles_labels()
+        figure.legend(lines, labels, loc="outside lower center", ncols=1 + 2 * columns, frameon=False)
     return figure
+
+
+def _draw_metric(axes: Axes, result: Result, metric: str) -> None:
+    if result.sites:
+        _draw_sites(axes, result, metric)
+    else:
+        for mode in result.curves:
+            series = result.series(mode, metric)
+            color, style = _STYLES[mode]
+            axes.plot(list(series), list(series.values()), style, color=color, linewidth=2, label=mode)
+    if result.shared is not None:
+        series = result.shared.series("federated", metric)
+        color = BLACK if result.sites else VERMILION
+        axes.plot(list(series), list(series.values()), ".-", color=color, linewidth=2, label=ALL_SITES)
+    if result.best_round is not None:
+        axes.axvline(result.best_round, color=GREY, linestyle="--", linewidth=1, label="best round")
+
+
+def _draw_sites(axes: Axes, result: Result, metric: str) -> None:
+    """Give each site a color, and each mode a style of line."""
+    colors = colormaps["tab10"] if len(result.sites) <= 10 else colormaps["turbo"].resampled(len(result.sites))
+    for place, (name, site) in enumerate(result.sites.items()):
+        for mode in site.curves:
+            series = site.series(mode, metric)
+            label = name if mode == "federated" else None
+            axes.plot(list(series), list(series.values()), _STYLES[mode][1], color=colors(place), label=label)
+    for mode in result.curves:
+        axes.plot([], [], _STYLES[mode][1], color=GREY, label=mode)

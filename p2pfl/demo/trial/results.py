@@ -3,28 +3,27 @@
 import math
 import re
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.demo.trial.copies import Curve, Record
+from p2pfl.demo.trial.copies import Record
 from p2pfl.demo.trial.gossip import Gossip
 from p2pfl.node.jobs.training.improvement import LEAST_GAIN
+from p2pfl.node.script.comparison import Comparison, Curve, is_best_when_low
 
 CLIP_MARGIN = 2
 """The suggested `clip_norm` over the largest update of the trial. A guess."""
-_LOWER_IS_BETTER = re.compile(
-    r"loss|error|perplexity|entropy|(?<![a-z])(err|ppl|nll|r?mse|map?e|wer|cer|brier)(?![a-z])"
-)
-_HIGHER_IS_BETTER = re.compile(
-    r"accuracy|precision|recall|rouge|bleu|(?<![a-z])(acc|auc|auroc|f1|r2|m?iou|dice|map)(?![a-z])"
+NO_METRICS = (
+    "no comparison: the script gives no metrics; give p2pfl.join or the callback evaluate=, a function of the model "
+    'that returns a dict such as {"accuracy": 0.9}'
 )
 _TIMING = re.compile(r"time|second")
 """Such as `eval_runtime` of Hugging Face's trainer, which differs on equal data."""
 
 
 @dataclass(frozen=True)
-class Result:
+class Result(Comparison):
     """What a trial has measured.
 
     Attributes:
@@ -32,40 +31,24 @@ class Result:
         largest_update: the largest L2 norm of a peer's update in a round, before any clipping.
         clip_doubt: why `clip_norm` may clip honest real members, and so stays out of the job; empty if it goes in.
         gossip: None if the peers averaged in groups.
+        sites: with `--sites`, each site's own metrics.
+        shared: in the row `federated`, the metrics over the examples of all peers; None if they share none.
+        best_round: after how many rounds the global model was best by `training.monitor`.
     """
 
-    curves: Mapping[str, Curve]
     largest_update: float
     notes: Sequence[str]
     warnings: Sequence[str]
     clip_doubt: str = ""
     gossip: Gossip | None = None
-
-    @property
-    def metrics(self) -> list[str]:
-        """The names of the metrics."""
-        return list(dict.fromkeys(name for metrics in self.curves["federated"].values() for name in metrics))
+    sites: Mapping[str, Comparison] = field(default_factory=dict)
+    shared: Comparison | None = None
+    best_round: int | None = None
 
     @property
     def clip_norm(self) -> float | None:
         """A bound that would have clipped no update; None if the model has not changed."""
         return float(f"{CLIP_MARGIN * self.largest_update:.2g}") or None
-
-    def series(self, mode: str, metric: str) -> dict[int, float]:
-        """Return one metric by the number of rounds, in their order."""
-        return {rounds: metrics[metric] for rounds, metrics in sorted(self.curves[mode].items()) if metric in metrics}
-
-    def last(self, mode: str, metric: str) -> float:
-        """Return a metric of the final model; NaN if it has none."""
-        curve = self.curves[mode]
-        return curve[max(curve)].get(metric, math.nan)
-
-    def best(self, mode: str, metric: str) -> float | None:
-        """Return the best value after any round; None if the metric's name does not say which way is better."""
-        values = [value for rounds, value in self.series(mode, metric).items() if rounds and math.isfinite(value)]
-        if _LOWER_IS_BETTER.search(metric.lower()):
-            return min(values, default=None)
-        return max(values, default=None) if _HIGHER_IS_BETTER.search(metric.lower()) else None
 
     def stagnation(self) -> str:
         """Say so if no metric of the federated model has improved. Peers say that themselves, but only of `loss`."""
@@ -75,7 +58,7 @@ class Result:
             return ""
         for name in judged:
             change = self.last("federated", name) - initial[name]
-            gain = -change if _LOWER_IS_BETTER.search(name.lower()) else change
+            gain = -change if is_best_when_low(name) else change
             if gain > LEAST_GAIN * abs(initial[name]):
                 return ""
         return f"the model is little or no better than the initial one, which had {judged[0]} {initial[judged[0]]:.4g}"
@@ -149,11 +132,13 @@ def why_no_comparison(centralized: Record) -> list[str]:
             "--alpha is; train on p2pfl.partition(dataset)"
         )
     if not any(centralized.curve.values()):
-        reasons.append(
-            "no comparison: the script gives no metrics; give p2pfl.join or the callback evaluate=, a function of the "
-            'model that returns a dict such as {"accuracy": 0.9}'
-        )
+        reasons.append(NO_METRICS)
     return reasons
+
+
+def site_doubts(local: Mapping[str, Record]) -> list[str]:
+    """Return why the sites' baselines, which are given by name, allow no comparison."""
+    return each_once({site: [] if any(record.curve.values()) else [NO_METRICS] for site, record in local.items()})
 
 
 def doubts(centralized: Record, local: Sequence[Record]) -> list[str]:
@@ -190,18 +175,17 @@ def weighting_notes(federated: Sequence[Record]) -> list[str]:
         return []
     return [
         f"--weighted made no difference here: a trial's peers have equally many examples, about {max(counts)} each",
-        "a larger member may do better alone than local-only shows; for its baseline, run a trial on its data only, "
-        "and read the row centralized",
+        "a larger member may do better alone than local-only shows; give each peer its own data with --sites",
     ]
 
 
-def start_warnings(centralized: Record, federated: Record) -> list[str]:
-    """Warn if the initial weights, which are the centralized copy's, may depend on its data."""
-    differing = [key for key, checksum in centralized.checksums.items() if federated.checksums.get(key) != checksum]
+def start_warnings(first: Record, federated: Record, name: str = "centralized") -> list[str]:
+    """Warn if the initial weights, which are those of the first copy, `name`, may depend on its data."""
+    differing = [key for key, checksum in first.checksums.items() if federated.checksums.get(key) != checksum]
     if not differing:
         return []
     return [
-        f"the model's {differing[0]} differs between copies before p2pfl.join, and all began with the centralized "
+        f"the model's {differing[0]} differs between copies before p2pfl.join, and all began with the {name} "
         "copy's. If it comes from the data, the peers had a head start, and propose --like shows it to all members; "
         "before join, do not train, fit statistics or load an earlier run's checkpoint, and seed the initialization"
     ]

@@ -1,7 +1,7 @@
 """Directs a trial: first the baselines, then the federation. The first failure ends all processes.
 
 A copy starts when the previous one has reached `p2pfl.join`, so that downloads and caches are made once. Copies leave
-their loops in turn, federated-0 last, so that a file which all save afterwards has the federated model.
+their loops in turn, a federated one last, so that a file which all save afterwards has the federated model.
 """
 
 import os
@@ -22,7 +22,7 @@ from p2pfl.demo.launcher import Launcher, describe
 from p2pfl.demo.local_federation import LocalFederation
 from p2pfl.demo.signals import interrupted_by_signals
 from p2pfl.demo.trial.attendance import attendance_in
-from p2pfl.demo.trial.copies import Copy, Curve, Record
+from p2pfl.demo.trial.copies import Copy, Record
 from p2pfl.demo.trial.gossip import Gossip, distances_of
 from p2pfl.demo.trial.peers import create_peers, launcher_of
 from p2pfl.demo.trial.results import (
@@ -34,6 +34,7 @@ from p2pfl.demo.trial.results import (
     finishers,
     mean_curve,
     mean_of,
+    site_doubts,
     start_warnings,
     verify_same_data,
     weighting_notes,
@@ -52,6 +53,7 @@ from p2pfl.node.disk.store import write_atomic
 from p2pfl.node.disk.trial_files import JOB_FILE, START_FILE
 from p2pfl.node.jobs.training.ending import result_warnings
 from p2pfl.node.jobs.training.job_file import SECTIONS
+from p2pfl.node.script.comparison import Comparison, Curve
 from p2pfl.node.script.peer_link import read_terms
 from p2pfl.node.script.runner import command_for
 from p2pfl.node.script.trial.role import Mode, Role
@@ -95,23 +97,24 @@ class Trial:
         if renamed := [f"{peer} is {label}" for peer, label in self._settings.labels.items() if peer != label]:
             self._tell(f"the graph has {self._settings.peers} nodes: {', '.join(renamed)}")
         with interrupted_by_signals(), self._cleanup:
-            centralized = self._start("centralized", 0)
+            first = self._start("local-only" if self._settings.sites else "centralized", 0)
             first_join = time.time_ns()  # What the script has downloaded until here is no output.
-            federation = self._found_federation(centralized.record.examples, constant=[])
-            warnings = self._run_baselines(centralized)
-            baselines = [centralized.record, *self._records("local-only")]
-            if constant := sorted(set.intersection(*(record.unchanged for record in baselines))):
-                federation = self._found_federation(centralized.record.examples, self._nameable(constant))
+            federation = self._found_federation([first.record], constant=[])
+            warnings = self._run_sites_alone(first) if self._settings.sites else self._run_baselines(first)
+            baselines = [first.record, *self._records("local-only")]
+            constant = sorted(set.intersection(*(record.unchanged for record in baselines)))
+            if constant or self._settings.weighted:
+                federation = self._found_federation(baselines, self._nameable(constant))
             self._store_constants_once()
             self._run_federation(federation)
-        warnings += start_warnings(centralized.record, self._records("federated")[0])
+        warnings += start_warnings(first.record, self._records("federated")[1], first.role.name)
         shutil.copy(self._result_run(federation) / MODEL_FILE, self._folder / MODEL_FILE)
         add_constants(self._folder / INITIAL_FILE, self._folder / MODEL_FILE)
         last_to_leave = next(copy for copy in self._copies if copy.role.mode == "federated")
-        files = shared_files(Path.cwd(), first_join, last_to_leave.role.opened_at("leave"))
+        files = shared_files(Path.cwd(), first_join, last_to_leave.role.opened_at("leave"), last_to_leave.role.name)
         return self._result(federation, files.notes, [*warnings, *files.warnings])
 
-    def _found_federation(self, all_examples: int | None, constant: list[str] | None) -> LocalFederation:
+    def _found_federation(self, baselines: Sequence[Record], constant: list[str] | None) -> LocalFederation:
         """Write the peers' folders, and the job's file for `p2pfl propose --like`."""
         settings = self._settings
         terms = {**settings.terms, "averaging": settings.averaging}
@@ -119,14 +122,15 @@ class Trial:
         if constant is not None:
             job["constant"] = constant
         if settings.weighted:
-            if not all_examples:
+            counts = [record.examples or 0 for record in baselines]
+            if not all(counts):
                 raise InvalidConfig(
                     "--weighted needs the number of examples; call p2pfl.partition before p2pfl.join, "
                     "or give that examples="
                 )
-            terms = merged({"averaging": weighting_terms(all_examples)}, terms)
-            job["weighted"] = all_examples
-        federation = create_peers(self._folder, settings.peers, terms, settings.seed, constant)
+            terms = merged({"averaging": weighting_terms(max(counts))}, terms)
+            job["weighted"] = max(counts)
+        federation = create_peers(self._folder, settings.peers, terms, settings.seed, constant, sites=settings.sites)
         job |= {key: table for key, table in settings.terms.items() if key in SECTIONS}
         write_atomic(self._folder / JOB_FILE, tomlkit.dumps(job).encode())
         return federation
@@ -136,7 +140,8 @@ class Trial:
         if len(constant) > MAX_NAMES:
             self._tell(f"training does not change {len(constant)} buffers, too many for a job to name")
             return None
-        self._tell(f"training does not change {some(constant)}, which the job therefore does not average")
+        if constant:
+            self._tell(f"training does not change {some(constant)}, which the job therefore does not average")
         return constant
 
     def _store_constants_once(self) -> None:
@@ -161,12 +166,21 @@ class Trial:
             self._copies.remove(centralized)
             self._tell("skipping the baselines, which need p2pfl.partition and evaluate=")
             return reasons
+        self._run_local_only(range(self._settings.peers))
+        return doubts(record, self._records("local-only"))
+
+    def _run_sites_alone(self, first: Copy) -> list[str]:
+        """Run each site's baseline. Even without metrics, that shows its number of examples and constant buffers."""
+        first.role.open("join")
+        self._run_local_only(range(1, self._settings.peers))
+        return site_doubts(dict(zip(self._settings.sites, self._records("local-only"), strict=True)))
+
+    def _run_local_only(self, indices: range) -> None:
         at_once = min(self._cores, self._settings.peers)
-        for index in range(self._settings.peers):
+        for index in indices:
             self._wait_until(lambda: len(self._running()) < at_once)
             self._start("local-only", index).role.open("join")
         self._wait_until(lambda: not self._running())
-        return doubts(record, self._records("local-only"))
 
     def _run_federation(self, federation: LocalFederation) -> None:
         charter = load_charter(self._folder / CHARTER_FILE)
@@ -186,14 +200,15 @@ class Trial:
     def _start(self, mode: Mode, index: int) -> Copy:
         """Start a copy, and return it when it has reached `p2pfl.join`."""
         settings = self._settings
-        role = Role(str(self._folder), mode, index, settings.peers, settings.alpha, settings.seed, os.getpid())
+        site = settings.sites[index] if settings.sites else ""
+        role = Role(str(self._folder), mode, index, settings.peers, settings.alpha, settings.seed, os.getpid(), site)
         defaults = {
             "OMP_NUM_THREADS": str(max(1, self._cores // settings.peers)),
             "PYTHONHASHSEED": str(settings.seed),  # so that a set of files or classes has one order in all copies
             "PYTHONUNBUFFERED": "1",
             "MPLBACKEND": "agg",  # `pyplot.show` would wait for the user in each copy.
         }
-        copy = Copy(role, command_for(settings.script, settings.arguments), defaults | self._environment)
+        copy = Copy(role, command_for(settings.script, settings.arguments_of(site)), defaults | self._environment)
         self._cleanup.callback(copy.stop)
         self._copies.append(copy)
         self._wait_until(lambda: "join" in copy.record.gates)
@@ -247,7 +262,8 @@ class Trial:
             else:
                 metrics = mean_of([record.curve.get(rounds, {}) for record in records])
             figures = "".join(f"  {metric} {value:#.4g}" for metric, value in metrics.items())
-            self._tell(f"{name:<13} round {rounds} of {self._rounds}{figures}")
+            width = len("local-only-") + max(map(len, self._settings.sites), default=2)
+            self._tell(f"{name:<{width}} round {rounds} of {self._rounds}{figures}")
 
     def _running(self) -> list[Copy]:
         return [copy for copy in self._copies if not copy.has_ended]
@@ -275,7 +291,7 @@ class Trial:
         notes += attendance.notes
         if length := federated[0].round_length():
             notes.append(f"{length}; change it with --set training.local_steps=N")
-        if self._settings.weighted:
+        if self._settings.weighted and not self._settings.sites:
             notes += weighting_notes(records)
 
         of_peers = {
@@ -289,7 +305,14 @@ class Trial:
             warnings=[*warnings, *attendance.warnings, *each_once(of_peers)],
             clip_doubt=clip_doubt(charter, records, curves["federated"]),
             gossip=gossip,
+            sites={site: Comparison(self._curves_of(index)) for index, site in enumerate(self._settings.sites)},
         )
+
+    def _curves_of(self, site: int) -> dict[str, Curve]:
+        return {
+            "local-only": self._records("local-only")[site].curve,
+            "federated": federated_curve([self._records("federated")[site]], self._rounds),
+        }
 
     def _gossip(self, charter: Charter) -> Gossip:
         labels = self._settings.labels

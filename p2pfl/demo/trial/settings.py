@@ -6,13 +6,16 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from p2pfl.core.base_charter import check_name
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.settings import validate
 from p2pfl.core.terms import SecurityTerms, TrainingTerms
 from p2pfl.gossip.overlay.topology import overlay
-from p2pfl.node.charter.chosen_topology import for_members, nodes_of
+from p2pfl.node.charter.chosen_topology import are_numbered, for_members, nodes_of
 from p2pfl.node.jobs.training.job_file import SECTIONS
 
+SITE = "{site}"
+"""In the script's arguments, this stands for the name of each copy's site."""
 _TABLES = (*SECTIONS, "security")
 """Real members choose `security` for their consortium, and the others for each job."""
 
@@ -32,6 +35,7 @@ class TrialSettings:
     alpha: float | None = None
     seed: int = 0
     weighted: bool = False
+    sites: Sequence[str] = ()
 
     def __post_init__(self) -> None:
         for key, value in self.terms.items():
@@ -44,19 +48,57 @@ class TrialSettings:
             raise InvalidConfig("a trial needs at least one round; raise --rounds")
         if self.alpha is not None and not (math.isfinite(self.alpha) and self.alpha > 0):
             raise InvalidConfig(f"--alpha is {self.alpha}; give a number above 0, such as 0.5 (skewed) or 100 (alike)")
+        self._verify_sites()
         validate(SecurityTerms, self.terms.get("security", {}), "security")
         topology = self.averaging.get("topology", "groups")
         if topology != "edges":
             overlay(str(topology), self.peers, seed=0)  # Not every graph exists for so many peers.
 
+    def _verify_sites(self) -> None:
+        has_placeholder = any(SITE in argument for argument in self.arguments)
+        if not self.sites:
+            if has_placeholder:
+                raise InvalidConfig(
+                    f"the script's arguments have {SITE}; name the sites, as in --sites north,south,east"
+                )
+            return
+        folded = [site.casefold() for site in self.sites]  # Names become folders.
+        for site in self.sites:
+            try:
+                check_name(site)
+            except ValueError as error:
+                raise InvalidConfig(f"--sites: {error}") from error
+            if folded.count(site.casefold()) > 1:
+                raise InvalidConfig(f"--sites has {site} twice; name each site once")
+        if not has_placeholder:
+            raise InvalidConfig(
+                f"--sites: no argument of the script has {SITE}, so all sites would load the same data; "
+                f"end the command with its arguments, as in -- {SITE}.npz"
+            )
+        nodes = nodes_of(self.terms.get("averaging", {}))
+        names_sites = not are_numbered(nodes) or set(nodes) & set(self.sites)
+        if names_sites and (odd := set(nodes) ^ set(self.sites)):
+            raise InvalidConfig(f"only one of --sites and the graph has {min(odd)!r}; give both the same names")
+
+    def arguments_of(self, site: str) -> list[str]:
+        """Return the script's arguments at a site."""
+        return [argument.replace(SITE, site) for argument in self.arguments]
+
     @property
     def averaging(self) -> dict[str, Any]:
         """The charter's `[averaging]`, in which the peers stand for the nodes of the user's graph."""
-        return for_members(self.terms.get("averaging", {}), list(self.labels))
+        averaging = self.terms.get("averaging", {})
+        if not self.sites:
+            return for_members(averaging, list(self.labels))
+        if set(nodes_of(averaging)) == set(self.sites):
+            return dict(averaging)
+        return for_members(averaging, sorted(self.sites))  # as in a job
 
     @property
     def labels(self) -> dict[str, str]:
         """For each peer, its name in the user's graph, or else its own."""
+        if self.sites:
+            return {site: site for site in self.sites}
         peers = [f"peer-{index}" for index in range(self.peers)]
         nodes = nodes_of(self.terms.get("averaging", {}))
         return dict(zip(peers, nodes if len(nodes) == len(peers) else peers, strict=True))

@@ -27,15 +27,15 @@ class SharedFiles(NamedTuple):
     warnings: list[str]
 
 
-def shared_files(folder: Path, since_ns: int, alone_ns: int) -> SharedFiles:
+def shared_files(folder: Path, since_ns: int, alone_ns: int, last: str = "federated-0") -> SharedFiles:
     """Name the files below `folder` that were modified after `since_ns`, and warn of those that any copy may have left.
 
-    From `alone_ns` on, only federated-0 ran, and it had the last global model.
+    From `alone_ns` on, only the copy `last` ran, and it had the last global model.
     """
     modified = _modified_since(folder, since_ns)
     lines = SharedFiles([], [])
     if saved := [name for name, time_ns in modified.items() if time_ns >= alone_ns]:
-        lines.notes.append(f"last written by federated-0, after its training: {_some(saved)}")
+        lines.notes.append(f"last written by {last}, after its training: {_some(saved)}")
     if doubtful := [name for name, time_ns in modified.items() if time_ns < alone_ns]:
         lines.warnings.append(
             f"{_some(doubtful)} changed in the working folder, which all copies share, and may be from any of them; "

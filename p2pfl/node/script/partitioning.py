@@ -22,6 +22,7 @@ def partition(dataset: Any, *, labels: Any = None) -> Any:
 
     The parts are disjoint and of equal size. With labels, their class proportions are drawn from a Dirichlet
     distribution with `--alpha`; without, they are random. No global random generator is used. Keep test data whole.
+    With `--sites`, each peer has loaded its own data, and gets all of it.
 
     Args:
         dataset: a map-style dataset of torch, whose part is a `Subset` with its attributes; or one of Hugging Face, a
@@ -34,7 +35,7 @@ def partition(dataset: Any, *, labels: Any = None) -> Any:
     """
     role = own_role()
     count = length_of(dataset)
-    if role is None:
+    if role is None or role.site:
         _returned_lengths.add(count or 0)
         return dataset
     if count is None:

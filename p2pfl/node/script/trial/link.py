@@ -37,7 +37,7 @@ from p2pfl.node.script.weights import Weights
 
 @contextmanager
 def open_trial_link(role: Role, weights: Weights, examples: int | None) -> Iterator[Link]:
-    """Yield a copy's link, once the launcher lets it begin. The centralized copy provides the initial weights.
+    """Yield a copy's link, once the launcher lets it begin. The first copy provides the initial weights.
 
     Raises:
         InvalidConfig: the script has several ranks, or has joined before.
@@ -46,17 +46,17 @@ def open_trial_link(role: Role, weights: Weights, examples: int | None) -> Itera
         raise InvalidConfig("a trial runs each peer in one process; use one device here, and torchrun at real members")
     if role.is_open("join"):
         raise InvalidConfig("the script joins a second time, but a trial is one training; join or fit only once")
-    if role.mode == "centralized":
+    if role.is_first:
         weights.shapes()  # refuses lazy modules with advice
         save_model(weights.model, Path(role.trial, START_FILE))
-    if role.index == 0 and role.mode != "local-only":
+    if role.is_first or (role.mode == "federated" and role.index == 1):  # These two have different data.
         role.tell("initialized", checksums=_checksums(weights))
     role.tell("counted", examples=examples)
     role.wait_at("join")
     with ExitStack() as cleanup:
         inner: Link
         if role.mode == "federated":
-            inner = cleanup.enter_context(open_link(Path(role.trial, PEERS_FOLDER, f"peer-{role.index}"), job=None))
+            inner = cleanup.enter_context(open_link(Path(role.trial, PEERS_FOLDER, role.peer), job=None))
         else:
             inner = BaselineLink(role, read_terms(Path(role.trial, CHARTER_FILE)))
         link = TrialLink(role, inner, weights.tied())

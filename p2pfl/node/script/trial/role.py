@@ -28,6 +28,7 @@ class Role:
         index: the number of its partition, from 0.
         alpha: the Dirichlet concentration that the user has asked for, if any.
         launcher: the id of the process with which the copy must end.
+        site: with `--sites`, the name of the site whose data it loads.
     """
 
     trial: str
@@ -37,11 +38,24 @@ class Role:
     alpha: float | None
     seed: int
     launcher: int
+    site: str = ""
 
     @property
     def name(self) -> str:
         """The copy's name in messages and paths."""
-        return self.mode if self.mode == "centralized" else f"{self.mode}-{self.index}"
+        return self.mode if self.mode == "centralized" else f"{self.mode}-{self.site or self.index}"
+
+    @property
+    def peer(self) -> str:
+        """The name of a federated copy's peer."""
+        return self.site or f"peer-{self.index}"
+
+    @property
+    def is_first(self) -> bool:
+        """Whether the trial begins with this copy, and takes the initial weights from it."""
+        if self.site:
+            return self.mode == "local-only" and self.index == 0
+        return self.mode == "centralized"
 
     @property
     def folder(self) -> Path:

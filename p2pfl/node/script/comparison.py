@@ -1,0 +1,99 @@
+"""Metrics of local-only, federated and centralized training side by side, for trials and for `p2pfl run --alone`."""
+
+import math
+import re
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+from p2pfl.core.terms.shared import EXAMPLES
+from p2pfl.core.text import printable
+
+Curve = dict[int, dict[str, float]]
+"""Metrics by name, after each number of rounds."""
+ALL_SITES = "all sites"
+"""Leads the row of the shared metrics. No member can have this name."""
+_LOWER_IS_BETTER = re.compile(
+    r"loss|error|perplexity|entropy|(?<![a-z])(err|ppl|nll|r?mse|map?e|wer|cer|brier)(?![a-z])"
+)
+_HIGHER_IS_BETTER = re.compile(
+    r"accuracy|precision|recall|rouge|bleu|(?<![a-z])(acc|auc|auroc|f1|r2|m?iou|dice|map)(?![a-z])"
+)
+
+
+def is_best_when_low(metric: str) -> bool:
+    return _LOWER_IS_BETTER.search(metric.lower()) is not None
+
+
+@dataclass(frozen=True)
+class Comparison:
+    """The metrics of several trainings, each of which is a row of a table.
+
+    Attributes:
+        curves: by row.
+        kept: by row, the metrics of the model that `training.monitor` has chosen in place of the last one.
+    """
+
+    curves: Mapping[str, Curve]
+    kept: Mapping[str, Mapping[str, float]] = field(default_factory=dict, kw_only=True)
+
+    @property
+    def metrics(self) -> list[str]:
+        """The names of the metrics."""
+        names = (name for curve in self.curves.values() for metrics in curve.values() for name in metrics)
+        return [name for name in dict.fromkeys(names) if name != EXAMPLES]
+
+    def series(self, row: str, metric: str) -> dict[int, float]:
+        """Return one metric by the number of rounds, in their order."""
+        return {rounds: metrics[metric] for rounds, metrics in sorted(self.curves[row].items()) if metric in metrics}
+
+    def last(self, row: str, metric: str) -> float:
+        """Return a metric of the final model; NaN if it has none."""
+        curve = self.curves[row]
+        metrics = self.kept[row] if row in self.kept else curve[max(curve)]
+        return metrics.get(metric, math.nan)
+
+    def best(self, row: str, metric: str) -> float | None:
+        """Return the best value after any round; None if the metric's name does not say which way is better."""
+        values = [value for rounds, value in self.series(row, metric).items() if rounds and math.isfinite(value)]
+        if is_best_when_low(metric):
+            return min(values, default=None)
+        return max(values, default=None) if _HIGHER_IS_BETTER.search(metric.lower()) else None
+
+    def cell(self, row: str, metric: str) -> str:
+        last = f"{self.last(row, metric):#.4g}"
+        best = self.best(row, metric)
+        return last if best is None else f"{last} ({best:#.4g})"
+
+    def to_json(self) -> dict[str, Any]:
+        return {row: {metric: self._figures(row, metric) for metric in self.metrics} for row in self.curves}
+
+    def _figures(self, row: str, metric: str) -> dict[str, Any]:
+        series = self.series(row, metric)
+        return {
+            "last": _finite(self.last(row, metric)),
+            "best": self.best(row, metric),
+            "rounds": list(series),
+            "values": [_finite(value) for value in series.values()],
+        }
+
+
+def table_of(parts: Mapping[str, Comparison]) -> list[str]:
+    """Return the lines of a table with a column for each metric. A part's name, which may be empty, leads its rows."""
+    metrics = list(dict.fromkeys(metric for part in parts.values() for metric in part.metrics))
+    if not metrics:
+        return []
+    corner = "kept (best)" if any(part.kept for part in parts.values()) else "last (best)"
+    rows = [["", corner, *map(printable, metrics)]]
+    for name, part in parts.items():
+        rows += [[name, row, *(part.cell(row, metric) for metric in metrics)] for row in part.curves]
+    return _aligned(rows if any(parts) else [row[1:] for row in rows])
+
+
+def _aligned(rows: Sequence[Sequence[str]]) -> list[str]:
+    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+    return ["   ".join(map(str.ljust, row, widths)).rstrip() for row in rows]
+
+
+def _finite(value: float) -> float | None:
+    return value if math.isfinite(value) else None
