@@ -56,7 +56,15 @@ messages = st.one_of(
     st.builds(Hello, charters, rounds),
     st.builds(Ping, charters, rounds),
     st.builds(Bye, charters, rounds),
-    st.builds(Update, charters, rounds, st.integers(0, MAX_PAYLOAD_BYTES), spreads, st.booleans()),
+    st.builds(
+        Update,
+        charters,
+        rounds,
+        st.integers(0, MAX_PAYLOAD_BYTES),
+        spreads,
+        st.booleans(),
+        same_hops=st.none() | rounds,
+    ),
 )
 
 
@@ -149,6 +157,7 @@ WRONG: dict[str, bytes] = {
     "empty-list": packed(),
     "too-few-fields": packed(VERSION, Hello.kind, CHARTER),
     "too-many-fields": packed(*OK, 1, 2, 3),
+    "negative-same-hops": packed(*OK, -1),
     "cut": packed(*OK)[:-1],
     "something-behind": packed(*OK) + b"\x00",
     "twice": packed(*OK) * 2,
@@ -183,7 +192,7 @@ WRONG: dict[str, bytes] = {
     "hello-of-a-version-that-is-text": packed("4", Hello.kind, CHARTER, 3),
     "hello-of-a-negative-version": packed(-1, Hello.kind, CHARTER, 3),
     "update-without-spread": packed(*OK[:5]),
-    "update-with-more": packed(*OK, 1),
+    "update-with-more": packed(*OK, 1, 1),
     "update-without-weight": packed(*OK[:-1]),
     "weight-is-zero": packed(*OK[:-1], 0),
     "weight-too-high": packed(*OK[:-1], 2**16 + 1),

@@ -120,12 +120,14 @@ def test_a_far_model_is_not_picked(monkeypatch):
 
     def poisoned(self, peers):
         update = send(self, peers)
-        if self._settled is None:
+        if self._pick is None:
             return update
         return replace(update, payload=update.payload + 1)
 
     monkeypatch.setattr(PeerMachine, "_send_update", poisoned)
-    assert max(host.last_model.max() for host in ring([[1] * 5], masks="off").peers) < 0.21
+    network = ring([[1] * 5], masks="off")
+    assert max(host.last_model.max() for host in network.peers) < 0.21
+    assert {(end.agreed, end.reason) for end in ends(network)} == {(False, why_unproven([]))}
 
 
 def test_a_member_that_withholds_its_updates_is_soon_not_awaited(monkeypatch):

@@ -153,9 +153,10 @@ def _message(kind: object, charter: bytes, round: Round, rest: list[object]) -> 
             return Ping(charter, round, Activity(integer("activity", rest[0], max(Activity))) if rest else None)
         case Bye.kind, []:
             return Bye(charter, round)
-        case Update.kind, [length, spread, bool(complete), weight]:
+        case Update.kind, [length, spread, bool(complete), weight, *optional] if len(optional) <= 1:
             length = integer("length", length, MAX_PAYLOAD_BYTES)
-            return Update(charter, round, length, finite("spread", spread), complete, _weight(weight))
+            same_hops = integer("same_hops", optional[0], MAX_ROUND) if optional else None
+            return Update(charter, round, length, finite("spread", spread), complete, _weight(weight), same_hops)
         case Have.kind, [attempt, session, list(held)]:
             masks = _have_masks(held)
             return Have(charter, round, integer("attempt", attempt, MAX_ATTEMPTS - 1), _session(session), masks)

@@ -62,7 +62,8 @@ def _fields(message: Message) -> list[object]:
         case Ping() if message.activity is not None:
             return [int(message.activity)]
         case Update():
-            return [message.length, message.spread, message.complete, message.weight]
+            optional = [] if message.same_hops is None else [message.same_hops]
+            return [message.length, message.spread, message.complete, message.weight, *optional]
         case Have():
             return [message.attempt, message.session, message.held]
         case Want():

@@ -98,6 +98,8 @@ class Update:
         complete: after training, whether `spread` is reliable. Peers pass the largest spread on from neighbor to
             neighbor, and this is false if a message was lost on the way; see `p2pfl.gossip.overlay.settle`.
         weight: the sender's weight, in units of 1 / MAX_WEIGHT.
+        same_hops: over how many links all peers have picked this vector as their last; see `p2pfl.gossip.overlay.pick`.
+            None while the sender averages. Like `Ping.activity`, it is sent only with `deadlines.training`.
     """
 
     kind: ClassVar[int] = 2
@@ -107,6 +109,7 @@ class Update:
     spread: float
     complete: bool
     weight: int = MAX_WEIGHT
+    same_hops: int | None = None
 
 
 @dataclass(frozen=True, slots=True)

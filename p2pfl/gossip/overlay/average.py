@@ -19,6 +19,7 @@ class Average:
         heard: the neighbors whose vectors are in the average.
         rejected: the neighbors whose vectors `is_sane` rejects.
         bounding: what a norm bound did; None if none was reached.
+        same_hops: the peer's count of `p2pfl.gossip.overlay.pick`, if `vector` was picked and not averaged.
     """
 
     vector: Vector
@@ -26,6 +27,7 @@ class Average:
     heard: tuple[PeerId, ...]
     rejected: tuple[PeerId, ...]
     bounding: Bounding | None = None
+    same_hops: int | None = None
 
 
 def average(own: Vector, contributions: Mapping[PeerId, Vector], weights: Mapping[PeerId, float]) -> Average:

@@ -68,9 +68,9 @@ from p2pfl.gossip.neighbor_waits import NeighborWaits
 from p2pfl.gossip.overlay.average import Average
 from p2pfl.gossip.overlay.neighborhood import MAX_LIARS, NeighborUpdate
 from p2pfl.gossip.overlay.own_model import OwnModel
-from p2pfl.gossip.overlay.pick import picking
+from p2pfl.gossip.overlay.pick import Pick, pick_after, picking
 from p2pfl.gossip.overlay.plan import Plan
-from p2pfl.gossip.overlay.settle import Claim, Settling, SettlingStatus, why_unproven, why_unsettled
+from p2pfl.gossip.overlay.settle import Claim, Settling, why_unproven, why_unsettled
 from p2pfl.gossip.overlay.state import LOOKAHEAD, PeerState
 
 START = "start"
@@ -108,10 +108,8 @@ class PeerMachine:
         if waits is None and plan.deadlines.training:
             waits = NeighborWaits(plan.deadlines, plan.start_timeout)
         self._waits = waits
-        self._settled: Vector | None = None
-        """The model with which this peer found that all are within the tolerance; None before."""
-        self._last_step = plan.settle_rounds
-        """After how many settling rounds this peer leaves."""
+        self._pick: Pick | None = None
+        """None while this peer averages."""
         self._reported_wait: tuple[str, ...] = ()
         self._plan = plan
         self._state = PeerState(plan, Round(0) if resume is None else resume.checkpoint.round)
@@ -508,7 +506,13 @@ class PeerMachine:
         model = self._model
         report = self._settling.claim
         header = Update(
-            self._plan.charter, self._state.round, model.vector.nbytes, report.spread, report.complete, model.weight
+            self._plan.charter,
+            self._state.round,
+            model.vector.nbytes,
+            report.spread,
+            report.complete,
+            model.weight,
+            same_hops=None if self._pick is None else self._pick.same_hops,
         )
         return SendBulk(peers, header, model.vector)
 
@@ -534,7 +538,8 @@ class PeerMachine:
     def _end_wait(self) -> list[Effect]:
         """Have the average computed in the background. It comes back in `_end_round`."""
         self._stage = _Stage.AVERAGING
-        work = self._model.averaging() if self._settled is None else picking(self._state, self._model, self._settled)
+        may_pick = self._waits is not None and self._state.is_settling
+        work = picking(self._state, self._model, self._pick) if may_pick else self._model.averaging()
         return [CancelTimer(ROUND), work]
 
     def _end_round(self, result: Average, now: Seconds) -> list[Effect]:
@@ -596,34 +601,48 @@ class PeerMachine:
         original_neighbors = set(self._plan.weights)
         has_heard_all = original_neighbors <= set(result.heard)
         self._settling = self._settling.after_round(result.spread, reports, has_heard_all)
+        self._pick = pick_after(self._pick, result)
 
     def _is_settled(self, last: Average, now: Seconds) -> bool:
         """Return whether to stop settling: the models agree, nobody is left, or the rounds for it are used up."""
         state = self._state
-        verdict = self._settling.verdict()  # a bound on the distance between models, which comes every few rounds
-        if self._settled is None and verdict is not None and verdict.bound <= self._plan.tolerance:
-            # After a lost message the bound may not hold for all members. The peer stops, but reports no agreement.
-            state.agreed = verdict.proven
-            self._settled = self._model.vector
-            self._last_step = min(self._last_step, self._settling.step + self._rounds_to_pick(verdict))
-        is_over = self._settling.step >= self._last_step
-        if not is_over and not self._is_alone(now):
-            return False
-        if is_over and self._settled is None:
-            state.disagreement = why_unsettled(self._plan.settle_rounds)
-        elif not state.agreed:
-            absent = [state.name(peer) for peer in self._plan.weights if peer not in last.heard]
-            state.disagreement = why_unproven(absent)
+        if not self._take_verdict():
+            if self._settling.step >= self._plan.settle_rounds:
+                state.disagreement = why_unsettled(self._plan.settle_rounds)
+                return True
+            if not self._is_alone(now):
+                return False
+        if not state.agreed:
+            state.disagreement = why_unproven(self._lacking(last))
         return True
 
-    def _rounds_to_pick(self, verdict: SettlingStatus) -> int:
-        """Return how many rounds it takes for one of the settled models to reach all members.
+    def _take_verdict(self) -> bool:
+        """Act on the bound that comes every few rounds. Return whether the peers that hear each other are done."""
+        verdict = self._settling.verdict()
+        if verdict is None:
+            return False
+        if self._pick is not None:
+            self._state.agreed = self._pick.is_proven(self._plan, verdict)
+            return self._pick.is_common(self._plan, verdict)
+        if verdict.bound > self._plan.tolerance:
+            return False
+        if self._waits is None:  # Older releases do not pick.
+            # After a lost message the bound may not hold for all members. The peer stops, but reports no agreement.
+            self._state.agreed = verdict.proven
+            return True
+        self._pick = Pick(self._model.vector)  # An absent member can only fetch a model that several have bit for bit.
+        return False
 
-        An absent member can only fetch a model that several have bit for bit. Older releases do not take part in this.
-        """
-        if self._waits is None or verdict.bound == 0:
-            return 0
-        return self._plan.diameter if verdict.proven else 2 * self._plan.diameter  # A ring with a gap is a path.
+    def _lacking(self, last: Average) -> list[str]:
+        """Return the neighbors that the last round lacked, except those that have left with this peer's model."""
+        state = self._state
+        same_since = state.round - (0 if self._pick is None else self._pick.same_hops)
+        names = []
+        for peer in self._plan.weights:
+            left_after = state.neighborhood.members[peer].left_after
+            if peer not in last.heard and (left_after is None or left_after < same_since):
+                names.append(state.name(peer))
+        return names
 
     def _is_alone(self, now: Seconds) -> bool:
         """Return whether all neighbors have left, or have no link and are not expected back."""
@@ -700,7 +719,7 @@ def _keep_update(state: PeerState, peer: PeerId, header: Update, payload: Block)
         return False
     vector = np.frombuffer(payload, np.dtype("<f4"))
     agreement = Claim(header.spread, header.complete)  # the sender's view of how far apart the models are
-    neighbor.updates[header.round] = NeighborUpdate(vector, agreement, header.weight)
+    neighbor.updates[header.round] = NeighborUpdate(vector, agreement, header.weight, header.same_hops)
     if header.round == state.round:
         neighbor.misses = 0  # It has met this round's deadline.
     neighbor.in_step = True  # Rounds wait for its updates again.

@@ -35,11 +35,13 @@ class NeighborUpdate:
         vector: its model, float32 [parameters].
         agreement: what it says about how far apart the members' models are.
         weight: its *member weight*, such as the size of its data, in units of 1 / WEIGHT_ONE.
+        same_hops: its count of `p2pfl.gossip.overlay.pick`; None while it averages.
     """
 
     vector: Vector
     agreement: Claim
     weight: int
+    same_hops: int | None = None
 
 
 @dataclass
