@@ -80,7 +80,12 @@ def propose(
     task: Annotated[
         str | None, typer.Option(help="A built-in task, a version of it such as tabular@2, or file.py:ClassName.")
     ] = None,
-    rounds: Annotated[int | None, typer.Option(min=0, help="How many rounds to train.")] = None,
+    rounds: Annotated[
+        int | None,
+        typer.Option(
+            min=0, help="How many rounds to train. With 0, scripts only evaluate the model of --continue or --start."
+        ),
+    ] = None,
     start: Annotated[
         Path | None,
         typer.Option(help="The initial weights, as from p2pfl.save_model. Without a task, members train in scripts."),
@@ -96,6 +101,13 @@ def propose(
     ] = None,
     topology: TopologyOption = None,
     epsilon: EpsilonOption = None,
+    share_metrics: Annotated[
+        bool | None,
+        typer.Option(
+            "--share-metrics/--no-share-metrics",
+            help="Let all members learn a script's metrics over all their examples. Default: as in the trial or job.",
+        ),
+    ] = None,
     contributions: Annotated[
         bool, typer.Option("--contributions", help="End with each member's share. Fees: --set contributions.fee=100.")
     ] = False,
@@ -144,6 +156,7 @@ def propose(
         "weighted": weighted,
         "topology": topology,
         "epsilon": epsilon,
+        "share_metrics": share_metrics,
         "contributions": {} if contributions else None,
     }
     given = {key: value for key, value in from_options.items() if value is not None}

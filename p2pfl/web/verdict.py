@@ -16,6 +16,7 @@ from p2pfl.core.verdict import Judgment, Verdict
 from p2pfl.learning.loading.built_in import BUILT_IN
 from p2pfl.node.jobs.kind import Job, Summary, judgment_of, kind_named
 from p2pfl.node.jobs.training.star_price import star_price
+from p2pfl.node.jobs.training.summary_shared import shared_lists, shared_risks
 from p2pfl.node.jobs.training.verdict import has_local_bound
 
 A_MODEL = "a global model"
@@ -79,6 +80,7 @@ class PlainVerdict:
         columns: the columns that the job reads; None if the terms do not list them.
         holder: the label holder of a vertical job, for `{holder}` in `what`.
         price: what the sums of a training on a graph reveal; empty for other jobs.
+        shared: a script's statistics and metrics, and what their totals reveal; empty if there are none.
     """
 
     sentence: str
@@ -89,6 +91,7 @@ class PlainVerdict:
     columns: tuple[str, ...] | None
     holder: str = ""
     price: str = ""
+    shared: str = ""
 
 
 def plain_verdict(job: Job[Any], what: str, limits_of_noise: tuple[str, ...] = ()) -> PlainVerdict:
@@ -122,7 +125,11 @@ def training_verdict(job: Job[Charter]) -> PlainVerdict:
         sentence, limits = ROW_SENTENCE, [NOISE_IS_A_LIMIT, SEVERAL_ROWS]
     if has_own_code(job):
         limits.append(UNLESS_CODE_LIES)
-    plain = replace(plain_verdict(job, A_MODEL, tuple(limits)), price="; ".join(star_price(job.charter)))
+    plain = replace(
+        plain_verdict(job, TOTALS if job.charter.is_evaluation else A_MODEL, tuple(limits)),
+        price="; ".join(star_price(job.charter)),
+        shared="; ".join([*shared_lists(job.charter), *shared_risks(job.charter)]),
+    )
     return replace(plain, sentence=sentence) if plain.judgment.verdict is Verdict.BOUNDED else plain
 
 

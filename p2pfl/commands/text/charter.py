@@ -30,6 +30,7 @@ from p2pfl.learning.training_terms import algorithm_of
 from p2pfl.node.charter.training_deadline import pace_advice
 from p2pfl.node.jobs.training.star_price import star_price, starless_warnings, sums_of
 from p2pfl.node.jobs.training.summary import what_script_losses_show
+from p2pfl.node.jobs.training.summary_shared import monitor_clauses, shared_lists, shared_risks
 from p2pfl.node.jobs.training.verdict import missing_bound
 from p2pfl.node.monitoring.status import what_others_see
 
@@ -76,10 +77,13 @@ def _describe_training(charter: Charter) -> Iterator[str]:
     )
     if training.most_steps > training.local_steps:
         yield f"          members with many examples make up to {training.most_steps} local steps"
-    if training.patience is not None:
+    if training.loss_patience is not None:
         yield f"          training ends after {training.patience} rounds without a lower held-out loss of all members"
     if shown := what_script_losses_show(charter):
         yield f"          all learn {'; '.join(shown)}"
+    yield from (f"          {clause}" for clause in monitor_clauses(charter))
+    if charter.shared is not None:
+        yield f"shared    {'; '.join([*shared_lists(charter), *shared_risks(charter)])}"
     yield from _describe_algorithm(charter)
     yield from _describe_masks(averaging)
     level = "that of the first release" if averaging.protection is None else f"{averaging.protection} of 4"

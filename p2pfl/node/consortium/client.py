@@ -240,6 +240,7 @@ class Consortium:
                 job on a table has record-level DP (DP-SGD) at `epsilon=3`; give another number, or `epsilon="none"`.
                 `weighted=50_000` weights members by their training examples, of which none has more than that.
                 `topology="ring"` lets members gossip with their neighbors on that graph, or on one in a file of edges.
+                `share_metrics=True` opens a script's metrics over all members; with 0 rounds, a job does only that.
 
         Raises:
             InvalidConfig: a setting is wrong, this member's data does not fit, or a limit is reached.
@@ -252,7 +253,9 @@ class Consortium:
             if isinstance(job, str | os.PathLike):
                 raise InvalidConfig(f"--like {like} takes the place of {job}; remove one, and give changes with --set")
             changes = merged(merged(_values_of(job)[0], settings or {}), keys)
-            job = settings_like(Path(like), changes, self.file.charter.security, tell)
+            job = settings_like(
+                Path(like), changes, self.file.charter.security, tell, is_continued=continues is not None
+            )
             like = None
         common, of_kind, folder_of_files = _job_settings(job, settings or {}, arguments)
         earlier = continues.id if isinstance(continues, JobHandle) else continues

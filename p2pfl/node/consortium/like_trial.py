@@ -13,6 +13,7 @@ from p2pfl.node.charter.inherited_clip import changes_of_updates
 from p2pfl.node.disk.charter_file import CHARTER_FILE, load_charter
 from p2pfl.node.disk.store import read_text
 from p2pfl.node.disk.trial_files import JOB_FILE, RESULT_FILE, START_FILE
+from p2pfl.node.jobs.training.draft_shared import without_monitor
 
 
 def names_trial(like: str) -> bool:
@@ -28,6 +29,8 @@ def settings_like(
     changes: Mapping[str, Any],
     security: SecurityTerms | None = None,
     tell: Callable[[str], None] = lambda _: None,
+    *,
+    is_continued: bool = False,
 ) -> dict[str, Any]:
     """Return a trial's settings with these changes. They name its initial weights, never its trained ones.
 
@@ -36,6 +39,7 @@ def settings_like(
         changes: keys of a job's file.
         security: the consortium's, which no job can change.
         tell: is called with what the job takes from the trial's measurements, and what it does not.
+        is_continued: whether the job continues another. The trial then gives only its list of metrics.
 
     Raises:
         InvalidConfig: the folder is no trial's, or the trial was weighted and the changes give no new bound.
@@ -44,6 +48,23 @@ def settings_like(
     if not path.is_file():
         raise InvalidConfig(f"--like {trial}: there is no {path}; name the folder of p2pfl run SCRIPT, or a job's id")
     values = parse_toml(read_text(path, "the trial's settings"), str(path))
+    training = _table(changes, "training")
+    is_evaluation = training.get("rounds") == 0
+    asks_for_metrics = bool(is_evaluation or training.get("monitor") or changes.get("share_metrics"))
+    if asks_for_metrics:
+        values.pop("share_metrics", None)  # A trial lists its metrics also if it has not shared them.
+    elif changes.get("share_metrics") is False:
+        values["training"] = without_monitor(_table(values, "training"))
+    if is_continued:
+        if not asks_for_metrics:
+            raise InvalidConfig(
+                f"with --continue, --like {trial} gives only its metrics; add --share-metrics or --rounds 0"
+            )
+        return merged({"shared": {"metrics": _table(values, "shared").get("metrics", {})}}, changes)
+    if is_evaluation:
+        if "start" not in changes:
+            raise InvalidConfig("--rounds 0 evaluates a trained model; name it with --continue JOB or --start FILE")
+        return merged({key: value for key, value in values.items() if key not in ("epsilon", "privacy")}, changes)
     if values.get("weighted") and "weighted" not in changes:
         raise InvalidConfig(
             f"--like {trial}: the trial weighted by examples; add --weighted MAX, an upper bound on any real "
@@ -62,6 +83,12 @@ def settings_like(
             f"{security.suite}"
         )
     return _with_clip_norm(values, trial, tried, tell)
+
+
+def _table(values: Mapping[str, Any], key: str) -> Mapping[str, Any]:
+    """Return a table of unchecked settings. If it is no table, the draft says so later."""
+    table = values.get(key)
+    return table if isinstance(table, Mapping) else {}
 
 
 def _with_clip_norm(values: dict[str, Any], trial: Path, tried: Charter, tell: Callable[[str], None]) -> dict[str, Any]:

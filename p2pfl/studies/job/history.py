@@ -13,7 +13,7 @@ Earlier jobs are known from the *ledger*, the signed log of the consortium's job
 
 import json
 import zlib
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -24,6 +24,7 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.settings import Settings, validate
 from p2pfl.core.text import quoted
 from p2pfl.node.disk.store import KEY_MODE, read_bytes, write_atomic
+from p2pfl.node.jobs.isolation import isolated_members
 from p2pfl.node.jobs.kind import EarlierJob, OwnJob
 from p2pfl.studies.catalog import STUDIES, StudyCharter
 from p2pfl.studies.overlap import Sketch, closest
@@ -183,7 +184,7 @@ def exposed_members(
     groups = {_members_of(study) for study in _connected(datasets, earlier)}
     if not groups or frozenset(job.charter.names()) in groups:  # the same members again give no new difference
         return []
-    return sorted(_victims([*groups, job.charter.names()], colluders))
+    return sorted(isolated_members([*groups, job.charter.names()], colluders))
 
 
 def _members_of(study: _Datasets) -> frozenset[str]:
@@ -198,21 +199,3 @@ def _connected(datasets: _Datasets, studies: list[_Datasets]) -> list[_Datasets]
         if reached == datasets:
             return connected
         datasets = reached
-
-
-def _victims(groups: list[Collection[str]], colluders: int) -> Iterator[str]:
-    """Yield each member whose own sums so many colluders can work out from the totals of these groups."""
-    from p2pfl.gossip.theory.leakage import isolating_set  # noqa: PLC0415 - few peers ever need it
-    from p2pfl.gossip.theory.sums import group_sums  # noqa: PLC0415
-
-    names = sorted({name for group in groups for name in group})
-    while names:
-        numbered_groups = []  # each group's members that are not yet exposed, as indices into `names`
-        for group in groups:
-            if indices := [index for index, name in enumerate(names) if name in group]:
-                numbered_groups.append(indices)
-        # Which member's sums are the easiest to isolate, and how many colluders does that take at least?
-        isolation = isolating_set(group_sums(numbered_groups, released=True))
-        if isolation is None or isolation.at_least > colluders:
-            return
-        yield names.pop(isolation.victim)  # Its sums are known from here on, which may expose the next.

@@ -49,6 +49,7 @@ from p2pfl.node.disk.store import read_bytes, sha256_of, write_atomic
 from p2pfl.node.disk.tensor_file import tensors_in
 from p2pfl.node.jobs.kind import Job, Request, Values
 from p2pfl.node.jobs.training.draft_releases import fitted_to_releases
+from p2pfl.node.jobs.training.draft_shared import with_earlier_totals, with_sharing
 from p2pfl.node.jobs.training.job_file import SECTIONS, JobFile, job_file_of
 from p2pfl.tables.columns import matched_names
 from p2pfl.tables.draft import BATCH, with_scales
@@ -86,6 +87,8 @@ def draft_training(request: Request) -> tuple[str, Values]:
 
 def title_of(draft: Charter) -> str:
     """Return the title of a training whose proposer gives none."""
+    if draft.is_evaluation:
+        return "evaluate a model"
     table = draft.task.table
     return f"train {draft.task.source}" if table is None else f"predict {table.target.column}"
 
@@ -100,7 +103,7 @@ def finished_draft(draft: Charter, request: Request, given: JobFile, kept: Colle
     if has_least_noise(draft):
         has_persons = draft.can_sample_persons and request.dataset.person_column() is not None
         request.tell(COST_OF_NOISE.replace("each row", "each person") if has_persons else COST_OF_NOISE)
-    if advice := pace_advice(draft):
+    if not draft.is_evaluation and (advice := pace_advice(draft)):
         request.tell(advice)
     # A version, as in `tabular@2`, is how a proposer asks for terms that older releases read.
     _, version = source_and_version(given.task.source or "")
@@ -141,7 +144,7 @@ def _sections_and_table_terms(
     request: Request, given: JobFile, source: str, version: str | None
 ) -> tuple[dict[str, Any], TableTerms | None]:
     """Return the given sections with defaults for noise and batch size; and the columns, if the task reads a table."""
-    sections = given.sections()
+    sections = with_sharing(given.sections(), given, is_script=source == "script")
     if "version" in given.model_fields_set:  # The file is a charter. If that has no patience, it wants none.
         sections = merged({"training": {"patience": None}}, sections)
     epsilon = _epsilon_for(request, given, source, version)
@@ -187,13 +190,14 @@ def _with_given_model(request: Request, draft: Charter, model: Values) -> Charte
 
 def continued_training(request: Request, earlier: Job[Charter], given: JobFile) -> Charter:
     """Return an earlier job's terms with other settings, and with its last average as the initial model."""
-    changeable = {"name", "epsilon", "weighted", "topology", "security", "version", *SECTIONS}
+    changeable = {"name", "epsilon", "weighted", "topology", "share_metrics", "security", "version", *SECTIONS}
     if fixed := sorted(given.model_fields_set - changeable):
         raise InvalidConfig(f"the job: {fixed[0]} does not apply with --continue, which keeps the task and the model")
     before = earlier.charter
     values = changed_terms(before, given)
     for name in files_of(before):
         shutil.copyfile(earlier.files / name, request.files / name)
+    values = with_earlier_totals(values, earlier, request.files)
     path = request.files / before.model.file
     last_average = earlier.folder / "run" / AVERAGE_FILE
     # The average has only the tensors that were trained. The others stay as in the earlier initial model.
@@ -205,11 +209,15 @@ def continued_training(request: Request, earlier: Job[Charter], given: JobFile) 
         draft = with_bounds(draft, load_agreed_task(draft, request.files).task)  # This member has run that code.
     if before.privacy is None and draft.privacy is not None:
         request.tell("the earlier model was trained without DP; this job's epsilon does not cover what that shows")
+    if before.privacy is not None and draft.is_evaluation:
+        request.tell("the model was trained with DP; its epsilon does not cover the totals of this evaluation")
     return with_spared_buffers(draft, before, request.files, request.tell)
 
 
 def changed_terms(before: Charter, given: JobFile) -> dict[str, Any]:
     """Return an earlier job's terms with the new settings. Its noise, or lack of it, stays unless they change it."""
+    if before.is_evaluation and (given.training or {}).get("rounds"):  # It has lost the training's noise and bounds.
+        raise InvalidConfig("the earlier job is an evaluation, and has no settings for training; name a training job")
     asks_for_noise = given.epsilon not in (None, _NO_NOISE)
     # Some tasks begin with rounds in which all members sum their columns, to standardize them.
     was_scaled_by_sums = before.task.all_member_rounds > 0
@@ -224,7 +232,9 @@ def changed_terms(before: Charter, given: JobFile) -> dict[str, Any]:
     if (given.averaging or {}).get("topology") not in (None, before.averaging.topology):
         for key in ("edges", "regroup", "combine_groups", "stars"):  # These belong to the earlier topology.
             values["averaging"].pop(key, None)
-    values = merged(values, given.sections())
+    values = with_sharing(merged(values, given.sections()), given, is_script=before.task.source == "script")
+    if "privacy" not in values:
+        return values
     examples = given.example_settings()  # what the proposer has set in [privacy.examples]
     if "samples_min" in examples and "rate" not in examples:  # The two exclude each other, so drop the earlier rate.
         values = merged(values, {"privacy": {"examples": {"rate": None}}})

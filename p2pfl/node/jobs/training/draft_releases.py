@@ -26,6 +26,11 @@ def fitted_to_releases(draft: Charter, request: Request, *, expects_old: bool = 
             f"the job needs p2pfl {needed.release} at {', '.join(old)}, because {needed.reason}; ask for an upgrade, "
             "or take another algorithm"
         )
+    if (draft.shared_statistics or draft.is_evaluation) and (old := older_than("0.5.0", or_unknown=expects_old)):
+        raise InvalidConfig(
+            f"secure_sum and evaluation jobs need p2pfl 0.5.0 at {', '.join(old)}; ask for an upgrade, or invite only "
+            "the others with --member"
+        )
     has_exempt_buffers = draft.exempts_statistics and draft.model.averaged is not None
     for term in NEW_TERMS:
         if term.is_in(draft) and (old := older_than(term.release, or_unknown=expects_old)):
@@ -54,11 +59,12 @@ def fitted_to_releases(draft: Charter, request: Request, *, expects_old: bool = 
 
 def _without(draft: Charter, term: NewTerm) -> Charter:
     values = draft.model_dump()
-    *sections, key = term.key.split(".")
-    table = values
-    for section in sections:
-        table = table[section]
-    del table[key]
+    for dotted in (term.key, *term.along):
+        *sections, key = dotted.split(".")
+        table = values
+        for section in sections:
+            table = table[section]
+        del table[key]
     return validate(Charter, values, "the job")
 
 

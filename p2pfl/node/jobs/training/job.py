@@ -27,6 +27,7 @@ from p2pfl.core.example_privacy import ORDERS
 from p2pfl.core.ledger import RESERVED_FILE, TERMS_FILE
 from p2pfl.core.table_terms import TableTerms
 from p2pfl.core.terms import AveragingTerms
+from p2pfl.core.terms.shared import TOTALS_FILE
 from p2pfl.core.text import counted, quoted
 from p2pfl.core.upkeep_config import NoticesConfig
 from p2pfl.core.verdict import SAFE_DELTA, Judgment, Verdict
@@ -68,6 +69,7 @@ from p2pfl.node.jobs.kind import (
 from p2pfl.node.jobs.training import ending
 from p2pfl.node.jobs.training.contributions import terms as contributions
 from p2pfl.node.jobs.training.improvement import note_continued
+from p2pfl.node.jobs.training.job_shared import check_sharing
 from p2pfl.node.jobs.training.job_steps import JobSteps
 from p2pfl.node.jobs.training.participation import own_figures
 from p2pfl.node.jobs.training.round_log import begin_log
@@ -218,7 +220,7 @@ class Training(Kind[Charter]):
             contributions.verify(job, charter.contributions)
         warnings = (*_small_weight_warnings(charter), *_initial_model_warnings(job), *start_without_noise(job))
         warnings += (*dropped_bound_warnings(job), *unprotected_persons(charter, job.dataset))
-        warnings += starless_warnings(charter)
+        warnings += (*starless_warnings(charter), *check_sharing(job))
         # In the signed approval, the unit outlasts restarts, backups and changes of `peer.toml`.
         return Checked(warnings=warnings, conditions={} if job.person is None else {PERSON: job.person})
 
@@ -240,6 +242,10 @@ class Training(Kind[Charter]):
         """Return whether enough members remain for a sum, or this one has made all rounds."""
         averaging = job.charter.averaging
         fewest = min_masked(averaging.colluders) if averaging.masks == "on" else 2
+        shared = job.charter.shared
+        has_totals = (job.folder / RUN_FOLDER / TOTALS_FILE).exists()
+        if job.charter.is_evaluation or (shared is not None and shared.sums_statistics and not has_totals):
+            fewest = len(job.charter.members)  # An exact sum needs all.
         return len(remaining) >= fewest or has_finished(job.folder / RUN_FOLDER, job.charter)
 
     def run(self, job: OwnJob[Charter], runtime: Runtime) -> Result:
@@ -374,6 +380,8 @@ def _published(job: OwnJob[Charter], result: Result, **costs: float) -> Result:
 
 def _carry_best(job: OwnJob[Charter], home: Home) -> None:
     """If this job continues an earlier one, take over that one's best average as the model to beat."""
+    if job.charter.is_evaluation:
+        return
     if job.continues is not None:
         note_continued(home.run_path)
     if (earlier_run := _continued_run(job)) is not None:
@@ -543,7 +551,8 @@ def _data_report(job: OwnJob[Charter]) -> _DataReport:
     """
     charter = job.charter
     if charter.task.source == SCRIPT:
-        note = "this job trains in a script of yours, which calls p2pfl.join: p2pfl run SCRIPT --config FOLDER"
+        verb = "evaluates" if charter.is_evaluation else "trains"
+        note = f"this job {verb} in a script of yours, which calls p2pfl.join: p2pfl run SCRIPT --config FOLDER"
         return _DataReport(0, (note,))
     table = _table_of(charter)
     if table is None:

@@ -14,7 +14,7 @@ from p2pfl.node.charter.weighting import weighting_terms
 from p2pfl.node.disk.charter_file import load_any_charter
 from p2pfl.node.jobs.kind import Request
 
-SECTIONS = ("training", "averaging", "privacy", "deadlines")
+SECTIONS = ("training", "averaging", "privacy", "deadlines", "shared")
 """The tables of a charter that a job may set."""
 
 
@@ -33,6 +33,7 @@ class JobFile(Settings):
         epsilon: the differential privacy budget of each row, or `none`. By default only the task `tabular` has noise.
         weighted: weights members by their training examples, of which none has more than this; 0 for equal weights.
         topology: `groups`, a graph such as `ring`, or a file of edges. It replaces `averaging.topology`.
+        share_metrics: whether the metrics in `[shared.metrics]` are shared. None shares those that are listed.
         name: a title.
         contributions: true, or the keys of `ContributionTerms`, to estimate what each member has contributed.
         seed: of the initial model.
@@ -47,6 +48,7 @@ class JobFile(Settings):
     epsilon: Annotated[Epsilon | None, PlainValidator(epsilon_from)] = None
     weighted: Annotated[int, Field(ge=0, le=2**53)] | None = None
     topology: str | None = None
+    share_metrics: bool | None = None
     task: _Task = _Task()
     name: str | None = None
     contributions: bool | dict[str, Any] = False
@@ -58,6 +60,7 @@ class JobFile(Settings):
     averaging: dict[str, Any] | None = None
     privacy: dict[str, Any] | None = None
     deadlines: dict[str, Any] | None = None
+    shared: dict[str, Any] | None = None
     security: SecurityTerms | None = None
     version: int = 1
 
@@ -94,6 +97,8 @@ def job_file_of(request: Request) -> JobFile:
         raise InvalidConfig("the job has both start and model; remove one")
     if given.contributions is not False and (given.start is not None or given.model is not None):
         raise InvalidConfig("the job: contributions need an untrained model; remove them, or start and model")
+    if "totals" in (given.shared or {}):
+        raise InvalidConfig("the job: shared.totals comes from --continue; remove it")
     examples = given.example_settings()
     if given.epsilon == "none" and examples:
         raise InvalidConfig("the job has both epsilon = none and privacy.examples; remove one")

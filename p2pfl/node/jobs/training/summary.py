@@ -8,10 +8,12 @@ from p2pfl.learning.loading.built_in import BUILT_IN
 from p2pfl.learning.starting_point import carried_digest
 from p2pfl.node.jobs.kind import Job, Summary
 from p2pfl.node.jobs.training.star_price import star_price
+from p2pfl.node.jobs.training.summary_shared import monitor_clauses, shared_lists, shared_risks
 from p2pfl.node.jobs.training.verdict import has_several_groups, is_unbounded, judge_training, missing_bound
 
 SCRIPT = "script"
 """The built-in task under which each member trains with a script of its own."""
+_CODE_HASHES = "hashes of your script and its local modules, unless it gives compare_code=False"
 MAX_NAMED = 40
 """The most columns that are named. `p2pfl jobs JOB --json` has all terms."""
 
@@ -19,15 +21,27 @@ MAX_NAMED = 40
 def summarize(job: Job[Charter]) -> Summary:
     """Return the six lines, for the fewest members with which the job can run."""
     charter = job.charter
+    if charter.is_evaluation:
+        return _of_evaluation(job)
     judgment = judge_training(charter)
     sends = _sends(charter, judgment)
     if (most := charter.averaging.samples_max) is not None:
         sends += f"; your update is weighted by your number of training examples, at most {most}"
+    if charter.shared is not None and charter.shared.opens_totals:
+        sends += "; your part of each shared total, with secure aggregation"
     learns = _learns(charter, judgment)
-    code = "; ".join(filter(None, (_code(job), _limit_of_clipping(charter), missing_bound(charter))))
-    return Summary(
-        _reads(charter), sends, learns, _noise(charter, has_persons=job.person is not None), code, _members(job)
+    code = "; ".join(
+        filter(None, (_code(job), *monitor_clauses(charter), _limit_of_clipping(charter), missing_bound(charter)))
     )
+    noise = "; ".join([_noise(charter, has_persons=job.person is not None), *shared_risks(charter)])
+    return Summary(_reads(charter), sends, learns, noise, code, _members(job))
+
+
+def _of_evaluation(job: Job[Charter]) -> Summary:
+    charter = job.charter
+    sends = "your part of each shared total, with secure aggregation; no update, because nothing is trained"
+    learns = "; ".join(["the model that is evaluated", _CODE_HASHES, *shared_lists(charter)])
+    return Summary(_reads(charter), sends, learns, "; ".join(shared_risks(charter)), _code(job), job.who())
 
 
 def _limit_of_clipping(charter: Charter) -> str:
@@ -80,14 +94,15 @@ def _learns(charter: Charter, judgment: Judgment) -> str:
         parts.append(f"each number column's mean and deviation over {whom}")
     if of_script := what_script_losses_show(charter):
         parts.extend(of_script)
-    elif charter.training.patience is not None:  # Early stopping needs the loss.
+    elif charter.training.loss_patience is not None:  # Early stopping needs the loss.
         parts.append(f"the held-out loss over {whom}")
     if averaging.weights == "samples":  # Members are weighted by their rows, exactly or in a few classes of size.
         parts.append("your number of rows" if averaging.weight_classes is None else "roughly how many rows you have")
     if averaging.defense == "norm-check":
         parts.append("random projections of your update")
     if charter.task.source == SCRIPT:
-        parts.append("hashes of your script and its local modules, unless it gives compare_code=False")
+        parts.append(_CODE_HASHES)
+    parts += shared_lists(charter)
     if judgment.weaker:
         parts.append(f"WEAKER settings: {', '.join(each.setting for each in judgment.weaker)}")
     return "; ".join(parts)
@@ -95,7 +110,7 @@ def _learns(charter: Charter, judgment: Judgment) -> str:
 
 def what_script_losses_show(charter: Charter) -> list[str]:
     """Return what the others learn from early stopping among scripts; nothing for any other training."""
-    if charter.task.source != SCRIPT or charter.training.patience is None:
+    if charter.task.source != SCRIPT or charter.training.loss_patience is None:
         return []
     is_divided = has_several_groups(charter) or charter.averaging.combine_groups
     whom = "all members and over each group" if is_divided else "all members"

@@ -40,7 +40,9 @@ _without_noise = partial(Weakness, lacks_noise=True)
 
 def judge_training(charter: Charter, *, has_persons: bool = False) -> Judgment:
     """Return what a training can show of one row; of one person, to a member whose DP-SGD `has_persons`."""
-    weaker = (*_weak_noise(charter), *_weak_averaging(charter))
+    if charter.is_evaluation:
+        return _judge_evaluation(charter)
+    weaker = (*_weak_noise(charter), *_weak_averaging(charter), *_weak_sharing(charter))
     claim = _claim_for_rows(charter, has_persons=has_persons) or _claim_for_members(charter)
     if claim:
         if charter.task.table is not None:
@@ -54,6 +56,21 @@ def judge_training(charter: Charter, *, has_persons: bool = False) -> Judgment:
             "Other members can reconstruct some rows from the averages, above all if they are malicious."
         )
     return Judgment(Verdict.PEOPLE, reason, (*weaker, *_unusual_settings(charter)))
+
+
+def _judge_evaluation(charter: Charter) -> Judgment:
+    """Totals have no rule for small cells, and a model can be built to give one known record a score of its own."""
+    reason = (
+        "Nothing is trained, and secure aggregation hides each member's metrics. "
+        "Their exact totals can show whether a known record was evaluated, and its label."
+    )
+    weaker = [_without_noise("model.seed", "the proposer chose the model, which can be built to single out a record")]
+    return Judgment(Verdict.PEOPLE, reason, (*_weak_sharing(charter), *weaker))
+
+
+def _weak_sharing(charter: Charter) -> Iterator[Weakness]:
+    if charter.shared is not None and charter.shared.opens_totals:
+        yield Weakness("shared", "all members learn exact totals, in which no small count is hidden")
 
 
 def has_local_bound(charter: Charter) -> bool:

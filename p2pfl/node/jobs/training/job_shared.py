@@ -1,0 +1,99 @@
+"""Checks a proposal's shared values against earlier jobs: the difference of two totals can show what each hides."""
+
+import json
+
+from p2pfl.core.charter import Charter
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.ledger import TERMS_FILE
+from p2pfl.core.terms import SharedTerms
+from p2pfl.core.terms.shared import TOTALS_FILE
+from p2pfl.node.disk.run_files import RUN_FOLDER
+from p2pfl.node.disk.tensor_file import tensors_digest
+from p2pfl.node.disk.totals_file import has_listed_totals
+from p2pfl.node.jobs.isolation import isolated_members
+from p2pfl.node.jobs.kind import EarlierJob, Family, OwnJob, family_of
+
+
+def check_sharing(job: OwnJob[Charter]) -> tuple[str, ...]:
+    """Return the warnings on a job's shared values.
+
+    Raises:
+        InvalidConfig: the totals that come with the proposal do not fit it.
+    """
+    shared = job.charter.shared
+    if shared is None:
+        return ()
+    comparable = [each for each in job.earlier() if _may_have_same_sums(each, shared)]
+    warnings = (*_exposure_warnings(job, comparable), *_repetition_warnings(job, shared, comparable))
+    return warnings if shared.totals is None else (*warnings, *_check_totals(job))
+
+
+def _check_totals(job: OwnJob[Charter]) -> tuple[str, ...]:
+    proposed = job.files / TOTALS_FILE
+    if job.continues is None or not has_listed_totals(proposed, job.charter):
+        raise InvalidConfig(
+            "the job's statistics are not those whose totals it takes over; propose it with --continue, and without "
+            "shared.statistics"
+        )
+    earlier = next((each for each in job.earlier() if each.id == job.continues), None)
+    paths = [] if earlier is None else [earlier.folder / folder / TOTALS_FILE for folder in (RUN_FOLDER, "files")]
+    own = next((path for path in paths if path.exists()), None)
+    if own is None:
+        return (f"this member has no totals of job {job.continues[:8]}, and cannot check those in the proposal",)
+    if tensors_digest(own) != tensors_digest(proposed):
+        return (f"the totals in the proposal are not this member's totals of job {job.continues[:8]}",)
+    return ()
+
+
+def _shared_in(earlier: EarlierJob) -> SharedTerms | None:
+    """Return an earlier training's shared values. Raises `LookupError` if its terms are not here."""
+    try:
+        terms = json.loads((earlier.folder / "files" / TERMS_FILE).read_bytes())["terms"]
+        return SharedTerms.model_validate(terms["shared"]) if "shared" in terms else None
+    except (OSError, ValueError, TypeError) as error:
+        raise LookupError(earlier.id) from error
+
+
+def _may_have_same_sums(earlier: EarlierJob, shared: SharedTerms) -> bool:
+    family = family_of(earlier.kind)
+    if family is not Family.TRAINING:
+        return family is Family.STUDY and shared.opens_totals and not earlier.is_noisy_study
+    try:
+        before = _shared_in(earlier)
+    except LookupError:  # A site that only tests was not invited to the training, and needs the warning most.
+        return shared.opens_totals
+    return shared.opens_totals and before is not None and before.opens_totals
+
+
+def _exposure_warnings(job: OwnJob[Charter], comparable: list[EarlierJob]) -> tuple[str, ...]:
+    # A script reads what it likes, so the names of datasets do not tell which jobs had the same rows.
+    members = frozenset(job.charter.names())
+    groups = {frozenset(each.datasets) for each in comparable if not members.isdisjoint(each.datasets)}
+    others = groups - {members}
+    if others and (exposed := sorted(isolated_members([*others, members], job.charter.averaging.colluders))):
+        return (
+            f"the totals of this job, less those of earlier jobs with other members, can show the own statistics or "
+            f"metrics of {', '.join(exposed)}; to prevent that, the members of both must use other rows than before",
+        )
+    if groups and job.min_members < len(members):
+        return ("if this job starts without a member, its totals less an earlier job's can show that member's values",)
+    return ()
+
+
+def _repetition_warnings(job: OwnJob[Charter], shared: SharedTerms, comparable: list[EarlierJob]) -> tuple[str, ...]:
+    """Warn if this member has already sent the same statistics, or the same metrics of the same model."""
+    for earlier in reversed(comparable):
+        try:
+            before = _shared_in(earlier) if earlier.is_own else None
+        except LookupError:
+            continue
+        if before is None:
+            continue
+        repeats_statistics = shared.sums_statistics and shared.statistics.keys() & before.statistics.keys()
+        repeats_metrics = job.charter.is_evaluation and shared.metrics.keys() & before.metrics.keys()
+        if repeats_statistics or repeats_metrics:
+            return (
+                f"job {earlier.id[:8]} has opened totals of the same names; if only a few of your rows have changed "
+                "since, the difference can show those rows",
+            )
+    return ()

@@ -1,0 +1,134 @@
+"""Proposing and approving a script's statistics and metrics, and jobs that only evaluate."""
+
+import re
+
+import numpy as np
+import pytest
+from safetensors.numpy import load_file, save_file
+
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.terms.shared import TOTALS_FILE
+from p2pfl.node.consortium.peer_state import PeerState, write_peer_state
+from p2pfl.node.disk.charter_file import parse_charter, render_charter
+from p2pfl.web.language import reword
+from tests.living import BANKS, make_consortium
+from tests.node.consortium.offline import Offline
+from tests.node.consortium.sharing import BOTH, METRICS, STATISTICS, TOTALS, finish, trial_in
+
+STOPPING = {"monitor": "auc", "patience": 5}
+NO_ROUNDS = {"rounds": 0}
+
+
+def told_at(banks, name, job):
+    banks.carry()
+    told = []
+    banks[name].job(job.id).approve(tell=told.append)
+    return "\n".join(told)
+
+
+def assert_translated(job):
+    judgment = job.judgment()
+    for text in (*job.summary(), judgment.reason, *(each.consequence for each in judgment.weaker)):
+        assert not re.search(r"[a-z]+ [a-z]+", reword("zh", text)), reword("zh", text)
+
+
+def test_metrics_stay_local_unless_asked_for(banks, tmp_path, p2pfl):
+    trial = trial_in(tmp_path, shared=BOTH, share_metrics=False)
+    command = ("propose", banks.folders["bank-a"], "--like", trial)
+    local = p2pfl(*command)
+    assert 'once before training; "count" int64; "sum" float64[2]' in local
+    assert "auc" not in local
+    shared = p2pfl(*command, "--share-metrics", "--set", "shared.every=5")
+    assert 'every 5 rounds and the last; "auc" BinaryAUROC("confmat" int64[200, 2, 2]); "loss" as a mean' in shared
+    assert "totals have no noise" in shared
+    assert "stop the training" in p2pfl(*command, "--set", "training.monitor=auc")
+    trial_in(tmp_path, shared={"metrics": METRICS}, training=STOPPING)
+    unshared = p2pfl(*command, "--no-share-metrics")
+    assert "auc" not in unshared
+    assert "loss" not in unshared
+
+
+def test_refused_proposals(banks, tmp_path):
+    trial = trial_in(tmp_path, shared=BOTH)
+    start = str(trial / "start.safetensors")
+    personal = {"algorithm": "partial-sharing", "options": {"personal": ["w"]}}
+    for changes, message in [
+        ({"members": ["bank-b"], "averaging": {"masks": "off"}}, "need 3 members, not 2"),
+        ({"min_members": 2, "averaging": {"masks": "off"}}, "need 3 members, not 2"),
+        ({"averaging": {"colluders": 2}}, "need 4 members, not 3"),
+        ({"shared": {"totals": "0" * 64}}, "comes from --continue"),
+        ({"share_metrics": False, "training": STOPPING}, "add --share-metrics"),
+        ({"training": NO_ROUNDS}, "--continue JOB or --start FILE"),
+        ({"training": NO_ROUNDS, "start": start}, "sums no statistics"),
+        ({"training": NO_ROUNDS | personal, "start": start}, "personal layers"),
+        ({"training": NO_ROUNDS, "start": start, "epsilon": 3}, "have no noise"),
+    ]:
+        with pytest.raises(InvalidConfig, match=message):
+            banks["bank-a"].propose(like=trial, **changes)
+    with pytest.raises(InvalidConfig, match="only to scripts"):
+        banks["bank-a"].propose(task="quadratics", share_metrics=True)
+
+
+def test_an_older_member_loses_metrics_and_cannot_sum(banks, tmp_path):
+    bank = banks["bank-a"]
+    bank.file.create()
+    write_peer_state(bank.file, PeerState(releases={"bank-b": "0.4.0", "bank-c": "0.5.0"}))
+    trial = trial_in(tmp_path, shared={"metrics": METRICS}, training=STOPPING | {"monitor_mode": "max"})
+    told = []
+    terms = bank.propose(like=trial, tell=told.append).terms().charter.terms()
+    assert {"shared", "monitor", "monitor_mode", "patience"}.isdisjoint([*terms, *terms["training"]])
+    assert sum("is left out" in line for line in told) == 2
+    for changes in ({"shared": BOTH}, {"training": NO_ROUNDS, "start": str(trial / "start.safetensors")}):
+        with pytest.raises(InvalidConfig, match=r"0\.5\.0 at bank-b;"):
+            bank.propose(like=trial, **changes)
+
+
+def test_a_site_that_only_tests_gets_the_totals_and_a_warning(tmp_path):
+    banks = Offline(make_consortium(tmp_path, BANKS[:4]))
+    bank = banks["bank-a"]
+    training = finish(banks, bank.propose(like=trial_in(tmp_path, shared=BOTH, training=STOPPING), members=BANKS[:3]))
+    evaluation = bank.propose(continues=training, training=NO_ROUNDS, tell=print)
+    for name in ("bank-b", "bank-d"):
+        told = told_at(banks, name, evaluation)
+        assert "statistics or metrics of bank-d;" in told
+        assert ("cannot check those" in told) == (name == "bank-d")
+    terms = banks["bank-d"].job(evaluation.id).terms()
+    np.testing.assert_equal(load_file(terms.files / TOTALS_FILE), TOTALS)
+    assert b"secret" not in (terms.files / TOTALS_FILE).read_bytes()
+    assert terms.charter.is_evaluation
+    assert not terms.charter.shared.sums_statistics
+    assert parse_charter(render_charter(terms.charter), "charter").hash() == terms.charter.hash()
+    assert evaluation.judgment().reason.startswith("Nothing is trained")
+    assert_translated(training)
+    assert_translated(evaluation)
+    with pytest.raises(InvalidConfig, match="no settings for training"):
+        bank.propose(like=evaluation, training={"rounds": 3})
+    with pytest.raises(InvalidConfig, match="use --continue"):
+        bank.propose(like=training, training=NO_ROUNDS)
+
+
+def test_a_continued_job_keeps_the_totals(banks, tmp_path):
+    bank = banks["bank-a"]
+    first = finish(banks, bank.propose(like=trial_in(tmp_path, shared={"statistics": STATISTICS})))
+    assert "totals" not in told_at(banks, "bank-b", bank.propose(continues=first))
+    assert "totals of the same names" in told_at(banks, "bank-b", bank.propose(like=first, tell=print))
+    with pytest.raises(InvalidConfig, match="not those whose totals"):
+        bank.propose(continues=first, shared={"statistics": {"more": {"type": "int64"}}})
+    stored = first.finished().folder / "run" / TOTALS_FILE
+    save_file(TOTALS | {"count": np.array(8)}, stored)
+    assert "not this member's totals" in told_at(banks, "bank-b", bank.propose(continues=first))
+    stored.unlink()
+    with pytest.raises(InvalidConfig, match="totals of secure_sum are missing"):
+        bank.propose(continues=first)
+
+
+def test_a_private_model_from_a_graph_is_evaluated_with_a_trial_s_metrics(banks, tmp_path):
+    bank = banks["bank-a"]
+    trial = trial_in(tmp_path, shared={"metrics": METRICS}, share_metrics=False)
+    noise = {"privacy": {"noise": 9.0, "epsilon": 3.5}, "training": {"clip_norm": 1.0}}
+    private = finish(banks, bank.propose(like=trial, topology="ring", **noise))
+    with pytest.raises(InvalidConfig, match="add --like TRIAL"):
+        bank.propose(continues=private, training=NO_ROUNDS)
+    evaluation = bank.propose(continues=private, like=trial, training=NO_ROUNDS)
+    assert [*evaluation.terms().charter.shared_metrics] == ["auc", "loss"]
+    assert (private.judgment().verdict.name, evaluation.judgment().verdict.name) == ("BOUNDED", "PEOPLE")
