@@ -185,7 +185,8 @@ def propose(
             for line in result_lines(job):
                 say(line)
     if as_json:
-        emit(job.view().to_json() | {"judgment": job.judgment().to_json(), "comparison": comparison_json(job)})
+        results = {"comparison": comparison_json(job), "shared_metrics": job.shared_metrics()}
+        emit(job.view().to_json() | {"judgment": job.judgment().to_json()} | results)
 
 
 def _say_on_stderr(line: str) -> None:

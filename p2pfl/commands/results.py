@@ -305,7 +305,10 @@ def export(
         bool, typer.Option("--unfinished", help="If the job has failed or was stopped, write its last average.")
     ] = False,
     best: Annotated[
-        bool, typer.Option("--best", help="Write the model with the lowest loss on this member's held-out data.")
+        bool,
+        typer.Option(
+            "--best", help="Write the best model: by training.monitor, or else by this member's held-out loss."
+        ),
     ] = False,
 ) -> None:
     """Save a run's model for other programs: as safetensors for PyTorch, or as ONNX with its preprocessing."""

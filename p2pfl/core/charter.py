@@ -9,6 +9,7 @@ from p2pfl.core.base_charter import AnyCharter, BaseCharter, ConsortiumCharter, 
 from p2pfl.core.contribution_terms import ContributionTerms
 from p2pfl.core.example_privacy import ExampleBudget
 from p2pfl.core.fitted_noise import fitted_budget
+from p2pfl.core.guards import guards_of
 from p2pfl.core.privacy import Budget
 from p2pfl.core.table_terms import ColumnTerms, TableTerms
 from p2pfl.core.terms import (
@@ -58,6 +59,8 @@ class Charter(BaseCharter):
                 f"shared metrics need one global model in each round, which the topology {self.averaging.topology} "
                 "does not give; use groups, or evaluate the final model in a job of its own: --continue JOB --rounds 0"
             )
+        if self.shared.metrics and not guards_of(self.averaging.protection).ends_together:
+            raise ValueError("shared metrics need all members to end with one model; set averaging.protection to 4")
         if self.shared.metrics and (key := self.averaging.parts_key):
             raise ValueError(f"shared metrics need an average of the whole model in each round; remove averaging.{key}")
         return self

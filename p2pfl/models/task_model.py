@@ -24,6 +24,7 @@ from p2pfl.models.cutoffs import Cutoff, ScoredRows, cutoff_for
 from p2pfl.models.own_model import load_own_model
 from p2pfl.models.predictions import Predictions, PredictOptions, class_columns, labels_of
 from p2pfl.models.quality import Measured, Quality
+from p2pfl.models.shared_export import export_shared
 from p2pfl.models.training_export import export_lines, save_for_torch
 from p2pfl.node.disk.table_files import Column
 from p2pfl.report.trained_model import TrainedModel, true_data
@@ -133,7 +134,7 @@ class TaskModel:
         if path.suffix.lower() == ".onnx":
             raise InvalidConfig(f"{path}: only models of tables can be written as ONNX; write a .safetensors file")
         save_for_torch(path, self.trained)
-        return export_lines(path, self.trained)
+        return [*export_lines(path, self.trained), *export_shared(path, self.trained)]
 
 
 def metrics_of(trained: TrainedModel, model: nn.Module, examples: Examples) -> dict[str, float]:

@@ -58,7 +58,9 @@ def _origin_lines(path: Path, trained: TrainedModel) -> list[str]:
         return [f"{path}: the fine-tuned model of {member}"]
     origin = trained.origin
     is_last = "unfinished" not in origin and "best_rounds" not in origin
-    if warning := _warning(trained.peer) if is_last else printable(origin["warning"]):
+    if "monitor" in origin and "warning" not in origin:
+        lines = [printable(f"{path}: the best global model by {origin['monitor']}")]
+    elif warning := _warning(trained.peer) if is_last else printable(origin["warning"]):
         lines = [f"{path}: the model of {member}", f"warning: {warning}"]
     else:
         lines = [f"{path}: the model of {member}; its averaged parameters agree with those of all other members"]

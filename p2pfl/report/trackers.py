@@ -16,7 +16,7 @@ from types import MappingProxyType, TracebackType
 from typing import Any, Self
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.core.trace import Entry, Evaluated, RoundEnded
+from p2pfl.core.trace import Entry, Evaluated, RoundEnded, SharedEvaluated
 from p2pfl.node.disk.home import CONFIG_FILE, open_home
 from p2pfl.node.disk.run_files import PEERS_FOLDER
 from p2pfl.node.disk.tracefile import TRACE_FILE, TraceReader
@@ -231,6 +231,8 @@ def points_of(entry: Entry) -> Iterator[tuple[dict[str, float], int]]:
                 {f"test_{name}" if name in _BUILT_IN_CURVES else name: value for name, value in metrics.items()},
                 rounds,
             )
+        case SharedEvaluated(rounds, metrics):
+            yield {f"all_members/{name}": value for name, value in metrics.items()}, rounds
         case RoundEnded() as ended:
             values = {
                 "train_loss": ended.loss,

@@ -19,6 +19,7 @@ from p2pfl.learning.tasks.tabular import Tabular
 from p2pfl.learning.vector import assign, flatten, load_model
 from p2pfl.node.disk.person_file import task_settings
 from p2pfl.node.disk.run_files import BEST_FILE, MODEL_FILE
+from p2pfl.node.disk.shared_values import evaluations_in
 from p2pfl.node.disk.start_file import metadata_in
 from p2pfl.node.jobs.training.kept_split import for_measuring
 from p2pfl.node.jobs.training.participation import Figures
@@ -146,7 +147,7 @@ def load_trained(
     model = make_model(task)
     if not finetuned:
         trained = TrainedModel(run, peer, task, model, origin=load_model(file, model))
-        return _with_best(trained) if best else trained
+        return _with_best(trained) if best and not run.charter.is_evaluation else trained
     file = peer.home.run_path / FINETUNED_FILE
     origin = load_model(file, model) if file.exists() else {}
     if origin.get("charter") != run.charter.hash().hex():
@@ -176,6 +177,9 @@ def _with_best(trained: TrainedModel) -> TrainedModel:
     """Load the member's best model into `trained.model`, and return that with its origin."""
     path = trained.peer.home.run_path / BEST_FILE
     about = metadata_in(path)
+    monitor = trained.run.charter.training.monitor
+    if not about and monitor is not None:
+        raise InvalidConfig(f"{path}: is missing, as when no evaluation of {monitor} completed; export without --best")
     if not about:
         raise InvalidConfig(f"{_why_no_best(trained.peer, path)}; export without --best")
     vector = load_file(path)["model"]
@@ -192,6 +196,12 @@ def _with_best(trained: TrainedModel) -> TrainedModel:
         if not was_averaged:
             warning += "; it may hold local training of this member that was never averaged"
     origin = {"best_rounds": str(rounds), "warning": warning}
+    is_judged = not is_carried and any(each.is_best and each.rounds == rounds for each in evaluations_in(path.parent))
+    if monitor is not None and is_judged:
+        warning = f"this is the best global model so far by {monitor}"
+        origin = {"best_rounds": str(rounds), "monitor": monitor}
+        if not rounds:
+            origin["warning"] = f"this is the initial model, since no round has improved {monitor}"
     if "unfinished" in trained.origin:
         origin |= {"unfinished": "true", "rounds": trained.origin["rounds"], "warning": f"unfinished: {warning}"}
     return replace(trained, origin=origin)

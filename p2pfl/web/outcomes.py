@@ -14,7 +14,9 @@ from tempfile import TemporaryDirectory
 from threading import Lock
 from typing import TYPE_CHECKING, Any
 
+from p2pfl.core.charter import Charter
 from p2pfl.core.errors import P2pflError
+from p2pfl.core.terms.shared import TOTALS_FILE
 from p2pfl.core.trace import Evaluated
 from p2pfl.node.consortium.audit_file import PASSPORT_SUFFIX, passport_text
 from p2pfl.node.consortium.client import Consortium, JobHandle
@@ -22,14 +24,18 @@ from p2pfl.node.consortium.comparison_state import ComparisonState
 from p2pfl.node.consortium.job_folder import JobFolder
 from p2pfl.node.disk.data_digests import notes_on_change, warnings_on_starts
 from p2pfl.node.disk.run_files import MODEL_FILE, RUN_FOLDER
+from p2pfl.node.disk.shared_values import EVALUATIONS, final_evaluation
 from p2pfl.node.disk.start_file import add_constants
+from p2pfl.node.disk.totals_file import totals_content
 from p2pfl.node.disk.tracefile import TRACE_FILE, TraceReader
 from p2pfl.node.jobs.kind import OwnJob
 from p2pfl.node.jobs.training.contributions.statement import Statement
 from p2pfl.node.jobs.training.ending import result_warnings
+from p2pfl.node.monitoring.shared_metrics import METRICS_FILE, NOT_MEASURED, metrics_content
 from p2pfl.studies.answer import Answer, Table
 from p2pfl.studies.noisy.regression_limits import OF_ROWS
 from p2pfl.studies.plots import Plot, Series
+from p2pfl.web.shared_metrics import shared_plots, shared_tables
 
 if TYPE_CHECKING:
     from p2pfl.vertical.report import Report
@@ -92,8 +98,12 @@ _curve = lru_cache(maxsize=16)(_Curve)
 
 
 def progress_of(consortium: Consortium, job: str) -> Outcome:
-    """Return a training's latest metrics on this member's held-out rows, and their curve; empty for other jobs."""
-    rounds = _curve(JobFolder.of(consortium.file.home, job).path / RUN_FOLDER / TRACE_FILE).read()
+    """Return a training's curves over all members, or else its metrics at this member; empty for other jobs."""
+    run = JobFolder.of(consortium.file.home, job).path / RUN_FOLDER
+    rounds = _curve(run / TRACE_FILE).read()
+    with suppress(P2pflError):  # The job's own screen says what is wrong with its files.
+        if (run / EVALUATIONS).exists() and (plots := shared_plots(consortium.job(job).terms().charter, run, rounds)):
+            return Outcome(plots=plots)
     last = rounds[max(rounds)] if rounds else {}
     if not last:
         return Outcome()
@@ -142,9 +152,14 @@ def of_training(job: JobHandle, own_job: OwnJob[Any]) -> Outcome:
         outcome.notes += participation.notes
     if any(label == METRICS["auc"] for _, label in outcome.figures):
         outcome.notes.append("An AUC of 0.5 is guessing, and 1 is perfect.")
-    outcome.notes.append(
-        "Measured on your held-out rows, which were kept out of the training. Only you see these numbers."
-    )
+    if own_job.charter.shared_statistics:
+        outcome.files[TOTALS_FILE] = partial(totals_content, own_job.charter, own_job.files, model.parent)
+    if own_job.charter.shared_metrics:
+        _add_shared_metrics(outcome, own_job.charter, model.parent)
+    else:
+        outcome.notes.append(
+            "Measured on your held-out rows, which were kept out of the training. Only you see these numbers."
+        )
     if own_job.charter.contributions is not None:
         statement = outcome.statement = job.contributions()
         if statement.benefit is not None:
@@ -155,6 +170,19 @@ def of_training(job: JobHandle, own_job: OwnJob[Any]) -> Outcome:
                 (f"{statement.benefit:+.4f}", "your benefit"),
             ]
     return outcome
+
+
+def _add_shared_metrics(outcome: Outcome, charter: Charter, run: Path) -> None:
+    outcome.figures = []  # They are this member's, and would be taken for those of all.
+    final = final_evaluation(run)
+    if final is None:
+        outcome.warnings.append(NOT_MEASURED)
+        return
+    outcome.tables += shared_tables(charter, final, _curve(run / TRACE_FILE).read().get(final.rounds, {}))
+    outcome.files[METRICS_FILE] = partial(metrics_content, charter, final)
+    if not charter.is_evaluation:
+        outcome.notes.append(f"The final model is that of round {final.rounds}.")
+    outcome.notes.append("Every member sees the numbers of all members together. Yours were sent only within that sum.")
 
 
 def of_study(answer: Answer, *, with_own_warnings: bool) -> Outcome:

@@ -12,6 +12,7 @@ SHARING = {
     "name": "job-1",
     "task": {"source": "script", "sha256": "0" * 64},
     "model": {"file": "model", "sha256": "0" * 64, "parameters": 4},
+    "averaging": {"protection": 4},
     "shared": {"metrics": {"loss": {}, "auc": {}}},
 }
 
@@ -66,3 +67,8 @@ def test_only_metrics_during_training_need_one_group():
     assert not sharing_faults(charter_with("averaging.group_size=9"), 16)
     assert not sharing_faults(charter_with("training.rounds=0"), 128)
     assert "at most 128" in sharing_faults(charter_with("training.rounds=0"), 129)[0]
+
+
+def test_metrics_need_a_common_end():
+    with pytest.raises(InvalidConfig, match="protection to 4"):
+        validate(Charter, SHARING | {"averaging": {}}, "job")

@@ -18,6 +18,8 @@ from p2pfl.node.consortium.client import Consortium
 from p2pfl.node.disk.page_access import Access
 from p2pfl.node.disk.store import is_held
 from tests.living import BANKS, PATIENCE, Living, make_consortium
+from tests.node.consortium.offline import Offline
+from tests.node.consortium.sharing import measured_job
 
 pytestmark = pytest.mark.timeout(2 * PATIENCE)
 
@@ -56,6 +58,31 @@ def test_from_a_proposal_to_its_result(browser, tmp_path):
         browser.get_by_text("技术细节").wait_for()
         assert browser.evaluate("document.documentElement.scrollWidth") <= 360
     assert {url.split("/")[2] for url in fetched} == {link.split("/")[2]}
+
+
+@pytest.mark.long
+def test_shared_metrics_have_curves_and_come_with_the_model(browser, tmp_path):
+    banks = Offline(make_consortium(tmp_path, BANKS[:3]))
+    job, _ = measured_job(banks, tmp_path)
+    folder = banks.folders["bank-a"]
+    with serving(folder, "--page"):
+        banks.until(lambda: is_held(folder / "page"))
+        browser.goto(Access(folder).new_link())
+        browser.get_by_role("link", name=job.title).first.click()
+        lines = browser.get_by_role("img", name="Over all members").first.locator("polyline")
+        heights = [float(point.split(",")[1]) for point in lines.first.get_attribute("points").split()]
+        assert heights[0] > heights[1] > heights[3] > heights[2], "SVG counts downward"
+        assert lines.count() == 2
+        assert lines.first.bounding_box()["width"] > 200
+        assert re.search(r"auc\s+0.8750\s+0.7750", browser.inner_text("main"))
+        assert "<b>matrix over all members" in browser.inner_text("main")
+        assert json.loads(download(browser, "shared-metrics.json", tmp_path).read_text())["rounds"] == 2
+        assert b"secret" not in download(browser, "totals.safetensors", tmp_path).read_bytes()
+        browser.screenshot(path=tmp_path / "job.png", full_page=True)
+        browser.set_viewport_size({"width": 360, "height": 700})
+        browser.get_by_role("link", name="中文").click()
+        browser.get_by_text("最终模型是第 2 轮的模型").wait_for()
+        assert browser.evaluate("document.documentElement.scrollWidth") <= 360
 
 
 @pytest.mark.long

@@ -267,13 +267,14 @@ def _member_stage(view: JobView, name: str) -> str:
 
 def job_json(job: JobHandle) -> dict[str, Any]:
     """Return one job for programs, with its summary, its verdict and its terms if this member has them."""
-    values = job.view().to_json() | {"summary": None, "judgment": None, "terms": None}
+    values = job.view().to_json() | {"summary": None, "judgment": None, "terms": None, "shared_metrics": None}
     participation = job.participation()
     values["participation"] = None if participation is None else participation.to_json()
     values["comparison"] = comparison_json(job)
     values["model_warning"] = model_warning(JobFolder.of(job.consortium.file.home, job.id).path / RUN_FOLDER)
     try:
         terms = job.terms().charter.model_dump(mode="json", exclude_none=True)
+        values["shared_metrics"] = job.shared_metrics()
         return values | {"summary": job.summary()._asdict(), "judgment": job.judgment().to_json(), "terms": terms}
     except P2pflError as error:
         return values | {"problem": values["problem"] or str(error)}

@@ -25,7 +25,7 @@ MEAN = "mean"
 EXAMPLES = "examples"
 """The key under which `evaluate=` returns the weight of its plain numbers. It is no metric."""
 TOTALS_FILE = "totals.safetensors"
-"""The totals of the statistics by name: in a peer's run folder, and beside a charter that has `shared.totals`."""
+"""The totals of the statistics by name, beside a charter that has `shared.totals`."""
 
 Mode = Literal["min", "max"]
 _USUAL_WORDS: Mapping[Mode, str] = {

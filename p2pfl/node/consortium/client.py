@@ -61,6 +61,7 @@ from p2pfl.node.jobs.training.ending import model_warning
 from p2pfl.node.jobs.training.participation import Figures, Participation, participation_in
 from p2pfl.node.jobs.training.unfinished import write_unfinished
 from p2pfl.node.monitoring.round_lines import RoundLines
+from p2pfl.node.monitoring.shared_metrics import means_of, shared_json
 
 PROGRESS_SECONDS = 5.0
 """The shortest time between two lines of `JobHandle.wait` about the same step."""
@@ -455,7 +456,7 @@ class JobHandle:
         trace = JobFolder.of(self.consortium.file.home, self.id).path / RUN_FOLDER / TRACE_FILE
         with suppress(InvalidConfig):  # The job's state says what is wrong with its terms.
             if trace.exists() and isinstance(charter := self.terms().charter, Charter):
-                return RoundLines(trace, charter.rounds)
+                return RoundLines(trace, charter.rounds, means_of(charter))
         return None
 
     def in_force(self) -> OwnJob[Any]:
@@ -538,6 +539,14 @@ class JobHandle:
         is_done = (end := job.first(End, file.me)) is not None and end.outcome == "done"
         run = JobFolder.of(file.home, self.id).path / RUN_FOLDER
         return participation_in(run, self.figures(), is_done=is_done)
+
+    def shared_metrics(self) -> dict[str, Any] | None:
+        """Return a script's metrics over all members so far, as `p2pfl jobs --json` has them; None if it shares none.
+
+        `final` has the `metrics` of the final model, and `evaluations` those of each evaluated average.
+        """
+        job = self.terms()
+        return shared_json(job.charter, job.folder / RUN_FOLDER) if isinstance(job.charter, Charter) else None
 
     def figures(self) -> dict[str, Figures]:
         """Return the numbers that each member has published with its end of the job."""

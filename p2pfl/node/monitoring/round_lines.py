@@ -1,22 +1,28 @@
 """Follows a training's trace, and gives a line for each round: this member's training loss and its metrics."""
 
 from collections import deque
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
 
 from p2pfl.core.errors import Malformed
-from p2pfl.core.trace import Evaluated, RoundEnded
+from p2pfl.core.text import counted
+from p2pfl.core.trace import Evaluated, EvaluationCanceled, RoundEnded, SharedEvaluated
 from p2pfl.node.disk.tracefile import TraceReader
+from p2pfl.node.monitoring.shared_metrics import metrics_text
 
 EARLIER_SHOWN = 20
 """How many rounds are shown that ended before the first call."""
 
 
 class RoundLines:
-    """Reads the trace of a training of so many `rounds`. A round's line waits for the evaluation of its average."""
+    """Reads the trace of a training of so many `rounds`. A round's line waits for the evaluation of its average.
 
-    def __init__(self, trace: Path, rounds: int) -> None:
+    Metrics over all members get lines of their own, in which the `means` are marked.
+    """
+
+    def __init__(self, trace: Path, rounds: int, means: Collection[str] = ()) -> None:
+        self._means = means
         self._reader = TraceReader(trace)
         self._rounds = rounds
         self._pending: RoundEnded | None = None
@@ -41,6 +47,13 @@ class RoundLines:
                         # Further rounds, without training, may come before the last evaluation.
                         if min(rounds, self._rounds) == self._pending.round + 1:
                             yield from self._release(metrics)
+                    case SharedEvaluated(rounds, metrics, is_best) if metrics:
+                        figures = metrics_text(metrics, self._means)
+                        best = "; the best so far" if is_best else ""
+                        yield f"over all members after {counted(rounds, 'round')}: {figures}{best}"
+                    case EvaluationCanceled(rounds, members, reason):
+                        who = f" ({', '.join(members)})" if members else ""
+                        yield f"no metrics over all members after {counted(rounds, 'round')}: {reason}{who}"
 
     def _release(self, metrics: Mapping[str, float]) -> Iterator[str]:
         if (ended := self._pending) is None:

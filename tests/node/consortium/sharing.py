@@ -1,17 +1,19 @@
 """Jobs of scripts with shared values, among members without peers."""
 
+import json
 import shutil
 
 import numpy as np
 import tomlkit
-from safetensors.numpy import save_file
 
 import p2pfl
 from p2pfl.core.ledger import End
-from p2pfl.core.terms.shared import TOTALS_FILE
+from p2pfl.core.trace import Evaluated, EvaluationCanceled, PeerFinished, SharedEvaluated
 from p2pfl.node.consortium import decisions
+from p2pfl.node.disk import shared_values
 from p2pfl.node.disk.run_files import AVERAGE_FILE, MODEL_FILE
 from p2pfl.node.disk.tensor_file import tensors_digest
+from p2pfl.node.disk.tracefile import TRACE_FILE, TraceWriter
 from p2pfl.node.jobs.training.job import home_of
 
 STATISTICS = {"count": {"type": "int64"}, "sum": {"shape": [2], "type": "float64"}}
@@ -45,9 +47,29 @@ def finish(banks, job):
         run.mkdir(exist_ok=True)
         for file in (AVERAGE_FILE, MODEL_FILE):
             shutil.copyfile(own.files / own.charter.model.file, run / file)
-        if own.charter.shared is not None and own.charter.shared.sums_statistics:
-            save_file(TOTALS, run / TOTALS_FILE, {"own": "a secret"})
+        if own.charter.shared_statistics:
+            shared_values.write_values(run / shared_values.TOTALS, TOTALS, {"own": "a secret"})
         end = End(job=job.id, outcome="done", result=tensors_digest(run / AVERAGE_FILE))
         decisions.end(bank.file, bank.signer, bank.file.find(job.id), end)
     banks.carry()
     return job
+
+
+def measured_job(banks, folder):
+    """Return a finished job and its run folder at bank-a. Of four evaluated models, that of round 2 was the best."""
+    trial = trial_in(folder, shared=BOTH, training={"rounds": 4, "monitor": "auc"})
+    job = finish(banks, banks["bank-a"].propose(like=trial))
+    run = job.finished().folder / "run"
+    trace = TraceWriter(run / TRACE_FILE, traffic=lambda: (0, 0))
+    with (run / shared_values.EVALUATIONS).open("w") as log:
+        for rounds, auc in enumerate([0.5, 0.75, 0.875, 0.8125]):
+            line = {"rounds": rounds, "metrics": {"auc": auc, "loss": 1 - auc}, "is_best": rounds < 3}
+            print(json.dumps(line), file=log)
+            trace.write(Evaluated(rounds, {"auc": auc - 0.1}))
+            trace.write(SharedEvaluated(**line))
+    trace.write(EvaluationCanceled(4, ("bank-c",), "absent"))
+    trace.write(PeerFinished("done", 4, agreed=True, reason=""))
+    trace.close()
+    results = {"auc": 0.875, "loss": 0.125, "<b>matrix": [[123456, 2], [3, 4]], "undefined": np.nan}
+    shared_values.write_values(run / shared_values.FINAL, results, {"rounds": "2"})
+    return job, run

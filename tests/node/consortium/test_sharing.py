@@ -4,11 +4,12 @@ import re
 
 import numpy as np
 import pytest
-from safetensors.numpy import load_file, save_file
+from safetensors.numpy import load_file
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.terms.shared import TOTALS_FILE
 from p2pfl.node.consortium.peer_state import PeerState, write_peer_state
+from p2pfl.node.disk import shared_values
 from p2pfl.node.disk.charter_file import parse_charter, render_charter
 from p2pfl.web.language import reword
 from tests.living import BANKS, make_consortium
@@ -114,9 +115,12 @@ def test_a_continued_job_keeps_the_totals(banks, tmp_path):
     assert "totals of the same names" in told_at(banks, "bank-b", bank.propose(like=first, tell=print))
     with pytest.raises(InvalidConfig, match="not those whose totals"):
         bank.propose(continues=first, shared={"statistics": {"more": {"type": "int64"}}})
-    stored = first.finished().folder / "run" / TOTALS_FILE
-    save_file(TOTALS | {"count": np.array(8)}, stored)
+    stored = first.finished().folder / "run" / shared_values.TOTALS
+    shared_values.write_values(stored, TOTALS | {"count": np.array(8)}, {})
     assert "not this member's totals" in told_at(banks, "bank-b", bank.propose(continues=first))
+    shared_values.write_values(stored, TOTALS | {"sum": np.full(2, np.nan)}, {})
+    with pytest.raises(InvalidConfig, match="not finite"):
+        bank.propose(continues=first)
     stored.unlink()
     with pytest.raises(InvalidConfig, match="totals of secure_sum are missing"):
         bank.propose(continues=first)

@@ -10,8 +10,8 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.settings import merged
 from p2pfl.core.terms.shared import TOTALS_FILE
 from p2pfl.node.disk.run_files import RUN_FOLDER
-from p2pfl.node.disk.store import sha256_of
-from p2pfl.node.disk.totals_file import copy_totals, totals_path
+from p2pfl.node.disk.store import sha256_of, write_atomic
+from p2pfl.node.disk.totals_file import totals_content
 from p2pfl.node.jobs.kind import Job
 from p2pfl.node.jobs.training.job_file import JobFile
 
@@ -84,8 +84,7 @@ def with_earlier_totals(values: dict[str, Any], earlier: Job[Charter], files: Pa
     Raises:
         InvalidConfig: this member lacks the totals.
     """
-    source = totals_path(earlier.charter, earlier.files, earlier.folder / RUN_FOLDER)
-    if source is None:
+    if not earlier.charter.shared_statistics:
         return values
-    copy_totals(source, files / TOTALS_FILE)
+    write_atomic(files / TOTALS_FILE, totals_content(earlier.charter, earlier.files, earlier.folder / RUN_FOLDER))
     return merged(values, {"shared": {"totals": sha256_of(files / TOTALS_FILE, "the totals")}})

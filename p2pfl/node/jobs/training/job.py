@@ -27,7 +27,6 @@ from p2pfl.core.example_privacy import ORDERS
 from p2pfl.core.ledger import RESERVED_FILE, TERMS_FILE
 from p2pfl.core.table_terms import TableTerms
 from p2pfl.core.terms import AveragingTerms
-from p2pfl.core.terms.shared import TOTALS_FILE
 from p2pfl.core.text import counted, quoted
 from p2pfl.core.upkeep_config import NoticesConfig
 from p2pfl.core.verdict import SAFE_DELTA, Judgment, Verdict
@@ -45,6 +44,7 @@ from p2pfl.node.disk.home import CONFIG_FILE, Home
 from p2pfl.node.disk.kept_answers import unconfirmed_notes, with_kept_answers
 from p2pfl.node.disk.run_files import AVERAGE_FILE, MODEL_FILE, RUN_FOLDER
 from p2pfl.node.disk.run_owner import has_finished
+from p2pfl.node.disk.shared_values import TOTALS, final_evaluation
 from p2pfl.node.disk.store import KEY_MODE, sha256_of, write_atomic
 from p2pfl.node.disk.table_warnings import keep_table_warnings
 from p2pfl.node.disk.tensor_file import tensors_digest, tensors_in
@@ -85,6 +85,7 @@ from p2pfl.node.jobs.training.verdict import (
     unprotected_persons,
 )
 from p2pfl.node.monitoring.advice import result_step
+from p2pfl.node.monitoring.shared_metrics import evaluation_lines
 from p2pfl.node.monitoring.status_file import STATUS_FILE, WAITS_FOR_SCRIPT, read_progress
 from p2pfl.tables.notes import Note
 
@@ -243,7 +244,7 @@ class Training(Kind[Charter]):
         averaging = job.charter.averaging
         fewest = min_masked(averaging.colluders) if averaging.masks == "on" else 2
         shared = job.charter.shared
-        has_totals = (job.folder / RUN_FOLDER / TOTALS_FILE).exists()
+        has_totals = (job.folder / RUN_FOLDER / TOTALS).exists()
         if job.charter.is_evaluation or (shared is not None and shared.sums_statistics and not has_totals):
             fewest = len(job.charter.members)  # An exact sum needs all.
         return len(remaining) >= fewest or has_finished(job.folder / RUN_FOLDER, job.charter)
@@ -325,6 +326,7 @@ class Training(Kind[Charter]):
         metrics = progress.metrics if progress is not None and progress.outcome == "done" else {}
         figures = "  ".join(f"{name} {value:.4g}" for name, value in metrics.items() if value is not None)
         measured = [f"WARNING: {warning}" for warning in ending.result_warnings(run)]
+        measured += evaluation_lines(job.charter, final_evaluation(run))
         if figures:
             measured.append(f"on this member's held-out data: {figures}")
         if job.charter.contributions is not None:

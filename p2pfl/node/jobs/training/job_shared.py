@@ -2,14 +2,15 @@
 
 import json
 
+import numpy as np
+
 from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.ledger import TERMS_FILE
 from p2pfl.core.terms import SharedTerms
-from p2pfl.core.terms.shared import TOTALS_FILE
 from p2pfl.node.disk.run_files import RUN_FOLDER
-from p2pfl.node.disk.tensor_file import tensors_digest
-from p2pfl.node.disk.totals_file import has_listed_totals
+from p2pfl.node.disk.shared_values import stored_totals
+from p2pfl.node.disk.totals_file import carried_totals
 from p2pfl.node.jobs.isolation import isolated_members
 from p2pfl.node.jobs.kind import EarlierJob, Family, OwnJob, family_of
 
@@ -25,22 +26,20 @@ def check_sharing(job: OwnJob[Charter]) -> tuple[str, ...]:
         return ()
     comparable = [each for each in job.earlier() if _may_have_same_sums(each, shared)]
     warnings = (*_exposure_warnings(job, comparable), *_repetition_warnings(job, shared, comparable))
-    return warnings if shared.totals is None else (*warnings, *_check_totals(job))
+    return (*warnings, *_check_totals(job))
 
 
 def _check_totals(job: OwnJob[Charter]) -> tuple[str, ...]:
-    proposed = job.files / TOTALS_FILE
-    if job.continues is None or not has_listed_totals(proposed, job.charter):
-        raise InvalidConfig(
-            "the job's statistics are not those whose totals it takes over; propose it with --continue, and without "
-            "shared.statistics"
-        )
+    proposed = carried_totals(job.charter, job.files)
+    if proposed is None:
+        return ()
+    if job.continues is None:
+        raise InvalidConfig("the proposal has totals, but continues no job from which they could be; refuse it")
     earlier = next((each for each in job.earlier() if each.id == job.continues), None)
-    paths = [] if earlier is None else [earlier.folder / folder / TOTALS_FILE for folder in (RUN_FOLDER, "files")]
-    own = next((path for path in paths if path.exists()), None)
+    own = None if earlier is None else stored_totals(earlier.folder / RUN_FOLDER)
     if own is None:
         return (f"this member has no totals of job {job.continues[:8]}, and cannot check those in the proposal",)
-    if tensors_digest(own) != tensors_digest(proposed):
+    if own.keys() != proposed.keys() or not all(np.array_equal(own[name], proposed[name]) for name in own):
         return (f"the totals in the proposal are not this member's totals of job {job.continues[:8]}",)
     return ()
 

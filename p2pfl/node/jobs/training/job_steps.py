@@ -28,6 +28,8 @@ class JobSteps:
             return wait, 0, 0
         if progress.state in (State.STARTING, State.LINKING):
             return "connecting", 0, 0
+        if not self._rounds:
+            return "evaluating", 0, 0
         if progress.rounds > self._rounds:
             return "averaging without training", 0, 0
         return "training", progress.rounds, self._rounds

@@ -1,0 +1,75 @@
+"""A model's metrics over all members, as lines for people and as JSON."""
+
+import json
+from collections.abc import Collection, Mapping
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from p2pfl.core.charter import Charter
+from p2pfl.core.text import counted
+from p2pfl.node.disk.shared_values import FinalEvaluation, evaluations_in, final_evaluation
+
+METRICS_FILE = "shared-metrics.json"
+NOT_MEASURED = "this member has no metrics over all members for this model; an evaluation job gives them"
+MAX_PRINTED = 25
+"""An array with more numbers is only named."""
+
+
+def means_of(charter: Charter) -> list[str]:
+    """Return the names of the metrics that are means of the members' figures, and so may not be the pooled ones."""
+    return [name for name, metric in charter.shared_metrics.items() if metric.is_mean]
+
+
+def metrics_text(results: Mapping[str, Any], means: Collection[str]) -> str:
+    """Return a text such as "auc 0.85  loss 0.41 (mean)"."""
+    return "  ".join(
+        f"{name} {_value_text(value)}{' (mean)' if name in means else ''}" for name, value in results.items()
+    )
+
+
+def _value_text(value: Any) -> str:
+    array = np.asarray(value)
+    if array.size > MAX_PRINTED:
+        return f"({' x '.join(map(str, array.shape))} numbers)"
+    if array.ndim:
+        return f"[{', '.join(map(_value_text, array))}]"
+    return f"{array.item():.4g}" if array.dtype.kind == "f" else str(array.item())
+
+
+def evaluation_lines(charter: Charter, evaluation: FinalEvaluation | None) -> list[str]:
+    """Return the line on a model's shared metrics; none if the job shares no metrics."""
+    if not charter.shared_metrics:
+        return []
+    if evaluation is None:
+        return [NOT_MEASURED]
+    which = "" if charter.is_evaluation else f", for the model after {counted(evaluation.rounds, 'round')}"
+    return [f"over all {len(charter.members)} members{which}: {metrics_text(evaluation.results, means_of(charter))}"]
+
+
+def evaluation_json(charter: Charter, evaluation: FinalEvaluation) -> dict[str, Any]:
+    """Return a model's shared metrics with arrays as lists, and None for what is not finite."""
+    metrics = {
+        name: np.where(np.isfinite(value), value, np.array(None)).tolist() for name, value in evaluation.results.items()
+    }
+    members = list(charter.names())
+    return {"rounds": evaluation.rounds, "members": members, "metrics": metrics, "means": means_of(charter)}
+
+
+def metrics_content(charter: Charter, evaluation: FinalEvaluation) -> bytes:
+    """Return `evaluation_json` as a file."""
+    return json.dumps(evaluation_json(charter, evaluation)).encode() + b"\n"
+
+
+def shared_json(charter: Charter, run: Path) -> dict[str, Any] | None:
+    """Return the shared metrics of a run's final model and of each evaluation; None if the job shares none."""
+    if not charter.shared_metrics:
+        return None
+    final = final_evaluation(run)
+    return {
+        "final": None if final is None else evaluation_json(charter, final),
+        "evaluations": [
+            {"rounds": each.rounds, "metrics": each.metrics, "is_best": each.is_best} for each in evaluations_in(run)
+        ],
+    }
