@@ -5,7 +5,7 @@ import json
 import sys
 import warnings
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from pathlib import Path
@@ -19,6 +19,7 @@ from p2pfl.learning.raw_tensor import RawTensor, read_raw_tensors
 from p2pfl.learning.starting_point import KINDS
 from p2pfl.node.disk.charter_file import parse_charter
 from p2pfl.node.disk.run_files import MODEL_FILE
+from p2pfl.node.disk.shared_values import CHANGED, changed_statistic, final_evaluation, stored_totals
 from p2pfl.node.disk.store import make_folder, read_text
 from p2pfl.node.disk.warnings_file import read_warnings
 from p2pfl.node.jobs.training.ending import model_warning
@@ -30,10 +31,13 @@ from p2pfl.node.jobs.training.script_messages import (
     Notice,
     Refusal,
     Request,
+    Sum,
+    Totals,
     packed,
     request_in,
     unpacked,
 )
+from p2pfl.node.jobs.training.script_values import Values, checked_statistics
 from p2pfl.node.monitoring.status_file import progress_in
 from p2pfl.node.script.job_peer import JobPeer
 from p2pfl.node.script.peer_process import PeerProcess
@@ -48,6 +52,9 @@ SILENT_SECONDS = 60
 
 Load = Callable[[Mapping[str, RawTensor]], None]
 """Copies tensors into the script's model, by their names in the charter. A model may come in several calls."""
+
+_awaiting_join: dict[Path, PeerProcess | JobPeer] = {}
+"""By run folder, the peers that have summed for this process. One that it has started runs on until it has joined."""
 
 
 class AnotherScript(InvalidConfig):
@@ -111,6 +118,12 @@ class Link(Protocol):
     def terms(self) -> Terms:
         """Return the current terms, which change if the members sign a new charter."""
 
+    def secure_sum(self, values: Values) -> Values:
+        """Return the totals over all members. A link that does this is used for nothing else."""
+
+    def final_metrics(self) -> Values:
+        """Return the shared metrics of the model with which the peer has ended; none if that was not evaluated."""
+
     def connect(self) -> bool:
         """Connect to the peer. Return False if it has completed all rounds."""
 
@@ -141,12 +154,19 @@ def open_link(folder: Path, job: str | None) -> Iterator["PeerLink"]:
         InvalidConfig: the folder or the job does not fit, or another script trains for this member.
     """
     peer = PeerProcess(folder) if job is None else JobPeer(folder, job)
-    link = PeerLink(peer)
+    run = peer.home().run_path.resolve()
     with ExitStack() as cleanup:
-        _lock(peer.home().run_path, cleanup)
-        cleanup.callback(peer.close)
-        cleanup.callback(link.disconnect)
-        yield link
+        _lock(run, cleanup)
+        peer = _awaiting_join.pop(run, peer)
+        link = PeerLink(peer)
+        try:
+            yield link
+        finally:
+            link.disconnect()
+            if link.has_summed:
+                _awaiting_join[run] = peer
+            else:
+                peer.close()
 
 
 def _lock(run: Path, cleanup: ExitStack) -> None:
@@ -170,6 +190,7 @@ class PeerLink:
         self._channel: Channel | None = None
         self._has_told_of_waiting = False
         self._has_told_of_end = False
+        self.has_summed = False
 
     def terms(self) -> Terms:
         """Return the current terms, which change if the members sign a new charter.
@@ -178,6 +199,40 @@ class PeerLink:
             InvalidConfig: the charter or its initial model cannot be read.
         """
         return read_terms(self._peer.home().charter_path)
+
+    def secure_sum(self, values: Values) -> Values:
+        """See `Link.secure_sum`.
+
+        Raises:
+            InvalidConfig: the values are not those of the job's list, or have changed.
+            RoundFailed: a member is missing.
+        """
+        values = checked_statistics(self.terms().charter.shared_statistics, values)  # The peer may take long to come.
+        totals = self._ask_for_totals(values) or self._stored_totals(values)
+        for warning in totals.warnings:
+            warn(f"p2pfl.secure_sum: {warning}")
+        self.has_summed = True
+        return totals.values
+
+    def _ask_for_totals(self, values: Values) -> Totals | None:
+        """Return None if the peer has completed all rounds."""
+        while (channel := self._peer.connect()) is not None:
+            with closing(channel), suppress(OSError):  # `serve` starts a failed peer again.
+                channel.send(packed(Sum(values)))
+                return unpacked(Totals, self._receive(channel, "p2pfl.secure_sum"))
+        return None
+
+    def _stored_totals(self, values: Values) -> Totals:
+        totals = stored_totals(self._run)
+        if totals is None:
+            raise InvalidConfig(f"{self._run}: the finished job's totals are gone; ask another member for its export")
+        changed = changed_statistic(self._run, values)
+        return Totals(dict(totals), [] if changed is None else [CHANGED.format(name=changed)])
+
+    def final_metrics(self) -> Values:
+        """See `Link.final_metrics`."""
+        final = final_evaluation(self._peer.home().run_path)
+        return {} if final is None else dict(final.results)
 
     def connect(self) -> bool:
         """Connect to the peer. Return False if it has completed all rounds."""
@@ -200,9 +255,6 @@ class PeerLink:
             received = self._receive(self._channel)
         except OSError:
             return None
-        if "refusal" in received:
-            refusal = unpacked(Refusal, received)
-            raise RoundFailed(refusal.refusal) if refusal.of_update else InvalidConfig(refusal.refusal)
         request = request_in(received)
         request.tensors = {**constants, **request.tensors}
         load(request.tensors)
@@ -213,16 +265,19 @@ class PeerLink:
         initial = self.initial_model()
         return {name: initial[name] for name in self.terms().constants}
 
-    def _receive(self, channel: Channel) -> dict[str, Any]:
-        """Return the peer's next request or refusal, and show the notices before it."""
+    def _receive(self, channel: Channel, caller: str = "p2pfl.join") -> dict[str, Any]:
+        """Return the peer's next message or raise its refusal, and show the notices before it."""
         while True:
-            self._tell_if_waiting(channel)
+            self._tell_if_waiting(channel, caller)
             received = channel.receive()
+            if "refusal" in received:
+                refusal = unpacked(Refusal, received)
+                raise RoundFailed(refusal.refusal) if refusal.of_update else InvalidConfig(refusal.refusal)
             if "notice" not in received:
                 return received
             warn(f"p2pfl.join: {unpacked(Notice, received).notice}")
 
-    def _tell_if_waiting(self, channel: Channel) -> None:
+    def _tell_if_waiting(self, channel: Channel, caller: str) -> None:
         """Until the peer's next request, say whom it waits for. A script that waits in silence would seem to hang."""
         told = ""
         waited = 0
@@ -231,11 +286,12 @@ class PeerLink:
             status = progress_in(self._run)
             wait = "" if status is None or status.lacks_script else status.wait_text()
             if not wait and waited >= SILENT_SECONDS and not self._has_told_of_waiting:
-                wait = f"has waited {waited} s for the next round, and waits on; p2pfl status says more"
+                awaited = "the other members" if self._channel is None else "the next round"
+                wait = f"has waited {waited} s for {awaited}, and waits on; p2pfl status says more"
             if wait and wait != told:
                 told = wait
                 self._has_told_of_waiting = True
-                sys.stderr.write(f"p2pfl.join: {wait}\n")
+                sys.stderr.write(f"{caller}: {wait}\n")
 
     def load_last_average(self, load: Load) -> Mapping[str, RawTensor]:
         """Load the model with which the peer has ended, show the peer's warning about it, and return it.

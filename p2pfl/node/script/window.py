@@ -6,6 +6,8 @@ All ranks must make the same number of steps, or their collective operations wou
 from time import monotonic
 from typing import Protocol, runtime_checkable
 
+from p2pfl.node.jobs.training.script_values import Values
+
 IGNORES_WINDOW = (
     "p2pfl.join: {round} went on beyond training.window = {seconds:g} s, so the others wait or go on without "
     "this member; train in `for batch in federation.batches(loader)`, which ends in time"
@@ -22,6 +24,9 @@ class Ranks(Protocol):
 
     def decide(self, own: bool) -> bool:
         """Return rank 0's value. All ranks call it together."""
+
+    def gather(self, own: Values) -> list[Values]:
+        """Return the values of each rank. All ranks call it together."""
 
 
 class Window:

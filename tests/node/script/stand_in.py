@@ -90,12 +90,13 @@ class StandIn:
             yield self
 
 
-def _charter(local_steps=2, **training):
+def _charter(local_steps=2, shared_metrics=None, **training):
     return SimpleNamespace(
         training=TrainingTerms(local_steps=local_steps, **training),
         averaging=AveragingTerms(),
         task=SimpleNamespace(source="script"),
         exempts_statistics=False,
+        shared_metrics=shared_metrics or {},
     )
 
 

@@ -116,7 +116,7 @@ class ScriptChecks:
                 CLIPPED.format(round=round_text(round), factor=update.norm / limit, limit=limit, advice=advice)
             )
         if (
-            update.note and self._charter.training.patience is None
+            update.note and self._charter.training.loss_patience is None
         ):  # With that, the script prints all notes at its end.
             self._link.warn(update.note)
 

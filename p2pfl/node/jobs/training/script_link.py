@@ -4,26 +4,40 @@ import selectors
 import threading
 import weakref
 from collections import deque
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Protocol
 
+from p2pfl.core.errors import InvalidConfig, P2pflError
 from p2pfl.core.terms import AveragingTerms
+from p2pfl.core.terms.shared import SharedTerms
 from p2pfl.node.charter.weighting import count_fault
 from p2pfl.node.disk.run_files import SOCKET_FILE
 from p2pfl.node.jobs.training.script_channel import Channel, listen
 from p2pfl.node.jobs.training.script_messages import (
+    Evaluate,
+    Evaluated,
     Hello,
     Message,
     Notice,
+    Pooled,
     Refusal,
     Request,
+    Sum,
+    Totals,
     Train,
     Trained,
     packed,
     unpacked,
 )
+from p2pfl.node.jobs.training.script_values import Values, checked_statistics, metrics_fault
+
+Summer = Callable[[Values, Callable[[], bool]], Totals]
+"""Sums a script's statistics over all members. The function tells whether that script has gone meanwhile. A
+`P2pflError` ends only the script."""
+NOT_SUMMED = "p2pfl.join: the job sums statistics before it trains; call p2pfl.secure_sum before joining"
 
 
 class Checks(Protocol):
@@ -41,6 +55,7 @@ class ScriptLink:
 
     Attributes:
         hello: what the current script has said of itself.
+        summer: answers `p2pfl.secure_sum`, in the thread that accepts the script. It gets only listed statistics.
         checks: those of a running peer; None before it runs.
         has_trained: whether an update of any script was accepted.
         is_awaited: whether `wait` blocks, because no script is connected. Any thread may read it.
@@ -50,7 +65,15 @@ class ScriptLink:
 
     hello: Hello
 
-    def __init__(self, run: Path, averaging: AveragingTerms | None = None) -> None:
+    def __init__(
+        self,
+        run: Path,
+        averaging: AveragingTerms | None = None,
+        shared: SharedTerms | None = None,
+        summer: Summer | None = None,
+    ) -> None:
+        self._shared = shared
+        self.summer = summer
         self._averaging = averaging or AveragingTerms()
         self._listener = listen(run)
         weakref.finalize(self, self._listener.close)
@@ -85,12 +108,19 @@ class ScriptLink:
         channel = Channel(self._listener.accept()[0])
         with suppress(OSError):
             self._greet(channel)
-        if self._channel is None:  # The script was refused, or has gone.
+        if self._channel is None:  # The script was refused, has gone, or has only summed.
             channel.close()
 
     def _greet(self, channel: Channel) -> None:
         """Read a script's hello, and either accept the script or tell it why not."""
-        hello = unpacked(Hello, channel.receive())
+        received = channel.receive()
+        if received.get("kind") == Sum.__name__:
+            channel.send(packed(self._sum(unpacked(Sum, received).values, channel)))
+            return
+        hello = unpacked(Hello, received)
+        if self._shared is not None and self._shared.sums_statistics and not hello.has_summed:
+            channel.send(packed(Refusal(NOT_SUMMED)))
+            return
         # The first script's count gives the member's weight.
         if not self._has_greeted and (fault := count_fault(self._averaging, hello.examples)):
             channel.send(packed(Refusal(f"p2pfl.join: {fault}")))
@@ -109,12 +139,32 @@ class ScriptLink:
         self.needs_constants = True
         self.needs_kept_state = True
 
+    def _sum(self, values: Values, channel: Channel) -> Totals | Refusal:
+        if self._shared is None or self.summer is None:
+            return Refusal("p2pfl.secure_sum: the job lists no statistics; propose one --like a trial of this script")
+        try:
+            return self.summer(
+                checked_statistics(self._shared.statistics, values), lambda: not channel.is_silent_for(0)
+            )
+        except P2pflError as error:
+            return Refusal(str(error), of_update=not isinstance(error, InvalidConfig))
+
     def ask(self, request: Request, expected: type[Message]) -> Message | None:
         """Return the script's answer; None if it is gone or was refused. Its first request must have the constants."""
-        if isinstance(request, Train) and self.checks is not None and (refusal := self.checks.before_round()):
+        shares = isinstance(request, Evaluate) and request.shares
+        if (
+            (shares or isinstance(request, Train))
+            and self.checks is not None
+            and (refusal := self.checks.before_round())
+        ):
             self._refuse(refusal)
         answer = self._exchange(request, expected)
         self._send_warnings()
+        if shares and isinstance(answer, Evaluated) and not answer.withheld:
+            listed = {} if self._shared is None else self._shared.metrics
+            if fault := metrics_fault(listed, answer.shared, answer.values):
+                self.refuse(fault)
+                return None
         if isinstance(request, Train) and isinstance(answer, Trained):
             if self.checks is not None and (refusal := self.checks.after_round(request, answer)):
                 self._refuse(refusal)
@@ -146,7 +196,8 @@ class ScriptLink:
             warnings = [self._warnings.popleft() for _ in range(len(self._warnings))]
             try:
                 self._channel.send(packed(replace(request, warnings=warnings)))
-                self.needs_constants = False
+                if not isinstance(request, Pooled):
+                    self.needs_constants = False
                 return unpacked(expected, self._channel.receive())
             except OSError:
                 self._warnings.extend(warnings)  # for the next script

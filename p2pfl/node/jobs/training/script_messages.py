@@ -1,7 +1,8 @@
 """The messages between a script and its peer. No torch.
 
-A script begins with `Hello`. It answers `Train` with `Trained`, and `Evaluate` with `Evaluated`. `Refusal` ends it.
-While it waits, it may get a `Notice`, which it does not answer.
+A script begins with `Hello`. It answers `Train` with `Trained`, `Evaluate` with `Evaluated`, and `Pooled` with
+`Computed`. `Refusal` ends it. While it waits, it may get a `Notice`, which it does not answer. Before all that, on a
+connection of its own, it may send `Sum` and get `Totals`.
 
 The two may run different releases. So a field keeps its name, a new one has a default, and an unknown one is ignored.
 """
@@ -12,8 +13,10 @@ from typing import Annotated, Any, TypeVar
 
 from pydantic import Field, PositiveInt, TypeAdapter
 
+from p2pfl.core.terms.shared import SharedMetric
 from p2pfl.learning.raw_tensor import RawTensor
 from p2pfl.node.jobs.training.script_channel import MAX_SAME_KEYS
+from p2pfl.node.jobs.training.script_values import Values, decode_values, encode_values
 
 Digest = Annotated[str, Field(pattern="^[0-9a-f]{64}$")]
 MAIN = "__main__"
@@ -34,6 +37,7 @@ class Hello:
         code: the digests of that file and of its local modules.
         takes_notices: whether it knows `Notice`. Release 0.4.0 does not.
         constants: the names of the tensors that it reads from the initial model's file, and so needs in no request.
+        has_summed: whether it has got the totals of `p2pfl.secure_sum`.
     """
 
     examples: int | None
@@ -44,6 +48,7 @@ class Hello:
     script: Annotated[str, Field(max_length=255)] = ""
     code: Annotated[Mapping[str, Digest], Field(max_length=MAX_CODE_FILES)] = field(default_factory=dict)
     takes_notices: bool = False
+    has_summed: bool = False
 
 
 @dataclass
@@ -88,13 +93,57 @@ class Evaluate:
     warnings: Sequence[str] = ()
     after_rounds: int | None = None
     """How many rounds have ended, if the peer tells. The script has not seen them all after a skip or a restart."""
+    shares: bool = False
+    """Whether it also asks for the values of the job's metrics, or of all if the job lists none."""
 
 
 @dataclass
 class Evaluated:
-    """A model's metrics, by name."""
+    """A model's metrics.
+
+    Attributes:
+        metrics: the single numbers, on this member's own examples.
+        shared: describes the metrics that are shared; in a trial also those that could be.
+        values: what is summed for them; see `p2pfl.node.jobs.training.script_values.summed_for`.
+        withheld: why this member has nothing to share. The reason is not for other members.
+    """
 
     metrics: dict[str, float]
+    shared: dict[str, SharedMetric] = field(default_factory=dict)
+    values: Values = field(default_factory=dict, repr=False)
+    withheld: Annotated[str, Field(max_length=2000)] = ""
+
+
+@dataclass
+class Pooled:
+    """Asks for the metrics that follow from the totals of all members' `Evaluated.values`. It brings no model."""
+
+    values: Values
+    after_rounds: int | None = None
+    tensors: Mapping[str, RawTensor] = field(default_factory=dict)
+    warnings: Sequence[str] = ()
+
+
+@dataclass
+class Computed:
+    """The metrics over all members' examples. A single number has the shape []."""
+
+    values: Values
+
+
+@dataclass
+class Sum:
+    """The arguments of `p2pfl.secure_sum`."""
+
+    values: Values = field(repr=False)
+
+
+@dataclass
+class Totals:
+    """The answer to `Sum`."""
+
+    values: Values
+    warnings: Sequence[str] = ()
 
 
 @dataclass
@@ -112,10 +161,14 @@ class Notice:
     notice: str
 
 
-Request = Train | Evaluate
-Answer = Hello | Trained | Evaluated
-Message = TypeVar("Message", bound=Request | Answer | Refusal | Notice)
-_NOT_JSON = ("tensors", "kept")
+Request = Train | Evaluate | Pooled
+Answer = Hello | Trained | Evaluated | Computed
+AnyMessage = Request | Answer | Refusal | Notice | Sum | Totals
+Message = TypeVar("Message", bound=AnyMessage)
+_NOT_JSON = ("tensors", "kept", "values")
+_WITH_VALUES = (Evaluated, Pooled, Computed, Sum, Totals)
+"""Their `values` travel in place of `kept`. Their JSON names their class as `kind`."""
+ANSWER_TO: Mapping[type[Request], type[Answer]] = {Train: Trained, Evaluate: Evaluated, Pooled: Computed}
 
 
 def changed_constant(name: str) -> str:
@@ -127,34 +180,47 @@ def changed_constant(name: str) -> str:
     )
 
 
-def json_of(message: Request | Answer | Refusal | Notice) -> dict[str, Any]:
+def json_of(message: AnyMessage) -> dict[str, Any]:
     """Return the fields that travel as JSON."""
-    return {name: value for name, value in vars(message).items() if name not in _NOT_JSON}
+    plain = {name: value for name, value in vars(message).items() if name not in _NOT_JSON}
+    if isinstance(message, _WITH_VALUES):
+        plain["kind"] = type(message).__name__
+    if isinstance(message, Evaluated):
+        plain["shared"] = {name: metric.model_dump(mode="json") for name, metric in message.shared.items()}
+    return plain
 
 
-def bytes_of(message: Request | Answer | Refusal | Notice) -> dict[str, Any]:
+def bytes_of(message: AnyMessage) -> dict[str, Any]:
     """Return the fields that travel as bytes: `tensors`, and `kept` in parts."""
     kept = [message.kept] if isinstance(message, Train) else getattr(message, "kept", [])
+    if isinstance(message, _WITH_VALUES):
+        kept = [encode_values(message.values)]
     return {"tensors": getattr(message, "tensors", {}), "kept": kept}
 
 
-def packed(message: Request | Answer | Refusal | Notice) -> dict[str, Any]:
+def packed(message: AnyMessage) -> dict[str, Any]:
     """Return a message as `Channel.send` takes it."""
     return json_of(message) | bytes_of(message)
 
 
 def unpacked(kind: type[Message], received: Mapping[str, Any]) -> Message:
-    """Return the message in what `Channel.receive` has returned. Raises `TypeError` if a field is missing."""
+    """Return the message in what `Channel.receive` has returned. Raises `TypeError` or `ValueError` if it is none."""
     values = {each.name: received[each.name] for each in fields(kind) if each.name in received}
     if kind is Trained:
         values["kept"] = [received["kept"]]
+    if kind in _WITH_VALUES:
+        values["values"] = decode_values(received.get("kept", b""))
+    if "shared" in values:
+        values["shared"] = {name: SharedMetric.model_validate(each) for name, each in dict(values["shared"]).items()}
     make: Any = kind
     message: Message = make(**values)
     return message
 
 
 def request_in(received: Mapping[str, Any]) -> Request:
-    """Return a request of either kind."""
+    """Return a request of any kind."""
+    if received.get("kind") == Pooled.__name__:
+        return unpacked(Pooled, received)
     if "round" in received:
         return unpacked(Train, received)
     return unpacked(Evaluate, received)

@@ -10,6 +10,7 @@ from typing import Any, cast
 
 import numpy as np
 import torch
+from blake3 import blake3
 from torch import Tensor
 
 from p2pfl.core.errors import InvalidConfig
@@ -24,7 +25,16 @@ from p2pfl.learning.trainers.local_steps import LocalSteps, Stepped, verify_fini
 from p2pfl.learning.trainers.trainer import Trainer
 from p2pfl.learning.vector import Vector, layout
 from p2pfl.node.jobs.training.script_link import ScriptLink
-from p2pfl.node.jobs.training.script_messages import Evaluate, Evaluated, Train, Trained, changed_constant
+from p2pfl.node.jobs.training.script_messages import (
+    Computed,
+    Evaluate,
+    Evaluated,
+    Pooled,
+    Train,
+    Trained,
+    changed_constant,
+)
+from p2pfl.node.jobs.training.script_values import Values
 
 _HALVES = {"bfloat16": torch.bfloat16, "float16": torch.float16}
 
@@ -63,10 +73,13 @@ class ScriptSteps(LocalSteps):
         """The states of what the script gave as `keep`, such as its optimizer, after its last round."""
         self.after_rounds: int | None = None
         """For `Evaluate.after_rounds`."""
+        self._evaluated: tuple[bytes, dict[str, float]] | None = None
+        """The hash and the local metrics of the model in `shared_values`, until the next training."""
 
     def run(self, start: Vector, round: int, goes_on: Callable[[int], bool], steer: Callable[[], None]) -> Stepped:
         """Let the script train. If it dies or is refused, wait for a new one to repeat the round."""
         del goes_on, steer
+        self._evaluated = None
         link = self._link
         if link is None:
             raise InvalidConfig(ONLY_THERE)
@@ -90,11 +103,33 @@ class ScriptSteps(LocalSteps):
 
     def evaluate(self, vector: Vector) -> dict[str, float]:
         """Return the script's metrics. It does not wait for a script, because a peer that stops evaluates, too."""
+        if self._evaluated is not None and self._evaluated[0] == _hash_of(vector):
+            return self._evaluated[1]
+        answer = self._evaluate(vector, self.after_rounds, shares=False)
+        return {} if answer is None else answer.metrics
+
+    def shared_values(self, vector: Vector, after_rounds: int) -> Evaluated | None:
+        """Return a model's metrics with the values that the job lists, unless they are withheld; None if no script."""
+        answer = self._evaluate(vector, after_rounds, shares=True)
+        self._evaluated = None if answer is None else (_hash_of(vector), answer.metrics)
+        return answer
+
+    def pooled(self, totals: Values, after_rounds: int) -> Values | None:
+        """Return the metrics that the script computes from the totals of all members; None without a script."""
+        link = self._link
+        answer = None
+        while link is not None and answer is None and link.has_script():
+            answer = link.ask(Pooled(totals, after_rounds), Computed)
+        return None if answer is None else answer.values
+
+    def _evaluate(self, vector: Vector, after_rounds: int | None, *, shares: bool) -> Evaluated | None:
         link = self._link
         answer = None
         while link is not None and answer is None and link.has_script() and link.hello.evaluates:
-            answer = link.ask(Evaluate(self._tensors(vector, link), after_rounds=self.after_rounds), Evaluated)
-        return {} if answer is None else answer.metrics
+            answer = link.ask(
+                Evaluate(self._tensors(vector, link), after_rounds=after_rounds, shares=shares), Evaluated
+            )
+        return answer
 
     def state(self) -> dict[str, object]:
         """Return what `restore` takes, under the keys of any loop's checkpoint."""
@@ -165,3 +200,7 @@ class ScriptSteps(LocalSteps):
             if name in self._saved or not torch.equal(tensor, value.to(tensor.dtype)):
                 self._saved.add(name)
                 tensor.data = value.to(tensor.dtype, copy=True)
+
+
+def _hash_of(vector: Vector) -> bytes:
+    return blake3(RawTensor.of(vector).data.data).digest()

@@ -14,6 +14,7 @@ import numpy as np
 import torch
 from blake3 import blake3
 
+from p2pfl.core.errors import InvalidConfig
 from p2pfl.learning.raw_tensor import RawTensor
 from p2pfl.learning.tensor_codec import decode, encode_in_parts
 from p2pfl.node.jobs.training.script_messages import (
@@ -24,6 +25,7 @@ from p2pfl.node.jobs.training.script_messages import (
     json_of,
     request_in,
 )
+from p2pfl.node.jobs.training.script_values import Values, decode_values, encode_values
 from p2pfl.node.script.peer_link import Link, Load, Terms
 from p2pfl.node.script.ranks.group import Group
 from p2pfl.node.script.torch_weights import OF_RANKS, other_number_of_ranks
@@ -64,6 +66,34 @@ class RanksLink:
         value = np.array([own], np.uint8)
         self._group.broadcast(value)
         return bool(value.item())
+
+    def gather(self, own: Values) -> list[Values]:
+        """Return the values of each rank."""
+        content = encode_values(own)
+        sizes = [int.from_bytes(size) for size in self._group.all_gather(len(content).to_bytes(8))]
+        padded = self._group.all_gather(content.ljust(max(*sizes, 1)))
+        return [decode_values(part[:size]) for part, size in zip(padded, sizes, strict=True)]
+
+    def secure_sum(self, values: Values) -> Values:
+        """Return the totals, in which the ranks' values count once. Raises `InvalidConfig` unless these are equal."""
+        first, *others = self.gather(values)
+        for rank, other in enumerate(others, start=1):
+            for name in sorted(first.keys() | other.keys()):
+                if name not in first or name not in other or not np.array_equal(first[name], other[name]):
+                    raise InvalidConfig(
+                        f"p2pfl.secure_sum: {name!r} differs between ranks 0 and {rank}, but all must pass the whole "
+                        "member's value; add up the ranks' parts with torch.distributed.all_reduce first"
+                    )
+        return self._of_first_rank({} if self._peer is None else self._peer.secure_sum(values))
+
+    def final_metrics(self) -> Values:
+        """Return the shared metrics of the final model, which rank 0 reads."""
+        return self._of_first_rank({} if self._peer is None else self._peer.final_metrics())
+
+    def _of_first_rank(self, own: Values) -> Values:
+        values = self.gather(own)[0]
+        self._group.all_gather(b"\0")  # A rank may leave next; see `load_last_average`.
+        return values
 
     def terms(self) -> Terms:
         """Return the terms that rank 0 reads in the member's folder."""

@@ -9,7 +9,7 @@ import os
 import time
 import warnings
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
@@ -42,6 +42,8 @@ _NO_MEMBER = "none"
 """What a rank reports as its member if its machine does not have the member's folder."""
 _calls = itertools.count()
 """Numbers the calls of `p2pfl.join` in this process. Each has keys of its own in the store."""
+_sums = itertools.count()
+"""The same for `p2pfl.secure_sum`."""
 
 
 @contextmanager
@@ -52,8 +54,7 @@ def open_ranks_link(folder: Path, job: str | None, weights: TorchWeights) -> Ite
         InvalidConfig: the folder does not fit, or another rank has joined without this one.
         RoundFailed: another rank has failed or left.
     """
-    attempt = os.environ.get("TORCHELASTIC_RESTART_COUNT", "0")  # The store can outlive a restart by torchrun.
-    store = PrefixStore(f"p2pfl/{attempt}/{next(_calls)}", dist.distributed_c10d._get_default_store())
+    store = _store_for(str(next(_calls)))
     rank = dist.get_rank()
     size = dist.get_world_size()
     shares_a_peer = _do_all_ranks_join(store) and _are_one_member(store, folder, rank, size)
@@ -65,6 +66,33 @@ def open_ranks_link(folder: Path, job: str | None, weights: TorchWeights) -> Ite
         _verify_not_sharded(weights)
         with open_link(folder, job) as link:
             yield link
+
+
+def open_ranks_sum_link(folder: Path, job: str | None) -> AbstractContextManager[Link]:
+    """Return the context of this rank's link for `p2pfl.secure_sum`.
+
+    Raises:
+        InvalidConfig: not all ranks call it. One rank alone might sum only its own part of the data.
+    """
+    store = _store_for(f"sum/{next(_sums)}")
+    rank = dist.get_rank()
+    size = dist.get_world_size()
+    store.set(f"arrived/{rank}", "yes")
+    try:
+        store.wait([f"arrived/{each}" for each in range(size)], SILENCE)
+    except RuntimeError as error:
+        raise InvalidConfig(
+            f"p2pfl.secure_sum: not all ranks have called it within {SILENCE.seconds} s; call it on every rank, after "
+            "torch.distributed.barrier()"
+        ) from error
+    if _are_one_member(store, folder, rank, size):
+        return _link_through_rank_0(store, folder, job, rank, size)
+    return open_link(folder, job)
+
+
+def _store_for(call: str) -> Store:
+    attempt = os.environ.get("TORCHELASTIC_RESTART_COUNT", "0")  # The store can outlive a restart by torchrun.
+    return PrefixStore(f"p2pfl/{attempt}/{call}", dist.distributed_c10d._get_default_store())
 
 
 @contextmanager

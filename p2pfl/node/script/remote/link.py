@@ -23,11 +23,13 @@ from p2pfl.learning.raw_tensor import RawTensor
 from p2pfl.node.jobs.training.script_messages import (
     Answer,
     Hello,
+    Pooled,
     Request,
     bytes_of,
     json_of,
     request_in,
 )
+from p2pfl.node.jobs.training.script_values import Values, decode_values, encode_values
 from p2pfl.node.script.peer_link import Load, Terms
 from p2pfl.node.script.remote.wire import Message, Wire, allowed_shapes, invalid
 
@@ -71,6 +73,14 @@ class RemoteLink:
     def terms(self) -> Terms:
         """See `Link.terms`."""
         return self._for_script(lambda: _terms_in(self._call("terms")))
+
+    def secure_sum(self, values: Values) -> Values:
+        """See `Link.secure_sum`. Asking again is safe, because the peer sends only the values that it has stored."""
+        return decode_values(self._for_script(lambda: self._call("secure_sum", kept=[encode_values(values)]))["kept"])
+
+    def final_metrics(self) -> Values:
+        """See `Link.final_metrics`."""
+        return decode_values(self._for_script(lambda: self._call("final_metrics"))["kept"])
 
     def connect(self) -> bool:
         """See `Link.connect`."""
@@ -217,8 +227,12 @@ def _repeats(request: Request, earlier: Request) -> bool:
     """Return whether a request asks for the same as an earlier one. It may have the frozen tensors in addition."""
     if request is earlier:
         return True
+    if any(getattr(request, name, None) != getattr(earlier, name, None) for name in ("round", "shares")):
+        return False
+    if isinstance(request, Pooled):
+        return bool(bytes_of(request)["kept"] == bytes_of(earlier)["kept"])
     tensors = request.tensors
-    return getattr(request, "round", None) == getattr(earlier, "round", None) and all(
+    return all(
         name in tensors and np.array_equal(tensors[name].data, raw.data) for name, raw in earlier.tensors.items()
     )
 

@@ -16,21 +16,18 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
-from pydantic import ValidationError
-
 from p2pfl.core.errors import InvalidConfig, P2pflError
 from p2pfl.node.consortium.client import Consortium
 from p2pfl.node.jobs.training.script_messages import (
+    ANSWER_TO,
     Answer,
-    Evaluated,
     Hello,
-    Train,
-    Trained,
     bytes_of,
     json_of,
     unpacked,
     verify_types,
 )
+from p2pfl.node.jobs.training.script_values import Values, decode_values, encode_values
 from p2pfl.node.script.peer_link import AnotherScript, Link, open_link
 from p2pfl.node.script.remote.wire import SILENCE_SECONDS, Message, Wire, allowed_shapes, invalid
 
@@ -98,6 +95,10 @@ class _Server:
         match call.get("call"):
             case "terms":
                 return {"value": asdict(link.terms())}
+            case "secure_sum":
+                return {"kept": [encode_values(link.secure_sum(_values_in(call)))]}
+            case "final_metrics":
+                return {"kept": [encode_values(link.final_metrics())]}
             case "connect":
                 self._expected = Hello
                 self._wire.shapes = allowed_shapes(link.terms())
@@ -117,14 +118,14 @@ class _Server:
         try:
             answer = unpacked(self._expected, call["value"] | {"tensors": call["tensors"], "kept": call["kept"]})
             verify_types(answer)
-        except (KeyError, TypeError, ValidationError) as error:
+        except (KeyError, TypeError, ValueError) as error:
             raise invalid("an answer that does not fit the peer's request") from error
         if isinstance(answer, Hello):
             self._wire.shapes = allowed_shapes(link.terms(), answer)
         request = link.exchange(answer, _load_nothing)
         if request is None:
             return {"value": None}
-        self._expected = Trained if isinstance(request, Train) else Evaluated
+        self._expected = ANSWER_TO[type(request)]
         return {"value": json_of(request), **bytes_of(request)}
 
 
@@ -141,6 +142,13 @@ def open_job(folder: Path, job: str, asked: str | None) -> AbstractContextManage
             "name one job in the script, in P2PFL_VIA and in the key's command="
         )
     return open_link(folder, job)
+
+
+def _values_in(call: Message) -> Values:
+    try:
+        return decode_values(call["kept"])
+    except ValueError as error:
+        raise invalid("no valid statistics") from error
 
 
 def _load_nothing(_: Any) -> None:
