@@ -183,6 +183,7 @@ def _add_shared_metrics(outcome: Outcome, charter: Charter, run: Path) -> None:
     if not charter.is_evaluation:
         outcome.notes.append(f"The final model is that of round {final.rounds}.")
     outcome.notes.append("Every member sees the numbers of all members together. Yours were sent only within that sum.")
+    outcome.notes.append("The members' signatures cover the model, and not these numbers.")
 
 
 def of_study(answer: Answer, *, with_own_warnings: bool) -> Outcome:

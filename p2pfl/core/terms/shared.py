@@ -114,7 +114,7 @@ class SharedTerms(Settings):
     Attributes:
         statistics: the arguments of `p2pfl.secure_sum`, by name. They are summed once, before training.
         metrics: the results of `evaluate=`, by name. With a mean, the total of `examples` is opened, too.
-        every: metrics are opened after every so many rounds, and after the last.
+        every: metrics are opened for the initial model, after every so many rounds, and after the last.
         totals: the hash of `totals.safetensors`, which `--continue` copies from the earlier job. The statistics are
             then not summed again. None to sum them.
     """

@@ -100,6 +100,11 @@ def sharing_faults(charter: Charter, members: int) -> list[str]:
     """Return why so many members cannot share the charter's statistics and metrics; nothing while there are none."""
     if charter.shared is None or not charter.shared.opens_totals or not members:
         return []
+    if charter.continues is not None and charter.shared.sums_statistics:
+        return [
+            "a charter that continues another would sum its statistics again, and the difference can show a member's "
+            "values; train in jobs, where p2pfl propose --continue keeps the totals"
+        ]
     fewest = min_masked(charter.averaging.colluders)
     if members < fewest:
         return [

@@ -26,7 +26,7 @@ def fitted_to_releases(draft: Charter, request: Request, *, expects_old: bool = 
             f"the job needs p2pfl {needed.release} at {', '.join(old)}, because {needed.reason}; ask for an upgrade, "
             "or take another algorithm"
         )
-    if (draft.shared_statistics or draft.is_evaluation) and (old := older_than("0.5.0", or_unknown=expects_old)):
+    if _needs_sharing(draft) and (old := older_than("0.5.0", or_unknown=expects_old)):
         raise InvalidConfig(
             f"secure_sum and evaluation jobs need p2pfl 0.5.0 at {', '.join(old)}; ask for an upgrade, or invite only "
             "the others with --member"
@@ -57,6 +57,10 @@ def fitted_to_releases(draft: Charter, request: Request, *, expects_old: bool = 
     return draft
 
 
+def _needs_sharing(draft: Charter) -> bool:
+    return bool(draft.shared_statistics) or draft.is_evaluation
+
+
 def _without(draft: Charter, term: NewTerm) -> Charter:
     values = draft.model_dump()
     for dotted in (term.key, *term.along):
@@ -70,7 +74,7 @@ def _without(draft: Charter, term: NewTerm) -> Charter:
 
 def _upgrade_notice(request: Request, draft: Charter, release: str, names: list[str]) -> str:
     line = f"{', '.join(names)} must run p2pfl {release} or later to approve; p2pfl doctor shows who has to upgrade"
-    if any(term.is_in(draft) for term in NEW_TERMS):
+    if any(term.is_in(draft) for term in NEW_TERMS) and not _needs_sharing(draft):
         line += ". Once this member's peer has reached an older one, a new proposal leaves the newer settings out"
     if request.maybe_0_2 and request.continues is None and draft.task.source in BUILT_IN:
         version = 2 if draft.task.source == "tabular" else 1  # the task's newest version in release 0.2.0

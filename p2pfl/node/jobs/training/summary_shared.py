@@ -48,7 +48,9 @@ def monitor_clauses(charter: Charter) -> list[str]:
 def _how_often(charter: Charter, every: int) -> str:
     if charter.is_evaluation:
         return "once"
-    return "after each round" if every == 1 else f"after every {every} rounds and the last"
+    if every == 1:
+        return "at the start and after each round"
+    return f"at the start, after every {every} rounds and the last"
 
 
 def _value_text(name: str, value: SharedValue) -> str:
