@@ -10,7 +10,7 @@ from enum import StrEnum
 from typing import Any, ClassVar
 
 from p2pfl.core.errors import Malformed
-from p2pfl.core.text import elapsed_text, round_text
+from p2pfl.core.text import counted, elapsed_text, round_text
 
 
 class State(StrEnum):
@@ -21,6 +21,7 @@ class State(StrEnum):
     SYNCING = "syncing"
     TRAINING = "training"
     AVERAGING = "averaging"
+    EVALUATING = "evaluating"
     SETTLING = "settling"
     LEAVING = "leaving"
     DONE = "done"
@@ -204,6 +205,11 @@ class EvaluationCanceled:
     members: tuple[str, ...]
     reason: str
 
+    def text(self) -> str:
+        """Return the line for the operator."""
+        cause = f"{', '.join(self.members)}: {self.reason}" if self.members else self.reason
+        return f"the shared evaluation after {counted(self.rounds, 'round')} was canceled ({cause})"
+
 
 @dataclass(frozen=True, slots=True)
 class Refused:
@@ -232,6 +238,10 @@ class Waiting:
     needed: int
     seconds: float
     training: bool = False
+
+
+class WaitingForMetrics(Waiting):
+    """The shared evaluation before `round` waits, and is canceled after `seconds`. The trace shows a plain wait."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -367,6 +377,8 @@ def waiting_text(waiting: Waiting) -> str:
     missing = ", ".join(waiting.missing)
     if not missing:
         return f"{round_text(waiting.round)} goes on"
+    if isinstance(waiting, WaitingForMetrics):
+        return f"the shared evaluation waits for {missing}, for up to {elapsed_text(waiting.seconds)}"
     if waiting.training:
         return (
             f"{round_text(waiting.round)} waits for the local steps of {missing}, for up to "

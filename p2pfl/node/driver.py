@@ -45,7 +45,7 @@ from p2pfl.core.machine import (
     Vector,
 )
 from p2pfl.core.trace import Event, Refused
-from p2pfl.core.wire import SPOKEN, Hello, Message, Ping, StatementMessage, Versions, Whereabouts
+from p2pfl.core.wire import SPOKEN, Hello, JobMessage, Message, Ping, StatementMessage, Versions, Whereabouts
 from p2pfl.node.network.discovery import Directory
 from p2pfl.node.network.links import Links
 from p2pfl.node.network.refusals import Refusals
@@ -213,7 +213,7 @@ class Driver:
         """Take the next input, marked `has_more` if a message or a computed result follows at once."""
         input = self._inputs.popleft()
         # With the mark, a machine can put off work that it would have to repeat for the next input.
-        if self._inputs and isinstance(self._inputs[0], (Received, Computed)):
+        if self._inputs and _is_batched(self._inputs[0]):
             match input:
                 case Received():
                     return Received(input.peer, input.message, has_more=True)
@@ -228,7 +228,8 @@ class Driver:
                     self._round = message.round
                 self._links.send(peer, message)
             case SendBulk(peers, message, payload):
-                self._round = message.round
+                if not isinstance(message, JobMessage):  # Its `round` is the number of a sum.
+                    self._round = message.round
                 self._links.send_bulk(peers, message, payload.data.cast("B"))
             case AcceptBulk():
                 self._is_offer_accepted = True
@@ -314,6 +315,11 @@ class Driver:
         self._hooks.refused(reason)
         if self._refusals.is_news(who, reason, trio.current_time()):
             self._hooks.emit(Refused(who, reason))
+
+
+def _is_batched(input: Input) -> bool:
+    """Return whether a training's machine is sure to get this input next. It may not see those of exact sums."""
+    return isinstance(input, Computed) or (isinstance(input, Received) and not isinstance(input.message, JobMessage))
 
 
 def _is_from(input: Input, peer: PeerId) -> bool:

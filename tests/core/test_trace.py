@@ -14,6 +14,7 @@ from p2pfl.core.trace import (
     Bounding,
     Entry,
     Evaluated,
+    EvaluationCanceled,
     Event,
     LinkChanged,
     MemberChanged,
@@ -23,6 +24,7 @@ from p2pfl.core.trace import (
     PeerStarted,
     Refused,
     RoundEnded,
+    SharedEvaluated,
     State,
     StateChanged,
     Waiting,
@@ -65,6 +67,8 @@ EXAMPLES: list[Event] = [
     PeerFinished("failed", 4, agreed=False, reason="alone"),
     MemberConvicted("bee", "dealt wrong shares", 3),
     Bounded(3, Bounding.UPDATE),
+    SharedEvaluated(3, {"auc": 0.75}, is_best=True),
+    EvaluationCanceled(4, ("bee",), "no answer in time"),
 ]
 
 

@@ -27,7 +27,7 @@ from p2pfl.core.trace import (
     waiting_text,
 )
 
-IN_ROUNDS = (State.TRAINING, State.AVERAGING, State.SETTLING)
+IN_ROUNDS = (State.TRAINING, State.AVERAGING, State.EVALUATING, State.SETTLING)
 _ENDING = (State.LEAVING, State.DONE, State.FAILED)
 
 

@@ -24,6 +24,7 @@ _STYLES: Mapping[State, str] = {
     State.SYNCING: "yellow",
     State.TRAINING: "cyan",
     State.AVERAGING: "cyan",
+    State.EVALUATING: "cyan",
     State.SETTLING: "blue",
     State.LEAVING: "magenta",
     State.DONE: "green",

@@ -114,7 +114,7 @@ class Update:
 
 @dataclass(frozen=True, slots=True)
 class JobMessage:
-    """A message of a job that is no training, such as a study. The job's protocol defines what the fields mean.
+    """A message of another protocol than averaging, such as an exact sum. That protocol defines the fields.
 
     It goes only to members that have signed the job's charter. Older releases cannot read such a charter, so they never
     get this message, and it needs no new protocol version.

@@ -54,6 +54,7 @@ class StudyMachine:
         entropy: returns so many secret random bytes.
         earlier: the answers that earlier starts have written. Other members may have agreed on one of them.
         tell: takes the study's reports of its progress, see `StudyMember`.
+        max_starts: how often another member may start.
     """
 
     def __init__(
@@ -64,7 +65,9 @@ class StudyMachine:
         entropy: Callable[[int], bytes],
         earlier: Sequence[Answered] = (),
         tell: Tell = lambda *_: None,
+        max_starts: int = MAX_STARTS,
     ) -> None:
+        self._max_starts = max_starts
         self._party = party
         self._suite = suite
         self._study = study
@@ -156,7 +159,7 @@ class StudyMachine:
     def _take_key(self, peer: PeerId, start: int, public: bytes, now: float) -> list[m.Effect]:
         if not self._keys.is_new(peer, start):
             return []  # An old key would give the same masks again, which must never be used twice.
-        if start >= MAX_STARTS:
+        if start >= self._max_starts:
             return self._fail(RoundFailed(f"{self._party.names[peer]} has started {start + 1} times; propose it anew"))
         try:
             self._keys.add(peer, start, public)
@@ -259,6 +262,16 @@ class StudyMachine:
 
     # Waiting
 
+    @property
+    def has_all_keys(self) -> bool:
+        """Whether every member has shown that it takes part."""
+        return self._attempt is not None
+
+    def awaited(self, now: float) -> list[PeerId]:
+        """Return the members to name if the wait is in vain."""
+        # A member whose part is missing may itself wait for one that is silent, so the silent ones are named first.
+        return self._wait.silent(self._party.others, now) or self._missing()
+
     def _missing(self) -> list[PeerId]:
         """Return the members from which this one lacks what it waits for: a key, an end, or a part of this attempt."""
         match self._wait.topic:
@@ -284,8 +297,7 @@ class StudyMachine:
         missing = self._missing()
         if not missing:
             return effects
-        # A member whose part is missing may itself wait for one that is silent, so the silent ones are named first.
-        blamed = self._wait.silent(self._party.others, now) or missing
+        blamed = self.awaited(now)
         names = tuple(self._party.names[peer] for peer in blamed)
         if waited > self._party.patience:
             why = f"{', '.join(names)} did not answer for {elapsed_text(waited)}; propose it again when all are up"

@@ -413,6 +413,11 @@ class Rounds:
         """None before `begin`, and after `close`."""
 
     @property
+    def is_training(self) -> bool:
+        """Whether local steps are under way. They may outlast their round."""
+        return self._training.is_under_way
+
+    @property
     def has_training_stopped(self) -> bool:
         """Whether training has stopped early for good, so that its remaining rounds can be skipped."""
         return self._training.is_over(self._state.round, self._state.carried.released)

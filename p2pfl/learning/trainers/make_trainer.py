@@ -134,8 +134,8 @@ def make_trainer(
         # Without noise, the built-in task for tables gets guards that keep single rows from showing in an average. They
         # make a row's gradient depend on other rows, so DP-SGD must not have them.
         task, data = with_guards(task, data, training.batch_size * terms["local_steps"])
-    if training.patience is not None:
-        stopping = Stopping(training.patience, training.rounds, averaging.clip)
+    if training.loss_patience is not None:
+        stopping = Stopping(training.loss_patience, training.rounds, averaging.clip)
         kind = ScriptStoppingTrainer if isinstance(task, ScriptLoop) else StoppingTrainer
         return kind(task, data, stopping=stopping, **terms)
     return Trainer(task, data, **terms)

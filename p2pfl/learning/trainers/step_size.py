@@ -17,7 +17,7 @@ def honest_step(task: Task, charter: Charter) -> float:
     outer_step = training.traits.outer_step
     if algorithm is not None and outer_step is not None:
         return training.clip_norm * outer_step(algorithm.options())
-    if training.patience is None:
+    if training.loss_patience is None:
         return training.clip_norm
     # Members return to the best average, `patience` rounds back, whose loss they learned a round later.
-    return training.clip_norm * (training.patience + 1)
+    return training.clip_norm * (training.loss_patience + 1)

@@ -111,10 +111,7 @@ def logged_evaluations(run: Path) -> list[dict[str, Any]]:
 
 def evaluations_in(run: Path) -> list[SharedEvaluated]:
     """Return the completed evaluations in order, one for each average. Unlike the trace, they are never cut."""
-    by_rounds: dict[int, SharedEvaluated] = {}
-    for line in logged_evaluations(run):
-        by_rounds.setdefault(line["rounds"], SharedEvaluated(line["rounds"], line["metrics"], line["is_best"]))
-    return list(by_rounds.values())
+    return [SharedEvaluated(line["rounds"], line["metrics"], line["is_best"]) for line in logged_evaluations(run)]
 
 
 def final_evaluation(run: Path) -> FinalEvaluation | None:

@@ -13,7 +13,9 @@ from p2pfl.node.driver import Driver, Hooks
 from p2pfl.node.jobs.kind import OwnJob, Runtime
 
 
-class _NoTraining:
+class NoTraining:
+    """The `Worker` of a machine that makes no local steps."""
+
     def train(self, *_: object) -> NoReturn:
         raise OutOfTurn("this job has no local steps")
 
@@ -46,6 +48,6 @@ def run_machine(
 
     hooks = Hooks(emit, lambda *_: None, persist)
     driver = Driver(
-        machine, runtime.transport, job.addresses(), job.charter.hash(), _NoTraining(), hooks, threads=threads
+        machine, runtime.transport, job.addresses(), job.charter.hash(), NoTraining(), hooks, threads=threads
     )
     trio.run(driver.run, ())

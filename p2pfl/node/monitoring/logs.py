@@ -80,6 +80,9 @@ def describe(event: Event) -> tuple[int, str, dict[str, Any]] | None:
             result = "moved back" if how is trace.Bounding.AVERAGE else "adopted unchanged"
             text = f"{round_text(round)}: the average was beyond this peer's norm bound, and was {result}"
             return logging.WARNING, text, {"round": round, "how": str(how)}
+        case trace.EvaluationCanceled(rounds, members):  # The reason may quote a metric.
+            text = f"the shared evaluation after {rounds} rounds was canceled; the trace says why"
+            return logging.WARNING, text, {"rounds": rounds, "members": list(members)}
         case Refused(who, reason):
             return logging.WARNING, f"refused {who}: {reason}", {"who": who, "reason": reason}
         case Waiting(round, missing, needed, seconds, training):

@@ -19,7 +19,7 @@ from p2pfl.node.monitoring.health import Page, Remembered, text_page
 from p2pfl.node.monitoring.status_file import PRESENCES, Progress
 
 CONTENT_TYPE = CONTENT_TYPE_PLAIN_0_0_4
-IN_ROUNDS = (State.TRAINING, State.AVERAGING, State.SETTLING)
+IN_ROUNDS = (State.TRAINING, State.AVERAGING, State.EVALUATING, State.SETTLING)
 """The states in which a peer takes part in rounds."""
 UNKNOWN = "unknown"
 GOSSIP = "gossip"

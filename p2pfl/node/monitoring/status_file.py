@@ -123,6 +123,8 @@ class Progress(Settings):
         until = "" if self.waits_until is None else f", until {time_text(self.waits_until)}"
         if self.state == State.LINKING:
             return f"waits for {names} to start{until}"
+        if self.state == State.EVALUATING:
+            return f"waits for {names} to evaluate{until}"
         if self.waits_for_training and self.is_ahead:
             return f"waits for {names} to catch up{until}"
         verb = "train" if self.waits_for_training else "connect"

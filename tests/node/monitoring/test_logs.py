@@ -54,7 +54,7 @@ def test_every_kind_of_event_is_described_or_left_out_on_purpose() -> None:
         for kind in get_args(Event)
         if describe(kind(**{field.name: _example(field.type) for field in fields(kind)})) is None
     }
-    assert left_out == {"Evaluated"}
+    assert left_out == {"Evaluated", "SharedEvaluated"}
 
 
 def _example(kind: Any) -> Any:
