@@ -228,7 +228,7 @@ class EvaluatingMachine(GroupMachine):
         return effects
 
     def _sums(self, before: int, carried: ModelState) -> Sums[Evaluation]:
-        """The sums of one evaluation. This runs in a thread."""
+        """Make the sums of one evaluation. This runs in a thread."""
         evaluator = self._sharing.evaluator
         rounds = carried.released + 1
         model = digest(carried.base)

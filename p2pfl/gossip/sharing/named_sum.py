@@ -49,7 +49,7 @@ class Summing:
 
 
 class Withheld(Exception):
-    """This member has no values for a sum. The message says why, and stays with the member."""
+    """A member has no values for a sum. The message says why, and stays with the member."""
 
 
 class Cause(StrEnum):
@@ -101,7 +101,7 @@ class NamedSum(Generic[Outcome, Kept]):
 
     Args:
         summing: who takes part.
-        id: names the sum.
+        sum_id: names the sum.
         sums: begins the sums anew. It runs once all keys are here, and must yield the same values each time.
         store: writes their outcome durably, with the hash chain.
         earlier: the outcomes that earlier starts have stored.
@@ -117,13 +117,13 @@ class NamedSum(Generic[Outcome, Kept]):
     def __init__(
         self,
         summing: Summing,
-        id: bytes,
+        sum_id: bytes,
         sums: Callable[[], Sums[Outcome]],
         store: Callable[[bytes, Outcome], Kept],
         earlier: Sequence[Answered] = (),
     ) -> None:
-        party = replace(summing.party, charter=id)
-        self.id = id
+        party = replace(summing.party, charter=sum_id)
+        self.id = sum_id
         # A study limits starts, because each gives a cheater another answer. Here each gives the same sum of the rest.
         self.machine = StudyMachine(party, summing.suite, self._study, summing.entropy, earlier, max_starts=MAX_ROUND)
         self._me = party.me

@@ -98,12 +98,12 @@ class AfterStatistics:
 
     Args:
         machine: the training's.
-        id, chain: those of the sum of statistics.
+        sum_id, chain: those of the sum of statistics.
     """
 
-    def __init__(self, machine: m.Machine, id: bytes, chain: bytes) -> None:
+    def __init__(self, machine: m.Machine, sum_id: bytes, chain: bytes) -> None:
         self._machine = machine
-        self._agreed = JobMessage(id, Round(0), Topic.AGREED, chain)
+        self._agreed = JobMessage(sum_id, Round(0), Topic.AGREED, chain)
 
     def handle(self, input: m.Input, now: Seconds) -> list[m.Effect]:
         """See `p2pfl.core.machine.Machine`."""

@@ -25,6 +25,7 @@ from p2pfl.learning.own_judgment import Losses, losses_of_mean, losses_of_rows
 from p2pfl.learning.task import make_model
 from p2pfl.learning.tensor_codec import decode
 from p2pfl.learning.vector import assign, flatten, load_model, save_model
+from p2pfl.node.disk.charter_file import load_charter
 from p2pfl.node.disk.due_comparison import read_due
 from p2pfl.node.disk.home import Home
 from p2pfl.node.disk.run_files import BEST_FILE, MODEL_FILE
@@ -33,6 +34,7 @@ from p2pfl.node.disk.store import read_bytes, replace_durably
 from p2pfl.node.jobs.training.ending import NOT_JUDGED, mark_unjudged
 from p2pfl.node.jobs.training.script_task import HELLO_FILE
 from p2pfl.node.jobs.training.setup import Peer
+from p2pfl.node.jobs.training.shared_metrics import SharedMetrics
 
 SPACING = 1.1
 """After a judgment in round r, the next is after round `SPACING` * r. Each may cost a pass over the data."""
@@ -253,6 +255,19 @@ class OwnBest:
             return None
 
 
+def _match_fetched(peer: Peer) -> str:
+    """Give a fetched model its shared metrics, and the personal layers that they are of. Return any warning."""
+    path = peer.home.run_path / MODEL_FILE
+    evaluated, warnings = SharedMetrics(peer).end_fetched()
+    if evaluated is None:
+        return mark_unjudged(peer.home, "its script missed the end, and this peer has no shared metrics of that model")
+    warning = "; ".join(warnings)
+    load_model(path, peer.trainer.model)
+    assign(peer.trainer.model, evaluated)
+    save_model(path, peer.trainer.model, metadata_in(path) | ({"warning": warning} if warning else {}))
+    return warning
+
+
 def judge_fetched(home: Home, signer: Signer | None = None) -> str:
     """Judge the final model that a member has fetched from the others, because it missed the end of the training.
 
@@ -263,6 +278,8 @@ def judge_fetched(home: Home, signer: Signer | None = None) -> str:
     """
     path = home.run_path / MODEL_FILE
     try:
+        if load_charter(home.charter_path).shared_metrics:
+            return _match_fetched(Peer.prepare(home, signer=signer, trains=False))
         if (hello := home.run_path / HELLO_FILE).exists():  # Only the script could evaluate, and none is connected.
             evaluates = decode(read_bytes(hello, "what the script has told"))["evaluates"]
             return mark_unjudged(home, "its script missed the end; evaluate the model yourself") if evaluates else ""

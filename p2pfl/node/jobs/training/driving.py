@@ -19,6 +19,7 @@ from p2pfl.core.machine import TimerFired, WorkFailed
 from p2pfl.core.trace import State, Waiting
 from p2pfl.gossip.group.machine import START
 from p2pfl.gossip.overlay.plan import Plan
+from p2pfl.gossip.sharing.machine import GIVE_UP
 from p2pfl.node.driver import Driver, Hooks
 from p2pfl.node.jobs.training.recorder import Recorder
 from p2pfl.node.jobs.training.run_metrics import metrics_publisher
@@ -26,6 +27,7 @@ from p2pfl.node.jobs.training.script_absence import watch_script
 from p2pfl.node.jobs.training.script_checks import ScriptChecks
 from p2pfl.node.jobs.training.script_task import link_of
 from p2pfl.node.jobs.training.setup import Peer, TrainingMachine
+from p2pfl.node.jobs.training.shared_statistics import after_statistics
 from p2pfl.node.monitoring.status_file import StatusWriter
 from p2pfl.node.network.discovery import address_signer
 from p2pfl.node.peer_services import PeerServices
@@ -72,7 +74,7 @@ async def drive(
     addresses = peer.chartered_addresses()
     neighbors = neighbors_of(peer)
     driver = Driver(
-        machine,
+        after_statistics(machine, peer.home.run_path),
         peer.transport,
         addresses,
         peer.plan.charter,
@@ -107,6 +109,8 @@ async def drive(
             if (link := link_of(peer.federation.task.task)) is not None:
                 watch = partial(watch_script, lambda: link.is_awaited, charter.deadlines, driver)
                 nursery.start_soon(watch, recorder.status, recorder.record, stop_asked)
+            if charter.shared_metrics:
+                nursery.start_soon(_give_up_on_dropouts, driver, recorder.status, dropped_out)
             if checks is not None:
                 checks.serve(nursery, end=lambda error: driver.feed(WorkFailed(error)))
             if services is not None:
@@ -193,6 +197,15 @@ def neighbors_of(peer: Peer) -> Collection[PeerId]:
     if isinstance(plan, Plan):  # Averaging over a graph: the plan has a weight for each neighbor.
         return plan.weights
     return {plan.roster[place] for place in plan.neighbors}
+
+
+async def _give_up_on_dropouts(driver: Driver, status: StatusWriter, dropped_out: Callable[[], set[str]]) -> None:
+    """Cancel an evaluation that waits for a member that will never come."""
+    while True:
+        await trio.sleep(POLL_SECONDS)
+        progress = status.progress
+        if progress.state == State.EVALUATING and progress.waiting and dropped_out():
+            driver.feed(TimerFired(GIVE_UP))
 
 
 async def _stop_on_signal(driver: Driver, patience: float, asked: trio.Event) -> None:

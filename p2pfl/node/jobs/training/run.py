@@ -54,6 +54,7 @@ from p2pfl.node.jobs.training.script_checks import ScriptChecks
 from p2pfl.node.jobs.training.script_steps import metrics_after
 from p2pfl.node.jobs.training.script_task import link_of, saved_names
 from p2pfl.node.jobs.training.setup import Peer, TrainingMachine
+from p2pfl.node.jobs.training.shared_metrics import SharedMetrics
 from p2pfl.node.memory import keeping_blocks, mapped, return_large_blocks
 from p2pfl.node.monitoring.logs import logging_to
 from p2pfl.node.monitoring.status_file import STATUS_FILE, StatusWriter
@@ -177,6 +178,8 @@ class _Run:
         trainer_state: the trainer's state from the checkpoint that it resumed from.
         remarks: lines for the trace, on problems that were worked around while the files were opened.
         best: keeps the model that did best on this member's held-out data, in case the last one is much worse.
+            None if shared metrics choose the model.
+        shared: evaluates averages with the other members; None unless the charter shares metrics.
         recorder: writes the run's events to the trace, the status file and the log.
         untrained: the vector before any training: the initial one, with a table's statistics once they are averaged.
         finished: the machine's last event; None until it has ended.
@@ -188,7 +191,8 @@ class _Run:
     latest: _LatestModel
     trainer_state: bytes | None
     remarks: tuple[str, ...]
-    best: OwnBest
+    best: OwnBest | None
+    shared: SharedMetrics | None
     recorder: Recorder
     untrained: Vector
     finished: PeerFinished | None = None
@@ -224,21 +228,28 @@ class _Run:
         every = config.history_every  # The history keeps the model of one in so many rounds.
         history = files.enter_context(_open_history(run_path / HISTORY_FILE, every, model.nbytes, checkpoint.round))
         status = StatusWriter(run_path / STATUS_FILE)
+        shared = SharedMetrics(peer) if peer.federation.charter.shared_metrics else None
+        if shared is not None:
+            peer = replace(peer, sharing=shared.sharing())
         machine = peer.machine(initial, opened.resume)
         latest = _LatestModel(model, checkpoint.round, history, every)
 
         metrics = metrics_of(peer, status, opened.checkpoints)
-        best = OwnBest(peer)
+        best = None if shared is not None and shared.chooses_model else OwnBest(peer)
         contributors = Contributors(run_path / CONTRIBUTORS_FILE, peer.started.member)
         group_plan = peer.plan if isinstance(peer.plan, GroupPlan) else None
         rounds = RoundLog(run_path, peer.federation.charter, peer.started.member, group_plan, opened.resume)
         recorder = Recorder(peer, trace, status, metrics, contributors, rounds, watch)
-        return cls(peer, opened.checkpoints, machine, latest, trainer_state, tuple(remarks), best, recorder, initial)
+        return cls(
+            peer, opened.checkpoints, machine, latest, trainer_state, tuple(remarks), best, shared, recorder, initial
+        )
 
     async def to_end(self, dropped_out: Callable[[], set[str]]) -> Ended:
         """Run to the end, and save the model."""
         self.recorder.record_start(Round(self.latest.rounds), self.remarks)
         ended = await self._take_part(dropped_out)
+        if self.shared is not None and self.shared.close():
+            ended = ended._replace(is_training=True)
         self._end(is_training=ended.is_training)
         return ended
 
@@ -257,6 +268,8 @@ class _Run:
             """Record an event of the machine."""
             if checks is not None:
                 checks.note_event(event)
+            if self.shared is not None:
+                self.shared.note(event)
             if isinstance(event, PeerFinished):
                 self.finished = event  # Recorded after the model is saved, so readers of the event find the model.
             elif isinstance(event, Refused):  # The machine knows a member by its id, and people by its name.
@@ -328,11 +341,17 @@ class _Run:
             reason = why_no_average(peer.federation.charter, self.recorder.rounds.last_failure)
             self.recorder.record(replace(finished, outcome="failed", agreed=False, reason=reason))
             raise NoAverage(reason)
+        if is_done and self.shared is not None:
+            evaluated = self.shared.evaluated_model(self._final_average())
+            self.latest.vector = self.latest.vector if evaluated is None else evaluated
         if is_training:  # A thread still uses the trainer's model, so no model can be evaluated.
             chosen = Chosen(self.latest.vector, earlier=None, warnings=())
         else:
             chosen = self._choose_model(is_done=is_done)
-        warning = "; ".join(filter(None, (finished.reason, *chosen.warnings)))
+        warnings = (finished.reason, *chosen.warnings)
+        if is_done and self.shared is not None:
+            warnings += self.shared.end(self._final_average(), chosen.model)
+        warning = "; ".join(filter(None, warnings))
         self._save_chosen(chosen, warning)
         save_average(peer, self.machine.last_average)
         if is_done:
@@ -341,10 +360,16 @@ class _Run:
         has_common_model = finished.agreed and chosen.earlier is None
         self.recorder.record(replace(finished, agreed=has_common_model, reason=warning))
 
+    def _final_average(self) -> Vector:
+        last = self.machine.last_average
+        return self.untrained if last is None else last.vector
+
     def _choose_model(self, *, is_done: bool) -> Chosen:
         """Return the model to end with, and record its metrics. `is_done` says whether all rounds were made."""
         metrics = metrics_after(self.latest.rounds, self.peer.trainer, self.latest.vector)
-        chosen = self.best.choose(self.latest.vector, metrics.get("loss"), is_done=is_done)
+        chosen = Chosen(self.latest.vector, earlier=None, warnings=())
+        if self.best is not None:
+            chosen = self.best.choose(self.latest.vector, metrics.get("loss"), is_done=is_done)
         if chosen.earlier is not None:  # The model of an earlier round replaces the last one.
             metrics = self.peer.trainer.evaluate(chosen.model)
         self.recorder.record(Evaluated(self.latest.rounds, metrics))

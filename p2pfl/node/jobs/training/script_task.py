@@ -16,7 +16,6 @@ from torch import Tensor, nn
 
 from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.core.terms import AveragingTerms
 from p2pfl.learning.constants import constants_of, tensors_of
 from p2pfl.learning.raw_torch import raw_of, tensor_of
 from p2pfl.learning.record import note, record_of
@@ -27,7 +26,7 @@ from p2pfl.learning.trainers.make_trainer import verify_terms
 from p2pfl.node.disk.run_owner import has_finished
 from p2pfl.node.disk.store import KEY_MODE, is_held, make_folder, read_bytes, write_atomic
 from p2pfl.node.jobs.training.script_channel import SCRIPT
-from p2pfl.node.jobs.training.script_link import ScriptLink
+from p2pfl.node.jobs.training.script_link import ScriptLink, Summer
 from p2pfl.node.jobs.training.script_messages import (
     Hello,
 )
@@ -40,7 +39,7 @@ _SMALL_CONSTANTS = 1 << 20
 """Up to so many bytes of constants stay in a member's result, which is then a whole model."""
 
 
-def with_script(task: Task, charter: Charter, run: Path, *, trains: bool) -> Task:
+def with_script(task: Task, charter: Charter, run: Path, *, trains: bool, summer: Summer | None = None) -> Task:
     """Return the task that a peer trains. If a script makes its steps, wait until that has connected.
 
     Args:
@@ -48,6 +47,7 @@ def with_script(task: Task, charter: Charter, run: Path, *, trains: bool) -> Tas
         charter: the charter.
         run: the peer's run folder.
         trains: False if the peer only reads its state. Then it needs no script.
+        summer: answers the script's `secure_sum`.
 
     Raises:
         InvalidConfig: a script cannot train under this charter.
@@ -68,19 +68,19 @@ def with_script(task: Task, charter: Charter, run: Path, *, trains: bool) -> Tas
     is_locked_by_another_peer = is_held(run)
     if is_locked_by_another_peer or has_finished(run, charter):
         return task  # The run will refuse to begin, and say why.
-    link = _wait_for_script(run, script_pid, charter.averaging)
+    link = _wait_for_script(run, script_pid, charter, summer)
     joined.accept_hello(link.hello, link)
     return joined
 
 
-def _wait_for_script(run: Path, script_pid: str | None, averaging: AveragingTerms) -> ScriptLink:
+def _wait_for_script(run: Path, script_pid: str | None, charter: Charter, summer: Summer | None) -> ScriptLink:
     """Return the link once a script has connected, and store its hello. A peer that a script started ends with it."""
     if script_pid is None:
         sys.stderr.write("waiting for a script that calls p2pfl.join\n")
     else:
         threading.Thread(target=_end_with, args=(int(script_pid),), daemon=True).start()
     make_folder(run)
-    link = ScriptLink(run, averaging)
+    link = ScriptLink(run, charter.averaging, charter.shared, summer)
     own = {name: tensor_of(raw) for name, raw in link.hello.tensors.items()}
     stored: dict[str, object] = {"own": own, "examples": link.hello.examples, "evaluates": link.hello.evaluates}
     write_atomic(run / HELLO_FILE, encode(stored, "the script's model"), KEY_MODE)

@@ -5,6 +5,7 @@ Groups and secure aggregation get a `GroupPlan`, and plain gossip on a fixed gra
 
 import os
 import time
+from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from typing import Protocol
 
@@ -13,7 +14,7 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.ids import PeerId
 from p2pfl.core.machine import Machine, Vector
 from p2pfl.core.terms import ABSENT
-from p2pfl.core.trace import PeerStarted
+from p2pfl.core.trace import Event, PeerStarted
 from p2pfl.core.upload_log import Resume
 from p2pfl.core.vector_layout import VectorLayout
 from p2pfl.crypto.keyring import Keyring, Signer
@@ -27,6 +28,7 @@ from p2pfl.gossip.norm_bound import bound_for
 from p2pfl.gossip.overlay.machine import PeerMachine
 from p2pfl.gossip.overlay.plan import Plan
 from p2pfl.gossip.round.secure_sum import MaskTerms
+from p2pfl.gossip.sharing.machine import EvaluatingMachine, Sharing
 from p2pfl.learning.task import Data, Task
 from p2pfl.learning.trainers.step_size import honest_step
 from p2pfl.learning.trainers.trainer import Trainer
@@ -39,6 +41,7 @@ from p2pfl.node.disk.seed_file import seed_for
 from p2pfl.node.jobs.training.kept_split import for_training
 from p2pfl.node.jobs.training.member_data import data_of, member_weight, noisy_count, trainer_of
 from p2pfl.node.jobs.training.script_task import link_of, with_script
+from p2pfl.node.jobs.training.shared_statistics import SharedStatistics
 from p2pfl.node.network.site import Site
 from p2pfl.node.network.transport import PeerTransport
 
@@ -98,6 +101,7 @@ class Peer:
         count: the number of its training examples or persons plus noise, if the charter hides the true one; else None.
         notes: for the user, one line on each unusual thing in how this member's files were read.
         is_served: whether it runs in a process of `p2pfl serve`, which does all that is not training.
+        sharing: how it shares metrics, once its run has opened their files; None if it shares none.
     """
 
     home: Home
@@ -114,10 +118,17 @@ class Peer:
     notes: tuple[str, ...] = ()
     is_served: bool = False
     count: int | None = None
+    sharing: Sharing | None = None
 
     @classmethod
     def prepare(
-        cls, home: Home, transport: PeerTransport | None = None, signer: Signer | None = None, *, trains: bool = True
+        cls,
+        home: Home,
+        transport: PeerTransport | None = None,
+        signer: Signer | None = None,
+        *,
+        trains: bool = True,
+        watch: Callable[[Event], None] = lambda _: None,
     ) -> "Peer":
         """Check a member's folder, and load everything that its peer needs.
 
@@ -126,7 +137,8 @@ class Peer:
             transport: given by `p2pfl serve`, which owns the network. By default the peer makes its own.
             signer: given by `p2pfl serve`, which owns the keys. By default they are read from the folder.
             trains: whether the peer is going to train. If a user's script makes its steps, it then waits here until
-                that script has connected.
+                that script has connected, and sums its statistics with the other members.
+            watch: is told whom that sum waits for.
 
         Raises:
             InvalidConfig: something in the folder is missing or wrong.
@@ -139,8 +151,12 @@ class Peer:
         identity = signer.identity
         member = own_membership(home, charter, identity)
 
+        def network() -> PeerTransport:
+            return transport or _own_transport(home, charter, signer, _VALUE_BYTES * charter.model.parameters)
+
+        statistics = SharedStatistics(home, charter, signer, network, watch)
         member_task = federation.of_member(home.data).task.task
-        task = with_script(member_task, charter, home.run_path, trains=trains)
+        task = with_script(member_task, charter, home.run_path, trains=trains, summer=statistics.totals)
         federation = federation.with_task(task)
         # If the table has changed since this run began, its rows stay in their former training or held-out part.
         data = for_training(data_of(home, charter, task), home.run_path, charter, home.data)
@@ -188,11 +204,13 @@ class Peer:
         """Return the peer's protocol, at round 0 or where `resume` says.
 
         There are three: `GroupMachine` averages in changing groups, `StarMachine` with masks among the neighbors in a
-        fixed graph, and `PeerMachine` among such neighbors without masks.
+        fixed graph, and `PeerMachine` among such neighbors without masks. `EvaluatingMachine` extends the first.
         """
         if not isinstance(self.plan, GroupPlan):
             return PeerMachine(self.plan, initial, resume, self.weight)
         keyring = Keyring(self.signer, self.federation.charter)
+        if self.sharing is not None:
+            return EvaluatingMachine(self.sharing, self.plan, keyring, initial, resume, self.masks(), self.weight)
         if self.plan.graph is None:
             return GroupMachine(self.plan, keyring, initial, resume, self.masks(), self.weight)
         # After the training, the peers bring their models together by plain gossip, which needs a plan of its own.

@@ -1,0 +1,192 @@
+"""The peer's side of shared metrics: asks the script, stores what it says, and names the final model's evaluation."""
+
+import threading
+import time
+from collections.abc import Callable
+from functools import partial
+from typing import NamedTuple, TypeVar, cast
+
+import numpy as np
+import torch
+from safetensors.torch import load_file
+
+from p2pfl.core.ids import PeerId
+from p2pfl.core.machine import Vector
+from p2pfl.core.text import counted
+from p2pfl.core.trace import EvaluationCanceled, Event, SharedEvaluated
+from p2pfl.gossip.round.chunks import digest
+from p2pfl.gossip.sharing.history import Evaluation, History
+from p2pfl.gossip.sharing.machine import Sharing
+from p2pfl.gossip.sharing.named_sum import Withheld
+from p2pfl.learning.constants import tensors_of
+from p2pfl.learning.vector import assign
+from p2pfl.node.disk.evaluation_files import EvaluationFiles
+from p2pfl.node.disk.run_files import AVERAGE_FILE
+from p2pfl.node.disk.shared_values import OWN_METRICS, Values, read_values, write_values
+from p2pfl.node.jobs.training.script_steps import ScriptSteps
+from p2pfl.node.jobs.training.script_task import link_of, warn_script
+from p2pfl.node.jobs.training.setup import Peer
+from p2pfl.node.jobs.training.shared_statistics import begin_summing, sum_timeout
+
+Answer = TypeVar("Answer")
+
+POLL_SECONDS = 0.1
+NO_METRICS = "the final model has no metrics over all members{why}; an evaluation job with --continue gives them"
+NOT_BEST = (
+    "the final model is not the best by {monitor}, the average after {rounds}{why}; p2pfl export --best has that one"
+)
+NO_BEST = "no evaluation gave a finite {monitor} over all members, so the final model is the last average"
+INITIAL_IS_BEST = (
+    "no average was better by {monitor} than the initial model, so that is the final model; check the learning rate "
+    "and training.monitor_mode"
+)
+
+
+class _Measured(NamedTuple):
+    """The model that is being evaluated, and until when a missing script is awaited for it."""
+
+    rounds: int
+    model: Vector
+    is_last: bool
+    until: float
+
+
+class SharedMetrics:
+    """The `Evaluator` of a peer whose charter shares metrics.
+
+    Attributes:
+        chooses_model: whether the shared metrics alone decide on the final model, and not this member's own loss.
+    """
+
+    _measured: _Measured
+    _results: Values
+
+    def __init__(self, peer: Peer) -> None:
+        charter = peer.federation.charter
+        training = charter.training
+        self._peer = peer
+        self._run = peer.home.run_path
+        self._steps = cast("ScriptSteps", peer.trainer.steps)
+        self._history = History(training.monitor, training.mode, training.patience)
+        self._files = EvaluationFiles(self._run, peer.plan.charter, self._history)
+        self._asking = threading.Lock()
+        self._is_closed = False
+        self._canceled: EvaluationCanceled | None = None
+        self.chooses_model = training.monitor is not None or charter.is_evaluation
+
+    def sharing(self) -> Sharing:
+        """Count a new start, and return what the machine needs."""
+        charter = self._peer.federation.charter
+        summing = begin_summing(charter, PeerId(self._peer.started.peer), self._run)
+        return Sharing(summing, 1 if charter.shared is None else charter.shared.every, self._history, self)
+
+    def measure(self, rounds: int, average: Vector, average_digest: bytes, *, is_last: bool) -> Values:
+        """See `Evaluator.measure`. Two totals for one model would show by what this member's data has changed."""
+        torch.set_num_threads(self._peer.home.config.threads)
+        model = self._peer.trainer.model_after(average, mixed=False)  # as for the final model
+        seconds = sum_timeout(self._peer.federation.charter) if is_last else 0.0
+        self._measured = _Measured(rounds, model, is_last, time.monotonic() + seconds)
+        model_digest = average_digest if model is average else digest(model)
+        about = {"rounds": str(rounds), "average": average_digest.hex(), "model": model_digest.hex()}
+        sent = read_values(self._run / OWN_METRICS)
+        if sent is not None and sent.about["model"] == about["model"]:
+            return sent.values
+        if sent is not None and (sent.about["average"] == about["average"] or int(sent.about["rounds"]) > rounds):
+            raise Withheld("it may have sent other values for this average before")
+        answer = self._ask(partial(self._steps.shared_values, model, rounds))
+        if answer.withheld:
+            raise Withheld(answer.withheld)
+        values = dict(answer.values)
+        write_values(self._run / OWN_METRICS, values, about)
+        return values
+
+    def compute(self, totals: Values) -> dict[str, float]:
+        """See `Evaluator.compute`."""
+        self._results = dict(self._ask(partial(self._steps.pooled, totals, self._measured.rounds)))
+        return {name: float(value.item()) for name, value in self._results.items() if value.size == 1}
+
+    def store(self, evaluation: Evaluation) -> Evaluation:
+        """See `Evaluator.store`."""
+        may_be_final = evaluation.is_best or self._measured.is_last
+        return self._files.store(evaluation, self._results, self._measured.model if may_be_final else None)
+
+    def _ask(self, question: Callable[[], Answer | None]) -> Answer:
+        """Return the script's answer. For the last evaluation, wait for a script that has ended to be started again."""
+        link = link_of(self._peer.federation.task.task)
+        while link is not None:
+            with self._asking:
+                if self._is_closed:
+                    break
+                answer = question()
+            link.is_awaited = answer is None and time.monotonic() < self._measured.until
+            if answer is not None:
+                return answer
+            if not link.is_awaited:
+                break
+            time.sleep(POLL_SECONDS)
+        raise Withheld("its script does not run")
+
+    def note(self, event: Event) -> None:
+        """Take an event of the machine."""
+        if isinstance(event, SharedEvaluated):
+            self._canceled = None
+            self._files.complete_latest()
+        elif isinstance(event, EvaluationCanceled):
+            self._canceled = event
+            warn_script(self._peer.federation.task.task, event.text())
+
+    def close(self) -> bool:
+        """Ask the script nothing further. Return whether a thread still waits for its answer."""
+        self._is_closed = True
+        return self._asking.locked()
+
+    def evaluated_model(self, average: Vector) -> Vector | None:
+        """Return the final average with the personal layers that it was evaluated with; None if they are not stored."""
+        evaluation = self._evaluation_of(average)
+        return None if evaluation is None else self._files.model_of(evaluation)
+
+    def end(self, average: Vector, model: Vector) -> tuple[str, ...]:
+        """Note which evaluation is of the final `model`, which has come of `average`. Return warnings about it."""
+        evaluation = self._evaluation_of(average)
+        evaluated = self.evaluated_model(average)
+        if evaluated is None:  # The last rounds have failed, so an earlier evaluation has become the last.
+            sent = read_values(self._run / OWN_METRICS)
+            is_evaluated = sent is not None and sent.about["model"] == digest(model).hex()
+        else:
+            is_evaluated = np.array_equal(evaluated, model)
+        return self._end_with(evaluation if is_evaluated else None)
+
+    def end_fetched(self) -> tuple[Vector | None, tuple[str, ...]]:
+        """Do `evaluated_model` and `end` for a member that has missed the end, and fetched the final average."""
+        fetched = load_file(self._run / AVERAGE_FILE)
+        history = self._history
+        for evaluation in filter(None, (history.best, history.latest, history.pending)):
+            if (model := self._files.model_of(evaluation)) is None:
+                continue
+            assign(self._peer.trainer.model, model)
+            tensors = tensors_of(self._peer.trainer.model)
+            if all(torch.equal(tensors[name].to(tensor), tensor) for name, tensor in fetched.items()):
+                if evaluation is history.pending:
+                    history.add(evaluation)
+                    self._files.complete_latest()
+                return model, self._end_with(evaluation)
+        return None, self._end_with(None)
+
+    def _evaluation_of(self, average: Vector) -> Evaluation | None:
+        wanted = digest(average)
+        return next(
+            (each for each in (self._history.best, self._history.latest) if each and each.digest == wanted), None
+        )
+
+    def _end_with(self, final: Evaluation | None) -> tuple[str, ...]:
+        self._files.mark_final(final)
+        monitor = self._history.monitor
+        best = self._history.best
+        why = "" if self._canceled is None else f", since {self._canceled.text()}"
+        if monitor is None or not self._peer.plan.rounds:
+            return (NO_METRICS.format(why=why),) if final is None else ()
+        if best is None:
+            return (NO_BEST.format(monitor=monitor),)
+        if final is not best:
+            return (NOT_BEST.format(monitor=monitor, rounds=counted(best.rounds, "round"), why=why),)
+        return () if best.rounds else (INITIAL_IS_BEST.format(monitor=monitor),)
