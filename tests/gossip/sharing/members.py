@@ -2,12 +2,15 @@
 
 import itertools
 from dataclasses import replace
+from types import SimpleNamespace
 from unittest.mock import patch
 
 import numpy as np
+import pytest
 
 from p2pfl.core.machine import Emit
 from p2pfl.core.trace import PeerFinished, SharedEvaluated
+from p2pfl.core.wire import JobMessage
 from p2pfl.crypto.suite import suite
 from p2pfl.gossip.exact_sum.party import Party
 from p2pfl.gossip.round.chunks import digest
@@ -19,7 +22,7 @@ from p2pfl.node.disk.shared_values import evaluations_in
 from p2pfl.simulation import standard
 from p2pfl.simulation.case import Case
 from p2pfl.simulation.chance import stream
-from p2pfl.simulation.faults import Schedule
+from p2pfl.simulation.faults import Crash, Schedule
 
 PATIENCE = 60.0
 
@@ -37,6 +40,7 @@ class Member:
     def __init__(self, place, run, scores):
         self.place, self.run, self.scores = place, run, scores
         self.withholds = ()
+        self.shift = 0.0
         self.tamper = lambda effects: effects
         self.starts = itertools.count()
         self.averages, self.totals = {}, {}
@@ -82,19 +86,23 @@ class Training:
         self._history = History(monitor, "max", patience)
         self._every = every
 
-    def _machine(self, plan, *rest):
+    def _machine(self, plan, keyring, initial, *rest):
         member = self.members[plan.me]
         start = next(member.starts)
         names = dict(zip(plan.roster, plan.names, strict=True))
         party = Party(plan.charter, plan.roster[plan.me], names, start=start, patience=PATIENCE)
         summing = Summing(party, suite("aes"), stream(self.case.seed, f"{plan.me}/{start}").randbytes)
         member.files = EvaluationFiles(member.run, plan.charter, replace(self._history))
-        member.machine = _Machine(Sharing(summing, self._every, member.files.history, member), plan, *rest)
+        member.machine = _Machine(
+            Sharing(summing, self._every, member.files.history, member), plan, keyring, initial + member.shift, *rest
+        )
         return member.machine
 
     def run(self, director=None):
         with patch.object(standard, "GroupMachine", self._machine), patch("os.fsync"):
             self.network = standard.standard_network(self.case, director=director)
+            if not self.case.rounds:  # An evaluation job may fail, which the invariants of a training forbid.
+                self.network._machines.checks = ()
             self.network.run(600)
         return self
 
@@ -117,3 +125,25 @@ class Training:
                 parts = [values_of(place, member.averages[rounds]) for place in range(len(self.members))]
                 assert member.totals[rounds]["counts"].tolist() == sum(part["counts"] for part in parts).tolist()
                 np.testing.assert_allclose(member.totals[rounds]["sum"], sum(part["sum"] for part in parts), rtol=1e-15)
+
+
+def quick_if(is_quick, *values):
+    return pytest.param(*values, marks=() if is_quick else pytest.mark.long)
+
+
+def is_of_sum(effect, before, topic):
+    """Return whether an effect sends such a message in the evaluation `before` a round; None for any sum."""
+    message = getattr(effect, "message", None)
+    return isinstance(message, JobMessage) and message.topic == topic and before in (None, message.charter[-1])
+
+
+def crash_at(before, topic, sent=0, restart_after=3):
+    """Return a director that kills member 1 once, when it has `sent` so many such messages."""
+
+    def direct(network, peer, input, effects):
+        found = [at for at, effect in enumerate(effects) if is_of_sum(effect, before, topic)]
+        if peer.place != 1 or peer.incarnation or not found:
+            return ()
+        return [([*found, len(effects)][min(sent, len(found))], Crash(network.now, 1, restart_after))]
+
+    return SimpleNamespace(step=direct)

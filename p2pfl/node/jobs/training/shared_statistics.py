@@ -8,13 +8,11 @@ from functools import partial
 from pathlib import Path
 
 import trio
-from safetensors.numpy import load
 
 from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig, RoundFailed
 from p2pfl.core.ids import PeerId
 from p2pfl.core.machine import Machine
-from p2pfl.core.terms.shared import TOTALS_FILE
 from p2pfl.core.trace import Event, ScriptBack, ScriptLost, State, StateChanged
 from p2pfl.crypto.keyring import Signer
 from p2pfl.crypto.suite import suite
@@ -34,7 +32,8 @@ from p2pfl.node.disk.shared_values import (
     write_values,
 )
 from p2pfl.node.disk.state_file import checkpoint_paths
-from p2pfl.node.disk.store import is_held, read_bytes, sha256_of
+from p2pfl.node.disk.store import is_held
+from p2pfl.node.disk.totals_file import carried_totals
 from p2pfl.node.disk.warnings_file import add_warning
 from p2pfl.node.driver import Driver, Hooks
 from p2pfl.node.jobs.machine_job import NoTraining
@@ -44,6 +43,7 @@ from p2pfl.node.network.discovery import address_signer
 from p2pfl.node.network.transport import PeerTransport
 
 POLL_SECONDS = 0.2
+ALL_PAIRS = "for this sum all members must reach each other, not only neighbors: check that with p2pfl doctor"
 _AGREED = "agreed"
 """In the metadata of the totals, once they are final: the id of their sum; empty if they are an earlier job's."""
 
@@ -95,11 +95,11 @@ class SharedStatistics:
         """
         warnings = self._warnings(values)
         stored = read_values(self.home.run_path / TOTALS)
-        shared = self.charter.shared
         if stored is not None and _AGREED in stored.about:
             totals = stored.values
-        elif shared is not None and shared.totals is not None:
-            totals = self._take_carried(shared.totals)
+        elif (carried := carried_totals(self.charter, self.home.charter_path.parent)) is not None:
+            totals = carried
+            write_values(self.home.run_path / TOTALS, totals, {_AGREED: ""})
         else:
             totals = self._sum(values, None if stored is None else bytes.fromhex(stored.about["chain"]), is_gone)
         return Totals(totals, warnings)
@@ -117,15 +117,6 @@ class SharedStatistics:
         add_warning(run, changed)
         return [changed]
 
-    def _take_carried(self, sha256: str) -> Values:
-        path = self.home.charter_path.parent / TOTALS_FILE
-        what = "the totals of the earlier job"
-        if sha256_of(path, what) != sha256:
-            raise InvalidConfig(f"{path}: is not the file that the job names; copy it from another member")
-        totals = load(read_bytes(path, what))
-        write_values(self.home.run_path / TOTALS, totals, {_AGREED: ""})
-        return totals
-
     def _sum(self, values: Values, stored_chain: bytes | None, is_gone: Callable[[], bool]) -> Values:
         run = self.home.run_path
         if is_held(run):  # by this peer's training
@@ -139,7 +130,8 @@ class SharedStatistics:
         try:
             trio.run(self._drive, machine, is_gone)
         except RoundFailed as error:
-            raise RoundFailed(f"p2pfl.secure_sum: {error}") from error
+            on_graph = "" if self.charter.averaging.topology == "groups" else f"; {ALL_PAIRS}"
+            raise RoundFailed(f"p2pfl.secure_sum: {error}{on_graph}") from error
         finally:
             (run / STATUS_FILE).unlink(missing_ok=True)
             self.watch(ScriptLost("the sum of statistics has ended"))
