@@ -6,6 +6,7 @@ import re
 import select
 import sys
 from contextlib import suppress
+from pathlib import Path
 
 import typer
 
@@ -73,13 +74,26 @@ def _answer(seconds: float) -> str:
     line = b""
     with suppress(OSError):  # `nohup` leaves an input that cannot be read.
         while len(line) < _LINE_BYTES and not line.endswith(b"\n") and select.select([descriptor], [], [], seconds)[0]:
-            if not line and _CALLERS_LINE.match(_peek(descriptor).lstrip()):
+            if not line and _is_for_caller(_peek(descriptor).lstrip()):
                 break
             byte = os.read(descriptor, 1)  # Further lines may be for the next command.
             if not byte:
                 break
             line += byte
     return line.decode(errors="replace")
+
+
+def _is_for_caller(text: bytes) -> bool:
+    """Return whether input is no answer, but the next item of a shell's loop over jobs or member folders."""
+    from p2pfl.node.disk.home import CONFIG_FILE
+
+    line = os.fsdecode(text.partition(b"\n")[0].strip())
+    if line.lower() in ("", "n", "no", "y", "yes"):
+        return False
+    with suppress(OSError):
+        if Path(line, CONFIG_FILE).is_file():
+            return True
+    return _CALLERS_LINE.match(text) is not None
 
 
 def _peek(descriptor: int) -> bytes:

@@ -63,3 +63,17 @@ def test_a_late_no_to_the_second_question_counts(pipe):
     pipe.write(b"n\n")
     with pytest.raises(InvalidConfig):
         questions.verify_no_late_refusal()
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux can look into a pipe")
+def test_a_member_folder_is_no_answer_unless_it_is_named_like_one(pipe, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    for name in ("no", "north"):
+        (tmp_path / name).mkdir()
+        (tmp_path / name / "peer.toml").touch()
+    pipe.write(b"no\nnorth\n")
+    pipe.close()
+    with pytest.raises(InvalidConfig, match="is not yes"):
+        Consent(yes=False).ask("approve it?")
+    Consent(yes=False).ask("approve it?")
+    assert sys.stdin.read() == "north\n"
