@@ -206,7 +206,7 @@ def _refuse_training_options(context: typer.Context, kind: str) -> None:
 
 def _run_jobs(kind: str, path: Path, may_number: bool, suite: str, seed: int) -> None:
     """Run the demo of `--vertical`, `--study` or `--page`. `kind` is the option's name, and that of its module."""
-    from p2pfl.demo.run import first_free
+    from p2pfl.node.disk.new_folder import first_free
 
     if seed < 0:
         raise InvalidConfig("--seed must not be negative")
@@ -252,8 +252,8 @@ def _run_liars(path: Path, may_number: bool, *, debug: bool, liar: str, **settin
     """Run one federation in which nobody lies, and one for each lie; print what came of each as soon as it is known."""
     from p2pfl.demo.liar import DEMO_LIES, HONEST, run_liar, verify_lie
     from p2pfl.demo.liar_text import finding_lines
-    from p2pfl.demo.run import first_free
     from p2pfl.demo.settings import DemoSettings
+    from p2pfl.node.disk.new_folder import first_free
 
     if settings["chaos"]:
         raise InvalidConfig("--liar with --chaos: a fault would hide what an attack does; leave out one of them")

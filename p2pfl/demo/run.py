@@ -17,7 +17,6 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
 from dataclasses import asdict, replace
 from functools import partial
-from itertools import count
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -46,6 +45,7 @@ from p2pfl.learning.credit import TABLE
 from p2pfl.learning.task import load_task, read_data
 from p2pfl.node.charter.noise_terms import with_noise
 from p2pfl.node.disk.charter_file import CHARTER_FILE, load_charter
+from p2pfl.node.disk.new_folder import first_free, make_if_missing
 from p2pfl.node.disk.run_files import PEERS_FOLDER
 from p2pfl.node.disk.store import write_atomic
 from p2pfl.tables.draft import with_scales
@@ -96,11 +96,11 @@ def prepare_demo(path: Path, settings: DemoSettings, numbered: bool = False) -> 
         path = first_free(path)
         is_new_folder = True
     else:
-        is_new_folder = _make_folder(path)
+        is_new_folder = make_if_missing(path)
         if not is_new_folder and any(path.iterdir()):
             raise InvalidConfig(f"{path}: is not empty; choose another folder")
     # Two demos may find the same empty folder; only one of them can create the subfolder.
-    if not _make_folder(path / PEERS_FOLDER):
+    if not make_if_missing(path / PEERS_FOLDER):
         raise InvalidConfig(f"{path}: another run has just started there; choose another folder")
     try:
         return _prepare(path, settings)
@@ -108,21 +108,6 @@ def prepare_demo(path: Path, settings: DemoSettings, numbered: bool = False) -> 
         if is_new_folder:
             shutil.rmtree(path)
         raise
-
-
-def first_free(path: Path) -> Path:
-    """Make and return the first folder of `path`, `path`-2, `path`-3 ... that is not there."""
-    names = (path if number == 1 else path.with_name(f"{path.name}-{number}") for number in count(1))
-    return next(name for name in names if _make_folder(name))
-
-
-def _make_folder(path: Path) -> bool:
-    """Make a folder; return whether it was not there."""
-    try:
-        path.mkdir()
-    except FileExistsError:
-        return False
-    return True
 
 
 def _prepare(path: Path, settings: DemoSettings) -> LocalFederation:

@@ -4,8 +4,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from p2pfl.core.errors import InvalidConfig
-from p2pfl.demo.run import first_free
+from p2pfl.node.disk.new_folder import empty_folder, first_free
 from p2pfl.node.disk.store import exclusive, is_held
 
 DEFAULT_FOLDER = Path("runs/trial")
@@ -20,16 +19,9 @@ def trial_folder(wanted: Path | None) -> Iterator[Path]:
     Raises:
         InvalidConfig: `wanted` has other files.
     """
-    if wanted is None:
-        DEFAULT_FOLDER.parent.mkdir(exist_ok=True)
-        folder = first_free(DEFAULT_FOLDER)
-    else:
-        folder = wanted
-        if folder.name and (folder / UNFINISHED).exists() and not is_held(folder, UNFINISHED):
-            folder.replace(first_free(folder.with_name(f"{folder.name}-failed")))
-        folder.mkdir(parents=True, exist_ok=True)
-        if any(folder.iterdir()):
-            raise InvalidConfig(f"--run {folder}: is not empty; choose another folder")
+    if wanted is not None and wanted.name and (wanted / UNFINISHED).exists() and not is_held(wanted, UNFINISHED):
+        wanted.replace(first_free(wanted.with_name(f"{wanted.name}-failed")))
+    folder = empty_folder(wanted, DEFAULT_FOLDER)
     with exclusive(folder, "another trial has just started there; choose another folder", UNFINISHED):
         yield folder
         (folder / UNFINISHED).unlink()
