@@ -156,3 +156,42 @@ def test_no_process_outlives_the_command(how, code):
     trial.send_signal(how)
     assert "Traceback" not in output_of(trial, code)
     until(lambda: not has_descendants())
+
+
+SITES = """
+import sys
+import numpy as np
+import p2pfl
+
+values = p2pfl.partition(np.array({"n": [1.0] * 2, "s": [4.0] * 3, "e": [7.0] * 5, "w": [2.0]}[sys.argv[1]]))
+total = p2pfl.secure_sum({"count": len(values)})
+model = {"w": np.zeros(1, np.float32)}
+
+def evaluate(model):
+    return {"mse": np.mean((model["w"][0] - values) ** 2), "examples": len(values)}
+
+with p2pfl.join(model=model, evaluate=evaluate) as federation:
+    for round in federation:
+        model["w"] += values.mean() / 2
+(federation.output / "count").write_text(str(total["count"]))
+"""
+
+
+def test_weighted_sites_stop_at_the_model_that_is_best_over_all_examples():
+    Path("train.py").write_text(SITES)
+    stopping = ["--set", "training.monitor=mse", "--set", "training.patience=2"]
+    output_of(start("--sites", "n,s,e", "--weighted", *stopping, "--run", "trial", "--", "{site}"))
+    result = json.loads(Path("trial/comparison.json").read_text())
+    assert (result["best_round"], result["shared"]["mse"]["rounds"]) == (2, [0, 1, 2, 3, 4])
+    assert load_file("trial/model.safetensors")["w"] == pytest.approx(4.9, rel=1e-3)
+    assert result["shared"]["mse"]["last"] == pytest.approx(29.5 - 4.9**2, rel=1e-3)
+    of_site = {row: metrics["mse"]["last"] for row, metrics in result["sites"]["n"].items()}
+    assert of_site == {"local-only": 0, "federated": pytest.approx(3.9**2, rel=1e-3)}
+    assert not result["warnings"]
+
+
+def test_sites_on_a_ring_pool_their_statistics():
+    Path("train.py").write_text(SITES)
+    options = ["--sites", "n,s,e,w", "--topology", "ring", "--rounds", "2", "--run", "trial"]
+    assert "--continue JOB --rounds 0" in output_of(start(*options, "--", "{site}"))
+    assert [Path(f"trial/{row}-s/output/count").read_text() for row in ("local-only", "federated")] == ["3", "11"]

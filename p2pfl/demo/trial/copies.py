@@ -64,6 +64,12 @@ class Record:
     finished: PeerFinished | None = None
     last_metrics: dict[str, float] = field(default_factory=dict)
     """Those of its peer's last model. A peer that ends while the copy still trains cannot evaluate that."""
+    best_round: int | None = None
+    """The rounds of the model that a baseline keeps by `training.monitor`."""
+    statistics: dict[str, Any] = field(default_factory=dict)
+    shareable: dict[str, Any] = field(default_factory=dict)
+    withheld: str = ""
+    """The first copy's `[shared.statistics]` and `[shared.metrics]`, and why it could not share the latter."""
 
     def note_of_peer(self, event: Event) -> None:
         """Take in an event from the trace of the copy's peer."""
@@ -136,7 +142,7 @@ class Copy:
         with self._log.open(errors="replace") as file:
             yield from file
 
-    def _note(self, event: Mapping[str, Any]) -> None:
+    def _note(self, event: Mapping[str, Any]) -> None:  # noqa: PLR0912 - one case for each event
         record = self.record
         match event["event"]:
             case "arrived":
@@ -149,6 +155,12 @@ class Copy:
                 record.splits.append(Split(event["count"], event["alpha"], event["digest"]))
             case "evaluated":
                 record.curve[event["rounds"]] = event["metrics"]
+                record.best_round = event["best_round"]
+            case "summed":
+                record.statistics = event["statistics"]
+            case "described":
+                record.shareable = event["metrics"]
+                record.withheld = event["withheld"]
             case "trained":
                 record.rounds = event["rounds"]
                 record.steps = event["steps"]
@@ -173,7 +185,7 @@ class Copy:
             return f"was ended by signal {-code}, {signal.strsignal(-code)}"
         if code:
             return f"ended with exit code {code}"
-        if not self.record.gates:
+        if "join" not in self.record.gates:
             return (
                 "ended without joining; write `with p2pfl.join(model=model) as federation:` and "
                 "`for epoch in federation:`, or give its trainer p2pfl's callback"

@@ -4,13 +4,16 @@ import math
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
+from pathlib import Path
 
 from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.terms import TrainingTerms
 from p2pfl.demo.trial.copies import Record
 from p2pfl.demo.trial.gossip import Gossip
 from p2pfl.node.jobs.training.improvement import LEAST_GAIN
-from p2pfl.node.script.comparison import Comparison, Curve, is_best_when_low
+from p2pfl.node.script.comparison import Comparison, Curve, is_best_when_low, local_only
+from p2pfl.node.script.federated_metrics import own_metrics_in
 
 CLIP_MARGIN = 2
 """The suggested `clip_norm` over the largest update of the trial. A guess."""
@@ -96,6 +99,17 @@ def federated_curve(federated: Sequence[Record], rounds: int) -> Curve:
     return curve | {end: mean_of([record.last_metrics for record in last])}
 
 
+def kept_metrics(records: Sequence[Record]) -> dict[str, float]:
+    """Return the mean metrics of the models with which baselines have ended."""
+    return mean_of([record.curve[record.best_round or max(record.curve)] for record in records])
+
+
+def site_rows(local: Record, run: Path, training: TrainingTerms) -> Comparison:
+    """Return a site's baseline, beside the metrics in its peer's run folder."""
+    federated = own_metrics_in(run, training) or Comparison({"federated": {training.rounds: {}}})
+    return local_only(local.curve, local.best_round).beside(federated)
+
+
 def clip_doubt(charter: Charter, federated: Sequence[Record], curve: Curve) -> str:
     """Return why the updates of honest real members may be much longer than the trial's; empty if they are not.
 
@@ -144,7 +158,9 @@ def site_doubts(local: Mapping[str, Record]) -> list[str]:
 def doubts(centralized: Record, local: Sequence[Record]) -> list[str]:
     """Return the reasons why the baselines may not be comparable."""
     reasons = []
-    for name, value in centralized.curve[0].items():
+    # With its own statistics, each baseline scales even the same test data in its own way.
+    initial = {} if centralized.statistics else centralized.curve[0]
+    for name, value in initial.items():
         values = [record.curve[0].get(name, value) for record in local]
         others = [each for each in values if not math.isclose(each, value, rel_tol=1e-4, abs_tol=1e-7)]
         if others and math.isfinite(value) and not _TIMING.search(name):

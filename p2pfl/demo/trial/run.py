@@ -7,8 +7,9 @@ their loops in turn, a federated one last, so that a file which all save afterwa
 import os
 import shutil
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -17,7 +18,9 @@ import tomlkit
 from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig, RoundFailed
 from p2pfl.core.settings import merged
+from p2pfl.core.terms.shared import EXAMPLES
 from p2pfl.core.terms.task import MAX_NAMES
+from p2pfl.core.trace import Event, SharedEvaluated
 from p2pfl.demo.launcher import Launcher, describe
 from p2pfl.demo.local_federation import LocalFederation
 from p2pfl.demo.signals import interrupted_by_signals
@@ -32,9 +35,11 @@ from p2pfl.demo.trial.results import (
     each_once,
     federated_curve,
     finishers,
+    kept_metrics,
     mean_curve,
     mean_of,
     site_doubts,
+    site_rows,
     start_warnings,
     verify_same_data,
     weighting_notes,
@@ -42,6 +47,7 @@ from p2pfl.demo.trial.results import (
 )
 from p2pfl.demo.trial.settings import TrialSettings
 from p2pfl.demo.trial.shared_files import shared_files
+from p2pfl.demo.trial.sharing import job_terms, sharing_hints, trial_terms
 from p2pfl.gossip.overlay.topology import overlay_of
 from p2pfl.learning.loading.weights import some
 from p2pfl.node.charter.new_charter import INITIAL_FILE
@@ -52,8 +58,8 @@ from p2pfl.node.disk.start_file import add_constants, link
 from p2pfl.node.disk.store import write_atomic
 from p2pfl.node.disk.trial_files import JOB_FILE, START_FILE
 from p2pfl.node.jobs.training.ending import result_warnings
-from p2pfl.node.jobs.training.job_file import SECTIONS
-from p2pfl.node.script.comparison import Comparison, Curve
+from p2pfl.node.script.comparison import ALL_SITES, Curve, until
+from p2pfl.node.script.federated_metrics import best_round_in, best_round_note, shared_metrics_in
 from p2pfl.node.script.peer_link import read_terms
 from p2pfl.node.script.runner import command_for
 from p2pfl.node.script.trial.role import Mode, Role
@@ -61,6 +67,7 @@ from p2pfl.node.script.trial.role import Mode, Role
 POLL_SECONDS = 0.1
 QUIET_SECONDS = 15
 MODES: tuple[Mode, ...] = ("local-only", "federated", "centralized")
+BASELINES: tuple[Mode, ...] = ("local-only", "centralized")
 
 
 class Trial:
@@ -99,12 +106,14 @@ class Trial:
         with interrupted_by_signals(), self._cleanup:
             first = self._start("local-only" if self._settings.sites else "centralized", 0)
             first_join = time.time_ns()  # What the script has downloaded until here is no output.
-            federation = self._found_federation([first.record], constant=[])
-            warnings = self._run_sites_alone(first) if self._settings.sites else self._run_baselines(first)
+            federation = self._look_at_script(first)
+            warnings = self._run_sites_alone() if self._settings.sites else self._run_baselines(first)
             baselines = [first.record, *self._records("local-only")]
-            constant = sorted(set.intersection(*(record.unchanged for record in baselines)))
-            if constant or self._settings.weighted:
-                federation = self._found_federation(baselines, self._nameable(constant))
+            unchanged = sorted(set.intersection(*(record.unchanged for record in baselines)))
+            constant = self._nameable(unchanged)
+            if unchanged or self._settings.weighted:
+                federation = self._found_federation(baselines, constant)
+            self._write_job(baselines, constant)
             self._store_constants_once()
             self._run_federation(federation)
         warnings += start_warnings(first.record, self._records("federated")[1], first.role.name)
@@ -112,27 +121,36 @@ class Trial:
         add_constants(self._folder / INITIAL_FILE, self._folder / MODEL_FILE)
         last_to_leave = next(copy for copy in self._copies if copy.role.mode == "federated")
         files = shared_files(Path.cwd(), first_join, last_to_leave.role.opened_at("leave"), last_to_leave.role.name)
-        return self._result(federation, files.notes, [*warnings, *files.warnings])
+        hints = sharing_hints(load_charter(self._folder / CHARTER_FILE), first.record)
+        result = self._result(federation, [*files.notes, *hints], [*warnings, *files.warnings])
+        return self._with_shared(result, self._result_run(federation))
 
     def _found_federation(self, baselines: Sequence[Record], constant: list[str] | None) -> LocalFederation:
-        """Write the peers' folders, and the job's file for `p2pfl propose --like`."""
+        """Write the peers' folders and their charter, by what these copies have reported so far."""
         settings = self._settings
-        terms = {**settings.terms, "averaging": settings.averaging}
-        job: dict[str, Any] = {"name": settings.script.name, "task": "script", "start": START_FILE}
+        terms = trial_terms(settings, baselines[0])
+        if settings.weighted:
+            terms = merged({"averaging": weighting_terms(_most_examples(baselines))}, terms)
+        return create_peers(self._folder, settings.peers, terms, settings.seed, constant, sites=settings.sites)
+
+    def _write_job(self, baselines: Sequence[Record], constant: list[str] | None) -> None:
+        """Write the job's file for `p2pfl propose --like`."""
+        job: dict[str, Any] = {"name": self._settings.script.name, "task": "script", "start": START_FILE}
         if constant is not None:
             job["constant"] = constant
-        if settings.weighted:
-            counts = [record.examples or 0 for record in baselines]
-            if not all(counts):
-                raise InvalidConfig(
-                    "--weighted needs the number of examples; call p2pfl.partition before p2pfl.join, "
-                    "or give that examples="
-                )
-            terms = merged({"averaging": weighting_terms(max(counts))}, terms)
-            job["weighted"] = max(counts)
-        federation = create_peers(self._folder, settings.peers, terms, settings.seed, constant, sites=settings.sites)
-        job |= {key: table for key, table in settings.terms.items() if key in SECTIONS}
+        if self._settings.weighted:
+            job["weighted"] = _most_examples(baselines)
+        job |= job_terms(self._settings, baselines[0])
         write_atomic(self._folder / JOB_FILE, tomlkit.dumps(job).encode())
+
+    def _look_at_script(self, first: Copy) -> LocalFederation:
+        """Let the first copy begin, and found the federation for it. Only an evaluation shows which metrics it has."""
+        federation = self._found_federation([first.record], constant=[])
+        first.role.open("join")
+        if self._settings.shares_metrics:
+            self._wait_until(lambda: "train" in first.record.gates)
+            federation = self._found_federation([first.record], constant=[])
+            first.role.open("train")
         return federation
 
     def _nameable(self, constant: list[str]) -> list[str] | None:
@@ -151,7 +169,6 @@ class Trial:
 
     def _run_baselines(self, centralized: Copy) -> list[str]:
         """Run the baselines, if the script allows a comparison. Return warnings about that."""
-        centralized.role.open("join")
         record = centralized.record
         # A script may partition as late as in its first round.
         self._wait_until(lambda: bool(record.curve and (record.splits or record.rounds)))
@@ -169,9 +186,8 @@ class Trial:
         self._run_local_only(range(self._settings.peers))
         return doubts(record, self._records("local-only"))
 
-    def _run_sites_alone(self, first: Copy) -> list[str]:
+    def _run_sites_alone(self) -> list[str]:
         """Run each site's baseline. Even without metrics, that shows its number of examples and constant buffers."""
-        first.role.open("join")
         self._run_local_only(range(1, self._settings.peers))
         return site_doubts(dict(zip(self._settings.sites, self._records("local-only"), strict=True)))
 
@@ -193,15 +209,28 @@ class Trial:
         launcher.start()
         self._wait_until(lambda: all((home.run_path / SOCKET_FILE).exists() for home in federation.homes))
         for copy in copies:
+            copy.role.open("sum")
+        self._wait_until(lambda: all("join" in copy.record.gates for copy in copies))
+        for copy in copies:
             copy.role.open("join")
         self._wait_until(lambda: not self._running())
         self._look_at_peers()  # for their last events
 
     def _start(self, mode: Mode, index: int) -> Copy:
-        """Start a copy, and return it when it has reached `p2pfl.join`."""
+        """Start a copy, and return it when it has reached `p2pfl.join`, or waits for the others in `secure_sum`."""
         settings = self._settings
         site = settings.sites[index] if settings.sites else ""
-        role = Role(str(self._folder), mode, index, settings.peers, settings.alpha, settings.seed, os.getpid(), site)
+        role = Role(
+            str(self._folder),
+            mode,
+            index,
+            settings.peers,
+            settings.alpha,
+            settings.seed,
+            os.getpid(),
+            site,
+            settings.shares_metrics,
+        )
         defaults = {
             "OMP_NUM_THREADS": str(max(1, self._cores // settings.peers)),
             "PYTHONHASHSEED": str(settings.seed),  # so that a set of files or classes has one order in all copies
@@ -211,7 +240,7 @@ class Trial:
         copy = Copy(role, command_for(settings.script, settings.arguments_of(site)), defaults | self._environment)
         self._cleanup.callback(copy.stop)
         self._copies.append(copy)
-        self._wait_until(lambda: "join" in copy.record.gates)
+        self._wait_until(lambda: bool(copy.record.gates))
         return copy
 
     def _wait_until(self, is_reached: Callable[[], bool]) -> None:
@@ -232,6 +261,12 @@ class Trial:
         for record, entries in zip(self._records("federated"), self._launcher.read_new().values(), strict=True):
             for entry in entries:
                 record.note_of_peer(entry.event)
+                self._note_sharing(entry.event)
+
+    def _note_sharing(self, event: Event) -> None:
+        if isinstance(event, SharedEvaluated) and event.rounds > self._rounds_shown.get(ALL_SITES, 0):
+            self._rounds_shown[ALL_SITES] = event.rounds
+            self._show_metrics(ALL_SITES, event.rounds, event.metrics)
 
     def _let_one_leave(self) -> None:
         running = self._running()
@@ -248,7 +283,7 @@ class Trial:
         for copy in self._copies:
             if copy.role.mode == "centralized" or (copy.role.mode == "local-only" and (copy.has_ended or is_quiet)):
                 self._show_round(copy.role.name, [copy.record])
-        if federated := self._records("federated"):
+        if (federated := self._records("federated")) and not self._settings.shares_metrics:
             self._show_round("federated", federated)
 
     def _show_round(self, name: str, records: Sequence[Record]) -> None:
@@ -261,9 +296,12 @@ class Trial:
                 metrics = mean_of([record.curve.get(each, {}) for record, each in zip(records, reached, strict=True)])
             else:
                 metrics = mean_of([record.curve.get(rounds, {}) for record in records])
-            figures = "".join(f"  {metric} {value:#.4g}" for metric, value in metrics.items())
-            width = len("local-only-") + max(map(len, self._settings.sites), default=2)
-            self._tell(f"{name:<{width}} round {rounds} of {self._rounds}{figures}")
+            self._show_metrics(name, rounds, metrics)
+
+    def _show_metrics(self, name: str, rounds: int, metrics: Mapping[str, float]) -> None:
+        figures = "".join(f"  {metric} {value:#.4g}" for metric, value in metrics.items() if metric != EXAMPLES)
+        width = len("local-only-") + max(map(len, self._settings.sites), default=2)
+        self._tell(f"{name:<{width}} round {rounds} of {self._rounds}{figures}")
 
     def _running(self) -> list[Copy]:
         return [copy for copy in self._copies if not copy.has_ended]
@@ -305,14 +343,32 @@ class Trial:
             warnings=[*warnings, *attendance.warnings, *each_once(of_peers)],
             clip_doubt=clip_doubt(charter, records, curves["federated"]),
             gossip=gossip,
-            sites={site: Comparison(self._curves_of(index)) for index, site in enumerate(self._settings.sites)},
+            sites={
+                site: site_rows(self._records("local-only")[index], runs[site], charter.training)
+                for index, site in enumerate(self._settings.sites)
+            },
         )
 
-    def _curves_of(self, site: int) -> dict[str, Curve]:
-        return {
-            "local-only": self._records("local-only")[site].curve,
-            "federated": federated_curve([self._records("federated")[site]], self._rounds),
-        }
+    def _with_shared(self, result: Result, run: Path) -> Result:
+        """Add the metrics over all sites, and let the rows show the models that `training.monitor` has chosen."""
+        training = self._settings.training
+        shared = shared_metrics_in(run, training)
+        best_round = best_round_in(run, training)
+        kept: dict[str, dict[str, float]] = {}
+        if training.monitor is not None:
+            kept = {mode: kept_metrics(self._records(mode)) for mode in BASELINES if self._records(mode)}
+        if shared is None or best_round is None:
+            return replace(result, shared=shared, kept=kept)
+        kept["federated"] = {metric: result.last("federated", metric) for metric in result.metrics}
+        curve = until(mean_curve(self._records("federated")), max(shared.curves["federated"]))
+        return replace(
+            result,
+            curves={**result.curves, "federated": curve},
+            kept=kept,
+            shared=shared,
+            best_round=best_round,
+            notes=[best_round_note(training, best_round), *result.notes],
+        )
 
     def _gossip(self, charter: Charter) -> Gossip:
         labels = self._settings.labels
@@ -328,3 +384,12 @@ class Trial:
             distances=distances,
             settling=last_round - self._rounds,
         )
+
+
+def _most_examples(baselines: Sequence[Record]) -> int:
+    counts = [record.examples or 0 for record in baselines]
+    if not all(counts):
+        raise InvalidConfig(
+            "--weighted needs the number of examples; call p2pfl.partition before p2pfl.join, or give that examples="
+        )
+    return max(counts)

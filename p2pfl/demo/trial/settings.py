@@ -36,6 +36,7 @@ class TrialSettings:
     seed: int = 0
     weighted: bool = False
     sites: Sequence[str] = ()
+    share_metrics: bool = False
 
     def __post_init__(self) -> None:
         for key, value in self.terms.items():
@@ -49,6 +50,10 @@ class TrialSettings:
         if self.alpha is not None and not (math.isfinite(self.alpha) and self.alpha > 0):
             raise InvalidConfig(f"--alpha is {self.alpha}; give a number above 0, such as 0.5 (skewed) or 100 (alike)")
         self._verify_sites()
+        if recorded := self.terms.get("shared", {}).keys() - {"every"}:
+            raise InvalidConfig(f"--set shared.{min(recorded)}: a trial records that list; set only shared.every")
+        if self.terms.get("shared") and not self.shares_metrics:
+            raise InvalidConfig("--set shared.every applies only to shared metrics; add --share-metrics")
         validate(SecurityTerms, self.terms.get("security", {}), "security")
         topology = self.averaging.get("topology", "groups")
         if topology != "edges":
@@ -106,4 +111,14 @@ class TrialSettings:
     @property
     def rounds(self) -> int:
         """The number of training rounds."""
-        return validate(TrainingTerms, self.terms["training"], "--set training").rounds
+        return self.training.rounds
+
+    @property
+    def training(self) -> TrainingTerms:
+        """The charter's `[training]`."""
+        return validate(TrainingTerms, self.terms["training"], "--set training")
+
+    @property
+    def shares_metrics(self) -> bool:
+        """Whether the user has asked for shared metrics, or for a best model, which needs them."""
+        return self.share_metrics or self.training.monitor is not None

@@ -21,6 +21,10 @@ _HIGHER_IS_BETTER = re.compile(
 )
 
 
+def until(curve: Curve, last: int) -> Curve:
+    return {rounds: metrics for rounds, metrics in curve.items() if rounds <= last}
+
+
 def is_best_when_low(metric: str) -> bool:
     return _LOWER_IS_BETTER.search(metric.lower()) is not None
 
@@ -60,6 +64,10 @@ class Comparison:
             return min(values, default=None)
         return max(values, default=None) if _HIGHER_IS_BETTER.search(metric.lower()) else None
 
+    def beside(self, other: "Comparison") -> "Comparison":
+        """Return the rows of both."""
+        return Comparison({**self.curves, **other.curves}, kept={**self.kept, **other.kept})
+
     def cell(self, row: str, metric: str) -> str:
         last = f"{self.last(row, metric):#.4g}"
         best = self.best(row, metric)
@@ -76,6 +84,11 @@ class Comparison:
             "rounds": list(series),
             "values": [_finite(value) for value in series.values()],
         }
+
+
+def local_only(curve: Curve, best_round: int | None) -> Comparison:
+    """Return the row of one site's baseline, which has ended with its last model, or with that of `best_round`."""
+    return Comparison({"local-only": curve}, kept={} if best_round is None else {"local-only": curve[best_round]})
 
 
 def table_of(parts: Mapping[str, Comparison]) -> list[str]:

@@ -89,7 +89,11 @@ class Terms:
 
 def read_terms(path: Path) -> Terms:
     """Return the terms of a charter's file. Raises `InvalidConfig` if it or its initial model cannot be read."""
-    text = read_text(path, "the charter")
+    return terms_of(read_text(path, "the charter"), path)
+
+
+def terms_of(text: str, path: Path) -> Terms:
+    """Return the terms of a charter as if it were stored at `path`. Raises as `read_terms` does."""
     charter = parse_charter(text, str(path))
     model = charter.model
     initial = path.parent / model.file

@@ -16,6 +16,7 @@ from p2pfl.learning.raw_tensor import RawTensor
 from p2pfl.learning.tensor_names import running_statistics
 from p2pfl.node.disk.charter_file import CHARTER_FILE
 from p2pfl.node.disk.run_files import PEERS_FOLDER
+from p2pfl.node.disk.shared_values import Values
 from p2pfl.node.disk.trial_files import START_FILE
 from p2pfl.node.jobs.training.script_messages import (
     Answer,
@@ -27,7 +28,7 @@ from p2pfl.node.script.frameworks import has_several_ranks, is_torch_model
 from p2pfl.node.script.matching import is_personal
 from p2pfl.node.script.peer_link import Link, Load, Terms, open_link, read_terms
 from p2pfl.node.script.saving import save_model
-from p2pfl.node.script.trial.baseline import BaselineLink
+from p2pfl.node.script.trial.baseline import BaselineLink, baseline_sum
 from p2pfl.node.script.trial.buffer_watch import BufferWatch
 from p2pfl.node.script.trial.role import Role
 from p2pfl.node.script.trial.seeding import seed_generators
@@ -66,6 +67,15 @@ def open_trial_link(role: Role, weights: Weights, examples: int | None) -> Itera
         yield link
 
 
+def trial_sum(role: Role, values: Values) -> Values:
+    """Return the totals of `secure_sum` in a trial. A federated copy waits until all peers have started."""
+    if role.mode != "federated":
+        return baseline_sum(role, values)
+    role.wait_at("sum")
+    with open_link(Path(role.trial, PEERS_FOLDER, role.peer), job=None) as link:
+        return link.secure_sum(values)
+
+
 def _checksums(weights: Weights) -> dict[str, int]:
     return {key: zlib.crc32(tensor.data.data) for key, tensor in weights.read(weights.shapes()).items()}
 
@@ -100,6 +110,12 @@ class TrialLink:
 
     def terms(self) -> Terms:
         return self._inner.terms()
+
+    def secure_sum(self, values: Values) -> Values:
+        return self._inner.secure_sum(values)
+
+    def final_metrics(self) -> Values:
+        return self._inner.final_metrics()
 
     def connect(self) -> bool:
         return self._inner.connect()

@@ -11,12 +11,14 @@ TRIAL = "P2PFL_TRIAL"
 """The environment variable with a copy's `Role`, as JSON."""
 OUTPUT = "P2PFL_OUTPUT"
 """The environment variable with the folder for a copy's own files."""
+ALONE = "P2PFL_ALONE"
+"""The environment variable with the folder of `p2pfl run --alone`, in which a script has an output but no role."""
 EVENTS_FILE = "events.jsonl"
 POLL_SECONDS = 0.05
 
 Mode = Literal["local-only", "federated", "centralized"]
-Gate = Literal["join", "leave"]
-"""Where a copy waits for its turn: before its first round, and after its last."""
+Gate = Literal["sum", "join", "train", "leave"]
+"""Where a copy waits for its turn: in `secure_sum`, in `join`, after its first evaluation, and after its last round."""
 
 
 @dataclass(frozen=True)
@@ -39,6 +41,7 @@ class Role:
     seed: int
     launcher: int
     site: str = ""
+    shares_metrics: bool = False
 
     @property
     def name(self) -> str:
@@ -93,6 +96,13 @@ class Role:
     def opened_at(self, gate: Gate) -> int:
         """Return when an open gate was opened, in nanoseconds by the file system's clock."""
         return (self.folder / f".{gate}").stat().st_mtime_ns
+
+
+def own_output() -> Path | None:
+    """Return the folder that keeps the files of a trial's copy, or of `--alone`, apart from others; else None."""
+    if (role := own_role()) is not None:
+        return role.output
+    return Path(os.environ[OUTPUT]) if ALONE in os.environ else None
 
 
 def own_role() -> Role | None:

@@ -1,0 +1,45 @@
+"""Turns what a trial's first copy has described of its shared values into the terms of the trial and of the job."""
+
+from typing import Any
+
+from p2pfl.core.charter import Charter
+from p2pfl.core.settings import merged
+from p2pfl.demo.trial.copies import Record
+from p2pfl.demo.trial.settings import TrialSettings
+from p2pfl.node.jobs.training.job_file import SECTIONS
+
+_OF_MONITOR = ("monitor", "monitor_mode", "patience")
+
+
+def trial_terms(settings: TrialSettings, first: Record) -> dict[str, Any]:
+    """Return the tables of the trial's charter. Before the first evaluation, they lack what needs its metrics."""
+    terms = {**settings.terms, "averaging": settings.averaging}
+    shared = dict(terms.pop("shared", {}))
+    metrics = first.shareable if settings.shares_metrics else {}
+    if first.statistics or metrics:
+        terms["shared"] = shared | {"statistics": first.statistics, "metrics": metrics}
+    if settings.training.monitor is not None and not metrics:
+        terms["training"] = {key: value for key, value in terms["training"].items() if key not in _OF_MONITOR}
+    return terms
+
+
+def job_terms(settings: TrialSettings, first: Record) -> dict[str, Any]:
+    """Return keys of the job's file. They also list metrics that stayed local, so that a proposal can share them."""
+    terms = {key: table for key, table in settings.terms.items() if key in SECTIONS}
+    if first.statistics:
+        terms = merged(terms, {"shared": {"statistics": first.statistics}})
+    if first.shareable:
+        terms = merged(terms, {"share_metrics": settings.shares_metrics, "shared": {"metrics": first.shareable}})
+    return terms
+
+
+def sharing_hints(charter: Charter, first: Record) -> list[str]:
+    """Say how to get metrics over all sites, if the script has some and they have stayed local."""
+    if charter.shared_metrics or not any(first.curve.values()):
+        return []
+    if charter.averaging.topology == "groups" and charter.privacy is None:
+        how = "add --share-metrics"
+    else:
+        how = "follow the job with an evaluation: propose --continue JOB --rounds 0"
+    obstacle = f"; but {first.withheld}" if first.withheld else ""
+    return [f"each member will see only its own metrics; for exact ones over all sites, {how}{obstacle}"]
