@@ -28,6 +28,12 @@ TRAININGS = {
     "Training with record-level DP": SAFE,
     "Training with member-level DP": NOISY_SUMS,
     "Training without DP": PLAIN,
+    "Evaluation of a script's model": {
+        **PLAIN,
+        "task": {"source": "script", "sha256": "0" * 64},
+        "training": {"rounds": 0},
+        "shared": {"metrics": {"loss": {}}},
+    },
 }
 STUDY_ROWS = {
     "DP analytics": [EACH[kind] for kind in NOISY],

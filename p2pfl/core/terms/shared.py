@@ -27,6 +27,7 @@ EXAMPLES = "examples"
 TOTALS_FILE = "totals.safetensors"
 """The totals of the statistics by name, beside a charter that has `shared.totals`."""
 
+TotalType = Literal["int64", "float64"]
 Mode = Literal["min", "max"]
 _USUAL_WORDS: Mapping[Mode, str] = {
     "min": "loss error err mse rmse mae mape nll logloss bce perplexity ppl wer cer brier ece",
@@ -66,7 +67,7 @@ class SharedValue(Settings):
     """
 
     shape: Annotated[tuple[Annotated[int, Field(ge=1, le=2**53)], ...], Field(strict=False, max_length=8)] = ()
-    type: Literal["int64", "float64"]
+    type: TotalType
 
     @property
     def size(self) -> int:
@@ -80,7 +81,7 @@ class SharedMetric(Settings):
     Attributes:
         kind: the name of its class in torchmetrics, or `mean` for a plain number that is weighted by `examples`.
         states: the states of that class, by name. Members learn their totals, and not only the metric.
-        thresholds: the hash of its thresholds, which must be equal at all members. None if it has none.
+        thresholds: the hash of its thresholds and other arguments, which must be equal at all members. None for none.
     """
 
     kind: Annotated[str, Field(pattern=r"^[\w.]{1,200}$")] = MEAN

@@ -129,6 +129,12 @@ def own_steps(examples: int, batch_size: int, local_steps: int, steps_max: int) 
     return max(local_steps, min(examples // batch_size, steps_max))
 
 
+def without_monitor(training: Mapping[str, Any]) -> dict[str, Any]:
+    """Return `[training]` without a monitor, and without its patience, which alone would share losses."""
+    unused = ("monitor", "monitor_mode", "patience") if training.get("monitor") else ()
+    return {key: value for key, value in training.items() if key not in unused}
+
+
 def can_stop(values: Mapping[str, Any]) -> bool:
     """Return whether a charter with these settings can have `training.patience`."""
     training = values.get("training", {})

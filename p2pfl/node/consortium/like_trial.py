@@ -9,11 +9,11 @@ from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.settings import merged, parse_toml, validate
 from p2pfl.core.terms import SecurityTerms, TrainingTerms
+from p2pfl.core.terms.training import without_monitor
 from p2pfl.node.charter.inherited_clip import changes_of_updates
 from p2pfl.node.disk.charter_file import CHARTER_FILE, load_charter
 from p2pfl.node.disk.store import read_text
 from p2pfl.node.disk.trial_files import JOB_FILE, RESULT_FILE, START_FILE
-from p2pfl.node.jobs.training.draft_shared import without_monitor
 
 
 def names_trial(like: str) -> bool:

@@ -51,9 +51,8 @@ class RoundLines:
                         figures = metrics_text(metrics, self._means)
                         best = "; the best so far" if is_best else ""
                         yield f"over all members after {counted(rounds, 'round')}: {figures}{best}"
-                    case EvaluationCanceled(rounds, members, reason):
-                        who = f" ({', '.join(members)})" if members else ""
-                        yield f"no metrics over all members after {counted(rounds, 'round')}: {reason}{who}"
+                    case EvaluationCanceled() as canceled:
+                        yield canceled.text()
 
     def _release(self, metrics: Mapping[str, float]) -> Iterator[str]:
         if (ended := self._pending) is None:

@@ -19,7 +19,7 @@ MAX_PRINTED = 25
 
 def means_of(charter: Charter) -> list[str]:
     """Return the names of the metrics that are means of the members' figures, and so may not be the pooled ones."""
-    return [name for name, metric in charter.shared_metrics.items() if metric.is_mean]
+    return [name for name, metric in charter.shared_metrics.items() if metric.is_mean or metric.kind == "WeightedMean"]
 
 
 def metrics_text(results: Mapping[str, Any], means: Collection[str]) -> str:

@@ -9,6 +9,7 @@ from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.settings import merged
 from p2pfl.core.terms.shared import TOTALS_FILE
+from p2pfl.core.terms.training import without_monitor
 from p2pfl.node.disk.run_files import RUN_FOLDER
 from p2pfl.node.disk.store import sha256_of, write_atomic
 from p2pfl.node.disk.totals_file import totals_content
@@ -56,12 +57,6 @@ def with_sharing(values: Mapping[str, Any], given: JobFile, *, is_script: bool) 
     if any(shared.values()):
         values["shared"] = shared
     return _as_evaluation(values, given) if is_evaluation else values
-
-
-def without_monitor(training: Mapping[str, Any]) -> dict[str, Any]:
-    """Return `[training]` without a monitor, and without its patience, which alone would share losses."""
-    unused = ("monitor", "monitor_mode", "patience") if training.get("monitor") else ()
-    return {key: value for key, value in training.items() if key not in unused}
 
 
 def _as_evaluation(values: dict[str, Any], given: JobFile) -> dict[str, Any]:
