@@ -45,6 +45,7 @@ if TYPE_CHECKING:
     from p2pfl.node.script.joined import join as join
     from p2pfl.node.script.partitioning import partition as partition
     from p2pfl.node.script.saving import save_model as save_model
+    from p2pfl.node.script.sharing.statistics import secure_sum as secure_sum
 
 __version__ = version("p2pfl-mesh")
 __all__ = [
@@ -64,6 +65,7 @@ __all__ = [
     "partition",
     "save_model",
     "save_task",
+    "secure_sum",
     "simulate",
 ]
 
@@ -82,6 +84,7 @@ _HOMES = {
     "join_flower": "p2pfl.node.script.flower",
     "partition": "p2pfl.node.script.partitioning",
     "save_model": "p2pfl.node.script.saving",
+    "secure_sum": "p2pfl.node.script.sharing.statistics",
     "ImageFolder": "p2pfl.learning.tasks.images",
     "Run": "p2pfl.lab.results.runs",
     "Scenario": "p2pfl.lab.settings.scenario",

@@ -100,7 +100,8 @@ class FlowerTask(LoopTask):
     def evaluate(self, model: nn.Module) -> dict[str, float]:
         """Let the client evaluate. Of its metrics, only numbers count."""
         if isinstance(self._client, FlowerApp):
-            return self._client.evaluate(_arrays_of(model), self.evaluate_config())
+            numbers = self._client.evaluate(_arrays_of(model), self.evaluate_config())
+            return {name: value for name, value in numbers.items() if name != "examples"}
         loss, count, metrics = self._client.evaluate(list(_arrays_of(model).values()), self.evaluate_config())
         numbers = {name: float(value) for name, value in metrics.items() if isinstance(value, Real)}
         if not count:  # Flower's default for a client without `evaluate` reports 0 examples.

@@ -63,11 +63,12 @@ class FlowerApp:
         return _like(arrays, trained), metrics.get("train_loss", metrics.get("loss"))
 
     def evaluate(self, arrays: Arrays, config: Mapping[str, Any]) -> dict[str, float]:
-        """Return the app's metrics that are numbers, with `eval_loss` as `loss`; none if it does not evaluate."""
+        """Return the app's numbers, with `eval_loss` as `loss` and `num-examples` as `examples`, if it evaluates."""
         if "evaluate.default" not in self._app._registered_funcs:
             return {}
         metrics = _numbers_in(self._reply("evaluate", arrays, config))
-        metrics.pop("num-examples", None)
+        if "num-examples" in metrics:
+            metrics["examples"] = metrics.pop("num-examples")
         if "loss" not in metrics and "eval_loss" in metrics:
             metrics["loss"] = metrics.pop("eval_loss")
         return metrics

@@ -4,15 +4,11 @@ After the script's hello, requests and answers alternate on a `Link` until the p
 one pass of the user's `for` loop. Messages have tensors by name, never by key.
 """
 
-import os
-import sys
 import warnings
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, TypeVar
-
-import numpy as np
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.terms import PrivacyTerms
@@ -21,10 +17,13 @@ from p2pfl.core.verdict import Verdict
 from p2pfl.learning.raw_tensor import RawTensor
 from p2pfl.node.jobs.training.script_messages import (
     Answer,
-    Evaluated,
     Hello,
+    Pooled,
     Train,
     Trained,
+)
+from p2pfl.node.jobs.training.script_messages import (
+    Evaluate as EvaluateRequest,
 )
 from p2pfl.node.jobs.training.verdict import judge_training
 from p2pfl.node.script.batches import Batches
@@ -35,12 +34,16 @@ from p2pfl.node.script.frameworks import link_for, weights_of
 from p2pfl.node.script.matching import match
 from p2pfl.node.script.mistake_watch import MistakeWatch
 from p2pfl.node.script.mistakes.local_weights import warn_if_local
-from p2pfl.node.script.opening import FOLDER, folder_and_job
+from p2pfl.node.script.opening import folder_and_job
 from p2pfl.node.script.partitioning import partitioned_examples, warn_of_several_lengths
 from p2pfl.node.script.peer_link import Link
+from p2pfl.node.script.sharing.evaluation import Evaluation
+from p2pfl.node.script.sharing.numbers import number_of
+from p2pfl.node.script.sharing.replaced_buffers import ReplacedBuffers
+from p2pfl.node.script.sharing.statistics import Member, joining
 from p2pfl.node.script.trial.link import open_trial_link
 from p2pfl.node.script.trial.role import own_role
-from p2pfl.node.script.weights import DefaultEvaluate, Evaluate, Weights
+from p2pfl.node.script.weights import Evaluate, Weights
 from p2pfl.node.script.window import IGNORES_WINDOW, Ranks, Window
 
 Batch = TypeVar("Batch")
@@ -75,8 +78,9 @@ def join(
             shapes of the charter's initial model, and may be on any device.
         keep: optimizers, schedules and other objects with `state_dict`, whose states survive a restart. Without
             torch: optimizers of Keras and Flax, numpy's generators, and dicts or lists of arrays.
-        evaluate: returns the metrics of a model by name, for the trace and the report. With `training.patience` it
-            must return `loss`, the mean validation loss, whose mean over the members all of them learn.
+        evaluate: returns the metrics of a model by name, as numbers or torchmetrics objects, which are then reset.
+            If the job shares them, numbers need `examples`, the size of the validation set; see `Joined.metrics`.
+            `training.patience` without `training.monitor` needs `loss`, whose mean over the members all of them learn.
         examples: the number of training examples, for `--weighted`. Default: that of `p2pfl.partition`'s result.
         job: the id of an approved job, or its beginning, to train beside `p2pfl serve`. None: that of `p2pfl run`,
             or else the charter's own training job, for which a peer is started.
@@ -95,15 +99,20 @@ def join(
     weights = weights_of(model, keep)
     digests = digests_of(same)
     role = own_role()
+    member: Member
     if role is None:
-        opening = link_for(weights, *folder_and_job(folder, job))
+        folder, job = folder_and_job(folder, job)
+        member = folder.resolve()
+        opening = link_for(weights, folder, job)
     else:
+        member = role
         opening = open_trial_link(role, weights, partitioned_examples() if examples is None else int(examples))
-    with opening as link:
+    with opening as link, joining(member) as has_summed:
         code = code_digests() if compare_code and role is None else {}  # The copies in a trial run one file.
-        federation = Joined(link, weights, evaluate, examples, digests, code)
+        federation = Joined(link, weights, evaluate, examples, digests, code, has_summed=has_summed)
         try:
             yield federation
+            federation._evaluate_without_loop()
         except BaseException as error:
             watch_of(federation).leave(has_failed=not isinstance(error, SystemExit) or bool(error.code))
             raise
@@ -126,10 +135,13 @@ class Joined:
         examples: int | None,
         digests: Mapping[str, str],
         code: Mapping[str, str] | None = None,
+        *,
+        has_summed: bool = False,
     ) -> None:
         self._link = link
         self._weights = weights
-        self._given_evaluate = evaluate
+        self._has_summed = has_summed
+        self._has_looped = False
         self._examples = examples
         self._digests = digests
         self._code = code or {}
@@ -140,7 +152,11 @@ class Joined:
         self._batches = Batches(prints=self._is_first_rank)
         self._window = Window(0, self._ranks)
         self._has_warned_of_window = False
+        self._evaluation = Evaluation(weights, evaluate, self._ranks)
         self._read_charter()
+        self._replaced = ReplacedBuffers()
+        if has_summed:
+            self._replaced.verify(self._read, link, self._terms)
         self._watch = MistakeWatch(weights, self._terms, self._key_of_name, is_first_rank=self._is_first_rank)
 
     @property
@@ -155,6 +171,15 @@ class Joined:
     def model(self, model: Any) -> None:
         self._weights.model = model
         warn_if_local(model)
+
+    @property
+    def metrics(self) -> dict[str, Any]:
+        """The shared metrics over all members' examples: floats, or numpy arrays such as a confusion matrix.
+
+        In a round they are those of the average that it began with, and after the loop those of the final model. Empty
+        if the job shares none, or not all members have evaluated that model.
+        """
+        return self._evaluation.metrics
 
     @property
     def output(self) -> Path:
@@ -206,7 +231,7 @@ class Joined:
 
     def report(self, loss: Any) -> None:
         """Tell the mean loss of this round's training, for the trace, the status and the other members."""
-        self._loss = _number(loss)
+        self._loss = number_of(loss)
 
     def __iter__(self) -> Iterator[int]:
         """Yield the number of each round, from 0, when the model has the average to train from.
@@ -214,6 +239,7 @@ class Joined:
         Numbers are skipped after an absence, and a round may come again after a restart. With `training.patience`
         the loop can end early, at all members together.
         """
+        self._has_looped = True
         self.disconnect()  # If an earlier loop was left early, this makes the peer repeat the unfinished round.
         # A peer may end early, as when the charter changes. `connect` is False only after all rounds.
         while self._link.connect():
@@ -224,6 +250,12 @@ class Joined:
             self._constants.end()
         last_model = self._link.load_last_average(self._load)
         self._watch.end_loop(self._link, last_model)
+        self._evaluation.end(self._link)
+
+    def _evaluate_without_loop(self) -> None:
+        """Take part in a job without rounds, for which a script needs no loop."""
+        if not self.rounds and self._evaluation.is_on and not self._has_looped:
+            list(self)
 
     def _answer_requests(self) -> Iterator[int]:
         """Answer the peer until it ends. For a request to train, yield the round, so that the user's loop does it."""
@@ -234,31 +266,42 @@ class Joined:
             self._constants.begin()
             for warning in request.warnings:
                 warnings.warn(f"p2pfl.join: {warning}", stacklevel=3)  # the user's `for`
+            if not isinstance(request, Train):
+                stage = self._stage_of(request) or stage
+            if isinstance(request, Pooled):
+                message = self._evaluation.compute(request, stage)
+                continue
             self._watch.note_request(request)
             if isinstance(request, Train):
                 if request.kept:  # After a restart: the saved states of the objects in `keep`, such as optimizers.
                     self._weights.restore(bytes(request.kept))
                     request.kept = b""  # frees the memory
                 self._loss = None
+                self._evaluation.begin_round(request.round)
                 self._begin_steps(request.round)
                 with self._weights.watch_round(request.round):  # warns if the script discards the average
                     yield request.round
                 self._warn_if_window_is_ignored(request.round)
                 message = self._trained(request.round)
                 self._watch.note_trained(request, message)
+                self._replaced.note_trained(request, message)
+                self._evaluation.forget()
                 stage = f"after round {request.round + 1} of {self.rounds}"
             else:
-                # After an early stop, the peer also counts rounds without training.
-                if request.after_rounds and self._terms.charter.training.patience is None:
-                    stage = f"after round {min(request.after_rounds, self.rounds)} of {self.rounds}"
-                message = Evaluated(self._metrics())
-                self._show(stage, message.metrics)
+                message = self._evaluation.evaluate(request, stage)
 
-    def _show(self, stage: str, metrics: Mapping[str, float]) -> None:
-        """Print the average's metrics under `p2pfl run --config`."""
-        if metrics and self._is_first_rank and FOLDER in os.environ:
-            figures = "  ".join(f"{name} {value:#.4g}" for name, value in metrics.items())
-            sys.stderr.write(f"p2pfl.join: {stage}: {figures}\n")
+    def _stage_of(self, request: EvaluateRequest | Pooled) -> str | None:
+        """Return which model a request is about, if the peer tells."""
+        training = self._terms.charter.training
+        if not self.rounds:
+            return "the job's model"
+        # After an early stop by the loss, the peer also counts rounds without training.
+        if not request.after_rounds or training.loss_patience is not None:
+            return None
+        is_shared = isinstance(request, Pooled) or request.shares
+        if training.monitor and not is_shared and request.after_rounds >= self.rounds:
+            return "the final model"
+        return f"after round {min(request.after_rounds, self.rounds)} of {self.rounds}"
 
     def disconnect(self) -> None:
         """End the connection to the peer."""
@@ -272,14 +315,7 @@ class Joined:
         self.rounds = training.rounds
         self.local_steps = training.local_steps
         self.batch_size = training.batch_size
-        needs_metrics = training.patience is not None or FOLDER in os.environ or own_role() is not None
-        is_unused = isinstance(self._given_evaluate, DefaultEvaluate) and not needs_metrics
-        self._evaluate = None if is_unused else self._given_evaluate
-        if training.patience is not None and self._evaluate is None and self._is_first_rank:
-            raise InvalidConfig(
-                "p2pfl.join: training.patience needs the validation loss; "
-                'add evaluate=, a function of the model that returns {"loss": its mean per example}'
-            )
+        self._evaluation.follow(self._terms.charter)
 
     def _begin_steps(self, round: int) -> None:
         training = self._terms.charter.training
@@ -299,12 +335,13 @@ class Joined:
         personal = self._read(self._reshaped_personal)
         return Hello(
             examples,
-            bool(self._evaluate),
+            self._evaluation.is_on,
             self._digests,
             personal,
             script=script_name(),
             code=self._code,
             takes_notices=True,
+            has_summed=self._has_summed,
         )
 
     def _load(self, tensors: Mapping[str, RawTensor]) -> None:
@@ -315,12 +352,6 @@ class Joined:
         keys = {name: self._key_of_name[name] for name in names}
         tensors = self._weights.read(list(keys.values()))
         return {name: tensors[key] for name, key in keys.items() if key in tensors}
-
-    def _metrics(self) -> dict[str, float]:
-        metrics = {} if self._evaluate is None else self._weights.metrics(self._evaluate)
-        if not isinstance(metrics, Mapping):
-            raise InvalidConfig(f"p2pfl.join: evaluate returned {type(metrics).__name__}; return a dict of numbers")
-        return {str(name): _metric(name, value) for name, value in metrics.items()}
 
     def _trained(self, round: int) -> Trained:
         """Return the answer after a round's training. Raise `InvalidConfig` if that has changed a constant."""
@@ -341,17 +372,3 @@ class Joined:
 def watch_of(federation: Joined) -> MistakeWatch:
     """Return what looks for the script's mistakes. It is not for users, and so no attribute."""
     return federation._watch
-
-
-def _metric(name: object, value: Any) -> float:
-    try:
-        return _number(value)
-    except (TypeError, ValueError, RuntimeError) as error:  # torch raises the last
-        raise InvalidConfig(
-            f"p2pfl.join: evaluate's {name!r} is no single number; return its mean, or a number for each name"
-        ) from error
-
-
-def _number(value: Any) -> float:
-    """Return a number, or the one value in an array of any framework, as Python's."""
-    return float(value.item() if hasattr(value, "item") else np.asarray(value).item())

@@ -121,7 +121,8 @@ class MistakeWatch:
         self._local.note_global(self._weights.model)
         if self._is_first_rank and not self.has_trainer:
             self._local.watch(self._weights.model)
-        if self._terms.charter.training.patience is not None:
+        training = self._terms.charter.training
+        if training.patience is not None or training.monitor is not None:
             return  # Early stopping goes back to an earlier model on purpose.
         if last_model and self._progress.has_fallen_back(link.initial_model(), last_model):
             self._warn(FALLEN_BACK, FALLEN_BACK)
@@ -154,7 +155,7 @@ class MistakeWatch:
         given = self._samples()
         if warning := overwrite_warning(own, given, self._constant, set(self._trained)):
             warn(warning)
-        elif FOLDER in os.environ and differing_keys(own, given):
+        elif FOLDER in os.environ and self._terms.charter.training.rounds and differing_keys(own, given):
             sys.stderr.write(STARTS_FROM_JOB)
 
     def _warn_of_replaced_arrays(self, request: Train, answer: Trained) -> None:

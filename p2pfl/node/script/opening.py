@@ -15,7 +15,7 @@ JOB = "P2PFL_JOB"
 """The environment variables in which `p2pfl run --config` names the member's folder and the job."""
 
 
-def folder_and_job(folder: str | Path | None, job: str | None) -> tuple[Path, str | None]:
+def folder_and_job(folder: str | Path | None, job: str | None, caller: str = "p2pfl.join") -> tuple[Path, str | None]:
     """Return the arguments of `p2pfl.join`, with the environment's values in place of None.
 
     Raises:
@@ -25,7 +25,7 @@ def folder_and_job(folder: str | Path | None, job: str | None) -> tuple[Path, st
     if folder is None:
         if not given and not via():
             raise InvalidConfig(
-                "p2pfl.join has no member's folder; try the script with p2pfl run SCRIPT, "
+                f"{caller} has no member's folder; try the script with p2pfl run SCRIPT, "
                 "or train as a member with p2pfl run SCRIPT --config FOLDER"
             )
         folder = given or "."

@@ -38,7 +38,7 @@ def grid_of(array: Any) -> Any:
 
 @dataclass(frozen=True)
 class DefaultEvaluate:
-    """An `Evaluate` that the script has not asked for. Only `p2pfl run` and `training.patience` use it.
+    """An `Evaluate` that the script has not asked for. Only `p2pfl run`, shared metrics and early stopping use it.
 
     Elsewhere it would lengthen rounds that have a deadline, and its loss could reject the last average.
     """

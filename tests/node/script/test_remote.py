@@ -33,7 +33,9 @@ from p2pfl.node.script.digests import digests_of
 from p2pfl.node.script.ranks import meeting
 from p2pfl.node.script.remote import link, server, wire
 from p2pfl.node.script.remote.wire import GREETING, HEARTBEAT, MESSAGE, Wire, encode
+from p2pfl.node.script.sharing import statistics
 from tests.models.joining import InThread, banks
+from tests.node.script.pooling_peer import Pooling
 from tests.node.script.stand_in import StandIn, run_ranks, verify_success
 
 HELLO = {"tensors": {}, "examples": None, "evaluates": False, "same": {}}
@@ -431,3 +433,14 @@ def test_a_first_connection_is_tried_again_only_if_ssh_itself_fails(monkeypatch,
     with pytest.raises(InvalidConfig, match="did not reach"):
         train(model)
     assert (tmp_path / "tried").read_text() == "\n" * attempts
+
+
+def test_statistics_and_metrics_pass_the_link(pipes, model):
+    with Pooling(model, others=[{"loss": 5.0, "examples": 1}]).as_peer() as peer:
+        frameworks.open_link = statistics.open_link = opening.open_link  # `as_peer` restores them
+        pipes.opener = lambda _: nullcontext(peer)
+        assert p2pfl.secure_sum({"count": 2}) == {"count": 6}
+        with p2pfl.join(model=model, evaluate=lambda _: {"loss": 1, "examples": 3}) as federation:
+            assert not list(federation)
+    assert federation.metrics == {"loss": 2}
+    assert pipes.connections == 2

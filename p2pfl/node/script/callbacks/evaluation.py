@@ -8,25 +8,27 @@ from typing import Any
 
 from torch import Tensor
 
+from p2pfl.node.script.sharing.metric_kinds import Additive, Local
 from p2pfl.node.script.weights import DefaultEvaluate, Evaluate
 
 _STAGE = re.compile(r"^(val|valid|validation|eval)[_/ .-]|[_/](val|valid|validation)$", re.IGNORECASE)
 
 
-def plain_metrics(logged: Mapping[str, Any]) -> dict[str, float]:
-    """Return the single numbers, named without their stage: `val_loss` becomes `loss`, which early stopping needs."""
+def plain_metrics(logged: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the metrics, named without their stage: `val_loss` becomes `loss`, which early stopping needs."""
     metrics = {}
     for name, value in logged.items():
-        if isinstance(value, Real) or (isinstance(value, Tensor) and value.numel() == 1):
+        is_number = isinstance(value, Real) or (isinstance(value, Tensor) and value.numel() == 1)
+        if is_number or isinstance(value, Additive | Local):
             short = _STAGE.sub("", name).lower()
-            metrics[name if short in logged or short in metrics else short] = float(value)
+            metrics[name if short in logged or short in metrics else short] = float(value) if is_number else value
     return metrics
 
 
 def default_evaluate(validate: Callable[[], Mapping[str, Any]]) -> Evaluate:
     """Return an `evaluate` for `p2pfl.join`. The script has not asked for it, so its failure ends no training."""
 
-    def evaluate(_: Any) -> dict[str, float]:
+    def evaluate(_: Any) -> dict[str, Any]:
         try:
             return plain_metrics(validate())
         except Exception as error:  # noqa: BLE001 - the script's code

@@ -19,6 +19,7 @@ import math
 import warnings
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
+from numbers import Real
 from pathlib import Path
 from typing import Any
 
@@ -33,8 +34,12 @@ from transformers import (
 )
 
 from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.terms.shared import EXAMPLES
 from p2pfl.node.script.callbacks.evaluation import default_evaluate, plain_metrics
+from p2pfl.node.script.callbacks.replacing import replacing
 from p2pfl.node.script.callbacks.rounds import LOCAL_CHECKPOINT, STOPS_ALONE, TrainerRounds
+from p2pfl.node.script.sharing.metric_kinds import weighted_mean
+from p2pfl.node.script.sharing.torch_metrics import is_metric
 from p2pfl.node.script.weights import Evaluate
 
 _NO_METRICS = ("_runtime", "_per_second", "_preparation_time", "epoch", "num_input_tokens_seen")
@@ -49,13 +54,18 @@ class HuggingFaceCallback(TrainerCallback):
 
     Args:
         folder: the member's folder, with a charter that all have signed. `p2pfl run` needs none.
-        options: further arguments of `p2pfl.join`, such as `job`, `examples` or `evaluate`. Under `p2pfl run` or with
-            `training.patience`, `evaluate` defaults to the trainer's, on its `eval_dataset`; None turns that off.
+        options: further arguments of `p2pfl.join`, such as `job`, `examples` or `evaluate`. Under `p2pfl run`, with
+            shared metrics or with `training.patience`, `evaluate` defaults to the trainer's, on its `eval_dataset`;
+            None turns that off.
+
+    Attributes:
+        metrics: after the training, the final model's metrics over all members, if the job shares them.
     """
 
     def __init__(self, folder: str | Path | None = None, **options: Any) -> None:
         self._folder = folder
         self._options = options
+        self.metrics: dict[str, Any] = {}
         self._rounds: TrainerRounds
         self._logged_losses: list[float] = []
         """The loss of each logged step of this round. A log has the mean of its steps, which is repeated for each."""
@@ -132,6 +142,7 @@ class HuggingFaceCallback(TrainerCallback):
         del control
         has_loaded_best = bool(args.load_best_model_at_end) and state.best_model_checkpoint is not None
         self._rounds.take_last_average(has_loaded_checkpoint=has_loaded_best)
+        self.metrics = self._rounds.metrics
 
 
 class _AfterAll(TrainerCallback):
@@ -170,16 +181,44 @@ def _evaluate_for(trainer: Any, options: Mapping[str, Any]) -> Evaluate | None:
         return None
 
     def evaluate(model: Any) -> Any:
-        with _unnoticed(trainer):
+        with _unnoticed(trainer), _counting(trainer) as counts:
             metrics = function(model)
         is_from_trainer = isinstance(metrics, Mapping) and any(
             str(name).endswith("_steps_per_second") for name in metrics
         )
         if not is_from_trainer:
             return metrics
-        return plain_metrics({name: value for name, value in metrics.items() if not name.endswith(_NO_METRICS)})
+        metrics = {name: value for name, value in metrics.items() if not name.endswith(_NO_METRICS)}
+        objects = {name: value for name, value in metrics.items() if is_metric(value)}  # which the script has added
+        return plain_metrics(_with_examples(metrics, counts)) | objects
 
     return default_evaluate(lambda: evaluate(trainer.model)) if has_default else evaluate
+
+
+@contextmanager
+def _counting(trainer: Any) -> Iterator[dict[str, int]]:
+    """Yield the number of examples in each evaluated dataset, by the prefix of its metrics. A stream has no length."""
+    counts: dict[str, int] = {}
+    loop = trainer.evaluation_loop
+
+    def counted_loop(*arguments: Any, **options: Any) -> Any:
+        output = loop(*arguments, **options)
+        # The metrics of each rank are already over the examples of all.
+        counts[options.get("metric_key_prefix", "eval")] = output.num_samples if trainer.is_world_process_zero() else 0
+        return output
+
+    with replacing(trainer, evaluation_loop=counted_loop):
+        yield counts
+
+
+def _with_examples(metrics: Mapping[str, Any], counts: Mapping[str, int]) -> dict[str, Any]:
+    """Add the weights of the means. Of several datasets, each has its own."""
+    weighted = {EXAMPLES: sum(counts.values()), **metrics} if counts else dict(metrics)
+    for name, value in metrics.items():
+        prefixes = [prefix for prefix in counts if name.startswith(f"{prefix}_")]
+        if len(counts) > 1 and prefixes and isinstance(value, Real):
+            weighted[name] = weighted_mean(float(value), counts[max(prefixes, key=len)])
+    return weighted
 
 
 @contextmanager

@@ -16,7 +16,8 @@ from torch import Tensor
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.node.script.callbacks.evaluation import default_evaluate
-from p2pfl.node.script.callbacks.lightning_internals import Counters, last_saved_step, skip_step, validate
+from p2pfl.node.script.callbacks.lightning_internals import Counters, last_saved_step, skip_step
+from p2pfl.node.script.callbacks.lightning_validation import validate
 from p2pfl.node.script.callbacks.rounds import LOCAL_CHECKPOINT, STOPS_ALONE, TrainerRounds
 
 # Lightning is published under two names, and a trainer takes only the callbacks of its own package.
@@ -43,13 +44,18 @@ class LightningCallback(Callback):
 
     Args:
         folder: the member's folder, with a charter that all have signed. `p2pfl run` needs none.
-        options: further arguments of `p2pfl.join`, such as `job`, `examples` or `evaluate`. Under `p2pfl run` or with
-            `training.patience`, `evaluate` defaults to the module's `validation_step`; None turns that off.
+        options: further arguments of `p2pfl.join`, such as `job`, `examples` or `evaluate`. Under `p2pfl run`, with
+            shared metrics or with `training.patience`, `evaluate` defaults to the module's `validation_step`;
+            None turns that off.
+
+    Attributes:
+        metrics: after the training, the final model's metrics over all members, if the job shares them.
     """
 
     def __init__(self, folder: str | Path | None = None, **options: Any) -> None:
         self._folder = folder
         self._options = options
+        self.metrics: dict[str, Any] = {}
         self._rounds: TrainerRounds | None = None
         """None outside of `fit`."""
         self._is_fitting = False
@@ -133,6 +139,7 @@ class LightningCallback(Callback):
         if self._rounds is not None:
             with _ending_on_sigterm():
                 self._rounds.take_last_average()
+            self.metrics = self._rounds.metrics
             for checkpoint in _callbacks_of(trainer, callbacks.ModelCheckpoint):
                 self._warn_unless_global(checkpoint)
 

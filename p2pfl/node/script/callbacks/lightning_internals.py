@@ -1,8 +1,6 @@
 """What `LightningCallback` needs of a `Trainer`, and Lightning has no public way to do."""
 
-import copy
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 
@@ -47,30 +45,6 @@ class Counters:
             self._trainer.lightning_module.get_submodule(name).track_running_stats = True
 
 
-def validate(trainer: Any) -> dict[str, Any]:
-    """Run the validation loop in the middle of `fit`, and return what the module has logged.
-
-    `Trainer.validate` would tear the training down. Callbacks, loggers and schedules see nothing of this pass.
-    """
-    loop = trainer.fit_loop.epoch_loop.val_loop
-    earlier = trainer._logger_connector._callback_metrics
-    connector = type(trainer._logger_connector)(trainer)
-    connector._callback_metrics.update(earlier)  # The module's hooks may read them.
-    connector.log_metrics = lambda *_, **__: None
-    with (
-        _replacing(trainer, callbacks=[], _logger_connector=connector, state=copy.copy(trainer.state)),
-        _replacing(trainer, _last_val_time=0.0),
-        _replacing(trainer.lightning_module, _current_fx_name=None),
-        _replacing(loop, _has_run=False, batch_progress=type(loop.batch_progress)()),
-    ):
-        trainer.validating = True
-        try:
-            loop.run()
-        finally:
-            connector.reset_results()
-    return {name: value for name, value in connector._callback_metrics.items() if value is not earlier.get(name)}
-
-
 def skip_step(checkpoint: Any, step: int) -> None:
     """Keep a `ModelCheckpoint` from saving at this `global_step`. It never saves one step twice."""
     checkpoint._last_global_step_saved = step
@@ -79,13 +53,3 @@ def skip_step(checkpoint: Any, step: int) -> None:
 def last_saved_step(checkpoint: Any) -> int:
     """Return the `global_step` at which a `ModelCheckpoint` has last saved."""
     return int(checkpoint._last_global_step_saved)
-
-
-@contextmanager
-def _replacing(target: Any, **attributes: Any) -> Iterator[None]:
-    before = {name: getattr(target, name, None) for name in attributes}
-    vars(target).update(attributes)
-    try:
-        yield
-    finally:
-        vars(target).update(before)

@@ -121,6 +121,11 @@ class TrainerRounds:
         return self._round is None
 
     @property
+    def metrics(self) -> dict[str, Any]:
+        """See `Joined.metrics`."""
+        return self._federation.metrics
+
+    @property
     def trial_output(self) -> Path | None:
         """The folder of this copy in a trial, whose copies would overwrite each other's checkpoints; else None."""
         role = own_role()

@@ -1,0 +1,197 @@
+"""Answers the peer's requests for metrics, and keeps the shared ones while the script has their model."""
+
+import os
+import sys
+from collections.abc import Mapping
+from typing import Any, NoReturn
+
+from blake3 import blake3
+
+from p2pfl.core.charter import Charter
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.node.jobs.training.script_messages import Computed, Evaluate, Evaluated, Pooled
+from p2pfl.node.jobs.training.script_values import Values, difference, encode_values
+from p2pfl.node.script import weights as model_access
+from p2pfl.node.script.opening import FOLDER
+from p2pfl.node.script.peer_link import Link
+from p2pfl.node.script.sharing.returned import CALLER, Returned, single_numbers
+from p2pfl.node.script.trial.role import own_role
+from p2pfl.node.script.warning import warn
+from p2pfl.node.script.window import Ranks
+
+MAX_BINNING_ERROR = 0.005
+_COARSE = (
+    "{name!r} may be off by {error:.3f}, because many scores lie between the same two thresholds, or beyond all; put "
+    "more thresholds where the scores are, as with thresholds=torch.linspace(-20, 12, 2000).sigmoid()"
+)
+_REPEATED = (
+    "evaluate returns the same values at all ranks, and they are added up, so this member's examples count several "
+    "times; let each rank return those of its own part, or return {} at all ranks but the first"
+)
+
+
+class _NoMetrics(dict[str, Any]):
+    def __missing__(self, name: str) -> NoReturn:
+        raise KeyError(
+            f"{name}: this model has no shared metrics; they need --share-metrics, and an evaluation by all members"
+        )
+
+
+class Evaluation:
+    """Calls a script's `evaluate=`. All ranks call each method together, and only the first one's answers count.
+
+    Attributes:
+        metrics: for `Joined.metrics`.
+    """
+
+    _charter: Charter
+
+    def __init__(
+        self, weights: model_access.Weights, evaluate: model_access.Evaluate | None, ranks: Ranks | None
+    ) -> None:
+        self._weights = weights
+        self._given = evaluate
+        self._is_default = isinstance(evaluate, model_access.DefaultEvaluate)
+        self._evaluate = evaluate
+        self._ranks = ranks
+        self._is_first_rank = ranks is None or ranks.is_first_rank
+        self._returned: Returned | None = None
+        self._warned: set[str] = set()
+        self._has_pooled = False
+        self._pooled_after: int | None = None
+        self._binning_errors: dict[tuple[str, str], float] = {}
+        """Those that are too large, by a metric's name and its model's `_key`. Only the final model's matter."""
+        self.metrics: dict[str, Any] = _NoMetrics()
+
+    @property
+    def is_on(self) -> bool:
+        """Whether the script evaluates."""
+        return self._evaluate is not None
+
+    def follow(self, charter: Charter) -> None:
+        """Work under this charter. Raises `InvalidConfig` if that needs an `evaluate=`, and there is none."""
+        self._charter = charter
+        is_required = charter.training.patience is not None or bool(charter.shared_metrics)
+        is_shown = FOLDER in os.environ or own_role() is not None
+        self._evaluate = None if self._is_default and not (is_required or is_shown) else self._given
+        if self.is_on or not is_required or not self._is_first_rank:
+            return
+        if charter.shared_metrics:
+            raise InvalidConfig(
+                f"{CALLER}: the job shares the metric {min(charter.shared_metrics)!r}; add evaluate=, a function of "
+                "the model that returns it, or give the trainer validation data"
+            )
+        raise InvalidConfig(
+            f"{CALLER}: training.patience needs the validation loss; "
+            'add evaluate=, a function of the model that returns {"loss": its mean per example}'
+        )
+
+    def evaluate(self, request: Evaluate, stage: str) -> Evaluated:
+        """Evaluate the model. `stage` says which that is, for the printed line."""
+        returned = self._call()
+        answer = Evaluated(returned.local)
+        if not self._is_first_rank:
+            return answer
+        for failure in returned.failures:
+            self._warn(failure)
+        self._show(f"{stage}, at this member" if self._charter.shared_metrics else stage, answer.metrics)
+        if request.shares:
+            self._share(returned, answer)
+        elif own_role() is not None:  # A later proposal may share what the trial does not.
+            try:
+                answer.shared = returned.describe(returned.entries)
+            except InvalidConfig as error:
+                answer.withheld = str(error)
+        return answer
+
+    def compute(self, request: Pooled, stage: str) -> Computed:
+        """Compute the shared metrics from all members' totals."""
+        returned = self._returned or self._call()  # After a restart, only a call gives the torchmetrics objects.
+        results = self._results(returned, request.values) if self._is_first_rank else {}
+        if self._ranks is not None:
+            results = self._ranks.gather(results)[0]
+        self._has_pooled = True
+        self._pooled_after = request.after_rounds
+        self._publish(results, stage)
+        return Computed(results)
+
+    def begin_round(self, round: int) -> None:
+        """Forget the metrics, unless they are of the average that this round begins with."""
+        if self._pooled_after not in (None, round):
+            self.forget()
+
+    def forget(self) -> None:
+        """Note that the script has another model now."""
+        self.metrics = _NoMetrics()
+
+    def end(self, link: Link) -> None:
+        """Take the metrics of the final model, which may be that of an earlier round."""
+        if not (self._charter.shared_metrics or self._has_pooled):
+            return
+        results = link.final_metrics()
+        self._publish(results, "the final model" if self._has_pooled and self._charter.training.monitor else None)
+        for (name, key), error in self._binning_errors.items():
+            if key == _key(results):
+                self._warn(_COARSE.format(name=name, error=error))
+
+    def _call(self) -> Returned:
+        self._returned = Returned({} if self._evaluate is None else self._weights.metrics(self._evaluate), self._ranks)
+        return self._returned
+
+    def _shared_names(self, returned: Returned) -> list[str]:
+        listed = self._charter.shared_metrics
+        return [name for name in returned.entries if name in listed or not listed]
+
+    def _share(self, returned: Returned, answer: Evaluated) -> None:
+        answer.shared = returned.describe(self._shared_names(returned))
+        if reason := returned.why_withheld(answer.shared):
+            answer.withheld = reason
+            self._warn(f"this member cancels the evaluation for all: {reason}")
+            return
+        answer.values = returned.values_for(answer.shared)
+        if returned.is_repeated and not self._is_default:
+            self._warn(_REPEATED)
+
+    def _results(self, returned: Returned, totals: Values) -> Values:
+        listed = self._charter.shared_metrics
+        # The peer has checked the script that gave the values. A restarted one may have other metrics.
+        if (
+            listed
+            and not self._has_pooled
+            and (fault := difference(listed, returned.describe(self._shared_names(returned))))
+        ):
+            raise InvalidConfig(f"{CALLER}: {fault}")
+        results = returned.compute(totals)
+        monitor = self._charter.training.monitor
+        if monitor is not None and monitor not in single_numbers(results):
+            raise InvalidConfig(
+                f"{CALLER}: training.monitor is {monitor!r}, which is no single number; monitor another"
+            )
+        for name, error in returned.binning_errors(totals).items():
+            if error >= MAX_BINNING_ERROR:
+                self._binning_errors[name, _key(results)] = error
+        return results
+
+    def _publish(self, results: Values, stage: str | None) -> None:
+        numbers = single_numbers(results)
+        self.metrics = (results | numbers) or _NoMetrics()
+        means = {name for name, metric in self._charter.shared_metrics.items() if metric.is_mean}
+        if stage is not None:
+            labeled = {f"{name} (mean)" if name in means else name: value for name, value in numbers.items()}
+            self._show(f"{stage}, over all members", dict(sorted(labeled.items())))
+
+    def _show(self, stage: str, metrics: Mapping[str, float]) -> None:
+        """Print metrics under `p2pfl run --config`."""
+        if metrics and self._is_first_rank and FOLDER in os.environ:
+            figures = "  ".join(f"{name} {value:#.4g}" for name, value in metrics.items())
+            sys.stderr.write(f"{CALLER}: {stage}: {figures}\n")
+
+    def _warn(self, warning: str) -> None:
+        if warning not in self._warned:
+            self._warned.add(warning)
+            warn(f"{CALLER}: {warning}")
+
+
+def _key(results: Values) -> str:
+    """Return what tells one model's results from another's."""
+    return blake3(encode_values(results)).hexdigest()
