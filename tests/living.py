@@ -111,6 +111,13 @@ class Living:
 
     def start(self, *names):
         """Start these members' peers, or all, and wait until all that run are linked."""
+        self.launch(*names)
+        up = set(self.processes)
+        self.until(lambda: all(up - {name} <= set(self[name].peer.linked) for name in up), "all peers are linked")
+        return self
+
+    def launch(self, *names):
+        """Start them without waiting."""
         for name in names or self.folders:
             with (self.folders[name].parent / f"{name}.log").open("a") as log:
                 environment = self._environments.get(name)
@@ -119,9 +126,6 @@ class Living:
                 self.processes[name] = subprocess.Popen(
                     command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=environment
                 )
-        up = set(self.processes)
-        self.until(lambda: all(up - {name} <= set(self[name].peer.linked) for name in up), "all peers are linked")
-        return self
 
     def kill(self, name, how=signal.SIGKILL):
         """End a member's peer, and return its exit code."""

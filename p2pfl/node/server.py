@@ -183,6 +183,7 @@ class _StandingPeer:
                     nursery.start_soon(
                         self._neighbors.releases.keep, transport, charter, lambda: self._neighbors.linked
                     )
+                    nursery.start_soon(self._neighbors.search.keep, transport, charter)
                     services.start(nursery, addresses, self._neighbors.hint)
                     listed = ", ".join(addresses)
                     self._tell(f"{self._ledger.me} serves {charter.name}, version {charter.version}, at {listed}")

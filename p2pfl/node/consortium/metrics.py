@@ -75,7 +75,7 @@ class StandingMetrics(Collector):
 
     def _standing_metrics(self, views: list[JobView]) -> Iterator[Metric]:
         file = self._file
-        linked = self._neighbors.linked
+        reached = {*self._neighbors.linked, *self._neighbors.indirect}
         states = Counter(file.states().values())
         yield _gauge(
             "p2pfl_jobs", "Number of jobs, by state.", "state", {state.value: states[state] for state in State}
@@ -91,7 +91,7 @@ class StandingMetrics(Collector):
         steps = {view.id[:8]: view.step for view in views if view.step is not None and view.step.total}
         shares = {job: step.done / step.total for job, step in steps.items()}
         yield _gauge("p2pfl_job_progress_ratio", "How far a running job is.", "job", shares)
-        up = {name: float(name in linked) for name in file.charter.names() if name != file.me}
+        up = {name: float(name in reached) for name in file.charter.names() if name != file.me}
         yield _gauge("p2pfl_member_serving", "1 for members whose standing peers are reached.", "member", up)
         yield GaugeMetricFamily("p2pfl_ledger_entries", "Number of entries in the ledger.", len(file.ledger.entries))
         yield GaugeMetricFamily(

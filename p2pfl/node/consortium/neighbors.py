@@ -34,6 +34,7 @@ from p2pfl.node.jobs.kind import OwnJob, kind_named
 from p2pfl.node.libp2p.host import Libp2pTransport
 from p2pfl.node.libp2p.host_factory import OPEN_DEADLINE
 from p2pfl.node.libp2p.lanes import MuxedDuplexStream
+from p2pfl.node.monitoring.reach import IndirectMembers
 from p2pfl.node.network.discovery import address_signer
 from p2pfl.node.network.transport import DuplexStream, LaneHandler, LaneKind, RefusalHandler
 
@@ -140,6 +141,7 @@ class Neighbors:
     Attributes:
         contacts: exchanges the members' contacts.
         releases: asks for their releases.
+        search: finds those that are connected only through others.
     """
 
     def __init__(self, file: LedgerFile, on_refused: Callable[[str, str], None]) -> None:
@@ -152,6 +154,7 @@ class Neighbors:
         """`compared` under earlier versions of the charter."""
         self.contacts = Contacts(file)
         self.releases = Releases()
+        self.search = IndirectMembers()
 
     async def keep(
         self, transport: Libp2pTransport, signer: Signer, task_status: Any = trio.TASK_STATUS_IGNORED
@@ -211,6 +214,11 @@ class Neighbors:
     def linked(self) -> set[str]:
         """The members whose standing peers are up."""
         return set() if self._links is None else self._links.exchange.linked
+
+    @property
+    def indirect(self) -> set[str]:
+        """The members that are connected only through others."""
+        return self.search.names - self.linked
 
     @property
     def fetched(self) -> set[str]:

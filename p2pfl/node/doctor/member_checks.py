@@ -51,7 +51,7 @@ def member_findings(
     is_nobody_heard = len(silent) + len(unroutable) == len(visits)
     if is_nobody_heard and len(silent) > 1:  # Then the cause is probably at this site.
         findings.append(_no_outbound_finding(in_force))
-    non_neighbors = _non_neighbors(charter, visits.keys())
+    non_neighbors = non_neighbors_in(charter, visits.keys())
     for name in sorted(visits):
         visit = visits[name]
         note = _unneeded_link_finding(charter, name, visit, is_no_neighbor=name in non_neighbors)
@@ -69,7 +69,7 @@ def reached_through_others(findings: Sequence[Finding]) -> set[str]:
     return {finding.member for finding in findings if finding.what in (_NO_NEIGHBOR, _INDIRECT)}
 
 
-def _non_neighbors(charter: BaseCharter, others: Collection[str]) -> set[str]:
+def non_neighbors_in(charter: BaseCharter, others: Collection[str]) -> set[str]:
     """Return those of the other members that the charter's own training does not link with this one."""
     if not isinstance(charter, Charter) or charter.averaging.topology == "groups":
         return set()
@@ -95,7 +95,7 @@ def _unneeded_link_finding(charter: BaseCharter, name: str, visit: Visit, *, is_
         what = "is no neighbor, and no member that answers knows a connection to it"
         return Finding("reach", Level.WARN, what, "ask that member to start its peer", name)
     if visit.is_reached_by_others and not isinstance(charter, Charter):
-        return Finding("reach", Level.WARN, _INDIRECT, "for other jobs with it, open its port or use a relay", name)
+        return Finding("reach", Level.OK, _INDIRECT, "for other jobs with it, open its port or use a relay", name)
     return None
 
 

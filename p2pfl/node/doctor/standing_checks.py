@@ -7,10 +7,12 @@ import trio
 
 from p2pfl.core.errors import InvalidConfig, problem_and_advice
 from p2pfl.core.text import counted, quoted, size_text
+from p2pfl.node.consortium.job_objects import open_job
 from p2pfl.node.consortium.ledger_file import LedgerFile
 from p2pfl.node.consortium.peer_state import read_peer_state
 from p2pfl.node.disk.home import Home
 from p2pfl.node.doctor.findings import Environment, Finding, Level, failed
+from p2pfl.node.doctor.member_checks import non_neighbors_in
 from p2pfl.node.doctor.start_checks import folder_fault
 from p2pfl.node.upkeep import notices
 from p2pfl.node.upkeep.privileges import ADVICE, privilege_problem
@@ -58,8 +60,25 @@ def standing_findings(home: Home, indirect: Collection[str]) -> Iterator[Finding
     else:
         how = ", directly or through others" if indirect else ""
         yield Finding("peer", Level.OK, f"p2pfl serve runs, and is connected to all other members{how}")
+    if unlinked := set(indirect) - set(peer.linked):
+        yield from _needed_link_findings(file, unlinked)
     if days := home.config.retention.days:
         yield Finding("retention", Level.OK, f"results are removed {counted(days, 'day')} after a job has ended")
+
+
+def _needed_link_findings(file: LedgerFile, unlinked: set[str]) -> Iterator[Finding]:
+    """Warn of each open job for which a connection through other members is not enough."""
+    for job in file.open_jobs():
+        try:
+            charter = open_job(file, job).charter
+        except InvalidConfig:  # This member is not invited, or `p2pfl jobs` says what is wrong.
+            continue
+        if file.me not in charter.names():
+            continue
+        others = set(charter.names()) - {file.me}
+        if needed := unlinked & (others - non_neighbors_in(charter, others)):
+            what = f"job {job.id[:8]} needs a direct connection to {', '.join(sorted(needed))}"
+            yield Finding("peer", Level.WARN, what, "have a port opened at one end, or use a relay")
 
 
 def notice_findings(home: Home, *, sends_test: bool) -> list[Finding]:

@@ -1,9 +1,10 @@
-"""Finds the members that a chain of connections leads to, so that `p2pfl doctor` can tell them from absent ones.
+"""Finds the members that a chain of connections leads to, to tell them from absent ones.
 
 It is a depth-first search. The question names the members that are found already, so each member is asked once. An
-answer is only a claim, which changes a line of the doctor's report and nothing else.
+answer is only a claim, which changes what is reported to the operator and nothing else.
 """
 
+import random
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -12,6 +13,7 @@ from typing import Annotated, ClassVar
 import trio
 from pydantic import Field
 
+from p2pfl.core.charter import BaseCharter
 from p2pfl.core.errors import RemoteError, StreamReset, TransportError
 from p2pfl.core.ids import PeerId
 from p2pfl.core.untrusted import MAX_MEMBERS
@@ -29,6 +31,8 @@ RETURN_SECONDS = 0.2
 RETRY_SECONDS = 1.0
 RATE, BURST = 1.0, 64.0
 """The searches that a member may start or pass on, per second and at once. Guesses."""
+PAUSE_PER_MEMBER = 5.0
+"""The mean seconds between a standing peer's searches, per member. So each is asked about once in that time."""
 
 
 @dataclass(frozen=True)
@@ -95,6 +99,28 @@ class Reach:
             return await _read(stream)
         finally:
             await stream.reset()
+
+
+class IndirectMembers:
+    """A standing peer's repeated search. It sends nothing while the peer is connected to all.
+
+    Attributes:
+        names: the members that the last search has found only through others.
+    """
+
+    def __init__(self) -> None:
+        self.names: set[str] = set()
+
+    async def keep(self, transport: PeerTransport, charter: BaseCharter) -> None:
+        """Search until cancelled."""
+        reach = Reach(transport, charter.roster())
+        others = {PeerId(each.peer_id): each.name for each in charter.members if each.peer_id != transport.identity}
+        self.names = set()
+        while True:
+            # Searches that run at the same time can collide.
+            await trio.sleep(PAUSE_PER_MEMBER * len(charter.members) * random.uniform(0.5, 1.5))  # noqa: S311
+            unlinked = {peer for peer in others if not transport.is_connected(peer)}
+            self.names = {others[peer] for peer in unlinked & await reach.connected()}
 
 
 async def _read(stream: DuplexStream) -> Reached:

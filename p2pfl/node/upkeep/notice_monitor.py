@@ -129,7 +129,7 @@ class NoticeMonitor:
 
     def _absences(self, home: Home, peer: PeerState, now: float) -> Iterator[Notice]:
         """Yield a notice for each member that has been out of reach for too long."""
-        reached = {self._file.me, *peer.linked, *peer.without_jobs}  # `without_jobs`: connected, but no ledger
+        reached = {self._file.me, *peer.linked, *peer.indirect, *peer.without_jobs}
         away = set(self._file.charter.names()) - reached
         self._away_since = {name: self._away_since.get(name, now) for name in sorted(away)}
         for name, since in self._away_since.items():

@@ -110,7 +110,7 @@ def overview_of(file: LedgerFile, now: float) -> Overview:
     days = home.config.retention.days
     return Overview(
         serving=peer.is_serving,
-        linked=peer.linked,
+        linked=tuple(sorted({*peer.linked, *peer.indirect})),
         restored=file.is_restored,
         jobs=dict(Counter(view.state.value for view in views)),
         jobs_bytes=bytes_under(home.path / JOBS_FOLDER) if views else 0,

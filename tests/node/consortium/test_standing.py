@@ -163,3 +163,16 @@ def test_stored_folders_are_served_as_they_are_beside_a_member_that_runs_peer(re
             assert [living.kill(name, signal.SIGTERM) for name in BANKS[:2]] == [0, 0]
         finally:
             peer.kill()
+
+
+def test_a_member_behind_a_neighbor_counts_as_reached_until_it_stops(tmp_path):
+    with socket.socket() as closed:  # Nobody can dial bank-b or bank-c, so both are connected only to bank-a.
+        closed.bind(("127.0.0.1", 0))
+        hidden = {"announce": (f"/ip4/127.0.0.1/tcp/{closed.getsockname()[1]}",)}
+        charter = ConsortiumCharter(name="banks")
+        with Living(make_consortium(tmp_path, BANKS[:3], charter, {"bank-b": hidden, "bank-c": hidden})) as living:
+            living.launch()
+            living.until(lambda: living["bank-b"].peer.indirect == ("bank-c",))
+            assert living["bank-b"].peer.linked == ("bank-a",)
+            living.kill("bank-c", signal.SIGTERM)
+            living.until(lambda: not living["bank-b"].peer.indirect)

@@ -12,7 +12,7 @@ from p2pfl.core.errors import StreamReset, Unreachable, WrongCharter
 from p2pfl.node.doctor.findings import Environment, Level
 from p2pfl.node.doctor.member_checks import member_findings
 from p2pfl.node.doctor.probes import Visit
-from p2pfl.node.monitoring.reach import LENGTH_BYTES, Reach, Reached
+from p2pfl.node.monitoring.reach import LENGTH_BYTES, IndirectMembers, Reach, Reached
 from p2pfl.node.network.requests import encode, write_frame
 from tests.memory import MemoryLane
 from tests.pump import charter_for
@@ -66,6 +66,25 @@ def test_a_silent_or_older_member_hides_only_those_behind_it(links, silent, old,
     assert connected == expected
 
 
+def test_a_standing_peer_follows_who_is_behind_its_neighbors(monkeypatch):
+    charter = charter_for(4, 1)
+    me, neighbor, *_ = charter.roster()
+    answer = AsyncMock()
+    monkeypatch.setattr(Reach, "_ask", answer)
+    indirect = IndirectMembers()
+
+    async def watch():
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(indirect.keep, SimpleNamespace(identity=me, is_connected=neighbor.__eq__), charter)
+            for places in [(2, 3), (3,), ()]:
+                answer.return_value = Reached(places)
+                await trio.sleep(31)
+                assert indirect.names == {charter.names()[place] for place in places}
+            nursery.cancel_scope.cancel()
+
+    trio.run(watch, clock=MockClock(autojump_threshold=0))
+
+
 def test_a_search_that_collides_with_another_asks_again():
     connected, _ = trio.run(search, "ab bc cd", "", "", "c", clock=MockClock(autojump_threshold=0))
     assert connected == "abcd"
@@ -97,7 +116,7 @@ async def test_who_is_no_member_gets_no_answer():
         ("ring", False, Unreachable, Level.FAIL, Level.WARN),
         ("ring", True, WrongCharter, Level.FAIL, Level.FAIL),
         ("groups", True, Unreachable, Level.FAIL, Level.FAIL),
-        (None, True, Unreachable, Level.WARN, Level.WARN),
+        (None, True, Unreachable, Level.OK, Level.OK),
         (None, False, Unreachable, Level.FAIL, Level.FAIL),
     ],
 )

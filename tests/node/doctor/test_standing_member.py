@@ -5,6 +5,7 @@ import socket
 import subprocess
 import sys
 from contextlib import contextmanager
+from types import SimpleNamespace
 
 import pytest
 
@@ -13,12 +14,14 @@ from p2pfl.node.consortium.peer_state import SERVE_LOCK, PeerState, write_peer_s
 from p2pfl.node.disk.port_lock import has_served, peers_turn
 from p2pfl.node.disk.store import exclusive
 from p2pfl.node.doctor import examine as examining
+from p2pfl.node.doctor import standing_checks
 from p2pfl.node.doctor.findings import Environment, Level
 from p2pfl.node.doctor.member_checks import member_findings
 from p2pfl.node.doctor.probes import Visit
 from p2pfl.node.network.addresses import parse
 from tests.living import free_ports
 from tests.node.consortium.conftest import banks, p2pfl  # noqa: F401
+from tests.pump import charter_for
 
 POLICY = {"kinds": ["describe"], "proposers": ["bank-b"], "members": ["bank-b", "bank-c"], "dataset": "loans"}
 
@@ -67,6 +70,26 @@ def test_the_peer_does_not_miss_a_member_behind_a_neighbor(banks, doctor, monkey
         write_peer_state(file, PeerState(linked=("bank-b",)))
         report, _ = doctor()
     assert [each.level for each in report.findings if each.check == "peer"] == [level]
+
+
+def test_a_connection_through_others_is_a_warning_once_a_job_needs_more(banks):  # noqa: F811
+    def warnings():
+        findings = standing_checks.standing_findings(banks["bank-a"].file.home, {"bank-c"})
+        return [each.what for each in findings if each.level is not Level.OK]
+
+    assert warnings() == []
+    banks.propose()
+    (warning,) = warnings()
+    assert warning.endswith("needs a direct connection to bank-c")
+
+
+def test_a_job_on_a_graph_needs_only_the_neighbors(monkeypatch):
+    charter = charter_for(4, 1, topology="ring")
+    me, neighbor, opposite, _ = charter.names()
+    monkeypatch.setattr(standing_checks, "open_job", lambda *_: SimpleNamespace(charter=charter))
+    file = SimpleNamespace(me=me, open_jobs=lambda: [SimpleNamespace(id="1234")])
+    (finding,) = standing_checks._needed_link_findings(file, {neighbor, opposite})
+    assert finding.what == f"job 1234 needs a direct connection to {neighbor}"
 
 
 def test_a_full_disk_fails(doctor):

@@ -121,6 +121,13 @@ def test_a_member_is_announced_after_six_hours_away_in_a_row(banks, look):
     assert away(13, "bank-a") == []
 
 
+def test_a_member_behind_a_neighbor_is_not_away(banks, look):
+    file = banks["bank-b"].file
+    watch = NoticeMonitor(file)
+    peer = PeerState(linked=("bank-a",), indirect=("bank-c",))
+    assert watch.news(file.home, peer, 0.0) == watch.news(file.home, peer, 7 * 3600.0) == []
+
+
 def test_a_disk_that_wavers_around_its_limit_is_announced_once(look, monkeypatch):
     seen = []
     for day, free in [(0, 10**8), (0.1, 10**12), (0.2, 10**8), (0.3, 10**12), (2, 10**12), (3, 10**8)]:
