@@ -151,6 +151,11 @@ class RoundEnded:
     distance: float | None = None
     audit: str = ""
 
+    @property
+    def has_average(self) -> bool:
+        """Whether the round gave this peer an average. A sum can still fail after its members were heard."""
+        return bool(self.heard) and self.outcome not in ("skip", "void")
+
 
 class Bounding(StrEnum):
     """What a norm bound did."""

@@ -59,7 +59,7 @@ class RoundLines:
             return
         self._pending = None
         parts = [f"round {ended.round + 1} of {self._rounds}"]
-        if not ended.heard:
+        if not ended.has_average:
             parts.append("no average")
         if ended.loss is not None:
             parts.append(f"training loss {ended.loss:.4g}")

@@ -12,6 +12,7 @@ from p2pfl.node.disk.tracefile import TraceWriter
 from p2pfl.node.disk.warnings_file import add_warning
 from p2pfl.node.jobs.training.contributors import Contributors
 from p2pfl.node.jobs.training.round_log import RoundLog
+from p2pfl.node.jobs.training.script_steps import note_round
 from p2pfl.node.jobs.training.script_task import warn_script
 from p2pfl.node.jobs.training.setup import Peer
 from p2pfl.node.monitoring.logs import log_event
@@ -68,6 +69,7 @@ class Recorder:
         self.rounds.note(event)
         if isinstance(event, RoundEnded):
             self.contributors.note(event)
+            note_round(event, self.peer.trainer)
         if isinstance(event, Bounded) and event.how in SCRIPT_WARNINGS:
             warn_script(self.peer.federation.task.task, SCRIPT_WARNINGS[event.how])
         self.watch(event)

@@ -95,6 +95,8 @@ class Evaluate:
     """How many rounds have ended, if the peer tells. The script has not seen them all after a skip or a restart."""
     shares: bool = False
     """Whether it also asks for the values of the job's metrics, or of all if the job lists none."""
+    lacks_average: bool = False
+    """Whether the last of those rounds ended without an average at this member."""
 
 
 @dataclass

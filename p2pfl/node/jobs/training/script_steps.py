@@ -14,6 +14,7 @@ from blake3 import blake3
 from torch import Tensor
 
 from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.trace import RoundEnded
 from p2pfl.learning.constants import constants_of, tensors_of
 from p2pfl.learning.pieces import checksum
 from p2pfl.learning.raw_tensor import RawTensor
@@ -46,6 +47,12 @@ def metrics_after(rounds: int, trainer: Trainer, model: Vector) -> dict[str, flo
     return trainer.evaluate(model)
 
 
+def note_round(ended: RoundEnded, trainer: Trainer) -> None:
+    """Let a script say with its metrics that a round had no average."""
+    if isinstance(trainer.steps, ScriptSteps) and not ended.settling and not ended.has_average:
+        trainer.steps.round_without_average = ended.round
+
+
 class ScriptSteps(LocalSteps):
     """Lets a script train and evaluate.
 
@@ -73,6 +80,8 @@ class ScriptSteps(LocalSteps):
         """The states of what the script gave as `keep`, such as its optimizer, after its last round."""
         self.after_rounds: int | None = None
         """For `Evaluate.after_rounds`."""
+        self.round_without_average: int | None = None
+        """The latest training round that gave this member no average, from 0."""
         self._evaluated: tuple[bytes, dict[str, float]] | None = None
         """The hash and the local metrics of the model in `shared_values`, until the next training."""
 
@@ -126,9 +135,9 @@ class ScriptSteps(LocalSteps):
         link = self._link
         answer = None
         while link is not None and answer is None and link.has_script() and link.hello.evaluates:
-            answer = link.ask(
-                Evaluate(self._tensors(vector, link), after_rounds=after_rounds, shares=shares), Evaluated
-            )
+            request = Evaluate(self._tensors(vector, link), after_rounds=after_rounds, shares=shares)
+            request.lacks_average = after_rounds is not None and after_rounds - 1 == self.round_without_average
+            answer = link.ask(request, Evaluated)
         return answer
 
     def state(self) -> dict[str, object]:
