@@ -5,6 +5,7 @@ weights, and a round's time is the median over all members and all rounds but th
 
 * `weights`: four members, against gloo's all-reduce of the same tensors, which protects and stores nothing.
 * `base`: three members with an adapter, with and without a frozen base in bfloat16. Memory is from Linux's /proc.
+* `auc`: three members with 65,000 weights and an AUC of 200 thresholds in each round, shared against kept local.
 """
 
 import argparse
@@ -17,21 +18,25 @@ import subprocess
 import sys
 import tempfile
 import time
+from collections.abc import Callable
 from contextlib import suppress
 from itertools import pairwise
 from pathlib import Path
+from typing import Any
 
 import torch
 import torch.distributed as dist
 from torch import nn
 
 import p2pfl
+from p2pfl.node.disk.shared_values import EVALUATIONS, evaluations_in
 
 LAYERS = 10
 ADAPTER_WEIGHTS = 65_000
 BASE_TENSORS = 32
+VALIDATION_EXAMPLES = 1000
 STARTS_FILE = "starts.json"
-TARGETS = {"over_gloo": 7.0, "over_no_base": 1.5, "bases_in_memory": 0.1, "bases_on_disk": 2.0}
+TARGETS = {"over_gloo": 7.0, "over_no_base": 1.5, "bases_in_memory": 0.1, "bases_on_disk": 2.0, "added_by_auc": 0.3}
 
 
 def make_model(weights: int, base_bytes: int = 0) -> nn.Module:
@@ -52,11 +57,25 @@ def local_round(model: nn.Module, starts: list[float]) -> None:
         parameter.add_(0.001)
 
 
-def member(weights: int, base_bytes: int) -> None:
+def auc_evaluation() -> Callable[[nn.Module], dict[str, Any]]:
+    """Return an `evaluate=` with an AUC of random scores."""
+    from torchmetrics.classification import BinaryAUROC  # noqa: PLC0415 - optional, and slow to import
+
+    auc = BinaryAUROC(thresholds=200)
+
+    def evaluate(_: nn.Module) -> dict[str, Any]:
+        scores = torch.rand(VALIDATION_EXAMPLES)
+        auc.update(scores, scores.bernoulli().long())
+        return {"auc": auc}
+
+    return evaluate
+
+
+def member(weights: int, base_bytes: int, evaluates: int) -> None:
     """Be the script of a trial."""
     model = make_model(weights, base_bytes)
     starts: list[float] = []
-    with p2pfl.join(model=model) as federation:
+    with p2pfl.join(model=model, evaluate=auc_evaluation() if evaluates else None) as federation:
         for _ in federation:
             local_round(model, starts)
     (federation.output / STARTS_FILE).write_text(json.dumps(starts))
@@ -102,11 +121,17 @@ def disk_bytes(folder: Path) -> int:
     return sum({each.st_ino: each.st_size for each in map(Path.lstat, folder.rglob("*"))}.values())
 
 
-def trial(peers: int, rounds: int, weights: int, base_bytes: int = 0) -> dict[str, float]:
-    """Run a trial; return a round's time, and the peaks of a peer's memory and of the disk, sampled each second."""
+def trial(peers: int, rounds: int, weights: int, base_bytes: int = 0, auc: str | None = None) -> dict[str, float]:
+    """Run a trial; return a round's time, and the peaks of a peer's memory and of the disk, sampled each second.
+
+    `auc` is "local", "shared", or None for no evaluation.
+    """
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name) / "trial"
-        options = ["--peers", peers, "--rounds", rounds, "--run", folder, "--", "--member", weights, base_bytes]
+        options = ["--peers", peers, "--rounds", rounds, "--run", folder]
+        if auc == "shared":
+            options.append("--share-metrics")
+        options += ["--", "--member", weights, base_bytes, int(auc is not None)]
         command = [sys.executable, "-m", "p2pfl", "run", __file__, *map(str, options)]
         memory = disk = 0
         with subprocess.Popen(command, stdout=subprocess.DEVNULL) as process:
@@ -118,18 +143,21 @@ def trial(peers: int, rounds: int, weights: int, base_bytes: int = 0) -> dict[st
                     disk = max(disk, disk_bytes(folder))
         if process.returncode or not memory:
             sys.exit("the trial has failed, or was too short to sample its peers")
+        evaluations = [evaluations_in(path.parents[1]) for path in folder.rglob(EVALUATIONS)]
+        if auc == "shared" and min(map(len, evaluations), default=0) <= rounds:
+            sys.exit("an evaluation was canceled, so the rounds cannot be compared")
         seconds = round_seconds(folder, f"federated-*/**/{STARTS_FILE}")
-    return {"seconds": round(seconds, 3), "peer_bytes": memory, "disk_bytes": disk}
+    return {"seconds": round(seconds, 4), "peer_bytes": memory, "disk_bytes": disk}
 
 
 def main() -> None:
     """Measure the chosen parts."""
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--parts", nargs="+", choices=("weights", "base"), default=("weights", "base"))
+    parser.add_argument("--parts", nargs="+", choices=("weights", "base", "auc"), default=("weights", "base", "auc"))
     parser.add_argument("--millions", type=float, default=11, help="of trained weights")
     parser.add_argument("--gigabytes", type=float, default=1, help="of the frozen base")
     parser.add_argument("--rounds", type=int, default=12)
-    parser.add_argument("--member", type=int, nargs=2, help=argparse.SUPPRESS)
+    parser.add_argument("--member", type=int, nargs=3, help=argparse.SUPPRESS)
     options = parser.parse_args()
     if options.member:
         member(*options.member)
@@ -150,6 +178,10 @@ def main() -> None:
         values["over_no_base"] = beside["seconds"] / without["seconds"]
         values["bases_in_memory"] = (beside["peer_bytes"] - without["peer_bytes"]) / size
         values["bases_on_disk"] = (beside["disk_bytes"] - without["disk_bytes"]) / size
+    if "auc" in options.parts:
+        local = figures["local_auc"] = trial(3, 10 * options.rounds, ADAPTER_WEIGHTS, auc="local")
+        shared = figures["shared_auc"] = trial(3, 10 * options.rounds, ADAPTER_WEIGHTS, auc="shared")
+        values["added_by_auc"] = shared["seconds"] / local["seconds"] - 1
     targets = {
         name: {"value": round(value, 2), "target": TARGETS[name], "met": round(value, 2) <= TARGETS[name]}
         for name, value in values.items()
