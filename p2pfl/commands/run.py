@@ -20,9 +20,10 @@ if TYPE_CHECKING:
 run_app = typer.Typer()
 
 USUAL_PEERS = 4
+USUAL_ROUNDS = 10
 MAX_PEERS = 32
 """Each peer of a trial is two processes, each with the model."""
-_OF_TRIALS = ("peers", "sites", "rounds", "topology", "suite", "alpha", "weighted", "seed", "changes", "folder")
+_OF_TRIALS = ("peers", "sites", "topology", "suite", "alpha", "weighted", "share_metrics", "seed", "changes")
 
 
 @run_app.command(epilog="Next: p2pfl propose FOLDER --like TRIAL; at a real member, p2pfl export.")
@@ -44,7 +45,9 @@ def run(
             help="Start a peer for each name, on its own data: the name replaces {site} in the script's arguments.",
         ),
     ] = None,
-    rounds: Annotated[int, typer.Option(min=1, help="The number of rounds.")] = 10,
+    rounds: Annotated[
+        int | None, typer.Option(min=1, help="The number of rounds. Default: 10; with --alone, the job's.")
+    ] = None,
     topology: TopologyOption = None,
     suite: Annotated[str | None, typer.Option(help=f"{SUITES_HELP} Default: aes.")] = None,
     alpha: Annotated[
@@ -52,15 +55,25 @@ def run(
         typer.Option(help="The Dirichlet label skew; smaller is more non-IID. Default: 0.5, or IID without labels."),
     ] = None,
     weighted: Annotated[bool, typer.Option("--weighted", help="Weight peers by their numbers of examples.")] = False,
+    share_metrics: Annotated[
+        bool, typer.Option("--share-metrics", help="Compute the metrics of evaluate= over all peers' examples.")
+    ] = False,
     seed: Annotated[int, typer.Option(min=0, max=2**31, help="Seeds the partition and the script.")] = 0,
     changes: Changes = None,
     folder: Annotated[
-        Path | None, typer.Option("--run", help="The trial's folder. Default: a new one, runs/trial.")
+        Path | None, typer.Option("--run", help="The folder of a trial, or of --alone. Default: a new one in runs.")
     ] = None,
     config: Annotated[
         Path | None, typer.Option("--config", "-c", help="Train as the real member with this folder, and run no trial.")
     ] = None,
     job: Annotated[str | None, typer.Option(help="With --config: the job's id. Default: the one that waits.")] = None,
+    alone: Annotated[
+        bool,
+        typer.Option(
+            "--alone",
+            help="With --config: send nothing. Checks the script on your data, and gives your local-only baseline.",
+        ),
+    ] = False,
 ) -> None:
     """Federate your training script: in a local trial, or as a real member.
 
@@ -73,16 +86,21 @@ def run(
         raise InvalidConfig(f"{script}: is no Python script; name a .py file, and export a notebook as one first")
     if config is not None:
         refuse_options(context, _OF_TRIALS, "applies only to a trial, and with --config the job has the settings")
-        _run_as_member(script, arguments or (), config, job)
+        if alone:
+            environment = _environment_alone(script, config, job, rounds, folder)
+        else:
+            refuse_options(context, ("rounds", "folder"), "applies only to a trial, or with --alone")
+            environment = _environment_of_member(script, config, job)
+        _become_script(script, arguments or (), environment)
         return
-    refuse_options(context, ("job",), "applies only with --config FOLDER")
+    refuse_options(context, ("job", "alone"), "applies only with --config FOLDER")
     if find_spec("p2pfl.demo") is None:
         raise InvalidConfig("this installation leaves out trials; add --config FOLDER, or use a complete one")
     from p2pfl.core.settings import merged, settings_from
     from p2pfl.demo.trial.settings import TrialSettings
     from p2pfl.node.charter.chosen_topology import nodes_of, with_topology
 
-    terms: dict[str, Any] = {"training": {"rounds": rounds}}
+    terms: dict[str, Any] = {"training": {"rounds": rounds or USUAL_ROUNDS}}
     if topology is not None:
         terms["averaging"] = with_topology({}, topology)
     if suite is not None:
@@ -93,7 +111,7 @@ def run(
     if not 3 <= peers <= MAX_PEERS:
         raise InvalidConfig(f"{topology}: has {peers} nodes; give a trial a graph of 3 to {MAX_PEERS}")
     terms = merged(terms, settings_from(changes or ()))
-    settings = TrialSettings(script, terms, arguments or (), peers, alpha, seed, weighted, names)
+    settings = TrialSettings(script, terms, arguments or (), peers, alpha, seed, weighted, names, share_metrics)
     _run_trial(settings, folder, debug=bool(context.obj))
 
 
@@ -108,21 +126,44 @@ def _site_names(context: typer.Context, sites: str) -> tuple[str, ...]:
     return names
 
 
-def _run_as_member(script: Path, arguments: Sequence[str], config: Path, job: str | None) -> None:
-    """Replace this process by the script, which so gets the terminal and all signals."""
+def _environment_of_member(script: Path, config: Path, job: str | None) -> dict[str, str]:
     from p2pfl.commands.job_common import arrived_job
     from p2pfl.node.consortium.client import Consortium
     from p2pfl.node.script.job_choice import waiting_job
     from p2pfl.node.script.opening import FOLDER, JOB
-    from p2pfl.node.script.runner import command_for
 
     consortium = Consortium(config)
     job_id = waiting_job(config) if job is None else arrived_job(consortium, job).id
     training = "the charter's training" if job_id is None else f"job {job_id[:8]}"
     typer.echo(f"running {quoted(script)} as {consortium.name}, for {training}", err=True)
+    return {FOLDER: str(config.absolute()), JOB: job_id or ""}
+
+
+def _environment_alone(
+    script: Path, config: Path, job: str | None, rounds: int | None, wanted: Path | None
+) -> dict[str, str]:
+    from p2pfl.commands.job_common import arrived_job
+    from p2pfl.node.consortium.client import Consortium
+    from p2pfl.node.disk.new_folder import empty_folder
+    from p2pfl.node.script.alone.plan import plan_for
+    from p2pfl.node.script.job_choice import job_to_try
+    from p2pfl.node.script.opening import FOLDER, JOB
+
+    consortium = Consortium(config)
+    job_id = job_to_try(config) if job is None else arrived_job(consortium, job).id
+    plan = plan_for(consortium, job_id, rounds)
+    folder = empty_folder(wanted, Path("runs", f"{consortium.name}-alone"))
+    training = "the charter's training" if job_id is None else f"job {job_id[:8]}"
+    typer.echo(f"running {quoted(script)} as {consortium.name} alone, with the settings of {training}", err=True)
+    return {FOLDER: str(config.absolute()), JOB: job_id or ""} | plan.save(folder)
+
+
+def _become_script(script: Path, arguments: Sequence[str], environment: dict[str, str]) -> None:
+    """Replace this process by the script, which so gets the terminal and all signals."""
+    from p2pfl.node.script.runner import command_for
+
     command = command_for(script, arguments)
-    environment = os.environ | {FOLDER: str(config.absolute()), JOB: job_id or ""}
-    os.execve(command[0], command, environment)  # noqa: S606 - the user's own script
+    os.execve(command[0], command, os.environ | environment)  # noqa: S606 - the user's own script
 
 
 def _run_trial(settings: "TrialSettings", wanted: Path | None, *, debug: bool) -> None:

@@ -45,6 +45,10 @@ from tests.living import BANKS, make_consortium
         ("train.py --sites a,b,c --alpha 1 -- {site}", "only to partitions"),
         ('train.py --sites a,b,c --set averaging.edges=[["a","b"],["b","d"]] -- {site}', "the graph has 'c'"),
         ("train.py -- {site}.npz", "name the sites"),
+        ("train.py --alone", "only with --config"),
+        ("train.py --config a --alone --share-metrics", "only to a trial"),
+        ("train.py --set shared.every=2", "add --share-metrics"),
+        ("train.py --share-metrics --set shared.metrics.x.kind=mean", "a trial records"),
         ("train.py --run .", "not empty"),
     ],
 )

@@ -42,7 +42,7 @@ from p2pfl.node.script.sharing.numbers import number_of
 from p2pfl.node.script.sharing.replaced_buffers import ReplacedBuffers
 from p2pfl.node.script.sharing.statistics import Member, joining
 from p2pfl.node.script.trial.link import open_trial_link
-from p2pfl.node.script.trial.role import own_role
+from p2pfl.node.script.trial.role import own_output, own_role
 from p2pfl.node.script.weights import Evaluate, Weights
 from p2pfl.node.script.window import IGNORES_WINDOW, Ranks, Window
 
@@ -183,10 +183,9 @@ class Joined:
 
     @property
     def output(self) -> Path:
-        """The folder for the script's files: in a trial one for each copy of the script, else the working folder."""
+        """The folder for the script's files: the working folder, or a new one for a trial's copy or `--alone`."""
         self._watch.note_output()
-        role = own_role()
-        return Path.cwd() if role is None else role.output
+        return own_output() or Path.cwd()
 
     @property
     def noise(self) -> PrivacyTerms | None:

@@ -17,7 +17,7 @@ from p2pfl.node.script.mistakes.shared_folder import SHARED_OUTPUT, WorkingFolde
 from p2pfl.node.script.opening import FOLDER
 from p2pfl.node.script.peer_link import Link, Terms
 from p2pfl.node.script.progress_watch import FALLEN_BACK, TRAINS_ALONE, WATCHED_TENSORS, ProgressWatch, Samples
-from p2pfl.node.script.trial.role import own_role
+from p2pfl.node.script.trial.role import own_output
 from p2pfl.node.script.unchanged import UnchangedModel, is_unchanged
 from p2pfl.node.script.warning import some, warn
 from p2pfl.node.script.weights import Weights
@@ -172,7 +172,7 @@ class MistakeWatch:
             warn(NEVER_CHANGED.format(keys=some(keys)))
 
     def _look_at_folder(self) -> None:
-        if self._is_first_rank and own_role() is None:  # In a trial, each copy has its own output.
+        if self._is_first_rank and own_output() is None:
             self._folder.look()
             if self._uses_output:
                 self.note_output()

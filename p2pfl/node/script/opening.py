@@ -7,8 +7,10 @@ from pathlib import Path
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.node.script import peer_link
+from p2pfl.node.script.alone.link import open_alone_link
 from p2pfl.node.script.remote.command import run_command, via
 from p2pfl.node.script.remote.link import RemoteLink
+from p2pfl.node.script.trial.role import ALONE
 
 FOLDER = "P2PFL_FOLDER"
 JOB = "P2PFL_JOB"
@@ -37,6 +39,8 @@ def folder_and_job(folder: str | Path | None, job: str | None, caller: str = "p2
 
 def open_link(folder: Path, job: str | None) -> AbstractContextManager[peer_link.Link]:
     """Return the context of the link of the one process that trains for a member. `P2PFL_VIA` replaces `folder`."""
+    if ALONE in os.environ:  # First, so that not even a script which names its folder reaches a peer.
+        return open_alone_link(Path(os.environ[ALONE]))
     if command := via():
         return closing(RemoteLink(partial(run_command, command), job))
     return peer_link.open_link(folder, job)

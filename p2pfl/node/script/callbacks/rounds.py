@@ -21,7 +21,7 @@ from p2pfl.core.errors import InvalidConfig, RoundFailed
 from p2pfl.core.text import round_text
 from p2pfl.node.script.callbacks.overwrite_watch import OverwriteWatch
 from p2pfl.node.script.joined import join, watch_of
-from p2pfl.node.script.trial.role import own_role
+from p2pfl.node.script.trial.role import own_output
 from p2pfl.node.script.unchanged import UnchangedModel
 
 STOPS_ALONE = (
@@ -127,9 +127,8 @@ class TrainerRounds:
 
     @property
     def trial_output(self) -> Path | None:
-        """The folder of this copy in a trial, whose copies would overwrite each other's checkpoints; else None."""
-        role = own_role()
-        return None if role is None else role.output
+        """The folder of a trial's copy or of `--alone`, which would overwrite others' checkpoints; else None."""
+        return own_output()
 
     @property
     def is_round_complete(self) -> bool:

@@ -15,7 +15,7 @@ from p2pfl.node.script import weights as model_access
 from p2pfl.node.script.opening import FOLDER
 from p2pfl.node.script.peer_link import Link
 from p2pfl.node.script.sharing.returned import CALLER, Returned, single_numbers
-from p2pfl.node.script.trial.role import own_role
+from p2pfl.node.script.trial.role import ALONE, own_role
 from p2pfl.node.script.warning import warn
 from p2pfl.node.script.window import Ranks
 
@@ -176,7 +176,7 @@ class Evaluation:
         numbers = single_numbers(results)
         self.metrics = (results | numbers) or _NoMetrics()
         means = {name for name, metric in self._charter.shared_metrics.items() if metric.is_mean}
-        if stage is not None:
+        if stage is not None and ALONE not in os.environ:  # There the totals are only this member's.
             labeled = {f"{name} (mean)" if name in means else name: value for name, value in numbers.items()}
             self._show(f"{stage}, over all members", dict(sorted(labeled.items())))
 
