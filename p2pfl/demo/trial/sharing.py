@@ -40,6 +40,6 @@ def sharing_hints(charter: Charter, first: Record) -> list[str]:
     if charter.averaging.topology == "groups" and charter.privacy is None:
         how = "add --share-metrics"
     else:
-        how = "follow the job with an evaluation: propose --continue JOB --rounds 0"
+        how = "follow the job with an evaluation: propose --continue JOB --rounds 0 --like TRIAL"
     obstacle = f"; but {first.withheld}" if first.withheld else ""
     return [f"each member will see only its own metrics; for exact ones over all sites, {how}{obstacle}"]
