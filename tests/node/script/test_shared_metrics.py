@@ -184,7 +184,7 @@ def test_other_settings_differ_but_not_the_last_bit_of_thresholds(tm):
     auc = tm.AUROC("binary", thresholds=THRESHOLDS)
     assert not fault(auc, tm.AUROC("binary", thresholds=THRESHOLDS.nextafter(torch.ones(1)), validate_args=False))
     assert "other thresholds" in fault(auc, tm.AUROC("binary", thresholds=200))
-    assert "other thresholds" in fault(tm.F1Score("binary"), tm.F1Score("binary", threshold=0.3))
+    assert "hash: none" in fault(tm.F1Score("binary", threshold=0.3), tm.F1Score("binary"))
 
 
 @pytest.mark.parametrize(("thresholds", "shift"), [(200, -7), (torch.linspace(0.1, 1, 200), 0)])

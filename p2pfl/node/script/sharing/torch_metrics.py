@@ -22,7 +22,7 @@ from p2pfl.node.script.arrays.leaves import is_instance
 from p2pfl.node.script.sharing.metric_kinds import Additive, Local, results_of
 from p2pfl.node.script.sharing.numbers import array_of, is_tensor
 
-_NO_SETTINGS = {"validate_args", "device", "num_classes", "num_labels", "num_outputs"}
+_NO_SETTINGS = {"validate_args", "device", "state_name", "num_classes", "num_labels", "num_outputs"}
 """Arguments that change no result, or that the states' shapes show."""
 _HASHED_BITS = 13
 """Of each threshold. Machines may differ in the last bits of `sigmoid`."""
@@ -136,10 +136,14 @@ def _settings_hash(metric: Any) -> str | None:
 def _arguments_of(kind: type) -> dict[str, object]:
     """Return the default of each argument that a class takes, itself or through `**kwargs`."""
     defaults: dict[str, object] = {}
+    is_inherited = False
     for base in kind.__mro__:
         if "__init__" in vars(base):
             for name, parameter in inspect.signature(vars(base)["__init__"]).parameters.items():
-                defaults.setdefault(name, parameter.default)
+                is_fixed = is_inherited and parameter.default is parameter.empty  # as `beta` is for F1
+                if not is_fixed:
+                    defaults.setdefault(name, parameter.default)
+            is_inherited |= base.__module__.startswith("torchmetrics.")
     return {name: default for name, default in defaults.items() if name not in _NO_SETTINGS}
 
 
