@@ -14,11 +14,12 @@ from p2pfl.core.errors import InvalidConfig, RoundFailed
 from p2pfl.core.terms import AveragingTerms, ExampleTerms, TrainingTerms
 from p2pfl.crypto.suite import suite
 from p2pfl.learning.examples import DatasetExamples, joined
-from p2pfl.learning.task import Data, Examples, Task
-from p2pfl.learning.trainers import example_gradients
-from p2pfl.learning.trainers.example_gradients import ExampleGradients
+from p2pfl.learning.task import Data, Examples, Task, blame
+from p2pfl.learning.trainers import batch_width
+from p2pfl.learning.trainers.example_gradients import ExampleGradients, Objective
 from p2pfl.learning.trainers.make_trainer import make_trainer
 from p2pfl.learning.trainers.noisy_sum import CLIP_UNITS, DEVIATION, with_noise
+from p2pfl.learning.trainers.private_layers import verify_layers
 from p2pfl.learning.trainers.private_trainer import ExampleNoise
 from p2pfl.learning.trainers.trainer import Trainer
 from p2pfl.learning.vector import Vector, flatten
@@ -104,7 +105,7 @@ def test_gradients_reach_their_own_parameters_in_whatever_order_the_optimizer_ha
 
 
 def test_a_minibatch_in_parts_is_the_same_minibatch(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(example_gradients, "MAX_VALUES", 150)
+    monkeypatch.setattr(batch_width, "MAX_VALUES", 500)
     one = trainer()
     start = flatten(one.model)
     expected = clipped_mean(one, EXAMPLES, 1.0)
@@ -192,7 +193,8 @@ def test_what_is_frozen_stays_and_dropout_is_drawn_for_each_example() -> None:
     assert torch.equal(one.model[0].weight, before)
 
 
-def test_no_single_seed_of_torch_gives_the_dropout_of_a_whole_step():
+def test_no_single_seed_of_torch_gives_the_dropout_of_a_whole_step(monkeypatch):
+    monkeypatch.setattr(batch_width, "MAX_PLACES", 4)
     seeds = []
 
     class Noting(Linear):
@@ -202,7 +204,7 @@ def test_no_single_seed_of_torch_gives_the_dropout_of_a_whole_step():
 
     one = trainer(Noting(), batch_size=len(EXAMPLES), local_steps=1)
     one.train(one.start(), 0)
-    assert len(set(seeds)) >= 5, "four batches or more, beside the trial on zeros"
+    assert len(set(seeds)) >= 10, "ten batches or more"
 
 
 # The noisy count
@@ -274,9 +276,10 @@ FAULTY = {
 
 
 def sum_of(examples, model, count=None):
-    gradients = ExampleGradients(Linear(), model, list(model.parameters()), examples, 1.0, 64)
+    objective = Objective(Linear().loss, "the loss", lambda method: blame(Linear(), method))
+    gradients = ExampleGradients(objective, model, list(model.parameters()), examples, 1.0, 64)
     # Places are random. Here each example keeps its own, counted from the end.
-    gradients._draw_places = lambda chosen: ((len(examples) - chosen) % 16).tolist()
+    gradients._draw_places = lambda indices, width: [(len(examples) - index) % min(16, width) for index in indices]
     return gradients.sum(torch.arange(count or len(examples))).tolist()
 
 
@@ -342,12 +345,15 @@ def test_layers_that_mix_examples_are_refused_by_name() -> None:
     [
         (nn.BatchNorm2d(4, affine=False), "batch norm mixes"),
         (nn.InstanceNorm1d(4, track_running_stats=True), "running statistics have no noise"),
-        (nn.LSTM(4, 4), "no gradients of single examples"),
+        (nn.BatchNorm1d(4).requires_grad_(False).eval(), "batch norm mixes"),
+        (nn.Embedding(4, 4, max_norm=1.0).requires_grad_(False), "set max_norm=None"),
+        (nn.EmbeddingBag(4, 4, sparse=True), "set sparse=False"),
+        (nn.LazyLinear(4), "give the size"),
     ],
 )
 def test_other_layers_without_gradients_of_single_examples_are_refused(layer, reason):
     with pytest.raises(InvalidConfig, match=reason):
-        example_gradients.verify_layers(nn.Sequential(layer), "Own")
+        verify_layers(nn.Sequential(layer), "Own")
 
 
 def test_a_peer_with_too_few_examples_does_not_start() -> None:

@@ -1,6 +1,6 @@
 """Local steps with record-level DP: DP-SGD with Poisson sampling (Abadi et al. 2016, arXiv 1607.00133).
 
-The task's optimizer sees only noisy gradients. The caller of `train` keeps count of the budget.
+Tasks and scripts share `PrivateGradients`. Their optimizers see only noisy gradients. Callers keep count of the budget.
 
 Other members can see whether a training fails, and that could reveal that a certain example is there. So an example
 never causes an error, only a note.
@@ -8,11 +8,9 @@ never causes an error, only a note.
 
 import math
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
-from operator import itemgetter
 
-import numpy as np
 import torch
 from torch import nn
 
@@ -27,34 +25,31 @@ from p2pfl.crypto.masking.coins import Coins
 from p2pfl.crypto.masking.gaussian import Gaussian
 from p2pfl.crypto.masking.session_keys import SEED_BYTES
 from p2pfl.crypto.suite import Suite, suite
-from p2pfl.learning.examples import classes_in
-from p2pfl.learning.nested import Nested, call, on_tensors
-from p2pfl.learning.task import Data, Examples, Task, blame
+from p2pfl.learning.task import Data, Task, blame
 from p2pfl.learning.tasks.tabular_3 import Tabular3
-from p2pfl.learning.trainers.example_gradients import ExampleGradients, verify_layers
+from p2pfl.learning.trainers.example_gradients import ExampleGradients, Objective
 from p2pfl.learning.trainers.local_steps import Stepped
 from p2pfl.learning.trainers.noisy_sum import DEVIATION, verify_rounding, with_noise
+from p2pfl.learning.trainers.private_layers import verify_layers
 from p2pfl.learning.trainers.sampling_units import SamplingUnits
 from p2pfl.learning.trainers.table_gradients import TableGradients
 from p2pfl.learning.trainers.task_steps import TaskSteps
 from p2pfl.learning.vector import Vector
 
-_SAMPLE_SIZE = 64
-"""The test uses this many random examples, and one each of at most this many classes. A guess."""
-
 MIN_DIVISOR = 256
 """The least that a step's sum is divided by, unless `batch_size` is smaller. Otherwise the noise of one member with 25
 rows would drown the updates of all others."""
 NO_MEAN = (
-    "{task}.loss gets one example at a time under privacy.examples, and it is no plain mean over the examples: class "
+    "{loss} gets one example at a time under privacy.examples, and it is no plain mean over the examples: class "
     "weights that are divided by their sum, sums, and terms between examples lose their effect; write it as "
     "(weights[targets] * losses).mean()"
 )
 NO_EXAMPLES = "this member has no usable training examples, so it sends only noise; check its dataset"
 NOT_EVALUATED = "the model is not evaluated on this member's held-out data: {reason}"
 COUNTS_AS_ZERO = "some training examples add nothing to the model: {reason}"
+ONLY_NOISE = "every training example fails, so this member trains on noise alone: {reason}"
 _LOSS_TEST_SEEDS = (1, 0)
-"""The first two rounds test whether the task's loss is a mean over examples, on samples with these seeds. A guess."""
+"""The first two calls of `take_note` test whether the loss is a mean, on samples with these seeds. A guess."""
 
 
 @dataclass(frozen=True)
@@ -135,6 +130,104 @@ class ExampleNoise:
         return min(1.0, batch_size / examples), min(batch_size, examples)
 
 
+class PrivateGradients:
+    """The steps of DP-SGD up to the optimizer: draws a batch, sums its clipped gradients, and adds the noise.
+
+    Args:
+        model: the model.
+        parameters: those of its parameters that are trained.
+        clipped: sums their clipped gradients.
+        units: what is sampled.
+        noise: the member's noise.
+        rate: the probability that a unit is in a step; see `ExampleNoise.sampling`.
+        divisor: what the noisy sum is divided by.
+        tests_loss: whether to warn of a loss that is no mean over examples.
+    """
+
+    def __init__(
+        self,
+        model: nn.Module,
+        parameters: Sequence[nn.Parameter],
+        clipped: TableGradients | ExampleGradients,
+        units: SamplingUnits,
+        noise: ExampleNoise,
+        rate: float,
+        divisor: float,
+        *,
+        tests_loss: bool = True,
+    ) -> None:
+        self.parameters = parameters
+        self.clipped = clipped
+        self.noise = noise
+        self.rate = rate
+        self.divisor = divisor
+        self._model = model
+        self._units = units
+        self._unfrozen = _unfrozen(model)
+        self._streams: tuple[Coins, Gaussian] | None = None
+        self._unused_loss_test_seeds = list(_LOSS_TEST_SEEDS) if tests_loss else []
+        self._noted_templates: set[str] = set()
+        self._unreported_notes: list[str] = []
+        if not len(units):
+            self.note(NO_EXAMPLES)
+
+    def verify(self) -> None:
+        """Try the model and the loss on blank examples, as the first step does. That costs no budget.
+
+        Raises:
+            RoundFailed: they fail whatever an example's values are.
+        """
+        if isinstance(self.clipped, ExampleGradients):
+            self.clipped.verify()
+
+    def reseed(self) -> None:
+        """Let the next step take new secret seeds for sampling and noise."""
+        self._streams = None
+
+    def step(self) -> None:
+        """Set `.grad` of each trained parameter to a new noisy gradient.
+
+        Raises:
+            RoundFailed: see `verify`; or the model has other trained parameters than at first.
+        """
+        if _unfrozen(self._model) != self._unfrozen:
+            raise RoundFailed("parameters were frozen, unfrozen or replaced after DP-SGD was set up; do that before")
+        noise = self.noise
+        if self._streams is None:
+            self._streams = Coins(noise.suite, noise.entropy(SEED_BYTES), self.rate), noise.gaussian(DEVIATION)
+        coins, gaussian = self._streams
+        chosen = self._units.rows(coins.take(len(self._units)))
+        gradient = torch.from_numpy(with_noise(self.clipped.sum(chosen), noise.terms, gaussian) / self.divisor)
+        parts = gradient.split([parameter.numel() for parameter in self.parameters])
+        for parameter, part in zip(self.parameters, parts, strict=True):
+            # In the parameter's own memory format, as autograd gives it.
+            parameter.grad = torch.empty_like(parameter).copy_(part.view(parameter.shape).to(parameter.dtype))
+
+    def take_note(self) -> str:
+        """Return the notes that were not reported before. No noise protects them, so they are only for the operator."""
+        clipped = self.clipped
+        if isinstance(clipped, ExampleGradients) and clipped.fails_always:
+            self.note(ONLY_NOISE, reason=clipped.fault)
+        elif clipped.fault:
+            self.note(COUNTS_AS_ZERO, reason=clipped.fault)
+        seeds = self._unused_loss_test_seeds
+        if isinstance(clipped, ExampleGradients) and seeds and not clipped.is_loss_a_mean(seeds.pop(0)):
+            self.note(NO_MEAN, loss=clipped.objective.name)
+        note = "; ".join(self._unreported_notes)
+        self._unreported_notes.clear()
+        return note
+
+    def note(self, template: str, **values: str) -> None:
+        """Keep a note for the operator, unless there has been one from the same template."""
+        if template not in self._noted_templates:
+            self._noted_templates.add(template)
+            self._unreported_notes.append(template.format(**values))
+
+
+def _unfrozen(model: nn.Module) -> set[nn.Parameter]:
+    return {parameter for parameter in model.parameters() if parameter.requires_grad}
+
+
 class PrivateSteps(TaskSteps):
     """Adds noise to each step. `local_steps` is the number of steps that this member may make in a round.
 
@@ -168,29 +261,23 @@ class PrivateSteps(TaskSteps):
         device: torch.device,
     ) -> None:
         super().__init__(task, data, batch_size, seed, device)
-        self._units = SamplingUnits(data, example_noise.entropy)
-        example_noise, self.local_steps = example_noise.fitted(len(self._units), batch_size, local_steps, steps_max)
-        self._noise = example_noise
-        self._rate, self._divisor = example_noise.sampling(len(self._units), batch_size)
-        verify_model(self.model, example_noise.terms, type(task).__name__)
+        units = SamplingUnits(data, example_noise.entropy)
+        noise, self.local_steps = example_noise.fitted(len(units), batch_size, local_steps, steps_max)
+        rate, divisor = noise.sampling(len(units), batch_size)
+        name = type(task).__name__
+        verify_model(self.model, noise.terms, name)
         optimized = {parameter for group in self.optimizer.param_groups for parameter in group["params"]}
-        self._parameters = [each for each in self.model.parameters() if each.requires_grad and each in optimized]
-        self._gradients: TableGradients | ExampleGradients
-        clip = example_noise.terms.clip
+        parameters = [each for each in self.model.parameters() if each.requires_grad and each in optimized]
+        clipped: TableGradients | ExampleGradients
         # The built-in task for tables has a faster way. A subclass may have another model or loss, and cannot use it.
         if type(task) is Tabular3:
-            self._gradients = TableGradients(self.model, data.train, clip)
-            self._unused_loss_test_seeds: list[int] = []  # Its loss is known to be a mean.
+            clipped = TableGradients(self.model, data.train, noise.terms.clip)
         else:
-            expected_batch_size = math.ceil(self._divisor)
-            self._gradients = ExampleGradients(
-                task, self.model, self._parameters, data.train, clip, expected_batch_size, example_noise.entropy
+            objective = Objective(task.loss, f"{name}.loss", lambda method: blame(task, method, RoundFailed))
+            clipped = ExampleGradients(
+                objective, self.model, parameters, data.train, noise.terms.clip, math.ceil(divisor), noise.entropy
             )
-            self._unused_loss_test_seeds = list(_LOSS_TEST_SEEDS)
-        self._noted_templates: set[str] = set()
-        self._unreported_notes: list[str] = []
-        if not len(data.train):
-            self._note(NO_EXAMPLES)
+        self.private = PrivateGradients(self.model, parameters, clipped, units, noise, rate, divisor)
 
     def gradient(self, start: Vector, round: int, *, again: bool) -> Stepped:
         """Refuse: such a gradient would have no noise."""
@@ -199,40 +286,18 @@ class PrivateSteps(TaskSteps):
 
     def take_note(self) -> str:
         """Return the notes that were not reported before."""
-        if self._gradients.fault:
-            self._note(COUNTS_AS_ZERO, reason=self._gradients.fault)
-        if self._unused_loss_test_seeds:
-            self._test_loss(self._unused_loss_test_seeds.pop(0))
-        note = "; ".join(self._unreported_notes)
-        self._unreported_notes.clear()
-        return note
+        return self.private.take_note()
 
     def _evaluate(self) -> dict[str, float]:
         """Return no metrics if there are no test examples, or if the task fails on them."""
         if not len(self._data.test):
-            self._note(NOT_EVALUATED, reason="it has none")
+            self.private.note(NOT_EVALUATED, reason="it has none")
             return {}
         try:
             return super()._evaluate()
         except Exception as error:  # noqa: BLE001 - no example may end a training
-            self._note(NOT_EVALUATED, reason=" ".join(str(error).split()))
+            self.private.note(NOT_EVALUATED, reason=" ".join(str(error).split()))
             return {}
-
-    def _note(self, template: str, **values: str) -> None:
-        """Keep a note for the operator, unless there has been one from the same template."""
-        if template not in self._noted_templates:
-            self._noted_templates.add(template)
-            self._unreported_notes.append(template.format(**values))
-
-    def _test_loss(self, seed: int) -> None:
-        """Warn the operator if the task's loss is not a mean over examples, as gradients of single examples assume."""
-        try:
-            batch_size = max(2, math.ceil(self._divisor))
-            is_a_mean = _is_loss_a_mean(self._task, self.model, self._data.train, self._device, batch_size, seed)
-        except Exception:  # noqa: BLE001 - no example may end a training, and the steps note those that fail
-            return
-        if not is_a_mean:
-            self._note(NO_MEAN, task=type(self._task).__name__)
 
     def _without_steps(self, round: int) -> Stepped:
         """Refuse a round in which the task's `measure` wrote statistics of the data into the model, without noise."""
@@ -243,25 +308,16 @@ class PrivateSteps(TaskSteps):
 
     def _run(self, round: int, goes_on: Callable[[int], bool], steer: Callable[[], None]) -> tuple[float, int]:
         """Return nan as the loss. `steer` sees only noisy gradients, and the models that came of them."""
-        noise = self._noise
-        coins = Coins(noise.suite, noise.entropy(SEED_BYTES), self._rate)
-        gaussian = noise.gaussian(DEVIATION)  # `with_noise` scales these draws to the noise of the terms
+        self.private.reseed()
         self.model.train()
         steps = 0
         while goes_on(steps):
-            chosen = self._units.rows(coins.take(len(self._units)))
-            noisy_sum = with_noise(self._gradients.sum(chosen), noise.terms, gaussian)
-            self._step(round, torch.from_numpy(noisy_sum / self._divisor), steer)
+            self.private.step()
+            steer()
+            with blame(self._task, "optimizer", RoundFailed, f"{round_text(round)}: "):
+                self.optimizer.step()
             steps += 1
         return math.nan, steps
-
-    def _step(self, round: int, gradient: torch.Tensor, steer: Callable[[], None]) -> None:
-        parts = gradient.split([parameter.numel() for parameter in self._parameters])
-        for parameter, part in zip(self._parameters, parts, strict=True):
-            parameter.grad = part.view_as(parameter).to(parameter)
-        steer()
-        with blame(self._task, "optimizer", RoundFailed, f"{round_text(round)}: "):
-            self.optimizer.step()
 
 
 def verify_model(model: nn.Module, terms: ExampleTerms, task: str) -> None:
@@ -275,43 +331,6 @@ def verify_model(model: nn.Module, terms: ExampleTerms, task: str) -> None:
     Raises:
         InvalidConfig: the model has layers that mix examples, or too many values for this much noise.
     """
-    verify_layers(model, task)
+    verify_layers(model, f"{task}.model")
     size = sum(parameter.numel() for parameter in model.parameters() if parameter.requires_grad)
     verify_rounding(terms.noise, terms.clip, size)
-
-
-def _is_loss_a_mean(
-    task: Task, model: nn.Module, examples: Examples, device: torch.device, batch_size: int, seed: int
-) -> bool:
-    """Return whether a batch's loss is the mean of its examples' losses, on a sample. Non-finite losses are ignored.
-
-    DP-SGD computes one example's loss at a time, which silently changes any other loss: class weights that are divided
-    by their sum in the batch cancel out. The model is left in evaluation mode. Errors of the task's code are passed on.
-    """
-
-    def loss_of(batch: tuple[Nested, Nested]) -> float:
-        inputs, targets = batch
-        return float(task.loss(call(model, inputs), targets))
-
-    sample = _sample_of(examples, seed)
-    model.eval()
-    for rows in sample.split(batch_size):
-        with torch.no_grad():
-            batch = on_tensors(lambda tensor: tensor.to(device), examples.take(rows))
-            singles = [on_tensors(itemgetter(slice(row, row + 1)), batch) for row in range(len(rows))]
-            of_batch = loss_of(batch)
-            mean = sum(map(loss_of, singles)) / len(singles)
-        if math.isfinite(of_batch) and not math.isclose(of_batch, mean, rel_tol=1e-3, abs_tol=1e-6):
-            return False
-    return True
-
-
-def _sample_of(examples: Examples, seed: int) -> torch.Tensor:
-    """Return the indices of one example of each class, since class weights are the usual fault, and random ones."""
-    generator = torch.Generator().manual_seed(seed)
-    at_random = torch.randperm(len(examples), generator=generator)[:_SAMPLE_SIZE]
-    classes = classes_in(examples) if examples.is_plain else None
-    if classes is None:
-        return at_random
-    _, first_of_class = np.unique(classes.numpy(), return_index=True)
-    return torch.cat([torch.from_numpy(first_of_class[:_SAMPLE_SIZE]), at_random])

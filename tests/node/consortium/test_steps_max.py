@@ -90,7 +90,7 @@ def test_the_key_is_left_out_for_an_old_member_until_it_upgrades(banks):
     assert "WARNING: training.steps_max is left out" in told
     trainer = trainer_with(banks, old, 100, count=50_000)
     assert trainer.train(trainer.start(), 0).steps == 2
-    assert trainer.steps._noise.terms == old.terms().charter.privacy.examples
+    assert trainer.steps.private.noise.terms == old.terms().charter.privacy.examples
     new, _ = propose(banks, like=old.id)
     assert new.terms().charter.training.steps_max == 20
 
@@ -142,4 +142,4 @@ def test_a_trial_draws_one_count_for_rate_steps_and_noise(banks, monkeypatch):
     counts = iter([50_000, 100])
     monkeypatch.setattr(ExampleNoise, "draw_count", lambda *_: next(counts))
     trainer = trainer_with(banks, job, 100)
-    assert (trainer.steps._rate, trainer.train(trainer.start(), 0).steps) == (1024 / 50_000, 20)
+    assert (trainer.steps.private.rate, trainer.train(trainer.start(), 0).steps) == (1024 / 50_000, 20)

@@ -53,21 +53,21 @@ def test_the_first_count_serves_all_starts_and_gives_the_weight(tmp_path, monkey
 WATCHED_PEER = """
 import os, signal, sys
 from pathlib import Path
-from p2pfl.learning.trainers.private_trainer import PrivateSteps
+from p2pfl.learning.trainers.private_trainer import PrivateGradients
 from p2pfl.node.disk.home import open_home
 from p2pfl.node.jobs.training.run import run_peer
 from p2pfl.node.jobs.training.setup import Peer
 
-home, step = Path(sys.argv[1]), PrivateSteps._step
+home, step = Path(sys.argv[1]), PrivateGradients.step
 
-def noted(trainer, *arguments):
-    step(trainer, *arguments)
+def noted(private):
+    step(private)
     with (home / "divisors").open("a") as file:
-        print(trainer._divisor, trainer._rate, trainer._noise.terms.noise, file=file)
+        print(private.divisor, private.rate, private.noise.terms.noise, file=file)
     if len((home / "divisors").read_text().splitlines()) == 7:  # within a round
         os.kill(os.getpid(), signal.SIGKILL)
 
-PrivateSteps._step = noted
+PrivateGradients.step = noted
 run_peer(Peer.prepare(open_home(home)))
 """
 

@@ -1,0 +1,62 @@
+"""Chooses how many examples of one shape DP-SGD differentiates at once: the *width* of their batches.
+
+Each example draws its place in a batch, so wide batches have many empty places, and narrow ones need many calls. The
+choice counts the work for a blank example. It must depend on no example's values, and so on no clock.
+"""
+
+import math
+import warnings
+from typing import Any
+
+import torch
+from torch.utils._python_dispatch import TorchDispatchMode
+
+from p2pfl.learning.nested import on_tensors, tensors
+from p2pfl.learning.trainers.clipped_sum import MAX_PLACES
+from p2pfl.learning.trainers.isolated_model import Example, IsolatedModel
+
+MAX_VALUES = 1 << 24
+"""The most values that a batch of several examples computes, activations and gradients together: 64 MiB in float32. A
+guess at what fits into memory beside everything else."""
+_VALUES_PER_OPERATION = 20_000
+"""Calling an operation under `vmap` takes as long as computing so many values. Fitted to benchmarks/private_step.py."""
+_PLAIN_CALL = 0.5
+"""What a call costs without `vmap`, as a share of that."""
+_ACCELERATION = 30
+"""How many times faster than a CPU another device computes a value. A guess."""
+
+
+class _Work(TorchDispatchMode):
+    """Counts operations, and the values that they write."""
+
+    operations = 0
+    values = 0
+
+    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        result = func(*args, **(kwargs or {}))
+        self.operations += 1
+        if not func.is_view:
+            self.values += sum(tensor.numel() for tensor in tensors(result))
+        return result
+
+
+def batch_width(model: IsolatedModel, blank: Example, expected: int, device: torch.device) -> int:
+    """Return the fastest width for steps of about `expected` examples; 1 if `vmap` cannot compute the model."""
+    work = _Work()  # type: ignore[no-untyped-call]
+    try:
+        with warnings.catch_warnings(), work:
+            warnings.filterwarnings("error", "There is a performance drop")  # `vmap` would loop over the places.
+            model.gradients(on_tensors(lambda tensor: tensor[None], blank))
+    except Exception:  # noqa: BLE001 - plain autograd will tell whether the model is at fault
+        return 1
+    call = work.operations * _VALUES_PER_OPERATION * (1 if device.type == "cpu" else _ACCELERATION)
+
+    def cost(width: int) -> float:
+        if width == 1:
+            return expected * (_PLAIN_CALL * call + work.values)
+        mean = expected / width
+        batches = mean + math.sqrt(2 * mean * math.log(width))  # about the most examples that draw one place
+        return batches * (call + width * work.values)
+
+    widest = max(1, min(MAX_PLACES, expected, MAX_VALUES // work.values))
+    return min(range(1, widest + 1), key=cost)

@@ -1,0 +1,70 @@
+"""Clips gradients of single examples, and adds them exactly, in integers. The device needs no float64.
+
+No term is longer than the clip. A norm is computed in float32 only over `_BLOCK` values, so in any order of summation
+it is off by less than (`_BLOCK` / 2 + 2) 2^-24 of itself. Scaling rounds twice more, and `_MARGIN` covers all that.
+Squares that underflow are nothing beside the smallest clip, 1e-9. Rounding toward zero then lengthens nothing.
+"""
+
+from collections.abc import Sequence
+
+import numpy as np
+import torch
+from torch import Tensor
+from torch.linalg import vector_norm
+
+from p2pfl.crypto.masking.gaussian import Integers
+from p2pfl.learning.trainers.noisy_sum import CLIP_UNITS
+
+MAX_PLACES = 256
+"""The most examples in a batch. Their sum fits into int32."""
+_UNITS = 2**22
+"""The integer that stands for the clip, until the sum is complete."""
+_BLOCK = 256
+_MARGIN = _BLOCK * 2.0**-24
+
+
+class ClippedSum:
+    """A sum of gradients of these parameters, each cut to the L2 norm `clip`."""
+
+    def __init__(self, parameters: Sequence[Tensor], clip: float) -> None:
+        self._clip = clip
+        sizes = [parameter.numel() for parameter in parameters]
+        self._total = torch.zeros(sum(sizes), dtype=torch.int64, device=parameters[0].device)
+        self._parts = self._total.split(sizes)
+
+    def add(self, gradients: Sequence[Tensor], losses: Tensor, places: Sequence[int]) -> int:
+        """Add the examples at some places of a batch, unless they are not finite. Return how many were added.
+
+        Args:
+            gradients: for each parameter, [n, *its shape].
+            losses: [n].
+            places: different indices below n.
+        """
+        parts = [gradient.reshape(len(losses), -1).float() for gradient in gradients]
+        # Of all places, so that a norm's last bit does not depend on how many are taken.
+        blocks = torch.cat([norms for part in parts for norms in _block_norms(part)], dim=1)
+        norms = vector_norm(blocks.cpu().double(), dim=1).numpy()
+        is_finite = np.isfinite(norms) & np.isfinite(losses.cpu().double().numpy())
+        usable = np.array(places)[is_finite[places]]
+        scales = _UNITS * (1 - _MARGIN) / np.maximum(norms[usable, None], self._clip)
+        rows = torch.from_numpy(usable).to(self._total.device)
+        factors = torch.from_numpy(scales.astype(np.float32)).to(self._total.device)
+        for total, part in zip(self._parts, parts, strict=True):
+            total.add_(part.index_select(0, rows).mul_(factors).int().sum(0, dtype=torch.int32))
+        return len(usable)
+
+    def total(self) -> Integers:
+        """Return the sum, int64 [values of all parameters], in which `CLIP_UNITS` stands for the clip."""
+        total: Integers = self._total.cpu().numpy() * (CLIP_UNITS // _UNITS)
+        return total
+
+
+def _block_norms(values: Tensor) -> list[Tensor]:
+    """Return the norms of the blocks in each row of [n, size], as tensors [n, blocks]."""
+    blocks, rest = divmod(values.shape[1], _BLOCK)
+    norms = []
+    if blocks:
+        norms.append(vector_norm(values.unfold(1, _BLOCK, _BLOCK), dim=2))
+    if rest:
+        norms.append(vector_norm(values[:, -rest:], dim=1, keepdim=True))
+    return norms

@@ -1,0 +1,43 @@
+"""Tests whether a loss is a mean over examples.
+
+DP-SGD computes one example's loss at a time, which silently changes any other loss: class weights that are divided by
+their sum in the batch cancel out.
+"""
+
+import math
+from collections.abc import Callable
+from operator import itemgetter
+
+import numpy as np
+import torch
+
+from p2pfl.learning.examples import Examples, classes_in
+from p2pfl.learning.nested import Nested, on_tensors
+
+_SAMPLE_SIZE = 64
+"""The test uses this many random examples, and one each of at most this many classes. A guess."""
+_BATCH_SIZE = 4
+"""Few examples at a time, because a large model has no memory for many."""
+
+
+def is_loss_a_mean(loss_of: Callable[[Nested], float], examples: Examples, seed: int) -> bool:
+    """Return whether a batch's loss is the mean of its examples' losses, on a sample. Non-finite losses are ignored."""
+    for rows in _sample_of(examples, seed).split(_BATCH_SIZE):
+        batch = examples.take(rows)
+        singles = [on_tensors(itemgetter(slice(row, row + 1)), batch) for row in range(len(rows))]
+        of_batch = loss_of(batch)
+        mean = sum(map(loss_of, singles)) / len(singles)
+        if math.isfinite(of_batch) and not math.isclose(of_batch, mean, rel_tol=1e-3, abs_tol=1e-6):
+            return False
+    return True
+
+
+def _sample_of(examples: Examples, seed: int) -> torch.Tensor:
+    """Return the indices of one example of each class, since class weights are the usual fault, and random ones."""
+    generator = torch.Generator().manual_seed(seed)
+    at_random = torch.randperm(len(examples), generator=generator)[:_SAMPLE_SIZE]
+    classes = classes_in(examples) if examples.is_plain else None
+    if classes is None:
+        return at_random
+    _, first_of_class = np.unique(classes.numpy(), return_index=True)
+    return torch.cat([torch.from_numpy(first_of_class[:_SAMPLE_SIZE]), at_random])

@@ -1,0 +1,48 @@
+"""Refuses the layers that DP-SGD cannot train, by name and with a replacement."""
+
+from torch import nn
+from torch.nn.modules.batchnorm import _BatchNorm
+from torch.nn.modules.instancenorm import _InstanceNorm
+
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.learning.trainers.isolated_model import in_mode
+
+_MAX_NAMES = 5
+
+
+def verify_layers(model: nn.Module, owner: str) -> None:
+    """Check that no layer of a model, in training mode, mixes examples or keeps something of them.
+
+    Args:
+        model: the model; its parameters do not matter, and its mode stays.
+        owner: what the error calls the model.
+
+    Raises:
+        InvalidConfig: the model has such a layer.
+    """
+    with in_mode(model, training=True):
+        refused = {name: reason for name, layer in model.named_modules() if (reason := _refusal(layer))}
+    if refused:
+        reason = next(iter(refused.values()))
+        names = [name or type(model).__name__ for name in refused if refused[name] == reason]
+        more = f" and {len(names) - _MAX_NAMES} more" if len(names) > _MAX_NAMES else ""
+        raise InvalidConfig(f"{owner}: privacy.examples cannot train {', '.join(names[:_MAX_NAMES])}{more}: {reason}")
+
+
+def _refusal(layer: nn.Module) -> str:
+    """Return why a layer cannot be trained with noise, and what to do; empty if it can."""
+    parameters = list(layer.parameters(recurse=False))
+    is_trained = any(parameter.requires_grad for parameter in parameters)
+    keeps_statistics = layer.training and getattr(layer, "track_running_stats", False)
+    if isinstance(layer, _BatchNorm) and (is_trained or keeps_statistics):
+        return "batch norm mixes the examples of a batch; replace it, for example by nn.GroupNorm"
+    if isinstance(layer, _InstanceNorm) and keeps_statistics:
+        return "its running statistics have no noise; set track_running_stats=False"
+    if isinstance(layer, nn.Embedding | nn.EmbeddingBag):
+        if layer.max_norm is not None:
+            return "max_norm rewrites the rows that an example uses, without noise; set max_norm=None"
+        if layer.sparse and is_trained:
+            return "with noise, no gradient is sparse; set sparse=False"
+    if any(isinstance(parameter, nn.UninitializedParameter) for parameter in parameters):
+        return "a lazy layer takes its size from the data; give the size, as in nn.Linear"
+    return ""
