@@ -94,6 +94,8 @@ class Evaluation:
             return answer
         for failure in returned.failures:
             self._warn(failure)
+        if request.lacks_average:
+            stage += " (no average with this member)"
         self._show(f"{stage}, at this member" if self._charter.shared_metrics else stage, answer.metrics)
         if request.shares:
             self._share(returned, answer)
