@@ -23,7 +23,7 @@ USUAL_PEERS = 4
 USUAL_ROUNDS = 10
 MAX_PEERS = 32
 """Each peer of a trial is two processes, each with the model."""
-_OF_TRIALS = ("peers", "sites", "topology", "suite", "alpha", "weighted", "share_metrics", "seed", "changes")
+_OF_TRIALS = ("peers", "sites", "topology", "suite", "alpha", "weighted", "share_metrics", "epsilon", "seed", "changes")
 
 
 @run_app.command(epilog="Next: p2pfl propose FOLDER --like TRIAL; at a real member, p2pfl export.")
@@ -58,6 +58,13 @@ def run(
     share_metrics: Annotated[
         bool, typer.Option("--share-metrics", help="Compute the metrics of evaluate= over all peers' examples.")
     ] = False,
+    epsilon: Annotated[
+        str | None,
+        typer.Option(
+            metavar="NUMBER|none",
+            help="Train with DP-SGD at this privacy budget, and show its cost. The script uses federation.private.",
+        ),
+    ] = None,
     seed: Annotated[int, typer.Option(min=0, max=2**31, help="Seeds the partition and the script.")] = 0,
     changes: Changes = None,
     folder: Annotated[
@@ -99,6 +106,7 @@ def run(
     from p2pfl.core.settings import merged, settings_from
     from p2pfl.demo.trial.settings import TrialSettings
     from p2pfl.node.charter.chosen_topology import nodes_of, with_topology
+    from p2pfl.node.charter.noise_terms import epsilon_from
 
     terms: dict[str, Any] = {"training": {"rounds": rounds or USUAL_ROUNDS}}
     if topology is not None:
@@ -111,7 +119,8 @@ def run(
     if not 3 <= peers <= MAX_PEERS:
         raise InvalidConfig(f"{topology}: has {peers} nodes; give a trial a graph of 3 to {MAX_PEERS}")
     terms = merged(terms, settings_from(changes or ()))
-    settings = TrialSettings(script, terms, arguments or (), peers, alpha, seed, weighted, names, share_metrics)
+    budget = epsilon_from(epsilon) or "none"
+    settings = TrialSettings(script, terms, arguments or (), peers, alpha, seed, weighted, names, share_metrics, budget)
     _run_trial(settings, folder, debug=bool(context.obj))
 
 

@@ -277,9 +277,15 @@ class Charter(BaseCharter):
         return examples is not None and examples.rate is not None
 
     @property
+    def is_private_script(self) -> bool:
+        """Whether members train with DP-SGD in scripts of their own."""
+        return self.task.source == "script" and self.privacy is not None and self.privacy.examples is not None
+
+    @property
     def can_sample_persons(self) -> bool:
         """Whether DP-SGD protects persons at a member whose dataset names them. Other tasks give only examples."""
-        return self.task.is_tabular_3 and self.privacy is not None and self.privacy.examples is not None
+        has_noise = self.privacy is not None and self.privacy.examples is not None
+        return self.is_private_script or (self.task.is_tabular_3 and has_noise)
 
     @property
     def hides_failures(self) -> bool:

@@ -196,12 +196,6 @@ def test_a_script_sees_the_noise_that_its_peer_adds(tmp_path):
         assert "epsilon 3" in federation.verdict_reason
 
 
-def test_no_charter_promises_noise_for_each_row_of_a_script(tmp_path):
-    examples = {"noise": 9.0, "epsilon": 3.0, "clip": 1.0, "samples_min": 1000}
-    with pytest.raises(InvalidConfig, match=r"privacy\.examples has to clip the gradient of each example"):
-        draft(tmp_path, {"privacy": {"examples": examples}})
-
-
 @pytest.mark.long
 @pytest.mark.filterwarnings("ignore")
 def test_a_script_with_opacus_is_not_bounded_by_noise(tmp_path):

@@ -10,6 +10,7 @@ from matplotlib.figure import Figure
 from matplotlib.ticker import MaxNLocator
 
 from p2pfl.demo.trial.gossip import draw_distances, draw_graph
+from p2pfl.demo.trial.privacy import WITHOUT_NOISE
 from p2pfl.demo.trial.results import Result
 from p2pfl.node.disk.store import write_atomic
 from p2pfl.node.disk.trial_files import RESULT_FILE
@@ -18,7 +19,12 @@ from p2pfl.report.drawing import BLACK, BLUE, GREY, ORANGE, VERMILION, can_draw,
 
 PLOT_FILE = "comparison.png"
 MAX_PLOTTED = 4
-_STYLES = {"local-only": (ORANGE, ":"), "federated": (BLUE, "-"), "centralized": (BLACK, "--")}
+_STYLES = {
+    "local-only": (ORANGE, ":"),
+    "federated": (BLUE, "-"),
+    "centralized": (BLACK, "--"),
+    WITHOUT_NOISE: (GREY, "-."),
+}
 
 
 def table_lines(result: Result) -> list[str]:

@@ -117,6 +117,8 @@ def clip_doubt(charter: Charter, federated: Sequence[Record], curve: Curve) -> s
     """
     if charter.training.clip_norm:
         return "the job keeps the trial's own training.clip_norm"
+    if charter.is_private_script:
+        return "under DP-SGD the length of an update depends on the member's number of rows"
     if charter.training.traits.vectors > 1:
         return "this training.algorithm cannot be clipped"
     if {steps for record in federated for steps in record.drawn_steps} != {charter.training.local_steps}:
@@ -155,8 +157,8 @@ def site_doubts(local: Mapping[str, Record]) -> list[str]:
     return each_once({site: [] if any(record.curve.values()) else [NO_METRICS] for site, record in local.items()})
 
 
-def doubts(centralized: Record, local: Sequence[Record]) -> list[str]:
-    """Return the reasons why the baselines may not be comparable."""
+def doubts(centralized: Record, local: Sequence[Record], *, is_private: bool = False) -> list[str]:
+    """Return the reasons why the baselines may not be comparable. Under DP-SGD, centralized has larger batches."""
     reasons = []
     # With its own statistics, each baseline scales even the same test data in its own way.
     initial = {} if centralized.statistics else centralized.curve[0]
@@ -170,7 +172,7 @@ def doubts(centralized: Record, local: Sequence[Record]) -> list[str]:
                 "p2pfl.partition, with a fixed seed"
             )
             break
-    if 0 < centralized.steps <= max(record.steps for record in local):
+    if not is_private and 0 < centralized.steps <= max(record.steps for record in local):
         reasons.append(
             f"centralized made {centralized.steps} steps, and the peers {sum(record.steps for record in local)} "
             "together, so with equal batches it saw fewer examples; train by epochs, or with federation.batches"

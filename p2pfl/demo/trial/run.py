@@ -28,6 +28,7 @@ from p2pfl.demo.trial.attendance import attendance_in
 from p2pfl.demo.trial.copies import Copy, Record
 from p2pfl.demo.trial.gossip import Gossip, distances_of
 from p2pfl.demo.trial.peers import create_peers, launcher_of
+from p2pfl.demo.trial.privacy import WITHOUT_NOISE, WITHOUT_NOISE_FOLDER, privacy_notes
 from p2pfl.demo.trial.results import (
     Result,
     clip_doubt,
@@ -53,12 +54,12 @@ from p2pfl.learning.loading.weights import some
 from p2pfl.node.charter.new_charter import INITIAL_FILE
 from p2pfl.node.charter.weighting import weighting_terms
 from p2pfl.node.disk.charter_file import CHARTER_FILE, load_charter
-from p2pfl.node.disk.run_files import MODEL_FILE, SOCKET_FILE
+from p2pfl.node.disk.run_files import MODEL_FILE, PEERS_FOLDER, SOCKET_FILE
 from p2pfl.node.disk.start_file import add_constants, link
 from p2pfl.node.disk.store import write_atomic
 from p2pfl.node.disk.trial_files import JOB_FILE, START_FILE
 from p2pfl.node.jobs.training.ending import result_warnings
-from p2pfl.node.script.comparison import ALL_SITES, Curve, until
+from p2pfl.node.script.comparison import ALL_SITES, Comparison, Curve, until
 from p2pfl.node.script.federated_metrics import best_round_in, best_round_note, shared_metrics_in
 from p2pfl.node.script.peer_link import read_terms
 from p2pfl.node.script.runner import command_for
@@ -86,6 +87,8 @@ class Trial:
         self._rounds = settings.rounds
         self._tell = tell
         self._debug = debug
+        self._is_private = "examples" in settings.sections().get("privacy", {})
+        self._omits_noise = False
         self._environment = dict(os.environ)  # before the peers' launcher changes it
         self._cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
         self._cleanup = ExitStack()
@@ -115,6 +118,8 @@ class Trial:
                 federation = self._found_federation(baselines, constant)
             self._write_job(baselines, constant)
             self._store_constants_once()
+            has_cost = self._is_private and any(first.record.curve.values())
+            without_noise = self._run_without_noise(baselines, constant) if has_cost else []
             self._run_federation(federation)
         warnings += start_warnings(first.record, self._records("federated")[1], first.role.name)
         shutil.copy(self._result_run(federation) / MODEL_FILE, self._folder / MODEL_FILE)
@@ -123,7 +128,7 @@ class Trial:
         files = shared_files(Path.cwd(), first_join, last_to_leave.role.opened_at("leave"), last_to_leave.role.name)
         hints = sharing_hints(load_charter(self._folder / CHARTER_FILE), first.record)
         result = self._result(federation, [*files.notes, *hints], [*warnings, *files.warnings])
-        return self._with_shared(result, self._result_run(federation))
+        return self._with_shared(self._with_privacy(result, without_noise), self._result_run(federation))
 
     def _found_federation(self, baselines: Sequence[Record], constant: list[str] | None) -> LocalFederation:
         """Write the peers' folders and their charter, by what these copies have reported so far."""
@@ -184,7 +189,7 @@ class Trial:
             self._tell("skipping the baselines, which need p2pfl.partition and evaluate=")
             return reasons
         self._run_local_only(range(self._settings.peers))
-        return doubts(record, self._records("local-only"))
+        return doubts(record, self._records("local-only"), is_private=self._is_private)
 
     def _run_sites_alone(self) -> list[str]:
         """Run each site's baseline. Even without metrics, that shows its number of examples and constant buffers."""
@@ -197,6 +202,20 @@ class Trial:
             self._wait_until(lambda: len(self._running()) < at_once)
             self._start("local-only", index).role.open("join")
         self._wait_until(lambda: not self._running())
+
+    def _run_without_noise(self, baselines: Sequence[Record], constant: list[str] | None) -> list[Record]:
+        """Run a federation whose scripts add no noise, and return their records."""
+        folder = self._folder / WITHOUT_NOISE_FOLDER
+        folder.mkdir()
+        link(self._folder / START_FILE, folder / START_FILE)
+        other = Trial(folder, self._settings, self._tell, debug=self._debug)
+        other._omits_noise = True
+        with other._cleanup:
+            other._run_federation(other._found_federation(baselines, constant))
+        shutil.rmtree(folder / PEERS_FOLDER)  # Their charter claims a privacy that their models do not have.
+        for name in (CHARTER_FILE, INITIAL_FILE, START_FILE):
+            (folder / name).unlink()
+        return other._records("federated")
 
     def _run_federation(self, federation: LocalFederation) -> None:
         charter = load_charter(self._folder / CHARTER_FILE)
@@ -230,6 +249,7 @@ class Trial:
             os.getpid(),
             site,
             settings.shares_metrics,
+            omits_noise=self._omits_noise,
         )
         defaults = {
             "OMP_NUM_THREADS": str(max(1, self._cores // settings.peers)),
@@ -284,7 +304,7 @@ class Trial:
             if copy.role.mode == "centralized" or (copy.role.mode == "local-only" and (copy.has_ended or is_quiet)):
                 self._show_round(copy.role.name, [copy.record])
         if (federated := self._records("federated")) and not self._settings.shares_metrics:
-            self._show_round("federated", federated)
+            self._show_round(WITHOUT_NOISE if self._omits_noise else "federated", federated)
 
     def _show_round(self, name: str, records: Sequence[Record]) -> None:
         reached = [record.finished.round if record.finished else max(record.curve, default=0) for record in records]
@@ -348,6 +368,17 @@ class Trial:
                 for index, site in enumerate(self._settings.sites)
             },
         )
+
+    def _with_privacy(self, result: Result, without_noise: Sequence[Record]) -> Result:
+        """Add the rows of the federation without noise, if there was one, and the notes on DP-SGD."""
+        if without_noise:
+            sites = {
+                site: rows.beside(Comparison({WITHOUT_NOISE: federated_curve([without_noise[index]], self._rounds)}))
+                for index, (site, rows) in enumerate(result.sites.items())
+            }
+            curves = {**result.curves, WITHOUT_NOISE: federated_curve(without_noise, self._rounds)}
+            result = replace(result, curves=curves, sites=sites)
+        return replace(result, notes=[*privacy_notes(load_charter(self._folder / CHARTER_FILE), result), *result.notes])
 
     def _with_shared(self, result: Result, run: Path) -> Result:
         """Add the metrics over all sites, and let the rows show the models that `training.monitor` has chosen."""

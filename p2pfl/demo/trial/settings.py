@@ -8,10 +8,11 @@ from typing import Any
 
 from p2pfl.core.base_charter import check_name
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.core.settings import validate
+from p2pfl.core.settings import merged, validate
 from p2pfl.core.terms import SecurityTerms, TrainingTerms
 from p2pfl.gossip.overlay.topology import overlay
 from p2pfl.node.charter.chosen_topology import are_numbered, for_members, nodes_of
+from p2pfl.node.charter.noise_terms import Epsilon, with_script_noise
 from p2pfl.node.jobs.training.job_file import SECTIONS
 
 SITE = "{site}"
@@ -37,6 +38,7 @@ class TrialSettings:
     weighted: bool = False
     sites: Sequence[str] = ()
     share_metrics: bool = False
+    epsilon: Epsilon = "none"
 
     def __post_init__(self) -> None:
         for key, value in self.terms.items():
@@ -54,6 +56,11 @@ class TrialSettings:
             raise InvalidConfig(f"--set shared.{min(recorded)}: a trial records that list; set only shared.every")
         if self.terms.get("shared") and not self.shares_metrics:
             raise InvalidConfig("--set shared.every applies only to shared metrics; add --share-metrics")
+        if "privacy" in self.sections() and self.shares_metrics:
+            raise InvalidConfig(
+                "differential privacy does not work with --share-metrics or training.monitor, whose totals have no "
+                "noise; leave them out, and evaluate the model in a job of its own: propose --continue JOB --rounds 0"
+            )
         validate(SecurityTerms, self.terms.get("security", {}), "security")
         topology = self.averaging.get("topology", "groups")
         if topology != "edges":
@@ -84,6 +91,14 @@ class TrialSettings:
         names_sites = not are_numbered(nodes) or set(nodes) & set(self.sites)
         if names_sites and (odd := set(nodes) ^ set(self.sites)):
             raise InvalidConfig(f"only one of --sites and the graph has {min(odd)!r}; give both the same names")
+
+    def sections(self) -> dict[str, Any]:
+        """Return `terms` with the steps and the noise that a proposal would get for `epsilon`."""
+        if self.epsilon == "none":
+            return dict(self.terms)
+        sections = with_script_noise(self.terms, self.epsilon)
+        fits_noise = {"training": {"steps_max": sections["training"]["local_steps"]}}
+        return merged(fits_noise, sections)
 
     def arguments_of(self, site: str) -> list[str]:
         """Return the script's arguments at a site."""

@@ -3,17 +3,21 @@
 from typing import Any
 
 from p2pfl.core.charter import Charter
+from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.settings import merged
 from p2pfl.demo.trial.copies import Record
 from p2pfl.demo.trial.settings import TrialSettings
 from p2pfl.node.jobs.training.job_file import SECTIONS
+from p2pfl.node.script.privacy.rules import NO_SUM
 
 _OF_MONITOR = ("monitor", "monitor_mode", "patience")
 
 
 def trial_terms(settings: TrialSettings, first: Record) -> dict[str, Any]:
     """Return the tables of the trial's charter. Before the first evaluation, they lack what needs its metrics."""
-    terms = {**settings.terms, "averaging": settings.averaging}
+    terms = {**settings.sections(), "averaging": settings.averaging}
+    if first.statistics and "examples" in terms.get("privacy", {}):
+        raise InvalidConfig(NO_SUM)
     shared = dict(terms.pop("shared", {}))
     metrics = first.shareable if settings.shares_metrics else {}
     if first.statistics or metrics:
@@ -26,6 +30,8 @@ def trial_terms(settings: TrialSettings, first: Record) -> dict[str, Any]:
 def job_terms(settings: TrialSettings, first: Record) -> dict[str, Any]:
     """Return keys of the job's file. They also list metrics that stayed local, so that a proposal can share them."""
     terms = {key: table for key, table in settings.terms.items() if key in SECTIONS}
+    if settings.epsilon != "none":
+        terms["epsilon"] = settings.epsilon
     if first.statistics:
         terms = merged(terms, {"shared": {"statistics": first.statistics}})
     if first.shareable:

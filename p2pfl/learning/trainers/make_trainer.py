@@ -61,16 +61,30 @@ def verify_terms(task: Task, training: TrainingTerms, averaging: AveragingTerms,
     """
     if isinstance(task, LoopTask):
         is_script = isinstance(task, ScriptLoop)
+        if is_script and has_example_noise:
+            verify_private_script(training)
+        # Under DP-SGD, a `steps_max` that adds no steps only lets each member fit its noise.
+        chooses_steps = training.most_steps > training.local_steps if has_example_noise else training.steps_max
         for is_set, key, needs in (
-            (has_example_noise, "privacy.examples", "has to clip the gradient of each example"),
+            (has_example_noise and not is_script, "privacy.examples", "has to clip the gradient of each example"),
             (training.patience and not is_script, "training.patience", "needs the outputs for each held-out example"),
             (training.learning_rate, "training.learning_rate", "would replace its optimizers"),
-            (training.steps_max, "training.steps_max", "would have to choose the number of its steps"),
+            (chooses_steps, "training.steps_max", "would have to choose the number of its steps"),
             (training.window and not is_script, "training.window", "would have to stop it between two steps"),
         ):
             if is_set:
                 raise refusal(task, f"{key} {needs}", "remove that setting, or use a p2pfl.Task")
     verify_task(algorithm_of(training, averaging), task)
+
+
+def verify_private_script(training: TrainingTerms) -> None:
+    """Raise `InvalidConfig` for a setting under which a row would decide how long a script with DP-SGD trains."""
+    for key in ("patience", "window", "monitor"):
+        if getattr(training, key):
+            raise InvalidConfig(
+                f"epsilon does not work with training.{key}, under which one row can change how long a script trains; "
+                "remove one of them"
+            )
 
 
 def make_trainer(
@@ -104,8 +118,8 @@ def make_trainer(
     verify_terms(task, training, averaging, example_noise is not None)
     if algorithm is not None and algorithm.plain:
         task = with_plain_steps(task)
-    # A `LoopTask` loads its own data, so it seems to have no examples unless it reports their number. With noise, the
-    # task is never a `LoopTask`, and a member that really has no examples may take part.
+    # A `LoopTask` loads its own data, so it seems to have no examples unless it reports their number. With noise, a
+    # member that really has no examples may take part.
     lacks_example_count = example_noise is None and not len(data.train)
     if averaging.weights == "samples" and lacks_example_count:
         raise refusal(

@@ -105,7 +105,9 @@ class Trainer:
         self._has_noted_failure = False
 
         self.steps: LocalSteps
-        if example_noise is None:
+        if isinstance(task, ScriptLoop) and isinstance(task, MakesSteps):
+            self.steps = task.make_steps(local_steps)  # Under DP-SGD, the script adds the noise.
+        elif example_noise is None or isinstance(task, ScriptLoop):  # Without its script, that refuses to train.
             self.steps = _exact_steps(task, data, local_steps, batch_size, seed, device)
         else:
             private = PrivateSteps(
@@ -294,8 +296,6 @@ def _exact_steps(
     task: Task, data: Data, local_steps: int, batch_size: int, seed: int, device: torch.device
 ) -> LocalSteps:
     """Return the local steps of a task, without noise."""
-    if isinstance(task, ScriptLoop) and isinstance(task, MakesSteps):
-        return task.make_steps(local_steps)
     if isinstance(task, LoopTask) and isinstance(data.train, LoopData):
         return LoopSteps(task, data.train, local_steps, batch_size, seed, device)
     return TaskSteps(task, data, batch_size, seed, device)

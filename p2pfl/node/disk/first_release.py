@@ -146,6 +146,8 @@ def oldest_release(charter: BaseCharter) -> Requirement:
 
 def _release_for_terms(charter: BaseCharter) -> Requirement:
     if isinstance(charter, Charter):
+        if charter.is_private_script:
+            return Requirement("0.5.0", "it has DP-SGD in scripts")
         for term in NEW_TERMS:
             if term.is_in(charter):
                 return Requirement(term.release, f"it has {term.key}")

@@ -4,7 +4,7 @@ Steps that sample rows and steps that sample persons add up to no bound for eith
 stored before the upload log is created, without which a peer sends nothing.
 """
 
-from typing import Any
+from typing import Any, Literal
 
 from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig
@@ -16,6 +16,8 @@ from p2pfl.node.disk.upload_log import UPLOAD_LOG_FILE
 
 PERSON_FILE = "person-column"
 """In a peer's run folder: the column's name; empty for rows. Runs of release 0.3.0 have no such file."""
+OF_SCRIPT = "persons="
+"""Stands for the column if only a script names the persons."""
 
 
 def person_of_run(home: Home, charter: Charter) -> str | None:
@@ -36,6 +38,13 @@ def person_of_run(home: Home, charter: Charter) -> str | None:
     return person if isinstance(person, str) else None
 
 
+def required_unit(home: Home, charter: Charter) -> Literal["row", "person"] | None:
+    """Return what a script must sample under DP-SGD; None if it may choose. Raises as `person_of_run` does."""
+    if person_of_run(home, charter) is not None:
+        return "person"
+    return "row" if _has_begun(home) else None
+
+
 def task_settings(home: Home, charter: Charter) -> dict[str, Any]:
     """Return `home.data` as the task of a training gets it: with the column of `person_of_run`."""
     return with_person(home.data, person_of_run(home, charter)) if charter.can_sample_persons else home.data
@@ -51,6 +60,8 @@ def keep_person(home: Home, charter: Charter, *, has_persons: bool) -> None:
     if not charter.can_sample_persons:
         return
     person = person_of_run(home, charter)
+    if has_persons and charter.is_private_script and not _has_begun(home):
+        person = person or OF_SCRIPT
     if has_persons != (person is not None):
         raise InvalidConfig(f"{home.run_path}: another process began this training meanwhile; start the peer again")
     if not _has_begun(home):

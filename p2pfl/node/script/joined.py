@@ -5,16 +5,17 @@ one pass of the user's `for` loop. Messages have tensors by name, never by key.
 """
 
 import warnings
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.terms import PrivacyTerms
 from p2pfl.core.text import round_text
 from p2pfl.core.verdict import Verdict
 from p2pfl.learning.raw_tensor import RawTensor
+from p2pfl.node.jobs.training.script_account import NOT_PRIVATE
 from p2pfl.node.jobs.training.script_messages import (
     Answer,
     Hello,
@@ -30,21 +31,27 @@ from p2pfl.node.script.batches import Batches
 from p2pfl.node.script.code_digests import code_digests, script_name
 from p2pfl.node.script.constant_watch import ConstantWatch
 from p2pfl.node.script.digests import digests_of
-from p2pfl.node.script.frameworks import link_for, weights_of
+from p2pfl.node.script.frameworks import is_torch_model, link_for, weights_of
 from p2pfl.node.script.matching import match
 from p2pfl.node.script.mistake_watch import MistakeWatch
 from p2pfl.node.script.mistakes.local_weights import warn_if_local
 from p2pfl.node.script.opening import folder_and_job
 from p2pfl.node.script.partitioning import partitioned_examples, warn_of_several_lengths
 from p2pfl.node.script.peer_link import Link
+from p2pfl.node.script.privacy.rules import NO_BATCHES, NO_DP, ONLY_ONCE, SAME_STAYS_LOCAL, unsupported
 from p2pfl.node.script.sharing.evaluation import Evaluation
 from p2pfl.node.script.sharing.numbers import number_of
 from p2pfl.node.script.sharing.replaced_buffers import ReplacedBuffers
 from p2pfl.node.script.sharing.statistics import Member, joining
 from p2pfl.node.script.trial.link import open_trial_link
 from p2pfl.node.script.trial.role import own_output, own_role
+from p2pfl.node.script.warning import warn
 from p2pfl.node.script.weights import Evaluate, Weights
 from p2pfl.node.script.window import IGNORES_WINDOW, Ranks, Window
+
+if TYPE_CHECKING:
+    from p2pfl.node.script.privacy.steps import Private, PrivateRounds
+    from p2pfl.node.script.torch_weights import TorchWeights
 
 Batch = TypeVar("Batch")
 
@@ -116,6 +123,8 @@ def join(
         except BaseException as error:
             watch_of(federation).leave(has_failed=not isinstance(error, SystemExit) or bool(error.code))
             raise
+        finally:
+            federation._end_private()
         watch_of(federation).leave(has_failed=False)
 
 
@@ -142,6 +151,7 @@ class Joined:
         self._weights = weights
         self._has_summed = has_summed
         self._has_looped = False
+        self._private: PrivateRounds | None = None
         self._examples = examples
         self._digests = digests
         self._code = code or {}
@@ -196,14 +206,15 @@ class Joined:
     def verdict(self) -> Verdict:
         """How much the training can reveal about one person in the data, by the charter's settings.
 
-        Noise that the script adds itself is not taken into account, because no peer can check it.
+        Noise that the script adds without `private` is not taken into account, because no peer can check it.
         """
         return judge_training(self._terms.charter).verdict
 
     @property
     def verdict_reason(self) -> str:
         """What the other members learn of one person, in a sentence or two."""
-        return judge_training(self._terms.charter).reason
+        has_persons = self._private is not None and self._private.unit == "person"
+        return judge_training(self._terms.charter, has_persons=has_persons).reason
 
     def batches(self, loader: Iterable[Batch], accumulate: int = 1) -> Iterator[Batch]:
         """Yield this round's batches: `training.local_steps` times `accumulate`, whatever the size of the dataset.
@@ -217,9 +228,54 @@ class Joined:
             accumulate: the batches in one step of the optimizer, for gradient accumulation.
 
         Raises:
-            InvalidConfig: no round is under way, a pass has no batch, or `accumulate` is below 1.
+            InvalidConfig: no round is under way, a pass has no batch, `accumulate` is below 1, or the job has DP-SGD.
         """
+        if self._terms.charter.is_private_script:
+            raise InvalidConfig(NO_BATCHES)
         return self._batches.of(loader, accumulate)
+
+    def private(
+        self,
+        dataset: Any,
+        loss: Callable[..., Any] | None = None,
+        *,
+        persons: Any = None,
+        collate: Callable[[list[Any]], Any] | None = None,
+    ) -> "Private":
+        """Return the steps of DP-SGD for a job with `--epsilon`. Call it once, before the loop over the rounds.
+
+            private = federation.private(train_set, loss=cross_entropy)
+            for round in federation:
+                for _ in private:  # draws a batch, and sets each .grad to a clipped mean with noise
+                    optimizer.step()
+
+        A round has `len(private)` steps. Sampling and noise ignore all seeds, and a row that fails counts as zero.
+        `verdict_reason` says under which conditions the job's epsilon holds.
+
+        Args:
+            dataset: has a length, and for each index `(input, target)`, `(input, input, ..., target)`, or a dict of the
+                model's arguments, with the target under `labels` or `label`.
+            loss: gets the model's outputs and the targets for a batch of one row. None: the model's `outputs.loss`.
+            persons: an id for each row, [rows]. Epsilon then holds for each person, and all persons weigh the same.
+            collate: makes a batch from a list of one item.
+
+        Raises:
+            InvalidConfig: the job has no DP-SGD, or a layer cannot be trained with it. Later: for a step that is not
+                paid for, any other backward pass into the model, a changed buffer, or a round without a step.
+            RoundFailed: the model or the loss fails whatever a row's values are.
+        """
+        charter = self._terms.charter
+        if not (charter.is_private_script or charter.is_evaluation):  # The same script evaluates its model later.
+            raise InvalidConfig(NO_DP)
+        if self._private is not None or self._has_looped:
+            raise InvalidConfig(ONLY_ONCE)
+        self._verify_can_be_private()
+        from p2pfl.node.script.privacy.steps import Private, PrivateRounds  # noqa: PLC0415 - imports torch
+
+        self._private = PrivateRounds(cast("TorchWeights", self._weights), charter, dataset, loss, persons, collate)
+        if self._digests and charter.is_private_script:
+            warn(SAME_STAYS_LOCAL)
+        return Private(self._private)
 
     def is_window_over(self) -> bool:
         """Return whether `training.window` ends this round. A loop without `batches` asks after each step.
@@ -229,8 +285,12 @@ class Joined:
         return self._window.is_over()
 
     def report(self, loss: Any) -> None:
-        """Tell the mean loss of this round's training, for the trace, the status and the other members."""
-        self._loss = number_of(loss)
+        """Tell the mean loss of this round's training, for the trace, the status and the other members.
+
+        A job with DP-SGD ignores it, because it has no noise.
+        """
+        if self._private is None:
+            self._loss = number_of(loss)
 
     def __iter__(self) -> Iterator[int]:
         """Yield the number of each round, from 0, when the model has the average to train from.
@@ -238,6 +298,7 @@ class Joined:
         Numbers are skipped after an absence, and a round may come again after a restart. With `training.patience`
         the loop can end early, at all members together.
         """
+        self._verify_is_private()
         self._has_looped = True
         self.disconnect()  # If an earlier loop was left early, this makes the peer repeat the unfinished round.
         # A peer may end early, as when the charter changes. `connect` is False only after all rounds.
@@ -247,9 +308,28 @@ class Joined:
             yield from self._answer_requests()
             self.disconnect()
             self._constants.end()
+        self._end_private()
         last_model = self._link.load_last_average(self._load)
         self._watch.end_loop(self._link, last_model)
         self._evaluation.end(self._link)
+
+    def _verify_can_be_private(self) -> None:
+        if self._watch.has_trainer:
+            raise unsupported("a trainer's callback")
+        if self._ranks is not None:
+            raise unsupported("several ranks")
+        if not is_torch_model(self._weights.model):
+            raise unsupported("other frameworks than PyTorch")
+
+    def _verify_is_private(self) -> None:
+        """Refuse a script without `private` before it connects. The peer would refuse it too, with less to say."""
+        if self._terms.charter.is_private_script and self._private is None:
+            self._verify_can_be_private()
+            raise InvalidConfig(f"p2pfl.join: {NOT_PRIVATE}")
+
+    def _end_private(self) -> None:
+        if self._private is not None:
+            self._private.close()
 
     def _evaluate_without_loop(self) -> None:
         """Take part in a job without rounds, for which a script needs no loop."""
@@ -277,7 +357,7 @@ class Joined:
                     request.kept = b""  # frees the memory
                 self._loss = None
                 self._evaluation.begin_round(request.round)
-                self._begin_steps(request.round)
+                self._begin_steps(request)
                 with self._weights.watch_round(request.round):  # warns if the script discards the average
                     yield request.round
                 self._warn_if_window_is_ignored(request.round)
@@ -304,6 +384,8 @@ class Joined:
 
     def disconnect(self) -> None:
         """End the connection to the peer."""
+        if self._private is not None:
+            self._private.abandon_round()
         self._link.disconnect()
 
     def _read_charter(self) -> None:
@@ -316,10 +398,13 @@ class Joined:
         self.batch_size = training.batch_size
         self._evaluation.follow(self._terms.charter)
 
-    def _begin_steps(self, round: int) -> None:
+    def _begin_steps(self, request: Train) -> None:
         training = self._terms.charter.training
         self._window = Window(training.window, self._ranks)
-        self._batches.begin_round(round, training, self._window)
+        if self._private is None:
+            self._batches.begin_round(request.round, training, self._window)
+        else:
+            self._private.begin_round(request, self._terms.charter)
 
     def _hello(self) -> Hello:
         """Return the script's first message.
@@ -328,7 +413,9 @@ class Joined:
         the initial model.
         """
         examples = None if self._examples is None else int(self._examples)
-        if examples is None and self._terms.charter.averaging.weights == "samples":
+        if self._private is not None:
+            examples = self._private.count
+        elif examples is None and self._terms.charter.averaging.weights == "samples":
             examples = partitioned_examples()
             warn_of_several_lengths()
         personal = self._read(self._reshaped_personal)
@@ -341,6 +428,7 @@ class Joined:
             code=self._code,
             takes_notices=True,
             has_summed=self._has_summed,
+            unit=None if self._private is None else self._private.unit,
         )
 
     def _load(self, tensors: Mapping[str, RawTensor]) -> None:
@@ -354,11 +442,12 @@ class Joined:
 
     def _trained(self, round: int) -> Trained:
         """Return the answer after a round's training. Raise `InvalidConfig` if that has changed a constant."""
+        steps = self._batches.end_round() if self._private is None else self._private.end_round()
         self._constants.verify()
         if round == self.rounds - 1:  # After this answer, it would be too late to correct the script.
             self._constants.end()
         names = [name for name in self._key_of_name if name not in self._constant_names]
-        return Trained(self._loss, self._read(names), self._weights.kept_state(), self._batches.end_round())
+        return Trained(self._loss, self._read(names), self._weights.kept_state(), steps)
 
     def _warn_if_window_is_ignored(self, round: int) -> None:
         if self._window.is_ignored() and self._is_first_rank and not self._has_warned_of_window:

@@ -1,6 +1,7 @@
 """The `Link` of a script that trains without a peer: a trial's baseline, or `p2pfl run --alone`. It sends nothing."""
 
 import math
+import os
 from collections.abc import Mapping
 from copy import deepcopy
 from dataclasses import dataclass, replace
@@ -19,8 +20,9 @@ from p2pfl.node.jobs.training.script_messages import (
     Train,
     Trained,
 )
-from p2pfl.node.jobs.training.script_values import Values, checked_statistics, metrics_fault
+from p2pfl.node.jobs.training.script_values import Values, metrics_fault
 from p2pfl.node.script.peer_link import Load, Terms
+from p2pfl.node.script.privacy.rules import statistics_for
 
 
 @dataclass(frozen=True)
@@ -42,7 +44,8 @@ class LocalLink:
 
     def __init__(self, terms: Terms, rounds: int) -> None:
         self._terms = terms
-        self._rounds = rounds
+        self._rounds = min(rounds, terms.charter.rounds) if terms.charter.is_private_script else rounds
+        self._noisy_count: int | None = None
         self._shares = bool(terms.charter.shared_metrics)
         self._rounds_done = 0
         self._is_finished = False
@@ -54,7 +57,7 @@ class LocalLink:
         return self._terms
 
     def secure_sum(self, values: Values) -> Values:
-        return checked_statistics(self._terms.charter.shared_statistics, values)
+        return statistics_for(self._terms.charter, values)
 
     def connect(self) -> bool:
         return not self._is_finished
@@ -62,6 +65,7 @@ class LocalLink:
     def exchange(self, answer: Answer, load: Load) -> Request | None:
         match answer:
             case Hello() if self._rounds_done == 0:
+                self._noisy_count = self._count_with_noise(answer)
                 own_shapes = answer.tensors
                 load({name: tensor for name, tensor in self.initial_model().items() if name not in own_shapes})
             case Trained():
@@ -75,6 +79,15 @@ class LocalLink:
                 return None
         return Evaluate(shares=self._shares)
 
+    def _count_with_noise(self, hello: Hello) -> int | None:
+        """Count as a peer does under DP-SGD, so that the steps are the same. They cost nothing, as nothing is sent."""
+        if hello.unit is None:
+            return None
+        from p2pfl.learning.trainers.private_trainer import ExampleNoise  # noqa: PLC0415 - imports torch
+
+        noise = ExampleNoise.of(self._terms.charter, os.urandom)
+        return None if noise is None else noise.draw_count(hello.examples or 0)
+
     def _after_evaluation(self, evaluation: Evaluated) -> Request | None:
         listed = self._terms.charter.shared_metrics
         if (
@@ -85,7 +98,9 @@ class LocalLink:
             raise InvalidConfig(f"p2pfl.join: {fault}")
         self._keep_if_best(evaluation)
         if self._rounds_done < self._rounds:
-            return Train(self._rounds_done)
+            charter = self._terms.charter
+            paid_steps = charter.training.local_steps if charter.is_private_script else 0
+            return Train(self._rounds_done, paid_steps=paid_steps, noisy_count=self._noisy_count)
         self._is_finished = True
         if not self._shares or self._kept.evaluation.withheld:
             return None

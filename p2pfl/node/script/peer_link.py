@@ -37,10 +37,11 @@ from p2pfl.node.jobs.training.script_messages import (
     request_in,
     unpacked,
 )
-from p2pfl.node.jobs.training.script_values import Values, checked_statistics
+from p2pfl.node.jobs.training.script_values import Values
 from p2pfl.node.monitoring.status_file import progress_in
 from p2pfl.node.script.job_peer import JobPeer
 from p2pfl.node.script.peer_process import PeerProcess
+from p2pfl.node.script.privacy.rules import statistics_for
 from p2pfl.node.script.warning import warn
 
 LOCK_FILE = "script.lock"
@@ -211,7 +212,7 @@ class PeerLink:
             InvalidConfig: the values are not those of the job's list, or have changed.
             RoundFailed: a member is missing.
         """
-        values = checked_statistics(self.terms().charter.shared_statistics, values)  # The peer may take long to come.
+        values = statistics_for(self.terms().charter, values)  # The peer may take long to come.
         totals = self._ask_for_totals(values) or self._stored_totals(values)
         for warning in totals.warnings:
             warn(f"p2pfl.secure_sum: {warning}")

@@ -60,7 +60,7 @@ class TorchWeights:
             )
         self.model = model
         self.is_first_rank = True
-        self._keep = keep
+        self.keep = keep
         self._rates = [first_rates(each) for each in keep]
         self._storables = [storable(each) for each in keep]
         self._jump_watch = JumpWatch(self._state, keep)
@@ -129,25 +129,26 @@ class TorchWeights:
         """Call the user's function with the model in the mode `eval`, and restore each module's mode afterwards."""
         modes = [(module, module.training) for module in self.model.modules()]
         self.model.eval()
-        metrics = evaluate(self.model)
-        for module, was_training in modes:
-            module.training = was_training
-        return metrics
+        try:
+            return evaluate(self.model)
+        finally:
+            for module, was_training in modes:
+                module.training = was_training
 
     def kept_state(self) -> Parts:
         """Return the classes and states of the objects in `keep`."""
-        if not self._keep:
+        if not self.keep:
             return []
         states = [shards.with_plain_shards(state_of(each)) for each in self._storables]
         model_state = self._state()
-        groups = [groups_of(each, model_state) for each in self._keep]
+        groups = [groups_of(each, model_state) for each in self.keep]
         kept: dict[str, object] = {"kinds": self._kinds(), "states": states, "groups": groups, "rates": self._rates}
         return encode_in_parts(kept, "p2pfl.join: the state of what is kept")
 
     def restore(self, kept_state: bytes) -> None:
         """Give the objects in `keep` their states from before a restart."""
         kept = decode(kept_state, [each.device for each in self.model.parameters()])
-        warn_of_lost_accountant(self._keep)
+        warn_of_lost_accountant(self.keep)
         if OF_RANKS in kept:  # With several ranks, each would have been given only its own state.
             raise other_number_of_ranks(before=len(kept[OF_RANKS]), now=1)
         if kept["kinds"] != self._kinds():
@@ -156,7 +157,7 @@ class TorchWeights:
                 f"[{', '.join(self._kinds())}] now; give the same objects in the same order"
             )
         model_state = self._state()
-        for each, groups in zip(self._keep, kept.get("groups", ()), strict=False):  # 0.3.0 has stored none.
+        for each, groups in zip(self.keep, kept.get("groups", ()), strict=False):  # 0.3.0 has stored none.
             restore_groups(each, groups, model_state)
         states = shards.with_sharded_tensors(kept["states"], model_state.values())
         for kind, each, state in zip(self._kinds(), self._storables, states, strict=True):
@@ -167,10 +168,10 @@ class TorchWeights:
                     f"p2pfl.join: {kind} in keep refuses its state from before the restart: {error}; make it as it "
                     "was then"
                 ) from error
-        correct_rates(self._keep, kept.get("rates", ()))  # 0.4.0 has stored none.
+        correct_rates(self.keep, kept.get("rates", ()))  # 0.4.0 has stored none.
 
     def _kinds(self) -> list[str]:
-        return [type(each).__name__ for each in self._keep]
+        return [type(each).__name__ for each in self.keep]
 
     def _state_with(self, keys: Collection[str]) -> dict[str, Tensor]:
         state = self._state()

@@ -96,6 +96,8 @@ def _charter(local_steps=2, shared_metrics=None, **training):
         averaging=AveragingTerms(),
         task=SimpleNamespace(source="script"),
         exempts_statistics=False,
+        is_private_script=False,
+        is_evaluation=not training["rounds"],
         shared_metrics=shared_metrics or {},
     )
 

@@ -35,6 +35,7 @@ from p2pfl.node.script.remote import link, server, wire
 from p2pfl.node.script.remote.wire import GREETING, HEARTBEAT, MESSAGE, Wire, encode
 from p2pfl.node.script.sharing import statistics
 from tests.models.joining import InThread, banks
+from tests.node.script.paying_peer import Paying, make_members
 from tests.node.script.pooling_peer import Pooling
 from tests.node.script.stand_in import StandIn, run_ranks, verify_success
 
@@ -444,3 +445,16 @@ def test_statistics_and_metrics_pass_the_link(pipes, model):
             assert not list(federation)
     assert federation.metrics == {"loss": 2}
     assert pipes.connections == 2
+
+
+@pytest.mark.filterwarnings("ignore:.*budget for examples is spent")
+def test_private_steps_stay_paid_through_a_lost_connection(pipes, tmp_path, monkeypatch):
+    peer = Paying(make_members(tmp_path)[2], monkeypatch)
+    pipes.opener = lambda job: peer_link.open_link(peer.folder, job)
+
+    def cut_once(*_):
+        if len(peer.computed) == 2:
+            pipes.cut()
+
+    peer.script(cut_once, persons=range(40), evaluate=lambda _: {"loss": math.nan})
+    assert peer.computed == [2, 2, 6, 6], "the repeated request is paid, and gets the first answer"

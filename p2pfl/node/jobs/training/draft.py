@@ -22,6 +22,7 @@ from p2pfl.core.table_terms import TableTerms
 from p2pfl.core.terms import PrivacyTerms
 from p2pfl.learning.loading.built_in import BUILT_IN
 from p2pfl.learning.task import load_agreed_task, make_model
+from p2pfl.learning.trainers.make_trainer import verify_private_script
 from p2pfl.learning.vector import load_model
 from p2pfl.node.charter.constant_buffers import with_spared_buffers
 from p2pfl.node.charter.default_bounds import with_bounds
@@ -40,6 +41,7 @@ from p2pfl.node.charter.noise_terms import (
     with_epsilon,
     with_least_noise,
     with_noise,
+    with_script_noise,
 )
 from p2pfl.node.charter.training_deadline import pace_advice, with_start_for_scripts
 from p2pfl.node.disk.charter_file import files_of
@@ -100,6 +102,8 @@ def finished_draft(draft: Charter, request: Request, given: JobFile, kept: Colle
     """
     draft = draft.model_copy(update={"invited": tuple(request.invited)})
     draft = with_defaults(draft, given.sections(), min_members=request.min_members, without=kept)
+    if draft.is_private_script:
+        verify_private_script(draft.training)
     if has_least_noise(draft):
         has_persons = draft.can_sample_persons and request.dataset.person_column() is not None
         request.tell(COST_OF_NOISE.replace("each row", "each person") if has_persons else COST_OF_NOISE)
@@ -149,7 +153,7 @@ def _sections_and_table_terms(
         sections = merged({"training": {"patience": None}}, sections)
     epsilon = _epsilon_for(request, given, source, version)
     if epsilon != _NO_NOISE:
-        sections = with_noise(sections, epsilon)
+        sections = with_script_noise(sections, epsilon) if source == "script" else with_noise(sections, epsilon)
     has_noise = "privacy" in sections  # The proposer may also have written that section by hand.
     table_terms = _table_terms_for(request, given, has_noise=has_noise)
     if source == "tabular" and table_terms is None:

@@ -26,9 +26,9 @@ def fitted_to_releases(draft: Charter, request: Request, *, expects_old: bool = 
             f"the job needs p2pfl {needed.release} at {', '.join(old)}, because {needed.reason}; ask for an upgrade, "
             "or take another algorithm"
         )
-    if _needs_sharing(draft) and (old := older_than("0.5.0", or_unknown=expects_old)):
+    if (feature := _indispensable(draft)) and (old := older_than("0.5.0", or_unknown=expects_old)):
         raise InvalidConfig(
-            f"secure_sum and evaluation jobs need p2pfl 0.5.0 at {', '.join(old)}; ask for an upgrade, or invite only "
+            f"{feature} need p2pfl 0.5.0 at {', '.join(old)}; ask for an upgrade, or invite only "
             "the others with --member"
         )
     has_exempt_buffers = draft.exempts_statistics and draft.model.averaged is not None
@@ -57,8 +57,11 @@ def fitted_to_releases(draft: Charter, request: Request, *, expects_old: bool = 
     return draft
 
 
-def _needs_sharing(draft: Charter) -> bool:
-    return bool(draft.shared_statistics) or draft.is_evaluation
+def _indispensable(draft: Charter) -> str:
+    """Return what the draft has of release 0.5.0 that cannot be left out, in the plural; empty for nothing."""
+    if draft.is_private_script:
+        return "scripts with DP-SGD"
+    return "secure_sum and evaluation jobs" if draft.shared_statistics or draft.is_evaluation else ""
 
 
 def _without(draft: Charter, term: NewTerm) -> Charter:
@@ -74,9 +77,9 @@ def _without(draft: Charter, term: NewTerm) -> Charter:
 
 def _upgrade_notice(request: Request, draft: Charter, release: str, names: list[str]) -> str:
     line = f"{', '.join(names)} must run p2pfl {release} or later to approve; p2pfl doctor shows who has to upgrade"
-    if any(term.is_in(draft) for term in NEW_TERMS) and not _needs_sharing(draft):
+    if any(term.is_in(draft) for term in NEW_TERMS) and not _indispensable(draft):
         line += ". Once this member's peer has reached an older one, a new proposal leaves the newer settings out"
-    if request.maybe_0_2 and request.continues is None and draft.task.source in BUILT_IN:
+    if request.maybe_0_2 and request.continues is None and draft.task.source in BUILT_IN and not _indispensable(draft):
         version = 2 if draft.task.source == "tabular" else 1  # the task's newest version in release 0.2.0
         line += f". For members with 0.2.0, propose --task {draft.task.source}@{version} --epsilon none"
     return line

@@ -371,7 +371,8 @@ def home_of(job: OwnJob[Charter]) -> Home:
 
 def _task_settings(job: OwnJob[Charter]) -> dict[str, Any]:
     """Return the dataset's settings as the job's task gets them."""
-    return with_person(job.dataset.data, job.person) if job.charter.task.is_tabular_3 else job.dataset.data
+    reads_person = job.charter.task.is_tabular_3 or job.charter.is_private_script
+    return with_person(job.dataset.data, job.person) if reads_person else job.dataset.data
 
 
 def _published(job: OwnJob[Charter], result: Result, **costs: float) -> Result:
@@ -556,7 +557,7 @@ def _data_report(job: OwnJob[Charter]) -> _DataReport:
     if charter.task.source == SCRIPT:
         verb = "evaluates" if charter.is_evaluation else "trains"
         note = f"this job {verb} in a script of yours, which calls p2pfl.join: p2pfl run SCRIPT --config FOLDER"
-        return _DataReport(0, (note,))
+        return _DataReport(0, (note, *_private_script_notes(job)))
     table = _table_of(charter)
     if table is None:
         report = _task_report(job)
@@ -650,6 +651,16 @@ def _translated_report(job: OwnJob[Charter], table: TableTerms) -> _DataReport:
         *few_rows_notes(job.charter, count, "rows" if job.person is None else "persons"),
     )
     return _DataReport(_training_rows(job, count), lines, tuple(warnings))
+
+
+def _private_script_notes(job: OwnJob[Charter]) -> tuple[str, ...]:
+    if not job.charter.is_private_script:
+        return ()
+    persons = "" if job.person is None else f", with the ids of {job.person} as persons="
+    return (
+        f"the dataset {job.dataset.name} is charged, so give that to federation.private{persons}; it needs a PyTorch "
+        "loop in one process, without a trainer's callback",
+    )
 
 
 def _unit_notes(job: OwnJob[Charter], count: int) -> tuple[str, ...]:

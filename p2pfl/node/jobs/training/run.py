@@ -50,6 +50,7 @@ from p2pfl.node.jobs.training.last_average import save_average
 from p2pfl.node.jobs.training.recorder import Recorder
 from p2pfl.node.jobs.training.round_log import RoundLog
 from p2pfl.node.jobs.training.run_metrics import metrics_of, traffic
+from p2pfl.node.jobs.training.script_account import SPENT
 from p2pfl.node.jobs.training.script_checks import ScriptChecks
 from p2pfl.node.jobs.training.script_steps import metrics_after
 from p2pfl.node.jobs.training.script_task import link_of, saved_names
@@ -58,11 +59,6 @@ from p2pfl.node.jobs.training.shared_metrics import SharedMetrics
 from p2pfl.node.memory import keeping_blocks, mapped, return_large_blocks
 from p2pfl.node.monitoring.logs import logging_to
 from p2pfl.node.monitoring.status_file import STATUS_FILE, StatusWriter
-
-SPENT = (
-    "the privacy budget for examples is spent, because rounds that were repeated after a restart count twice: this "
-    "member makes no more local steps, and averages what the others learn"
-)
 
 BEFORE_RUN = -1
 """The `after_round` of the state that the run began with."""
@@ -104,7 +100,7 @@ def run_charter(
     ):
         charter = peer.federation.charter
         starts = starts or Starts.of_own_training(home, charter)
-        with starts.beginning(home.run_path, charter, has_persons=peer.data.persons is not None):
+        with starts.beginning(home.run_path, charter, has_persons=peer.has_persons):
             _verify_unfinished(home.run_path / FINISHED_FILE, charter)
             run = _Run.begin(peer, files, watch)
         return trio.run(run.to_end, dropped_out)
@@ -209,7 +205,7 @@ class _Run:
 
         # Store what must stay the same after a restart: the seed, the unit, its noisy count, and the held-out rows.
         remarks = keep_seed(run_path, peer.seed, config.seed)  # must precede the checkpoints; see `seed_for`
-        keep_person(peer.home, peer.federation.charter, has_persons=peer.data.persons is not None)
+        keep_person(peer.home, peer.federation.charter, has_persons=peer.has_persons)
         if peer.count is not None:
             keep_count(run_path, peer.plan.charter, peer.count)
         opened = _open_checkpoints(peer, initial)
@@ -280,6 +276,9 @@ class _Run:
         # With differential privacy for single examples, local steps are charged to the budget before they are made.
         budget = charter.example_budget
         pay = None if budget is None else partial(pay_for_steps, budget, self.checkpoints)
+        if pay is not None and link is not None and link.account is not None:
+            link.account.open(peer.count, pay)
+            pay = None  # A script's round can take several requests, and the account pays for each.
         warn = partial(add_warning, peer.home.run_path)
         worker = LocalTraining(
             peer.trainer, config.evaluate_every, self.trainer_state, pay, config.threads, self.best, warn, checks
@@ -357,7 +356,10 @@ class _Run:
         if is_done:
             write_atomic(peer.home.run_path / FINISHED_FILE, f"{peer.plan.charter.hex()}\n".encode())
         # `agreed` says that this member ends with the same model as the others. An earlier round's model is not that.
-        has_common_model = finished.agreed and chosen.earlier is None
+        # On a graph the ledger shows it, so under DP it must not tell what the held-out rows have chosen.
+        charter = peer.federation.charter
+        hides_choice = charter.hides_failures and charter.averaging.topology != "groups"
+        has_common_model = finished.agreed and (chosen.earlier is None or hides_choice)
         self.recorder.record(replace(finished, agreed=has_common_model, reason=warning))
 
     def _final_average(self) -> Vector:
@@ -472,7 +474,7 @@ class LocalTraining:
         evaluate_every: the number of rounds between two evaluations.
         state: the trainer's state from the checkpoint that the peer resumed from.
         pay: charges the privacy budget for a round's steps before they are made, and returns whether the budget allowed
-            them; see `pay_for_steps`. None without noise in the gradients.
+            them; see `pay_for_steps`. None without noise in the gradients, and for a script.
         threads: the number of torch's threads. Set in each call, because torch and its libraries keep the number per
             calling thread.
         best: keeps the best model so far. It sees each evaluated one, and the one before the last round.

@@ -15,6 +15,7 @@ from p2pfl.core.terms import AveragingTerms
 from p2pfl.core.terms.shared import SharedTerms
 from p2pfl.node.charter.weighting import count_fault
 from p2pfl.node.disk.run_files import SOCKET_FILE
+from p2pfl.node.jobs.training.script_account import NO_STEPS, ScriptAccount, unit_fault
 from p2pfl.node.jobs.training.script_channel import Channel, listen
 from p2pfl.node.jobs.training.script_messages import (
     Evaluate,
@@ -56,6 +57,7 @@ class ScriptLink:
     Attributes:
         hello: what the current script has said of itself.
         summer: answers `p2pfl.secure_sum`, in the thread that accepts the script. It gets only listed statistics.
+        account: pays for each request to train; None without DP-SGD.
         checks: those of a running peer; None before it runs.
         has_trained: whether an update of any script was accepted.
         is_awaited: whether `wait` blocks, because no script is connected. Any thread may read it.
@@ -71,7 +73,9 @@ class ScriptLink:
         averaging: AveragingTerms | None = None,
         shared: SharedTerms | None = None,
         summer: Summer | None = None,
+        account: ScriptAccount | None = None,
     ) -> None:
+        self.account = account
         self._shared = shared
         self.summer = summer
         self._averaging = averaging or AveragingTerms()
@@ -121,10 +125,11 @@ class ScriptLink:
         if self._shared is not None and self._shared.sums_statistics and not hello.has_summed:
             channel.send(packed(Refusal(NOT_SUMMED)))
             return
-        # The first script's count gives the member's weight.
-        if not self._has_greeted and (fault := count_fault(self._averaging, hello.examples)):
+        if fault := self._data_fault(hello):
             channel.send(packed(Refusal(f"p2pfl.join: {fault}")))
             return
+        if self.account is not None:
+            hello = self.account.admit(hello)
         # The model has learned under the earlier values.
         if self.has_trained and (differences := hello.same.items() ^ self.hello.same.items()):
             key, _ = min(differences)
@@ -139,6 +144,14 @@ class ScriptLink:
         self.needs_constants = True
         self.needs_kept_state = True
 
+    def _data_fault(self, hello: Hello) -> str:
+        if self.account is not None:
+            fault = unit_fault(hello.unit, self.account.unit)
+            if fault or self.account.hides_count:
+                return fault
+        # The first script's count gives the member's weight.
+        return "" if self._has_greeted else count_fault(self._averaging, hello.examples)
+
     def _sum(self, values: Values, channel: Channel) -> Totals | Refusal:
         if self._shared is None or self.summer is None:
             return Refusal("p2pfl.secure_sum: the job lists no statistics; propose one --like a trial of this script")
@@ -150,7 +163,11 @@ class ScriptLink:
             return Refusal(str(error), of_update=not isinstance(error, InvalidConfig))
 
     def ask(self, request: Request, expected: type[Message]) -> Message | None:
-        """Return the script's answer; None if it is gone or was refused. Its first request must have the constants."""
+        """Return the script's answer; None if it is gone or was refused. Its first request must have the constants.
+
+        Raises:
+            BudgetSpent: a request to train cannot be paid, and was not sent.
+        """
         shares = isinstance(request, Evaluate) and request.shares
         if (
             (shares or isinstance(request, Train))
@@ -158,6 +175,10 @@ class ScriptLink:
             and (refusal := self.checks.before_round())
         ):
             self._refuse(refusal)
+        if isinstance(request, Train) and self.account is not None:
+            if not self._is_listening():
+                return None
+            request = self.account.paid(request)
         answer = self._exchange(request, expected)
         self._send_warnings()
         if shares and isinstance(answer, Evaluated) and not answer.withheld:
@@ -166,6 +187,11 @@ class ScriptLink:
                 self.refuse(fault)
                 return None
         if isinstance(request, Train) and isinstance(answer, Trained):
+            if self.account is not None:
+                answer.loss = None  # It has no noise, so it may not even get an update refused.
+                if not answer.steps:
+                    self.refuse(NO_STEPS)
+                    return None
             if self.checks is not None and (refusal := self.checks.after_round(request, answer)):
                 self._refuse(refusal)
                 return None
@@ -188,6 +214,13 @@ class ScriptLink:
         if self._turn.acquire(blocking=False):
             self._send(Refusal(f"p2pfl.join: {reason}"))
             self._turn.release()
+
+    def _is_listening(self) -> bool:
+        """Return whether a script waits for a request. One that has ended since its last answer must cost no budget."""
+        with self._turn:
+            if self._channel is not None and not self._channel.is_silent_for(0):
+                self._hang_up()
+            return self._channel is not None
 
     def _exchange(self, request: Request, expected: type[Message]) -> Message | None:
         with self._turn:

@@ -9,7 +9,7 @@ The two may run different releases. So a field keeps its name, a new one has a d
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, fields
-from typing import Annotated, Any, TypeVar
+from typing import Annotated, Any, Literal, TypeVar
 
 from pydantic import Field, PositiveInt, TypeAdapter
 
@@ -22,6 +22,7 @@ Digest = Annotated[str, Field(pattern="^[0-9a-f]{64}$")]
 MAIN = "__main__"
 """The key of the script itself in `Hello.code`."""
 MAX_CODE_FILES = 256
+Unit = Literal["row", "person"]
 
 
 @dataclass
@@ -38,6 +39,7 @@ class Hello:
         takes_notices: whether it knows `Notice`. Release 0.4.0 does not.
         constants: the names of the tensors that it reads from the initial model's file, and so needs in no request.
         has_summed: whether it has got the totals of `p2pfl.secure_sum`.
+        unit: what `federation.private` samples, and `examples` then counts; None without it.
     """
 
     examples: int | None
@@ -49,6 +51,7 @@ class Hello:
     code: Annotated[Mapping[str, Digest], Field(max_length=MAX_CODE_FILES)] = field(default_factory=dict)
     takes_notices: bool = False
     has_summed: bool = False
+    unit: Unit | None = None
 
 
 @dataclass
@@ -59,12 +62,16 @@ class Train:
         tensors: the model to begin with.
         kept: the last `Trained.kept`, for a script that has just connected.
         warnings: what the script is to show.
+        paid_steps: under DP-SGD, how many steps the peer has recorded for this request.
+        noisy_count: the job's one noisy number of rows or persons, if the charter hides the exact one.
     """
 
     round: int
     tensors: Mapping[str, RawTensor] = field(default_factory=dict)
     kept: bytes | bytearray = b""
     warnings: Sequence[str] = ()
+    paid_steps: int = 0
+    noisy_count: int | None = None
 
 
 @dataclass
@@ -74,7 +81,7 @@ class Trained:
     Attributes:
         loss: the mean training loss, if the script has reported it.
         kept: the states of the objects in `keep`, in parts, since joining them would copy them.
-        steps: how many steps `federation.batches` has counted.
+        steps: how many steps `federation.batches` or `federation.private` has counted.
         most_steps: an upper bound on the steps of any loop, if its framework tells. It stays with the peer.
     """
 

@@ -25,6 +25,7 @@ from p2pfl.learning.tensor_codec import encode
 from p2pfl.learning.trainers.local_steps import LocalSteps, Stepped, verify_finite
 from p2pfl.learning.trainers.trainer import Trainer
 from p2pfl.learning.vector import Vector, layout
+from p2pfl.node.jobs.training.script_account import SPENT, BudgetSpent
 from p2pfl.node.jobs.training.script_link import ScriptLink
 from p2pfl.node.jobs.training.script_messages import (
     Computed,
@@ -78,6 +79,8 @@ class ScriptSteps(LocalSteps):
         """The tensors that the script has last answered in half precision. It gets them in that dtype."""
         self._kept = bytearray()
         """The states of what the script gave as `keep`, such as its optimizer, after its last round."""
+        self._is_spent = False
+        self._has_noted_spent = False
         self.after_rounds: int | None = None
         """For `Evaluate.after_rounds`."""
         self.round_without_average: int | None = None
@@ -94,11 +97,16 @@ class ScriptSteps(LocalSteps):
             raise InvalidConfig(ONLY_THERE)
         answer = None
         while answer is None:
+            if self._is_spent:
+                return Stepped(start.copy(), math.nan, steps=0)
             link.wait()
             kept = self._kept if link.needs_kept_state else b""  # Only a newly connected script gets the states.
             link.needs_kept_state = False
             request = Train(round, self._tensors(start, link), kept)
-            answer = link.ask(request, Trained)
+            try:
+                answer = link.ask(request, Trained)
+            except BudgetSpent:
+                self._is_spent = True
             if answer is not None and (changed := self._changed_constants(answer.tensors)):
                 link.refuse(changed_constant(changed[0]))
                 answer = None
@@ -108,7 +116,14 @@ class ScriptSteps(LocalSteps):
         self._hold({name: tensor_of(raw) for name, raw in answer.tensors.items() if name in self._held})
         self._halves = {name: _HALVES[raw.dtype] for name, raw in answer.tensors.items() if raw.dtype in _HALVES}
         trained = self._vector(start, request.tensors, answer.tensors)
-        return Stepped(trained, math.nan if answer.loss is None else answer.loss, answer.steps or self._local_steps)
+        counted = answer.steps if link.account is None else None  # Other members learn the sum of the steps.
+        return Stepped(trained, math.nan if answer.loss is None else answer.loss, counted or self._local_steps)
+
+    def take_note(self) -> str:
+        """Say once that the budget is spent."""
+        is_news = self._is_spent and not self._has_noted_spent
+        self._has_noted_spent = self._is_spent
+        return SPENT if is_news else ""
 
     def evaluate(self, vector: Vector) -> dict[str, float]:
         """Return the script's metrics. It does not wait for a script, because a peer that stops evaluates, too."""

@@ -25,10 +25,12 @@ from p2pfl.learning.tensor_codec import decode, encode
 from p2pfl.learning.trainers.make_trainer import verify_terms
 from p2pfl.node.disk.run_owner import has_finished
 from p2pfl.node.disk.store import KEY_MODE, is_held, make_folder, read_bytes, write_atomic
+from p2pfl.node.jobs.training.script_account import ScriptAccount
 from p2pfl.node.jobs.training.script_channel import SCRIPT
 from p2pfl.node.jobs.training.script_link import ScriptLink, Summer
 from p2pfl.node.jobs.training.script_messages import (
     Hello,
+    Unit,
 )
 from p2pfl.node.jobs.training.script_steps import ScriptSteps
 
@@ -39,7 +41,9 @@ _SMALL_CONSTANTS = 1 << 20
 """Up to so many bytes of constants stay in a member's result, which is then a whole model."""
 
 
-def with_script(task: Task, charter: Charter, run: Path, *, trains: bool, summer: Summer | None = None) -> Task:
+def with_script(
+    task: Task, charter: Charter, run: Path, *, trains: bool, summer: Summer | None = None, unit: Unit | None = None
+) -> Task:
     """Return the task that a peer trains. If a script makes its steps, wait until that has connected.
 
     Args:
@@ -48,6 +52,7 @@ def with_script(task: Task, charter: Charter, run: Path, *, trains: bool, summer
         run: the peer's run folder.
         trains: False if the peer only reads its state. Then it needs no script.
         summer: answers the script's `secure_sum`.
+        unit: what the script must sample under DP-SGD; None if it may choose.
 
     Raises:
         InvalidConfig: a script cannot train under this charter.
@@ -63,24 +68,29 @@ def with_script(task: Task, charter: Charter, run: Path, *, trains: bool, summer
         raise InvalidConfig(
             f"the task {charter.task.source} measures its data before it trains, which no script does; run p2pfl peer"
         )
+    account = None if charter.example_budget is None else ScriptAccount(charter, unit)
+    if account is not None and not isinstance(task, Script):  # The verdict's conditions are about the task's code.
+        raise InvalidConfig(f"with privacy.examples, the task {charter.task.source} trains by itself; run p2pfl peer")
     joined = JoinedScript(task)
-    verify_terms(joined, charter.training, charter.averaging, charter.example_budget is not None)
+    verify_terms(joined, charter.training, charter.averaging, account is not None)
     is_locked_by_another_peer = is_held(run)
     if is_locked_by_another_peer or has_finished(run, charter):
         return task  # The run will refuse to begin, and say why.
-    link = _wait_for_script(run, script_pid, charter, summer)
+    link = _wait_for_script(run, script_pid, charter, summer, account)
     joined.accept_hello(link.hello, link)
     return joined
 
 
-def _wait_for_script(run: Path, script_pid: str | None, charter: Charter, summer: Summer | None) -> ScriptLink:
+def _wait_for_script(
+    run: Path, script_pid: str | None, charter: Charter, summer: Summer | None, account: ScriptAccount | None
+) -> ScriptLink:
     """Return the link once a script has connected, and store its hello. A peer that a script started ends with it."""
     if script_pid is None:
         sys.stderr.write("waiting for a script that calls p2pfl.join\n")
     else:
         threading.Thread(target=_end_with, args=(int(script_pid),), daemon=True).start()
     make_folder(run)
-    link = ScriptLink(run, charter.averaging, charter.shared, summer)
+    link = ScriptLink(run, charter.averaging, charter.shared, summer, account)
     own = {name: tensor_of(raw) for name, raw in link.hello.tensors.items()}
     stored: dict[str, object] = {"own": own, "examples": link.hello.examples, "evaluates": link.hello.evaluates}
     write_atomic(run / HELLO_FILE, encode(stored, "the script's model"), KEY_MODE)
@@ -129,7 +139,7 @@ class JoinedScript(Script):
     def accept_hello(self, hello: Hello, link: ScriptLink | None = None) -> None:
         """Store what a script has said of itself, and the link to it. Without a link, this task cannot train."""
         self._personal = {name: tensor_of(raw) for name, raw in hello.tensors.items()}
-        self._examples = hello.examples
+        self._examples = hello.examples or None  # Under DP-SGD, a member without rows takes part.
         note(self, own_shapes=frozenset(self._personal))  # so that loading a model does not insist on their shapes
         if link is not None:
             note(self, link=link)

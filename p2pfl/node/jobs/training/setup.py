@@ -36,6 +36,7 @@ from p2pfl.learning.vector import flatten, load_model
 from p2pfl.node.charter.membership import own_membership
 from p2pfl.node.disk.federation import Federation, open_federation
 from p2pfl.node.disk.home import Home
+from p2pfl.node.disk.person_file import required_unit
 from p2pfl.node.disk.run_files import START_FILE
 from p2pfl.node.disk.seed_file import seed_for
 from p2pfl.node.jobs.training.kept_split import for_training
@@ -156,7 +157,8 @@ class Peer:
 
         statistics = SharedStatistics(home, charter, signer, network, watch)
         member_task = federation.of_member(home.data).task.task
-        task = with_script(member_task, charter, home.run_path, trains=trains, summer=statistics.totals)
+        unit = required_unit(home, charter)
+        task = with_script(member_task, charter, home.run_path, trains=trains, summer=statistics.totals, unit=unit)
         federation = federation.with_task(task)
         # If the table has changed since this run began, its rows stay in their former training or held-out part.
         data = for_training(data_of(home, charter, task), home.run_path, charter, home.data)
@@ -199,6 +201,12 @@ class Peer:
             is_served=is_served,
             count=count,
         )
+
+    @property
+    def has_persons(self) -> bool:
+        """Whether DP-SGD samples persons at this member."""
+        link = link_of(self.federation.task.task)
+        return self.data.persons is not None if link is None else link.hello.unit == "person"
 
     def machine(self, initial: Vector, resume: Resume | None) -> TrainingMachine:
         """Return the peer's protocol, at round 0 or where `resume` says.

@@ -34,6 +34,11 @@ TABLE_TRAINING = TrainingTerms(local_steps=4, steps_max=20, batch_size=256)
 DRAFTED_TERMS = "What the proposer has drafted from its own table, such as ranges and scales, is outside the bound."
 """The draft has no noise, and costs no budget."""
 
+SCRIPT_CONDITIONS = (
+    "That holds if your script reads only this dataset, treats each row by itself, and changes the model only through "
+    "federation.private. Scaling by your own mean, or scheduling by your own validation loss, breaks it."
+)
+
 _without_noise = partial(Weakness, lacks_noise=True)
 """Makes a weakness that enough noise would render harmless."""
 
@@ -147,16 +152,19 @@ def _claim_for_rows(charter: Charter, *, has_persons: bool) -> str:
     terms = None if charter.privacy is None else charter.privacy.examples
     if terms is None or not has_local_bound(charter):
         return ""
+    data = "dataset" if charter.is_private_script else "table"
     if has_persons:
-        hidden = "whether any one person is in your table"
+        hidden = f"whether any one person is in your {data}"
     elif terms.rate is None:
         hidden = "whether any one of your rows was used"
     else:
-        hidden = "whether any one row is in your table"
+        hidden = f"whether any one row is in your {data}"
     claim = (
         "This job has record-level differential privacy (DP-SGD). Whatever the other members do, what you send in this "
         f"job reveals at most epsilon {terms.epsilon:g} (delta {terms.delta:g}) about {hidden}."
     )
+    if charter.is_private_script:
+        return f"{claim} {SCRIPT_CONDITIONS}"
     if charter.task.is_tabular_3:
         return f"{claim} {GUESSED_FORMAT}"
     return f"{claim} That holds as far as the task's code is honest, and reads and holds out each row by itself."

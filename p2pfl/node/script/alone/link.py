@@ -10,6 +10,7 @@ from p2pfl.core.errors import InvalidConfig, RoundFailed
 from p2pfl.node.charter.weighting import count_fault, weight_warnings
 from p2pfl.node.disk.shared_values import Values
 from p2pfl.node.disk.totals_file import carried_totals
+from p2pfl.node.jobs.training.script_account import unit_fault
 from p2pfl.node.jobs.training.script_link import NOT_SUMMED
 from p2pfl.node.jobs.training.script_messages import Answer, Evaluated, Hello, Request, Train, Trained
 from p2pfl.node.jobs.training.update_fault import update_fault
@@ -65,7 +66,9 @@ class AloneLink(LocalLink):
             sys.stdout.write("".join(f"{line}\n" for line in report(self._folder, self._plan, self._measured)))
 
     def _check_hello(self, hello: Hello) -> None:
-        if fault := count_fault(self._charter.averaging, hello.examples):
+        if self._plan.needs_persons and (fault := unit_fault(hello.unit, "person")):
+            raise InvalidConfig(f"p2pfl.join: {fault}")
+        if not self._charter.hides_examples and (fault := count_fault(self._charter.averaging, hello.examples)):
             raise InvalidConfig(f"p2pfl.join: {fault}")
         if self._charter.shared is not None and self._charter.shared.sums_statistics and not hello.has_summed:
             raise InvalidConfig(NOT_SUMMED)

@@ -9,6 +9,7 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.text import counted, quoted
 from p2pfl.node.consortium.client import ARRIVAL_SECONDS, POLL_SECONDS, Consortium
 from p2pfl.node.disk.charter_file import CHARTER_FILE, render_charter
+from p2pfl.node.disk.person_file import person_of_run
 from p2pfl.node.disk.run_files import RUN_FOLDER
 from p2pfl.node.disk.store import read_text, write_atomic
 from p2pfl.node.script.job_choice import is_for_scripts
@@ -27,6 +28,7 @@ class Plan:
         rounds: after so many rounds the loop ends.
         files: the folder of the files that the terms name.
         run: the job's run folder, which has the federated metrics once the job has begun.
+        needs_persons: whether DP-SGD has to protect persons at this member.
     """
 
     member: str
@@ -34,6 +36,7 @@ class Plan:
     rounds: int
     files: str
     run: str
+    needs_persons: bool = False
 
     def save(self, folder: Path) -> dict[str, str]:
         """Write the plan into a new folder, and return the environment variables that make a script follow it."""
@@ -59,18 +62,20 @@ def plan_for(consortium: Consortium, job: str | None, rounds: int | None) -> Pla
         files = home.charter_path.parent.absolute()
         run = home.run_path
         terms = read_terms(home.charter_path.absolute())
+        person = person_of_run(home, terms.charter)
     else:
         opened = consortium.job(job).terms()
         if not is_for_scripts(opened.charter):
             raise InvalidConfig(f"job {job[:8]} needs no script; name one that was proposed with --like TRIAL")
         files = opened.files.absolute()
         run = opened.folder / RUN_FOLDER
+        person = opened.person
         _await_model(consortium, files / opened.charter.model.file)
         terms = terms_of(render_charter(opened.charter), files / CHARTER_FILE)
     most = terms.charter.training.rounds
     if rounds is not None and rounds > most:
         raise InvalidConfig(f"--rounds {rounds}: the job has {counted(most, 'round')}; leave it out to run all of them")
-    return Plan(consortium.name, terms, rounds or most, str(files), str(run.absolute()))
+    return Plan(consortium.name, terms, rounds or most, str(files), str(run.absolute()), person is not None)
 
 
 def _await_model(consortium: Consortium, path: Path) -> None:

@@ -14,6 +14,7 @@ from p2pfl.node.jobs.training.script_values import Values, difference, encode_va
 from p2pfl.node.script import weights as model_access
 from p2pfl.node.script.opening import FOLDER
 from p2pfl.node.script.peer_link import Link
+from p2pfl.node.script.privacy.rules import warn_of_data
 from p2pfl.node.script.sharing.returned import CALLER, Returned, single_numbers
 from p2pfl.node.script.trial.role import ALONE, own_role
 from p2pfl.node.script.warning import warn
@@ -88,6 +89,18 @@ class Evaluation:
 
     def evaluate(self, request: Evaluate, stage: str) -> Evaluated:
         """Evaluate the model. `stage` says which that is, for the printed line."""
+        try:
+            return self._evaluated(request, stage)
+        except Exception as error:
+            if not self._charter.is_private_script:
+                raise
+            # Other members would see this one leave, and one row may be the cause.
+            self._warn(
+                f"evaluate= has failed, and training goes on: {type(error).__name__}: {' '.join(str(error).split())}"
+            )
+            return Evaluated({})
+
+    def _evaluated(self, request: Evaluate, stage: str) -> Evaluated:
         returned = self._call()
         answer = Evaluated(returned.local)
         if not self._is_first_rank:
@@ -191,7 +204,8 @@ class Evaluation:
     def _warn(self, warning: str) -> None:
         if warning not in self._warned:
             self._warned.add(warning)
-            warn(f"{CALLER}: {warning}")
+            show = warn_of_data if self._charter.is_private_script else warn
+            show(f"{CALLER}: {warning}")
 
 
 def _key(results: Values) -> str:

@@ -74,5 +74,7 @@ def _with_work_of(peers: int, terms: Terms) -> Terms:
     """Return terms under which `federation.batches` yields as many batches as at all peers together."""
     training = terms.charter.training
     work = {"local_steps": training.local_steps * peers, "window": training.window * peers}
+    if terms.charter.is_private_script:  # The noise pays for a number of steps, so the batches grow instead.
+        work = {"batch_size": training.batch_size * peers}
     values = merged(parse_toml(terms.charter_text, "the charter"), {"training": work})
     return replace(terms, charter_text=tomlkit.dumps(values))

@@ -31,6 +31,7 @@ class Role:
         alpha: the Dirichlet concentration that the user has asked for, if any.
         launcher: the id of the process with which the copy must end.
         site: with `--sites`, the name of the site whose data it loads.
+        omits_noise: whether it is in the federation that shows what the noise of DP-SGD costs.
     """
 
     trial: str
@@ -42,6 +43,7 @@ class Role:
     launcher: int
     site: str = ""
     shares_metrics: bool = False
+    omits_noise: bool = False
 
     @property
     def name(self) -> str:
