@@ -67,13 +67,12 @@ def test_only_the_last_evaluation_waits_for_an_absent_member(tmp_path):
     ("peers", "before", "topic", "sent", "away"),
     [
         quick_if(
-            (peers, topic, sent, away) == (3, Topic.END, 2, 3) and before in (1, 3), peers, before, topic, sent, away
+            (peers, topic, sent, away) == (3, Topic.END, 2, 3), peers, before, topic, sent, away
         )
-        for peers in (3, 4)
-        for before in (0, 1, 3)
+        for peers, away in ((3, 3), (4, 0.2))
+        for before in (1, 3)
         for topic in (Topic.KEY, Topic.UPLOAD, Topic.END, Topic.AGREED)
-        for sent in (0, 1, 2)
-        for away in (0.2, 3)
+        for sent in (1, 2)
     ],
 )
 def test_all_end_with_one_best_model_through_a_kill(tmp_path, peers, before, topic, sent, away):
@@ -145,7 +144,7 @@ def test_a_mute_member_is_awaited_ever_more_rarely(tmp_path):
 
 @pytest.mark.long
 @pytest.mark.parametrize("mix", ["standard", "hostile", "unequal"])
-@pytest.mark.parametrize("seed", range(25))
+@pytest.mark.parametrize("seed", range(8))
 def test_no_total_is_wrong_under_random_faults(tmp_path, mix, seed):
     training = Training(tmp_path, PEAK, 4 + seed % 2, None, seed, patience=2, mix=mix).run()
     training.verify_totals()

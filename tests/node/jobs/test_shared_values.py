@@ -1,0 +1,161 @@
+"""What a peer stores of shared values, and whole jobs among real peers."""
+
+import json
+import subprocess
+import sys
+from contextlib import ExitStack
+from pathlib import Path
+from unittest.mock import Mock
+
+import numpy as np
+import pytest
+
+import p2pfl
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.gossip.round.chunks import digest
+from p2pfl.gossip.sharing.history import Evaluation
+from p2pfl.gossip.sharing.named_sum import Withheld
+from p2pfl.node.charter.new_charter import draft_charter
+from p2pfl.node.disk.home import open_home
+from p2pfl.node.disk.shared_values import TOTALS, evaluations_in, final_evaluation, write_values
+from p2pfl.node.disk.state_file import checkpoint_path
+from p2pfl.node.disk.store import is_held
+from p2pfl.node.jobs.training import shared_metrics
+from p2pfl.node.jobs.training.script_messages import Evaluated
+from p2pfl.node.jobs.training.shared_metrics import SharedMetrics
+from p2pfl.node.jobs.training.shared_statistics import SharedStatistics
+from tests.living import Living, make_consortium
+
+STATISTICS = {"rows": {"type": "int64"}, "pairs": {"type": "int64", "shape": [1000, 1000]}}
+SHARED = {"statistics": STATISTICS, "metrics": {"loss": {}}}
+AVERAGES = np.arange(6, dtype=np.float32).reshape(3, 2)
+
+
+def test_changed_statistics_are_never_sent(tmp_path):
+    statistics = SharedStatistics(Mock(run_path=tmp_path), None, None, None, None)
+    statistics._first_values({"rows": np.array(10)})
+    fewer = {"rows": np.array(9)}
+    assert statistics._first_values(fewer) == {"rows": 10}
+    with pytest.raises(InvalidConfig, match="'rows' is not what"):
+        statistics.totals(fewer, bool)
+
+    write_values(tmp_path / TOTALS, {"rows": np.array(30)}, {"agreed": ""})
+    (tmp_path / "state").mkdir()
+    checkpoint_path(tmp_path / "state", 1).touch()
+    answer = statistics.totals(fewer, bool)
+    assert answer.values == {"rows": 30}
+    assert "'rows' is not what" in answer.warnings[0]
+
+
+@pytest.fixture
+def restarted(tmp_path, monkeypatch):
+    """Return what starts a peer's evaluator, with so many examples and one personal value."""
+    monkeypatch.setattr(shared_metrics, "link_of", lambda _: Mock())
+
+    def start(examples=10, personal=0.0):
+        peer = Mock()
+        peer.home = Mock(run_path=tmp_path, config=Mock(threads=1))
+        peer.plan.charter = bytes(32)
+        peer.federation.charter.training = Mock(monitor="auc", mode="max", patience=None)
+        peer.trainer.model_after = lambda average, mixed: np.append(average, np.float32(personal))
+        peer.trainer.steps.shared_values.return_value = Evaluated({}, values={"examples": np.array(examples)})
+        peer.trainer.steps.pooled.return_value = {"auc": np.array(0.5)}
+        return SharedMetrics(peer)
+
+    return start
+
+
+def measure(evaluator, rounds):
+    return evaluator.measure(rounds, AVERAGES[rounds], digest(AVERAGES[rounds]), is_last=False)
+
+
+def complete(evaluator, rounds, is_best):
+    metrics = evaluator.compute(measure(evaluator, rounds))
+    average = AVERAGES[rounds]
+    stored = evaluator.store(Evaluation(rounds, rounds, digest(average), metrics, is_best, bytes([rounds]), average))
+    evaluator._history.add(stored)
+    evaluator.note(stored.event())
+
+
+def test_an_average_is_evaluated_once(restarted):
+    measure(restarted(), 1)
+    assert measure(restarted(examples=9), 1) == {"examples": 10}
+    with pytest.raises(Withheld):
+        measure(restarted(personal=1), 1)
+    assert measure(restarted(examples=9), 2) == {"examples": 9}
+    with pytest.raises(Withheld):  # as after a damaged checkpoint
+        measure(restarted(examples=9), 1)
+
+
+def test_metrics_belong_only_to_the_evaluated_model(restarted, tmp_path):
+    complete(restarted(), 0, is_best=True)
+    (warning,) = restarted().end(AVERAGES[0], restarted().evaluated_model(AVERAGES[0]))
+    assert "initial model" in warning
+
+    complete(restarted(personal=7), 1, is_best=True)
+    evaluator = restarted(personal=8)
+    best = evaluator.evaluated_model(AVERAGES[1])
+    assert best.tolist() == [2, 3, 7]
+    assert evaluator.end(AVERAGES[1], best) == ()
+    assert final_evaluation(tmp_path) == (1, {"auc": 0.5})
+
+    for average in AVERAGES[1:]:
+        (warning,) = evaluator.end(average, np.append(average, np.float32(8)))
+        assert "export --best" in warning
+        assert final_evaluation(tmp_path) is None
+
+
+class Sites(ExitStack):
+    """Members whose scripts start their own peers."""
+
+    def __init__(self, path, count=3, **terms):
+        super().__init__()
+        p2pfl.save_model({"body": np.zeros(2, np.float32), "head": np.zeros(1, np.float32)}, path / "start.safetensors")
+        charter = draft_charter(path / "draft", "sites", "script", terms, start=path / "start.safetensors")
+        self.folders = list(make_consortium(path, ("north", "south", "east", "west")[:count], charter).values())
+        for folder in self.folders:
+            (folder / charter.model.file).write_bytes((path / "draft" / charter.model.file).read_bytes())
+        self.runs = [open_home(folder).run_path for folder in self.folders]
+
+    def start(self, place, rows=10, killed_in=-1):
+        script = Path(__file__).with_name("sharing_site.py")
+        command = map(str, (sys.executable, "-P", script, self.folders[place], place, rows, killed_in))
+        process = self.enter_context(subprocess.Popen(list(command), stdout=subprocess.PIPE))
+        self.callback(process.kill)
+        return process
+
+
+def results_of(scripts):
+    return [json.loads(script.communicate(timeout=300)[0]) for script in scripts]
+
+
+@pytest.mark.long
+def test_real_peers_end_with_the_best_model_and_its_personal_layers_through_a_kill(tmp_path, capfd):
+    training = {"rounds": 20, "monitor": "loss", "patience": 3}
+    training |= {"algorithm": "partial-sharing", "options": {"personal": ["head"]}}
+    with Sites(tmp_path, training=training, shared=SHARED) as sites:
+        north, south, east = sites.start(0), sites.start(1, killed_in=3), sites.start(2)
+        assert south.wait(300) == -9
+        Living({}).until(lambda: not is_held(sites.runs[1]))
+        results = results_of([north, sites.start(1, rows=9), east])
+    for place, result in enumerate(results):
+        assert result["metrics"]["loss"] == pytest.approx(1e6 * 8 / 7 / 6, rel=1e-12)
+        assert (result["rows"], result["pairs"], result["head"]) == (30, 3000, 2 * place)
+        assert result["body"] == results[0]["body"] == pytest.approx(0.2, abs=1e-4)
+        assert len(evaluations_in(sites.runs[place])) == 6
+    assert "'rows' is not what this member first gave" in capfd.readouterr().err
+
+
+@pytest.mark.long
+def test_statistics_reach_across_a_ring(tmp_path):
+    averaging = {"topology": "ring", "masks": "off"}
+    with Sites(tmp_path, 4, training={"rounds": 2}, averaging=averaging, shared={"statistics": STATISTICS}) as sites:
+        results = results_of([sites.start(place) for place in range(4)])
+    assert [(each["rows"], each["pairs"]) for each in results] == [(40, 6000)] * 4
+
+
+@pytest.mark.long
+def test_a_job_without_rounds_evaluates_its_model(tmp_path):
+    with Sites(tmp_path, training={"rounds": 0}, shared=SHARED) as sites:
+        results = results_of([sites.start(place) for place in range(3)])
+    assert [each["metrics"]["loss"] for each in results] == pytest.approx([1e6 * (0.2 + 8 / 7 / 6)] * 3, rel=1e-12)
