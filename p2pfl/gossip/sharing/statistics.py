@@ -5,7 +5,7 @@ from dataclasses import replace
 
 from p2pfl.core import machine as m
 from p2pfl.core.errors import P2pflError, RoundFailed
-from p2pfl.core.ids import Round, Seconds
+from p2pfl.core.ids import PeerId, Round, Seconds
 from p2pfl.core.text import elapsed_text
 from p2pfl.core.trace import Waiting
 from p2pfl.core.upload_log import Answered
@@ -15,6 +15,7 @@ from p2pfl.gossip.exact_sum.study import Sums
 from p2pfl.gossip.sharing.named_sum import Cause, Failure, NamedSum, Summing, Values, ignore, job_message, total_of
 
 STATISTICS = "statistics"
+LOST = "this member has lost the totals, and nothing is summed twice; copy shared/totals.safetensors from another's run"
 
 
 class StatisticsMachine:
@@ -42,6 +43,7 @@ class StatisticsMachine:
         earlier = [] if stored_chain is None else [Answered(Round(0), stored_chain, b"")]
         self._party = summing.party
         self._sum = NamedSum(summing, summing.id_of(STATISTICS), sums, store, earlier)
+        self._agreeing: set[PeerId] = set()
         self._has_finished = False
 
     @property
@@ -59,6 +61,10 @@ class StatisticsMachine:
         if isinstance(input, m.StopRequested):
             self._sum.fail(Failure("the script has ended"))
         effects = [_as_wait_at_start(effect) for effect in self._sum.handle(input, now)]
+        if (sent := job_message(input)) is not None and sent[1].topic == Topic.AGREED:
+            self._agreeing.add(sent[0])
+        if self.agreed_chain is None and self._agreeing.issuperset(self._party.others):
+            self._sum.fail(Failure(LOST))
         if self._sum.is_working:  # A retry must not meet a thread that still writes.
             return effects
         if self._sum.failure is not None:

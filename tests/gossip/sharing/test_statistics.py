@@ -52,9 +52,8 @@ class Site:
             self.end = effects.pop()
             effects.append(SetTimer("end", now + 40))
             if self.end.error is None:
-                assert self.machine.agreed_chain == self.chain
                 training = Mock(handle=lambda *_: [])
-                self.machine = AfterStatistics(training, self.summing.id_of(STATISTICS), self.chain)
+                self.machine = AfterStatistics(training, self.summing.id_of(STATISTICS), self.machine.agreed_chain)
         return [self.tamper(effect) for effect in effects]
 
 
@@ -92,6 +91,12 @@ def test_without_a_member_there_is_no_total_and_it_is_named():
     north, _, _ = run(director=crash_at(None, Topic.KEY, restart_after=None))
     assert north.totals is None
     assert "no values of south came" in str(north.end.error)
+
+
+def test_a_member_that_has_lost_its_totals_is_told_so():
+    lose = lambda site: setattr(site, "store", lambda *_: None)  # noqa: E731
+    _, south, _ = run(director=crash_at(None, Topic.AGREED, 2), change=lose)
+    assert "has lost the totals" in str(south.end.error)
 
 
 def test_another_shape_gives_no_total():

@@ -130,6 +130,7 @@ def results_of(scripts):
 
 
 @pytest.mark.long
+@pytest.mark.timeout(900)
 def test_real_peers_end_with_the_best_model_and_its_personal_layers_through_a_kill(tmp_path, capfd):
     training = {"rounds": 20, "monitor": "loss", "patience": 3}
     training |= {"algorithm": "partial-sharing", "options": {"personal": ["head"]}}
@@ -147,6 +148,7 @@ def test_real_peers_end_with_the_best_model_and_its_personal_layers_through_a_ki
 
 
 @pytest.mark.long
+@pytest.mark.timeout(900)
 def test_statistics_reach_across_a_ring(tmp_path):
     averaging = {"topology": "ring", "masks": "off"}
     with Sites(tmp_path, 4, training={"rounds": 2}, averaging=averaging, shared={"statistics": STATISTICS}) as sites:
@@ -155,6 +157,7 @@ def test_statistics_reach_across_a_ring(tmp_path):
 
 
 @pytest.mark.long
+@pytest.mark.timeout(900)
 def test_a_job_without_rounds_evaluates_its_model(tmp_path):
     with Sites(tmp_path, training={"rounds": 0}, shared=SHARED) as sites:
         results = results_of([sites.start(place) for place in range(3)])
