@@ -164,7 +164,7 @@ class EvaluatingMachine(GroupMachine):
         if running.stored is not stored and not self._is_evaluated:
             self._history.pending = running.stored
         agreed = running.machine.agreed
-        return effects if agreed is None else self._complete(agreed.chain) + effects
+        return effects if agreed is None else self._complete(agreed.chain)  # That says `AGREED` in the sum's place.
 
     def _as_own(self, effect: m.Effect) -> m.Effect:
         if not isinstance(effect, m.Emit) or not isinstance(wait := effect.event, Waiting):

@@ -66,9 +66,7 @@ def test_only_the_last_evaluation_waits_for_an_absent_member(tmp_path):
 @pytest.mark.parametrize(
     ("peers", "before", "topic", "sent", "away"),
     [
-        quick_if(
-            (peers, topic, sent, away) == (3, Topic.END, 2, 3), peers, before, topic, sent, away
-        )
+        quick_if((peers, topic, sent, away) == (3, Topic.END, 2, 3), peers, before, topic, sent, away)
         for peers, away in ((3, 3), (4, 0.2))
         for before in (1, 3)
         for topic in (Topic.KEY, Topic.UPLOAD, Topic.END, Topic.AGREED)

@@ -11,7 +11,8 @@ import p2pfl
 
 folder = sys.argv[1]
 place, rows, killed_in = map(int, sys.argv[2:])
-totals = p2pfl.secure_sum({"rows": rows, "pairs": np.eye(1000, dtype=np.int64) * place}, folder=folder)
+own = {"rows": rows, "pairs": np.eye(1000, dtype=np.int64) * place}
+totals = p2pfl.secure_sum(own, folder=folder) if rows else own
 model = {"body": np.zeros(2, np.float32), "head": np.zeros(1, np.float32)}
 
 
@@ -28,4 +29,4 @@ with p2pfl.join(folder, model, evaluate=validate) as federation:
 
 result = {name: float(values[0]) for name, values in federation.model.items()}
 result |= {"rows": int(totals["rows"]), "pairs": int(totals["pairs"].sum()), "metrics": dict(federation.metrics)}
-print(json.dumps(result))
+sys.stdout.write(json.dumps(result))

@@ -9,6 +9,7 @@ from unittest.mock import Mock
 
 import numpy as np
 import pytest
+from safetensors.numpy import load_file
 
 import p2pfl
 from p2pfl.core.errors import InvalidConfig
@@ -16,11 +17,15 @@ from p2pfl.gossip.round.chunks import digest
 from p2pfl.gossip.sharing.history import Evaluation
 from p2pfl.gossip.sharing.named_sum import Withheld
 from p2pfl.node.charter.new_charter import draft_charter
+from p2pfl.node.disk.charter_file import load_charter
 from p2pfl.node.disk.home import open_home
-from p2pfl.node.disk.shared_values import TOTALS, evaluations_in, final_evaluation, write_values
+from p2pfl.node.disk.run_files import MODEL_FILE
+from p2pfl.node.disk.shared_values import FINAL, TOTALS, evaluations_in, final_evaluation, write_values
 from p2pfl.node.disk.state_file import checkpoint_path
 from p2pfl.node.disk.store import is_held
 from p2pfl.node.jobs.training import shared_metrics
+from p2pfl.node.jobs.training.best_average import judge_fetched
+from p2pfl.node.jobs.training.ending import take_fetched
 from p2pfl.node.jobs.training.script_messages import Evaluated
 from p2pfl.node.jobs.training.shared_metrics import SharedMetrics
 from p2pfl.node.jobs.training.shared_statistics import SharedStatistics
@@ -145,6 +150,18 @@ def test_real_peers_end_with_the_best_model_and_its_personal_layers_through_a_ki
         assert result["body"] == results[0]["body"] == pytest.approx(0.2, abs=1e-4)
         assert len(evaluations_in(sites.runs[place])) == 6
     assert "'rows' is not what this member first gave" in capfd.readouterr().err
+    verify_fetching(open_home(sites.folders[2]))
+
+
+def verify_fetching(home):
+    """A member that has missed the end gets the metrics and personal layers of the average that it fetches."""
+    run = home.run_path
+    for name in (FINAL, MODEL_FILE):
+        (run / name).unlink()
+    take_fetched(home, home.path / load_charter(home.charter_path).model.file)
+    assert judge_fetched(home) == ""
+    assert final_evaluation(run).rounds == 2
+    assert load_file(run / MODEL_FILE)["head"] == 4
 
 
 @pytest.mark.long
@@ -159,6 +176,6 @@ def test_statistics_reach_across_a_ring(tmp_path):
 @pytest.mark.long
 @pytest.mark.timeout(900)
 def test_a_job_without_rounds_evaluates_its_model(tmp_path):
-    with Sites(tmp_path, training={"rounds": 0}, shared=SHARED) as sites:
-        results = results_of([sites.start(place) for place in range(3)])
+    with Sites(tmp_path, training={"rounds": 0}, shared={"metrics": SHARED["metrics"]}) as sites:
+        results = results_of([sites.start(place, rows=0) for place in range(3)])
     assert [each["metrics"]["loss"] for each in results] == pytest.approx([1e6 * (0.2 + 8 / 7 / 6)] * 3, rel=1e-12)
