@@ -74,6 +74,8 @@ class LocalLink:
                     self._trained = answer.tensors
             case Evaluated():
                 return self._after_evaluation(answer)
+            case Computed() if not self._is_finished:
+                return self._next_round()
             case Computed():
                 self._final_metrics = dict(answer.values)
                 return None
@@ -98,13 +100,17 @@ class LocalLink:
             raise InvalidConfig(f"p2pfl.join: {fault}")
         self._keep_if_best(evaluation)
         if self._rounds_done < self._rounds:
-            charter = self._terms.charter
-            paid_steps = charter.training.local_steps if charter.is_private_script else 0
-            return Train(self._rounds_done, paid_steps=paid_steps, noisy_count=self._noisy_count)
+            # A script may read `federation.metrics` in each round, as for its schedule.
+            return Pooled(evaluation.values, self._rounds_done) if evaluation.values else self._next_round()
         self._is_finished = True
         if not self._shares or self._kept.evaluation.withheld:
             return None
         return Pooled(values=self._kept.evaluation.values, after_rounds=self._kept.rounds)
+
+    def _next_round(self) -> Train:
+        charter = self._terms.charter
+        paid_steps = charter.training.local_steps if charter.is_private_script else 0
+        return Train(self._rounds_done, paid_steps=paid_steps, noisy_count=self._noisy_count)
 
     def _keep_if_best(self, evaluation: Evaluated) -> None:
         training = self._terms.charter.training

@@ -17,6 +17,7 @@ from p2pfl.node.jobs.training.script_messages import Pooled
 from p2pfl.node.jobs.training.script_values import difference, metrics_fault
 from p2pfl.node.script.frameworks import weights_of
 from p2pfl.node.script.joined import Joined
+from p2pfl.node.script.local_link import LocalLink
 from p2pfl.node.script.ranks.link import RanksLink
 from p2pfl.node.script.ranks.meeting import connected_ranks
 from tests.node.script.pooling_peer import Pooling, evaluated
@@ -102,6 +103,20 @@ def test_metrics_are_shown_only_beside_their_model():
             for array in model.values():
                 array[0] += 1
     assert [*seen, federation.metrics] == [{"loss": 3}, {}, {"loss": 1}, {}]
+
+
+def test_a_baseline_has_its_own_metrics_in_each_round():
+    model = nn.Linear(1, 1)
+    results = ({"loss": loss, "examples": 2} for loss in (3, 2, 1))
+    seen = []
+    with Pooling(model, 2).as_peer(shared_metrics=LOSS) as peer:
+        link = LocalLink(peer.terms(), 2)
+        link.initial_model = peer.initial_model
+        federation = Joined(link, weights_of(model, []), lambda _: next(results), None, {})
+        for _ in federation:
+            seen.append(federation.metrics["loss"])
+            model.bias.data += 1
+    assert [*seen, federation.metrics["loss"]] == [3, 2, 1]
 
 
 def test_a_restarted_script_computes_from_totals_unless_its_metric_differs(tm):
