@@ -394,7 +394,7 @@ class Trial:
         curve = until(mean_curve(self._records("federated")), max(shared.curves["federated"]))
         return replace(
             result,
-            curves={**result.curves, "federated": curve},
+            curves={**result.curves, "federated": {best_round: kept["federated"]} | curve},
             kept=kept,
             shared=shared,
             best_round=best_round,

@@ -29,7 +29,8 @@ def own_metrics_in(run: Path, training: TrainingTerms) -> Comparison | None:
         trained = min(end, training.rounds)
         return Comparison({"federated": until(curve, trained) | {trained: final}})
     trained = evaluations_in(run)[-1].rounds
-    return Comparison({"federated": until(curve, trained)}, kept={"federated": final or curve.get(best_round, {})})
+    curve = {best_round: final} | until(curve, trained)  # The trace lacks the last round of training.
+    return Comparison({"federated": curve}, kept={"federated": final or curve[best_round]})
 
 
 def _events_in(run: Path) -> Iterator[Event]:

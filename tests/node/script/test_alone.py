@@ -124,3 +124,4 @@ def test_the_report_has_the_federated_model_once_the_job_is_done(member, tmp_pat
     text = printed(*own, PeerFinished("done", 3, agreed=True))
     assert "local-only 6.000 (6.000) bank-a federated 5.000 (4.000) all sites federated 1.000 (1.000)" in text
     assert "deadlines.training=16000" in text
+    assert "federated 3.000 (3.000)" in printed(own[1], Evaluated(3, {"loss": 3}), PeerFinished("done", 3, agreed=True))
