@@ -6,9 +6,13 @@ from itertools import pairwise
 from pathlib import Path
 from textwrap import dedent
 
+import numpy as np
 import pytest
 import torch
+from safetensors.torch import load_file
+from sklearn.metrics import roc_auc_score
 
+from p2pfl.node.disk.shared_values import final_evaluation
 from tests.docs.handbook import blocks_of
 from tests.docs.session import ROOT, follow_page, text_of
 
@@ -69,6 +73,11 @@ def test_no_block_has_commands_that_nothing_runs(page):
     assert indented <= {"make demo", "make test"}, "the first is in test_install_page.py, and the second runs this test"
 
 
+def test_the_manual_shows_the_script_of_the_study():
+    _, script = (ROOT / "examples/study/train.py").read_text().split("\n\n", 1)
+    assert f"# train.py\n{script}```" in text_of("train.md")
+
+
 def test_the_lines_for_fedprox_pull_toward_the_start_of_each_round():
     class TwoRounds(list):
         batches = staticmethod(iter)
@@ -80,18 +89,19 @@ def test_the_lines_for_fedprox_pull_toward_the_start_of_each_round():
         def step(self):
             model.weight.data -= model.weight.grad
 
-    blocks = {block.language: block.text for block in blocks_of(text_of("train.md"))}
-    lines = blocks["diff"].splitlines()
-    assert "\n".join(line[1:] for line in lines if line[0] == " ") in blocks["python"]
-    inputs, targets = torch.eye(2), torch.tensor([0, 1])
-    model, expected = torch.nn.Linear(2, 2, bias=False), torch.zeros(2, 2)
+    (diff,) = (block.text for block in blocks_of(text_of("train.md#Non-IID data")) if block.language == "diff")
+    lines = diff.splitlines()
+    assert "\n".join(line[1:] for line in lines if line[0] == " ") in text_of("train.md")
+    inputs, targets = torch.eye(2), torch.tensor([0.0, 1.0])
+    model, expected = torch.nn.Linear(2, 1, bias=False), torch.zeros(1, 2)
     torch.nn.init.zeros_(model.weight)
-    names = {"nn": torch.nn, "model": model, "optimizer": PlainSteps(), "loader": [(inputs, targets)] * 3}
+    bce = torch.nn.BCEWithLogitsLoss()
+    names = {"bce": bce, "model": model, "optimizer": PlainSteps(), "loader": [(inputs, targets)] * 3}
     exec(dedent("\n".join(line[1:] for line in lines)), names | {"federation": TwoRounds([0, 1])})  # noqa: S102
     for _ in range(2):
         start = expected
         for _ in range(3):
-            gradient = (expected.softmax(0) - inputs) / 2
+            gradient = (expected.sigmoid() - targets) / 2
             expected = expected - gradient - 0.01 * (expected - start)
     assert torch.allclose(model.weight, expected, atol=1e-6)
 
@@ -105,14 +115,37 @@ def test_the_script_of_the_readme_gains_from_federating(tmp_path):
 
 
 @pytest.mark.long
-@pytest.mark.timeout(900)
-def test_fedavg_shares_batch_norm_and_fedbn_keeps_it_local(tmp_path):
-    follow_with_script("train.md", tmp_path)
-    accuracy = accuracies_of(tmp_path / "fedavg")
-    assert accuracy["local-only"] < accuracy["federated"]
-    for trial, local in (("fedavg", set()), ("fedbn", {"1.weight", "1.bias", "1.running_mean", "1.running_var"})):
+@pytest.mark.timeout(1800)
+def test_four_hospitals_run_the_study_of_the_manual(tmp_path):
+    follow_page("train.md", tmp_path)
+    study = tmp_path / "runs/study"
+    files = [dict(np.load(study / f"{site}.npz")) for site in ("north", "south", "east", "west")]
+    rows = np.concatenate([each["x"] for each in files])
+    saved = torch.load(study / "model.pt", weights_only=True)  # by west, which has not trained
+    assert saved["mean"].numpy() == pytest.approx(rows.mean(0), abs=1e-9)
+    assert saved["std"].numpy() == pytest.approx(rows.std(0), abs=1e-9)
+    torch.testing.assert_close(saved["model"], load_file(study / "best.safetensors"), rtol=0, atol=0)
+
+    def pooled_auc(weights, sites):
+        model = torch.nn.Sequential(torch.nn.Linear(10, 16), torch.nn.ReLU(), torch.nn.Linear(16, 1))
+        model.load_state_dict(weights)
+        x, y = (np.concatenate([each[key] for each in sites]) for key in ("x_val", "y_val"))
+        scores = model(torch.tensor((x - rows.mean(0)) / rows.std(0)).float()).detach()
+        return pytest.approx(roc_auc_score(y, scores), abs=0.002)
+
+    trial = json.loads((study / "trial/comparison.json").read_text())
+    assert not trial["warnings"]
+    assert trial["shared"]["auc"]["last"] == trial["shared"]["auc"]["best"] > 0.75
+    assert trial["shared"]["auc"]["last"] == pooled_auc(load_file(study / "trial/model.safetensors"), files[:3])
+    alone = json.loads((study / "runs/east-alone/comparison.json").read_text())
+    assert alone["metrics"]["federated"]["auc"]["last"] == pooled_auc(saved["model"], files[2:3])
+    (run,) = study.glob("west/**/jobs/*/run")
+    assert final_evaluation(run).results["auc"] == pooled_auc(saved["model"], files)
+
+    for folder, local in (("trial", set()), ("personal", {"2.weight", "2.bias"})):
         first, second = (
-            torch.load(tmp_path / trial / f"federated-{peer}/output/model.pt", weights_only=True) for peer in (0, 1)
+            torch.load(study / folder / f"federated-{site}/output/model.pt", weights_only=True)["model"]
+            for site in ("north", "south")
         )
         assert {name for name in first if not torch.equal(first[name], second[name])} == local
 
