@@ -178,7 +178,10 @@ def _add_shared_metrics(outcome: Outcome, charter: Charter, run: Path) -> None:
     if final is None:
         outcome.warnings.append(NOT_MEASURED)
         return
-    outcome.tables += shared_tables(charter, final, _curve(run / TRACE_FILE).read().get(final.rounds, {}))
+    own = _curve(run / TRACE_FILE).read()
+    # Rounds without training may come before this member's own evaluation of the final model.
+    rounds = final.rounds if final.rounds < charter.rounds else max([final.rounds, *own])
+    outcome.tables += shared_tables(charter, final, own.get(rounds, {}))
     outcome.files[METRICS_FILE] = partial(metrics_content, charter, final)
     if not charter.is_evaluation:
         outcome.notes.append(f"The final model is that of round {final.rounds}.")

@@ -136,3 +136,13 @@ def test_a_private_model_from_a_graph_is_evaluated_with_a_trial_s_metrics(banks,
     evaluation = bank.propose(continues=private, like=trial, training=NO_ROUNDS)
     assert [*evaluation.terms().charter.shared_metrics] == ["auc", "loss"]
     assert (private.judgment().verdict.name, evaluation.judgment().verdict.name) == ("BOUNDED", "PEOPLE")
+
+
+def test_statistics_and_later_metrics_expose_nobody(tmp_path):
+    banks = Offline(make_consortium(tmp_path, BANKS[:4]))
+    bank = banks["bank-a"]
+    trial = trial_in(tmp_path, shared=BOTH, share_metrics=False)
+    training = finish(banks, bank.propose(like=trial, members=BANKS[:3]))
+    evaluation = bank.propose(continues=training, like=trial, training=NO_ROUNDS, tell=print)
+    assert "totals" not in told_at(banks, "bank-b", evaluation)
+    assert "metrics of bank-d;" in told_at(banks, "bank-b", bank.propose(like=trial, tell=print))

@@ -56,12 +56,14 @@ def _shared_in(earlier: EarlierJob) -> SharedTerms | None:
 def _may_have_same_sums(earlier: EarlierJob, shared: SharedTerms) -> bool:
     family = family_of(earlier.kind)
     if family is not Family.TRAINING:
-        return family is Family.STUDY and shared.opens_totals and not earlier.is_noisy_study
+        return family is Family.STUDY and shared.sums_statistics and not earlier.is_noisy_study
     try:
         before = _shared_in(earlier)
     except LookupError:  # A site that only tests was not invited to the training, and needs the warning most.
         return shared.opens_totals
-    return shared.opens_totals and before is not None and before.opens_totals
+    if before is None:
+        return False
+    return (shared.sums_statistics and before.sums_statistics) or bool(shared.metrics and before.metrics)
 
 
 def _exposure_warnings(job: OwnJob[Charter], comparable: list[EarlierJob]) -> tuple[str, ...]:
