@@ -24,6 +24,8 @@ MAX_IN_GROUPS = 256
 CHANGE_CLIP = 0.5
 """The default of `AveragingTerms.change_clip`. Measured on `digits` with 8 peers and the demo's settings: the largest
 change of a parameter is 0.54 in round 0 and 0.09 in round 59, and half of the changes are always below 0.002."""
+ROOM = 0.25
+"""The share of the range that a value takes at its place. The rest is for members whose values are larger."""
 MAX_PARTS = 64
 """The most `averaging.parts`. With more, models drift apart between two averages of a value; a guess."""
 MAX_8_BIT_GROUP_SIZE = 16

@@ -22,6 +22,7 @@ from torch import nn
 from p2pfl.core.charter import Charter
 from p2pfl.core.errors import RoundFailed
 from p2pfl.core.terms import AveragingTerms
+from p2pfl.core.terms.averaging import ROOM
 from p2pfl.core.text import round_text
 from p2pfl.core.vector_layout import Places, Positions, VectorLayout, nowhere
 from p2pfl.crypto.loops import magnitude
@@ -32,8 +33,6 @@ from p2pfl.learning.vector import Vector, layout
 
 _SMALLEST, _LARGEST = 2.0**-16, 2.0**40
 """The range of absolute values of statistics that the places must cover."""
-ROOM = 0.25
-"""The share of the range that a value takes at its place. The rest is for members whose values are larger."""
 
 
 def is_large(vector: Vector, averaging: AveragingTerms) -> bool:

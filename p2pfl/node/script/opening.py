@@ -7,6 +7,7 @@ from pathlib import Path
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.node.script import peer_link
+from p2pfl.node.script.alone.link import open_alone_link
 from p2pfl.node.script.remote.command import run_command, via
 from p2pfl.node.script.remote.link import RemoteLink
 from p2pfl.node.script.trial.role import ALONE
@@ -39,8 +40,6 @@ def folder_and_job(folder: str | Path | None, job: str | None, caller: str = "p2
 def open_link(folder: Path, job: str | None) -> AbstractContextManager[peer_link.Link]:
     """Return the context of the link of the one process that trains for a member. `P2PFL_VIA` replaces `folder`."""
     if ALONE in os.environ:  # First, so that not even a script which names its folder reaches a peer.
-        from p2pfl.node.script.alone.link import open_alone_link  # noqa: PLC0415 - imports torch
-
         return open_alone_link(Path(os.environ[ALONE]))
     if command := via():
         return closing(RemoteLink(partial(run_command, command), job))

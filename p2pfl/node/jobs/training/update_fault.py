@@ -6,8 +6,8 @@ import numpy as np
 
 from p2pfl.core.arrays import extremes
 from p2pfl.core.charter import Charter
+from p2pfl.core.terms.averaging import ROOM
 from p2pfl.core.text import round_text
-from p2pfl.learning.trainers.ranges import ROOM
 from p2pfl.node.jobs.training.script_messages import Train, Trained
 
 _ADVICE = (
