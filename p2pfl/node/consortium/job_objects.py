@@ -125,6 +125,7 @@ def with_own_part(file: LedgerFile, job: Job[Any], dataset: str, options: Mappin
         ask=partial(_ask, file.home, job.charter),
         first_version=file.ledger.first_version,
         has_refused=_Refusals(file.home, job.id).has_refused,
+        approved=partial(_approved_jobs, file, job.id),
     )
 
 
@@ -256,6 +257,22 @@ def _earlier_jobs(file: LedgerFile, present_job_id: str) -> tuple[EarlierJob, ..
         is_noisy = is_noisy_study(job, file.me)
         earlier.append(EarlierJob(job.id, kind, datasets, is_own, folder.path, result, is_forgotten, is_noisy))
     return tuple(earlier)
+
+
+def _approved_jobs(file: LedgerFile, present_job_id: str) -> tuple[EarlierJob, ...]:
+    """Return `OwnJob.approved`. Of two jobs that are proposed together, neither is the earlier one at its approval."""
+    approved = []
+    for job in file.ledger.proposals():
+        if job.id == present_job_id or job.first(Approve, file.me) is None:
+            continue
+        status = job_status(file.ledger, job, file.me)
+        if status.state.is_open and (status.participants is None or not status.participants.signs):
+            proposal = proposal_of(job)
+            invited = dict.fromkeys(proposal.invited, "")
+            folder = JobFolder.of(file.home, job.id).path
+            is_noisy = is_noisy_study(job, file.me)
+            approved.append(EarlierJob(job.id, proposal.kind, invited, False, folder, is_noisy_study=is_noisy))
+    return tuple(approved)
 
 
 def _result_of(job: JobEntries, participants: Participants, me: str) -> str | None:

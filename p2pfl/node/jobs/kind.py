@@ -188,6 +188,8 @@ class OwnJob(Job[AnyCharter]):
         first_version: the version of the consortium's charter with which this member's ledger begins. `earlier` knows
             no job from before it.
         has_refused: reads the ledger, and returns whether a member has refused this job. Any thread may call it.
+        approved: returns the other jobs that this member has approved, and that may start but have no signature yet.
+            Their `datasets` have all who are invited, with empty names.
     """
 
     home: Home
@@ -198,6 +200,7 @@ class OwnJob(Job[AnyCharter]):
     ask: Callable[[str], AbstractAsyncContextManager[DuplexStream]]
     first_version: int = 1
     has_refused: Callable[[str], bool] = lambda _: False
+    approved: Callable[[], tuple[EarlierJob, ...]] = tuple
 
     @property
     def member(self) -> str:

@@ -20,6 +20,7 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.settings import Settings, validate
 from p2pfl.node.disk.table_warnings import keep_table_warnings
 from p2pfl.node.jobs.kind import CannotStart, Checked, OwnJob, Values
+from p2pfl.node.jobs.training.job_shared import study_warnings
 from p2pfl.studies.catalog import StudyCharter
 from p2pfl.studies.column_names import Levels, Name
 from p2pfl.studies.job.columns import notes_and_warnings, propensity_model, verify_declared
@@ -76,6 +77,7 @@ def check_terms(job: OwnJob[StudyCharter]) -> Checked:
     others = {*job.charter.names()} - {job.member}
     if exposed := [name for name in exposed_members(job, study.colluders) if name in others]:
         warnings.append(_exposure_text(exposed, "they approve"))
+    warnings += study_warnings(job, study.colluders)
     return Checked(tuple(notes), tuple(warnings), _conditions(job, levels={}))
 
 

@@ -11,6 +11,7 @@ from p2pfl.core.terms.shared import TOTALS_FILE
 from p2pfl.node.consortium.peer_state import PeerState, write_peer_state
 from p2pfl.node.disk import shared_values
 from p2pfl.node.disk.charter_file import parse_charter, render_charter
+from p2pfl.studies import Describe
 from p2pfl.web.language import reword
 from tests.living import BANKS, make_consortium
 from tests.node.consortium.offline import Offline
@@ -146,3 +147,28 @@ def test_statistics_and_later_metrics_expose_nobody(tmp_path):
     evaluation = bank.propose(continues=training, like=trial, training=NO_ROUNDS, tell=print)
     assert "totals" not in told_at(banks, "bank-b", evaluation)
     assert "metrics of bank-d;" in told_at(banks, "bank-b", bank.propose(like=trial, tell=print))
+
+
+def test_a_continued_training_warns_that_it_evaluates_the_same_model_again(banks, tmp_path):
+    bank = banks["bank-a"]
+    first = finish(banks, bank.propose(like=trial_in(tmp_path, shared={"metrics": METRICS})))
+    assert "totals of the same names" in told_at(banks, "bank-b", bank.propose(continues=first, tell=print))
+
+
+def test_two_jobs_that_are_proposed_together_warn_of_their_difference(tmp_path):
+    banks = Offline(make_consortium(tmp_path, BANKS[:4]))
+    trial = trial_in(tmp_path, shared=BOTH)
+    three, four = (banks["bank-a"].propose(like=trial, members=BANKS[:count], tell=print) for count in (3, 4))
+    assert "bank-d" not in told_at(banks, "bank-b", three)
+    assert "metrics of bank-d;" in told_at(banks, "bank-b", four)
+
+
+def test_neither_a_study_nor_a_job_without_colluders_isolates_a_member_silently(tmp_path):
+    banks = Offline(make_consortium(tmp_path, BANKS[:4]))
+    bank = banks["bank-a"]
+    trial = trial_in(tmp_path, shared={"statistics": STATISTICS})
+    finish(banks, bank.propose(like=trial, members=BANKS[:3]))
+    swapped = bank.propose(like=trial, members=[*BANKS[:2], BANKS[3]], averaging={"colluders": 0}, tell=print)
+    study = bank.propose(Describe(columns=["income"]), tell=print)
+    told = [told_at(banks, name, job) for name, job in (("bank-b", swapped), ("bank-c", study))]
+    assert ["can show the own statistics" in each for each in told] == [True, True]

@@ -1,6 +1,8 @@
 """Checks a proposal's shared values against earlier jobs: the difference of two totals can show what each hides."""
 
 import json
+from contextlib import suppress
+from typing import Any
 
 import numpy as np
 
@@ -24,9 +26,21 @@ def check_sharing(job: OwnJob[Charter]) -> tuple[str, ...]:
     shared = job.charter.shared
     if shared is None:
         return ()
-    comparable = [each for each in job.earlier() if _may_have_same_sums(each, shared)]
-    warnings = (*_exposure_warnings(job, comparable), *_repetition_warnings(job, shared, comparable))
+    comparable = [each for each in (*job.earlier(), *job.approved()) if _may_have_same_sums(each, shared)]
+    exposures = _exposure_warnings(job, comparable, job.charter.averaging.colluders)
+    warnings = (*exposures, *_repetition_warnings(shared, comparable))
     return (*warnings, *_check_totals(job))
+
+
+def study_warnings(job: OwnJob[Any], colluders: int) -> tuple[str, ...]:
+    """Warn if an exact study's totals, less those of a script's `secure_sum`, can show one member's sums."""
+    summing = []
+    for each in (*job.earlier(), *job.approved()):
+        with suppress(LookupError):  # Most trainings sum nothing. The members of one that does get the warning.
+            before = _shared_in(each) if family_of(each.kind) is Family.TRAINING else None
+            if before is not None and before.sums_statistics:
+                summing.append(each)
+    return _exposure_warnings(job, summing, colluders)
 
 
 def _check_totals(job: OwnJob[Charter]) -> tuple[str, ...]:
@@ -66,12 +80,13 @@ def _may_have_same_sums(earlier: EarlierJob, shared: SharedTerms) -> bool:
     return (shared.sums_statistics and before.sums_statistics) or bool(shared.metrics and before.metrics)
 
 
-def _exposure_warnings(job: OwnJob[Charter], comparable: list[EarlierJob]) -> tuple[str, ...]:
+def _exposure_warnings(job: OwnJob[Any], comparable: list[EarlierJob], colluders: int) -> tuple[str, ...]:
     # A script reads what it likes, so the names of datasets do not tell which jobs had the same rows.
     members = frozenset(job.charter.names())
     groups = {frozenset(each.datasets) for each in comparable if not members.isdisjoint(each.datasets)}
     others = groups - {members}
-    if others and (exposed := sorted(isolated_members([*others, members], job.charter.averaging.colluders))):
+    # Each member knows its own values, also if the proposer assumes no colluder.
+    if others and (exposed := sorted(isolated_members([*others, members], max(1, colluders)))):
         return (
             f"the totals of this job, less those of earlier jobs with other members, can show the own statistics or "
             f"metrics of {', '.join(exposed)}; to prevent that, the members of both must use other rows than before",
@@ -81,8 +96,8 @@ def _exposure_warnings(job: OwnJob[Charter], comparable: list[EarlierJob]) -> tu
     return ()
 
 
-def _repetition_warnings(job: OwnJob[Charter], shared: SharedTerms, comparable: list[EarlierJob]) -> tuple[str, ...]:
-    """Warn if this member has already sent the same statistics, or the same metrics of the same model."""
+def _repetition_warnings(shared: SharedTerms, comparable: list[EarlierJob]) -> tuple[str, ...]:
+    """Warn if this member has already sent the same values. Metrics count each class, whatever the model is."""
     for earlier in reversed(comparable):
         try:
             before = _shared_in(earlier) if earlier.is_own else None
@@ -91,7 +106,7 @@ def _repetition_warnings(job: OwnJob[Charter], shared: SharedTerms, comparable: 
         if before is None:
             continue
         repeats_statistics = shared.sums_statistics and shared.statistics.keys() & before.statistics.keys()
-        repeats_metrics = job.charter.is_evaluation and shared.metrics.keys() & before.metrics.keys()
+        repeats_metrics = shared.metrics.keys() & before.metrics.keys()
         if repeats_statistics or repeats_metrics:
             return (
                 f"job {earlier.id[:8]} has opened totals of the same names; if only a few of your rows have changed "
