@@ -54,16 +54,17 @@ def test_changed_statistics_are_never_sent(tmp_path):
 
 @pytest.fixture
 def restarted(tmp_path, monkeypatch):
-    """Return what starts a peer's evaluator, with so many examples and one personal value."""
-    monkeypatch.setattr(shared_metrics, "link_of", lambda _: Mock())
+    """Return what starts a peer's evaluator, with one personal value, and these values for the sum."""
+    monkeypatch.setattr(shared_metrics, "link_of", lambda task: task.link)
 
-    def start(examples=10, personal=0.0):
+    def start(personal=0.0, **values):
+        arrays = {name: np.array(value) for name, value in (values or {"examples": 10}).items()}
         peer = Mock()
         peer.home = Mock(run_path=tmp_path, config=Mock(threads=1))
         peer.plan.charter = bytes(32)
         peer.federation.charter.training = Mock(monitor="auc", mode="max", patience=None)
         peer.trainer.model_after = lambda average, mixed: np.append(average, np.float32(personal))
-        peer.trainer.steps.shared_values.return_value = Evaluated({}, values={"examples": np.array(examples)})
+        peer.trainer.steps.shared_values.return_value = Evaluated({}, values=arrays)
         peer.trainer.steps.pooled.return_value = {"auc": np.array(0.5)}
         return SharedMetrics(peer)
 
@@ -87,9 +88,35 @@ def test_an_average_is_evaluated_once(restarted):
     assert measure(restarted(examples=9), 1) == {"examples": 10}
     with pytest.raises(Withheld):
         measure(restarted(personal=1), 1)
-    assert measure(restarted(examples=9), 2) == {"examples": 9}
+    assert measure(restarted(), 2) == {"examples": 10}
     with pytest.raises(Withheld):  # as after a damaged checkpoint
-        measure(restarted(examples=9), 1)
+        measure(restarted(), 1)
+
+
+@pytest.mark.parametrize(
+    "values_for",
+    [
+        lambda right, wrong: {"examples": right + wrong, "loss": 0.5 * wrong},
+        lambda right, wrong: {"auc.confmat": [[[5, 0], [wrong, right]]] * 3},
+        lambda right, wrong: {"f1.tp": right, "f1.fn": wrong, "f1.tn": 5, "f1.fp": 0},
+        lambda right, wrong: {"mse.total": right + wrong, "mse.sum_squared_error": 0.5 * wrong},
+    ],
+)
+def test_a_restart_with_one_example_fewer_sends_nothing_in_later_rounds(restarted, values_for):
+    measure(restarted(**values_for(4, 6)), 0)
+    fewer = restarted(**values_for(7, 2))
+    for rounds in (1, 2):
+        with pytest.raises(Withheld, match="another number of examples"):
+            measure(fewer, rounds)
+    np.testing.assert_equal(measure(restarted(**values_for(7, 3)), 2), values_for(7, 3))
+
+
+def test_a_script_that_samples_its_examples_may_restart(restarted):
+    evaluator = restarted()
+    measure(evaluator, 0)
+    evaluator._steps.shared_values.return_value.values["examples"] = np.array(12)
+    measure(evaluator, 1)
+    assert measure(restarted(examples=11), 2) == {"examples": 11}
 
 
 def test_metrics_belong_only_to_the_evaluated_model(restarted, tmp_path):

@@ -21,6 +21,7 @@ from p2pfl.node.jobs.training import script_link
 from p2pfl.node.jobs.training.script_channel import connect, listen
 from p2pfl.node.jobs.training.script_messages import Evaluate, Evaluated, Hello, Sum, Totals, packed, unpacked
 from p2pfl.node.jobs.training.script_values import checked_statistics, describe_statistics
+from p2pfl.node.script.privacy.rules import statistics_for
 from p2pfl.node.script.ranks.link import RanksLink
 from p2pfl.node.script.ranks.meeting import connected_ranks
 from tests.node.script.pooling_peer import Pooling
@@ -55,6 +56,17 @@ def summed(**values):
 )
 def test_a_value_is_summed_in_64_bits(peer, value, total):
     np.testing.assert_array_equal(np.asarray(summed(x=value)["x"]), np.array(total), strict=True)
+
+
+def test_a_member_without_rows_sends_no_zeros():
+    empty = {"count": np.array(0), "sum": np.zeros(2)}
+    listed = describe_statistics(empty)
+    charter = mock.Mock(is_private_script=False, shared=SharedTerms(statistics=listed), shared_statistics=listed)
+    with pytest.raises(InvalidConfig, match="all values are zero"):
+        statistics_for(charter, empty)
+    assert statistics_for(charter, empty | {"count": np.array(1)})["count"] == 1
+    charter.shared = SharedTerms(statistics=listed, totals="0" * 64)  # A site that only tests has no training rows.
+    assert statistics_for(charter, empty)["count"] == 0
 
 
 def test_one_tensor_makes_all_totals_tensors(peer):

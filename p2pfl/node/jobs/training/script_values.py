@@ -3,6 +3,7 @@
 Messages name a value, and never show it.
 """
 
+from collections import Counter
 from collections.abc import Mapping
 from typing import Any
 
@@ -19,6 +20,8 @@ Values = dict[str, NDArray[Any]]
 LARGEST_COUNT = 2**56
 LARGEST_REAL = 1e74
 """The exact sum takes only smaller magnitudes."""
+_COUNTING_STATES = ((EXAMPLES,), ("total",), ("confmat",), ("tp", "fp", "tn", "fn"))
+"""States of usual metrics that together count each example equally often."""
 _LIKE_THE_JOB = "use the script that the job was made for, or propose a job --like a trial of this one"
 
 
@@ -108,6 +111,28 @@ def checked_statistics(listed: Mapping[str, SharedValue], values: Values) -> Val
     if fault is not None:
         raise InvalidConfig(f"p2pfl.secure_sum: {fault}")
     return values
+
+
+def verify_has_rows(statistics: Values) -> None:
+    """Raise `InvalidConfig` for the statistics of no rows. A single number, such as of rare cases, may well be 0."""
+    arrays = statistics.values()
+    if sum(array.size for array in arrays) > 1 and not any(array.any() for array in arrays):
+        raise InvalidConfig(
+            "p2pfl.secure_sum: all values are zero, so the totals would be those of the other members alone; check "
+            "that the script finds this member's data, or propose a job that also sums the number of rows"
+        )
+
+
+def example_counts(values: Values) -> dict[str, int]:
+    """Return, for each metric that has one, a number that follows from its examples and is the same for every model."""
+    counts: Counter[str] = Counter()
+    for name, array in values.items():
+        metric, dot, _ = name.rpartition(".")
+        for states in _COUNTING_STATES:
+            names = {metric + dot + state for state in states}
+            if array.dtype.kind == "i" and name in names and names <= values.keys():
+                counts[metric] += int(array.sum())
+    return dict(counts)
 
 
 def metrics_fault(listed: Mapping[str, SharedMetric], given: Mapping[str, SharedMetric], values: Values) -> str | None:

@@ -22,9 +22,11 @@ from p2pfl.learning.constants import tensors_of
 from p2pfl.learning.vector import assign
 from p2pfl.node.disk.evaluation_files import EvaluationFiles
 from p2pfl.node.disk.run_files import AVERAGE_FILE
-from p2pfl.node.disk.shared_values import OWN_METRICS, Values, read_values, write_values
+from p2pfl.node.disk.shared_values import OWN_METRICS, Stored, Values, read_values, write_values
+from p2pfl.node.jobs.training.script_messages import Hello
 from p2pfl.node.jobs.training.script_steps import ScriptSteps
 from p2pfl.node.jobs.training.script_task import link_of, warn_script
+from p2pfl.node.jobs.training.script_values import example_counts
 from p2pfl.node.jobs.training.setup import Peer
 from p2pfl.node.jobs.training.shared_statistics import begin_summing, sum_timeout
 
@@ -40,6 +42,12 @@ INITIAL_IS_BEST = (
     "no average was better by {monitor} than the initial model, so that is the final model; check the learning rate "
     "and training.monitor_mode"
 )
+OTHER_EXAMPLES = (
+    "its script evaluates another number of examples than before its restart, and the totals would show the "
+    "difference; start it on the earlier validation data"
+)
+_VARIES = "varies"
+"""In the metadata of the own values, once a script has changed its number of examples while it ran, as by sampling."""
 
 
 class _Measured(NamedTuple):
@@ -71,6 +79,8 @@ class SharedMetrics:
         self._files = EvaluationFiles(self._run, peer.plan.charter, self._history)
         self._asking = threading.Lock()
         self._is_closed = False
+        self._sender: Hello | None = None
+        """Stands for the start of the script whose values were last stored."""
         self._canceled: EvaluationCanceled | None = None
         self.chooses_model = training.monitor is not None or charter.is_evaluation
 
@@ -97,8 +107,23 @@ class SharedMetrics:
         if answer.withheld:
             raise Withheld(answer.withheld)
         values = dict(answer.values)
-        write_values(self._run / OWN_METRICS, values, about)
+        self._keep_own(values, about, sent)
         return values
+
+    def _keep_own(self, values: Values, about: dict[str, str], sent: Stored | None) -> None:
+        """Store the values to send, unless a restart has changed the examples.
+
+        The size of each class is the same for every model, so two rounds' totals would show a removed row's label, and
+        the restart its member. Nor could the later averages be compared with the best one.
+        """
+        link = link_of(self._peer.federation.task.task)
+        sender = None if link is None else link.hello
+        varies = sent is not None and _VARIES in sent.about
+        has_changed = sent is not None and example_counts(sent.values) != example_counts(values)
+        if has_changed and not varies and sender is not self._sender:
+            raise Withheld(OTHER_EXAMPLES)
+        write_values(self._run / OWN_METRICS, values, about | ({_VARIES: ""} if varies or has_changed else {}))
+        self._sender = sender
 
     def compute(self, totals: Values) -> dict[str, float]:
         """See `Evaluator.compute`."""
