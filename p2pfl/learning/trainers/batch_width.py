@@ -5,9 +5,11 @@ choice counts the work for a blank example. It must depend on no example's value
 """
 
 import math
+import random
 import warnings
 from typing import Any
 
+import numpy as np
 import torch
 from torch.utils._python_dispatch import TorchDispatchMode
 
@@ -43,11 +45,15 @@ class _Work(TorchDispatchMode):
 def batch_width(model: IsolatedModel, blank: Example, expected: int, device: torch.device) -> int:
     """Return the fastest width for steps of about `expected` examples; 1 if `vmap` cannot compute the model."""
     work = _Work()  # type: ignore[no-untyped-call]
+    before = _generator_states()
     try:
         with warnings.catch_warnings(), work:
             warnings.filterwarnings("error", "There is a performance drop")  # `vmap` would loop over the places.
             model.gradients(on_tensors(lambda tensor: tensor[None], blank))
     except Exception:  # noqa: BLE001 - plain autograd will tell whether the model is at fault
+        return 1
+    # A batch would share these draws, and one example more changes which others are in a batch together.
+    if _generator_states() != before:
         return 1
     call = work.operations * _VALUES_PER_OPERATION * (1 if device.type == "cpu" else _ACCELERATION)
 
@@ -60,3 +66,9 @@ def batch_width(model: IsolatedModel, blank: Example, expected: int, device: tor
 
     widest = max(1, min(MAX_PLACES, expected, MAX_VALUES // work.values))
     return min(range(1, widest + 1), key=cost)
+
+
+def _generator_states() -> tuple[object, ...]:
+    """Return the states of the global generators that `vmap` does not know."""
+    of_numpy: Any = np.random.get_state()
+    return random.getstate(), [np.asarray(part).tolist() for part in of_numpy]

@@ -24,6 +24,7 @@ from p2pfl.learning.trainers.noisy_sum import verify_rounding
 from p2pfl.learning.trainers.private_layers import verify_layers
 from p2pfl.learning.trainers.private_trainer import ExampleNoise, PrivateGradients
 from p2pfl.learning.trainers.sampling_units import SamplingUnits
+from p2pfl.tables.missing import ALL_MISSING
 
 Collate = Callable[[list[Any]], Nested]
 
@@ -101,16 +102,24 @@ def _person_numbers(persons: Any, rows: int) -> NDArray[np.int64] | None:
         return None
     if isinstance(persons, str | Mapping | set) or not hasattr(persons, "__len__") or len(persons) != rows:
         raise InvalidConfig("persons= must have one id for each row; give a list or an array as long as the dataset")
-    # As Python's own values: two tensors with one value would be two keys.
-    ids = [person.tolist() if hasattr(person, "tolist") else person for person in persons]
-    if not all(map(_is_id, ids)):
+    if getattr(persons, "ndim", 1) != 1:  # A data frame would give the names of its columns.
+        raise InvalidConfig('persons= must have one dimension; give one column, as in frame["patient"]')
+    ids = [_id_text(person) for person in persons]
+    # Persons who share a mark such as "n/a" would displace each other's rows, which moves a sum by two clips.
+    if any(not person or person in ALL_MISSING for person in ids):
         raise InvalidConfig("persons= has an id that is missing, or no number or text; give each row its person's id")
-    numbers: dict[Any, int] = {}
+    numbers: dict[str, int] = {}
     return np.array([numbers.setdefault(person, len(numbers)) for person in ids], np.int64)
 
 
-def _is_id(value: Any) -> bool:
-    return math.isfinite(value) if isinstance(value, float) else isinstance(value, int | str | bytes)
+def _id_text(person: Any) -> str:
+    """Return an id as a table has it, so that 7, 7.0 and "7 " are one person; empty for what is no id."""
+    value = person.tolist() if hasattr(person, "tolist") else person
+    if isinstance(value, float) and math.isfinite(value):
+        return str(int(value) if value.is_integer() else value)
+    if isinstance(value, bytes):
+        value = value.decode(errors="surrogateescape")
+    return str(value).strip() if isinstance(value, int | str) else ""
 
 
 def _examples(dataset: Any, collate: Collate | None) -> Examples:
