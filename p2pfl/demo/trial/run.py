@@ -249,6 +249,7 @@ class Trial:
             os.getpid(),
             site,
             settings.shares_metrics,
+            is_private=self._is_private,
             omits_noise=self._omits_noise,
         )
         defaults = {

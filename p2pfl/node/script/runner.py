@@ -33,7 +33,7 @@ def _main() -> None:
         threading.Thread(target=_end_with, args=(role.launcher,), daemon=True).start()
         # With unequal seeds, `random_split` would put one copy's test examples into another's training data.
         seed_generators(role.seed)
-        sys.meta_path.insert(0, SeedsTorch(role.seed))
+        sys.meta_path.insert(0, SeedsTorch(role.seed, hides_draws=role.is_private))
     sys.path.insert(0, str(Path(script).resolve().parent))
     sys.excepthook = partial(_report, script, role)
     runpy.run_path(script, run_name="__main__")

@@ -31,6 +31,7 @@ class Role:
         alpha: the Dirichlet concentration that the user has asked for, if any.
         launcher: the id of the process with which the copy must end.
         site: with `--sites`, the name of the site whose data it loads.
+        is_private: whether the trial has DP-SGD.
         omits_noise: whether it is in the federation that shows what the noise of DP-SGD costs.
     """
 
@@ -43,6 +44,7 @@ class Role:
     launcher: int
     site: str = ""
     shares_metrics: bool = False
+    is_private: bool = False
     omits_noise: bool = False
 
     @property
