@@ -13,6 +13,7 @@ from p2pfl.learning.trainers.dataset_gradients import count_units, dataset_gradi
 from p2pfl.learning.trainers.private_trainer import ExampleNoise, PrivateGradients
 from p2pfl.node.jobs.training.script_account import NO_STEPS
 from p2pfl.node.jobs.training.script_messages import Train, Unit
+from p2pfl.node.script.privacy.gradient_watch import GradientWatch
 from p2pfl.node.script.privacy.model_guard import ModelGuard
 from p2pfl.node.script.privacy.rules import NO_DP, warn_of_data
 from p2pfl.node.script.torch_weights import TorchWeights
@@ -52,6 +53,7 @@ class PrivateRounds:
         self.planned_steps = charter.training.local_steps
         self._make_gradients = partial(dataset_gradients, model, dataset, loss, persons=persons, collate=collate)
         self._guard = ModelGuard(model, weights.keep)
+        self._watch = GradientWatch(model)
         self._made_for: tuple[Charter, int | None] | None = None
         self._paid = 0
         """The steps that this round may make; 0 outside a round."""
@@ -71,6 +73,7 @@ class PrivateRounds:
         if request.paid_steps != self.planned_steps or (charter.hides_examples and not request.noisy_count):
             raise InvalidConfig(UNPAID)
         self._guard.arm()
+        self._watch.arm()
         self._paid = request.paid_steps
         self._made = 0
 
@@ -95,6 +98,7 @@ class PrivateRounds:
         """Give the model back to the script, which sends nothing any more."""
         self._paid = 0
         self._guard.release()
+        self._watch.release()
 
     def _step(self) -> int:
         if not self._paid:
@@ -103,6 +107,7 @@ class PrivateRounds:
             raise InvalidConfig(BEYOND_PAID.format(steps=self._paid))
         self._made += 1  # first, so that an interrupted step counts
         self._gradients.step()
+        self._watch.note_gradient()
         if note := self._gradients.take_note():
             warn_of_data(f"federation.private: {note}")
         return self._made - 1
