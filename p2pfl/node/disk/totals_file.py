@@ -32,7 +32,7 @@ def carried_totals(charter: Charter, files: Path) -> Values | None:
         raise InvalidConfig(
             "the job's statistics are not those whose totals it takes over; propose it without shared.statistics"
         )
-    totals = load_file(path)
+    totals: Values = load_file(path)
     if not all(np.isfinite(total).all() for total in totals.values()):
         raise InvalidConfig(f"{path}: has a total that is not finite; refuse the job")
     return totals
@@ -47,4 +47,4 @@ def totals_content(charter: Charter, files: Path, run: Path) -> bytes:
     totals = carried_totals(charter, files) or stored_totals(run)
     if totals is None:
         raise InvalidConfig(f"{run}: the totals of secure_sum are missing; restore them, or ask another member")
-    return save(totals)
+    return bytes(save(totals))

@@ -56,7 +56,7 @@ def results_of(name: str, result: Any) -> Values:
         result = dict(enumerate(result))
     if not isinstance(result, Mapping):
         return {name: array_of(result)}
-    results = {}
+    results: Values = {}
     for key, part in result.items():
         results |= results_of(f"{name}/{key}", part)
     return results

@@ -61,7 +61,7 @@ class Returned:
         entries = {name: self.entries[name] for name in sorted(names)}
         verify_names(entries, CALLER)
         described = {}
-        arrays = {}
+        arrays: Values = {}
         for name, entry in entries.items():
             if isinstance(entry, Local):
                 raise InvalidConfig(f"{CALLER}: evaluate's {name!r} cannot be shared: it {entry.reason}")
@@ -100,7 +100,7 @@ class Returned:
 
     def compute(self, totals: Values) -> Values:
         """Return the results of those metrics whose totals these are."""
-        results = {}
+        results: Values = {}
         for name, entry in self.entries.items():
             if isinstance(entry, Additive) and (states := _states_in(totals, name, entry)):
                 results |= results_of(name, entry.compute(states))
@@ -180,7 +180,7 @@ def _by_name(returned: Any) -> dict[str, Any]:
         raise InvalidConfig(
             f"{CALLER}: evaluate returned {type(returned).__name__}; return a dict of numbers or torchmetrics objects"
         )
-    given = {}
+    given: dict[str, Any] = {}
     for name, value in returned.items():
         if is_collection(value):
             given |= {f"{name}/{key}": metric for key, metric in value.items()}
