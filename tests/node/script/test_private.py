@@ -15,10 +15,16 @@ from torch.nn.functional import cross_entropy
 
 import p2pfl
 from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.trace import PeerFinished
+from p2pfl.learning.trainers.noisy_sum import CLIP_UNITS
+from p2pfl.node.disk.upload_log import UPLOAD_LOG_FILE
+from p2pfl.node.jobs.training import run
+from p2pfl.node.jobs.training.best_average import Chosen
 from p2pfl.node.jobs.training.member_data import member_weight
 from p2pfl.node.jobs.training.script_account import ScriptAccount
 from p2pfl.node.jobs.training.script_messages import Hello, Trained, packed
 from p2pfl.node.script import joined
+from p2pfl.node.script.alone.plan import plan_for
 from p2pfl.node.script.callbacks.rounds import TrainerRounds
 from p2pfl.node.script.peer_link import read_terms
 from p2pfl.node.script.ranks.link import RanksLink
@@ -234,3 +240,49 @@ def test_private_needs_a_job_with_dp_unless_that_only_evaluates():
         pytest.raises(InvalidConfig, match="--epsilon"),
     ):
         federation.private(rows(), cross_entropy)
+
+
+def test_a_schedule_that_follows_a_metric_is_warned_of(peer):
+    model = new_model()
+    schedule = torch.optim.lr_scheduler.ReduceLROnPlateau(torch.optim.SGD(model.parameters()))
+    with (
+        p2pfl.join(peer.folder, model, keep=[schedule]) as federation,
+        pytest.warns(UserWarning, match="fixed schedule"),
+    ):
+        federation.private(rows(), cross_entropy)
+
+
+def test_class_weights_move_the_sum_by_one_clip_at_most(peer):
+    dataset = rows()
+    labels = dataset.tensors[1]
+    labels[0], labels[1:] = 0, 1
+    with p2pfl.join(peer.folder, new_model()) as federation:
+        clipped = federation.private(dataset, nn.CrossEntropyLoss(torch.tensor([200.0, 1])))._rounds._gradients.clipped
+        moved = clipped.sum(torch.arange(40)) - clipped.sum(torch.arange(1, 40))
+    assert 0.1 < np.linalg.norm(moved / CLIP_UNITS) < 1.0001
+
+
+@pytest.mark.parametrize(("topology", "agreed"), [("ring", True), ("groups", False)])
+def test_the_ledger_of_a_graph_does_not_show_what_held_out_rows_have_chosen(peer, monkeypatch, topology, agreed):
+    charter = read_terms(peer.home().charter_path).charter
+    ending = Mock(shared=None, finished=PeerFinished("done", ROUNDS, agreed=True, reason=""))
+    ending.peer.home.run_path = peer.folder
+    averaging = charter.averaging.model_copy(update={"topology": topology})
+    ending.peer.federation.charter = charter.model_copy(update={"averaging": averaging})
+    ending._choose_model.return_value = Chosen(np.zeros(1), earlier=1, warnings=())
+    monkeypatch.setattr(run, "save_average", Mock())
+    run._Run._end(ending, is_training=False)
+    assert ending.recorder.record.call_args.args[0].agreed == agreed
+
+
+def test_a_check_alone_makes_the_job_s_steps_and_spends_nothing(member, tmp_path, monkeypatch):
+    peer = member(2)
+    peer.connect = crash
+    monkeypatch.setattr(Paying, "paid", 0)
+    for key, value in plan_for(p2pfl.Consortium(peer.folder), None, None).save(tmp_path).items():
+        monkeypatch.setenv(key, value)
+    with pytest.raises(InvalidConfig, match="persons="):
+        peer.script()
+    peer.script(persons=range(40))
+    assert len(peer.computed) == ROUNDS * STEPS
+    assert not list(peer.folder.rglob(UPLOAD_LOG_FILE))

@@ -9,11 +9,13 @@ from typing import Any, NoReturn
 from weakref import WeakSet
 
 from torch import Tensor, nn
+from torch.optim.lr_scheduler import ReduceLROnPlateau
 from torch.optim.optimizer import Optimizer, register_optimizer_step_pre_hook
 from torch.utils.hooks import unserializable_hook
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.learning.pieces import checksum
+from p2pfl.node.script.warning import warn
 
 OTHER_BACKWARD = (
     "federation.private: another backward pass has reached the model, and its gradient would have no noise; remove "
@@ -22,6 +24,10 @@ OTHER_BACKWARD = (
 USED_OPTIMIZER = (
     "federation.private: {kind} has a state from earlier steps, which this job's noise does not cover; make a new "
     "optimizer, and put it into keep=, which restores it after a restart"
+)
+FOLLOWS_METRIC = (
+    "federation.private: ReduceLROnPlateau lets a metric steer updates, and epsilon does not cover the rows behind "
+    "it; give it only a metric of public data, or use a fixed schedule"
 )
 CHANGED_BUFFER = (
     "federation.private: the round has changed the buffer {name}, which no noise protects, so nothing is sent; leave "
@@ -40,6 +46,8 @@ class ModelGuard:
         for kept in keep:  # now, because a restart gives them the state of paid steps
             if isinstance(kept, Optimizer):
                 self._verify_unused(kept)
+            elif isinstance(kept, ReduceLROnPlateau):
+                warn(FOLLOWS_METRIC)
 
     def arm(self) -> None:
         """Drop all gradients, forbid backward passes, and note the buffers."""
