@@ -7,7 +7,7 @@ import pytest
 
 from p2pfl.demo.trial.copies import Record
 from p2pfl.demo.trial.report import table_lines, write_report
-from p2pfl.demo.trial.results import Result, doubts
+from p2pfl.demo.trial.results import Result, doubts, site_doubts
 from p2pfl.demo.trial.settings import TrialSettings
 from p2pfl.demo.trial.sharing import job_terms, trial_terms
 from p2pfl.node.script.comparison import Comparison, local_only
@@ -46,6 +46,14 @@ def test_a_monitor_shares_the_metrics_once_they_are_known():
 def test_own_statistics_do_not_pass_for_other_test_data():
     centralized = Record(curve={0: {"loss": 1}}, statistics=LISTS["statistics"])
     assert doubts(centralized, [Record(curve={0: {"loss": 2}})]) == []
+
+
+def test_a_site_whose_metric_cannot_choose_a_round_is_named():
+    curves = {"a": (0, 0, 0), "b": (0.5, 1, 1)}
+    local = {site: Record(curve=dict(enumerate({"auc": auc} for auc in curve))) for site, curve in curves.items()}
+    (warning,) = site_doubts(local, "auc")
+    assert warning.startswith("a: auc was 0 in all rounds")
+    assert site_doubts(local, None) == []
 
 
 def test_the_report_has_each_site_and_the_shared_metrics(tmp_path):

@@ -12,7 +12,7 @@ from p2pfl.core.terms import TrainingTerms
 from p2pfl.demo.trial.copies import Record
 from p2pfl.demo.trial.gossip import Gossip
 from p2pfl.node.jobs.training.improvement import LEAST_GAIN
-from p2pfl.node.script.comparison import Comparison, Curve, is_best_when_low, local_only
+from p2pfl.node.script.comparison import Comparison, Curve, is_best_when_low, local_only, monitor_doubts
 from p2pfl.node.script.federated_metrics import own_metrics_in
 
 CLIP_MARGIN = 2
@@ -152,9 +152,14 @@ def why_no_comparison(centralized: Record) -> list[str]:
     return reasons
 
 
-def site_doubts(local: Mapping[str, Record]) -> list[str]:
+def site_doubts(local: Mapping[str, Record], monitor: str | None) -> list[str]:
     """Return why the sites' baselines, which are given by name, allow no comparison."""
-    return each_once({site: [] if any(record.curve.values()) else [NO_METRICS] for site, record in local.items()})
+    return each_once(
+        {
+            site: monitor_doubts(record.curve, monitor) if any(record.curve.values()) else [NO_METRICS]
+            for site, record in local.items()
+        }
+    )
 
 
 def doubts(centralized: Record, local: Sequence[Record], *, is_private: bool = False) -> list[str]:

@@ -194,7 +194,8 @@ class Trial:
     def _run_sites_alone(self) -> list[str]:
         """Run each site's baseline. Even without metrics, that shows its number of examples and constant buffers."""
         self._run_local_only(range(1, self._settings.peers))
-        return site_doubts(dict(zip(self._settings.sites, self._records("local-only"), strict=True)))
+        local = dict(zip(self._settings.sites, self._records("local-only"), strict=True))
+        return site_doubts(local, self._settings.training.monitor)
 
     def _run_local_only(self, indices: range) -> None:
         at_once = min(self._cores, self._settings.peers)

@@ -91,6 +91,17 @@ def local_only(curve: Curve, best_round: int | None) -> Comparison:
     return Comparison({"local-only": curve}, kept={} if best_round is None else {"local-only": curve[best_round]})
 
 
+def monitor_doubts(curve: Curve, monitor: str | None) -> list[str]:
+    """Warn if a baseline has kept its first round only because the monitored metric never changed."""
+    values = [metrics[monitor] for metrics in curve.values() if monitor is not None and monitor in metrics]
+    if len(values) < 3 or any(value != values[0] for value in values):
+        return []
+    return [
+        f"{monitor} was {values[0]:g} in all rounds, so local-only kept its first; the validation data may be too "
+        "small, or have only one class, so compare the best values of another metric"
+    ]
+
+
 def table_of(parts: Mapping[str, Comparison]) -> list[str]:
     """Return the lines of a table with a column for each metric. A part's name, which may be empty, leads its rows."""
     metrics = list(dict.fromkeys(metric for part in parts.values() for metric in part.metrics))
