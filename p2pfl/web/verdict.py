@@ -61,6 +61,7 @@ NOISE_LIMITS_A_MEMBER = (
 WEAKER_IF_COOPERATING = "The limit is weaker if many other members collude against you."
 UNLESS_COOPERATING = "That holds only while the other members do not collude against you."
 UNLESS_CODE_LIES = "That holds only if the job's own code is honest. Have it read first."
+IF_SCRIPT_FITS = "That holds only if your script treats each row by itself, and trains only with federation.private."
 EXCEPTIONS_OF_TOTALS = (
     "The exceptions: a member is malicious, somebody compares several studies, or one person stands out from all "
     "others."
@@ -125,6 +126,8 @@ def training_verdict(job: Job[Charter]) -> PlainVerdict:
         sentence, limits = ROW_SENTENCE, [NOISE_IS_A_LIMIT, SEVERAL_ROWS]
     if has_own_code(job):
         limits.append(UNLESS_CODE_LIES)
+    if job.charter.is_private_script:
+        limits.append(IF_SCRIPT_FITS)
     plain = replace(
         plain_verdict(job, TOTALS if job.charter.is_evaluation else A_MODEL, tuple(limits)),
         price="; ".join(star_price(job.charter)),

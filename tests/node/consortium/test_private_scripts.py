@@ -8,6 +8,7 @@ from p2pfl.node.consortium.peer_state import PeerState, write_peer_state
 from p2pfl.node.disk.person_file import required_unit
 from p2pfl.node.jobs.training.job import home_of
 from p2pfl.web.language import reword
+from p2pfl.web.verdict import IF_SCRIPT_FITS, training_verdict
 from tests.living import BANKS, make_consortium
 from tests.node.consortium.offline import Offline
 from tests.node.consortium.sharing import finish, trial_in
@@ -34,6 +35,7 @@ def test_the_job_has_the_trial_s_terms_and_is_charged_to_the_approval_s_dataset(
     assert (charter.rounds, charter.training.local_steps) == (10, 12)
     assert job.judgment().verdict == "bounded by noise"
     assert "your" not in reword("zh", job.judgment().reason)
+    assert IF_SCRIPT_FITS in training_verdict(job.terms()).limits
     units = [required_unit(home_of(banks[name].job(job.id).in_force()), charter) for name in BANKS[:3]]
     assert units == [None, "person", None]
 

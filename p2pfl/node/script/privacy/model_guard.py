@@ -44,9 +44,8 @@ class ModelGuard:
         self._buffers: dict[str, int] = {}
         self._checked: WeakSet[Optimizer] = WeakSet()
         for kept in keep:  # now, because a restart gives them the state of paid steps
-            if isinstance(kept, Optimizer):
-                self._verify_unused(kept)
-            elif isinstance(kept, ReduceLROnPlateau):
+            self._verify_kept(kept)
+            if isinstance(kept, ReduceLROnPlateau):
                 warn(FOLLOWS_METRIC)
 
     def arm(self) -> None:
@@ -70,6 +69,15 @@ class ModelGuard:
 
     def _checksums(self) -> dict[str, int]:
         return {name: checksum(buffer) for name, buffer in self._model.named_buffers()}
+
+    def _verify_kept(self, kept: Any) -> None:
+        """Check an optimizer and those that it wraps, as that of Accelerate does: the inner ones make the steps."""
+        if isinstance(kept, Optimizer):
+            self._verify_unused(kept)
+        for value in getattr(kept, "__dict__", {}).values():
+            for inner in value if isinstance(value, list | tuple) else [value]:
+                if isinstance(inner, Optimizer) and inner not in self._checked:
+                    self._verify_kept(inner)
 
     def _verify_unused(self, optimizer: Optimizer, *_: object) -> None:
         if optimizer in self._checked:

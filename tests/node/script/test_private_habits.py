@@ -1,0 +1,90 @@
+"""What the habits of a plain training loop do under `federation.private`."""
+
+import math
+import shutil
+import warnings
+
+import pytest
+import torch
+from torch import nn
+from torch.nn.functional import cross_entropy
+
+import p2pfl
+from p2pfl.core.errors import InvalidConfig
+from tests.node.script.paying_peer import ROUNDS, STEPS, Paying, make_members, new_model, rows
+from tests.node.script.stand_in import Crash
+
+
+@pytest.fixture(scope="module")
+def folder(tmp_path_factory):
+    return make_members(tmp_path_factory.mktemp("habits"))[0]
+
+
+@pytest.fixture
+def peer(folder, tmp_path, monkeypatch):
+    return Paying(shutil.copytree(folder, tmp_path / "member"), monkeypatch)
+
+
+def train(peer, step=lambda optimizer, _: optimizer.step(), others=(), wrap=lambda optimizer: optimizer):
+    model = new_model()
+    optimizer = wrap(torch.optim.SGD([*model.parameters(), *others], lr=1.0, momentum=0.5))
+    with p2pfl.join(peer.folder, model, keep=[optimizer]) as federation:
+        private = federation.private(rows(), cross_entropy)
+        for _round in federation:
+            for number in private:
+                step(optimizer, number)
+
+
+@pytest.mark.parametrize("to_none", [True, False])
+def test_zero_grad_before_the_step_costs_one_round_and_not_the_budget(peer, to_none):
+    def after_the_step(optimizer, _):
+        nn.utils.clip_grad_norm_(optimizer.param_groups[0]["params"], 0.1)
+        optimizer.step()
+        optimizer.zero_grad(to_none)
+
+    peer.rounds = 2
+    with pytest.raises(InvalidConfig, match="remove zero_grad"):
+        train(peer, lambda optimizer, _: optimizer.zero_grad(to_none) or optimizer.step())
+    assert (peer.paid, peer.sent) == (STEPS, [])
+    with warnings.catch_warnings(action="error"):
+        train(peer, after_the_step)
+
+
+def test_accumulation_is_warned_of(peer):
+    with pytest.warns(UserWarning, match="instead of accumulating") as caught:
+        train(peer, lambda optimizer, number: number % 2 and optimizer.step())
+    assert len(caught) == 1
+
+
+def test_a_parameter_outside_the_model_is_warned_of(peer):
+    with pytest.warns(UserWarning, match="outside the model"):
+        train(peer, others=[nn.Parameter(torch.ones(1))])
+
+
+@pytest.mark.parametrize("loss", [math.nan, math.inf])
+def test_a_validation_loss_that_is_not_finite_ends_no_training(peer, loss):
+    peer.script(evaluate=lambda _: {"loss": loss})
+    assert [each.steps for each in peer.sent] == [STEPS] * ROUNDS
+
+
+class Wrapped:
+    """Passes all on to an optimizer, as the wrapper of Accelerate does."""
+
+    def __init__(self, optimizer):
+        self.optimizer = optimizer
+
+    def __getattr__(self, name):
+        return getattr(self.optimizer, name)
+
+
+def test_a_wrapped_optimizer_goes_on_after_a_restart(peer):
+    def crash_in_second_round(optimizer, _):
+        if peer.sent:
+            raise Crash
+        optimizer.step()
+
+    peer.rounds = 2
+    with pytest.raises(Crash):
+        train(peer, crash_in_second_round, wrap=Wrapped)
+    train(peer, wrap=Wrapped)
+    assert [each.steps for each in peer.sent] == [STEPS, STEPS]
