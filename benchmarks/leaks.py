@@ -19,6 +19,7 @@ in the same way. Finding no row proves nothing about better attacks; only the ep
 With noise for each member, the first member takes its own noise off the sum. If it steers, it adds none.
 
 `person_guesses.py` measures guesses about a person with many rows from a training with DP-SGD.
+`planted_record.py` measures guesses about one record from a script's DP-SGD.
 `leaves.py` measures the labels that the leaves of the study `trees` give away.
 `vertical_leaks.py` measures what vertical trees show of a partner's columns and of the labels.
 `linear_leaks.py` measures the same for a vertical scorecard, regression and transfer.
@@ -48,6 +49,7 @@ import noisy_guesses
 import numpy as np
 import pandas as pd
 import person_guesses
+import planted_record
 import real_tables
 import torch
 import vertical_guesses
@@ -395,6 +397,7 @@ def trainings(given: argparse.Namespace) -> tuple[dict[str, Any], dict[str, Any]
 JOBS: dict[str, Callable[[argparse.Namespace], tuple[dict[str, Any], dict[str, Any]]]] = {
     "training": trainings,
     "persons": partial(person_guesses.trainings, founded, agreed),
+    "script": planted_record.trainings,
     "trees": partial(leaves.trees, TABLES),
     "vertical": partial(vertical_leaks.vertical_trees, TABLES),
     "linear": partial(linear_leaks.linear_models, TABLES),

@@ -7,6 +7,8 @@ A figure is the median processor time of a step.
 
 The cases "noise for each member" measure what that noise adds to a member's round, in a sum of eight: it limits the
 norm of the update, draws the noise, and adds it to the words that are then masked.
+
+The cases "script" are those of `beside_opacus.py`. They need opacus, transformers and peft.
 """
 
 import argparse
@@ -15,6 +17,7 @@ import statistics
 import time
 from typing import NamedTuple
 
+import beside_opacus
 import numpy as np
 import torch
 from calibration import report
@@ -134,7 +137,8 @@ def main() -> None:
         seconds = seconds_of_member_noise(parameters, arguments.repeats)
         print(f"{name:46}{1e3 * seconds:8.1f} ms")
         figures[name] = {"seconds": seconds}
-    report("private_step", figures, targets)
+    of_scripts, targets_of_scripts = beside_opacus.compare(arguments.only, arguments.repeats)
+    report("private_step", figures | of_scripts, targets | targets_of_scripts)
 
 
 if __name__ == "__main__":
