@@ -236,6 +236,13 @@ def test_a_failing_row_counts_as_zero_and_changes_no_other(row, width):
     assert private.take_note().startswith("some training examples add nothing")
 
 
+@pytest.mark.skipif(not torch.backends.mkldnn.is_available(), reason="needs a tensor without torch.stack")
+def test_a_row_that_cannot_be_stacked_ends_no_step():
+    rows = [(X[:1].to_mkldnn(), Y[:1]), (X[1:2], Y[1:2])]
+    private = engine(cnn(), rows, collate=lambda batch: batch[0])
+    assert np.array_equal(clipped_sum(private, [0, 1]), clipped_sum(private, [1]))
+
+
 def test_a_person_adds_one_clip_whatever_its_rows():
     model, persons = nn.Linear(16, 3), list(torch.zeros(40))
     rows = [(100 * X[0], model(100 * X[0]).argmin())] * 40

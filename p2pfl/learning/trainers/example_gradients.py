@@ -187,18 +187,21 @@ class ExampleGradients:
             return [(chosen.tolist(), self._from_memory)] if len(chosen) else []
         examples: dict[int, Example] = {}
         shapes: dict[Hashable, list[int]] = {}
+
+        def read(indices: list[int]) -> Nested:
+            return each(_stacked, *(examples[index] for index in indices))
+
         for index, alone in zip(chosen.tolist(), chosen[:, None], strict=True):
             torch.default_generator.manual_seed(self._seed())
             try:
                 with self.objective.blame("data"):
-                    examples[index] = self._examples.take(alone)
-                    shapes.setdefault(_shape(examples[index]), []).append(index)
+                    examples[index] = self._sent(self._examples.take(alone))
+                    shape = _shape(examples[index])
+                    if shape not in shapes:
+                        read([index])  # If it cannot be stacked, it must fail here, where that ends no step.
+                    shapes.setdefault(shape, []).append(index)
             except P2pflError as error:
                 self.fault = str(error)
-
-        def read(indices: list[int]) -> Nested:
-            return self._sent(each(_stacked, *(examples[index] for index in indices)))
-
         return [(indices, read) for indices in shapes.values()]
 
     def _from_memory(self, indices: list[int]) -> Nested:
