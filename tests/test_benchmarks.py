@@ -68,6 +68,8 @@ PARTS = {
     "noisy_populations",
     "noisy_guesses",
     "person_guesses",
+    "planted_record",
+    "beside_opacus",
     "exact_guesses",
     "former_trees",
     "unit_warnings",

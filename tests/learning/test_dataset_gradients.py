@@ -258,14 +258,14 @@ def test_the_exact_number_of_rows_changes_neither_rate_nor_divisor():
 
 def test_seeds_give_neither_noise_nor_augmentation_and_a_step_leaves_the_generators_as_they_were():
     def draws():
-        return random.random(), np.random.rand(), float(torch.rand((), dtype=torch.float64))  # noqa: S311, NPY002
+        return random.random(), np.random.rand(), float(torch.rand((), dtype=torch.float64))  # noqa: S311
 
     def run(rows):
         def augment(items):
             within.extend(draws())
             return centering(items)
 
-        for set_seed in (random.seed, np.random.seed, torch.manual_seed):  # noqa: NPY002
+        for set_seed in (random.seed, np.random.seed, torch.manual_seed):
             set_seed(0)
         model = nn.Sequential(nn.Dropout(), nn.Linear(16, 3))
         engine(model, ROWS[:rows], collate=augment).step()
