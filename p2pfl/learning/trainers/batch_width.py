@@ -44,7 +44,7 @@ class _Work(TorchDispatchMode):
 
 def batch_width(model: IsolatedModel, blank: Example, expected: int, device: torch.device) -> int:
     """Return the fastest width for steps of about `expected` examples; 1 if `vmap` cannot compute the model."""
-    work = _Work()  # type: ignore[no-untyped-call]
+    work = _Work()
     before = _generator_states()
     try:
         with warnings.catch_warnings(), work:
