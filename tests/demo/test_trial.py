@@ -20,7 +20,7 @@ from p2pfl.demo.trial.results import (
     why_no_comparison,
 )
 from p2pfl.node.consortium.like_trial import names_trial, settings_like
-from p2pfl.node.script.trial.role import Role
+from p2pfl.node.script.role import Role
 from tests.living import BANKS, make_consortium
 
 

@@ -19,7 +19,7 @@ from p2pfl.core.errors import InvalidConfig, RoundFailed
 from p2pfl.core.text import round_text
 from p2pfl.core.trace import Evaluated, Event, PeerFinished
 from p2pfl.node.script.comparison import Curve
-from p2pfl.node.script.trial.role import EVENTS_FILE, Gate, Role
+from p2pfl.node.script.role import EVENTS_FILE, Gate, Role
 
 LOG_FILE = "log.txt"
 SHOWN_LINES = 40

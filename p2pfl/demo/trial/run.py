@@ -62,8 +62,8 @@ from p2pfl.node.jobs.training.ending import result_warnings
 from p2pfl.node.script.comparison import ALL_SITES, Comparison, Curve, until
 from p2pfl.node.script.federated_metrics import best_round_in, best_round_note, shared_metrics_in
 from p2pfl.node.script.peer_link import read_terms
+from p2pfl.node.script.role import Mode, Role
 from p2pfl.node.script.runner import command_for
-from p2pfl.node.script.trial.role import Mode, Role
 
 POLL_SECONDS = 0.1
 QUIET_SECONDS = 15

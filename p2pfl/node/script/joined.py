@@ -39,12 +39,12 @@ from p2pfl.node.script.opening import folder_and_job
 from p2pfl.node.script.partitioning import partitioned_examples, warn_of_several_lengths
 from p2pfl.node.script.peer_link import Link
 from p2pfl.node.script.privacy.rules import NO_BATCHES, NO_DP, ONLY_ONCE, SAME_STAYS_LOCAL, unsupported
+from p2pfl.node.script.role import own_output, own_role
 from p2pfl.node.script.sharing.evaluation import Evaluation
 from p2pfl.node.script.sharing.numbers import number_of
 from p2pfl.node.script.sharing.replaced_buffers import ReplacedBuffers
 from p2pfl.node.script.sharing.statistics import Member, joining
 from p2pfl.node.script.trial.link import open_trial_link
-from p2pfl.node.script.trial.role import own_output, own_role
 from p2pfl.node.script.warning import warn
 from p2pfl.node.script.weights import Evaluate, Weights
 from p2pfl.node.script.window import IGNORES_WINDOW, Ranks, Window

@@ -17,7 +17,7 @@ from p2pfl.node.script.mistakes.shared_folder import SHARED_OUTPUT, WorkingFolde
 from p2pfl.node.script.opening import FOLDER
 from p2pfl.node.script.peer_link import Link, Terms
 from p2pfl.node.script.progress_watch import FALLEN_BACK, TRAINS_ALONE, WATCHED_TENSORS, ProgressWatch, Samples
-from p2pfl.node.script.trial.role import own_output
+from p2pfl.node.script.role import own_output
 from p2pfl.node.script.unchanged import UnchangedModel, is_unchanged
 from p2pfl.node.script.warning import some, warn
 from p2pfl.node.script.weights import Weights

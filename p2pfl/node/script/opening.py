@@ -10,7 +10,7 @@ from p2pfl.node.script import peer_link
 from p2pfl.node.script.alone.link import open_alone_link
 from p2pfl.node.script.remote.command import run_command, via
 from p2pfl.node.script.remote.link import RemoteLink
-from p2pfl.node.script.trial.role import ALONE
+from p2pfl.node.script.role import ALONE
 
 FOLDER = "P2PFL_FOLDER"
 JOB = "P2PFL_JOB"

@@ -6,8 +6,8 @@ from typing import Any
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.learning.partition import Indices, dirichlet, iid
+from p2pfl.node.script.role import Role, own_role
 from p2pfl.node.script.trial.datasets import classes_of, length_of, select
-from p2pfl.node.script.trial.role import Role, own_role
 
 DEFAULT_ALPHA = 0.5
 """As in `p2pfl demo`."""

@@ -13,7 +13,7 @@ from pathlib import Path
 from types import TracebackType
 
 from p2pfl.core.errors import P2pflError
-from p2pfl.node.script.trial.role import Role, own_role
+from p2pfl.node.script.role import Role, own_role
 
 _WATCH_SECONDS = 0.5
 

@@ -24,9 +24,9 @@ from p2pfl.node.jobs.training.script_messages import (
 from p2pfl.node.script import partitioning
 from p2pfl.node.script.opening import FOLDER, JOB, folder_and_job
 from p2pfl.node.script.peer_link import read_terms
+from p2pfl.node.script.role import EVENTS_FILE, TRIAL, Role
 from p2pfl.node.script.trial.baseline import BaselineLink
 from p2pfl.node.script.trial.link import TrialLink
-from p2pfl.node.script.trial.role import EVENTS_FILE, TRIAL, Role
 
 IDS = torch.arange(90)
 PAIRS = TensorDataset(IDS, IDS % 3)

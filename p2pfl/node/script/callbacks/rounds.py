@@ -21,7 +21,7 @@ from p2pfl.core.errors import InvalidConfig, RoundFailed
 from p2pfl.core.text import round_text
 from p2pfl.node.script.callbacks.overwrite_watch import OverwriteWatch
 from p2pfl.node.script.joined import join, watch_of
-from p2pfl.node.script.trial.role import own_output
+from p2pfl.node.script.role import own_output
 from p2pfl.node.script.unchanged import UnchangedModel
 
 STOPS_ALONE = (

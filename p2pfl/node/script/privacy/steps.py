@@ -16,8 +16,8 @@ from p2pfl.node.jobs.training.script_messages import Train, Unit
 from p2pfl.node.script.privacy.gradient_watch import GradientWatch
 from p2pfl.node.script.privacy.model_guard import ModelGuard
 from p2pfl.node.script.privacy.rules import NO_DP, warn_of_data
+from p2pfl.node.script.role import own_role
 from p2pfl.node.script.torch_weights import TorchWeights
-from p2pfl.node.script.trial.role import own_role
 
 OUTSIDE_ROUND = "federation.private: no round is under way; iterate over it inside `for round in federation`"
 BEYOND_PAID = (

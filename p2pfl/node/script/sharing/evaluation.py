@@ -15,8 +15,8 @@ from p2pfl.node.script import weights as model_access
 from p2pfl.node.script.opening import FOLDER
 from p2pfl.node.script.peer_link import Link
 from p2pfl.node.script.privacy.rules import warn_of_data
+from p2pfl.node.script.role import ALONE, own_role
 from p2pfl.node.script.sharing.returned import CALLER, Returned, single_numbers
-from p2pfl.node.script.trial.role import ALONE, own_role
 from p2pfl.node.script.warning import warn
 from p2pfl.node.script.window import Ranks
 

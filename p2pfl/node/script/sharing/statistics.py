@@ -13,9 +13,9 @@ from p2pfl.node.jobs.training.script_values import Values, encode_values
 from p2pfl.node.script.frameworks import has_several_ranks
 from p2pfl.node.script.opening import folder_and_job, open_link
 from p2pfl.node.script.peer_link import Link
+from p2pfl.node.script.role import Role, own_role
 from p2pfl.node.script.sharing.labeled import CALLER, in_form_of, values_in
 from p2pfl.node.script.trial.link import trial_sum
-from p2pfl.node.script.trial.role import Role, own_role
 
 Member = Role | Path
 """For whom a script works: its role in a trial, or a member's resolved folder."""

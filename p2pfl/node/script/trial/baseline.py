@@ -19,7 +19,7 @@ from p2pfl.node.jobs.training.script_messages import (
 from p2pfl.node.jobs.training.script_values import checked_statistics, describe_statistics
 from p2pfl.node.script.local_link import LocalLink
 from p2pfl.node.script.peer_link import Load, Terms, read_terms
-from p2pfl.node.script.trial.role import Role
+from p2pfl.node.script.role import Role
 
 
 class BaselineLink(LocalLink):

@@ -27,10 +27,10 @@ from p2pfl.node.jobs.training.script_messages import (
 from p2pfl.node.script.frameworks import has_several_ranks, is_torch_model
 from p2pfl.node.script.matching import is_personal
 from p2pfl.node.script.peer_link import Link, Load, Terms, open_link, read_terms
+from p2pfl.node.script.role import Role
 from p2pfl.node.script.saving import save_model
 from p2pfl.node.script.trial.baseline import BaselineLink, baseline_sum
 from p2pfl.node.script.trial.buffer_watch import BufferWatch
-from p2pfl.node.script.trial.role import Role
 from p2pfl.node.script.trial.seeding import seed_generators
 from p2pfl.node.script.trial.sketch import sketch_of
 from p2pfl.node.script.weights import Weights
