@@ -52,6 +52,11 @@ class StatisticsMachine:
         agreed = self._sum.machine.agreed
         return None if agreed is None else agreed.chain
 
+    @property
+    def has_all_keys(self) -> bool:
+        """Whether every member has been heard."""
+        return self._sum.machine.has_all_keys
+
     def handle(self, input: m.Input, now: Seconds) -> list[m.Effect]:
         """See `p2pfl.core.machine.Machine`."""
         if self._has_finished or self._is_foreign(input):

@@ -31,6 +31,7 @@ from p2pfl.gossip.consortium.status import State, job_status
 from p2pfl.node.consortium.dataset_choice import dataset_for
 from p2pfl.node.consortium.job_folder import JobFolder
 from p2pfl.node.consortium.ledger_file import LedgerFile
+from p2pfl.node.consortium.peer_state import read_peer_state
 from p2pfl.node.disk.dataset import Dataset
 from p2pfl.node.disk.home import Home
 from p2pfl.node.disk.run_files import RUN_FOLDER
@@ -126,6 +127,7 @@ def with_own_part(file: LedgerFile, job: Job[Any], dataset: str, options: Mappin
         first_version=file.ledger.first_version,
         has_refused=_Refusals(file.home, job.id).has_refused,
         approved=partial(_approved_jobs, file, job.id),
+        indirect=lambda: read_peer_state(file).indirect,
     )
 
 
@@ -271,7 +273,12 @@ def _approved_jobs(file: LedgerFile, present_job_id: str) -> tuple[EarlierJob, .
             invited = dict.fromkeys(proposal.invited, "")
             folder = JobFolder.of(file.home, job.id).path
             is_noisy = is_noisy_study(job, file.me)
-            approved.append(EarlierJob(job.id, proposal.kind, invited, False, folder, is_noisy_study=is_noisy))
+            may_shrink = proposal.min_members < len(invited)
+            approved.append(
+                EarlierJob(
+                    job.id, proposal.kind, invited, False, folder, is_noisy_study=is_noisy, may_shrink=may_shrink
+                )
+            )
     return tuple(approved)
 
 

@@ -24,7 +24,7 @@ from p2pfl.node.disk.shared_values import (
     write_values,
 )
 from p2pfl.node.disk.start_file import link
-from p2pfl.node.disk.store import store_failed, sync_file
+from p2pfl.node.disk.store import make_folder, store_failed, sync_file
 
 _SUFFIX = ".evaluation"
 
@@ -83,6 +83,7 @@ class EvaluationFiles:
 
     def mark_final(self, evaluation: Evaluation | None) -> None:
         """Note which evaluation is of the final model; None if there is none."""
+        make_folder(self._run / SHARED_FOLDER)  # A member may have missed the whole training.
         self._append("", syncs=True)
         if evaluation is None:
             (self._run / FINAL).unlink(missing_ok=True)

@@ -69,10 +69,12 @@ def reached_through_others(findings: Sequence[Finding]) -> set[str]:
     return {finding.member for finding in findings if finding.what in (_NO_NEIGHBOR, _INDIRECT)}
 
 
-def non_neighbors_in(charter: BaseCharter, others: Collection[str]) -> set[str]:
+def non_neighbors_in(charter: BaseCharter, others: Collection[str], *, has_totals: bool = False) -> set[str]:
     """Return those of the other members that the charter's own training does not link with this one."""
     if not isinstance(charter, Charter) or charter.averaging.topology == "groups":
         return set()
+    if charter.shared is not None and charter.shared.sums_statistics and not has_totals:
+        return set()  # That sum links all pairs.
     from p2pfl.gossip.overlay.topology import overlay_of  # noqa: PLC0415 - groups need no networkx
 
     try:

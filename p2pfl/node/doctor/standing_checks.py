@@ -11,6 +11,8 @@ from p2pfl.node.consortium.job_objects import open_job
 from p2pfl.node.consortium.ledger_file import LedgerFile
 from p2pfl.node.consortium.peer_state import read_peer_state
 from p2pfl.node.disk.home import Home
+from p2pfl.node.disk.run_files import RUN_FOLDER
+from p2pfl.node.disk.shared_values import TOTALS
 from p2pfl.node.doctor.findings import Environment, Finding, Level, failed
 from p2pfl.node.doctor.member_checks import non_neighbors_in
 from p2pfl.node.doctor.start_checks import folder_fault
@@ -70,13 +72,15 @@ def _needed_link_findings(file: LedgerFile, unlinked: set[str]) -> Iterator[Find
     """Warn of each open job for which a connection through other members is not enough."""
     for job in file.open_jobs():
         try:
-            charter = open_job(file, job).charter
+            opened = open_job(file, job)
         except InvalidConfig:  # This member is not invited, or `p2pfl jobs` says what is wrong.
             continue
+        charter = opened.charter
         if file.me not in charter.names():
             continue
         others = set(charter.names()) - {file.me}
-        if needed := unlinked & (others - non_neighbors_in(charter, others)):
+        has_totals = (opened.folder / RUN_FOLDER / TOTALS).exists()
+        if needed := unlinked & (others - non_neighbors_in(charter, others, has_totals=has_totals)):
             what = f"job {job.id[:8]} needs a direct connection to {', '.join(sorted(needed))}"
             yield Finding("peer", Level.WARN, what, "have a port opened at one end, or use a relay")
 

@@ -161,6 +161,7 @@ class EarlierJob:
         is_forgotten: whether this member has signed it, and its folder was deleted or is from a backup made before the
             job ran. A guard that counts on that folder must then assume the worst.
         is_noisy_study: whether this member has approved it as a study with noise.
+        may_shrink: whether it may still start without some of `datasets`.
     """
 
     id: str
@@ -171,6 +172,7 @@ class EarlierJob:
     result: str | None = None
     is_forgotten: bool = False
     is_noisy_study: bool = False
+    may_shrink: bool = False
 
 
 @dataclass(frozen=True)
@@ -190,6 +192,7 @@ class OwnJob(Job[AnyCharter]):
         has_refused: reads the ledger, and returns whether a member has refused this job. Any thread may call it.
         approved: returns the other jobs that this member has approved, and that may start but have no signature yet.
             Their `datasets` have all who are invited, with empty names.
+        indirect: returns the members that the standing peer reaches only through others.
     """
 
     home: Home
@@ -201,6 +204,7 @@ class OwnJob(Job[AnyCharter]):
     first_version: int = 1
     has_refused: Callable[[str], bool] = lambda _: False
     approved: Callable[[], tuple[EarlierJob, ...]] = tuple
+    indirect: Callable[[], tuple[str, ...]] = tuple
 
     @property
     def member(self) -> str:

@@ -1,7 +1,7 @@
 """Finds the members that a chain of connections leads to, to tell them from absent ones.
 
 It is a depth-first search. The question names the members that are found already, so each member is asked once. An
-answer is only a claim, which changes what is reported to the operator and nothing else.
+answer is only a claim, which changes reports and warnings, and nothing else.
 """
 
 import random

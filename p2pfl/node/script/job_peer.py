@@ -10,7 +10,9 @@ from p2pfl.core.text import quoted
 from p2pfl.gossip.consortium.status import State
 from p2pfl.node.consortium.client import Consortium
 from p2pfl.node.disk.home import Home
+from p2pfl.node.disk.shared_values import TOTALS
 from p2pfl.node.jobs.training.job import home_of
+from p2pfl.node.jobs.training.job_shared import link_warning
 from p2pfl.node.jobs.training.participation import Participation
 from p2pfl.node.jobs.training.script_channel import Channel, connect
 
@@ -49,6 +51,7 @@ class JobPeer:
             time.sleep(POLL_SECONDS)
         own_job = handle.in_force() if handle.state.is_open else handle.finished()  # The latter raises if it failed.
         self._home = home_of(own_job)
+        self._charter = own_job.charter
 
     def home(self) -> Home:
         """Return the job's folder and settings, in the form that a member's own folder has."""
@@ -68,6 +71,12 @@ class JobPeer:
             time.sleep(POLL_SECONDS)
         self._job.finished()  # This raises if the job has ended without a result.
         return None
+
+    def link_warning(self) -> str:
+        """Return why the job's statistics cannot be summed over the present connections; else an empty text."""
+        if (self._home.run_path / TOTALS).exists():
+            return ""
+        return link_warning(self._charter, self._consortium.peer.indirect)
 
     def participation(self) -> Participation | None:
         """Return who took part. Where this peer has not seen that, first wait a moment for the others' counts."""

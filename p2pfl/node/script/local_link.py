@@ -23,6 +23,7 @@ from p2pfl.node.jobs.training.script_messages import (
 from p2pfl.node.jobs.training.script_values import Values, metrics_fault
 from p2pfl.node.script.peer_link import Load, Terms
 from p2pfl.node.script.privacy.rules import statistics_for
+from p2pfl.node.script.sharing.zeros import check_zeros
 
 
 @dataclass(frozen=True)
@@ -57,7 +58,9 @@ class LocalLink:
         return self._terms
 
     def secure_sum(self, values: Values) -> Values:
-        return statistics_for(self._terms.charter, values)
+        values = statistics_for(self._terms.charter, values)
+        check_zeros(self._terms.charter, values, run=None)
+        return values
 
     def connect(self) -> bool:
         return not self._is_finished

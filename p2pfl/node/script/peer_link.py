@@ -42,6 +42,8 @@ from p2pfl.node.monitoring.status_file import progress_in
 from p2pfl.node.script.job_peer import JobPeer
 from p2pfl.node.script.peer_process import PeerProcess
 from p2pfl.node.script.privacy.rules import statistics_for
+from p2pfl.node.script.role import own_role
+from p2pfl.node.script.sharing.zeros import check_zeros
 from p2pfl.node.script.warning import warn
 
 LOCK_FILE = "script.lock"
@@ -212,7 +214,9 @@ class PeerLink:
             InvalidConfig: the values are not those of the job's list, or have changed.
             RoundFailed: a member is missing.
         """
-        values = statistics_for(self.terms().charter, values)  # The peer may take long to come.
+        charter = self.terms().charter
+        values = statistics_for(charter, values)  # The peer may take long to come.
+        check_zeros(charter, values, self._run if own_role() is None else None)
         totals = self._ask_for_totals(values) or self._stored_totals(values)
         for warning in totals.warnings:
             warn(f"p2pfl.secure_sum: {warning}")
@@ -290,6 +294,8 @@ class PeerLink:
             waited += LOOK_SECONDS
             status = progress_in(self._run)
             wait = "" if status is None or status.lacks_script else status.wait_text()
+            if self._channel is None and isinstance(self._peer, JobPeer):  # in `secure_sum`
+                wait = self._peer.link_warning() or wait
             if not wait and waited >= SILENT_SECONDS and not self._has_told_of_waiting:
                 awaited = "the other members" if self._channel is None else "the next round"
                 wait = f"has waited {waited} s for {awaited}, and waits on; p2pfl status says more"

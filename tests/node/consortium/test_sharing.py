@@ -1,6 +1,7 @@
 """Proposing and approving a script's statistics and metrics, and jobs that only evaluate."""
 
 import re
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -8,9 +9,12 @@ from safetensors.numpy import load_file
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.terms.shared import TOTALS_FILE
-from p2pfl.node.consortium.peer_state import PeerState, write_peer_state
+from p2pfl.node.consortium.peer_state import SERVE_LOCK, PeerState, write_peer_state
 from p2pfl.node.disk import shared_values
 from p2pfl.node.disk.charter_file import parse_charter, render_charter
+from p2pfl.node.disk.store import exclusive
+from p2pfl.node.script.job_peer import JobPeer
+from p2pfl.node.script.peer_link import PeerLink
 from p2pfl.studies import Describe
 from p2pfl.web.language import reword
 from tests.living import BANKS, make_consortium
@@ -172,3 +176,38 @@ def test_neither_a_study_nor_a_job_without_colluders_isolates_a_member_silently(
     study = bank.propose(Describe(columns=["income"]), tell=print)
     told = [told_at(banks, name, job) for name, job in (("bank-b", swapped), ("bank-c", study))]
     assert ["can show the own statistics" in each for each in told] == [True, True]
+
+
+def test_an_approved_job_that_may_start_without_a_member_is_a_warning(tmp_path):
+    bank = Offline(make_consortium(tmp_path))["bank-a"]
+    trial = trial_in(tmp_path, shared=BOTH)
+    first = bank.propose(like=trial, min_members=3)
+    told = []
+    bank.propose(like=trial, tell=told.append)
+    assert f"if job {first.id[:8]} starts without a member" in str(told)
+
+
+def test_statistics_on_a_graph_name_a_member_that_is_reached_only_through_others(tmp_path, capsys):
+    banks = Offline(make_consortium(tmp_path))
+    bank = banks["bank-a"]
+    ring = {"topology": "ring", "masks": "off"}
+
+    def told_while_summing():
+        link = PeerLink(JobPeer(banks.folders["bank-a"], job.id))
+        link._tell_if_waiting(Mock(is_silent_for=Mock(side_effect=[True, True, False])), "sum")
+        return capsys.readouterr().err
+
+    with exclusive(bank.file.folder, "held", SERVE_LOCK):
+        write_peer_state(bank.file, PeerState(indirect=("bank-d",)))
+        told = []
+        bank.propose(like=trial_in(tmp_path, averaging=ring), tell=told.append)
+        trial = trial_in(tmp_path, averaging=ring, shared={"statistics": STATISTICS})
+        bank.propose(like=trial, members=BANKS[:3], tell=told.append)
+        assert "direct" not in str(told)
+        job = bank.propose(like=trial, tell=told.append)
+        (warning,) = re.findall("shared totals need.*reaches bank-d only.*", "\n".join(told))
+        assert not re.search(r"[a-z]+ [a-z]+", reword("zh", warning))
+        run = finish(banks, job).finished().folder / "run"
+        assert told_while_summing() == ""
+        (run / shared_values.TOTALS).unlink()
+        assert told_while_summing() == f"sum: {warning}\n"

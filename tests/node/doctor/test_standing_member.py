@@ -10,8 +10,10 @@ from types import SimpleNamespace
 import pytest
 
 from p2pfl.core.errors import TransportError
+from p2pfl.core.terms import SharedTerms
 from p2pfl.node.consortium.peer_state import SERVE_LOCK, PeerState, write_peer_state
 from p2pfl.node.disk.port_lock import has_served, peers_turn
+from p2pfl.node.disk.shared_values import TOTALS, write_values
 from p2pfl.node.disk.store import exclusive
 from p2pfl.node.doctor import examine as examining
 from p2pfl.node.doctor import standing_checks
@@ -83,13 +85,19 @@ def test_a_connection_through_others_is_a_warning_once_a_job_needs_more(banks): 
     assert warning.endswith("needs a direct connection to bank-c")
 
 
-def test_a_job_on_a_graph_needs_only_the_neighbors(monkeypatch):
+def test_a_job_on_a_graph_needs_only_the_neighbors(monkeypatch, tmp_path):
     charter = charter_for(4, 1, topology="ring")
     me, neighbor, opposite, _ = charter.names()
-    monkeypatch.setattr(standing_checks, "open_job", lambda *_: SimpleNamespace(charter=charter))
+    monkeypatch.setattr(standing_checks, "open_job", lambda *_: SimpleNamespace(charter=charter, folder=tmp_path))
     file = SimpleNamespace(me=me, open_jobs=lambda: [SimpleNamespace(id="1234")])
     (finding,) = standing_checks._needed_link_findings(file, {neighbor, opposite})
     assert finding.what == f"job 1234 needs a direct connection to {neighbor}"
+
+    charter = charter.model_copy(update={"shared": SharedTerms(statistics={"rows": {"type": "int64"}})})
+    (finding,) = standing_checks._needed_link_findings(file, {opposite})
+    assert finding.what.endswith(opposite)
+    write_values(tmp_path / "run" / TOTALS, {"rows": 9}, {})
+    assert not list(standing_checks._needed_link_findings(file, {opposite}))
 
 
 def test_a_full_disk_fails(doctor):

@@ -9,7 +9,7 @@ from unittest.mock import Mock
 
 import numpy as np
 import pytest
-from safetensors.numpy import load_file
+from safetensors.numpy import load_file, save_file
 
 import p2pfl
 from p2pfl.core.errors import InvalidConfig
@@ -19,7 +19,7 @@ from p2pfl.gossip.sharing.named_sum import Withheld
 from p2pfl.node.charter.new_charter import draft_charter
 from p2pfl.node.disk.charter_file import load_charter
 from p2pfl.node.disk.home import open_home
-from p2pfl.node.disk.run_files import MODEL_FILE
+from p2pfl.node.disk.run_files import AVERAGE_FILE, MODEL_FILE
 from p2pfl.node.disk.shared_values import FINAL, TOTALS, evaluations_in, final_evaluation, write_values
 from p2pfl.node.disk.state_file import checkpoint_path
 from p2pfl.node.disk.store import is_held
@@ -117,6 +117,31 @@ def test_a_script_that_samples_its_examples_may_restart(restarted):
     evaluator._steps.shared_values.return_value.values["examples"] = np.array(12)
     measure(evaluator, 1)
     assert measure(restarted(examples=11), 2) == {"examples": 11}
+
+
+def test_sampling_may_show_only_after_a_restart(restarted):
+    measure(restarted(), 0)
+    evaluator = restarted(examples=11)
+    with pytest.raises(Withheld):
+        measure(evaluator, 1)
+    evaluator._steps.shared_values.return_value.values["examples"] = np.array(12)
+    assert measure(evaluator, 2) == {"examples": 12}
+
+
+def test_a_metric_that_samples_leaves_the_others_checked(restarted):
+    evaluator = restarted(examples=10, **{"tokens.total": 70})
+    measure(evaluator, 0)
+    evaluator._steps.shared_values.return_value.values["tokens.total"] = np.array(75)
+    measure(evaluator, 1)
+    with pytest.raises(Withheld):
+        measure(restarted(examples=9, **{"tokens.total": 75}), 2)
+
+
+def test_a_member_that_has_missed_all_evaluations_is_told_of_no_best_model(restarted, tmp_path):
+    save_file({"w": AVERAGES[0]}, tmp_path / AVERAGE_FILE)
+    model, (warning,) = restarted().end_fetched()
+    assert model is None
+    assert "the final model is the last average" in warning
 
 
 def test_metrics_belong_only_to_the_evaluated_model(restarted, tmp_path):

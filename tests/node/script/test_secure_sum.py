@@ -17,13 +17,15 @@ from torch import nn
 import p2pfl
 from p2pfl.core.errors import InvalidConfig, RoundFailed
 from p2pfl.core.terms.shared import SharedMetric, SharedTerms
+from p2pfl.node.disk.shared_values import OWN_STATISTICS, write_values
 from p2pfl.node.jobs.training import script_link
 from p2pfl.node.jobs.training.script_channel import connect, listen
 from p2pfl.node.jobs.training.script_messages import Evaluate, Evaluated, Hello, Sum, Totals, packed, unpacked
 from p2pfl.node.jobs.training.script_values import checked_statistics, describe_statistics
-from p2pfl.node.script.privacy.rules import statistics_for
+from p2pfl.node.script.peer_link import PeerLink
 from p2pfl.node.script.ranks.link import RanksLink
 from p2pfl.node.script.ranks.meeting import connected_ranks
+from p2pfl.node.script.sharing.zeros import CONSENT_FILE, check_zeros
 from tests.node.script.pooling_peer import Pooling
 
 
@@ -58,15 +60,24 @@ def test_a_value_is_summed_in_64_bits(peer, value, total):
     np.testing.assert_array_equal(np.asarray(summed(x=value)["x"]), np.array(total), strict=True)
 
 
-def test_a_member_without_rows_sends_no_zeros():
+@pytest.mark.parametrize("file", [CONSENT_FILE, OWN_STATISTICS])
+def test_zeros_are_refused_until_the_member_consents_or_has_sent_its_values(tmp_path, file):
     empty = {"count": np.array(0), "sum": np.zeros(2)}
     listed = describe_statistics(empty)
     charter = mock.Mock(is_private_script=False, shared=SharedTerms(statistics=listed), shared_statistics=listed)
-    with pytest.raises(InvalidConfig, match="all values are zero"):
-        statistics_for(charter, empty)
-    assert statistics_for(charter, empty | {"count": np.array(1)})["count"] == 1
+    link = PeerLink(mock.Mock(home=lambda: mock.Mock(run_path=tmp_path)))
+    link.terms = lambda: mock.Mock(charter=charter)
+    link._ask_for_totals = Totals
+    with pytest.raises(InvalidConfig, match=f"all values are zero.*touch .*{CONSENT_FILE}"):
+        link.secure_sum(empty)
+    with pytest.warns(UserWarning, match="all values are zero"):
+        check_zeros(charter, empty, run=None)
+    assert link.secure_sum(empty | {"count": np.array(1)})["count"] == 1
+    write_values(tmp_path / file, empty, {})
+    assert link.secure_sum(empty)["count"] == 0
+    (tmp_path / file).unlink()
     charter.shared = SharedTerms(statistics=listed, totals="0" * 64)  # A site that only tests has no training rows.
-    assert statistics_for(charter, empty)["count"] == 0
+    assert link.secure_sum(empty)["count"] == 0
 
 
 def test_one_tensor_makes_all_totals_tensors(peer):

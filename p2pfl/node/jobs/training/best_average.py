@@ -260,7 +260,8 @@ def _match_fetched(peer: Peer) -> str:
     path = peer.home.run_path / MODEL_FILE
     evaluated, warnings = SharedMetrics(peer).end_fetched()
     if evaluated is None:
-        return mark_unjudged(peer.home, "its script missed the end, and this peer has no shared metrics of that model")
+        missed = "its script missed the end, and this peer has no shared metrics of that model"
+        return mark_unjudged(peer.home, "; ".join((missed, *warnings)))
     warning = "; ".join(warnings)
     load_model(path, peer.trainer.model)
     assign(peer.trainer.model, evaluated)

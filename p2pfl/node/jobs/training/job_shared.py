@@ -1,6 +1,7 @@
 """Checks a proposal's shared values against earlier jobs: the difference of two totals can show what each hides."""
 
 import json
+from collections.abc import Collection
 from contextlib import suppress
 from typing import Any
 
@@ -29,7 +30,20 @@ def check_sharing(job: OwnJob[Charter]) -> tuple[str, ...]:
     comparable = [each for each in (*job.earlier(), *job.approved()) if _may_have_same_sums(each, shared)]
     exposures = _exposure_warnings(job, comparable, job.charter.averaging.colluders)
     warnings = (*exposures, *_repetition_warnings(shared, comparable))
+    if unlinked := link_warning(job.charter, job.indirect()):
+        warnings += (unlinked,)
     return (*warnings, *_check_totals(job))
+
+
+def link_warning(charter: Charter, indirect: Collection[str]) -> str:
+    """Warn if the job's exact sums need a member that is reached only through others; else return an empty text."""
+    names = ", ".join(name for name in charter.names() if name in indirect)
+    if not names or charter.shared is None or not charter.shared.opens_totals:
+        return ""
+    return (
+        f"shared totals need a direct connection to each member, but this peer reaches {names} only through others; "
+        "have a port opened at one end, or use a relay"
+    )
 
 
 def study_warnings(job: OwnJob[Any], colluders: int) -> tuple[str, ...]:
@@ -93,6 +107,9 @@ def _exposure_warnings(job: OwnJob[Any], comparable: list[EarlierJob], colluders
         )
     if groups and job.min_members < len(members):
         return ("if this job starts without a member, its totals less an earlier job's can show that member's values",)
+    for each in comparable:
+        if each.may_shrink and not members.isdisjoint(each.datasets):
+            return (f"if job {each.id[:8]} starts without a member, the totals of both can show that member's values",)
     return ()
 
 

@@ -113,16 +113,6 @@ def checked_statistics(listed: Mapping[str, SharedValue], values: Values) -> Val
     return values
 
 
-def verify_has_rows(statistics: Values) -> None:
-    """Raise `InvalidConfig` for the statistics of no rows. A single number, such as of rare cases, may well be 0."""
-    arrays = statistics.values()
-    if sum(array.size for array in arrays) > 1 and not any(array.any() for array in arrays):
-        raise InvalidConfig(
-            "p2pfl.secure_sum: all values are zero, so the totals would be those of the other members alone; check "
-            "that the script finds this member's data, or propose a job that also sums the number of rows"
-        )
-
-
 def example_counts(values: Values) -> dict[str, int]:
     """Return, for each metric that has one, a number that follows from its examples and is the same for every model."""
     counts: Counter[str] = Counter()

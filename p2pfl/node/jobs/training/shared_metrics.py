@@ -1,5 +1,6 @@
 """The peer's side of shared metrics: asks the script, stores what it says, and names the final model's evaluation."""
 
+import json
 import threading
 import time
 from collections.abc import Callable
@@ -44,10 +45,10 @@ INITIAL_IS_BEST = (
 )
 OTHER_EXAMPLES = (
     "its script evaluates another number of examples than before its restart, and the totals would show the "
-    "difference; start it on the earlier validation data"
+    "difference; start it on the earlier validation data, with the same split, batch size and number of ranks"
 )
 _VARIES = "varies"
-"""In the metadata of the own values, once a script has changed its number of examples while it ran, as by sampling."""
+"""In the metadata of the own values: the metrics whose number of examples a running script has changed."""
 
 
 class _Measured(NamedTuple):
@@ -80,7 +81,9 @@ class SharedMetrics:
         self._asking = threading.Lock()
         self._is_closed = False
         self._sender: Hello | None = None
-        """Stands for the start of the script whose values were last stored."""
+        """Stands for the start of the script whose values were last measured."""
+        self._counts: dict[str, int] = {}
+        """Their `example_counts`, also if withheld: a script may show only after a restart that it samples."""
         self._canceled: EvaluationCanceled | None = None
         self.chooses_model = training.monitor is not None or charter.is_evaluation
 
@@ -118,12 +121,15 @@ class SharedMetrics:
         """
         link = link_of(self._peer.federation.task.task)
         sender = None if link is None else link.hello
-        varies = sent is not None and _VARIES in sent.about
-        has_changed = sent is not None and example_counts(sent.values) != example_counts(values)
-        if has_changed and not varies and sender is not self._sender:
-            raise Withheld(OTHER_EXAMPLES)
-        write_values(self._run / OWN_METRICS, values, about | ({_VARIES: ""} if varies or has_changed else {}))
+        counts = example_counts(values)
+        varying = set() if sent is None else set(json.loads(sent.about.get(_VARIES) or "[]"))
+        if sender is self._sender:
+            varying |= _changed(self._counts, counts)
         self._sender = sender
+        self._counts = counts
+        if sent is not None and _changed(example_counts(sent.values), counts) - varying:
+            raise Withheld(OTHER_EXAMPLES)
+        write_values(self._run / OWN_METRICS, values, about | {_VARIES: json.dumps(sorted(varying))})
 
     def compute(self, totals: Values) -> dict[str, float]:
         """See `Evaluator.compute`."""
@@ -195,7 +201,9 @@ class SharedMetrics:
                     history.add(evaluation)
                     self._files.complete_latest()
                 return model, self._end_with(evaluation)
-        return None, self._end_with(None)
+        warnings = self._end_with(None)
+        knows_best = history.pending is None or not history.pending.is_best  # The others may have counted that one.
+        return None, warnings if knows_best else ()
 
     def _evaluation_of(self, average: Vector) -> Evaluation | None:
         wanted = digest(average)
@@ -215,3 +223,7 @@ class SharedMetrics:
         if final is not best:
             return (NOT_BEST.format(monitor=monitor, rounds=counted(best.rounds, "round"), why=why),)
         return () if best.rounds else (INITIAL_IS_BEST.format(monitor=monitor),)
+
+
+def _changed(before: dict[str, int], after: dict[str, int]) -> set[str]:
+    return {metric for metric, _ in before.items() ^ after.items()}

@@ -130,7 +130,8 @@ class SharedStatistics:
         try:
             trio.run(self._drive, machine, is_gone)
         except RoundFailed as error:
-            on_graph = "" if self.charter.averaging.topology == "groups" else f"; {ALL_PAIRS}"
+            may_lack_links = self.charter.averaging.topology != "groups" and not machine.has_all_keys
+            on_graph = f"; {ALL_PAIRS}" if may_lack_links else ""
             raise RoundFailed(f"p2pfl.secure_sum: {error}{on_graph}") from error
         finally:
             (run / STATUS_FILE).unlink(missing_ok=True)

@@ -4,7 +4,7 @@ import sys
 
 from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.node.jobs.training.script_values import Values, checked_statistics, verify_has_rows
+from p2pfl.node.jobs.training.script_values import Values, checked_statistics
 from p2pfl.node.script.warning import warn
 
 NO_DP = (
@@ -37,10 +37,7 @@ def statistics_for(charter: Charter, values: Values) -> Values:
     """Return the arguments of `secure_sum` in the job's types. Raises `InvalidConfig` if the job does not sum them."""
     if charter.is_private_script:
         raise InvalidConfig(NO_SUM)
-    values = checked_statistics(charter.shared_statistics, values)
-    if charter.shared is not None and charter.shared.sums_statistics:
-        verify_has_rows(values)
-    return values
+    return checked_statistics(charter.shared_statistics, values)
 
 
 def warn_of_data(warning: str) -> None:
