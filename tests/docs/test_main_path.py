@@ -126,19 +126,19 @@ def test_four_hospitals_run_the_study_of_the_manual(tmp_path):
     assert saved["std"].numpy() == pytest.approx(rows.std(0), abs=1e-9)
     torch.testing.assert_close(saved["model"], load_file(study / "best.safetensors"), rtol=0, atol=0)
 
-    def pooled_auc(weights, sites):
+    def pooled_auc(weights, sites, error=0.002):
         model = torch.nn.Sequential(torch.nn.Linear(10, 16), torch.nn.ReLU(), torch.nn.Linear(16, 1))
         model.load_state_dict(weights)
         x, y = (np.concatenate([each[key] for each in sites]) for key in ("x_val", "y_val"))
         scores = model(torch.tensor((x - rows.mean(0)) / rows.std(0)).float()).detach()
-        return pytest.approx(roc_auc_score(y, scores), abs=0.002)
+        return pytest.approx(roc_auc_score(y, scores), abs=error)
 
     trial = json.loads((study / "trial/comparison.json").read_text())
     assert not trial["warnings"]
     assert trial["shared"]["auc"]["last"] == trial["shared"]["auc"]["best"] > 0.75
     assert trial["shared"]["auc"]["last"] == pooled_auc(load_file(study / "trial/model.safetensors"), files[:3])
     alone = json.loads((study / "runs/east-alone/comparison.json").read_text())
-    assert alone["metrics"]["federated"]["auc"]["last"] == pooled_auc(saved["model"], files[2:3])
+    assert alone["metrics"]["federated"]["auc"]["last"] == pooled_auc(saved["model"], files[2:3], error=0.01)  # 50 rows
     (run,) = study.glob("west/**/jobs/*/run")
     assert final_evaluation(run).results["auc"] == pooled_auc(saved["model"], files)
 
