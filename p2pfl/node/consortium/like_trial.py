@@ -42,7 +42,8 @@ def settings_like(
         is_continued: whether the job continues another. The trial then gives only its list of metrics.
 
     Raises:
-        InvalidConfig: the folder is no trial's, or the trial was weighted and the changes give no new bound.
+        InvalidConfig: the folder is no trial's; the trial was weighted and the changes give no new bound; or they add
+            DP-SGD and name no other initial weights.
     """
     path = trial / JOB_FILE
     if not path.is_file():
@@ -70,6 +71,11 @@ def settings_like(
             f"--like {trial}: the trial weighted by examples; add --weighted MAX, an upper bound on any real "
             "member's number of examples, or --weighted 0 for equal weights"
         )
+    if _has_dp_sgd(changes) and not _has_dp_sgd(values) and "start" not in changes:
+        raise InvalidConfig(
+            f"--like {trial}: the trial had no DP-SGD, so its initial weights may show your exact number of rows; "
+            "run it again with --epsilon, or name weights that owe nothing to your data with --start FILE"
+        )
     values["start"] = str(trial.absolute() / str(values.get("start", START_FILE)))
     if isinstance(changes.get("averaging"), Mapping) and changes["averaging"].get("topology", "edges") != "edges":
         values = merged(values, {"averaging": {"edges": []}})
@@ -83,6 +89,10 @@ def settings_like(
             f"{security.suite}"
         )
     return _with_clip_norm(values, trial, tried, tell)
+
+
+def _has_dp_sgd(values: Mapping[str, Any]) -> bool:
+    return values.get("epsilon") not in (None, "none") or bool(_table(values, "privacy").get("examples"))
 
 
 def _table(values: Mapping[str, Any], key: str) -> Mapping[str, Any]:

@@ -2,6 +2,7 @@
 
 import random
 import sys
+from functools import wraps
 from importlib.machinery import ModuleSpec
 from importlib.util import find_spec
 from types import ModuleType
@@ -45,24 +46,28 @@ class SeedsTorch:
             execute(module)
             module.manual_seed(self._seed)
             if self._hides_draws:
-                _reseed_at_first_parameter(module)
+                _reseed_for_each_layer(module)
 
         vars(spec.loader)["exec_module"] = execute_and_seed
         return spec
 
 
-def _reseed_at_first_parameter(torch: ModuleType) -> None:
-    """Keep the initial weights from showing how many numbers the script has drawn before it made its model.
+def _reseed_for_each_layer(torch: ModuleType) -> None:
+    """Keep the initial weights from showing how many numbers the script has drawn before it made a layer.
 
     After a random split, that is the exact number of rows. All members get these weights, and can guess the seed.
     """
-    is_first = True
+    initialize = torch.nn.Module.__init__
 
     def reseed(*_: object) -> None:
-        nonlocal is_first
-        seed = torch.initial_seed()
-        if is_first and not torch.equal(torch.get_rng_state(), torch.Generator().manual_seed(seed).get_state()):
-            torch.manual_seed(seed ^ 2**31)  # The same seed would repeat the numbers that the data has got.
-        is_first = False
+        torch.manual_seed(int(np.random.SeedSequence(torch.initial_seed()).generate_state(1)[0]))
 
+    @wraps(initialize)
+    def reseed_and_initialize(layer: object, *args: object, **kwargs: object) -> None:
+        # `nn.Parameter(torch.randn(...))` draws before it is registered. Torch's transforms may be made for each row.
+        if type(layer).__module__.partition(".")[0] not in ("torch", "torchaudio", "torchvision"):
+            reseed()
+        initialize(layer, *args, **kwargs)
+
+    torch.nn.Module.__init__ = reseed_and_initialize
     torch.nn.modules.module.register_module_parameter_registration_hook(reseed)
