@@ -19,6 +19,7 @@ from p2pfl.learning.trainers.clipped_sum import MAX_PLACES, ClippedSum
 from p2pfl.learning.trainers.dataset_gradients import count_units, dataset_gradients
 from p2pfl.learning.trainers.noisy_sum import CLIP_UNITS
 from p2pfl.learning.trainers.private_trainer import ExampleNoise
+from p2pfl.learning.trainers.range_checks import RangeChecks
 from tests.lab.other_device import OtherDevice
 
 X = torch.randn(12, 16, generator=torch.Generator().manual_seed(0))
@@ -173,6 +174,48 @@ def test_steps_on_another_device(width):
         assert not private.take_note()
 
 
+class Asserting(OtherDevice):
+    """Notes the operations that fail on the device. After one of them, CUDA would be unusable."""
+
+    failed = ()
+
+    def __torch_dispatch__(self, func, types, args=(), kwargs=None):
+        try:
+            return super().__torch_dispatch__(func, types, args, kwargs)
+        except (IndexError, RuntimeError):
+            if args[0].is_meta:
+                self.failed += (func,)
+            raise
+
+
+@pytest.mark.parametrize(
+    ("token", "label", "loss"),
+    [
+        (5, 0, cross_entropy),
+        (1, 5, nn.CrossEntropyLoss()),
+        (1, -1, nn.NLLLoss()),
+        (1, 5, lambda outputs, targets: outputs[0][targets]),
+        (1, 2, lambda outputs, targets: nn.BCELoss()(outputs[:, 0].sigmoid(), targets.float())),
+    ],
+)
+def test_a_value_out_of_range_reaches_no_kernel_of_a_device(token, label, loss, width):
+    model = nn.Sequential(nn.Embedding(5, 5), nn.Flatten())
+    rows = [([token], label), ([4], 1), ([0], 0)]
+    expected = clipped_sum(engine(model, rows, loss), [1, 2])
+    with Asserting() as device:
+        private = engine(model.to("meta"), rows, loss)
+        assert clipped_sum(private, range(3)) == pytest.approx(expected, abs=1e-5)
+    assert not device.failed
+
+
+def test_the_checks_of_ranges_allow_vmap_and_ignored_labels():
+    with RangeChecks():
+        losses = torch.func.vmap(nn.CrossEntropyLoss(ignore_index=99))(
+            torch.zeros(3, 2, 2), torch.tensor([[1, 99]] * 3)
+        )
+    assert losses.tolist() == pytest.approx([math.log(2)] * 3)
+
+
 def test_large_activations_make_batches_narrow_also_in_frozen_layers(monkeypatch):
     monkeypatch.setattr(batch_width, "MAX_VALUES", 10_000)
     widths = []
@@ -251,6 +294,12 @@ def test_a_person_adds_one_clip_whatever_its_rows():
     assert (count_units(rows, persons), count_units(rows, ["a", "b"] * 20), count_units(rows)) == (1, 2, 40)
 
 
+def test_a_row_without_an_id_is_left_out_and_ends_no_training():
+    private = engine(cnn(), ROWS[:4], persons=["n/a", "a", None, "b"])
+    assert private._units.rows(np.ones(2, bool)).tolist() == [1, 3]
+    assert "are left out" in private.take_note()
+
+
 def test_the_exact_number_of_rows_changes_neither_rate_nor_divisor():
     engines = [engine(cnn(), ROWS[:1] * rows, rate=0.25) for rows in (0, 256, 257)]
     assert {(each.rate, each.divisor) for each in engines} == {(0.25, 12)}
@@ -284,6 +333,12 @@ def test_each_row_has_its_own_dropout(width):
 
 
 # What is refused, or warned of
+
+
+def test_the_rounding_of_bfloat16_is_not_taken_for_class_weights():
+    model, rows = nn.Linear(16, 3).bfloat16(), TensorDataset(X.bfloat16(), Y)
+    assert not engine(model, rows).take_note()
+    assert "no plain mean" in engine(model, rows, lambda outputs, y: weighted(outputs.float(), y)).take_note()
 
 
 def test_class_weights_that_cancel_are_warned_of_and_the_modes_stay():

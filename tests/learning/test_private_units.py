@@ -1,6 +1,8 @@
 """What DP-SGD takes as one row or person stays apart from all others."""
 
 import random
+from decimal import Decimal
+from uuid import UUID
 
 import numpy as np
 import pytest
@@ -15,14 +17,13 @@ from p2pfl.learning.trainers.isolated_model import IsolatedModel
 
 
 def test_a_column_of_mixed_types_splits_no_person():
-    persons = [7, "7", 7.0, " 7", b"7", np.int8(7), 7.5, 0, "x1", "X1"]
-    assert count_units(range(len(persons)), persons) == 5
+    persons = [7, "7", 7.0, " 7", b"7", np.int8(7), 7.5, 0, "x1", "X1", Decimal("7.0"), UUID(int=1)]
+    assert count_units(range(len(persons)), persons) == 6
 
 
 @pytest.mark.parametrize("mark", ["", " ", "n/a", "nan", None, np.inf])
 def test_a_mark_for_a_missing_id_is_no_person(mark):
-    with pytest.raises(InvalidConfig, match="is missing"):
-        count_units(range(3), ["a", mark, mark])
+    assert count_units(range(3), ["a", mark, mark]) == 1
 
 
 def test_the_name_of_a_column_is_no_person():

@@ -4,8 +4,10 @@ import math
 import sys
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
+from decimal import Decimal
 from pathlib import Path
 from typing import Any
+from uuid import UUID
 
 import numpy as np
 import torch
@@ -27,6 +29,8 @@ from p2pfl.learning.trainers.sampling_units import SamplingUnits
 from p2pfl.tables.missing import ALL_MISSING
 
 Collate = Callable[[list[Any]], Nested]
+WITHOUT_ID = "rows whose id in persons= is missing, or no number or text, are left out; give each its person's id"
+_NOBODY = -1
 
 
 def dataset_gradients(
@@ -38,6 +42,7 @@ def dataset_gradients(
     batch_size: int,
     persons: Any = None,
     collate: Collate | None = None,
+    is_verified: bool = False,
 ) -> PrivateGradients:
     """Return the steps of DP-SGD for the parameters that require a gradient.
 
@@ -48,8 +53,9 @@ def dataset_gradients(
         loss: gets the outputs and the targets of a batch of one row. None takes the `loss` in the outputs.
         noise: the member's noise, with its stored count.
         batch_size: the expected number of rows in a step, unless the terms' rate allows fewer.
-        persons: an id for each row, a number or a text.
+        persons: an id for each row, a number or a text. Rows without one are left out, with a note.
         collate: makes a batch of a list of rows. By default, numbers become tensors, and text is left out of dicts.
+        is_verified: whether the first step leaves out `PrivateGradients.verify`.
 
     Raises:
         InvalidConfig: an argument is not as described, or the model has a layer that DP-SGD cannot train.
@@ -65,13 +71,24 @@ def dataset_gradients(
         raise InvalidConfig("DP-SGD needs all trained parameters on one device; call model.to(device)")
     verify_rounding(noise.terms.noise, noise.terms.clip, sum(parameter.numel() for parameter in parameters))
     examples = _examples(dataset, collate)
-    units = SamplingUnits(Data(examples, examples, persons=numbers), noise.entropy)
+    left_out = None if numbers is None else numbers == _NOBODY
+    units = SamplingUnits(Data(examples, examples, persons=numbers), noise.entropy, left_out)
     rate, divisor = noise.sampling(len(units), batch_size)
     objective = Objective(_own_loss if loss is None else loss, "loss=", _blame)
     clipped = ExampleGradients(
-        objective, model, parameters, examples, noise.terms.clip, math.ceil(divisor), noise.entropy
+        objective,
+        model,
+        parameters,
+        examples,
+        noise.terms.clip,
+        math.ceil(divisor),
+        noise.entropy,
+        is_verified=is_verified,
     )
-    return PrivateGradients(model, parameters, clipped, units, noise, rate, divisor, tests_loss=loss is not None)
+    private = PrivateGradients(model, parameters, clipped, units, noise, rate, divisor, tests_loss=loss is not None)
+    if left_out is not None and left_out.any():
+        private.note(WITHOUT_ID)
+    return private
 
 
 def count_units(dataset: Any, persons: Any = None) -> int:
@@ -82,7 +99,7 @@ def count_units(dataset: Any, persons: Any = None) -> int:
     """
     rows = _length(dataset)
     numbers = _person_numbers(persons, rows)
-    return rows if numbers is None else len(np.unique(numbers))
+    return rows if numbers is None else len(np.unique(numbers[numbers != _NOBODY]))
 
 
 def _length(dataset: Any) -> int:
@@ -97,7 +114,7 @@ def _length(dataset: Any) -> int:
 
 
 def _person_numbers(persons: Any, rows: int) -> NDArray[np.int64] | None:
-    """Return a number for each row's person, [rows]."""
+    """Return a number for each row's person, or `_NOBODY`, [rows]."""
     if persons is None:
         return None
     if isinstance(persons, str | Mapping | set) or not hasattr(persons, "__len__") or len(persons) != rows:
@@ -106,20 +123,20 @@ def _person_numbers(persons: Any, rows: int) -> NDArray[np.int64] | None:
         raise InvalidConfig('persons= must have one dimension; give one column, as in frame["patient"]')
     ids = [_id_text(person) for person in persons]
     # Persons who share a mark such as "n/a" would displace each other's rows, which moves a sum by two clips.
-    if any(not person or person in ALL_MISSING for person in ids):
-        raise InvalidConfig("persons= has an id that is missing, or no number or text; give each row its person's id")
-    numbers: dict[str, int] = {}
+    numbers = dict.fromkeys(ALL_MISSING, _NOBODY)
+    if ids and ALL_MISSING.issuperset(ids):
+        raise InvalidConfig("each id in persons= is missing, or no number or text; give each row its person's id")
     return np.array([numbers.setdefault(person, len(numbers)) for person in ids], np.int64)
 
 
 def _id_text(person: Any) -> str:
     """Return an id as a table has it, so that 7, 7.0 and "7 " are one person; empty for what is no id."""
     value = person.tolist() if hasattr(person, "tolist") else person
-    if isinstance(value, float) and math.isfinite(value):
-        return str(int(value) if value.is_integer() else value)
+    if isinstance(value, float | Decimal) and math.isfinite(value):
+        return str(int(value) if value == int(value) else float(value))
     if isinstance(value, bytes):
         value = value.decode(errors="surrogateescape")
-    return str(value).strip() if isinstance(value, int | str) else ""
+    return str(value).strip() if isinstance(value, int | str | UUID) else ""
 
 
 def _examples(dataset: Any, collate: Collate | None) -> Examples:

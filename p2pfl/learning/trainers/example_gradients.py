@@ -67,6 +67,7 @@ class ExampleGradients:
         clip: the largest L2 norm of an example's gradient.
         expected: about how many examples a step has. It must not depend on their exact number.
         entropy: returns the given number of unpredictable bytes.
+        is_verified: whether the first step leaves out `verify`.
 
     Attributes:
         fault: why an example last counted as zero, for the operator; empty if none has.
@@ -81,6 +82,8 @@ class ExampleGradients:
         clip: float,
         expected: int,
         entropy: Callable[[int], bytes] = os.urandom,
+        *,
+        is_verified: bool = False,
     ) -> None:
         self.objective = objective
         self.fault = ""
@@ -91,7 +94,7 @@ class ExampleGradients:
         self._expected = expected
         self._entropy = entropy
         self._widths: dict[Hashable, int] = {}
-        self._is_verified = False
+        self._is_verified = is_verified
         self._failures_in_a_row = 0
 
     @property
@@ -145,6 +148,19 @@ class ExampleGradients:
             raise failures[0]
         self._is_verified = True
 
+    def accepts_real_examples(self) -> bool:
+        """Return whether model and loss work for one of the first examples. No gradient is computed.
+
+        Ask only before other members have had a hand in the model: they could make the answer show one example.
+        """
+        with self._secret_generators():
+            for indices, read in self._by_shape(torch.arange(min(_TRIALS, len(self._examples)))):
+                for index in indices:
+                    with suppress(P2pflError), self.objective.blame("loss"):
+                        self._isolated().verify(_first(read([index])), differentiates=False)
+                        return True
+        return False
+
     def is_loss_a_mean(self, seed: int) -> bool:
         """Return False if a sample shows that single examples change the loss; see `mean_loss`."""
         model = self._isolated()
@@ -156,7 +172,10 @@ class ExampleGradients:
             model.on_copies(),
             in_mode(self._model, training=False),
         ):
-            return is_loss_a_mean(lambda batch: float(model.loss_of(self._sent(batch))), self._examples, seed)
+            precision = max(
+                torch.finfo(each.dtype).eps for each in self._model.parameters() if each.is_floating_point()
+            )
+            return is_loss_a_mean(lambda batch: model.loss_of(self._sent(batch)), self._examples, seed, precision)
         return True
 
     def _isolated(self) -> IsolatedModel:

@@ -6,7 +6,7 @@ call. What code keeps elsewhere, such as in a list or a global variable, is beyo
 """
 
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from typing import Any
 
 import torch
@@ -15,6 +15,7 @@ from torch.nn.attention import SDPBackend, sdpa_kernel
 
 from p2pfl.core.errors import RoundFailed
 from p2pfl.learning.nested import Nested, call
+from p2pfl.learning.trainers.range_checks import RangeChecks
 
 Loss = Callable[[Nested, Nested], Tensor]
 Example = tuple[Nested, Nested]
@@ -64,7 +65,7 @@ class IsolatedModel:
             of_all: Gradients = torch.func.vmap(of_one, randomness="different")(*examples)
         return of_all
 
-    def verify(self, example: Example) -> None:
+    def verify(self, example: Example, *, differentiates: bool = True) -> None:
         """Check on an example that isolation does not silently change what the model learns.
 
         Raises:
@@ -85,12 +86,14 @@ class IsolatedModel:
                     "the model or the loss keeps a parameter in a list or variable of its own, where DP-SGD gets no "
                     "gradient of it; read it from its layer in each call, or use the optimizer's weight_decay"
                 )
-            torch.autograd.grad(loss, trained, allow_unused=True)
+            if differentiates or not loss.requires_grad:  # Without a graph, this only raises.
+                torch.autograd.grad(loss, trained, allow_unused=True)
 
     def loss_of(self, batch: tuple[Nested, Nested]) -> Tensor:
         """Return the loss as a scalar. Call it only within `on_copies`."""
         inputs, targets = batch
-        loss = self._loss(call(self._model, inputs), targets)
+        with nullcontext() if self._parameters[0].is_cpu else RangeChecks():
+            loss = self._loss(call(self._model, inputs), targets)
         if not isinstance(loss, Tensor) or loss.numel() != 1:
             raise ValueError("the loss must be a tensor with one number, such as a mean")
         return loss.reshape(()) if loss.ndim else loss
@@ -123,6 +126,17 @@ class IsolatedModel:
         state = self._model.state_dict(keep_vars=True)
         tensors = [*self._model.named_parameters(), *self._model.named_buffers()]
         return {name: tensor for name, tensor in tensors if name in state}  # Other buffers are caches.
+
+
+@contextmanager
+def without_traces(model: nn.Module) -> Iterator[None]:
+    """Put a model's buffers and attributes back afterwards, and keep a value out of range from breaking its device."""
+    is_on_cpu = all(parameter.is_cpu for parameter in model.parameters())
+    with (
+        IsolatedModel(model, [], lambda outputs, _: outputs).on_copies(),
+        nullcontext() if is_on_cpu else RangeChecks(),
+    ):
+        yield
 
 
 @contextmanager

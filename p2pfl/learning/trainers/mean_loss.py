@@ -18,16 +18,22 @@ _SAMPLE_SIZE = 64
 """The test uses this many random examples, and one each of at most this many classes. A guess."""
 _BATCH_SIZE = 4
 """Few examples at a time, because a large model has no memory for many."""
+_ROUNDINGS = 4
+"""By how many units in the last place two equal losses may differ. A guess."""
 
 
-def is_loss_a_mean(loss_of: Callable[[Nested], float], examples: Examples, seed: int) -> bool:
-    """Return whether a batch's loss is the mean of its examples' losses, on a sample. Non-finite losses are ignored."""
+def is_loss_a_mean(loss_of: Callable[[Nested], torch.Tensor], examples: Examples, seed: int, precision: float) -> bool:
+    """Return whether a batch's loss is the mean of its examples' losses, on a sample. Non-finite losses are ignored.
+
+    `precision` is the machine epsilon of the model's coarsest type.
+    """
     for rows in _sample_of(examples, seed).split(_BATCH_SIZE):
         batch = examples.take(rows)
         singles = [on_tensors(itemgetter(slice(row, row + 1)), batch) for row in range(len(rows))]
         of_batch = loss_of(batch)
-        mean = sum(map(loss_of, singles)) / len(singles)
-        if math.isfinite(of_batch) and not math.isclose(of_batch, mean, rel_tol=1e-3, abs_tol=1e-6):
+        mean = sum(float(loss_of(single)) for single in singles) / len(singles)
+        tolerance = max(1e-3, _ROUNDINGS * max(precision, torch.finfo(of_batch.dtype).eps))
+        if of_batch.isfinite() and not math.isclose(float(of_batch), mean, rel_tol=tolerance, abs_tol=1e-6):
             return False
     return True
 

@@ -180,6 +180,10 @@ class PrivateGradients:
         if isinstance(self.clipped, ExampleGradients):
             self.clipped.verify()
 
+    def accepts_real_examples(self) -> bool:
+        """See `ExampleGradients.accepts_real_examples`."""
+        return not isinstance(self.clipped, ExampleGradients) or self.clipped.accepts_real_examples()
+
     def reseed(self) -> None:
         """Let the next step take new secret seeds for sampling and noise."""
         self._streams = None

@@ -19,12 +19,15 @@ class SamplingUnits:
     Args:
         data: the member's examples.
         entropy: returns the given number of unpredictable bytes, different ones each time.
+        left_out: which examples belong to no unit, bool [examples].
     """
 
-    def __init__(self, data: Data, entropy: Callable[[int], bytes]) -> None:
+    def __init__(self, data: Data, entropy: Callable[[int], bytes], left_out: NDArray[np.bool_] | None = None) -> None:
         self._entropy = entropy
         persons = np.arange(len(data.train)) if data.persons is None else data.persons
         self._rows = np.argsort(persons, kind="stable")  # The rows of each person follow each other.
+        if left_out is not None:
+            self._rows = self._rows[~left_out[self._rows]]
         _, self._starts, self._sizes = np.unique(persons[self._rows], return_index=True, return_counts=True)
         self._has_choice = data.persons is not None
 

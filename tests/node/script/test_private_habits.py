@@ -10,7 +10,7 @@ from torch import nn
 from torch.nn.functional import cross_entropy
 
 import p2pfl
-from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.errors import InvalidConfig, RoundFailed
 from tests.node.script.paying_peer import ROUNDS, STEPS, Paying, make_members, new_model, rows
 from tests.node.script.stand_in import Crash
 
@@ -65,6 +65,52 @@ def test_a_parameter_outside_the_model_is_warned_of(peer):
 def test_a_validation_loss_that_is_not_finite_ends_no_training(peer, loss):
     peer.script(evaluate=lambda _: {"loss": loss})
     assert [each.steps for each in peer.sent] == [STEPS] * ROUNDS
+
+
+@pytest.mark.parametrize("fused", [False, True])
+def test_a_grad_scaler_is_warned_of(peer, fused):
+    def step(optimizer, _):
+        scaler.scale(torch.ones(()))
+        scaler.step(optimizer)
+        scaler.update()
+
+    peer.rounds = 1
+    scaler = torch.amp.GradScaler("cpu")
+    with pytest.warns(UserWarning, match="remove any GradScaler"):
+        train(peer, step, wrap=lambda plain: torch.optim.SGD(plain.param_groups[0]["params"], lr=1.0, fused=fused))
+
+
+def test_a_script_that_rejects_blank_rows_trains_and_a_broken_one_does_not(peer):
+    def loss(outputs, tokens):
+        return cross_entropy(outputs, tokens[:, tokens[0].tolist().index(2) - 1])
+
+    dataset = [(inputs, [int(label), 2]) for inputs, label in rows()]
+    for broken in (lambda outputs, _: outputs.logits, lambda *batch: loss(*batch).detach()):
+        with pytest.raises(RoundFailed, match="batch of one row"):
+            peer.script(dataset=dataset, loss=broken)
+    with warnings.catch_warnings(action="error"):
+        peer.script(dataset=dataset, loss=loss)
+    assert [each.steps for each in peer.sent] == [STEPS] * ROUNDS
+
+
+def test_evaluate_leaves_nothing_of_its_rows_in_the_model(peer):
+    def evaluate(model):
+        found.append((float(model.largest), model.length))
+        model.largest += 1
+        model.length = 9
+        return {}
+
+    found = []
+    model = new_model()
+    model.register_buffer("largest", torch.zeros(()), persistent=False)
+    model.length = 4
+    with p2pfl.join(peer.folder, model, evaluate=evaluate) as federation:
+        private = federation.private(rows(), cross_entropy)
+        for _round in federation:
+            for _ in private:
+                torch.optim.SGD(model.parameters(), lr=1.0).step()
+    assert len(found) > 1
+    assert set(found) == {(0, 4)}
 
 
 class Wrapped:

@@ -2,7 +2,8 @@
 
 from contextlib import ExitStack
 
-from torch import nn
+from torch import Tensor, nn
+from torch.linalg import vector_norm
 from torch.optim.optimizer import Optimizer, register_optimizer_step_pre_hook
 
 from p2pfl.core.errors import InvalidConfig
@@ -20,6 +21,12 @@ OUTSIDE_MODEL = (
     "federation.private: the optimizer has parameters outside the model, such as those of a loss, and they get no "
     "gradient; make them part of the model"
 )
+SHRUNK = (
+    "federation.private: the gradient is scaled down over {factor} times before the optimizer's step, so the model may "
+    "hardly learn; each row is clipped after loss=, so remove any GradScaler, loss scaling or clipping of your own"
+)
+_MAX_SHRINKING = 100
+"""A guess, between what clipping usually does and the 65,536 with which a `GradScaler` begins."""
 
 
 class GradientWatch:
@@ -29,15 +36,21 @@ class GradientWatch:
         self._trained = {parameter for parameter in model.parameters() if parameter.requires_grad}
         self._hook = ExitStack()
         self._unused_gradients = 0
+        self._lengths: dict[Tensor, float] = {}
+        """Of each parameter's last gradient. Only measured until a round's first step of an optimizer."""
+        self._has_stepped = False
         self._warned: set[str] = set()
 
     def arm(self) -> None:
         self.release()
         self._unused_gradients = 0
+        self._has_stepped = False
         self._hook.enter_context(register_optimizer_step_pre_hook(self._check))
 
     def note_gradient(self) -> None:
         self._unused_gradients += 1
+        if not self._has_stepped:
+            self._lengths = {parameter: _gradient_length(parameter) for parameter in self._trained}
 
     def release(self) -> None:
         self._hook.close()
@@ -53,9 +66,20 @@ class GradientWatch:
             self._warn(NOT_ACCUMULATED)
         if any(parameter.requires_grad and parameter.grad is None for parameter in optimized - self._trained):
             self._warn(OUTSIDE_MODEL)
+        if not self._has_stepped and self._is_shrunk(optimizer, optimized & self._trained):
+            self._warn(SHRUNK.format(factor=_MAX_SHRINKING))
+        self._has_stepped = True
         self._unused_gradients = 0
+
+    def _is_shrunk(self, optimizer: Optimizer, parameters: set[Tensor]) -> bool:
+        scale = float(getattr(optimizer, "grad_scale", None) or 1)  # A fused optimizer does the division itself.
+        return all(_gradient_length(each) * _MAX_SHRINKING < self._lengths[each] * scale for each in parameters)
 
     def _warn(self, warning: str) -> None:
         if warning not in self._warned:
             self._warned.add(warning)
             warn(warning)
+
+
+def _gradient_length(parameter: Tensor) -> float:
+    return 0.0 if parameter.grad is None else float(vector_norm(parameter.grad.float()))

@@ -7,7 +7,7 @@ from functools import partial
 from typing import Any
 
 from p2pfl.core.charter import Charter
-from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.errors import InvalidConfig, RoundFailed
 from p2pfl.learning.loading.weights import unwrapped
 from p2pfl.learning.trainers.dataset_gradients import count_units, dataset_gradients
 from p2pfl.learning.trainers.private_trainer import ExampleNoise, PrivateGradients
@@ -61,7 +61,7 @@ class PrivateRounds:
         if not charter.is_evaluation:
             # A wrong model or loss is refused here, where that costs no budget.
             self._gradients = self._gradients_for(charter, noisy_count=None)
-            self._gradients.verify()
+            self._verify()
             self._guard.arm()
 
     def begin_round(self, request: Train, charter: Charter) -> None:
@@ -99,6 +99,15 @@ class PrivateRounds:
         self._paid = 0
         self._guard.release()
         self._watch.release()
+
+    def _verify(self) -> None:
+        try:
+            self._gradients.verify()
+        except RoundFailed:
+            # A model may reject blank rows, as one that needs an end-of-text token does.
+            if not self._gradients.accepts_real_examples():
+                raise
+            self._make_gradients = partial(self._make_gradients, is_verified=True)
 
     def _step(self) -> int:
         if not self._paid:

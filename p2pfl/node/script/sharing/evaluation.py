@@ -89,11 +89,14 @@ class Evaluation:
 
     def evaluate(self, request: Evaluate, stage: str) -> Evaluated:
         """Evaluate the model. `stage` says which that is, for the printed line."""
-        try:
+        if not self._charter.is_private_script:
             return self._evaluated(request, stage)
-        except Exception as error:
-            if not self._charter.is_private_script:
-                raise
+        from p2pfl.learning.trainers.isolated_model import without_traces  # noqa: PLC0415 - imports torch
+
+        try:
+            with without_traces(self._weights.model):  # What a buffer kept of these rows would steer later steps.
+                return self._evaluated(request, stage)
+        except Exception as error:  # noqa: BLE001 - no row may end a training
             # Other members would see this one leave, and one row may be the cause.
             self._warn(
                 f"evaluate= has failed, and training goes on: {type(error).__name__}: {' '.join(str(error).split())}"
