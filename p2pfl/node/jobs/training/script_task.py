@@ -160,7 +160,7 @@ class JoinedScript(Script):
     def data(self, settings: Mapping[str, object]) -> Any:
         """Return the number of examples, if the script has told it."""
         del settings
-        return self._examples or None  # A site that only tests has none.
+        return self._examples
 
     def make_steps(self, local_steps: int) -> ScriptSteps:
         return ScriptSteps(self, link_of(self), local_steps)
