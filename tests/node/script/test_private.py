@@ -22,6 +22,7 @@ from p2pfl.node.jobs.training import run
 from p2pfl.node.jobs.training.best_average import Chosen
 from p2pfl.node.jobs.training.member_data import member_weight
 from p2pfl.node.jobs.training.script_account import ScriptAccount
+from p2pfl.node.jobs.training.script_checks import ScriptChecks
 from p2pfl.node.jobs.training.script_messages import Hello, Trained, packed
 from p2pfl.node.script import joined
 from p2pfl.node.script.alone.plan import plan_for
@@ -286,3 +287,11 @@ def test_a_check_alone_makes_the_job_s_steps_and_spends_nothing(member, tmp_path
     peer.script(persons=range(40))
     assert len(peer.computed) == ROUNDS * STEPS
     assert not list(peer.folder.rglob(UPLOAD_LOG_FILE))
+
+
+@pytest.mark.parametrize(("round", "warns"), [(0, True), (ROUNDS - 1, False)])
+def test_a_member_is_not_blamed_when_the_others_may_have_spent_their_budgets(peer, round, warns):
+    charter = read_terms(peer.home().charter_path).charter
+    checks = Mock(_charter=charter, _ended=Mock(round=round, heard=("b", "c")), _own_share=lambda _: 1 / 3)
+    ScriptChecks.note_average(checks, round, np.zeros(1))
+    assert checks._warn.called == warns

@@ -130,6 +130,8 @@ class ScriptChecks:
         ended = self._ended
         if ended is None or ended.round != round or not ended.heard:
             return
+        if self._charter.is_private_script and 2 * round >= self._charter.rounds:
+            return  # Near the end, others may have spent their budgets on repeated rounds, and so make no steps.
         share = self._own_share(ended)
         if 0 < share < 1 and (warning := self._updates.warning_for(round, average, share, len(ended.heard))):
             self._warn(warning)

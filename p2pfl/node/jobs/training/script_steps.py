@@ -116,7 +116,7 @@ class ScriptSteps(LocalSteps):
         self._hold({name: tensor_of(raw) for name, raw in answer.tensors.items() if name in self._held})
         self._halves = {name: _HALVES[raw.dtype] for name, raw in answer.tensors.items() if raw.dtype in _HALVES}
         trained = self._vector(start, request.tensors, answer.tensors)
-        counted = answer.steps if link.account is None else None  # Other members learn the sum of the steps.
+        counted = answer.steps if link.account is None else None  # Under DP-SGD, the true number stays here.
         return Stepped(trained, math.nan if answer.loss is None else answer.loss, counted or self._local_steps)
 
     def take_note(self) -> str:
