@@ -369,13 +369,21 @@ def test_training_on_noise_alone_is_warned_of(row):
     assert "trains on noise alone" in private.take_note()
 
 
+def test_a_replaced_buffer_is_put_back_and_warned_of(width):
+    model = Own(lambda layer, inputs: setattr(layer, "seen", inputs[0]) or inputs)
+    private = engine(model)
+    private.step()
+    assert not model.seen.any()
+    assert private.take_note().startswith("the model replaces its buffer seen")
+
+
 def test_what_isolation_would_silently_drop_is_refused():
     model = cnn()
     weight = model[1].weight
     with pytest.raises(RoundFailed, match="keeps a parameter in a list or variable"):
         engine(model, loss=lambda outputs, _: outputs.sum() + weight.sum()).step()
     with pytest.raises(RoundFailed, match="changes its seen"):
-        engine(Own(lambda layer, inputs: setattr(layer, "seen", inputs[0]) or inputs)).step()
+        engine(Own(lambda layer, inputs: inputs + layer.seen.add_(1))).step()
     private = engine(model)
     weight.requires_grad_(False)
     with pytest.raises(RoundFailed, match="frozen, unfrozen or replaced"):

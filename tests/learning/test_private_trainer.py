@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 import torch
 from torch import Tensor, nn
+from torch.nn.utils import parameters_to_vector
 
 from p2pfl.core.errors import InvalidConfig, RoundFailed
 from p2pfl.core.terms import AveragingTerms, ExampleTerms, TrainingTerms
@@ -354,6 +355,24 @@ def test_layers_that_mix_examples_are_refused_by_name() -> None:
 def test_other_layers_without_gradients_of_single_examples_are_refused(layer, reason):
     with pytest.raises(InvalidConfig, match=reason):
         verify_layers(nn.Sequential(layer), "Own")
+
+
+@pytest.mark.parametrize("normalize", [nn.utils.spectral_norm, nn.utils.parametrizations.spectral_norm])
+def test_a_spectral_norm_advances_once_in_a_step_as_in_plain_training(normalize):
+    class Normalized(Linear):
+        def model(self):
+            return normalize(nn.Linear(6, 3))
+
+    one, plain = trainer(Normalized()), Normalized().model()
+    for parameter in one.model.parameters():  # so that the iteration is far from its end
+        nn.init.normal_(parameter, generator=torch.Generator().manual_seed(1))
+    plain.load_state_dict(one.model.state_dict())
+    plain(INPUTS)
+    expected = clipped_mean(SimpleNamespace(model=plain.eval(), size=21), EXAMPLES, 1.0)
+    step_of(one)
+    moved = parameters_to_vector(plain.parameters()) - parameters_to_vector(one.model.parameters())
+    assert torch.allclose(moved / RATE, expected, atol=0.002)
+    assert all(map(torch.allclose, one.model.buffers(), plain.buffers()))
 
 
 def test_a_peer_with_too_few_examples_does_not_start() -> None:

@@ -71,6 +71,7 @@ class ExampleGradients:
 
     Attributes:
         fault: why an example last counted as zero, for the operator; empty if none has.
+        replaced: the buffers that the model has replaced in `verify`.
     """
 
     def __init__(
@@ -87,6 +88,7 @@ class ExampleGradients:
     ) -> None:
         self.objective = objective
         self.fault = ""
+        self.replaced: list[str] = []
         self._model = model
         self._parameters = parameters
         self._examples = examples
@@ -138,7 +140,7 @@ class ExampleGradients:
             for blank, (indices, read) in product((torch.zeros_like, torch.ones_like), shapes):
                 try:
                     with self.objective.blame("loss"):
-                        self._isolated().verify(on_tensors(blank, _first(read(indices[:1]))))
+                        self.replaced = self._isolated().verify(on_tensors(blank, _first(read(indices[:1]))))
                 except P2pflError as error:
                     failures.append(error)
                 else:

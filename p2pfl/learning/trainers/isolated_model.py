@@ -65,8 +65,11 @@ class IsolatedModel:
             of_all: Gradients = torch.func.vmap(of_one, randomness="different")(*examples)
         return of_all
 
-    def verify(self, example: Example, *, differentiates: bool = True) -> None:
+    def verify(self, example: Example, *, differentiates: bool = True) -> list[str]:
         """Check on an example that isolation does not silently change what the model learns.
+
+        Returns:
+            The names of the buffers that the model replaces. Undoing that is harmless only for a cache.
 
         Raises:
             RoundFailed: the model writes into its own state, or the loss bypasses the stand-ins.
@@ -76,7 +79,7 @@ class IsolatedModel:
             loss = self.loss_of(example)
             after = self._state()
             for name, (tensor, version) in before.items():
-                if after.get(name) is not tensor or tensor._version != version:
+                if tensor._version != version:
                     raise RoundFailed(
                         f"the model changes its {name} in-place while it computes, and no noise would hide that; under "
                         "DP-SGD only the optimizer may change the model: remove that update"
@@ -88,6 +91,7 @@ class IsolatedModel:
                 )
             if differentiates or not loss.requires_grad:  # Without a graph, this only raises.
                 torch.autograd.grad(loss, trained, allow_unused=True)
+        return [name for name, (tensor, _) in before.items() if after.get(name) is not tensor]
 
     def loss_of(self, batch: tuple[Nested, Nested]) -> Tensor:
         """Return the loss as a scalar. Call it only within `on_copies`."""

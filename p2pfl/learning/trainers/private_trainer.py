@@ -32,6 +32,7 @@ from p2pfl.learning.trainers.local_steps import Stepped
 from p2pfl.learning.trainers.noisy_sum import DEVIATION, verify_rounding, with_noise
 from p2pfl.learning.trainers.private_layers import verify_layers
 from p2pfl.learning.trainers.sampling_units import SamplingUnits
+from p2pfl.learning.trainers.spectral_norms import one_power_iteration
 from p2pfl.learning.trainers.table_gradients import TableGradients
 from p2pfl.learning.trainers.task_steps import TaskSteps
 from p2pfl.learning.vector import Vector
@@ -48,6 +49,10 @@ NO_EXAMPLES = "this member has no usable training examples, so it sends only noi
 NOT_EVALUATED = "the model is not evaluated on this member's held-out data: {reason}"
 COUNTS_AS_ZERO = "some training examples add nothing to the model: {reason}"
 ONLY_NOISE = "every training example fails, so this member trains on noise alone: {reason}"
+REPLACES_BUFFER = (
+    "the model replaces its buffer {name} while it computes, and DP-SGD undoes that after each example; if it is only "
+    "a cache, register it with persistent=False, and otherwise remove that update"
+)
 _LOSS_TEST_SEEDS = (1, 0)
 """The first two calls of `take_note` test whether the loss is a mean, on samples with these seeds. A guess."""
 
@@ -214,6 +219,8 @@ class PrivateGradients:
             self.note(ONLY_NOISE, reason=clipped.fault)
         elif clipped.fault:
             self.note(COUNTS_AS_ZERO, reason=clipped.fault)
+        if isinstance(clipped, ExampleGradients) and clipped.replaced:
+            self.note(REPLACES_BUFFER, name=clipped.replaced[0])
         seeds = self._unused_loss_test_seeds
         if isinstance(clipped, ExampleGradients) and seeds and not clipped.is_loss_a_mean(seeds.pop(0)):
             self.note(NO_MEAN, loss=clipped.objective.name)
@@ -316,7 +323,8 @@ class PrivateSteps(TaskSteps):
         self.model.train()
         steps = 0
         while goes_on(steps):
-            self.private.step()
+            with one_power_iteration(self.model):
+                self.private.step()
             steer()
             with blame(self._task, "optimizer", RoundFailed, f"{round_text(round)}: "):
                 self.optimizer.step()
