@@ -135,7 +135,8 @@ def fold(progress: Progress, event: Event, now: float = 0.0) -> Progress:
     """Return the progress after an event at `now`; the same object if the event changes nothing."""
     match event:
         case PeerStarted(charter=charter, resumed_at=round):
-            return progress.model_copy(update={"charter": charter, "rounds": round})
+            # A sum of statistics before this start has ended with a wait for the script, which has now joined.
+            return progress.model_copy(update={"charter": charter, "rounds": round, "lacks_script": False})
         case StateChanged(state=state):
             # In the state `LINKING`, a new peer waits for its neighbors. That wait is over when it leaves the state.
             waiting = () if progress.state == State.LINKING and state != State.FAILED else progress.waiting

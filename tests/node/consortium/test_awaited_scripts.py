@@ -6,6 +6,7 @@ import sys
 import time
 from contextlib import ExitStack
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -16,7 +17,7 @@ from p2pfl import save_model
 from p2pfl.commands.text.jobs import describe_job
 from p2pfl.commands.text.overview import describe_overview, step_for
 from p2pfl.core.causes import Cause
-from p2pfl.core.trace import PeerFinished, ScriptBack, ScriptLost, State, StateChanged, Waiting
+from p2pfl.core.trace import PeerFinished, PeerStarted, ScriptBack, ScriptLost, State, StateChanged, Waiting
 from p2pfl.gossip.consortium.endings import named_cause
 from p2pfl.gossip.consortium.status import job_status
 from p2pfl.learning.tensor_codec import encode
@@ -112,6 +113,14 @@ def test_jobs_and_status_name_the_awaited_member_or_the_own_script(job):
     assert reword("zh", job.view().status()).startswith("第 1 轮等待 bank-c 完成训练")
     for text in shown_after(Waiting(0, (), 3, 0, training=True)):
         assert "training, 0 of 3" in text
+
+
+def test_the_wait_for_the_script_after_its_statistics_ends_with_the_start_of_training():
+    shown = []
+    steps = JobSteps(lambda text, *_: shown.append(text), rounds=3)
+    for event in (ScriptLost(""), Mock(PeerStarted, charter="", resumed_at=0), StateChanged(State.TRAINING, 0)):
+        steps.note(event)
+    assert shown == ["waits for this member's script", "connecting", "training"]
 
 
 def test_a_member_that_holds_a_round_is_announced_once_at_half_the_deadline(job):
