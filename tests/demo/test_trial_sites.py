@@ -7,7 +7,7 @@ import pytest
 
 from p2pfl.demo.trial.copies import Record
 from p2pfl.demo.trial.report import table_lines, write_report
-from p2pfl.demo.trial.results import Result, doubts, site_doubts
+from p2pfl.demo.trial.results import Result, doubts, length_notes, site_doubts
 from p2pfl.demo.trial.settings import TrialSettings
 from p2pfl.demo.trial.sharing import job_terms, trial_terms
 from p2pfl.node.script.comparison import Comparison, local_only
@@ -70,3 +70,10 @@ def test_the_report_has_each_site_and_the_shared_metrics(tmp_path):
     write_report(tmp_path, result)
     written = json.loads((tmp_path / "comparison.json").read_text())
     assert (written["sites"]["north"]["local-only"]["auc"]["last"], written["shared"]["auc"]["last"]) == (0.8, 0.9)
+
+
+def test_each_site_is_told_its_own_epochs():
+    lengths = {"north": "1 epoch", "south": "", "east": "10 epochs"}
+    advice = "; change it with --set training.local_steps=N"
+    assert length_notes(lengths, by_site=True) == ["at north, 1 epoch", f"at east, 10 epochs{advice}"]
+    assert length_notes(lengths, by_site=False) == [f"1 epoch{advice}"]

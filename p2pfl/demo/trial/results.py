@@ -110,6 +110,15 @@ def site_rows(local: Record, run: Path, training: TrainingTerms) -> Comparison:
     return local_only(local.curve, local.best_round).beside(federated)
 
 
+def length_notes(lengths: Mapping[str, str], *, by_site: bool) -> list[str]:
+    """Return how long the peers' rounds were. Sites differ in size, so equal steps make unequal epochs."""
+    known = {name: length for name, length in lengths.items() if length}
+    notes = [f"at {name}, {length}" for name, length in known.items()] if by_site else list(known.values())[:1]
+    if notes:
+        notes[-1] += "; change it with --set training.local_steps=N"
+    return notes
+
+
 def clip_doubt(charter: Charter, federated: Sequence[Record], curve: Curve) -> str:
     """Return why the updates of honest real members may be much longer than the trial's; empty if they are not.
 

@@ -37,6 +37,7 @@ from p2pfl.demo.trial.results import (
     federated_curve,
     finishers,
     kept_metrics,
+    length_notes,
     mean_curve,
     mean_of,
     site_doubts,
@@ -349,8 +350,8 @@ class Trial:
         if gossip is not None:
             notes.append(gossip.line())
         notes += attendance.notes
-        if length := federated[0].round_length():
-            notes.append(f"{length}; change it with --set training.local_steps=N")
+        lengths = {name: copy.round_length() for name, copy in zip(runs, federated, strict=True)}
+        notes += length_notes(lengths, by_site=bool(self._settings.sites))
         if self._settings.weighted and not self._settings.sites:
             notes += weighting_notes(records)
 
