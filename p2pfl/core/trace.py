@@ -193,12 +193,14 @@ class SharedEvaluated:
     Attributes:
         metrics: those that are single numbers.
         is_best: whether this average is the best so far by `training.monitor`.
+        ends_training: whether `training.patience` has run out with this evaluation.
     """
 
     name: ClassVar[str] = "shared"
     rounds: int
     metrics: dict[str, float]
     is_best: bool = False
+    ends_training: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -29,9 +29,9 @@ class Evaluation:
     chain: bytes = b""
     average: Vector | None = field(default=None, repr=False, compare=False)
 
-    def event(self) -> SharedEvaluated:
+    def event(self, *, ends_training: bool = False) -> SharedEvaluated:
         """Return its line of the trace."""
-        return SharedEvaluated(self.rounds, self.metrics, self.is_best)
+        return SharedEvaluated(self.rounds, self.metrics, self.is_best, ends_training)
 
 
 @dataclass

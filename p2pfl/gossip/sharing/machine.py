@@ -313,7 +313,7 @@ class EvaluatingMachine(GroupMachine):
         if self._history.has_stopped and self.round < self._plan.rounds and session is not None and not session.spent:
             session.give_up()  # This peer has learned of the stop late, and the others will not join this round.
         told = [effect for peer in self._party.others for effect in self._tell_latest(peer)]
-        return [m.Emit(pending.event()), *told]
+        return [m.Emit(pending.event(ends_training=self._history.has_stopped)), *told]
 
     # The end of training
 

@@ -26,6 +26,7 @@ class RoundLines:
         self._reader = TraceReader(trace)
         self._rounds = rounds
         self._pending: RoundEnded | None = None
+        self._has_best = False
         self._limit: int | None = EARLIER_SHOWN
 
     def new(self, *, has_ended: bool = False) -> list[str]:
@@ -47,10 +48,15 @@ class RoundLines:
                         # Further rounds, without training, may come before the last evaluation.
                         if min(rounds, self._rounds) == self._pending.round + 1:
                             yield from self._release(metrics)
-                    case SharedEvaluated(rounds, metrics, is_best) if metrics:
+                    case SharedEvaluated(rounds, metrics, is_best, ends_training) if metrics:
                         figures = metrics_text(metrics, self._means)
                         best = "; the best so far" if is_best else ""
                         yield f"over all members after {counted(rounds, 'round')}: {figures}{best}"
+                        self._has_best |= is_best
+                        if self._has_best and not is_best and (ends_training or rounds == self._rounds):
+                            yield from self._release({})  # The own metrics that follow are of an earlier model.
+                        if ends_training and rounds < self._rounds:
+                            yield "training stops early, because training.patience has run out"
                     case EvaluationCanceled() as canceled:
                         yield canceled.text()
 

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from p2pfl.core.machine import Send, SendBulk
-from p2pfl.core.trace import EvaluationCanceled, PeerFinished, RoundEnded
+from p2pfl.core.trace import EvaluationCanceled, PeerFinished, RoundEnded, SharedEvaluated
 from p2pfl.core.wire import JobMessage
 from p2pfl.gossip.exact_sum.messages import Topic
 from tests.gossip.sharing.members import PATIENCE, Training, crash_at, is_of_sum, quick_if
@@ -29,6 +29,8 @@ def test_all_get_exact_totals_and_end_with_the_best_average(tmp_path, scores, te
     training.verify_totals()
     assert [member.evaluated for member in training.members] == [evaluated] * 3
     assert training.finals() == [final] * 3
+    stops = [each.rounds for each in training.events(0, SharedEvaluated) if each.ends_training]
+    assert stops == (evaluated[-1:] if "patience" in terms else [])
 
 
 def test_a_member_that_rounds_differently_follows_the_others(tmp_path):

@@ -9,7 +9,7 @@ from torch import nn
 from p2pfl import save_model
 from p2pfl.commands.job_models import newest_training
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.core.trace import Entry, Evaluated, RoundEnded, encode_entry
+from p2pfl.core.trace import Entry, Evaluated, RoundEnded, SharedEvaluated, encode_entry
 from p2pfl.models import training_export
 from p2pfl.node.consortium import process
 from p2pfl.node.consortium.job_folder import JobFolder
@@ -89,6 +89,16 @@ def test_each_round_has_one_line_with_the_metrics_of_its_average(tmp_path):
     append(trace, Evaluated(1, {"loss": 1.5}), ended(1, None, heard=()), ended(2, 1.0), ended(3, None))
     assert lines.new() == ["round 1 of 3; training loss 2; held-out loss 1.5", "round 2 of 3; no average"]
     assert lines.new(has_ended=True) == ["round 3 of 3; training loss 1"]
+
+
+@pytest.mark.parametrize(("rounds", "ending"), [(1, []), (3, ["training stops early"])])
+def test_the_last_line_names_an_early_stop_and_has_no_metrics_of_the_best_model(tmp_path, rounds, ending):
+    trace = tmp_path / TRACE_FILE
+    best = SharedEvaluated(0, {"auc": 0.9}, is_best=True)
+    last = SharedEvaluated(1, {"auc": 0.5}, ends_training=bool(ending))
+    append(trace, best, ended(0, None), last, Evaluated(rounds + 1, {"auc": 0.8}))
+    lines = RoundLines(trace, rounds).new()
+    assert [line.split(",")[0] for line in lines[2:]] == [f"round 1 of {rounds}", *ending]
 
 
 def test_waiting_and_curves_show_the_learning_and_the_terms_are_not_repeated(banks, p2pfl, start):

@@ -6,7 +6,7 @@ import pytest
 import sites
 
 from p2pfl.core.machine import Started
-from p2pfl.core.trace import Bounded, Bounding, RoundEnded
+from p2pfl.core.trace import Bounded, Bounding, RoundEnded, SharedEvaluated
 from p2pfl.gossip.group.plan import GroupPlan
 from p2pfl.node.jobs.training.participation import Count, own_figures, participation_in
 from p2pfl.node.jobs.training.round_log import ROUNDS_FILE, RoundLog
@@ -143,6 +143,12 @@ def test_rounds_after_an_early_stop_do_not_count(counted_from):
     counts = counted_from([*trained, *rounds(2, 3, 4, steps=0), *rounds(6, settling=True)], patience=1)
     assert counts.lines() == ["took part: m0, m1 in 2 of 2 rounds; m2 in 0 of 2 rounds"]
     assert counts.missed == counts.without_average == 0
+
+
+def test_a_stop_by_a_shared_metric_gives_no_warning(counted_from):
+    stop = SharedEvaluated(2, {"auc": 0.5}, ends_training=True)
+    counts = counted_from([*rounds(0, 1), stop, *rounds(6, settling=True)], patience=1)
+    assert (counts.rounds, counts.warnings) == (2, ())
 
 
 def test_a_member_that_missed_the_early_stop_says_so(counted_from):

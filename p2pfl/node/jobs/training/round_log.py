@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 from p2pfl.core.charter import Charter
 from p2pfl.core.ids import Round
-from p2pfl.core.trace import Bounded, Evaluated, Event, RoundEnded
+from p2pfl.core.trace import Bounded, Evaluated, Event, RoundEnded, SharedEvaluated
 from p2pfl.core.upload_log import Resume
 from p2pfl.node.disk.store import KEY_MODE, store_failed, write_atomic
 from p2pfl.node.jobs.training.improvement import note_loss
@@ -132,6 +132,8 @@ class RoundLog:
             self._append(event.round, Facts(marks=[str(event.how)]))
         elif isinstance(event, Evaluated):
             note_loss(self._path.parent, self._charter, event)
+        elif isinstance(event, SharedEvaluated) and event.ends_training:
+            self._append(event.rounds, Facts(marks=[IDLE]))
         elif isinstance(event, RoundEnded):
             self.skip_to(event.round)
             if not event.settling:
