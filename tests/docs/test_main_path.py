@@ -78,6 +78,12 @@ def test_the_manual_shows_the_script_of_the_study():
     assert f"# train.py\n{script}```" in text_of("train.md")
 
 
+def test_the_lines_for_dp_sgd_are_those_of_the_example():
+    (diff,) = (block.text for block in blocks_of(text_of("train.md#Differential privacy")) if block.language == "diff")
+    changed = "\n".join(line[1:] for line in diff.splitlines() if line[0] != "-")
+    assert changed in (ROOT / "examples/private.py").read_text()
+
+
 def test_the_lines_for_fedprox_pull_toward_the_start_of_each_round():
     class TwoRounds(list):
         batches = staticmethod(iter)
@@ -141,6 +147,9 @@ def test_four_hospitals_run_the_study_of_the_manual(tmp_path):
     assert alone["metrics"]["federated"]["auc"]["last"] == pooled_auc(saved["model"], files[2:3], error=0.01)  # 50 rows
     (run,) = study.glob("west/**/jobs/*/run")
     assert final_evaluation(run).results["auc"] == pooled_auc(saved["model"], files)
+
+    private = accuracies_of(study / "private")
+    assert private["local-only"] < private["federated"]
 
     for folder, local in (("trial", set()), ("personal", {"2.weight", "2.bias"})):
         first, second = (
