@@ -6,7 +6,15 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
-PAGES = ("../../CONTRIBUTING.md", "architecture.md", "../benchmarks.md", "networking.md", "protocol.md")
+PAGES = (
+    "../../CONTRIBUTING.md",
+    "../benchmarks.md",
+    "../benchmarks-addons.md",
+    "architecture.md",
+    "networking.md",
+    "protocol.md",
+    "simulator.md",
+)
 FOLDERS = ("benchmarks", "p2pfl", "tests", "tools")
 
 
