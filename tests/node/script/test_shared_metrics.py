@@ -15,11 +15,13 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.terms.shared import SharedMetric
 from p2pfl.node.jobs.training.script_messages import Pooled
 from p2pfl.node.jobs.training.script_values import difference, metrics_fault
+from p2pfl.node.script.callbacks.evaluation import plain_metrics
 from p2pfl.node.script.frameworks import weights_of
 from p2pfl.node.script.joined import Joined
 from p2pfl.node.script.local_link import LocalLink
 from p2pfl.node.script.ranks.link import RanksLink
 from p2pfl.node.script.ranks.meeting import connected_ranks
+from p2pfl.node.script.sharing.metric_kinds import CountedExamples
 from tests.node.script.pooling_peer import Pooling, evaluated
 from tests.node.script.stand_in import run_ranks, verify_success
 
@@ -59,7 +61,7 @@ def test_a_mean_needs_examples_only_if_it_is_shared(count):
     with pytest.raises(InvalidConfig, match=r"'loss'.*\"examples\""):
         evaluated(MODEL, {"loss": 1} | count)
     answer, metrics = evaluated(MODEL, {"loss": 1} | count, shares=False)
-    assert (answer.metrics, answer.values) == ({"loss": 1}, {})
+    assert (answer.metrics, answer.values) == ({"loss": 1} | count, {})
     with pytest.raises(KeyError, match="--share-metrics"):
         metrics["loss"]
 
@@ -85,6 +87,11 @@ def test_a_metric_that_the_job_does_not_list_stays_local(monkeypatch, capsys):
     answer, _ = evaluated(MODEL, {"loss": 1, "own": 7, "examples": 2}, shared_metrics=LOSS)
     assert answer.values == {"loss": 2, "examples": 2}
     assert "over all members: loss (mean) 1.000\n" in capsys.readouterr().err
+
+
+def test_the_count_of_a_callback_is_only_a_weight():
+    answer, _ = evaluated(MODEL, plain_metrics({"val_loss": 3, "examples": CountedExamples(2)}))
+    assert (answer.metrics, answer.values) == ({"loss": 3}, {"loss": 6, "examples": 2})
 
 
 def test_a_job_with_metrics_needs_evaluate():

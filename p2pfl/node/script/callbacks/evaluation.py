@@ -8,7 +8,7 @@ from typing import Any
 
 from torch import Tensor
 
-from p2pfl.node.script.sharing.metric_kinds import Additive, Local
+from p2pfl.node.script.sharing.metric_kinds import Additive, CountedExamples, Local
 from p2pfl.node.script.weights import DefaultEvaluate, Evaluate
 
 _STAGE = re.compile(r"^(val|valid|validation|eval)[_/ .-]|[_/](val|valid|validation)$", re.IGNORECASE)
@@ -19,9 +19,10 @@ def plain_metrics(logged: Mapping[str, Any]) -> dict[str, Any]:
     metrics = {}
     for name, value in logged.items():
         is_number = isinstance(value, Real) or (isinstance(value, Tensor) and value.numel() == 1)
-        if is_number or isinstance(value, Additive | Local):
+        is_ready = isinstance(value, Additive | Local | CountedExamples)
+        if is_number or is_ready:
             short = _STAGE.sub("", name).lower()
-            metrics[name if short in logged or short in metrics else short] = float(value) if is_number else value
+            metrics[name if short in logged or short in metrics else short] = value if is_ready else float(value)
     return metrics
 
 

@@ -38,7 +38,7 @@ from p2pfl.core.terms.shared import EXAMPLES
 from p2pfl.node.script.callbacks.evaluation import default_evaluate, plain_metrics
 from p2pfl.node.script.callbacks.replacing import replacing
 from p2pfl.node.script.callbacks.rounds import LOCAL_CHECKPOINT, STOPS_ALONE, TrainerRounds
-from p2pfl.node.script.sharing.metric_kinds import weighted_mean
+from p2pfl.node.script.sharing.metric_kinds import CountedExamples, weighted_mean
 from p2pfl.node.script.sharing.torch_metrics import is_metric
 from p2pfl.node.script.weights import Evaluate
 
@@ -213,7 +213,7 @@ def _counting(trainer: Any) -> Iterator[dict[str, int]]:
 
 def _with_examples(metrics: Mapping[str, Any], counts: Mapping[str, int]) -> dict[str, Any]:
     """Add the weights of the means. Of several datasets, each has its own."""
-    weighted = {EXAMPLES: sum(counts.values()), **metrics} if counts else dict(metrics)
+    weighted = {EXAMPLES: CountedExamples(sum(counts.values())), **metrics} if counts else dict(metrics)
     for name, value in metrics.items():
         prefixes = [prefix for prefix in counts if name.startswith(f"{prefix}_")]
         if len(counts) > 1 and prefixes and isinstance(value, Real):

@@ -13,7 +13,7 @@ from typing import Any
 
 from p2pfl.core.terms.shared import EXAMPLES
 from p2pfl.node.script.callbacks.replacing import replacing
-from p2pfl.node.script.sharing.metric_kinds import Additive, Local, weighted_mean
+from p2pfl.node.script.sharing.metric_kinds import Additive, CountedExamples, Local, weighted_mean
 from p2pfl.node.script.sharing.numbers import array_of
 from p2pfl.node.script.sharing.torch_metrics import has_computed, is_metric, read_metric
 
@@ -44,7 +44,8 @@ def validate(trainer: Any) -> dict[str, Any]:
         finally:
             connector.reset_results()
     logged = {name: value for name, value in connector._callback_metrics.items() if value is not earlier.get(name)}
-    return {name: sources.metric(name, value) for name, value in logged.items()} | {EXAMPLES: sources.examples}
+    metrics = {name: sources.metric(name, value) for name, value in logged.items()}
+    return metrics | {EXAMPLES: CountedExamples(sources.examples)}
 
 
 class _Sources:

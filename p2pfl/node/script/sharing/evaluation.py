@@ -9,6 +9,7 @@ from blake3 import blake3
 
 from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.terms.shared import EXAMPLES
 from p2pfl.node.jobs.training.script_messages import Computed, Evaluate, Evaluated, Pooled
 from p2pfl.node.jobs.training.script_values import Values, difference, encode_values
 from p2pfl.node.script import weights as model_access
@@ -200,8 +201,8 @@ class Evaluation:
 
     def _show(self, stage: str, metrics: Mapping[str, float]) -> None:
         """Print metrics under `p2pfl run --config`."""
-        if metrics and self._is_first_rank and FOLDER in os.environ:
-            figures = "  ".join(f"{name} {value:#.4g}" for name, value in metrics.items())
+        figures = "  ".join(f"{name} {value:#.4g}" for name, value in metrics.items() if name != EXAMPLES)
+        if figures and self._is_first_rank and FOLDER in os.environ:
             sys.stderr.write(f"{CALLER}: {stage}: {figures}\n")
 
     def _warn(self, warning: str) -> None:

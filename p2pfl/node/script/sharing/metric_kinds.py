@@ -10,6 +10,10 @@ from p2pfl.node.jobs.training.script_values import Values
 from p2pfl.node.script.sharing.numbers import array_of
 
 
+class CountedExamples(int):
+    """The `examples` that a callback adds as the weight of means. The script has not asked to see them."""
+
+
 @dataclass(frozen=True)
 class Additive:
     """A metric that follows from sums over the examples, its *states*.

@@ -17,7 +17,7 @@ from p2pfl.node.jobs.training.script_values import (
     state_name,
     summed_for,
 )
-from p2pfl.node.script.sharing.metric_kinds import Additive, Local, results_of
+from p2pfl.node.script.sharing.metric_kinds import Additive, CountedExamples, Local, results_of
 from p2pfl.node.script.sharing.numbers import number_of, verify_names, verify_shapes
 from p2pfl.node.script.sharing.torch_metrics import is_collection, is_metric, read_metric
 from p2pfl.node.script.window import Ranks
@@ -33,7 +33,7 @@ class Returned:
 
     Attributes:
         entries: this rank's metrics by name, without `examples`.
-        local: the single numbers, over this member's examples.
+        local: the single numbers, over this member's examples; and `examples` as the script has returned it.
         failures: a line for each metric that could not be computed from these alone.
         is_repeated: whether there are several ranks, which seem to have evaluated the same examples.
 
@@ -43,6 +43,7 @@ class Returned:
 
     def __init__(self, returned: object, ranks: Ranks | None) -> None:
         given = _by_name(returned)
+        is_counted = isinstance(given.get(EXAMPLES), CountedExamples)
         self._examples = _number(EXAMPLES, given.pop(EXAMPLES)) if EXAMPLES in given else None
         self.entries = {name: _entry(name, value) for name, value in given.items()}
         own = self._own_values()
@@ -53,6 +54,8 @@ class Returned:
         self.failures: list[str] = []
         for name in self.entries:
             self._compute_locally(name)
+        if self._examples is not None and not is_counted:
+            self.local[EXAMPLES] = self._examples
         for metric in filter(is_metric, given.values()):
             metric.reset()
 
