@@ -60,7 +60,8 @@ def approve(
 
     handle = _job(folder, job)
     questions = Consent(yes=yes)
-    say_all([*heading(handle.view()), *terms_lines(handle, dataset)])
+    terms = terms_lines(handle, dataset)  # This waits for the file that the heading reads.
+    say_all([*heading(handle.consortium, handle.view()), *terms])
     if reads_own_data(handle.terms(dataset).charter, dataset):
         questions.ask("approve it, for the data that your script reads?")
     else:

@@ -42,11 +42,11 @@ def say_all(lines: Sequence[str]) -> None:
 
 def show_proposed(job: "JobHandle") -> None:
     """Print a job that this member has just proposed: its id, a summary of its terms, and what happens next."""
-    from p2pfl.commands.text.jobs import in_quotes, terms_lines
+    from p2pfl.commands.text.jobs import in_quotes, kind_text, terms_lines
 
     view = job.view()
     folder = quoted(job.consortium.file.home.path)
-    say(f"proposed job {job.id[:8]}: {view.kind}: {view.title}")
+    say(f"proposed job {job.id[:8]}: {kind_text(job.consortium, view)}: {view.title}")
     if view.note:
         say(f"with the note {in_quotes(view.note)}")
     for line in terms_lines(job):

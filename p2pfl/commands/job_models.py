@@ -45,7 +45,7 @@ def newest_training(folder: Path, states: Collection[str] = ("done",)) -> str | 
     Raises:
         InvalidConfig: the member has no such job.
     """
-    from p2pfl.commands.text.jobs import in_quotes
+    from p2pfl.commands.text.jobs import in_quotes, kind_text
     from p2pfl.node.consortium.client import Consortium
     from p2pfl.node.jobs.kind import Family, family_of
 
@@ -66,7 +66,8 @@ def newest_training(folder: Path, states: Collection[str] = ("done",)) -> str | 
             f"{folder}: has no training job in the state {' or '.join(states)}; "
             f"p2pfl jobs {quoted(folder)} lists the jobs, and --job names one"
         )
-    which = "the newest training" if chosen is own[0] else f"not the newer {own[0].id[:8]} ({own[0].state})"
+    kind = kind_text(consortium, chosen)
+    which = f"the newest {kind}" if chosen is own[0] else f"not the newer {own[0].id[:8]} ({own[0].state})"
     typer.echo(
         printable(f"using job {chosen.id[:8]} {in_quotes(chosen.title)}, {which}; --job names another"), err=True
     )

@@ -48,9 +48,16 @@ def terms_lines(job: JobHandle, dataset: str | None = None) -> list[str]:
     return [*summary_lines(job.implementation.summary(terms)), *verdict_lines(judgment_of(terms))]
 
 
-def heading(view: JobView) -> list[str]:
+def kind_text(consortium: Consortium, view: JobView) -> str:
+    """Return what people call a job. To the ledger, an evaluation is a training."""
+    folder = JobFolder.of(consortium.file.home, view.id)
+    return "evaluation" if family_of(view.kind) is Family.TRAINING and folder.is_evaluation() else view.kind
+
+
+def heading(consortium: Consortium, view: JobView) -> list[str]:
     """Return two lines: who has proposed the job and when, and the title and note that the proposer gave it."""
-    origin = f"job {view.id[:SHORT]}: {view.kind}, proposed by {view.proposer} on {time_text(view.proposed_at)}"
+    kind = kind_text(consortium, view)
+    origin = f"job {view.id[:SHORT]}: {kind}, proposed by {view.proposer} on {time_text(view.proposed_at)}"
     if view.proposer in view.datasets:
         origin += f", on its dataset {view.datasets[view.proposer]}"
     title = f"{view.proposer} calls it {in_quotes(view.title)}"
@@ -76,7 +83,8 @@ def list_jobs(consortium: Consortium, *, every: bool) -> list[str]:
     for view in views:
         title = " ".join(view.title.split())
         title = title if len(title) <= TITLE_SHOWN else f"{title[: TITLE_SHOWN - 1]}…"
-        rows.append((view.id[:SHORT], view.kind, view.state.value, view.proposer, title, _status(consortium, view)))
+        kind = kind_text(consortium, view)
+        rows.append((view.id[:SHORT], kind, view.state.value, view.proposer, title, _status(consortium, view)))
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     lines = ["  ".join(map(str.ljust, row, widths)).rstrip() for row in rows] if views else ["no jobs yet"]
     if not_shown := len(file.ledger.proposals()) - len(views):
@@ -137,7 +145,7 @@ def _peer_warnings(consortium: Consortium) -> list[str]:
 def describe_job(job: JobHandle, *, with_terms: bool = True) -> list[str]:
     """Return all about one job: what it does, each member's answer, and its result."""
     view = job.view()
-    lines = heading(view)
+    lines = heading(job.consortium, view)
     if with_terms:
         try:
             lines += terms_lines(job)

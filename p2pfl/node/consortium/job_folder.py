@@ -104,6 +104,14 @@ class JobFolder:
         """The folder with the proposal's files."""
         return self.path / "files"
 
+    def is_evaluation(self) -> bool:
+        """Return whether a training job has no rounds; False if its terms are not here, or cannot be read."""
+        try:
+            terms = json.loads((self.files / TERMS_FILE).read_bytes())["terms"]
+            return bool(terms["training"]["rounds"] == 0)
+        except (OSError, ValueError, LookupError, TypeError, RecursionError):
+            return False
+
     def create(self) -> None:
         """Create the folders."""
         for folder in (self.path.parent, self.path, self.files):

@@ -89,7 +89,7 @@ def test_an_older_member_loses_metrics_and_cannot_sum(banks, tmp_path):
             bank.propose(like=trial, **changes)
 
 
-def test_a_site_that_only_tests_gets_the_totals_and_a_warning(tmp_path):
+def test_a_site_that_only_tests_gets_the_totals_and_a_warning(tmp_path, p2pfl):
     banks = Offline(make_consortium(tmp_path, BANKS[:4]))
     bank = banks["bank-a"]
     training = finish(banks, bank.propose(like=trial_in(tmp_path, shared=BOTH, training=STOPPING), members=BANKS[:3]))
@@ -97,7 +97,11 @@ def test_a_site_that_only_tests_gets_the_totals_and_a_warning(tmp_path):
     for name in ("bank-b", "bank-d"):
         told = told_at(banks, name, evaluation)
         assert "statistics or metrics of bank-d;" in told
-        assert ("cannot check those" in told) == (name == "bank-d")
+        assert told.count("ask a member of both jobs") == told.count("lacks the model and totals") == (name == "bank-d")
+    listed = [line.split()[:2] for line in p2pfl("jobs", banks.folders["bank-d"]).splitlines()]
+    assert [evaluation.id[:8], "evaluation"] in listed
+    assert [training.id[:8], "training"] in listed
+    assert ": evaluation, proposed by" in p2pfl("jobs", banks.folders["bank-d"], evaluation.id)
     terms = banks["bank-d"].job(evaluation.id).terms()
     np.testing.assert_equal(load_file(terms.files / TOTALS_FILE), TOTALS)
     assert b"secret" not in (terms.files / TOTALS_FILE).read_bytes()
@@ -120,6 +124,8 @@ def test_a_continued_job_keeps_the_totals(banks, tmp_path):
     assert "totals of the same names" in told_at(banks, "bank-b", bank.propose(like=first, tell=print))
     with pytest.raises(InvalidConfig, match="not those whose totals"):
         bank.propose(continues=first, shared={"statistics": {"more": {"type": "int64"}}})
+    (banks["bank-c"].job(first.id).finished().folder / "run" / shared_values.TOTALS).unlink()
+    assert "lacks the totals" in told_at(banks, "bank-c", bank.propose(continues=first))
     stored = first.finished().folder / "run" / shared_values.TOTALS
     shared_values.write_values(stored, TOTALS | {"count": np.array(8)}, {})
     assert "not this member's totals" in told_at(banks, "bank-b", bank.propose(continues=first))

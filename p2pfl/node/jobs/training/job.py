@@ -69,7 +69,7 @@ from p2pfl.node.jobs.kind import (
 from p2pfl.node.jobs.training import ending
 from p2pfl.node.jobs.training.contributions import terms as contributions
 from p2pfl.node.jobs.training.improvement import note_continued
-from p2pfl.node.jobs.training.job_shared import check_sharing
+from p2pfl.node.jobs.training.job_shared import check_sharing, unchecked_warning
 from p2pfl.node.jobs.training.job_steps import JobSteps
 from p2pfl.node.jobs.training.participation import own_figures
 from p2pfl.node.jobs.training.round_log import begin_log
@@ -489,7 +489,7 @@ def _initial_model_warnings(job: OwnJob[Charter]) -> tuple[str, ...]:
     earlier = _continued_job(job)
     job_id = job.continues[:8]
     if earlier is None or not (average := earlier.folder / RUN_FOLDER / AVERAGE_FILE).exists():
-        return (f"this member has no result of job {job_id}, and cannot tell whether this one begins with it",)
+        return (unchecked_warning(job.continues, "model and totals" if job.charter.shared_statistics else "model"),)
     averaged_names = tensors_in(average).keys()  # The initial model may have further tensors, which are not compared.
     initial = job.files / job.charter.model.file
     initial_digest = tensors_digest(initial, averaged_names)

@@ -11,7 +11,7 @@ from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.ledger import TERMS_FILE
 from p2pfl.core.terms import SharedTerms
-from p2pfl.node.disk.run_files import RUN_FOLDER
+from p2pfl.node.disk.run_files import AVERAGE_FILE, RUN_FOLDER
 from p2pfl.node.disk.shared_values import stored_totals
 from p2pfl.node.disk.totals_file import carried_totals
 from p2pfl.node.jobs.isolation import isolated_members
@@ -57,6 +57,14 @@ def study_warnings(job: OwnJob[Any], colluders: int) -> tuple[str, ...]:
     return _exposure_warnings(job, summing, colluders)
 
 
+def unchecked_warning(continued: str, what: str) -> str:
+    """Return the warning for a member that lacks `what` a proposal takes from the job with this id."""
+    return (
+        f"this member lacks the {what} of job {continued[:8]}, and cannot tell whether this job begins with the same; "
+        "ask a member of both jobs, other than the proposer, whether p2pfl approve warned it of a difference"
+    )
+
+
 def _check_totals(job: OwnJob[Charter]) -> tuple[str, ...]:
     proposed = carried_totals(job.charter, job.files)
     if proposed is None:
@@ -66,7 +74,9 @@ def _check_totals(job: OwnJob[Charter]) -> tuple[str, ...]:
     earlier = next((each for each in job.earlier() if each.id == job.continues), None)
     own = None if earlier is None else stored_totals(earlier.folder / RUN_FOLDER)
     if own is None:
-        return (f"this member has no totals of job {job.continues[:8]}, and cannot check those in the proposal",)
+        # Without a model, the warning about that names the totals too.
+        has_model = earlier is not None and (earlier.folder / RUN_FOLDER / AVERAGE_FILE).exists()
+        return (unchecked_warning(job.continues, "totals"),) if has_model else ()
     if own.keys() != proposed.keys() or not all(np.array_equal(own[name], proposed[name]) for name in own):
         return (f"the totals in the proposal are not this member's totals of job {job.continues[:8]}",)
     return ()
