@@ -45,3 +45,23 @@ def test_the_last_loss_is_compared_with_the_initial_one(charter, tmp_path, losse
         log.note(Bounded(0, Bounding.EXCEEDED))
     shown = participation_in(tmp_path).to_json()
     assert [key for key in ("notes", "warnings") if "initial one" in str(shown[key])] == expected
+
+
+@pytest.mark.parametrize(
+    ("monitor", "scores", "loss", "expected"),
+    [
+        ("auc", (0.5, 0.8), 1.95, []),
+        ("auc", (0.96, 0.99), 2.3, []),
+        ("auc", (0.5, 0.51), 1.95, ["notes"]),
+        ("auc", (0.5, 0.8), 9, ["warnings"]),
+        ("mse", (0.8, 0.5), 1.95, []),
+        ("mse", (0.5, 0.8), 1.95, ["notes"]),
+    ],
+)
+def test_a_gain_in_the_monitored_metric_drops_only_a_note(charter, tmp_path, monitor, scores, loss, expected):
+    charter = charter.model_copy(update={"training": charter.training.model_copy(update={"monitor": monitor})})
+    log = RoundLog(tmp_path, charter, charter.names()[0], plan=None, resume=None)
+    log.note(Evaluated(0, {"loss": 2, monitor: scores[0]}))
+    log.note(Evaluated(3, {"loss": loss, monitor: scores[1]}))
+    shown = participation_in(tmp_path).to_json()
+    assert [key for key in ("notes", "warnings") if "initial one" in str(shown[key])] == expected

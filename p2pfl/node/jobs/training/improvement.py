@@ -33,6 +33,16 @@ class _Losses(NamedTuple):
     initial: float | None = None
     last: float | None = None
     continues: bool = False
+    initial_score: float | None = None
+    last_score: float | None = None
+    """This member's own values of `training.monitor`, with the sign by which higher is better."""
+
+    @property
+    def has_better_score(self) -> bool:
+        if self.initial_score is None or self.last_score is None:
+            return False
+        scale = min(abs(self.initial_score), abs(1 - self.initial_score))  # An accuracy of 0.96 cannot gain 5 %.
+        return self.last_score > self.initial_score + LEAST_GAIN * scale
 
 
 def note_continued(run: Path) -> None:
@@ -42,14 +52,18 @@ def note_continued(run: Path) -> None:
 
 
 def note_loss(run: Path, charter: Charter, evaluated: Evaluated) -> None:
-    """Keep the loss if it is that of the initial or the last model."""
+    """Keep the loss and the monitored metric, if they are those of the initial or the last model."""
     loss = evaluated.metrics.get("loss")
     if loss is None or not charter.training.rounds:
         return
+    score = evaluated.metrics.get(charter.training.monitor or "")
+    if score is not None and charter.training.mode == "min":
+        score = -score
     if evaluated.rounds == 0:
-        _write(run, _Losses(initial=loss, continues=_read(run).continues or charter.continues is not None))
+        continues = _read(run).continues or charter.continues is not None
+        _write(run, _Losses(initial=loss, continues=continues, initial_score=score))
     elif evaluated.rounds >= charter.rounds:
-        _write(run, _read(run)._replace(last=loss))
+        _write(run, _read(run)._replace(last=loss, last_score=score))
 
 
 def no_improvement(run: Path, *, had_far_averages: bool) -> Remark | None:
@@ -58,7 +72,14 @@ def no_improvement(run: Path, *, had_far_averages: bool) -> Remark | None:
     A ruined classifier guesses, and so has about the loss of an untrained one. `had_far_averages`, whether averages
     went far beyond this member's own updates, tells it from one that has only learned little.
     """
-    initial, last, continues = _read(run)
+    losses = _read(run)
+    remark = _remark_on_loss(losses, had_far_averages=had_far_averages)
+    # A warning stays, because a ruined model may score a little better by chance.
+    return None if remark is not None and not remark.is_warning and losses.has_better_score else remark
+
+
+def _remark_on_loss(losses: _Losses, *, had_far_averages: bool) -> Remark | None:
+    initial, last = losses.initial, losses.last
     if initial is None or last is None or not math.isfinite(initial) or last < initial - LEAST_GAIN * abs(initial):
         return None
     change = f"this member's held-out loss went from {initial:.4g} to {last:.4g}"
@@ -66,8 +87,8 @@ def no_improvement(run: Path, *, had_far_averages: bool) -> Remark | None:
     if math.isnan(last) or last > initial + CLEAR_LOSS * abs(initial):
         may_be_honest = last <= initial + LARGE_LOSS * abs(initial) and not had_far_averages
         text = f"the model is worse than the initial one; {change}; {advice}"
-        return Remark(text, is_warning=continues or not may_be_honest)
-    if continues:
+        return Remark(text, is_warning=losses.continues or not may_be_honest)
+    if losses.continues:
         return None
     finding = f"the model is little or no better than the initial one; {change}"
     if had_far_averages:
