@@ -16,7 +16,7 @@ from types import MappingProxyType, TracebackType
 from typing import Any, Self
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.core.trace import Entry, Evaluated, RoundEnded, SharedEvaluated
+from p2pfl.core.trace import Entry, Evaluated, Event, RoundEnded, SharedEvaluated
 from p2pfl.node.disk.home import CONFIG_FILE, open_home
 from p2pfl.node.disk.run_files import PEERS_FOLDER
 from p2pfl.node.disk.tracefile import TRACE_FILE, TraceReader
@@ -183,6 +183,26 @@ def _missing(extra: str) -> InvalidConfig:
     return InvalidConfig(f"{extra} needs an extra, which is not installed; pip install 'p2pfl-mesh[{extra}]'")
 
 
+class _TrainingEnd:
+    """Ends the curves of a training with `training.monitor` at its last trained round.
+
+    Later rounds return to an earlier model, and after an early stop their numbers follow the planned rounds.
+    """
+
+    def __init__(self) -> None:
+        self._keeps_best = False
+        self._is_settling = False
+
+    def is_passed(self, event: Event) -> bool:
+        """Take a trace's next event, and return whether it lies beyond the curves."""
+        if isinstance(event, SharedEvaluated):
+            self._keeps_best |= event.is_best or event.ends_training
+            return False
+        if isinstance(event, RoundEnded):
+            self._is_settling = event.settling
+        return self._keeps_best and self._is_settling
+
+
 class Curves:
     """Reads the traces of a run as they grow, and logs the points in them. Call `close` at the end.
 
@@ -199,6 +219,7 @@ class Curves:
         if logger not in LOGGERS:
             raise InvalidConfig(f"there is no logger {logger!r}; take one of {', '.join(LOGGERS)}")
         self._readers = {name: TraceReader(trace) for name, trace in _traces_in(path).items()}
+        self._ends = {name: _TrainingEnd() for name in self._readers}
         self._exit_stack = ExitStack()
         self._loggers = {name: self._exit_stack.enter_context(LOGGERS[logger](folder, name)) for name in self._readers}
 
@@ -207,6 +228,8 @@ class Curves:
         count = 0
         for name, reader in self._readers.items():
             for entry in reader.read_new():
+                if self._ends[name].is_passed(entry.event):
+                    continue
                 for values, rounds in points_of(entry):
                     finite = {key: value for key, value in values.items() if math.isfinite(value)}
                     if finite:

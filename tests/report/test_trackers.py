@@ -1,13 +1,14 @@
 """Curves of peers reach each logger, and nothing leaves the machine."""
 
 import sqlite3
+from dataclasses import replace
 
 import pytest
 
 from p2pfl.cli import main
 from p2pfl.core.config import PeerConfig
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.core.trace import Entry, Evaluated, Note, RoundEnded
+from p2pfl.core.trace import Entry, Evaluated, Note, RoundEnded, SharedEvaluated
 from p2pfl.node.disk.home import create_home
 from p2pfl.node.disk.tracefile import TRACE_FILE, TraceWriter
 from p2pfl.report.trackers import CurveLogger, Curves, points_of
@@ -54,6 +55,17 @@ def test_points_are_followed(member, monkeypatch):
     assert (curves.send_new(), curves.send_new()) == (1, 0)
     curves.close()
     assert POINTS.pop("ant")[2:] == [(2, {"f1": 0.5}), "closed"]
+
+
+@pytest.mark.parametrize(("has_monitor", "last_step"), [(True, 1), (False, 31)])
+def test_the_return_to_the_best_model_is_no_step_of_a_curve(member, monkeypatch, has_monitor, last_step):
+    path, trace = member
+    monkeypatch.setattr("p2pfl.report.trackers.LOGGERS", {"list": Listing})
+    trace.write(SharedEvaluated(1, {"f1": 0.1}, ends_training=has_monitor))
+    trace.write(replace(ended(30, None), settling=True))
+    trace.write(Evaluated(31, {"f1": 0.25}))
+    Curves(path, "list", path).send_new()
+    assert max(step for step, _ in POINTS.pop("ant")) == last_step
 
 
 def test_rounds_without_local_steps_have_no_loss():

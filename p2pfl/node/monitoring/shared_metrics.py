@@ -8,6 +8,7 @@ from typing import Any
 import numpy as np
 
 from p2pfl.core.charter import Charter
+from p2pfl.core.terms import TrainingTerms
 from p2pfl.core.text import counted
 from p2pfl.node.disk.shared_values import FinalEvaluation, evaluations_in, final_evaluation
 
@@ -46,6 +47,26 @@ def evaluation_lines(charter: Charter, evaluation: FinalEvaluation | None) -> li
         return [NOT_MEASURED]
     which = "" if charter.is_evaluation else f", for the model after {counted(evaluation.rounds, 'round')}"
     return [f"over all {len(charter.members)} members{which}: {metrics_text(evaluation.results, means_of(charter))}"]
+
+
+def monitor_lines(training: TrainingTerms, run: Path) -> list[str]:
+    """Return whether `training.monitor` has stopped a finished training early, and which model it has kept."""
+    evaluations = evaluations_in(run)
+    best = max((each.rounds for each in evaluations if each.is_best), default=None)
+    if best is None:
+        return []
+    lines = []
+    last = evaluations[-1].rounds
+    without_gain = sum(each.rounds > best for each in evaluations)
+    if training.patience is not None and without_gain >= training.patience and last < training.rounds:
+        lines.append(
+            f"training stopped early after round {last} of {training.rounds}, because {training.monitor} did not "
+            f"improve in {counted(without_gain, 'evaluation')}"
+        )
+    final = final_evaluation(run)
+    if best and final is not None and final.rounds == best:  # Any other end has a warning.
+        lines.append(f"kept the model after round {best}, the best by {training.monitor} over all members")
+    return lines
 
 
 def evaluation_json(charter: Charter, evaluation: FinalEvaluation) -> dict[str, Any]:

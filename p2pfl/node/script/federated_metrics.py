@@ -29,7 +29,7 @@ def own_metrics_in(run: Path, training: TrainingTerms) -> Comparison | None:
         trained = min(end, training.rounds)
         return Comparison({"federated": until(curve, trained) | {trained: final}})
     trained = evaluations_in(run)[-1].rounds
-    curve = {best_round: final} | until(curve, trained)  # The trace lacks the last round of training.
+    curve = {best_round: final} | until(curve, trained)  # `evaluate_every` may have skipped that round.
     return Comparison({"federated": curve}, kept={"federated": final or curve[best_round]})
 
 

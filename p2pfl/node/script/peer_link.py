@@ -38,6 +38,7 @@ from p2pfl.node.jobs.training.script_messages import (
     unpacked,
 )
 from p2pfl.node.jobs.training.script_values import Values
+from p2pfl.node.monitoring.shared_metrics import monitor_lines
 from p2pfl.node.monitoring.status_file import progress_in
 from p2pfl.node.script.job_peer import JobPeer
 from p2pfl.node.script.peer_process import PeerProcess
@@ -324,7 +325,10 @@ class PeerLink:
         self._has_told_of_end = True
         if warning := model_warning(run):  # Such as that it is an earlier average, which the others do not have.
             warnings.warn(f"p2pfl.join: {warning}", stacklevel=3)  # points at the script's loop over the rounds
-        if self.terms().charter.training.patience is not None:
+        training = self.terms().charter.training
+        for line in monitor_lines(training, run):
+            sys.stderr.write(f"p2pfl.join: {line}\n")
+        if training.patience is not None:
             for note in read_warnings(run):  # why the loop has ended early, or a veto has prevented that
                 sys.stderr.write(f"p2pfl.join: {note}\n")
         participation = self._peer.participation() if isinstance(self._peer, JobPeer) else participation_in(run)

@@ -12,7 +12,9 @@ import pytest
 from safetensors.numpy import load_file, save_file
 
 import p2pfl
+from p2pfl.core import trace
 from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.terms import TrainingTerms
 from p2pfl.gossip.round.chunks import digest
 from p2pfl.gossip.sharing.history import Evaluation
 from p2pfl.gossip.sharing.named_sum import Withheld
@@ -23,12 +25,14 @@ from p2pfl.node.disk.run_files import AVERAGE_FILE, MODEL_FILE
 from p2pfl.node.disk.shared_values import FINAL, TOTALS, evaluations_in, final_evaluation, write_values
 from p2pfl.node.disk.state_file import checkpoint_path
 from p2pfl.node.disk.store import is_held
+from p2pfl.node.disk.tracefile import TRACE_FILE, TraceReader
 from p2pfl.node.jobs.training import shared_metrics
 from p2pfl.node.jobs.training.best_average import judge_fetched
 from p2pfl.node.jobs.training.ending import take_fetched
 from p2pfl.node.jobs.training.script_messages import Evaluated
 from p2pfl.node.jobs.training.shared_metrics import SharedMetrics
 from p2pfl.node.jobs.training.shared_statistics import SharedStatistics
+from p2pfl.node.monitoring.shared_metrics import monitor_lines
 from tests.living import Living, make_consortium
 
 STATISTICS = {"rows": {"type": "int64"}, "pairs": {"type": "int64", "shape": [1000, 1000]}}
@@ -56,6 +60,7 @@ def test_changed_statistics_are_never_sent(tmp_path):
 def restarted(tmp_path, monkeypatch):
     """Return what starts a peer's evaluator, with one personal value, and these values for the sum."""
     monkeypatch.setattr(shared_metrics, "link_of", lambda task: task.link)
+    monkeypatch.setattr(shared_metrics, "sum_timeout", lambda _: 0.0)
 
     def start(personal=0.0, **values):
         arrays = {name: np.array(value) for name, value in (values or {"examples": 10}).items()}
@@ -64,7 +69,7 @@ def restarted(tmp_path, monkeypatch):
         peer.plan.charter = bytes(32)
         peer.federation.charter.training = Mock(monitor="auc", mode="max", patience=None)
         peer.trainer.model_after = lambda average, mixed: np.append(average, np.float32(personal))
-        peer.trainer.steps.shared_values.return_value = Evaluated({}, values=arrays)
+        peer.trainer.steps.shared_values.return_value = Evaluated({"auc": 0.25}, values=arrays)
         peer.trainer.steps.pooled.return_value = {"auc": np.array(0.5)}
         return SharedMetrics(peer)
 
@@ -81,6 +86,34 @@ def complete(evaluator, rounds, is_best):
     stored = evaluator.store(Evaluation(rounds, rounds, digest(average), metrics, is_best, bytes([rounds]), average))
     evaluator._history.add(stored)
     evaluator.note(stored.event())
+
+
+def test_own_metrics_are_recorded_if_no_round_follows(restarted):
+    evaluator = restarted()
+    evaluator._history.patience = 1
+    complete(evaluator, 0, is_best=True)
+    assert evaluator.last_own_metrics(trace.SharedEvaluated(0, {})) is None
+    complete(evaluator, 1, is_best=False)
+    assert evaluator.last_own_metrics(trace.SharedEvaluated(1, {})) == trace.Evaluated(1, {"auc": 0.25})
+
+    evaluator = restarted()
+    evaluator.measure(2, AVERAGES[2], digest(AVERAGES[2]), is_last=True)
+    assert evaluator.last_own_metrics(trace.EvaluationCanceled(2, (), "absent")) == trace.Evaluated(2, {"auc": 0.25})
+
+
+def test_the_early_stop_and_the_kept_round_are_named(restarted, tmp_path):
+    def lines(rounds, patience):
+        training = TrainingTerms(rounds=rounds, monitor="auc", patience=patience)
+        return [line.split(",")[0] for line in monitor_lines(training, tmp_path)]
+
+    evaluator = restarted()
+    for rounds in range(3):
+        complete(evaluator, rounds, is_best=rounds < 2)
+    evaluator.end(AVERAGES[1], evaluator.evaluated_model(AVERAGES[1]))
+    assert lines(9, 1) == ["training stopped early after round 2 of 9", "kept the model after round 1"]
+    assert lines(2, 1) == lines(9, 2) == ["kept the model after round 1"]
+    evaluator.end(AVERAGES[2], np.append(AVERAGES[2], np.float32(0)))
+    assert lines(9, 2) == []
 
 
 def test_an_average_is_evaluated_once(restarted):
@@ -201,7 +234,12 @@ def test_real_peers_end_with_the_best_model_and_its_personal_layers_through_a_ki
         assert (result["rows"], result["pairs"], result["head"]) == (30, 3000, 2 * place)
         assert result["body"] == results[0]["body"] == pytest.approx(0.2, abs=1e-4)
         assert len(evaluations_in(sites.runs[place])) == 6
-    assert "'rows' is not what this member first gave" in capfd.readouterr().err
+    printed = capfd.readouterr().err
+    assert "'rows' is not what this member first gave" in printed
+    assert printed.count("stopped early after round") == printed.count("kept the model after round 2,") == 3
+    events = [entry.event for entry in TraceReader(sites.runs[0] / TRACE_FILE).read_new()]
+    traced = [event.rounds for event in events if isinstance(event, trace.Evaluated)]
+    assert traced.count(evaluations_in(sites.runs[0])[-1].rounds) == 1
     verify_fetching(open_home(sites.folders[2]))
 
 

@@ -264,8 +264,7 @@ class _Run:
             """Record an event of the machine."""
             if checks is not None:
                 checks.note_event(event)
-            if self.shared is not None:
-                self.shared.note(event)
+            self._note_shared(event)
             if isinstance(event, PeerFinished):
                 self.finished = event  # Recorded after the model is saved, so readers of the event find the model.
             elif isinstance(event, Refused):  # The machine knows a member by its id, and people by its name.
@@ -319,6 +318,12 @@ class _Run:
                 if self._has_trained_average():  # for `--unfinished`
                     save_average(peer, self.machine.last_average)
             raise
+
+    def _note_shared(self, event: Event) -> None:
+        if self.shared is not None:
+            self.shared.note(event)
+            if (own := self.shared.last_own_metrics(event)) is not None:
+                self.recorder.record(own)
 
     def _has_trained_average(self) -> bool:
         """Return whether this peer has adopted the average of a training round, or has caught up with one."""

@@ -14,7 +14,7 @@ from safetensors.torch import load_file
 from p2pfl.core.ids import PeerId
 from p2pfl.core.machine import Vector
 from p2pfl.core.text import counted
-from p2pfl.core.trace import EvaluationCanceled, Event, SharedEvaluated
+from p2pfl.core.trace import Evaluated, EvaluationCanceled, Event, SharedEvaluated
 from p2pfl.gossip.round.chunks import digest
 from p2pfl.gossip.sharing.history import Evaluation, History
 from p2pfl.gossip.sharing.machine import Sharing
@@ -85,6 +85,7 @@ class SharedMetrics:
         self._counts: dict[str, int] = {}
         """Their `example_counts`, also if withheld: a script may show only after a restart that it samples."""
         self._canceled: EvaluationCanceled | None = None
+        self._own: Evaluated | None = None
         self.chooses_model = training.monitor is not None or charter.is_evaluation
 
     def sharing(self) -> Sharing:
@@ -107,6 +108,7 @@ class SharedMetrics:
         if sent is not None and (sent.about["average"] == about["average"] or int(sent.about["rounds"]) > rounds):
             raise Withheld("it may have sent other values for this average before")
         answer = self._ask(partial(self._steps.shared_values, model, rounds))
+        self._own = Evaluated(rounds, answer.metrics)
         if answer.withheld:
             raise Withheld(answer.withheld)
         values = dict(answer.values)
@@ -165,6 +167,17 @@ class SharedMetrics:
         elif isinstance(event, EvaluationCanceled):
             self._canceled = event
             warn_script(self._peer.federation.task.task, event.text())
+
+    def last_own_metrics(self, event: Event) -> Evaluated | None:
+        """Return this member's metrics of the last average, if the event ends its evaluation under `training.monitor`.
+
+        No round begins with that average, and the run may end with another, so nothing else would record them.
+        """
+        own = self._own
+        if own is None or self._history.monitor is None or not isinstance(event, SharedEvaluated | EvaluationCanceled):
+            return None
+        is_last = self._measured.is_last or self._history.has_stopped
+        return own if is_last and own.rounds == event.rounds else None
 
     def close(self) -> bool:
         """Ask the script nothing further. Return whether a thread still waits for its answer."""
