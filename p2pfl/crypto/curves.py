@@ -90,7 +90,7 @@ def _sm2_times(scalar: int) -> Times:
 
 def _sm2_plus(left: bytes, right: bytes) -> bytes | None:
     total = sm2.decode_point(left) + sm2.decode_point(right)
-    return None if total == total.IDENTITY_ELEMENT else b"\x04" + sm2.coordinates(total)
+    return None if sm2.is_infinity(total) else b"\x04" + sm2.coordinates(total)
 
 
 _SECP256K1_GENERATOR = PublicKey.from_secret((1).to_bytes(32)).format(compressed=False)

@@ -1,6 +1,6 @@
 """The SM2 curve of the suite `gm`: keys, points, and the SM3 hash of a user and its key.
 
-Point arithmetic comes from `fastecdsa`, which computes on GMP integers, and is not constant time. GmSSL signs. Both
+Point arithmetic comes from `fastecdsa`, in version 2 or 4, and is not constant time. GmSSL signs. Both
 belong to the extra `gm` and are imported lazily. Neither is a certified module.
 """
 
@@ -92,9 +92,14 @@ def decode_point(public: bytes) -> Any:
         raise Malformed(f"an SM2 public key must have {PUBLIC_BYTES} bytes and begin with 04")
     x, y = (int.from_bytes(public[at : at + FIELD_BYTES], "big") for at in (1, 1 + FIELD_BYTES))
     # fastecdsa reduces coordinates modulo p. Without this check, one point would have several encodings.
-    if x >= _P or y >= _P or not curve().is_point_on_curve((x, y)):
+    if x >= _P or y >= _P or (x**3 + _A * x + _B - y**2) % _P != 0:
         raise Malformed("the SM2 public key is not a point of the curve")
     return library("fastecdsa.point").Point(x, y, curve())
+
+
+def is_infinity(point: Any) -> bool:
+    """Return whether a point is the group's identity, for which the versions of fastecdsa have no common name."""
+    return bool(point == curve().G * 0)
 
 
 def coordinates(point: Any) -> bytes:

@@ -16,6 +16,7 @@ from p2pfl.crypto.sm2 import (
     USER_ID,
     coordinates,
     decode_point,
+    is_infinity,
     private_scalar,
     public_point,
     sm3,
@@ -53,7 +54,7 @@ def exchange(static: int, ephemeral: int, initiator: Party, responder: Party, is
     t = (static + _reduced_x(ours.ephemeral) * ephemeral) % ORDER
     # Step A7: U = [h t](P + [x] R), where the cofactor h is 1.
     point = decode_point(theirs.static) + decode_point(theirs.ephemeral) * _reduced_x(theirs.ephemeral)
-    if t == 0 or point == point.IDENTITY_ELEMENT:
+    if t == 0 or is_infinity(point):
         raise Malformed("the SM2 key exchange gives the point at infinity")
     digests = [user_digest(party.static, party.user_id) for party in (initiator, responder)]
     return kdf(coordinates(point * t) + b"".join(digests), length)

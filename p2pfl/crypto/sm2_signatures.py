@@ -23,6 +23,7 @@ from p2pfl.crypto.sm2 import (
     USER_ID,
     curve,
     decode_point,
+    is_infinity,
     library,
     private_scalar,
     public_point,
@@ -138,5 +139,5 @@ def verify_bare_signature(public: bytes, message: bytes, signature: bytes, user_
     t = (r + s) % ORDER
     point = curve().G * s + key * t
     digest = int.from_bytes(sm3(user_digest(public, user_id) + message), "big")
-    if t == 0 or point == point.IDENTITY_ELEMENT or (digest + point.x) % ORDER != r:
+    if t == 0 or is_infinity(point) or (digest + point.x) % ORDER != r:
         raise BadSignature("the SM2 signature does not verify")
