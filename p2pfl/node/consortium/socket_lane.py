@@ -1,20 +1,18 @@
 """A Unix socket between a job's process and the standing peer. `job_transport.py` describes the protocol."""
 
 import json
-import os
 import socket
-from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager
 from dataclasses import dataclass
-from pathlib import Path
 from typing import Any
 
 import trio
 
-from p2pfl.core.errors import InvalidConfig, StreamReset
+from p2pfl.core.errors import StreamReset
 from p2pfl.core.ids import PeerId
 from p2pfl.node.consortium.ledger_file import LEDGER_FOLDER
 from p2pfl.node.disk.home import Home
+from p2pfl.node.disk.socket_paths import short_address
 from p2pfl.node.network.transport import Taker
 
 SOCKET_FILE = "peer.sock"
@@ -23,28 +21,12 @@ BUFFER_BYTES = 4 << 20
 READ_AHEAD = 16 * 1024
 """Shorter reads are served from a buffer of this size, so that a small message takes one system call."""
 MAX_REQUEST = 64 * 1024
-MAX_PATH = 100
-"""The longest path that is used as a socket's address, in bytes."""
 BROKEN = (OSError, trio.ClosedResourceError)
 
 
-@contextmanager
-def socket_address(home: Home) -> Iterator[str]:
-    """Give an address of the standing peer's socket. That of a Unix socket has at most 104 to 108 bytes.
-
-    A longer path is shortened through an open descriptor of its folder, which lasts as long as the context.
-    """
-    path = home.path / LEDGER_FOLDER / SOCKET_FILE
-    if len(os.fsencode(path)) <= MAX_PATH:
-        yield str(path)
-        return
-    if not Path("/proc/self/fd").is_dir():
-        raise InvalidConfig(f"{path}: is too long for a socket; run the command in the member's folder")
-    folder = os.open(path.parent, os.O_RDONLY)
-    try:
-        yield f"/proc/self/fd/{folder}/{SOCKET_FILE}"
-    finally:
-        os.close(folder)
+def socket_address(home: Home) -> AbstractContextManager[str]:
+    """Give an address of the standing peer's socket, which lasts as long as the context."""
+    return short_address(home.path / LEDGER_FOLDER / SOCKET_FILE)
 
 
 @dataclass

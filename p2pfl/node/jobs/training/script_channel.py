@@ -10,6 +10,7 @@ On the socket, a message is one zero byte, `_SIZES`, the JSON with the tensors' 
 carries the descriptor of any new shared memory.
 """
 
+import errno
 import json
 import mmap
 import os
@@ -18,8 +19,8 @@ import socket
 import struct
 import tempfile
 import weakref
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager, suppress
+from collections.abc import Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -28,6 +29,7 @@ import numpy as np
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.learning.raw_tensor import RawTensor
 from p2pfl.node.disk.run_files import SOCKET_FILE
+from p2pfl.node.disk.socket_paths import short_address
 
 _ALIGNMENT = 64
 """In bytes. Each tensor starts at a multiple of it."""
@@ -41,8 +43,6 @@ MAX_MESSAGE = 1 << 37
 """In bytes: a model of 8 billion parameters with the state of Adam."""
 MAX_SAME_KEYS = 64
 """The most values that a script may require to be equal at all members, with `p2pfl.join(same=...)`."""
-_MAX_ADDRESS = 100
-"""Addresses of Unix sockets have at most 104 bytes on macOS, and 108 on Linux."""
 _SIZES = struct.Struct("<QQ")
 """The number of bytes of a message's JSON, and of its `kept`."""
 _NO_SIGNAL = getattr(socket, "MSG_NOSIGNAL", 0)
@@ -136,7 +136,7 @@ def listen(folder: Path) -> socket.socket:
     listener = socket.socket(socket.AF_UNIX)
     try:
         (folder / SOCKET_FILE).unlink(missing_ok=True)
-        with _address(folder) as address:
+        with short_address(folder / SOCKET_FILE) as address:
             listener.bind(address)
         (folder / SOCKET_FILE).chmod(0o600)  # before anybody can connect: whoever does gets the model
         listener.listen()
@@ -149,29 +149,27 @@ def listen(folder: Path) -> socket.socket:
 
 
 def connect(folder: Path) -> Channel | None:
-    """Connect to the peer of a run folder; None if none listens."""
+    """Connect to the peer of a run folder; None if none listens.
+
+    Raises:
+        InvalidConfig: the socket is out of reach, and waiting would not help.
+    """
+    path = folder / SOCKET_FILE
     connection = socket.socket(socket.AF_UNIX)
     try:
-        with _address(folder) as address:
+        with short_address(path) as address:
             connection.connect(address)
-    except OSError:
+    except OSError as error:
         connection.close()
-        return None
+        is_absent = isinstance(error, FileNotFoundError | ConnectionError) or error.errno == errno.ENOTSOCK
+        is_busy = isinstance(error, BlockingIOError | TimeoutError)
+        if is_absent or is_busy:
+            return None
+        advice = "take a short path on a local disk"
+        if isinstance(error, PermissionError):
+            advice = "run the script and the peer as the same user"
+        raise InvalidConfig(f"{path}: cannot reach this socket: {error.strerror}; {advice}") from error
     return Channel(connection)
-
-
-@contextmanager
-def _address(folder: Path) -> Iterator[str]:
-    """Yield the socket's address. On Linux, an open folder gives a long path a short name."""
-    path = str(folder / SOCKET_FILE)
-    if len(os.fsencode(path)) <= _MAX_ADDRESS or not Path("/proc/self/fd").is_dir():
-        yield path
-        return
-    descriptor = os.open(folder, os.O_RDONLY)
-    try:
-        yield f"/proc/self/fd/{descriptor}/{SOCKET_FILE}"
-    finally:
-        os.close(descriptor)
 
 
 def _layout_of(tensors: Mapping[str, RawTensor]) -> tuple[Layout, int]:
