@@ -27,6 +27,7 @@ from p2pfl.demo.signals import interrupted_by_signals
 from p2pfl.demo.trial.attendance import attendance_in
 from p2pfl.demo.trial.copies import Copy, Record
 from p2pfl.demo.trial.gossip import Gossip, distances_of
+from p2pfl.demo.trial.gpus import visible_gpus, with_gpu
 from p2pfl.demo.trial.peers import create_peers, launcher_of
 from p2pfl.demo.trial.privacy import WITHOUT_NOISE, WITHOUT_NOISE_FOLDER, privacy_notes
 from p2pfl.demo.trial.results import (
@@ -92,6 +93,7 @@ class Trial:
         self._omits_noise = False
         self._environment = dict(os.environ)  # before the peers' launcher changes it
         self._cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+        self._gpus = visible_gpus(self._environment)
         self._cleanup = ExitStack()
         self._copies: list[Copy] = []
         self._launcher: Launcher | None = None
@@ -260,7 +262,8 @@ class Trial:
             "PYTHONUNBUFFERED": "1",
             "MPLBACKEND": "agg",  # `pyplot.show` would wait for the user in each copy.
         }
-        copy = Copy(role, command_for(settings.script, settings.arguments_of(site)), defaults | self._environment)
+        environment = with_gpu(defaults | self._environment, self._gpus, len(self._copies))
+        copy = Copy(role, command_for(settings.script, settings.arguments_of(site)), environment)
         self._cleanup.callback(copy.stop)
         self._copies.append(copy)
         self._wait_until(lambda: bool(copy.record.gates))
