@@ -4,12 +4,14 @@ import platform
 import stat
 from collections.abc import Iterator
 from importlib import metadata
+from importlib.util import find_spec
 from pathlib import Path
 
 from p2pfl.core.charter import BaseCharter, Charter
 from p2pfl.core.errors import InvalidConfig, problem_and_advice
 from p2pfl.core.extras import TORCH
 from p2pfl.core.text import quoted
+from p2pfl.crypto import loops
 from p2pfl.crypto.charter.signing import charter_faults, member_faults
 from p2pfl.crypto.identity import Identity
 from p2pfl.crypto.suite import SUITES, suite
@@ -25,7 +27,7 @@ from p2pfl.node.monitoring.status import lost_key, shortest, what_others_see
 
 
 def version_findings(environment: Environment) -> Iterator[Finding]:
-    """Check that the installed libp2p is the tested version."""
+    """Check that the installed libp2p is the tested version, and say if the compiled loops are missing."""
     versions = ", ".join(map(_version_of, ("libp2p", "torch", "cryptography")))
     try:
         guard.verify_version()
@@ -33,7 +35,17 @@ def version_findings(environment: Environment) -> Iterator[Finding]:
         yield failed("versions", error)
     else:
         what = f"p2pfl {environment.release}, Python {platform.python_version()}, {versions}"
-        yield Finding("versions", Level.OK, what)
+        todo = ""
+        if loops.compiled() is None:
+            what += "; without the compiled loops, which would about halve the CPU time of masks and checksums"
+            todo = _how_to_get_loops()
+        yield Finding("versions", Level.OK, what, todo)
+
+
+def _how_to_get_loops() -> str:
+    if find_spec("p2pfl.crypto._loops") is None:
+        return "for large models, install a C compiler and Python's headers, and then p2pfl anew"
+    return "those that were built do not load: install p2pfl anew, unless this is an x86 processor without AVX2"
 
 
 def _version_of(library: str) -> str:
