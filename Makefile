@@ -20,7 +20,7 @@
 PYTHON ?= python3
 VENV ?= .venv
 BIN := $(VENV)/bin
-# PyTorch's build: cpu, default (with CUDA on Linux), or auto, which is cpu unless there is an NVIDIA GPU.
+# PyTorch's build: cpu, default (with CUDA on Linux), one for a CUDA such as cu126, or auto, which suits this machine.
 TORCH ?= auto
 # Marks an environment with the tools for development.
 STAMP := $(VENV)/.installed
@@ -34,26 +34,31 @@ export PIP_DISABLE_PIP_VERSION_CHECK = 1
 .DEFAULT_GOAL := demo
 
 define install_editable
-@sh tools/system-packages.sh $(PYTHON)
-test -x $(BIN)/pip -a -x $(BIN)/python || $(PYTHON) -m venv $(VENV)
+@sh tools/create-venv.sh $(PYTHON) $(VENV)
 @$(BIN)/python tools/install.py --torch $(TORCH) --editable '$(1)'
 @$(BIN)/python -m pip install --quiet --no-deps --constraint constraints.txt --only-binary :all: gmssl-pyx 2>/dev/null || \
     echo "no wheel of gmssl-pyx for this machine: the suite gm is left out, and its tests are skipped"
 endef
 # Some packages have files for other versions of Python, which do not compile.
 COMPILE = $(BIN)/python -W ignore -m compileall -qq -j 0 $(VENV)/lib || true
+GPU_CHECK = @$(BIN)/python tools/gpu_check.py
+# `make install` checks at its own end, also if there was nothing to install.
+FIRST_GPU_CHECK = $(if $(filter install,$(MAKECMDGOALS)),,$(GPU_CHECK))
 
 $(PLAIN_STAMP): $(INSTALLED_FROM)
 	$(call install_editable,.)
+	$(FIRST_GPU_CHECK)
 	@touch $@
 
 $(STAMP): $(INSTALLED_FROM)
 	$(call install_editable,.[dev])
 	$(COMPILE)
+	$(FIRST_GPU_CHECK)
 	@touch $@
 
 install: $(EITHER_STAMP)
 	$(COMPILE)
+	$(GPU_CHECK)
 
 venv: $(STAMP)
 
@@ -71,7 +76,7 @@ docs: docs-packages
 
 # Only what the extra `docs` names: pip would install all of p2pfl's own requirements with it.
 docs-packages:
-	@test -x $(BIN)/pip || $(PYTHON) -m venv $(VENV)
+	@sh tools/create-venv.sh $(PYTHON) $(VENV)
 	@$(BIN)/python -m pip install --quiet --constraint constraints.txt $$($(BIN)/python -c \
 	    'import tomllib; print(*tomllib.load(open("pyproject.toml", "rb"))["project"]["optional-dependencies"]["docs"])')
 

@@ -1,10 +1,12 @@
 """Installs packages into the environment that runs this file, in the versions of constraints.txt.
 
-Usage: python tools/install.py [--torch auto|cpu|default] ARGUMENTS OF PIP INSTALL
+Usage: python tools/install.py [--torch auto|cpu|default|cuNNN] ARGUMENTS OF PIP INSTALL
 PyTorch comes first, because its default build for Linux brings gigabytes of CUDA. No bytecode is compiled.
 """
 
 import argparse
+import base64
+import hashlib
 import os
 import re
 import shlex
@@ -18,6 +20,8 @@ CONSTRAINTS = Path(__file__).resolve().parents[1] / "constraints.txt"
 PYTHON = sys.executable
 PIP = (PYTHON, "-m", "pip", "install", "--quiet", "--no-compile")
 UV = (PYTHON, "-m", "uv", "pip", "install", "--quiet", "--python", PYTHON)
+FASTECDSA = "4.0.0"
+"""A version with wheels. It is not in constraints.txt, which must also suit a libp2p that has its pin."""
 _OWN_SOURCE = re.compile(r"^[^=]*\.(index-url|no-index|proxy)=", re.MULTILINE)
 """Lines of `pip config list` that say where packages must come from. uv does not read pip's settings."""
 
@@ -25,20 +29,56 @@ _OWN_SOURCE = re.compile(r"^[^=]*\.(index-url|no-index|proxy)=", re.MULTILINE)
 def install(arguments: list[str], torch_build: str) -> bool:
     """Install PyTorch, and then what these arguments of `pip install` name; return whether that worked."""
     has_uv = is_installed("uv") or succeeds(*PIP, pinned("uv"), may_fail=True)
-    if not is_installed("torch") and not install_torch(torch_build, has_uv):
-        return False
-    arguments = ["--constraint", os.path.relpath(CONSTRAINTS), *arguments]
     may_use_uv = has_uv and not _OWN_SOURCE.search(output_of(PYTHON, "-m", "pip", "config", "list"))
+    if not is_installed("torch") and not install_torch(torch_build, has_uv, may_use_uv):
+        return False
+    if not succeeds(*PIP, "--no-deps", "--only-binary", "fastecdsa", pinned("libp2p"), f"fastecdsa=={FASTECDSA}"):
+        return False
+    widen_fastecdsa_pin(metadata.distribution("libp2p"))
+    arguments = ["--constraint", os.path.relpath(CONSTRAINTS), *arguments]
     if may_use_uv and succeeds(*UV, *arguments, may_fail=True):
         return True
     return succeeds(*PIP, *arguments)
 
 
-def install_torch(build: str, has_uv: bool) -> bool:
+def widen_fastecdsa_pin(libp2p: metadata.Distribution) -> None:
+    """Let the installed libp2p accept `FASTECDSA`.
+
+    libp2p pins a version that needs a compiler and GMP, for the handshake secio, which p2pfl does not use. An override
+    would last for one call of uv: the next `pip install` of an extra would try to build the pinned version.
+    """
+    path = next(Path(file.locate()) for file in libp2p.files or () if file.match("*.dist-info/METADATA"))
+    old = path.read_bytes()
+    new = re.sub(rb"(?m)^(Requires-Dist: fastecdsa)==([\d.]+)", rb"\1>=\2,<=" + FASTECDSA.encode(), old)
+    record = path.with_name("RECORD")
+    replace_file(record, record.read_bytes().replace(record_entry(old), record_entry(new)))
+    replace_file(path, new)
+
+
+def record_entry(content: bytes) -> bytes:
+    """Return a file's hash and size, as a package's RECORD lists them."""
+    digest = base64.urlsafe_b64encode(hashlib.sha256(content).digest()).rstrip(b"=")
+    return b"sha256=%s,%d" % (digest, len(content))
+
+
+def replace_file(path: Path, content: bytes) -> None:
+    """Put a new file in place. The old one may be a hard link into uv's cache, which other environments share."""
+    new = path.with_suffix(".new")
+    new.write_bytes(content)
+    new.replace(path)
+
+
+def install_torch(build: str, has_uv: bool, may_use_uv: bool) -> bool:
     """Install PyTorch without its requirements; return whether that worked."""
     torch = pinned("torch")
-    wants_cpu = build == "cpu" or (build == "auto" and not has_gpu())
-    if wants_cpu and sys.platform == "linux":  # Macs have only one build.
+    if build.startswith("cu"):
+        is_in_own_sources = succeeds(*PIP, "--no-deps", f"{torch}+{build}", may_fail=True)
+        return is_in_own_sources or succeeds(*UV, "--no-deps", "--torch-backend", build, torch)
+    if build == "auto" and has_gpu():
+        # The default build needs a recent driver. uv chooses one for the driver that is here.
+        if may_use_uv and succeeds(*UV, "--no-deps", "--torch-backend", "auto", torch, may_fail=True):
+            return True
+    elif build != "default" and sys.platform == "linux":  # Macs have only one build.
         # pip's own sources come first: a mirror, or a folder of wheels.
         if succeeds(*PIP, "--no-deps", f"{torch}+cpu", may_fail=True):
             return True
@@ -85,6 +125,8 @@ def output_of(*command: str) -> str:
 
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__, allow_abbrev=False)
-    parser.add_argument("--torch", choices=("auto", "cpu", "default"), default="auto", help="auto: cpu without a GPU")
+    parser.add_argument("--torch", default="auto", help="auto: cpu without a GPU")
     options, for_pip = parser.parse_known_args()
+    if not re.fullmatch(r"auto|cpu|default|cu\d+", options.torch):
+        sys.exit(f"error: {options.torch} is no build of PyTorch; set TORCH to auto, cpu, default or one such as cu126")
     sys.exit(0 if install(for_pip, options.torch) else 1)

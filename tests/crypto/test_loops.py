@@ -1,6 +1,9 @@
 """The compiled loops give what numpy gives, and refuse arrays that do not fit."""
 
+import os
 import platform
+import subprocess
+import sysconfig
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
@@ -40,6 +43,10 @@ def test_an_installation_on_linux_has_the_loops() -> None:
     is_installed = any(Path(__file__).parents[2].glob("*.egg-info"))
     if not is_installed or platform.system() != "Linux" or "avx2" not in Path("/proc/cpuinfo").read_text():
         pytest.skip("needs this folder installed, on Linux with AVX2")
+    compiler = os.environ.get("CC", sysconfig.get_config_var("CC"))
+    probe = f"echo '#include <Python.h>' | {compiler} -E -I'{sysconfig.get_path('include')}' -"
+    if subprocess.run(["/bin/sh", "-c", probe], capture_output=True, check=False).returncode:
+        pytest.skip("needs a C compiler and Python's headers")
     assert loops.compiled() is not None, "see what `python setup.py build_ext --inplace` says"
 
 

@@ -45,7 +45,7 @@ def installed(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathF
         run(*pip, "wheel", "--quiet", "--no-deps", source, folder=made)
         (package,) = made.glob("*.whl")
     else:
-        package = f"p2pfl-mesh @ git+file://localhost{source}"
+        package = f"git+file://{source}"
     run(*pip, "install", "--quiet", "--no-deps", package, folder=made)
     shutil.rmtree(source)
     (site,) = environment.glob("lib/python*/site-packages")
@@ -71,9 +71,9 @@ def test_every_file_that_a_page_links_to_is_there(installed: Path) -> None:
 
 
 @pytest.mark.timeout(900)
-def test_the_tutorial_runs(installed: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("page", ["quickstart.md", "reference/consortium.md#A consortium on one machine"])
+def test_the_tutorial_runs(installed: Path, page: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("PYTHONPATH", raising=False)
-    page = "reference/consortium.md#A consortium on one machine"
     follow_page(page, tmp_path, manual=installed / "share/doc/p2pfl", programs=installed / "bin")
 
 
