@@ -113,11 +113,14 @@ def test_the_lines_for_fedprox_pull_toward_the_start_of_each_round():
 
 
 @pytest.mark.long
-@pytest.mark.timeout(900)
+@pytest.mark.timeout(1800)
 def test_the_script_of_the_readme_gains_from_federating(tmp_path):
     follow_with_script("../README.md", tmp_path)
-    accuracy = accuracies_of(tmp_path / "runs/trial")
-    assert accuracy["federated"] > accuracy["local-only"] + 0.15
+    for trial in ("runs/trial", "ring"):
+        accuracy = accuracies_of(tmp_path / trial)
+        assert accuracy["federated"] > accuracy["local-only"] + 0.15, trial
+    graph = json.loads((tmp_path / "ring/comparison.json").read_text())["graph"]
+    assert len(graph["edges"]) == 6
 
 
 @pytest.mark.long
