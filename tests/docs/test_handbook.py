@@ -63,8 +63,8 @@ def test_four_organizations_deploy_a_consortium_and_operate_it(tmp_path: Path) -
 
 @pytest.mark.long
 @pytest.mark.timeout(900)
-def test_four_organizations_run_a_single_training(tmp_path: Path) -> None:
-    sections = (text_of(f"{REFERENCE}#{heading}") for heading in ("A single training job", "Offline signing"))
+def test_four_organizations_run_the_charters_own_training(tmp_path: Path) -> None:
+    sections = (text_of(f"{REFERENCE}#{heading}") for heading in ("The charter's own training", "Offline signing"))
     for name, printed in follow(tmp_path, *sections).items():
         assert "version 2 is in force, with bank-a, bank-b, bank-c, bank-d" in printed, name
 
