@@ -27,7 +27,7 @@ RUN_BY = {
     "evaluate.md": "docs/test_main_path.py",
 }
 """The test that runs a page's blocks. test_handbook.py accounts for deploy.md, which needs several members."""
-SYSTEM_PACKAGES = ("sudo apt-get install ", "xcode-select --install; brew install ")
+SYSTEM_PACKAGES = ("sudo apt-get install ", "xcode-select --install; brew install ", "export CFLAGS=")
 TERMS = (
     "federated learning", "peer-to-peer", "secure aggregation", "differential privacy", "gossip", "libp2p", "fedavg",
     "private set intersection",
