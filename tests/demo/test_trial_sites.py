@@ -56,6 +56,11 @@ def test_a_site_whose_metric_cannot_choose_a_round_is_named():
     assert site_doubts(local, None) == []
 
 
+def test_the_best_value_is_no_worse_than_the_kept_one():
+    means = Comparison({"local-only": {1: {"auc": 0.7}}}, kept={"local-only": {"auc": 0.8}})
+    assert means.best("local-only", "auc") == 0.8
+
+
 def test_the_report_has_each_site_and_the_shared_metrics(tmp_path):
     curve = {rounds: {"auc": auc, "examples": 9} for rounds, auc in enumerate((0.5, 0.8, 0.7))}
     site = local_only(curve, best_round=1).beside(Comparison({"federated": curve}))

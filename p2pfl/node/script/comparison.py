@@ -60,6 +60,8 @@ class Comparison:
     def best(self, row: str, metric: str) -> float | None:
         """Return the best value after any round; None if the metric's name does not say which way is better."""
         values = [value for rounds, value in self.series(row, metric).items() if rounds and math.isfinite(value)]
+        if math.isfinite(kept := self.kept.get(row, {}).get(metric, math.nan)):
+            values.append(kept)  # Baselines keep different rounds, so their mean can beat that of each round.
         if is_best_when_low(metric):
             return min(values, default=None)
         return max(values, default=None) if _HIGHER_IS_BETTER.search(metric.lower()) else None
