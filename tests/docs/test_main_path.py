@@ -28,6 +28,7 @@ RUN_BY = {
 }
 """The test that runs a page's blocks. test_handbook.py accounts for deploy.md, which needs several members."""
 SYSTEM_PACKAGES = ("sudo apt-get install ", "xcode-select --install; brew install ", "export CFLAGS=")
+NEED_A_GPU = ("make clean install TORCH=cu", ".venv/bin/python tools/gpu_check.py")
 TERMS = (
     "federated learning", "peer-to-peer", "secure aggregation", "differential privacy", "gossip", "libp2p", "fedavg",
     "private set intersection",
@@ -63,7 +64,9 @@ def test_no_block_has_commands_that_nothing_runs(page):
     text = text_of(page)
     for block in blocks_of(text):
         if block.language == "console":
-            assert all(line.startswith(SYSTEM_PACKAGES) for line in block.text.splitlines()), f"line {block.line}"
+            assert all(line.startswith(SYSTEM_PACKAGES + NEED_A_GPU) for line in block.text.splitlines()), (
+                f"line {block.line}"
+            )
         else:
             assert block.language in ("sh", "python", "text", "diff"), f"line {block.line}"
             assert RUN_BY[page], f"line {block.line}: no test runs this page"
