@@ -47,5 +47,7 @@ def sharing_hints(charter: Charter, first: Record) -> list[str]:
         how = "add --share-metrics"
     else:
         how = "follow the job with an evaluation: propose --continue JOB --rounds 0 --like TRIAL"
-    obstacle = f"; but {first.withheld}" if first.withheld else ""
-    return [f"each member will see only its own metrics; for exact ones over all sites, {how}{obstacle}"]
+    hints = [f"each member will see only its own metrics; for exact ones over all sites, {how}"]
+    if first.withheld:
+        hints.append(f"before that, change the script: {first.withheld.removeprefix('p2pfl.join: ')}")
+    return hints
