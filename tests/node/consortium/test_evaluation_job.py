@@ -57,7 +57,7 @@ def test_a_fourth_member_evaluates_the_model_with_its_totals(tmp_path, p2pfl):
         evaluation = bank.propose(continues=training, like=trial, training={"rounds": 0}, tell=print)
         for job in run_scripts(banks, evaluation, script, "sums"):
             assert job.shared_metrics()["final"]["metrics"] == pytest.approx({"weight": 1.5, "rows": 3, "count": 6})
-        assert ["rows (mean)", 3, 4] in of_training(job, job.finished()).tables[0].rows
+        assert ["rows (mean)", pytest.approx(3), 4] in of_training(job, job.finished()).tables[0].rows
         exported = tmp_path / "model.safetensors"
         assert "over all 4 members: count 6 (mean)" in p2pfl("export", banks.folders["bank-d"], exported)
         np.testing.assert_equal(load_file(tmp_path / "model.totals.safetensors"), {"count": 6})
