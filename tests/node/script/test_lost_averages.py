@@ -8,6 +8,7 @@ import torch._dynamo  # The first optimizer would load it, for two seconds.
 from torch import nn
 
 import p2pfl
+from p2pfl.node.script.sharing.returned import Returned
 from tests.node.script.stand_in import StandIn
 
 INPUTS = torch.linspace(-1, 1, 64).reshape(16, 4).cos()
@@ -149,6 +150,4 @@ def test_a_wrapper_that_adds_a_prefix_does_not_matter(in_script, in_charter):
 
 
 def test_a_metric_may_be_a_list_of_one_number():
-    model = network()
-    with StandIn(model, 0).as_peer(), p2pfl.join("bank", model, evaluate=lambda _: {"loss": [0.5]}) as federation:
-        assert federation._metrics() == {"loss": 0.5}
+    assert Returned({"loss": [0.5]}, ranks=None).local == {"loss": 0.5}
