@@ -103,6 +103,11 @@ def test_each_run_of_a_sweep_has_its_own_engine_and_noise():
     assert charter_of(short, 10, 1, 0).privacy.examples.noise < charter_of(long, 10, 1, 0).privacy.examples.noise
 
 
+def test_a_scenario_refuses_the_monitor_of_scripts():
+    with pytest.raises(InvalidConfig, match="needs a script's shared metrics"):
+        scenario({"training.monitor": "loss"})
+
+
 def test_no_limit_for_training_is_kept():
     assert charter_of(scenario({"deadlines.training": 0.0}), 10, 1, 0).deadlines.training is None
 

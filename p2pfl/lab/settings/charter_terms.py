@@ -38,6 +38,9 @@ NOT_SIMULATED: Mapping[str, str] = {
     "task": "[data] names the task; a table's columns are drafted from data.settings.path",
     "model": "the task and the seed give the initial model",
     "contributions": "they are measured after the training, and need the consortium's ledger",
+    "shared": "only scripts share statistics and metrics",
+    "training.monitor": "it needs a script's shared metrics",
+    "training.monitor_mode": "it belongs to training.monitor",
     "averaging.defense": "defense.rule says it",
     "security": "ciphers change no model; [cost] has no time for computing them",
 }

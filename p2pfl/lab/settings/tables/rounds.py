@@ -65,6 +65,12 @@ class Training(TrainingTerms):
         # This switches off the base class's validator of the same name, which allows only algorithms of real peers.
         return stored_algorithm(name)
 
+    @field_validator("monitor", "monitor_mode")
+    @classmethod
+    def _refuse_monitor(cls, value: str | None) -> None:
+        if value is not None:
+            raise ValueError("needs a script's shared metrics; a scenario stops early with training.patience alone")
+
     @field_validator("schedule")
     @classmethod
     def _is_known(cls, name: str) -> str:
