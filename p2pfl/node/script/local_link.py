@@ -23,7 +23,7 @@ from p2pfl.node.jobs.training.script_messages import (
 from p2pfl.node.jobs.training.script_values import Values, metrics_fault
 from p2pfl.node.script.peer_link import Load, Terms
 from p2pfl.node.script.privacy.rules import statistics_for
-from p2pfl.node.script.sharing.zeros import check_zeros
+from p2pfl.node.script.zero_statistics import check_zeros
 
 
 @dataclass(frozen=True)

@@ -44,8 +44,8 @@ from p2pfl.node.script.job_peer import JobPeer
 from p2pfl.node.script.peer_process import PeerProcess
 from p2pfl.node.script.privacy.rules import statistics_for
 from p2pfl.node.script.role import own_role
-from p2pfl.node.script.sharing.zeros import check_zeros
 from p2pfl.node.script.warning import warn
+from p2pfl.node.script.zero_statistics import check_zeros
 
 LOCK_FILE = "script.lock"
 """The file in the member's run folder that a script locks, so that no second script trains at the same time."""

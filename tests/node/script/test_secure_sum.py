@@ -25,7 +25,7 @@ from p2pfl.node.jobs.training.script_values import checked_statistics, describe_
 from p2pfl.node.script.peer_link import PeerLink
 from p2pfl.node.script.ranks.link import RanksLink
 from p2pfl.node.script.ranks.meeting import connected_ranks
-from p2pfl.node.script.sharing.zeros import CONSENT_FILE, check_zeros
+from p2pfl.node.script.zero_statistics import CONSENT_FILE, check_zeros
 from tests.node.script.pooling_peer import Pooling
 
 
