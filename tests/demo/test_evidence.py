@@ -88,6 +88,7 @@ def test_times_and_bursts_are_those_of_the_pieces() -> None:
 
 def test_the_commonest_large_size_is_the_update_s() -> None:
     assert commonest([30, 30, 30, 100, 99, 100, 30]) == (100, 2)
+    assert commonest([19400, 19400, 19401, 15000]) == (19400, 3)
     assert commonest([]) == (0, 0)
     assert median_interval([1.0, 2.0, 4.0, 5.0]) == 1.0
     assert median_interval([1.0]) is None

@@ -237,13 +237,14 @@ def bursts(pieces: Iterable[Piece], sender: Side) -> list[Burst]:
 def commonest(sizes: Sequence[int]) -> tuple[int, int]:
     """Return the most frequent size and how often it occurs, among the sizes of at least half the largest.
 
-    If several sizes are equally frequent, the largest of them is returned.
+    If several sizes are equally frequent, the largest of them is returned. Sizes within a thousandth of it are counted
+    too, because the headers of updates differ by a few bytes.
     """
     counts = Counter(size for size in sizes if 2 * size >= max(sizes))
     if not counts:
         return 0, 0
     commonest_size = max(counts, key=lambda size: (counts[size], size))
-    return commonest_size, counts[commonest_size]
+    return commonest_size, sum(1000 * abs(size - commonest_size) <= commonest_size for size in sizes)
 
 
 def median_interval(times: Sequence[float]) -> float | None:

@@ -156,4 +156,4 @@ def _volume(sent: Sent) -> str:
     records = f" and {sent.records} records, whose lengths are readable" if sent.records else ""
     pace = f", {1000 * sent.interval:.1f} ms apart (median)" if sent.interval is not None else ""
     volume = f"{sent.peer} sends {size_text(sent.bytes)} in {sent.bursts} bursts{records}"
-    return f"{volume}; {count} large ones of {size} bytes{pace}"
+    return f"{volume}; {count} large ones of about {size} bytes{pace}"
