@@ -451,10 +451,13 @@ def test_statistics_and_metrics_pass_the_link(pipes, model):
 def test_private_steps_stay_paid_through_a_lost_connection(pipes, tmp_path, monkeypatch):
     peer = Paying(make_members(tmp_path)[2], monkeypatch)
     pipes.opener = lambda job: peer_link.open_link(peer.folder, job)
+    original = peer_link.PeerLink.exchange
 
-    def cut_once(*_):
-        if len(peer.computed) == 2:
-            pipes.cut()
+    def lose_the_first_update(self, answer, load):
+        if isinstance(answer, Trained) and pipes.connections == 1:
+            raise ConnectionError
+        return original(self, answer, load)
 
-    peer.script(cut_once, persons=range(40), evaluate=lambda _: {"loss": math.nan})
+    monkeypatch.setattr(peer_link.PeerLink, "exchange", lose_the_first_update)
+    peer.script(persons=range(40), evaluate=lambda _: {"loss": math.nan})
     assert peer.computed == [2, 2, 6, 6], "the repeated request is paid, and gets the first answer"
