@@ -43,7 +43,7 @@ def propose(
 
     remaining_rounds = rounds_left(home)  # None if the charter has no training
     if remaining_rounds is None and rounds is not None:
-        raise InvalidConfig("--rounds: this consortium has no training job of its own; propose one with p2pfl propose")
+        raise InvalidConfig("--rounds: this charter has no training of its own; propose a job with p2pfl propose")
     draft = draft_change(home, remaining_rounds if rounds is None else rounds, invite, without)
     _verify_settable(changes)
     drafts = Drafts(home)

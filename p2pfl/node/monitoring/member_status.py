@@ -26,7 +26,7 @@ class CharterStatus:
         unsigned: the members without one.
         faults: why it is not in force, one line each.
         protection: `averaging.protection`; 1 for the protections of the first release.
-        has_task: whether it has a training job of its own.
+        has_task: whether it has a training of its own.
         others_see: a warning if another member can see what this one sends; else empty.
     """
 

@@ -45,7 +45,7 @@ class PeerProcess:
         charter = load_any_charter(self.home().charter_path)
         if not isinstance(charter, Charter):
             raise InvalidConfig(
-                f"{folder}: its charter has no training job of its own; name a job: p2pfl.join(..., job=ID)"
+                f"{folder}: its charter has no training of its own; name a job: p2pfl.join(..., job=ID)"
             )
         if charter.task.source != "script" and Consortium(self._folder).peer.is_serving:
             raise InvalidConfig(f"{folder}: p2pfl serve trains this charter's task itself; stop it, or name a job")
