@@ -5,6 +5,7 @@ import os
 import shutil
 import signal
 import sys
+import zlib
 from functools import cache
 
 import pytest
@@ -60,6 +61,22 @@ def pytest_runtest_teardown():
     """End the watch for local weights, which lasts as long as a script's process."""
     if module := sys.modules.get("p2pfl.node.script.mistakes.local_weights"):
         module.LocalWeights.watching = None
+
+
+def _seed_torch(name):
+    if torch := sys.modules.get("torch"):
+        torch.default_generator.manual_seed(zlib.crc32(name.encode()))
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _seed_for_module(request):
+    _seed_torch(request.node.nodeid)
+
+
+@pytest.fixture(autouse=True)
+def _seed_for_test(request):
+    """Give a test's models the same initial weights in each run, whichever test its worker has run before."""
+    _seed_torch(request.node.nodeid)
 
 
 @pytest.fixture

@@ -1,7 +1,7 @@
 """Local steps with noise: how much there is, that one example moves no step by more than its bound, what is refused."""
 
 import math
-import os
+import random
 import time
 from types import SimpleNamespace
 
@@ -32,6 +32,12 @@ SUITE = suite("aes", clock=time.perf_counter)
 GENERATOR = torch.Generator().manual_seed(5)
 INPUTS = torch.randn(40, 6, generator=GENERATOR)
 EXAMPLES = Examples(INPUTS, INPUTS[:, :3].argmax(1))
+ENTROPY = random.Random()  # noqa: S311 - with that of the system, statistical assertions would fail by chance
+
+
+@pytest.fixture(autouse=True)
+def seed():
+    ENTROPY.seed(0)
 
 
 class Linear(Task):
@@ -58,7 +64,7 @@ def trainer(
 ) -> Trainer:
     terms = ExampleTerms(noise=noise, clip=clip, epsilon=8.0, samples_min=samples_min)
     arguments = {"local_steps": 1, "batch_size": len(examples), "seed": 0} | changes
-    example_noise = ExampleNoise(terms, SUITE, os.urandom)
+    example_noise = ExampleNoise(terms, SUITE, ENTROPY.randbytes)
     return Trainer(
         task or Linear(),
         Data(examples, examples),
@@ -212,7 +218,9 @@ def test_no_single_seed_of_torch_gives_the_dropout_of_a_whole_step(monkeypatch):
 
 
 def counting(count=None, epsilon=3.0, noise=4.0):
-    return ExampleNoise(ExampleTerms(noise=noise, clip=1.0, epsilon=epsilon, rate=0.25), SUITE, os.urandom, count)
+    return ExampleNoise(
+        ExampleTerms(noise=noise, clip=1.0, epsilon=epsilon, rate=0.25), SUITE, ENTROPY.randbytes, count
+    )
 
 
 def counting_trainer(task, train, test=EXAMPLES, count=40):
@@ -414,7 +422,9 @@ def test_a_model_that_keeps_something_of_its_inputs_is_refused() -> None:
 
 
 def test_other_algorithms_are_refused() -> None:
-    example_noise = ExampleNoise(ExampleTerms(noise=1.0, clip=1.0, epsilon=8.0, samples_min=1), SUITE, os.urandom)
+    example_noise = ExampleNoise(
+        ExampleTerms(noise=1.0, clip=1.0, epsilon=8.0, samples_min=1), SUITE, ENTROPY.randbytes
+    )
     terms = TrainingTerms(algorithm="local-sgd")
     with pytest.raises(InvalidConfig, match=r"privacy\.examples does not work with local-sgd"):
         make_trainer(Linear(), Data(EXAMPLES, EXAMPLES), terms, AveragingTerms(), 0, example_noise)

@@ -98,7 +98,7 @@ class Network:
                     await watcher._look()
 
 
-def in_memory(main):
+def in_memory(main, clock=None):
     """Return the result of `main(network)`."""
 
     async def run():
@@ -107,4 +107,4 @@ def in_memory(main):
             nursery.cancel_scope.cancel()
         return result
 
-    return trio.run(run)
+    return trio.run(run, clock=clock)

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 import trio
-from trio.testing import wait_all_tasks_blocked
+from trio.testing import MockClock, wait_all_tasks_blocked
 
 import p2pfl
 from p2pfl.commands.text.jobs import describe_job
@@ -53,7 +53,7 @@ def told_on_a_ring(*codes):
             await each.compare()
         await wait_all_tasks_blocked()
 
-    in_memory(main)
+    in_memory(main, MockClock(autojump_threshold=0))
     return [[line.partition(";")[0].partition("that of ")[2] for line in lines] for lines in told.values()]
 
 

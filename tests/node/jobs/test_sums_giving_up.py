@@ -60,7 +60,7 @@ def test_the_sum_of_statistics_stops_when_its_script_hangs_up(tmp_path, monkeypa
     home = Mock(run_path=tmp_path, config=Mock(listen=(), announce=()))
     transport = MemoryTransport(MemoryNetwork(), me.peer_id)
     first = connect(tmp_path)
-    charter = charter_for(3, 1, start=5.0)
+    charter = charter_for(3, 1, start=60.0)
     statistics = SharedStatistics(home, charter, Mock(identity=me), lambda: transport, watch=lambda _: first.close())
 
     def summer(values, is_gone):

@@ -97,6 +97,7 @@ class Paying:
             if channel := connect(self.home().run_path):
                 return channel
             self._thread.join(0.005)
+        self._thread.join()  # It still uses `link`, which the next start replaces.
         self._thread = None
         return self._end.result()
 

@@ -160,7 +160,9 @@ def test_no_row_ends_a_training_even_if_warnings_are_errors(peer, capsys, count)
     assert "federation.private: " in told
 
 
-def test_it_learns_and_sends_no_hash_of_same(peer):
+def test_it_learns_and_sends_no_hash_of_same(peer, monkeypatch):
+    for seed, module in enumerate(("jobs.training.member_data", "script.privacy.steps")):  # the count, and the steps
+        monkeypatch.setattr(f"p2pfl.node.{module}.os", Mock(urandom=np.random.default_rng(seed).bytes))
     dataset = rows(900)
     with pytest.warns(UserWarning, match="same= is not compared"):
         federation = peer.script(dataset=dataset, same={"classes": [0, 1]})
