@@ -456,7 +456,18 @@ class GroupMachine:
         state.stop_asked = True
         if is_second_request or state.phase in (State.STARTING, State.LINKING, State.SYNCING, State.LEAVING):
             return state.finish(None)
-        return []
+        return state.finish(None) if self._can_repeat_round() else []
+
+    def _can_repeat_round(self) -> bool:
+        """Return whether this peer still trains, in a group that would take its update after a restart.
+
+        To end such a round would skip it for good, and a group of three would lose its sum.
+        """
+        session = self.session
+        if session is None or self._plan.graph is not None or not self._training_timeout:
+            return False
+        is_training = self._state.phase is State.TRAINING and session.outcome is None
+        return is_training and not session.took_part(self._plan.me)
 
     def _leave(self, now: Seconds) -> list[Effect]:
         """Say goodbye, and stay to answer the others until they have said goodbye too, or a timer fires."""

@@ -128,6 +128,20 @@ def test_an_operator_can_stop_a_peer_that_waits():
     assert rounds_in_model(network) == [1, 0, 1, 1]
 
 
+@pytest.mark.parametrize("members", [3, 4])
+def test_a_peer_that_is_stopped_while_it_trains_repeats_that_round(members):
+    network = run([[5] * (members - 1) + [20]] * 3, [Stop(30, members - 1)], SHORT)
+    stopped = network.peers[-1]
+    [(at, finished)] = events(network, PeerFinished, members - 1)
+    assert (finished.outcome, at) == ("stopped", 30)
+    assert stopped.disk.checkpoint.round == 1
+    if members == 3:
+        assert [each.outcome for each in training_rounds(network)] == ["full"], "the others wait in that round"
+    else:
+        assert rounds_in_model(network) == [3, 3, 3, 1]
+        assert network.now < 50
+
+
 def test_a_waiting_peer_asks_every_five_seconds():
     network = run([[5, 5, 95]], deadlines=SHORT, log=True)
     steps = (step for step in network.log if isinstance(step, StepEntry) and step.place == 0 and 40 <= step.at < 90)
