@@ -295,7 +295,8 @@ def test_killing_one_peer_leaves_the_rest_finishing_their_rounds(tmp_path: Path,
         records = [record for record in rounds_of(run, peer) if not record.settling]
         assert [record.round for record in records] == list(range(300))
         lost = [record.absent for record in records if record.absent]
-        assert all(set(absent) == {"peer-1"} for absent in lost)
+        # On a slow machine, peer-0 and peer-2 have the time to close the ring, and lack each other while they dial.
+        assert all("peer-1" in absent and "peer-3" not in absent for absent in lost)
         assert bool(lost) == (peer != "peer-3"), "peer-3 is no neighbor of peer-1 on this ring"
         finished = read_trace(run / "peers" / peer / TRACE_FILE)[-1].event
         assert isinstance(finished, PeerFinished)
