@@ -47,8 +47,8 @@ def serve(
 ) -> None:
     """Stay up: keep the links to the other members and the ledger, and run each job that this member approves.
 
-    If the charter has its own training, that runs too. Ctrl-C or SIGTERM stops the jobs at the end of their
-    rounds, a second one at once. They go on after the next start.
+    If the charter has its own training, that runs too. Ctrl-C or SIGTERM stops the jobs after any sum that they have
+    joined, a second one at once. They go on after the next start.
     """
     from functools import partial
 

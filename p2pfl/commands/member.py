@@ -109,7 +109,7 @@ def peer(
 ) -> None:
     """Run the charter's federated training with the other members, until the charter's last round.
 
-    Ctrl-C or SIGTERM stops the peer at the end of the current round; a second one stops it at once.
+    Ctrl-C or SIGTERM stops the peer after a sum that it has joined; a second one stops it at once.
     """
     from p2pfl.node.startup import as_peer, begin_training
 

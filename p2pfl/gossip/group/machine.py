@@ -450,7 +450,7 @@ class GroupMachine:
     # Leaving
 
     def _on_stop(self) -> list[Effect]:
-        """Take the operator's request to stop. The first lets a running round end. The second does not wait."""
+        """Take the operator's request to stop. The first lets a running sum end. The second does not wait."""
         state = self._state
         is_second_request = state.stop_asked
         state.stop_asked = True
@@ -459,12 +459,13 @@ class GroupMachine:
         return state.finish(None) if self._can_repeat_round() else []
 
     def _can_repeat_round(self) -> bool:
-        """Return whether this peer still trains, in a group that would take its update after a restart.
+        """Return whether this peer still trains, in a group that has no sum without it and so awaits its restart.
 
-        To end such a round would skip it for good, and a group of three would lose its sum.
+        To end such a round would skip it for good, and all would lose its sum.
         """
         session = self.session
-        if session is None or self._plan.graph is not None or not self._training_timeout:
+        is_needed = self._plan.graph is None and len(self._plan.roster) <= self._plan.min_survivors
+        if session is None or not is_needed or not self._training_timeout:
             return False
         is_training = self._state.phase is State.TRAINING and session.outcome is None
         return is_training and not session.took_part(self._plan.me)

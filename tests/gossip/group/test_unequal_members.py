@@ -128,18 +128,13 @@ def test_an_operator_can_stop_a_peer_that_waits():
     assert rounds_in_model(network) == [1, 0, 1, 1]
 
 
-@pytest.mark.parametrize("members", [3, 4])
-def test_a_peer_that_is_stopped_while_it_trains_repeats_that_round(members):
+@pytest.mark.parametrize(("members", "resumes_in", "rounds_of_others"), [(3, 1, 1), (4, 2, 3)])
+def test_a_peer_that_is_stopped_while_it_trains_keeps_a_round_that_needs_it(members, resumes_in, rounds_of_others):
     network = run([[5] * (members - 1) + [20]] * 3, [Stop(30, members - 1)], SHORT)
-    stopped = network.peers[-1]
     [(at, finished)] = events(network, PeerFinished, members - 1)
-    assert (finished.outcome, at) == ("stopped", 30)
-    assert stopped.disk.checkpoint.round == 1
-    if members == 3:
-        assert [each.outcome for each in training_rounds(network)] == ["full"], "the others wait in that round"
-    else:
-        assert rounds_in_model(network) == [3, 3, 3, 1]
-        assert network.now < 50
+    assert (finished.outcome, at < 31) == ("stopped", True)
+    assert network.peers[-1].disk.checkpoint.round == resumes_in
+    assert [each.outcome for each in training_rounds(network)] == ["full"] * rounds_of_others
 
 
 def test_a_waiting_peer_asks_every_five_seconds():
