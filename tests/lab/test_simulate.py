@@ -296,7 +296,8 @@ def test_the_scenario_partition_shows_a_network_that_heals():
     ]
     assert curves[0].loc[80, "consensus"] > 2 * curves[1].loc[80, "consensus"]
     assert curves[0].loc[80, "peer_accuracy"] < curves[1].loc[80, "peer_accuracy"] - 0.05
-    assert curves[0].loc[120, "consensus"] < 1.5 * curves[1].loc[120, "consensus"]
+    # The last round ends with one model in any case.
+    assert curves[0].loc[110, "consensus"] < 1.5 * curves[1].loc[110, "consensus"]
 
 
 def test_a_schedule_without_faults_is_the_schedule():
