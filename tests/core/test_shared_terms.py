@@ -35,6 +35,7 @@ def charter_with(changes=""):
         ("training.monitor=auc training.rounds=0", "only one model"),
         ("shared.statistics.big={shape=[2000,1001],type='int64'}", "limit of 2,000,000; make 'big' smaller"),
         ("shared.metrics.f1.kind=BinaryF1Score", "needs its states"),
+        pytest.param(f"shared.metrics.f1.kind={'F' * 201}", "at most 200", id="a long kind"),
         ("shared.metrics.examples={}", "no metric"),
         ("shared.metrics.\x1b={}", "cannot be a name"),
     ],

@@ -27,12 +27,8 @@ TESTS = (
     "tests/web/test_page.py",
 )
 """Together they use each library."""
-NEED_NEW_VERSIONS = (
-    # The oldest Arrow cannot write this test's file.
-    "tests/tables/test_formats.py::test_no_type_of_arrow_stops_the_scoring",
-    # With pydantic 2.11, the peer's imports take about 40 MB more than with 2.14.
-    "tests/node/consortium/test_living.py::test_the_standing_peer_stays_small",
-)
+NEEDS_NEW_ARROW = "tests/tables/test_formats.py::test_no_type_of_arrow_stops_the_scoring"
+"""The oldest Arrow cannot write this test's file."""
 
 
 def test_the_lowest_versions_pass_tests_that_use_each_library(tmp_path):
@@ -48,7 +44,6 @@ def test_the_lowest_versions_pass_tests_that_use_each_library(tmp_path):
         run(*uv, "pip", "install", "--python", python, "-r", lowest, "--editable", ".", *TEST_TOOLS, folder=source)
         # Old libraries warn of what is deprecated in the newer ones beside them.
         options = ("-q", "-m", "not long", "--timeout=900", "-W", "ignore::DeprecationWarning")
-        deselected = [f"--deselect={name}" for name in NEED_NEW_VERSIONS]
-        run(python, "-m", "pytest", *options, *deselected, *TESTS, folder=source)
+        run(python, "-m", "pytest", *options, "--deselect", NEEDS_NEW_ARROW, *TESTS, folder=source)
     finally:
         shutil.rmtree(environment)  # pytest would keep three of these

@@ -84,7 +84,8 @@ class SharedMetric(Settings):
         thresholds: the hash of its thresholds and other arguments, which must be equal at all members. None for none.
     """
 
-    kind: Annotated[str, Field(pattern=r"^[\w.]{1,200}$")] = MEAN
+    # With the length in the pattern, compiling it takes 19 MB in each process.
+    kind: Annotated[str, Field(max_length=200, pattern=r"^[\w.]+$")] = MEAN
     states: dict[str, SharedValue] = Field(default_factory=dict)
     thresholds: Sha256 | None = None
 
