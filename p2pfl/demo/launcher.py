@@ -23,6 +23,7 @@ from p2pfl.node.disk.tracefile import TRACE_FILE, TraceReader
 PRELOADED = [
     "p2pfl.node.jobs.training.run",
     "p2pfl.node.disk.federation",
+    "p2pfl.node.libp2p.host",
     "sklearn.datasets",
     "sklearn.metrics",
     "torch._dynamo",

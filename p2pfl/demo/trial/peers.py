@@ -20,7 +20,7 @@ from p2pfl.node.disk.run_files import PEERS_FOLDER
 from p2pfl.node.disk.trial_files import START_FILE
 from p2pfl.node.script.peer_process import OUTPUT_FILE
 
-PRELOADED = ("p2pfl.node.jobs.training.run", "p2pfl.cli", __name__)
+PRELOADED = ("p2pfl.node.jobs.training.run", "p2pfl.node.libp2p.host", "p2pfl.cli", __name__)
 """Unlike a demo's peers, these need neither scikit-learn nor an optimizer."""
 
 
@@ -59,7 +59,7 @@ def create_peers(
 
 
 def launcher_of(federation: LocalFederation, *, debug: bool) -> Launcher:
-    """Return the launcher of the peers, which are forked from one process, and so import torch once."""
+    """Return the launcher of the peers, which are forked from one process, and so import libraries once."""
     os.environ["PYTHONSAFEPATH"] = "1"  # No file of the user's project may take the place of a module there.
     preload(PRELOADED)
     return Launcher(federation, debug, target=_run_peer)
