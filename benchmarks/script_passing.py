@@ -26,13 +26,13 @@ from p2pfl.learning.starting_point import start_from
 from p2pfl.learning.tasks.script import Script
 from p2pfl.node.charter.new_charter import draft_charter
 from p2pfl.node.disk.charter_file import save_charter
-from p2pfl.node.jobs.training.script_channel import Channel, connect
-from p2pfl.node.jobs.training.script_messages import (
+from p2pfl.node.jobs.training.script.channel import Channel, connect
+from p2pfl.node.jobs.training.script.messages import (
     Evaluate,
     Evaluated,
     Trained,
 )
-from p2pfl.node.jobs.training.script_task import JoinedScript, ScriptLink
+from p2pfl.node.jobs.training.script.task import JoinedScript, ScriptLink
 from p2pfl.node.script.frameworks import weights_of
 from p2pfl.node.script.joined import Joined
 from p2pfl.node.script.peer_link import PeerLink

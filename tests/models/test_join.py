@@ -29,7 +29,7 @@ from p2pfl.node.disk.federation import open_federation
 from p2pfl.node.disk.home import open_home
 from p2pfl.node.disk.run_files import FINISHED_FILE, MODEL_FILE
 from p2pfl.node.jobs.training.recorder import Recorder
-from p2pfl.node.jobs.training.script_channel import Channel, listen
+from p2pfl.node.jobs.training.script.channel import Channel, listen
 from p2pfl.node.jobs.training.setup import Peer
 from p2pfl.node.monitoring.status import status_of
 from p2pfl.node.script.arrays.weights import ArrayWeights

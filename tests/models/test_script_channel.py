@@ -10,15 +10,15 @@ import p2pfl
 from p2pfl.learning.raw_tensor import RawTensor
 from p2pfl.learning.starting_point import start_from
 from p2pfl.learning.tasks.script import Script
-from p2pfl.node.jobs.training.script_channel import Channel
-from p2pfl.node.jobs.training.script_messages import (
+from p2pfl.node.jobs.training.script.channel import Channel
+from p2pfl.node.jobs.training.script.messages import (
     Evaluate,
     Train,
     Trained,
     packed,
     unpacked,
 )
-from p2pfl.node.jobs.training.script_steps import ScriptSteps
+from p2pfl.node.jobs.training.script.steps import ScriptSteps
 from p2pfl.node.script.frameworks import weights_of
 
 

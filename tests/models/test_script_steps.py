@@ -16,8 +16,8 @@ from p2pfl.node.disk.home import open_home
 from p2pfl.node.disk.run_files import MODEL_FILE
 from p2pfl.node.disk.start_file import add_constants
 from p2pfl.node.jobs.training.member_data import trainer_of
-from p2pfl.node.jobs.training.script_messages import Hello, Trained
-from p2pfl.node.jobs.training.script_task import JoinedScript, saved_names
+from p2pfl.node.jobs.training.script.messages import Hello, Trained
+from p2pfl.node.jobs.training.script.task import JoinedScript, saved_names
 from p2pfl.node.script.peer_link import PeerLink
 from p2pfl.report.peer_run import task_of
 from tests.models.joining import banks

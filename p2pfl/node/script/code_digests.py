@@ -8,7 +8,7 @@ from contextlib import suppress
 from pathlib import Path
 from types import ModuleType
 
-from p2pfl.node.jobs.training.script_messages import MAIN, MAX_CODE_FILES
+from p2pfl.node.jobs.training.script.messages import MAIN, MAX_CODE_FILES
 
 MAX_FILE_BYTES = 1 << 24
 """Only so much of a file is compared."""

@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.node.jobs.training.script_channel import MAX_SAME_KEYS
+from p2pfl.node.jobs.training.script.channel import MAX_SAME_KEYS
 
 
 def digests_of(same: Mapping[str, Any] | None) -> dict[str, str]:

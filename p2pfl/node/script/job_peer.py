@@ -14,7 +14,7 @@ from p2pfl.node.disk.shared_values import TOTALS
 from p2pfl.node.jobs.training.job import home_of
 from p2pfl.node.jobs.training.job_shared import link_warning
 from p2pfl.node.jobs.training.participation import Participation
-from p2pfl.node.jobs.training.script_channel import Channel, connect
+from p2pfl.node.jobs.training.script.channel import Channel, connect
 
 POLL_SECONDS = 0.2
 

@@ -15,26 +15,26 @@ from p2pfl.core.terms import PrivacyTerms
 from p2pfl.core.text import round_text
 from p2pfl.core.verdict import Verdict
 from p2pfl.learning.raw_tensor import RawTensor
-from p2pfl.node.jobs.training.script_account import NOT_PRIVATE
-from p2pfl.node.jobs.training.script_messages import (
+from p2pfl.node.jobs.training.script.account import NOT_PRIVATE
+from p2pfl.node.jobs.training.script.messages import (
     Answer,
     Hello,
     Pooled,
     Train,
     Trained,
 )
-from p2pfl.node.jobs.training.script_messages import (
+from p2pfl.node.jobs.training.script.messages import (
     Evaluate as EvaluateRequest,
 )
 from p2pfl.node.jobs.training.verdict import judge_training
 from p2pfl.node.script.batches import Batches
 from p2pfl.node.script.code_digests import code_digests, script_name
-from p2pfl.node.script.constant_watch import ConstantWatch
 from p2pfl.node.script.digests import digests_of
 from p2pfl.node.script.frameworks import is_torch_model, link_for, weights_of
 from p2pfl.node.script.matching import match
-from p2pfl.node.script.mistake_watch import MistakeWatch
+from p2pfl.node.script.mistakes.constant_watch import ConstantWatch
 from p2pfl.node.script.mistakes.local_weights import warn_if_local
+from p2pfl.node.script.mistakes.watch import MistakeWatch
 from p2pfl.node.script.opening import folder_and_job
 from p2pfl.node.script.partitioning import partitioned_examples, warn_of_several_lengths
 from p2pfl.node.script.peer_link import Link

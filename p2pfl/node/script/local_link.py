@@ -9,7 +9,7 @@ from pathlib import Path
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.learning.raw_tensor import RawTensor, read_raw_tensors
-from p2pfl.node.jobs.training.script_messages import (
+from p2pfl.node.jobs.training.script.messages import (
     Answer,
     Computed,
     Evaluate,
@@ -20,10 +20,10 @@ from p2pfl.node.jobs.training.script_messages import (
     Train,
     Trained,
 )
-from p2pfl.node.jobs.training.script_values import Values, metrics_fault
+from p2pfl.node.jobs.training.script.values import Values, metrics_fault
+from p2pfl.node.script.mistakes.zero_statistics import check_zeros
 from p2pfl.node.script.peer_link import Load, Terms
 from p2pfl.node.script.privacy.rules import statistics_for
-from p2pfl.node.script.zero_statistics import check_zeros
 
 
 @dataclass(frozen=True)

@@ -24,8 +24,8 @@ from p2pfl.node.disk.store import make_folder, read_text
 from p2pfl.node.disk.warnings_file import read_warnings
 from p2pfl.node.jobs.training.ending import model_warning
 from p2pfl.node.jobs.training.participation import participation_in
-from p2pfl.node.jobs.training.script_channel import Channel
-from p2pfl.node.jobs.training.script_messages import (
+from p2pfl.node.jobs.training.script.channel import Channel
+from p2pfl.node.jobs.training.script.messages import (
     Answer,
     Hello,
     Notice,
@@ -37,15 +37,15 @@ from p2pfl.node.jobs.training.script_messages import (
     request_in,
     unpacked,
 )
-from p2pfl.node.jobs.training.script_values import Values
+from p2pfl.node.jobs.training.script.values import Values
 from p2pfl.node.monitoring.shared_metrics import monitor_lines
 from p2pfl.node.monitoring.status_file import progress_in
 from p2pfl.node.script.job_peer import JobPeer
+from p2pfl.node.script.mistakes.zero_statistics import check_zeros
 from p2pfl.node.script.peer_process import PeerProcess
 from p2pfl.node.script.privacy.rules import statistics_for
 from p2pfl.node.script.role import own_role
 from p2pfl.node.script.warning import warn
-from p2pfl.node.script.zero_statistics import check_zeros
 
 LOCK_FILE = "script.lock"
 """The file in the member's run folder that a script locks, so that no second script trains at the same time."""

@@ -18,7 +18,7 @@ from p2pfl.node.disk.charter_file import load_any_charter, load_charter
 from p2pfl.node.disk.home import Home, open_home
 from p2pfl.node.disk.run_owner import has_finished
 from p2pfl.node.disk.store import is_held, make_folder
-from p2pfl.node.jobs.training.script_channel import SCRIPT, Channel, connect
+from p2pfl.node.jobs.training.script.channel import SCRIPT, Channel, connect
 
 OUTPUT_FILE = "peer-output.txt"
 """In the run folder: what the peer of a script has printed."""

@@ -21,7 +21,7 @@ from p2pfl.learning.tasks.script import kinds_of, save_model
 from p2pfl.learning.tensor_codec import decode, encode_in_parts
 from p2pfl.learning.trainers.kept_state import load_into, state_of
 from p2pfl.node.script import shards
-from p2pfl.node.script.jump_watch import JumpWatch
+from p2pfl.node.script.mistakes.jump_watch import JumpWatch
 from p2pfl.node.script.optimizers import (
     correct_rates,
     first_rates,

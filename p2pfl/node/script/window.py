@@ -6,7 +6,7 @@ All ranks must make the same number of steps, or their collective operations wou
 from time import monotonic
 from typing import Protocol, runtime_checkable
 
-from p2pfl.node.jobs.training.script_values import Values
+from p2pfl.node.jobs.training.script.values import Values
 
 IGNORES_WINDOW = (
     "p2pfl.join: {round} went on beyond training.window = {seconds:g} s, so the others wait or go on without "

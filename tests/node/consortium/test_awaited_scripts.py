@@ -30,7 +30,7 @@ from p2pfl.node.disk.store import exclusive
 from p2pfl.node.jobs.training.best_average import judge_fetched
 from p2pfl.node.jobs.training.job import home_of
 from p2pfl.node.jobs.training.job_steps import JobSteps
-from p2pfl.node.jobs.training.script_task import HELLO_FILE
+from p2pfl.node.jobs.training.script.task import HELLO_FILE
 from p2pfl.node.monitoring.status_file import STATUS_FILE, StatusWriter
 from p2pfl.node.upkeep.notice_monitor import NoticeMonitor
 from p2pfl.node.upkeep.overview import overview_of

@@ -11,7 +11,7 @@ import pytest
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.node.disk import socket_paths
 from p2pfl.node.disk.run_files import SOCKET_FILE
-from p2pfl.node.jobs.training.script_channel import Channel, connect, listen
+from p2pfl.node.jobs.training.script.channel import Channel, connect, listen
 
 
 @pytest.fixture

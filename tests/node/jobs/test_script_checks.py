@@ -19,9 +19,9 @@ from p2pfl.core.vector_layout import VectorLayout
 from p2pfl.learning.raw_tensor import RawTensor
 from p2pfl.node.jobs.training.run import LocalTraining
 from p2pfl.node.jobs.training.same_code import SameCode
-from p2pfl.node.jobs.training.script_checks import ScriptChecks
-from p2pfl.node.jobs.training.script_messages import MAIN, Train, Trained
-from p2pfl.node.jobs.training.script_task import link_of
+from p2pfl.node.jobs.training.script.checks import ScriptChecks
+from p2pfl.node.jobs.training.script.messages import MAIN, Train, Trained
+from p2pfl.node.jobs.training.script.task import link_of
 from p2pfl.node.jobs.training.update_fault import update_fault
 from p2pfl.node.jobs.training.update_watch import UpdateWatch
 from p2pfl.node.script import peer_link

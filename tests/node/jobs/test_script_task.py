@@ -2,8 +2,8 @@
 
 from p2pfl.learning.task import read_data
 from p2pfl.learning.tasks.script import Script
-from p2pfl.node.jobs.training.script_messages import Hello
-from p2pfl.node.jobs.training.script_task import JoinedScript
+from p2pfl.node.jobs.training.script.messages import Hello
+from p2pfl.node.jobs.training.script.task import JoinedScript
 
 
 def test_a_site_that_only_tests_may_count_no_training_examples():

@@ -29,7 +29,7 @@ from p2pfl.node.disk.tracefile import TRACE_FILE, TraceReader
 from p2pfl.node.jobs.training import shared_metrics
 from p2pfl.node.jobs.training.best_average import judge_fetched
 from p2pfl.node.jobs.training.ending import take_fetched
-from p2pfl.node.jobs.training.script_messages import Evaluated
+from p2pfl.node.jobs.training.script.messages import Evaluated
 from p2pfl.node.jobs.training.shared_metrics import SharedMetrics
 from p2pfl.node.jobs.training.shared_statistics import SharedStatistics
 from p2pfl.node.monitoring.shared_metrics import monitor_lines

@@ -14,9 +14,10 @@ from p2pfl.core.terms import SharedTerms
 from p2pfl.core.trace import EvaluationCanceled, WaitingForMetrics
 from p2pfl.gossip.exact_sum.messages import Topic
 from p2pfl.node.disk.shared_values import OWN_STATISTICS
-from p2pfl.node.jobs.training import driving, script_link
-from p2pfl.node.jobs.training.script_channel import connect, listen
-from p2pfl.node.jobs.training.script_messages import Hello, Sum, packed
+from p2pfl.node.jobs.training import driving
+from p2pfl.node.jobs.training.script import link as script_link
+from p2pfl.node.jobs.training.script.channel import connect, listen
+from p2pfl.node.jobs.training.script.messages import Hello, Sum, packed
 from p2pfl.node.jobs.training.shared_statistics import SharedStatistics
 from p2pfl.node.monitoring.status_file import StatusWriter
 from tests.gossip.sharing.members import PATIENCE, Training, crash_at

@@ -13,8 +13,8 @@ from p2pfl.core.terms import Deadlines
 from p2pfl.core.trace import LinkChanged, State, StateChanged, Waiting
 from p2pfl.node.driver import Driver, Hooks
 from p2pfl.node.jobs.training.driving import AwaitedNeighbors
-from p2pfl.node.jobs.training.script_absence import watch_script
-from p2pfl.node.jobs.training.script_messages import Evaluated
+from p2pfl.node.jobs.training.script.absence import watch_script
+from p2pfl.node.jobs.training.script.messages import Evaluated
 from p2pfl.node.monitoring.status_file import STATUS_FILE, StatusWriter
 from p2pfl.node.script.peer_link import PeerLink
 from tests.memory import MemoryNetwork, MemoryTransport

@@ -10,7 +10,7 @@ import torch
 from p2pfl.core.terms import AveragingTerms
 from p2pfl.learning.vector import assign, load_model
 from p2pfl.node.charter.weighting import weight_warnings, weighting_terms
-from p2pfl.node.jobs.training import script_link
+from p2pfl.node.jobs.training.script import link as script_link
 from tests.node.jobs.peers import Peers, found
 
 ROUNDS = 3

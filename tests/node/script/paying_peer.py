@@ -15,8 +15,8 @@ from p2pfl.node.charter.new_charter import draft_charter
 from p2pfl.node.charter.noise_terms import with_script_noise
 from p2pfl.node.disk.home import open_home
 from p2pfl.node.jobs.training import run
-from p2pfl.node.jobs.training.script_channel import connect
-from p2pfl.node.jobs.training.script_task import link_of
+from p2pfl.node.jobs.training.script.channel import connect
+from p2pfl.node.jobs.training.script.task import link_of
 from p2pfl.node.jobs.training.setup import Peer
 from p2pfl.node.script import peer_link
 from tests.living import BANKS, make_consortium

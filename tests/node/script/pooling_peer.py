@@ -6,7 +6,7 @@ from unittest import mock
 import numpy as np
 
 import p2pfl
-from p2pfl.node.jobs.training.script_messages import Computed, Evaluate, Evaluated, Pooled
+from p2pfl.node.jobs.training.script.messages import Computed, Evaluate, Evaluated, Pooled
 from p2pfl.node.script.sharing import statistics
 from tests.node.script.stand_in import StandIn
 

@@ -12,7 +12,7 @@ import torch.distributed as dist
 
 from p2pfl.core.terms import AveragingTerms, TrainingTerms
 from p2pfl.learning.raw_torch import raw_of, tensor_of
-from p2pfl.node.jobs.training.script_messages import (
+from p2pfl.node.jobs.training.script.messages import (
     Train,
     Trained,
 )

@@ -14,8 +14,8 @@ from p2pfl.learning.raw_torch import raw_of
 from p2pfl.learning.vector import save_model
 from p2pfl.node.charter.new_charter import draft_charter
 from p2pfl.node.disk.start_file import metadata_in
-from p2pfl.node.jobs.training import script_checks
-from p2pfl.node.jobs.training.script_messages import Train, Trained
+from p2pfl.node.jobs.training.script import checks as script_checks
+from p2pfl.node.jobs.training.script.messages import Train, Trained
 from p2pfl.node.script import peer_link
 
 

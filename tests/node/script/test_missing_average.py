@@ -9,8 +9,8 @@ import p2pfl
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.trace import RoundEnded
 from p2pfl.node.jobs.training.recorder import Recorder
-from p2pfl.node.jobs.training.script_steps import metrics_after
-from p2pfl.node.jobs.training.script_task import link_of
+from p2pfl.node.jobs.training.script.steps import metrics_after
+from p2pfl.node.jobs.training.script.task import link_of
 from p2pfl.node.script import peer_link
 from tests.models.joining import InThread, banks
 

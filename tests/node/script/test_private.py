@@ -21,9 +21,9 @@ from p2pfl.node.disk.upload_log import UPLOAD_LOG_FILE
 from p2pfl.node.jobs.training import run
 from p2pfl.node.jobs.training.best_average import Chosen
 from p2pfl.node.jobs.training.member_data import member_weight
-from p2pfl.node.jobs.training.script_account import ScriptAccount
-from p2pfl.node.jobs.training.script_checks import ScriptChecks
-from p2pfl.node.jobs.training.script_messages import Hello, Trained, packed
+from p2pfl.node.jobs.training.script.account import ScriptAccount
+from p2pfl.node.jobs.training.script.checks import ScriptChecks
+from p2pfl.node.jobs.training.script.messages import Hello, Trained, packed
 from p2pfl.node.script import joined
 from p2pfl.node.script.alone.plan import plan_for
 from p2pfl.node.script.callbacks.rounds import TrainerRounds

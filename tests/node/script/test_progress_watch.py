@@ -8,7 +8,7 @@ import torch
 
 import p2pfl
 from p2pfl.learning.raw_torch import raw_of
-from p2pfl.node.script.progress_watch import ProgressWatch
+from p2pfl.node.script.mistakes.progress_watch import ProgressWatch
 from tests.models.joining import banks
 from tests.node.script.linear_members import SIZE, Member, model_of_zeros, peer_with_others
 from tests.node.script.stand_in import Crash, StandIn

@@ -16,7 +16,7 @@ from p2pfl.core.errors import InvalidConfig, RoundFailed
 from p2pfl.learning.raw_torch import raw_of, tensor_of
 from p2pfl.learning.tensor_codec import decode, encode
 from p2pfl.node.disk.home import create_home
-from p2pfl.node.jobs.training.script_messages import (
+from p2pfl.node.jobs.training.script.messages import (
     Hello,
     Trained,
 )

@@ -19,14 +19,14 @@ import p2pfl
 from p2pfl.core.errors import InvalidConfig, RoundFailed
 from p2pfl.learning.raw_tensor import RawTensor
 from p2pfl.learning.raw_torch import raw_of, tensor_of
-from p2pfl.node.jobs.training.script_channel import connect
-from p2pfl.node.jobs.training.script_messages import (
+from p2pfl.node.jobs.training.script.channel import connect
+from p2pfl.node.jobs.training.script.messages import (
     Evaluated,
     Hello,
     Trained,
 )
-from p2pfl.node.jobs.training.script_steps import metrics_after
-from p2pfl.node.jobs.training.script_task import link_of, warn_script
+from p2pfl.node.jobs.training.script.steps import metrics_after
+from p2pfl.node.jobs.training.script.task import link_of, warn_script
 from p2pfl.node.script import frameworks, opening, peer_link
 from p2pfl.node.script.callbacks.rounds import TrainerRounds
 from p2pfl.node.script.digests import digests_of

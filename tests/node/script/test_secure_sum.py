@@ -18,14 +18,14 @@ import p2pfl
 from p2pfl.core.errors import InvalidConfig, RoundFailed
 from p2pfl.core.terms.shared import SharedMetric, SharedTerms
 from p2pfl.node.disk.shared_values import OWN_STATISTICS, write_values
-from p2pfl.node.jobs.training import script_link
-from p2pfl.node.jobs.training.script_channel import connect, listen
-from p2pfl.node.jobs.training.script_messages import Evaluate, Evaluated, Hello, Sum, Totals, packed, unpacked
-from p2pfl.node.jobs.training.script_values import checked_statistics, describe_statistics
+from p2pfl.node.jobs.training.script import link as script_link
+from p2pfl.node.jobs.training.script.channel import connect, listen
+from p2pfl.node.jobs.training.script.messages import Evaluate, Evaluated, Hello, Sum, Totals, packed, unpacked
+from p2pfl.node.jobs.training.script.values import checked_statistics, describe_statistics
+from p2pfl.node.script.mistakes.zero_statistics import CONSENT_FILE, check_zeros
 from p2pfl.node.script.peer_link import PeerLink
 from p2pfl.node.script.ranks.link import RanksLink
 from p2pfl.node.script.ranks.meeting import connected_ranks
-from p2pfl.node.script.zero_statistics import CONSENT_FILE, check_zeros
 from tests.node.script.pooling_peer import Pooling
 
 

@@ -13,8 +13,8 @@ from torch.utils.data import DataLoader
 import p2pfl
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.terms.shared import SharedMetric
-from p2pfl.node.jobs.training.script_messages import Pooled
-from p2pfl.node.jobs.training.script_values import difference, metrics_fault
+from p2pfl.node.jobs.training.script.messages import Pooled
+from p2pfl.node.jobs.training.script.values import difference, metrics_fault
 from p2pfl.node.script.callbacks.evaluation import plain_metrics
 from p2pfl.node.script.frameworks import weights_of
 from p2pfl.node.script.joined import Joined

@@ -16,7 +16,7 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.demo.trial.peers import create_peers
 from p2pfl.learning.raw_tensor import RawTensor
 from p2pfl.node.disk.trial_files import START_FILE
-from p2pfl.node.jobs.training.script_messages import (
+from p2pfl.node.jobs.training.script.messages import (
     Hello,
     Train,
     Trained,

@@ -32,7 +32,7 @@ from p2pfl.node.disk.run_files import BEST_FILE, MODEL_FILE
 from p2pfl.node.disk.start_file import metadata_in
 from p2pfl.node.disk.store import read_bytes, replace_durably
 from p2pfl.node.jobs.training.ending import NOT_JUDGED, mark_unjudged
-from p2pfl.node.jobs.training.script_task import HELLO_FILE
+from p2pfl.node.jobs.training.script.task import HELLO_FILE
 from p2pfl.node.jobs.training.setup import Peer
 from p2pfl.node.jobs.training.shared_metrics import SharedMetrics
 

@@ -23,9 +23,9 @@ from p2pfl.gossip.sharing.machine import GIVE_UP
 from p2pfl.node.driver import Driver, Hooks
 from p2pfl.node.jobs.training.recorder import Recorder
 from p2pfl.node.jobs.training.run_metrics import metrics_publisher
-from p2pfl.node.jobs.training.script_absence import watch_script
-from p2pfl.node.jobs.training.script_checks import ScriptChecks
-from p2pfl.node.jobs.training.script_task import link_of
+from p2pfl.node.jobs.training.script.absence import watch_script
+from p2pfl.node.jobs.training.script.checks import ScriptChecks
+from p2pfl.node.jobs.training.script.task import link_of
 from p2pfl.node.jobs.training.setup import Peer, TrainingMachine
 from p2pfl.node.jobs.training.shared_statistics import after_statistics
 from p2pfl.node.monitoring.status_file import StatusWriter

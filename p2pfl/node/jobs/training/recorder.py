@@ -12,8 +12,8 @@ from p2pfl.node.disk.tracefile import TraceWriter
 from p2pfl.node.disk.warnings_file import add_warning
 from p2pfl.node.jobs.training.contributors import Contributors
 from p2pfl.node.jobs.training.round_log import RoundLog
-from p2pfl.node.jobs.training.script_steps import note_round
-from p2pfl.node.jobs.training.script_task import warn_script
+from p2pfl.node.jobs.training.script.steps import note_round
+from p2pfl.node.jobs.training.script.task import warn_script
 from p2pfl.node.jobs.training.setup import Peer
 from p2pfl.node.monitoring.logs import log_event
 from p2pfl.node.monitoring.metrics import Metrics

@@ -50,10 +50,10 @@ from p2pfl.node.jobs.training.last_average import save_average
 from p2pfl.node.jobs.training.recorder import Recorder
 from p2pfl.node.jobs.training.round_log import RoundLog
 from p2pfl.node.jobs.training.run_metrics import metrics_of, traffic
-from p2pfl.node.jobs.training.script_account import SPENT
-from p2pfl.node.jobs.training.script_checks import ScriptChecks
-from p2pfl.node.jobs.training.script_steps import metrics_after
-from p2pfl.node.jobs.training.script_task import link_of, saved_names
+from p2pfl.node.jobs.training.script.account import SPENT
+from p2pfl.node.jobs.training.script.checks import ScriptChecks
+from p2pfl.node.jobs.training.script.steps import metrics_after
+from p2pfl.node.jobs.training.script.task import link_of, saved_names
 from p2pfl.node.jobs.training.setup import Peer, TrainingMachine
 from p2pfl.node.jobs.training.shared_metrics import SharedMetrics
 from p2pfl.node.memory import keeping_blocks, mapped, return_large_blocks

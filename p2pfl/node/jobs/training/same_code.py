@@ -16,7 +16,7 @@ from p2pfl.core.charter import Charter
 from p2pfl.core.ids import PeerId
 from p2pfl.core.text import printable
 from p2pfl.node.jobs.training.hash_exchange import HashExchange, salted
-from p2pfl.node.jobs.training.script_messages import MAIN, MAX_CODE_FILES
+from p2pfl.node.jobs.training.script.messages import MAIN, MAX_CODE_FILES
 from p2pfl.node.network.requests import Hash
 from p2pfl.node.network.transport import PeerTransport
 

@@ -20,7 +20,7 @@ from pydantic import Field
 from p2pfl.core.charter import Charter
 from p2pfl.core.ids import PeerId
 from p2pfl.node.jobs.training.hash_exchange import HashExchange, salted
-from p2pfl.node.jobs.training.script_channel import MAX_SAME_KEYS
+from p2pfl.node.jobs.training.script.channel import MAX_SAME_KEYS
 from p2pfl.node.network.requests import Hash
 from p2pfl.node.network.transport import DuplexStream, PeerTransport
 

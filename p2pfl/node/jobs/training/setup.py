@@ -41,7 +41,7 @@ from p2pfl.node.disk.run_files import START_FILE
 from p2pfl.node.disk.seed_file import seed_for
 from p2pfl.node.jobs.training.kept_split import for_training
 from p2pfl.node.jobs.training.member_data import data_of, member_weight, noisy_count, trainer_of
-from p2pfl.node.jobs.training.script_task import link_of, with_script
+from p2pfl.node.jobs.training.script.task import link_of, with_script
 from p2pfl.node.jobs.training.shared_statistics import SharedStatistics
 from p2pfl.node.network.site import Site
 from p2pfl.node.network.transport import PeerTransport

@@ -24,10 +24,10 @@ from p2pfl.learning.vector import assign
 from p2pfl.node.disk.evaluation_files import EvaluationFiles
 from p2pfl.node.disk.run_files import AVERAGE_FILE
 from p2pfl.node.disk.shared_values import OWN_METRICS, Stored, Values, read_values, write_values
-from p2pfl.node.jobs.training.script_messages import Hello
-from p2pfl.node.jobs.training.script_steps import ScriptSteps
-from p2pfl.node.jobs.training.script_task import link_of, warn_script
-from p2pfl.node.jobs.training.script_values import example_counts
+from p2pfl.node.jobs.training.script.messages import Hello
+from p2pfl.node.jobs.training.script.steps import ScriptSteps
+from p2pfl.node.jobs.training.script.task import link_of, warn_script
+from p2pfl.node.jobs.training.script.values import example_counts
 from p2pfl.node.jobs.training.setup import Peer
 from p2pfl.node.jobs.training.shared_statistics import begin_summing, sum_timeout
 

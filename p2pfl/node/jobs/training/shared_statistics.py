@@ -37,7 +37,7 @@ from p2pfl.node.disk.totals_file import carried_totals
 from p2pfl.node.disk.warnings_file import add_warning
 from p2pfl.node.driver import Driver, Hooks
 from p2pfl.node.jobs.machine_job import NoTraining
-from p2pfl.node.jobs.training.script_messages import Totals
+from p2pfl.node.jobs.training.script.messages import Totals
 from p2pfl.node.monitoring.status_file import STATUS_FILE, StatusWriter
 from p2pfl.node.network.discovery import address_signer
 from p2pfl.node.network.transport import PeerTransport

@@ -8,7 +8,7 @@ from p2pfl.core.arrays import extremes
 from p2pfl.core.charter import Charter
 from p2pfl.core.terms.averaging import ROOM
 from p2pfl.core.text import round_text
-from p2pfl.node.jobs.training.script_messages import Train, Trained
+from p2pfl.node.jobs.training.script.messages import Train, Trained
 
 _ADVICE = (
     "lower the learning rate, or check the inputs for their scale and for missing values; then start the script again"

@@ -10,9 +10,9 @@ from p2pfl.core.errors import InvalidConfig, RoundFailed
 from p2pfl.node.charter.weighting import count_fault, weight_warnings
 from p2pfl.node.disk.shared_values import Values
 from p2pfl.node.disk.totals_file import carried_totals
-from p2pfl.node.jobs.training.script_account import unit_fault
-from p2pfl.node.jobs.training.script_link import NOT_SUMMED
-from p2pfl.node.jobs.training.script_messages import Answer, Evaluated, Hello, Request, Train, Trained
+from p2pfl.node.jobs.training.script.account import unit_fault
+from p2pfl.node.jobs.training.script.link import NOT_SUMMED
+from p2pfl.node.jobs.training.script.messages import Answer, Evaluated, Hello, Request, Train, Trained
 from p2pfl.node.jobs.training.update_fault import update_fault
 from p2pfl.node.script.alone.plan import read_plan
 from p2pfl.node.script.alone.report import Measured, report

@@ -9,7 +9,7 @@ from pathlib import Path
 from p2pfl.core.text import counted
 from p2pfl.node.disk.store import write_atomic
 from p2pfl.node.disk.trial_files import RESULT_FILE
-from p2pfl.node.jobs.training.script_messages import Evaluated
+from p2pfl.node.jobs.training.script.messages import Evaluated
 from p2pfl.node.script.alone.plan import Plan
 from p2pfl.node.script.comparison import ALL_SITES, Comparison, Curve, local_only, monitor_doubts, table_of
 from p2pfl.node.script.federated_metrics import best_round_in, best_round_note, own_metrics_in, shared_metrics_in

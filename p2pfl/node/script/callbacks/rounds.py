@@ -21,8 +21,8 @@ from p2pfl.core.errors import InvalidConfig, RoundFailed
 from p2pfl.core.text import round_text
 from p2pfl.node.script.callbacks.overwrite_watch import OverwriteWatch
 from p2pfl.node.script.joined import join, watch_of
+from p2pfl.node.script.mistakes.unchanged import UnchangedModel
 from p2pfl.node.script.role import own_output
-from p2pfl.node.script.unchanged import UnchangedModel
 
 STOPS_ALONE = (
     "p2pfl: {name} stops only this member, even in the first round, and its data then adds nothing to the remaining "

@@ -18,8 +18,8 @@ import numpy as np
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.text import round_text
+from p2pfl.node.script.mistakes.progress_watch import Vector
 from p2pfl.node.script.mistakes.samples import bare_model, samples_of
-from p2pfl.node.script.progress_watch import Vector
 from p2pfl.node.script.warning import warn
 
 LOCAL_WEIGHTS = (

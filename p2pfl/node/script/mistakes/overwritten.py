@@ -8,7 +8,7 @@ from collections.abc import Collection
 
 import numpy as np
 
-from p2pfl.node.script.progress_watch import Samples
+from p2pfl.node.script.mistakes.progress_watch import Samples
 from p2pfl.node.script.warning import some
 
 SAMPLE_SIZE = 1024

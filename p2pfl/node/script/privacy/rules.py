@@ -4,7 +4,7 @@ import sys
 
 from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.node.jobs.training.script_values import Values, checked_statistics
+from p2pfl.node.jobs.training.script.values import Values, checked_statistics
 from p2pfl.node.script.warning import warn
 
 NO_DP = (

@@ -11,8 +11,8 @@ from p2pfl.core.errors import InvalidConfig, RoundFailed
 from p2pfl.learning.loading.weights import unwrapped
 from p2pfl.learning.trainers.dataset_gradients import count_units, dataset_gradients
 from p2pfl.learning.trainers.private_trainer import ExampleNoise, PrivateGradients
-from p2pfl.node.jobs.training.script_account import NO_STEPS
-from p2pfl.node.jobs.training.script_messages import Train, Unit
+from p2pfl.node.jobs.training.script.account import NO_STEPS
+from p2pfl.node.jobs.training.script.messages import Train, Unit
 from p2pfl.node.script.privacy.gradient_watch import GradientWatch
 from p2pfl.node.script.privacy.model_guard import ModelGuard
 from p2pfl.node.script.privacy.rules import NO_DP, warn_of_data

@@ -17,7 +17,7 @@ from blake3 import blake3
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.learning.raw_tensor import RawTensor
 from p2pfl.learning.tensor_codec import decode, encode_in_parts
-from p2pfl.node.jobs.training.script_messages import (
+from p2pfl.node.jobs.training.script.messages import (
     Answer,
     Request,
     Train,
@@ -25,7 +25,7 @@ from p2pfl.node.jobs.training.script_messages import (
     json_of,
     request_in,
 )
-from p2pfl.node.jobs.training.script_values import Values, decode_values, encode_values
+from p2pfl.node.jobs.training.script.values import Values, decode_values, encode_values
 from p2pfl.node.script.peer_link import Link, Load, Terms
 from p2pfl.node.script.ranks.group import Group
 from p2pfl.node.script.torch_weights import OF_RANKS, other_number_of_ranks

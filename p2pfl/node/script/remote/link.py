@@ -20,7 +20,7 @@ from p2pfl.core import errors
 from p2pfl.core.errors import InvalidConfig, P2pflError, RoundFailed
 from p2pfl.core.text import printable
 from p2pfl.learning.raw_tensor import RawTensor
-from p2pfl.node.jobs.training.script_messages import (
+from p2pfl.node.jobs.training.script.messages import (
     Answer,
     Hello,
     Pooled,
@@ -29,7 +29,7 @@ from p2pfl.node.jobs.training.script_messages import (
     json_of,
     request_in,
 )
-from p2pfl.node.jobs.training.script_values import Values, decode_values, encode_values
+from p2pfl.node.jobs.training.script.values import Values, decode_values, encode_values
 from p2pfl.node.script.peer_link import Load, Terms
 from p2pfl.node.script.remote.wire import Message, Wire, allowed_shapes, invalid
 

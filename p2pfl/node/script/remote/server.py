@@ -18,7 +18,7 @@ from typing import Any
 
 from p2pfl.core.errors import InvalidConfig, P2pflError
 from p2pfl.node.consortium.client import Consortium
-from p2pfl.node.jobs.training.script_messages import (
+from p2pfl.node.jobs.training.script.messages import (
     ANSWER_TO,
     Answer,
     Hello,
@@ -27,7 +27,7 @@ from p2pfl.node.jobs.training.script_messages import (
     unpacked,
     verify_types,
 )
-from p2pfl.node.jobs.training.script_values import Values, decode_values, encode_values
+from p2pfl.node.jobs.training.script.values import Values, decode_values, encode_values
 from p2pfl.node.script.peer_link import AnotherScript, Link, open_link
 from p2pfl.node.script.remote.wire import SILENCE_SECONDS, Message, Wire, allowed_shapes, invalid
 

@@ -27,8 +27,8 @@ from pydantic import BaseModel, Field, NonNegativeInt
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.text import printable, size_text
 from p2pfl.learning.raw_tensor import DTYPES, RawTensor, item_size
-from p2pfl.node.jobs.training.script_channel import MAX_MESSAGE
-from p2pfl.node.jobs.training.script_messages import Hello
+from p2pfl.node.jobs.training.script.channel import MAX_MESSAGE
+from p2pfl.node.jobs.training.script.messages import Hello
 from p2pfl.node.script.matching import is_personal
 from p2pfl.node.script.peer_link import Terms
 
@@ -47,7 +47,7 @@ _MAX_LINE = 120
 _NOISE_ADVICE = "stop the login banner or the shell's startup files, such as ~/.bashrc, from printing to stdout"
 
 Message = dict[str, Any]
-"""JSON values, and `tensors` and `kept` as in `p2pfl.node.jobs.training.script_channel`."""
+"""JSON values, and `tensors` and `kept` as in `p2pfl.node.jobs.training.script.channel`."""
 Shapes = Mapping[str, Sequence[int] | None]
 """The shape of each tensor by name; None allows any."""
 

@@ -10,8 +10,8 @@ from blake3 import blake3
 from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.terms.shared import EXAMPLES
-from p2pfl.node.jobs.training.script_messages import Computed, Evaluate, Evaluated, Pooled
-from p2pfl.node.jobs.training.script_values import Values, difference, encode_values
+from p2pfl.node.jobs.training.script.messages import Computed, Evaluate, Evaluated, Pooled
+from p2pfl.node.jobs.training.script.values import Values, difference, encode_values
 from p2pfl.node.script import weights as model_access
 from p2pfl.node.script.opening import FOLDER
 from p2pfl.node.script.peer_link import Link

@@ -6,7 +6,7 @@ from typing import Any
 
 import numpy as np
 
-from p2pfl.node.jobs.training.script_values import Values
+from p2pfl.node.jobs.training.script.values import Values
 from p2pfl.node.script.sharing.numbers import array_of
 
 

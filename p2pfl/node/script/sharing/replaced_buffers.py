@@ -7,7 +7,7 @@ import numpy as np
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.learning.raw_tensor import RawTensor
 from p2pfl.learning.tensor_names import running_statistics
-from p2pfl.node.jobs.training.script_messages import Train, Trained
+from p2pfl.node.jobs.training.script.messages import Train, Trained
 from p2pfl.node.script.peer_link import Link, Terms
 from p2pfl.node.script.warning import warn
 

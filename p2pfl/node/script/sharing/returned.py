@@ -8,7 +8,7 @@ import numpy as np
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.terms.shared import EXAMPLES, SharedMetric
-from p2pfl.node.jobs.training.script_values import (
+from p2pfl.node.jobs.training.script.values import (
     LARGEST_COUNT,
     Values,
     describe_statistics,

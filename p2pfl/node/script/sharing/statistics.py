@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.node.jobs.training.script_values import Values, encode_values
+from p2pfl.node.jobs.training.script.values import Values, encode_values
 from p2pfl.node.script.frameworks import has_several_ranks
 from p2pfl.node.script.opening import folder_and_job, open_link
 from p2pfl.node.script.peer_link import Link

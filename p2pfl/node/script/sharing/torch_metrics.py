@@ -17,7 +17,7 @@ from typing import Any
 
 import numpy as np
 
-from p2pfl.node.jobs.training.script_values import Values
+from p2pfl.node.jobs.training.script.values import Values
 from p2pfl.node.script.arrays.leaves import is_instance
 from p2pfl.node.script.sharing.metric_kinds import Additive, Local, results_of
 from p2pfl.node.script.sharing.numbers import array_of, is_tensor

@@ -11,12 +11,12 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.settings import Settings, merged, parse_toml
 from p2pfl.node.disk.charter_file import CHARTER_FILE, load_charter
 from p2pfl.node.disk.shared_values import Values
-from p2pfl.node.jobs.training.script_messages import (
+from p2pfl.node.jobs.training.script.messages import (
     Answer,
     Evaluated,
     Request,
 )
-from p2pfl.node.jobs.training.script_values import checked_statistics, describe_statistics
+from p2pfl.node.jobs.training.script.values import checked_statistics, describe_statistics
 from p2pfl.node.script.local_link import LocalLink
 from p2pfl.node.script.peer_link import Load, Terms, read_terms
 from p2pfl.node.script.role import Role

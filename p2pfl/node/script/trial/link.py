@@ -18,7 +18,7 @@ from p2pfl.node.disk.charter_file import CHARTER_FILE
 from p2pfl.node.disk.run_files import PEERS_FOLDER
 from p2pfl.node.disk.shared_values import Values
 from p2pfl.node.disk.trial_files import START_FILE
-from p2pfl.node.jobs.training.script_messages import (
+from p2pfl.node.jobs.training.script.messages import (
     Answer,
     Request,
     Train,

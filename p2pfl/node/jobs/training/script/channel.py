@@ -1,6 +1,6 @@
 """Carries messages between a peer and its script, over a Unix socket that only their user can open. No torch.
 
-The two send in turns. A message of `script_messages` is packed as a dict of JSON values, with two special entries:
+The two send in turns. A message of `messages.py` is packed as a dict of JSON values, with two special entries:
 
 * `tensors`: a `RawTensor` by name, in shared memory, which spares the copies through the kernel. The memory has no
   name: only a process that gets its descriptor can map it, and it is freed when both have ended.

@@ -23,8 +23,8 @@ from p2pfl.learning.trainers.rounds import Trained as Update
 from p2pfl.node.disk.warnings_file import add_warning, remove_warning
 from p2pfl.node.jobs.training.same_code import SameCode
 from p2pfl.node.jobs.training.same_values import SameValues
-from p2pfl.node.jobs.training.script_link import ScriptLink
-from p2pfl.node.jobs.training.script_messages import Hello, Refusal, Train, Trained
+from p2pfl.node.jobs.training.script.link import ScriptLink
+from p2pfl.node.jobs.training.script.messages import Hello, Refusal, Train, Trained
 from p2pfl.node.jobs.training.setup import Peer
 from p2pfl.node.jobs.training.update_fault import update_fault
 from p2pfl.node.jobs.training.update_watch import UpdateWatch

@@ -15,8 +15,8 @@ from pydantic import Field, PositiveInt, TypeAdapter
 
 from p2pfl.core.terms.shared import SharedMetric
 from p2pfl.learning.raw_tensor import RawTensor
-from p2pfl.node.jobs.training.script_channel import MAX_SAME_KEYS
-from p2pfl.node.jobs.training.script_values import Values, decode_values, encode_values
+from p2pfl.node.jobs.training.script.channel import MAX_SAME_KEYS
+from p2pfl.node.jobs.training.script.values import Values, decode_values, encode_values
 
 Digest = Annotated[str, Field(pattern="^[0-9a-f]{64}$")]
 MAIN = "__main__"
@@ -113,7 +113,7 @@ class Evaluated:
     Attributes:
         metrics: the single numbers, on this member's own examples.
         shared: describes the metrics that are shared; in a trial also those that could be.
-        values: what is summed for them; see `p2pfl.node.jobs.training.script_values.summed_for`.
+        values: what is summed for them; see `p2pfl.node.jobs.training.script.values.summed_for`.
         withheld: why this member has nothing to share. The reason is not for other members.
     """
 

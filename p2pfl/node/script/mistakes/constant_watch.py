@@ -7,7 +7,7 @@ torch does not count, as through `.data`, and that misses the sample, is therefo
 from collections.abc import Iterable
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.node.jobs.training.script_messages import changed_constant
+from p2pfl.node.jobs.training.script.messages import changed_constant
 from p2pfl.node.script.weights import Mark, Weights
 
 

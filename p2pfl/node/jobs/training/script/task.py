@@ -25,14 +25,14 @@ from p2pfl.learning.tensor_codec import decode, encode
 from p2pfl.learning.trainers.make_trainer import verify_terms
 from p2pfl.node.disk.run_owner import has_finished
 from p2pfl.node.disk.store import KEY_MODE, is_held, make_folder, read_bytes, write_atomic
-from p2pfl.node.jobs.training.script_account import ScriptAccount
-from p2pfl.node.jobs.training.script_channel import SCRIPT
-from p2pfl.node.jobs.training.script_link import ScriptLink, Summer
-from p2pfl.node.jobs.training.script_messages import (
+from p2pfl.node.jobs.training.script.account import ScriptAccount
+from p2pfl.node.jobs.training.script.channel import SCRIPT
+from p2pfl.node.jobs.training.script.link import ScriptLink, Summer
+from p2pfl.node.jobs.training.script.messages import (
     Hello,
     Unit,
 )
-from p2pfl.node.jobs.training.script_steps import ScriptSteps
+from p2pfl.node.jobs.training.script.steps import ScriptSteps
 
 HELLO_FILE = "script.state"
 """In the run folder: the script's first message, without which the shapes in a checkpoint are unknown."""

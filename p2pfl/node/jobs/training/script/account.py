@@ -10,7 +10,7 @@ from dataclasses import replace
 from p2pfl.core.charter import Charter
 from p2pfl.core.errors import LocalError
 from p2pfl.core.ids import Round
-from p2pfl.node.jobs.training.script_messages import Hello, Train, Unit
+from p2pfl.node.jobs.training.script.messages import Hello, Train, Unit
 
 NOT_PRIVATE = (
     "this job has DP-SGD; before the loop write private = federation.private(dataset, loss=...), and in each round "

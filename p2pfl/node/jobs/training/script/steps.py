@@ -25,9 +25,9 @@ from p2pfl.learning.tensor_codec import encode
 from p2pfl.learning.trainers.local_steps import LocalSteps, Stepped, verify_finite
 from p2pfl.learning.trainers.trainer import Trainer
 from p2pfl.learning.vector import Vector, layout
-from p2pfl.node.jobs.training.script_account import SPENT, BudgetSpent
-from p2pfl.node.jobs.training.script_link import ScriptLink
-from p2pfl.node.jobs.training.script_messages import (
+from p2pfl.node.jobs.training.script.account import SPENT, BudgetSpent
+from p2pfl.node.jobs.training.script.link import ScriptLink
+from p2pfl.node.jobs.training.script.messages import (
     Computed,
     Evaluate,
     Evaluated,
@@ -36,7 +36,7 @@ from p2pfl.node.jobs.training.script_messages import (
     Trained,
     changed_constant,
 )
-from p2pfl.node.jobs.training.script_values import Values
+from p2pfl.node.jobs.training.script.values import Values
 
 _HALVES = {"bfloat16": torch.bfloat16, "float16": torch.float16}
 

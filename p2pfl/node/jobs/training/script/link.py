@@ -15,9 +15,9 @@ from p2pfl.core.terms import AveragingTerms
 from p2pfl.core.terms.shared import SharedTerms
 from p2pfl.node.charter.weighting import count_fault
 from p2pfl.node.disk.run_files import SOCKET_FILE
-from p2pfl.node.jobs.training.script_account import NO_STEPS, ScriptAccount, unit_fault
-from p2pfl.node.jobs.training.script_channel import Channel, listen
-from p2pfl.node.jobs.training.script_messages import (
+from p2pfl.node.jobs.training.script.account import NO_STEPS, ScriptAccount, unit_fault
+from p2pfl.node.jobs.training.script.channel import Channel, listen
+from p2pfl.node.jobs.training.script.messages import (
     Evaluate,
     Evaluated,
     Hello,
@@ -33,7 +33,7 @@ from p2pfl.node.jobs.training.script_messages import (
     packed,
     unpacked,
 )
-from p2pfl.node.jobs.training.script_values import Values, checked_statistics, metrics_fault
+from p2pfl.node.jobs.training.script.values import Values, checked_statistics, metrics_fault
 
 Summer = Callable[[Values, Callable[[], bool]], Totals]
 """Sums a script's statistics over all members. The function tells whether that script has gone meanwhile. A

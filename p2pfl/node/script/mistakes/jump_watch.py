@@ -22,8 +22,8 @@ import torch
 from torch import Tensor, nn
 
 from p2pfl.core.text import round_text
+from p2pfl.node.script.mistakes.stale_gradients import StaleGradients
 from p2pfl.node.script.shards import sample_of
-from p2pfl.node.script.stale_gradients import StaleGradients
 
 _WATCHED_TENSORS = 16
 _NEAR = 0.25

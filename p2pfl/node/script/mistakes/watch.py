@@ -8,17 +8,17 @@ from pathlib import Path
 
 from p2pfl.core.text import round_text
 from p2pfl.learning.raw_tensor import RawTensor
-from p2pfl.node.jobs.training.script_messages import Request, Train, Trained
+from p2pfl.node.jobs.training.script.messages import Request, Train, Trained
 from p2pfl.node.script.arrays.weights import ArrayWeights
 from p2pfl.node.script.mistakes.local_weights import LocalWeights, warn_if_local
 from p2pfl.node.script.mistakes.overwritten import SAMPLE_SIZE, differing_keys, overwrite_warning
+from p2pfl.node.script.mistakes.progress_watch import FALLEN_BACK, TRAINS_ALONE, WATCHED_TENSORS, ProgressWatch, Samples
 from p2pfl.node.script.mistakes.samples import frozen_keys, samples_of, step_counter
 from p2pfl.node.script.mistakes.shared_folder import SHARED_OUTPUT, WorkingFolder
+from p2pfl.node.script.mistakes.unchanged import UnchangedModel, is_unchanged
 from p2pfl.node.script.opening import FOLDER
 from p2pfl.node.script.peer_link import Link, Terms
-from p2pfl.node.script.progress_watch import FALLEN_BACK, TRAINS_ALONE, WATCHED_TENSORS, ProgressWatch, Samples
 from p2pfl.node.script.role import own_output
-from p2pfl.node.script.unchanged import UnchangedModel, is_unchanged
 from p2pfl.node.script.warning import some, warn
 from p2pfl.node.script.weights import Weights
 
