@@ -44,7 +44,7 @@ TERMS = [
     {"privacy.examples.noise": 6.0, "privacy.examples.samples_min": 100},
     {"privacy.examples.rate": 0.1},
     {"deadlines.start": 9.0, "deadlines.round": 8.0, "deadlines.heartbeat": 1.0, "deadlines.silence": 3.0},
-    {"deadlines.absent": 70.0, "deadlines.training": 80.0},
+    {"deadlines.absent": 70.0, "deadlines.training": 80.0, "deadlines.reconnect": 30.0},
 ]
 """Each term of a charter that is simulated, with a value that is not its default."""
 

@@ -42,7 +42,7 @@ HARMLESS = {
     "task.table.target": "column classes low high outside notation missing_codes mean deviation",
     "task.table.columns": "kind low high outside mean deviation values other missing notation missing_codes",
     # A member sends the same, however long it waits or whatever it pays.
-    "deadlines": "start round heartbeat silence absent training",
+    "deadlines": "start round heartbeat silence absent training reconnect",
     "contributions": "fee fees price min_rows",
 }
 

@@ -108,6 +108,8 @@ def _describe_training(charter: Charter) -> Iterator[str]:
             f"{charter.start_timeout:g} s for all to start, {deadlines.training:g} s for a member to train, "
             f"{deadlines.round:g} s for messages"
         )
+    if deadlines.reconnect is not None:
+        waits += f", {deadlines.reconnect:g} s to reconnect"
     yield (
         f"timeouts  {waits}; a heartbeat every "
         f"{deadlines.heartbeat:g} s, and a member counts as gone after {deadlines.silence:g} s without one"

@@ -12,6 +12,8 @@ OWN_CODE_SECONDS = 7200.0
 """The `deadlines.training` of new scripts and own tasks, whose round may be an epoch of a large model. A guess."""
 BUILT_IN_SECONDS = 600.0
 """The same for built-in tasks, whose round is a few steps of a small model. A guess."""
+RECONNECT = 1.5
+"""The `deadlines.reconnect` of new charters over their `deadlines.round`: a pause that long, and time to dial again."""
 
 
 class SecurityTerms(Settings):
@@ -41,6 +43,9 @@ class Deadlines(Settings):
             no limit.
         training: how long a peer that has trained waits for connected members that still train, and before the first
             round for all members to start. With 0 or None, `round` and `start` limit these waits.
+        reconnect: how long a member whose link closes is awaited. New jobs get 1.5 times `round`, which is 90 s. With
+            it, transfers are awaited while they make progress, and a round of all members needs a majority of them.
+            0 or None turns all three off.
     """
 
     start: Annotated[float, Field(gt=0, le=86_400)] = 300.0
@@ -49,11 +54,12 @@ class Deadlines(Settings):
     silence: Annotated[float, Field(gt=0, le=86_400)] = 20.0
     absent: Annotated[float, Field(gt=0, le=10_000_000)] | None = None
     training: Annotated[float, Field(ge=0, le=10_000_000)] | None = None
+    reconnect: Annotated[float, Field(ge=0, le=10_000_000)] | None = None
 
-    @field_validator("training")
+    @field_validator("training", "reconnect")
     @classmethod
     def _omit_zero(cls, seconds: float | None) -> float | None:
-        return seconds or None  # Releases before 0.4.0 refuse the key, whatever its value.
+        return seconds or None  # Older releases refuse the key, whatever its value.
 
     @model_validator(mode="after")
     def _check_heartbeat(self) -> "Deadlines":

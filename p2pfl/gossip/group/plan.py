@@ -363,4 +363,5 @@ class GroupPlan:
             checks_all=self.checks_all,
             may_stop=self.stops_together and self._is_ordinary(round),
             training_timeout=self.training_timeout(round),
+            reconnect=self.deadlines.reconnect or 0.0,
         )

@@ -96,6 +96,7 @@ class RoundConfig:
         may_stop: whether training may end early, so that some members may have stopped; see `anonymity_sets.py`.
         training_timeout: seconds after its own advert for which a peer waits for members that still train; 0 in rounds
             without local steps, and without `deadlines.training`.
+        reconnect: the charter's `deadlines.reconnect` in seconds; 0 if it has none.
     """
 
     charter: bytes
@@ -116,6 +117,7 @@ class RoundConfig:
     checks_all: bool = False
     may_stop: bool = False
     training_timeout: float = 0.0
+    reconnect: float = 0.0
 
     @property
     def guards(self) -> Guards:

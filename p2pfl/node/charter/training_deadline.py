@@ -1,8 +1,8 @@
-"""The default of `deadlines.training`, which drafts get. In the charter the key is optional, so stored hashes stay."""
+"""The defaults of `deadlines.training` and `reconnect` in drafts. The keys are optional, so stored hashes stay."""
 
 from p2pfl.core.charter import Charter
 from p2pfl.core.terms import Deadlines
-from p2pfl.core.terms.network import BUILT_IN_SECONDS, OWN_CODE_SECONDS
+from p2pfl.core.terms.network import BUILT_IN_SECONDS, OWN_CODE_SECONDS, RECONNECT
 from p2pfl.learning.loading.built_in import BUILT_IN
 
 
@@ -16,6 +16,15 @@ def with_training_deadline(draft: Charter) -> Charter:
     # The default must not shorten a wait that the author has lengthened by another setting.
     seconds = max(default, deadlines.start, deadlines.round, draft.training.window)
     return draft.model_copy(update={"deadlines": deadlines.model_copy(update={"training": seconds})})
+
+
+def with_reconnect(draft: Charter) -> Charter:
+    """Return a draft with the default, unless it has a value or does not wait for slow members at all."""
+    deadlines = draft.deadlines
+    if deadlines.reconnect is not None or deadlines.training is None:
+        return draft
+    seconds = RECONNECT * deadlines.round
+    return draft.model_copy(update={"deadlines": deadlines.model_copy(update={"reconnect": seconds})})
 
 
 def with_start_for_scripts(draft: Charter) -> Charter:

@@ -60,6 +60,12 @@ class NewTerm(NamedTuple):
 
 NEW_TERMS = (
     NewTerm(
+        "deadlines.reconnect",
+        "0.6.0",
+        lambda charter: charter.deadlines.reconnect is not None,
+        "a member with a slow or unsteady link can miss rounds, and a split network can end with two models",
+    ),
+    NewTerm(
         "training.monitor",
         "0.5.0",
         lambda charter: charter.training.monitor is not None,
