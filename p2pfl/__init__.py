@@ -46,6 +46,7 @@ if TYPE_CHECKING:
     from p2pfl.node.script.partitioning import partition as partition
     from p2pfl.node.script.saving import save_model as save_model
     from p2pfl.node.script.sharing.statistics import secure_sum as secure_sum
+    from p2pfl.node.script.warning import ScriptWarning as ScriptWarning
 
 __version__ = version("p2pfl-mesh")
 __all__ = [
@@ -58,6 +59,7 @@ __all__ = [
     "LoopTask",
     "Run",
     "Scenario",
+    "ScriptWarning",
     "Task",
     "__version__",
     "join",
@@ -85,6 +87,7 @@ _HOMES = {
     "partition": "p2pfl.node.script.partitioning",
     "save_model": "p2pfl.node.script.saving",
     "secure_sum": "p2pfl.node.script.sharing.statistics",
+    "ScriptWarning": "p2pfl.node.script.warning",
     "ImageFolder": "p2pfl.learning.tasks.images",
     "Run": "p2pfl.lab.results.runs",
     "Scenario": "p2pfl.lab.settings.scenario",

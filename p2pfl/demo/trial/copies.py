@@ -3,7 +3,6 @@
 import json
 import math
 import os
-import re
 import signal
 import subprocess
 from collections import deque
@@ -18,13 +17,13 @@ from numpy.typing import NDArray
 from p2pfl.core.errors import InvalidConfig, RoundFailed
 from p2pfl.core.text import round_text
 from p2pfl.core.trace import Evaluated, Event, PeerFinished
+from p2pfl.node.disk.mistakes_file import Mistake, has_room
 from p2pfl.node.script.comparison import Curve
 from p2pfl.node.script.role import EVENTS_FILE, Gate, Role
+from p2pfl.node.script.warning import OF_PEER
 
 LOG_FILE = "log.txt"
 SHOWN_LINES = 40
-_WARNING = re.compile(r":\d+: \w+: (?:p2pfl(?:\.join)?: |(?=federation\.|p2pfl\.))(.*)")
-_ROUND_LENGTH = re.compile(r"p2pfl\.join: (round \d+ had .*)")
 
 
 class ScriptFailed(RoundFailed):
@@ -70,6 +69,9 @@ class Record:
     shareable: dict[str, Any] = field(default_factory=dict)
     withheld: str = ""
     """The first copy's `[shared.statistics]` and `[shared.metrics]`, and why it could not share the latter."""
+    mistakes: list[Mistake] = field(default_factory=list)
+    round_length: str = ""
+    """What `federation.batches` has said of the first round; empty if the script does not use it."""
 
     def note_of_peer(self, event: Event) -> None:
         """Take in an event from the trace of the copy's peer."""
@@ -130,14 +132,6 @@ class Copy:
             self._process.wait()
             self.has_ended = True
 
-    def warnings(self) -> list[str]:
-        """Return the warnings of p2pfl in the copy's log."""
-        return [match[1] for line in self._lines() if (match := _WARNING.search(line))]
-
-    def round_length(self) -> str:
-        """Return what `federation.batches` has said of the first round; empty if the script does not use it."""
-        return next((match[1] for line in self._lines() if (match := _ROUND_LENGTH.search(line))), "")
-
     def _lines(self) -> Iterator[str]:
         with self._log.open(errors="replace") as file:
             yield from file
@@ -168,6 +162,12 @@ class Copy:
                 record.longest_seconds = max(record.longest_seconds, event["seconds"])
                 if math.isfinite(event["norm"]):
                     record.largest_update = max(record.largest_update, event["norm"])
+            case "mistaken":
+                mistake = Mistake(**event["mistake"])
+                if mistake.kind == OF_PEER or has_room(record.mistakes, mistake):
+                    record.mistakes.append(mistake)
+            case "drew":
+                record.round_length = event["length"]
             case "watched":
                 record.unchanged = set(event["unchanged"])
             case "sketched":

@@ -353,13 +353,17 @@ class Trial:
         if gossip is not None:
             notes.append(gossip.line())
         notes += attendance.notes
-        lengths = {name: copy.round_length() for name, copy in zip(runs, federated, strict=True)}
+        lengths = {name: copy.record.round_length for name, copy in zip(runs, federated, strict=True)}
         notes += length_notes(lengths, by_site=bool(self._settings.sites))
         if self._settings.weighted and not self._settings.sites:
             notes += weighting_notes(records)
 
         of_peers = {
-            name: [each for each in (*result_warnings(run), *copy.warnings()) if each not in attendance.replaced]
+            name: [
+                each
+                for each in (*result_warnings(run), *(mistake.line for mistake in copy.record.mistakes))
+                if each not in attendance.replaced
+            ]
             for (name, run), copy in zip(runs.items(), federated, strict=True)
         }
         return Result(

@@ -5,7 +5,6 @@ A loader has one iterator across rounds, so that short rounds still reach all of
 
 import math
 import sys
-import warnings
 from collections.abc import Iterable, Iterator, Sized
 from contextlib import suppress
 from dataclasses import dataclass
@@ -15,12 +14,16 @@ from typing import Any
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.terms import TrainingTerms
 from p2pfl.core.text import counted, round_text
+from p2pfl.node.script.role import own_role
+from p2pfl.node.script.warning import Mistake, warn
 from p2pfl.node.script.window import Window
 
 OUTSIDE_ROUND = "federation.batches gives the batches of one round; call it inside `for round in federation`"
-REPLACED = (
-    "federation.batches: got a new loader before the previous one had finished an epoch, so some examples may never "
-    "be used; make the loader once, before `for round in federation`"
+REPLACED = Mistake(
+    "loader-replaced",
+    "got a new loader before the previous one had finished an epoch, so some examples may never be used",
+    "make the loader once, before `for round in federation`",
+    caller="federation.batches",
 )
 _END = object()
 
@@ -135,11 +138,13 @@ class Batches:
         if round is None or not round.steps:
             return None
         if any(key not in round.loaders and not each.has_finished_pass for key, each in self._loaders.items()):
-            warnings.warn(REPLACED, stacklevel=1)
+            warn(REPLACED)
         self._loaders = round.loaders
         if self._prints:
             self._prints = False
             sys.stderr.write(f"p2pfl.join: {_describe(round)}\n")
+            if (role := own_role()) is not None:
+                role.tell("drew", length=_describe(round))
             _warn_if_default_is_short(round)
         return round.steps
 
@@ -160,11 +165,15 @@ def _warn_if_default_is_short(round: _Round) -> None:
     is_default = round.steps == terms.local_steps == TrainingTerms.model_fields["local_steps"].default
     if not is_default or round.epochs is None or round.epochs * terms.rounds >= 1:
         return
-    warnings.warn(
-        f"federation.batches: with the default of {counted(round.steps, 'step')} per round, the whole job uses only "
-        f"{float(100 * round.epochs * terms.rounds):.3g}% of this member's batches; for one epoch per round, run the "
-        f"trial or propose the job with --set training.local_steps={math.ceil(round.steps / round.epochs)}",
-        stacklevel=1,
+    warn(
+        Mistake(
+            "few-steps",
+            f"with the default of {counted(round.steps, 'step')} per round, the whole job uses only "
+            f"{float(100 * round.epochs * terms.rounds):.3g}% of this member's batches",
+            "for one epoch per round, run the trial or propose the job with --set "
+            f"training.local_steps={math.ceil(round.steps / round.epochs)}",
+            caller="federation.batches",
+        )
     )
 
 

@@ -4,7 +4,7 @@ The state is stored with the rate that the script began with. If the next script
 are scaled alike, so that a schedule goes on where it was.
 """
 
-from p2pfl.node.script.warning import warn
+from p2pfl.node.script.warning import Mistake, warn
 
 
 def correction(before: float, now: float, stored: float, *, is_scheduled: bool = False) -> float:
@@ -17,7 +17,10 @@ def correction(before: float, now: float, stored: float, *, is_scheduled: bool =
         # The script changes its rate itself, so `now` may be from its own checkpoint. Scaling would repeat that decay.
         factor = min(now / stored, 1.0)
     warn(
-        f"p2pfl.join: this script's learning rate is {now:.3g}, and was {before:.3g} before the restart; the optimizer "
-        f"in keep goes on at {stored * factor:.3g}"
+        Mistake(
+            "rate-changed",
+            f"this script's learning rate is {now:.3g}, and was {before:.3g} before the restart",
+            f"the optimizer in keep goes on at {stored * factor:.3g}",
+        )
     )
     return factor

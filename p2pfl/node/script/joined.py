@@ -4,7 +4,6 @@ After the script's hello, requests and answers alternate on a `Link` until the p
 one pass of the user's `for` loop. Messages have tensors by name, never by key.
 """
 
-import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
@@ -45,7 +44,7 @@ from p2pfl.node.script.sharing.numbers import number_of
 from p2pfl.node.script.sharing.replaced_buffers import ReplacedBuffers
 from p2pfl.node.script.sharing.statistics import Member, joining
 from p2pfl.node.script.trial.link import open_trial_link
-from p2pfl.node.script.warning import warn
+from p2pfl.node.script.warning import show, warn
 from p2pfl.node.script.weights import Evaluate, Weights
 from p2pfl.node.script.window import IGNORES_WINDOW, Ranks, Window
 
@@ -345,7 +344,7 @@ class Joined:
         while (request := self._link.exchange(message, self._load)) is not None:
             self._constants.begin()
             for warning in request.warnings:
-                warnings.warn(f"p2pfl.join: {warning}", stacklevel=3)  # the user's `for`
+                show(warning)
             if not isinstance(request, Train):
                 stage = self._stage_of(request) or stage
             if isinstance(request, Pooled):
@@ -455,7 +454,7 @@ class Joined:
             self._has_warned_of_window = True
             seconds = self._terms.charter.training.window
             warning = IGNORES_WINDOW.format(round=round_text(round), seconds=seconds)
-            warnings.warn(warning, stacklevel=4)  # the user's `for`
+            warn(warning)
 
 
 def watch_of(federation: Joined) -> MistakeWatch:

@@ -1,6 +1,5 @@
 """Stores and restores what the `state_dict` of a torch optimizer lacks, or refuses to give."""
 
-import warnings
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 from weakref import WeakKeyDictionary
@@ -11,6 +10,7 @@ from torch.optim import Optimizer
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.node.script.arrays.leaves import is_instance
 from p2pfl.node.script.corrected_rate import correction
+from p2pfl.node.script.warning import Mistake, warn
 
 Groups = Sequence[Sequence[tuple[str | None, bool]]]
 """For each tensor of each parameter group: its key in the model, if it has one, and whether it requires a gradient."""
@@ -86,10 +86,12 @@ def warn_of_lost_accountant(keep: Sequence[Any]) -> None:
     """After a restart, warn if Opacus's optimizer goes on while its accountant begins at zero."""
     has_optimizer = any(is_instance(each, "opacus.optimizers", "DPOptimizer") for each in keep)
     if has_optimizer and not any(is_instance(each, "opacus.accountants", "IAccountant") for each in keep):
-        warnings.warn(
-            "p2pfl.join: Opacus's epsilon is too low, because it lacks the steps before this restart; count them "
-            "yourself, and put engine.accountant into keep in the next job",
-            stacklevel=1,
+        warn(
+            Mistake(
+                "accountant-lost",
+                "Opacus's epsilon is too low, because it lacks the steps before this restart",
+                "count them yourself, and put engine.accountant into keep in the next job",
+            )
         )
 
 

@@ -1,13 +1,13 @@
 """`p2pfl.partition`: a peer's part of a dataset in a local trial, and all of it anywhere else."""
 
 import hashlib
-import warnings
 from typing import Any
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.learning.partition import Indices, dirichlet, iid
 from p2pfl.node.script.role import Role, own_role
 from p2pfl.node.script.trial.datasets import classes_of, length_of, select
+from p2pfl.node.script.warning import Mistake, warn
 
 DEFAULT_ALPHA = 0.5
 """As in `p2pfl demo`."""
@@ -61,10 +61,14 @@ def partitioned_examples() -> int | None:
 def warn_of_several_lengths() -> None:
     """Warn if `partitioned_examples` is a guess, because the script may train on one dataset or on all."""
     if len(_returned_lengths) > 1:
-        warnings.warn(
-            f"p2pfl: partition has returned several datasets, and only the largest, with {partitioned_examples()} "
-            "examples, counts for this member's weight; give p2pfl.join or the callback examples=",
-            stacklevel=1,
+        warn(
+            Mistake(
+                "several-datasets",
+                f"partition has returned several datasets, and only the largest, with {partitioned_examples()} "
+                "examples, counts for this member's weight",
+                "give p2pfl.join or the callback examples=",
+                caller="p2pfl",
+            )
         )
 
 

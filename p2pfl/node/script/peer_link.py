@@ -3,11 +3,10 @@
 import fcntl
 import json
 import sys
-import warnings
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass, field, replace
-from functools import cached_property
+from functools import cached_property, partial
 from pathlib import Path
 from typing import Any, Protocol
 
@@ -18,6 +17,7 @@ from p2pfl.core.errors import InvalidConfig, RoundFailed
 from p2pfl.learning.raw_tensor import RawTensor, read_raw_tensors
 from p2pfl.learning.starting_point import KINDS
 from p2pfl.node.disk.charter_file import parse_charter
+from p2pfl.node.disk.mistakes_file import add_mistake
 from p2pfl.node.disk.run_files import MODEL_FILE
 from p2pfl.node.disk.shared_values import CHANGED, changed_statistic, final_evaluation, stored_totals
 from p2pfl.node.disk.store import make_folder, read_text
@@ -45,7 +45,7 @@ from p2pfl.node.script.mistakes.zero_statistics import check_zeros
 from p2pfl.node.script.peer_process import PeerProcess
 from p2pfl.node.script.privacy.rules import statistics_for
 from p2pfl.node.script.role import own_role
-from p2pfl.node.script.warning import warn
+from p2pfl.node.script.warning import record_with, show
 
 LOCK_FILE = "script.lock"
 """The file in the member's run folder that a script locks, so that no second script trains at the same time."""
@@ -199,6 +199,7 @@ class PeerLink:
         self._has_told_of_waiting = False
         self._has_told_of_end = False
         self.has_summed = False
+        record_with(partial(add_mistake, self._run.absolute()))
 
     def terms(self) -> Terms:
         """Return the current terms, which change if the members sign a new charter.
@@ -220,7 +221,7 @@ class PeerLink:
         check_zeros(charter, values, self._run if own_role() is None else None)
         totals = self._ask_for_totals(values) or self._stored_totals(values)
         for warning in totals.warnings:
-            warn(f"p2pfl.secure_sum: {warning}")
+            show(warning, "p2pfl.secure_sum")
         self.has_summed = True
         return totals.values
 
@@ -250,6 +251,7 @@ class PeerLink:
         if self._channel is not None:  # More rounds follow, and so another end.
             self._has_told_of_end = False
         self._run = self._peer.home().run_path  # A new charter has another.
+        record_with(partial(add_mistake, self._run.absolute()))
         return self._channel is not None
 
     def exchange(self, answer: Answer, load: Load) -> Request | None:
@@ -285,7 +287,7 @@ class PeerLink:
                 raise RoundFailed(refusal.refusal) if refusal.of_update else InvalidConfig(refusal.refusal)
             if "notice" not in received:
                 return received
-            warn(f"p2pfl.join: {unpacked(Notice, received).notice}")
+            show(unpacked(Notice, received).notice)
 
     def _tell_if_waiting(self, channel: Channel, caller: str) -> None:
         """Until the peer's next request, say whom it waits for. A script that waits in silence would seem to hang."""
@@ -324,7 +326,7 @@ class PeerLink:
             return tensors
         self._has_told_of_end = True
         if warning := model_warning(run):  # Such as that it is an earlier average, which the others do not have.
-            warnings.warn(f"p2pfl.join: {warning}", stacklevel=3)  # points at the script's loop over the rounds
+            show(warning)
         training = self.terms().charter.training
         for line in monitor_lines(training, run):
             sys.stderr.write(f"p2pfl.join: {line}\n")
@@ -336,7 +338,7 @@ class PeerLink:
             for line in participation.lines():
                 sys.stderr.write(f"p2pfl.join: {line}\n")
             for warning in participation.warnings:
-                warnings.warn(f"p2pfl.join: {warning}", stacklevel=3)
+                show(warning)
         return tensors
 
     def initial_model(self) -> Mapping[str, RawTensor]:

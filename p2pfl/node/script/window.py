@@ -7,10 +7,12 @@ from time import monotonic
 from typing import Protocol, runtime_checkable
 
 from p2pfl.node.jobs.training.script.values import Values
+from p2pfl.node.script.warning import Mistake
 
-IGNORES_WINDOW = (
-    "p2pfl.join: {round} went on beyond training.window = {seconds:g} s, so the others wait or go on without "
-    "this member; train in `for batch in federation.batches(loader)`, which ends in time"
+IGNORES_WINDOW = Mistake(
+    "window-ignored",
+    "{round} went on beyond training.window = {seconds:g} s, so the others wait or go on without this member",
+    "train in `for batch in federation.batches(loader)`, which ends in time",
 )
 
 

@@ -22,7 +22,7 @@ from p2pfl.node.script.ranks.link import RanksLink
 from p2pfl.node.script.ranks.meeting import connected_ranks
 from tests.node.script.stand_in import StandIn
 
-pytestmark = pytest.mark.filterwarnings("error", "ignore::p2pfl.node.script.mistakes.unchanged.UnchangedModel")
+pytestmark = pytest.mark.filterwarnings("error", "ignore:p2pfl.join. the model has not changed")
 
 
 class Clock(threading.local):

@@ -1,7 +1,6 @@
 """The `Weights` of a model that is no torch module."""
 
 import copy
-import warnings
 import zlib
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
@@ -15,11 +14,13 @@ from p2pfl.node.script.arrays.holders import KerasModel, Nest, holder_of
 from p2pfl.node.script.arrays.kept import Kept
 from p2pfl.node.script.arrays.keras_fit import KerasFit
 from p2pfl.node.script.arrays.leaves import has_fractions, shape_of, values_of
+from p2pfl.node.script.warning import Mistake, warn
 from p2pfl.node.script.weights import Evaluate, Mark, Parts, grid_of
 
-AVERAGE_NOT_TAKEN = (
-    "p2pfl.join: {round} has set federation.model without reading it, so it may not have trained from the "
-    "average; begin each round with params = federation.model"
+AVERAGE_NOT_TAKEN = Mistake(
+    "average-not-read",
+    "{round} has set federation.model without reading it, so it may not have trained from the average",
+    "begin each round with params = federation.model",
 )
 
 
@@ -122,7 +123,7 @@ class ArrayWeights:
             yield
         if self._average is _Average.REPLACED_UNREAD and not self.has_warned:
             self.has_warned = True
-            warnings.warn(AVERAGE_NOT_TAKEN.format(round=round_text(round)), stacklevel=1)
+            warn(AVERAGE_NOT_TAKEN.format(round=round_text(round)))
 
     def marks(self, keys: Collection[str]) -> dict[str, Mark]:
         """Return the marks of these arrays."""

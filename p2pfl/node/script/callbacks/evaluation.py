@@ -1,7 +1,6 @@
 """Makes a trainer's own validation the default `evaluate` of its callback."""
 
 import re
-import warnings
 from collections.abc import Callable, Mapping
 from numbers import Real
 from typing import Any
@@ -9,6 +8,7 @@ from typing import Any
 from torch import Tensor
 
 from p2pfl.node.script.sharing.metric_kinds import Additive, CountedExamples, Local
+from p2pfl.node.script.warning import Mistake, warn
 from p2pfl.node.script.weights import DefaultEvaluate, Evaluate
 
 _STAGE = re.compile(r"^(val|valid|validation|eval)[_/ .-]|[_/](val|valid|validation)$", re.IGNORECASE)
@@ -33,10 +33,13 @@ def default_evaluate(validate: Callable[[], Mapping[str, Any]]) -> Evaluate:
         try:
             return plain_metrics(validate())
         except Exception as error:  # noqa: BLE001 - the script's code
-            warnings.warn(
-                f"p2pfl: the trainer's validation has failed on the global model with {error!r}; give the callback "
-                "evaluate=, a function of the model that returns its metrics, or evaluate=None",
-                stacklevel=1,
+            warn(
+                Mistake(
+                    "evaluation-failed",
+                    f"the trainer's validation has failed on the global model with {error!r}",
+                    "give the callback evaluate=, a function of the model that returns its metrics, or evaluate=None",
+                    caller="p2pfl",
+                )
             )
             return {}
 

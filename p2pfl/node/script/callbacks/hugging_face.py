@@ -16,7 +16,6 @@ The callback then corrects the trainer's step, its epoch, and its position in th
 import copy
 import inspect
 import math
-import warnings
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from numbers import Real
@@ -40,6 +39,7 @@ from p2pfl.node.script.callbacks.replacing import replacing
 from p2pfl.node.script.callbacks.rounds import LOCAL_CHECKPOINT, STOPS_ALONE, TrainerRounds
 from p2pfl.node.script.sharing.metric_kinds import CountedExamples, weighted_mean
 from p2pfl.node.script.sharing.torch_metrics import is_metric
+from p2pfl.node.script.warning import Mistake, warn
 from p2pfl.node.script.weights import Evaluate
 
 _NO_METRICS = ("_runtime", "_per_second", "_preparation_time", "epoch", "num_input_tokens_seen")
@@ -86,7 +86,7 @@ class HuggingFaceCallback(TrainerCallback):
         trainer = _trainer_with(state)
         handler = trainer.callback_handler
         if any(isinstance(each, EarlyStoppingCallback) for each in handler.callbacks):
-            warnings.warn(STOPS_ALONE.format(name="EarlyStoppingCallback"), stacklevel=1)
+            warn(STOPS_ALONE.format(name="EarlyStoppingCallback"))
         options = self._options | {"evaluate": _evaluate_for(trainer, self._options)}
         self._rounds = TrainerRounds(self._folder, parts["model"], keep, state.max_steps, options)
         # A new list, because the trainer is iterating over the old one.
@@ -170,7 +170,7 @@ class _AfterAll(TrainerCallback):
         self._rounds.finish()
         best = state.best_model_checkpoint
         if best is not None and Path(best).name in self._local_checkpoints:
-            warnings.warn(LOCAL_CHECKPOINT.format(path=best), stacklevel=1)
+            warn(LOCAL_CHECKPOINT.format(path=best))
 
 
 def _evaluate_for(trainer: Any, options: Mapping[str, Any]) -> Evaluate | None:
@@ -244,7 +244,14 @@ def _verify_settings(args: TrainingArguments, state: TrainerState) -> None:
     if state.global_step:
         raise InvalidConfig("p2pfl itself goes on where the training was; call train() without resume_from_checkpoint")
     if args.load_best_model_at_end:
-        warnings.warn("p2pfl: the model ends with the last average, in spite of load_best_model_at_end", stacklevel=1)
+        warn(
+            Mistake(
+                "best-model-ignored",
+                "the model ends with the last average, in spite of load_best_model_at_end",
+                "",
+                caller="p2pfl",
+            )
+        )
 
 
 def _go_to_step(step: int, trainer: Trainer, loader: Any) -> None:

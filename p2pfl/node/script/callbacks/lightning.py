@@ -4,7 +4,6 @@ import math
 import signal
 import sys
 import threading
-import warnings
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
@@ -19,6 +18,7 @@ from p2pfl.node.script.callbacks.evaluation import default_evaluate
 from p2pfl.node.script.callbacks.lightning_internals import Counters, last_saved_step, skip_step
 from p2pfl.node.script.callbacks.lightning_validation import validate
 from p2pfl.node.script.callbacks.rounds import LOCAL_CHECKPOINT, STOPS_ALONE, TrainerRounds
+from p2pfl.node.script.warning import Mistake, warn
 
 # Lightning is published under two names, and a trainer takes only the callbacks of its own package.
 if not TYPE_CHECKING and "pytorch_lightning" in sys.modules and "lightning.pytorch" not in sys.modules:
@@ -179,12 +179,15 @@ class LightningCallback(Callback):
         path = checkpoint.best_model_path
         if checkpoint.monitor is None:
             if path and last_saved_step(checkpoint) not in self._averaged_steps:
-                warnings.warn(LOCAL_CHECKPOINT.format(path=path), stacklevel=1)
+                warn(LOCAL_CHECKPOINT.format(path=path))
         elif checkpoint.save_top_k and not path and len(self._averaged_steps) > 1:
-            warnings.warn(
-                f"p2pfl: there is no best checkpoint by {checkpoint.monitor}, because none was due at the end of a "
-                "round; call trainer.save_checkpoint after fit",
-                stacklevel=1,
+            warn(
+                Mistake(
+                    "no-best-checkpoint",
+                    f"there is no best checkpoint by {checkpoint.monitor}, because none was due at the end of a round",
+                    "call trainer.save_checkpoint after fit",
+                    caller="p2pfl",
+                )
             )
 
 
@@ -254,7 +257,7 @@ def _verify_settings(trainer: Trainer) -> None:
             "max_epochs to the epochs of all rounds together, and training.patience in place of EarlyStopping"
         )
     if stoppers := _callbacks_of(trainer, callbacks.EarlyStopping):
-        warnings.warn(STOPS_ALONE.format(name=type(stoppers[0]).__name__), stacklevel=1)
+        warn(STOPS_ALONE.format(name=type(stoppers[0]).__name__))
 
 
 def _callbacks_of(trainer: Any, kind: Any = object) -> list[Any]:

@@ -3,13 +3,13 @@
 Any callback or hook may do that, so the watch compares samples of the weights, and knows no classes.
 """
 
-import warnings
 from collections.abc import Mapping
 from typing import Any
 
 from torch import Size, Tensor, nn
 
 from p2pfl.node.script.shards import sample_of, shard_of
+from p2pfl.node.script.warning import Mistake, warn
 
 _FAR = 0.25
 """Weights count as replaced if they are further from the global model than this share of the distance by which
@@ -27,7 +27,7 @@ class OverwriteWatch:
         self._keys: list[str] = []
         self._trained: _Samples = {}
         self._average: _Samples = {}
-        self._given: set[str] = set()
+        self._given: set[Mistake] = set()
 
     def note_trained(self) -> None:
         """Sample the model that the member is about to send."""
@@ -39,14 +39,14 @@ class OverwriteWatch:
         """Sample the global model that has just arrived."""
         self._average = self._samples(self._model.state_dict())
 
-    def warn_if_replaced(self, warning: str, state: Mapping[str, Any] | None = None) -> None:
+    def warn_if_replaced(self, warning: Mistake, state: Mapping[str, Any] | None = None) -> None:
         """Warn unless a `state_dict`, by default the model's, is still the global model."""
         if warning in self._given:
             return
         now = self._samples(self._model.state_dict() if state is None else state)
         if 0 < _FAR * _distance(self._trained, self._average) < _distance(now, self._average):
             self._given.add(warning)
-            warnings.warn(warning, stacklevel=1)
+            warn(warning)
 
     def _samples(self, state: Mapping[str, Any]) -> _Samples:
         return {(key, shard_of(state[key]).shape): sample_of(state[key]) for key in self._keys if key in state}

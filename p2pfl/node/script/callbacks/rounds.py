@@ -11,7 +11,6 @@ the last round, and none of its settings has to change. `training.window` can en
 import atexit
 import math
 import sys
-import warnings
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext, suppress
 from pathlib import Path
@@ -21,28 +20,39 @@ from p2pfl.core.errors import InvalidConfig, RoundFailed
 from p2pfl.core.text import round_text
 from p2pfl.node.script.callbacks.overwrite_watch import OverwriteWatch
 from p2pfl.node.script.joined import join, watch_of
-from p2pfl.node.script.mistakes.unchanged import UnchangedModel
 from p2pfl.node.script.role import own_output
+from p2pfl.node.script.warning import Mistake, warn
 
-STOPS_ALONE = (
-    "p2pfl: {name} stops only this member, even in the first round, and its data then adds nothing to the remaining "
-    "rounds; remove it, and set training.patience to stop all members together"
+STOPS_ALONE = Mistake(
+    "stops-alone",
+    "{name} stops only this member, even in the first round, and its data then adds nothing to the remaining rounds",
+    "remove it, and set training.patience to stop all members together",
+    caller="p2pfl",
 )
-LOCAL_CHECKPOINT = (
-    "p2pfl: the checkpoint {path} has this member's own weights, and not the global model; save the model after the "
-    "training"
+LOCAL_CHECKPOINT = Mistake(
+    "local-checkpoint",
+    "the checkpoint {path} has this member's own weights, and not the global model",
+    "save the model after the training",
+    caller="p2pfl",
 )
-_REPLACED_IN_ROUND = (
-    "p2pfl: a callback or hook has replaced the global model before the round's first step, so this member loses what "
-    "the others have learned; remove what writes a copy into the model, such as EMA"
+_REPLACED_IN_ROUND = Mistake(
+    "replaced-in-round",
+    "a callback or hook has replaced the global model before the round's first step, so this member loses what the "
+    "others have learned",
+    "remove what writes a copy into the model, such as EMA",
+    caller="p2pfl",
 )
-_REPLACED_AT_END = (
-    "p2pfl: a callback or hook has written its own weights over the global model, as EMA does; the model ends with "
-    "the last average all the same, so save it after the training, and remove that callback"
+_REPLACED_AT_END = Mistake(
+    "replaced-at-end",
+    "a callback or hook has written its own weights over the global model, as EMA does",
+    "the model ends with the last average all the same, so save it after the training, and remove that callback",
+    caller="p2pfl",
 )
-_REPLACED_IN_CHECKPOINT = (
-    "p2pfl: a checkpoint gets a callback's own weights in place of the global model, as with EMA; remove that "
-    "callback, or save the model after the training"
+_REPLACED_IN_CHECKPOINT = Mistake(
+    "replaced-in-checkpoint",
+    "a checkpoint gets a callback's own weights in place of the global model, as with EMA",
+    "remove that callback, or save the model after the training",
+    caller="p2pfl",
 )
 
 _open: dict[Path | None, "TrainerRounds"] = {}
@@ -188,11 +198,15 @@ class TrainerRounds:
             # The trainer may have replaced the model. Starting a new loop overwrites it with the latest average.
             self._rounds = iter(self._federation)
         if self._round is not None:
-            warnings.warn(
-                f"p2pfl: the trainer has stopped in {round_text(self._round)} of {self._federation.rounds}, so this "
-                "member only follows the others' averages, and shrinks their update; remove what ends it before its "
-                "planned steps, and set training.patience to stop early, or training.window to limit the time",
-                stacklevel=1,
+            warn(
+                Mistake(
+                    "stopped-early",
+                    f"the trainer has stopped in {round_text(self._round)} of {self._federation.rounds}, so this "
+                    "member only follows the others' averages, and shrinks their update",
+                    "remove what ends it before its planned steps, and set training.patience to stop early, or "
+                    "training.window to limit the time",
+                    caller="p2pfl",
+                )
             )
         self._follow_without_training()
 
@@ -243,7 +257,8 @@ class TrainerRounds:
 
     def _follow_without_training(self) -> None:
         """Pass through the remaining rounds with an unchanged model, to get the last average."""
-        with self._leaving_on_error(), warnings.catch_warnings(action="ignore", category=UnchangedModel):
+        watch_of(self._federation).expect_no_training()
+        with self._leaving_on_error():
             for _ in self._rounds:
                 pass
         self._round = None

@@ -13,7 +13,6 @@ gets there step by step. So a hook samples a few parameters in each backward pas
 These signs are sure and early, but only torch has the hook. `progress_watch.py` has a slower rule for all frameworks.
 """
 
-import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any
@@ -24,6 +23,7 @@ from torch import Tensor, nn
 from p2pfl.core.text import round_text
 from p2pfl.node.script.mistakes.stale_gradients import StaleGradients
 from p2pfl.node.script.shards import sample_of
+from p2pfl.node.script.warning import Mistake, warn
 
 _WATCHED_TENSORS = 16
 _NEAR = 0.25
@@ -87,10 +87,13 @@ class JumpWatch:
 
     def _warn(self, round: int, advice: str) -> None:
         self.has_warned = True
-        warnings.warn(
-            f"p2pfl.join: in {round_text(round)} the model jumped back to its weights from before the average, so this "
-            f"member trains alone; {advice} at the start of each round",
-            stacklevel=6,  # the user's `for`
+        warn(
+            Mistake(
+                "trains-alone",
+                f"in {round_text(round)} the model jumped back to its weights from before the average, so this member "
+                "trains alone",
+                f"{advice} at the start of each round",
+            )
         )
 
 

@@ -20,11 +20,13 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.text import round_text
 from p2pfl.node.script.mistakes.progress_watch import Vector
 from p2pfl.node.script.mistakes.samples import bare_model, samples_of
-from p2pfl.node.script.warning import warn
+from p2pfl.node.script.warning import Mistake, warn
 
-LOCAL_WEIGHTS = (
-    "p2pfl.join: the model now has this member's local weights from inside {round}, and not the global model; to keep "
-    "the best global model, validate and save before a round's first step or in evaluate=, or set training.patience"
+LOCAL_WEIGHTS = Mistake(
+    "local-weights",
+    "the model now has this member's local weights from inside {round}, and not the global model",
+    "to keep the best global model, validate and save before a round's first step or in evaluate=, or set "
+    "training.patience",
 )
 MAX_ROUNDS = 2000
 """Weights from earlier rounds are not recognized. So many samples take up to 64 MB."""

@@ -9,7 +9,7 @@ from collections.abc import Collection
 import numpy as np
 
 from p2pfl.node.script.mistakes.progress_watch import Samples
-from p2pfl.node.script.warning import some
+from p2pfl.node.script.warning import Mistake, some
 
 SAMPLE_SIZE = 1024
 _ROUNDING = 2.0**-8
@@ -18,10 +18,11 @@ _SMALLEST = 2.0**-24
 """Smaller values are 0 in float16."""
 _FEWEST_SCALES = 4
 
-_OVERWRITTEN = (
-    "p2pfl.join: the job's initial model has replaced this script's {what} {keys} by other values; if the script's "
-    "were the right ones, write its model with p2pfl.save_model after loading them, and propose a job with that file "
-    "as --start"
+_OVERWRITTEN = Mistake(
+    "weights-overwritten",
+    "the job's initial model has replaced this script's {what} {keys} by other values",
+    "if the script's were the right ones, write its model with p2pfl.save_model after loading them, and propose a job "
+    "with that file as --start",
 )
 
 
@@ -31,7 +32,9 @@ def differing_keys(own: Samples, given: Samples) -> list[str]:
     return [key for key in common if not np.allclose(given[key], own[key], _ROUNDING, _SMALLEST, equal_nan=True)]
 
 
-def overwrite_warning(own: Samples, given: Samples, constant: Collection[str], trained: Collection[str]) -> str | None:
+def overwrite_warning(
+    own: Samples, given: Samples, constant: Collection[str], trained: Collection[str]
+) -> Mistake | None:
     """Return the warning for a model that had the samples `own`, and now has `given`; None if it has lost nothing."""
     differing = differing_keys(own, given)
     if keys := [key for key in differing if key in constant]:

@@ -19,16 +19,19 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.learning.raw_tensor import RawTensor
+from p2pfl.node.script.warning import Mistake
 
-TRAINS_ALONE = (
-    "p2pfl.join: in {round} the model jumped back to its weights from before the average, to judge by its "
-    "moves, so this member trains alone; does the script train a copy of the weights? Copy the model into it at the "
-    "start of each round"
+TRAINS_ALONE = Mistake(
+    "trains-alone",
+    "in {round} the model jumped back to its weights from before the average, to judge by its moves, so this member "
+    "trains alone",
+    "does the script train a copy of the weights? Copy the model into it at the start of each round",
 )
-FALLEN_BACK = (
-    "p2pfl.join: the last model has lost most of the training, and is nearly the initial one; most members may train "
-    "little or not at all, or one has ruined the average, so ask them what their scripts have warned of, and train "
-    "again"
+FALLEN_BACK = Mistake(
+    "training-lost",
+    "the last model has lost most of the training, and is nearly the initial one",
+    "most members may train little or not at all, or one has ruined the average, so ask them what their scripts have "
+    "warned of, and train again",
 )
 
 WATCHED_TENSORS = 16

@@ -5,9 +5,13 @@ import os
 from contextlib import suppress
 from pathlib import Path
 
-SHARED_OUTPUT = (
-    "p2pfl.join: federation.output is the working folder {path}, which another member's script shares, so they "
-    "overwrite each other's files; start each script in a folder of its own"
+from p2pfl.node.script.warning import Mistake
+
+SHARED_OUTPUT = Mistake(
+    "shared-output",
+    "federation.output is the working folder {path}, which another member's script shares, so they overwrite each "
+    "other's files",
+    "start each script in a folder of its own",
 )
 
 

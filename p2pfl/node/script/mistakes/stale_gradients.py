@@ -11,11 +11,13 @@ import torch
 from torch import Tensor
 
 from p2pfl.node.script.shards import sample_of, shard_of
-from p2pfl.node.script.warning import warn
+from p2pfl.node.script.warning import Mistake, warn
 
-NEVER_CLEARED = (
-    "p2pfl.join: the gradients are not cleared between steps, so each step repeats the earlier ones, which can ruin "
-    "the model for all; call optimizer.zero_grad() for each step, and start the script again"
+NEVER_CLEARED = Mistake(
+    "gradients-not-cleared",
+    "the gradients are not cleared between steps, so each step repeats the earlier ones, which can ruin the model for "
+    "all",
+    "call optimizer.zero_grad() for each step, and start the script again",
 )
 _STEPS = 3
 """So many steps a gradient must outlast. Two rounds of the default length show that."""

@@ -4,25 +4,20 @@ from collections.abc import Collection, Mapping
 
 import numpy as np
 
-from p2pfl.core.text import round_text
 from p2pfl.learning.raw_tensor import RawTensor
+from p2pfl.node.script.warning import Mistake
 
 _FIRST_VALUES = 1024
 """So many values of each tensor are compared first. After a real training that decides, and costs nothing."""
 _ROUNDING = {"bfloat16": 2.0**-8, "float16": 2.0**-11, "float32": 2.0**-24, "float64": 0.0}
 """The largest relative error of rounding to each floating point dtype."""
-
-
-class UnchangedModel(UserWarning):
-    """The warning for a round after which the model is the average that it began with."""
-
-    def __init__(self, round: int) -> None:
-        super().__init__(
-            f"p2pfl.join: the model has not changed in {round_text(round)}, so this member only shrinks the others' "
-            "update; does the trainer or optimizer work on a copy? Join the model that it trains, or copy the result "
-            "back in each round. A member that only tests belongs in an evaluation job afterwards: "
-            "p2pfl propose FOLDER --continue JOB --rounds 0"
-        )
+UNCHANGED = Mistake(
+    "model-unchanged",
+    "the model has not changed in {round}, so this member only shrinks the others' update",
+    "does the trainer or optimizer work on a copy? Join the model that it trains, or copy the result back in each "
+    "round. A member that only tests belongs in an evaluation job afterwards: p2pfl propose FOLDER --continue JOB "
+    "--rounds 0",
+)
 
 
 def is_unchanged(average: Mapping[str, RawTensor], trained: Mapping[str, RawTensor], buffers: Collection[str]) -> bool:

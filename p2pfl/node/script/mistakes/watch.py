@@ -15,25 +15,30 @@ from p2pfl.node.script.mistakes.overwritten import SAMPLE_SIZE, differing_keys, 
 from p2pfl.node.script.mistakes.progress_watch import FALLEN_BACK, TRAINS_ALONE, WATCHED_TENSORS, ProgressWatch, Samples
 from p2pfl.node.script.mistakes.samples import frozen_keys, samples_of, step_counter
 from p2pfl.node.script.mistakes.shared_folder import SHARED_OUTPUT, WorkingFolder
-from p2pfl.node.script.mistakes.unchanged import UnchangedModel, is_unchanged
+from p2pfl.node.script.mistakes.unchanged import UNCHANGED, is_unchanged
 from p2pfl.node.script.opening import FOLDER
 from p2pfl.node.script.peer_link import Link, Terms
 from p2pfl.node.script.role import own_output
-from p2pfl.node.script.warning import some, warn
+from p2pfl.node.script.warning import Mistake, some, warn
 from p2pfl.node.script.weights import Weights
 
-NEVER_CHANGED = (
-    "p2pfl.join: training changes other arrays, but not {keys}; if it makes a new array, that is never averaged, so "
-    "put it into federation.model before each round ends; leave an array that is not trained out of the model"
+NEVER_CHANGED = Mistake(
+    "array-not-averaged",
+    "training changes other arrays, but not {keys}",
+    "if it makes a new array, that is never averaged, so put it into federation.model before each round ends; leave "
+    "an array that is not trained out of the model",
 )
-LEFT_EARLY = (
-    "p2pfl.join: the script has left the loop in {round} of {rounds}, so that round's update is not sent, and its "
-    "model is not the final global one; the others go on without this member, or wait for it if too few remain; start "
-    "the script again without the break, and use training.patience to stop all members together"
+LEFT_EARLY = Mistake(
+    "left-early",
+    "the script has left the loop in {round} of {rounds}, so that round's update is not sent, and its model is not "
+    "the final global one",
+    "the others go on without this member, or wait for it if too few remain; start the script again without the "
+    "break, and use training.patience to stop all members together",
 )
-NO_LOOP = (
-    "p2pfl.join: the script has trained outside any round, so nothing was averaged, and the others wait for it; train "
-    "inside `for round in federation`"
+NO_LOOP = Mistake(
+    "no-loop",
+    "the script has trained outside any round, so nothing was averaged, and the others wait for it",
+    "train inside `for round in federation`",
 )
 STARTS_FROM_JOB = "p2pfl.join: training starts from the job's weights, and not from those that the script had\n"
 _FEWEST_STEPS = 4
@@ -61,7 +66,7 @@ class MistakeWatch:
         self._terms = terms
         self._key_of_name = key_of_name
         self._is_first_rank = is_first_rank
-        self._given: set[object] = set()
+        self._given: set[str] = set()
         self._progress = ProgressWatch()
         self._folder = WorkingFolder()
         self._uses_output = False
@@ -106,13 +111,13 @@ class MistakeWatch:
         self._open_round = None
         self._local.note_trained(self._weights.model, request.round)
         if is_unchanged(request.tensors, answer.tensors, self._terms.buffers):
-            self._warn(UnchangedModel, UnchangedModel(request.round))
+            self._warn(UNCHANGED.format(round=round_text(request.round)))
         else:
             self._warn_of_replaced_arrays(request, answer)
         self._progress.note_round(request.round, request.tensors, answer.tensors, self._terms.buffers)
         # `Weights.watch_round` looks for the same fault during a round, and may have been first.
         if self._progress.trains_alone and not self._weights.has_warned:
-            self._warn(TRAINS_ALONE, TRAINS_ALONE.format(round=round_text(request.round)))
+            self._warn(TRAINS_ALONE.format(round=round_text(request.round)))
 
     def end_loop(self, link: Link, last_model: Mapping[str, RawTensor]) -> None:
         """Note that the model has the last average."""
@@ -125,13 +130,17 @@ class MistakeWatch:
         if training.patience is not None or training.monitor is not None:
             return  # Early stopping goes back to an earlier model on purpose.
         if last_model and self._progress.has_fallen_back(link.initial_model(), last_model):
-            self._warn(FALLEN_BACK, FALLEN_BACK)
+            self._warn(FALLEN_BACK)
+
+    def expect_no_training(self) -> None:
+        """Note that the script only follows the remaining rounds, and has been told so."""
+        self._given.add(UNCHANGED.kind)
 
     def note_output(self) -> None:
         """Note that the script uses `federation.output`."""
         self._uses_output = True
         if self._folder.shared == Path.cwd():
-            self._warn(SHARED_OUTPUT, SHARED_OUTPUT.format(path=Path.cwd()))
+            self._warn(SHARED_OUTPUT.format(path=Path.cwd()))
 
     def leave(self, *, has_failed: bool) -> None:
         """Note that the script leaves `join`."""
@@ -177,7 +186,7 @@ class MistakeWatch:
             if self._uses_output:
                 self.note_output()
 
-    def _warn(self, kind: object, warning: str | Warning) -> None:
-        if kind not in self._given:
-            self._given.add(kind)
-            warn(warning)
+    def _warn(self, mistake: Mistake) -> None:
+        if mistake.kind not in self._given:
+            self._given.add(mistake.kind)
+            warn(mistake)

@@ -6,13 +6,15 @@ from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.text import quoted
 from p2pfl.node.disk.shared_values import OWN_STATISTICS, Values
-from p2pfl.node.script.warning import warn
+from p2pfl.node.script.warning import Mistake, warn
 
 CONSENT_FILE = "send-zeros"
 """In the run folder. Only the member can tell no rows from no cases."""
-_ALL_ZERO = (
-    "p2pfl.secure_sum: all values are zero, so a job's totals would be those of the other members alone; check that "
-    "the script finds this member's data"
+_ALL_ZERO = Mistake(
+    "zero-statistics",
+    "all values are zero, so a job's totals would be those of the other members alone",
+    "check that the script finds this member's data",
+    caller="p2pfl.secure_sum",
 )
 
 

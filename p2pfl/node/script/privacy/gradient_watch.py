@@ -7,23 +7,29 @@ from torch.linalg import vector_norm
 from torch.optim.optimizer import Optimizer, register_optimizer_step_pre_hook
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.node.script.warning import warn
+from p2pfl.node.script.warning import Mistake, warn
 
 ERASED = (
     "federation.private: the gradient was erased before optimizer.step(), so the budget would be spent on nothing; "
     "remove zero_grad(), since `for _ in private` replaces each .grad"
 )
-NOT_ACCUMULATED = (
-    "federation.private: each step replaces .grad, so the optimizer has missed gradients that were paid for; call "
-    "optimizer.step() in every pass of `for _ in private`, and instead of accumulating, raise training.batch_size"
+NOT_ACCUMULATED = Mistake(
+    "gradients-missed",
+    "each step replaces .grad, so the optimizer has missed gradients that were paid for",
+    "call optimizer.step() in every pass of `for _ in private`, and instead of accumulating, raise training.batch_size",
+    caller="federation.private",
 )
-OUTSIDE_MODEL = (
-    "federation.private: the optimizer has parameters outside the model, such as those of a loss, and they get no "
-    "gradient; make them part of the model"
+OUTSIDE_MODEL = Mistake(
+    "parameters-outside-model",
+    "the optimizer has parameters outside the model, such as those of a loss, and they get no gradient",
+    "make them part of the model",
+    caller="federation.private",
 )
-SHRUNK = (
-    "federation.private: the gradient is scaled down over {factor} times before the optimizer's step, so the model may "
-    "hardly learn; each row is clipped after loss=, so remove any GradScaler, loss scaling or clipping of your own"
+SHRUNK = Mistake(
+    "gradient-shrunk",
+    "the gradient is scaled down over {factor} times before the optimizer's step, so the model may hardly learn",
+    "each row is clipped after loss=, so remove any GradScaler, loss scaling or clipping of your own",
+    caller="federation.private",
 )
 _MAX_SHRINKING = 100
 """A guess, between what clipping usually does and the 65,536 with which a `GradScaler` begins."""
@@ -39,7 +45,7 @@ class GradientWatch:
         self._lengths: dict[Tensor, float] = {}
         """Of each parameter's last gradient. Only measured until a round's first step of an optimizer."""
         self._has_stepped = False
-        self._warned: set[str] = set()
+        self._warned: set[Mistake] = set()
 
     def arm(self) -> None:
         self.release()
@@ -75,7 +81,7 @@ class GradientWatch:
         scale = float(getattr(optimizer, "grad_scale", None) or 1)  # A fused optimizer does the division itself.
         return all(_gradient_length(each) * _MAX_SHRINKING < self._lengths[each] * scale for each in parameters)
 
-    def _warn(self, warning: str) -> None:
+    def _warn(self, warning: Mistake) -> None:
         if warning not in self._warned:
             self._warned.add(warning)
             warn(warning)

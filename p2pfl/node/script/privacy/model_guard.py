@@ -15,7 +15,7 @@ from torch.utils.hooks import unserializable_hook
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.learning.pieces import checksum
-from p2pfl.node.script.warning import warn
+from p2pfl.node.script.warning import Mistake, warn
 
 OTHER_BACKWARD = (
     "federation.private: another backward pass has reached the model, and its gradient would have no noise; remove "
@@ -25,9 +25,11 @@ USED_OPTIMIZER = (
     "federation.private: {kind} has a state from earlier steps, which this job's noise does not cover; make a new "
     "optimizer, and put it into keep=, which restores it after a restart"
 )
-FOLLOWS_METRIC = (
-    "federation.private: ReduceLROnPlateau lets a metric steer updates, and epsilon does not cover the rows behind "
-    "it; give it only a metric of public data, or use a fixed schedule"
+FOLLOWS_METRIC = Mistake(
+    "schedule-follows-metric",
+    "ReduceLROnPlateau lets a metric steer updates, and epsilon does not cover the rows behind it",
+    "give it only a metric of public data, or use a fixed schedule",
+    caller="federation.private",
 )
 CHANGED_BUFFER = (
     "federation.private: the round has changed the buffer {name}, which no noise protects, so nothing is sent; leave "

@@ -5,7 +5,7 @@ import sys
 from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.node.jobs.training.script.values import Values, checked_statistics
-from p2pfl.node.script.warning import warn
+from p2pfl.node.script.warning import Mistake, warn
 
 NO_DP = (
     "federation.private: this job has no DP-SGD, and so no budget for private steps; add --epsilon 3 to p2pfl run in "
@@ -19,9 +19,10 @@ NO_SUM = (
     "p2pfl.secure_sum: this job has DP-SGD, and exact totals would show single rows; scale by public constants, such "
     "as known ranges or published means"
 )
-SAME_STAYS_LOCAL = (
-    "p2pfl.join: same= is not compared in a job with DP-SGD, because a hash can show a single row; write these values "
-    "as constants into the script, whose code is compared"
+SAME_STAYS_LOCAL = Mistake(
+    "same-not-compared",
+    "same= is not compared in a job with DP-SGD, because a hash can show a single row",
+    "write these values as constants into the script, whose code is compared",
 )
 
 
@@ -40,7 +41,7 @@ def statistics_for(charter: Charter, values: Values) -> Values:
     return checked_statistics(charter.shared_statistics, values)
 
 
-def warn_of_data(warning: str) -> None:
+def warn_of_data(warning: Mistake) -> None:
     """Give a warning that a row may have caused. It never ends the script, not even under `python -W error`."""
     try:
         warn(warning)

@@ -7,7 +7,7 @@ from functools import partial
 from typing import Any
 
 from p2pfl.core.charter import Charter
-from p2pfl.core.errors import InvalidConfig, RoundFailed
+from p2pfl.core.errors import InvalidConfig, RoundFailed, problem_and_advice
 from p2pfl.learning.loading.weights import unwrapped
 from p2pfl.learning.trainers.dataset_gradients import count_units, dataset_gradients
 from p2pfl.learning.trainers.private_trainer import ExampleNoise, PrivateGradients
@@ -18,6 +18,7 @@ from p2pfl.node.script.privacy.model_guard import ModelGuard
 from p2pfl.node.script.privacy.rules import NO_DP, warn_of_data
 from p2pfl.node.script.role import own_role
 from p2pfl.node.script.torch_weights import TorchWeights
+from p2pfl.node.script.warning import Mistake
 
 OUTSIDE_ROUND = "federation.private: no round is under way; iterate over it inside `for round in federation`"
 BEYOND_PAID = (
@@ -118,7 +119,7 @@ class PrivateRounds:
         self._gradients.step()
         self._watch.note_gradient()
         if note := self._gradients.take_note():
-            warn_of_data(f"federation.private: {note}")
+            warn_of_data(Mistake("private-step", *problem_and_advice(note), caller="federation.private"))
         return self._made - 1
 
     def _gradients_for(self, charter: Charter, noisy_count: int | None) -> PrivateGradients:

@@ -7,7 +7,6 @@ no other rank calls `p2pfl.join`.
 import itertools
 import os
 import time
-import warnings
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from datetime import timedelta
@@ -27,6 +26,7 @@ from p2pfl.node.script.ranks.link import RanksLink
 from p2pfl.node.script.remote.command import via
 from p2pfl.node.script.shards import is_sharded
 from p2pfl.node.script.torch_weights import TorchWeights
+from p2pfl.node.script.warning import Mistake, warn
 
 ALONE_SECONDS = 60.0
 """How long the first rank to call `p2pfl.join` waits for another rank, before it joins alone."""
@@ -130,9 +130,12 @@ def _wait_for_second_rank(store: Store) -> bool:
     if _decide(store, _ONE_RANK) == _ALL_RANKS:  # Another rank has written its decision first.
         return True
     rank = dist.get_rank()
-    warnings.warn(
-        f"p2pfl.join: no other rank has joined, so only rank {rank} gets the averages; call p2pfl.join on every rank",
-        stacklevel=1,
+    warn(
+        Mistake(
+            "one-rank-joined",
+            f"no other rank has joined, so only rank {rank} gets the averages",
+            "call p2pfl.join on every rank",
+        )
     )
     return False
 

@@ -8,9 +8,10 @@ Invariant: an answer is sent only while the peer waits with the very request tha
 
 import sys
 import threading
-import warnings
+from collections import deque
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, ExitStack, suppress
+from dataclasses import asdict
 from typing import Any, TypeVar
 
 import numpy as np
@@ -20,6 +21,7 @@ from p2pfl.core import errors
 from p2pfl.core.errors import InvalidConfig, P2pflError, RoundFailed
 from p2pfl.core.text import printable
 from p2pfl.learning.raw_tensor import RawTensor
+from p2pfl.node.disk.mistakes_file import MAX_MISTAKES
 from p2pfl.node.jobs.training.script.messages import (
     Answer,
     Hello,
@@ -32,6 +34,7 @@ from p2pfl.node.jobs.training.script.messages import (
 from p2pfl.node.jobs.training.script.values import Values, decode_values, encode_values
 from p2pfl.node.script.peer_link import Load, Terms
 from p2pfl.node.script.remote.wire import Message, Wire, allowed_shapes, invalid
+from p2pfl.node.script.warning import Mistake, record_with, warn_at_script
 
 MAX_RECONNECTS = 180
 """So many attempts in a row take about half an hour (a guess at how long a GPU is worth holding)."""
@@ -69,6 +72,9 @@ class RemoteLink:
         """The request on which the script works."""
         self._pending: Request | None = None
         """The request with which the peer waits on this connection."""
+        self._mistakes: deque[Mistake] = deque(maxlen=MAX_MISTAKES)
+        """Those that the next call takes to the peer's machine. The script adds to them without `_turn`."""
+        record_with(self._mistakes.append)
 
     def terms(self) -> Terms:
         """See `Link.terms`."""
@@ -116,6 +122,9 @@ class RemoteLink:
         self._closed.set()
         while not self._turn.acquire(timeout=0.1):  # `_watch` may be waiting for the peer.
             self._connection.pop_all().close()
+        if self._mistakes:
+            with suppress(ConnectionError, P2pflError):
+                self._call("terms")
         self._hang_up()
         self._turn.release()
 
@@ -147,8 +156,11 @@ class RemoteLink:
             raise ConnectionError("not connected")
         if self._terms is not None:
             self._wire.shapes = allowed_shapes(self._terms, self._hello)
-        self._wire.send({"call": method, **arguments})
+        mistakes = [] if method == "open" else list(self._mistakes)
+        self._wire.send({"call": method, "mistakes": [asdict(each) for each in mistakes], **arguments})
         reply = self._wire.receive()
+        for _ in mistakes:
+            self._mistakes.popleft()
         if "error" in reply:
             raise _error_in(reply)
         self._warnings += reply.get("warnings", ())
@@ -160,7 +172,7 @@ class RemoteLink:
             result = self._with_reconnects(step)
             self._failures = 0
             while self._warnings:
-                warnings.warn(printable(self._warnings.pop(0)), stacklevel=4)  # the script's loop over the rounds
+                warn_at_script(printable(self._warnings.pop(0)))
         return result
 
     def _watch(self, wire: Wire) -> None:

@@ -2,6 +2,7 @@
 
 The script sends a `call` with a `value`: first `open`, then the names of `Link`'s methods. Each gets one reply, with a
 `value` or an `error`, and the `warnings` of the call. What the link prints reaches the script through stderr.
+A call also brings the script's new `mistakes`, which are stored with the job.
 
 Invariant: the peer gets only whole, checked messages, and one answer for each request.
 """
@@ -18,6 +19,7 @@ from typing import Any
 
 from p2pfl.core.errors import InvalidConfig, P2pflError
 from p2pfl.node.consortium.client import Consortium
+from p2pfl.node.disk.mistakes_file import MAX_MISTAKES, MISTAKES, Mistake
 from p2pfl.node.jobs.training.script.messages import (
     ANSWER_TO,
     Answer,
@@ -30,6 +32,7 @@ from p2pfl.node.jobs.training.script.messages import (
 from p2pfl.node.jobs.training.script.values import Values, decode_values, encode_values
 from p2pfl.node.script.peer_link import AnotherScript, Link, open_link
 from p2pfl.node.script.remote.wire import SILENCE_SECONDS, Message, Wire, allowed_shapes, invalid
+from p2pfl.node.script.warning import record
 
 LOCK_SECONDS = SILENCE_SECONDS + 15
 """How long to wait for `script.lock`: the server of a lost connection holds it until it misses the heartbeats."""
@@ -87,6 +90,8 @@ class _Server:
         return cleanup.enter_context(self._opener(job))
 
     def _reply(self, link: Link, call: Message) -> None:
+        for mistake in _mistakes_in(call):
+            record(mistake)
         with warnings.catch_warnings(record=True, action="always", category=UserWarning) as caught:
             reply = self._carry_out(link, call)
         self._wire.send(reply | {"warnings": [str(warning.message) for warning in caught]})
@@ -142,6 +147,13 @@ def open_job(folder: Path, job: str, asked: str | None) -> AbstractContextManage
             "name one job in the script, in P2PFL_VIA and in the key's command="
         )
     return open_link(folder, job)
+
+
+def _mistakes_in(call: Message) -> list[Mistake]:
+    try:
+        return MISTAKES.validate_python(call.get("mistakes", []))[:MAX_MISTAKES]
+    except ValueError as error:
+        raise invalid("no valid list of mistakes") from error
 
 
 def _values_in(call: Message) -> Values:

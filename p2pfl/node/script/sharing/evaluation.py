@@ -8,7 +8,7 @@ from typing import Any, NoReturn
 from blake3 import blake3
 
 from p2pfl.core.charter import Charter
-from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.errors import InvalidConfig, problem_and_advice
 from p2pfl.core.terms.shared import EXAMPLES
 from p2pfl.node.jobs.training.script.messages import Computed, Evaluate, Evaluated, Pooled
 from p2pfl.node.jobs.training.script.values import Values, difference, encode_values
@@ -18,17 +18,20 @@ from p2pfl.node.script.peer_link import Link
 from p2pfl.node.script.privacy.rules import warn_of_data
 from p2pfl.node.script.role import ALONE, own_role
 from p2pfl.node.script.sharing.returned import CALLER, Returned, single_numbers
-from p2pfl.node.script.warning import warn
+from p2pfl.node.script.warning import Mistake, warn
 from p2pfl.node.script.window import Ranks
 
 MAX_BINNING_ERROR = 0.005
-_COARSE = (
-    "{name!r} may be off by {error:.3f}, because many scores lie between the same two thresholds, or beyond all; put "
-    "more thresholds where the scores are, as with thresholds=torch.linspace(-20, 12, 2000).sigmoid()"
+_COARSE = Mistake(
+    "coarse-thresholds",
+    "{name!r} may be off by {error:.3f}, because many scores lie between the same two thresholds, or beyond all",
+    "put more thresholds where the scores are, as with thresholds=torch.linspace(-20, 12, 2000).sigmoid()",
 )
-_REPEATED = (
+_REPEATED = Mistake(
+    "ranks-repeat-metrics",
     "evaluate returns the same values at all ranks, and they are added up, so this member's examples count several "
-    "times; let each rank return those of its own part, or return {} at all ranks but the first"
+    "times",
+    "let each rank return those of its own part, or return {} at all ranks but the first",
 )
 
 
@@ -58,7 +61,7 @@ class Evaluation:
         self._ranks = ranks
         self._is_first_rank = ranks is None or ranks.is_first_rank
         self._returned: Returned | None = None
-        self._warned: set[str] = set()
+        self._warned: set[Mistake] = set()
         self._has_pooled = False
         self._pooled_after: int | None = None
         self._binning_errors: dict[tuple[str, str], float] = {}
@@ -99,9 +102,8 @@ class Evaluation:
                 return self._evaluated(request, stage)
         except Exception as error:  # noqa: BLE001 - no row may end a training
             # Other members would see this one leave, and one row may be the cause.
-            self._warn(
-                f"evaluate= has failed, and training goes on: {type(error).__name__}: {' '.join(str(error).split())}"
-            )
+            cause = f"{type(error).__name__}: {' '.join(str(error).split())}"
+            self._warn(Mistake("evaluation-failed", f"evaluate= has failed, and training goes on: {cause}", advice=""))
             return Evaluated({})
 
     def _evaluated(self, request: Evaluate, stage: str) -> Evaluated:
@@ -110,7 +112,7 @@ class Evaluation:
         if not self._is_first_rank:
             return answer
         for failure in returned.failures:
-            self._warn(failure)
+            self._warn(Mistake("metric-failed", failure, advice=""))
         if request.lacks_average:
             stage += " (no average with this member)"
         self._show(f"{stage}, at this member" if self._charter.shared_metrics else stage, answer.metrics)
@@ -165,7 +167,8 @@ class Evaluation:
         answer.shared = returned.describe(self._shared_names(returned))
         if reason := returned.why_withheld(answer.shared):
             answer.withheld = reason
-            self._warn(f"this member cancels the evaluation for all: {reason}")
+            problem, advice = problem_and_advice(reason)
+            self._warn(Mistake("metrics-withheld", f"this member cancels the evaluation for all: {problem}", advice))
             return
         answer.values = returned.values_for(answer.shared)
         if returned.is_repeated and not self._is_default:
@@ -205,11 +208,11 @@ class Evaluation:
         if figures and self._is_first_rank and FOLDER in os.environ:
             sys.stderr.write(f"{CALLER}: {stage}: {figures}\n")
 
-    def _warn(self, warning: str) -> None:
+    def _warn(self, warning: Mistake) -> None:
         if warning not in self._warned:
             self._warned.add(warning)
             show = warn_of_data if self._charter.is_private_script else warn
-            show(f"{CALLER}: {warning}")
+            show(warning)
 
 
 def _key(results: Values) -> str:

@@ -9,11 +9,12 @@ from p2pfl.learning.raw_tensor import RawTensor
 from p2pfl.learning.tensor_names import running_statistics
 from p2pfl.node.jobs.training.script.messages import Train, Trained
 from p2pfl.node.script.peer_link import Link, Terms
-from p2pfl.node.script.warning import warn
+from p2pfl.node.script.warning import Mistake, warn
 
-_REPLACED = (
-    "p2pfl.join: the constant buffer {name} differs from that of the job's initial model, which replaces it; keep "
-    "what comes from secure_sum outside the model or in a buffer with persistent=False, and seed a random buffer"
+_REPLACED = Mistake(
+    "buffer-replaced",
+    "the constant buffer {name} differs from that of the job's initial model, which replaces it",
+    "keep what comes from secure_sum outside the model or in a buffer with persistent=False, and seed a random buffer",
 )
 
 
