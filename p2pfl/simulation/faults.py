@@ -8,7 +8,7 @@ Files of saved cases contain the names of these classes and of their fields.
 
 import json
 from dataclasses import asdict, dataclass, fields
-from typing import Any
+from typing import Any, get_args
 
 from p2pfl.core.errors import InvalidConfig
 
@@ -99,6 +99,26 @@ class Partition:
     until: float
     groups: tuple[tuple[int, ...], ...]
     silent: bool
+
+
+@dataclass(frozen=True, slots=True)
+class Reset:
+    """All connections of the peer are reset, as by a firewall. They can be dialed again at once."""
+
+    at: float
+    peer: int
+
+
+@dataclass(frozen=True, slots=True)
+class Outage:
+    """No byte passes between `peers` and the others, and nobody is told.
+
+    Unlike a silent `Partition`, it loses nothing on a connection that both ends keep: TCP delivers that afterwards.
+    """
+
+    at: float
+    until: float
+    peers: tuple[int, ...]
 
 
 @dataclass(frozen=True, slots=True)
@@ -200,6 +220,8 @@ Fault = (
     | Slow
     | Cut
     | Partition
+    | Reset
+    | Outage
     | Loss
     | Delay
     | Duplicate
@@ -209,25 +231,7 @@ Fault = (
     | Stop
     | Lie
 )
-_KINDS: dict[str, type[Fault]] = {
-    kind.__name__: kind
-    for kind in (
-        Crash,
-        Freeze,
-        Stall,
-        Slow,
-        Cut,
-        Partition,
-        Loss,
-        Delay,
-        Duplicate,
-        Reorder,
-        ClockSkew,
-        FailWork,
-        Stop,
-        Lie,
-    )
-}
+_KINDS: dict[str, type[Fault]] = {kind.__name__: kind for kind in get_args(Fault)}
 
 
 @dataclass(frozen=True, slots=True)

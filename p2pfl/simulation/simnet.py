@@ -52,8 +52,10 @@ from p2pfl.simulation.faults import (
     Freeze,
     Lie,
     Loss,
+    Outage,
     Partition,
     Reorder,
+    Reset,
     Schedule,
     Slow,
     Stall,
@@ -63,7 +65,7 @@ from p2pfl.simulation.invariants import Check, InvariantViolated
 from p2pfl.simulation.keyring import SimulatedKeyring
 from p2pfl.simulation.liars import LyingMachine
 from p2pfl.simulation.log import FaultEntry, LogEntry
-from p2pfl.simulation.network.bandwidth import LinkBandwidth, PeerBandwidth
+from p2pfl.simulation.network.bandwidth import bandwidth_for
 from p2pfl.simulation.network.connections import Connections
 from p2pfl.simulation.network.disk import Disk
 from p2pfl.simulation.network.host import Host, links_between
@@ -146,9 +148,9 @@ class Network:
         direct = None if director is None else partial(director.step, self)
         self._machines = Machines(self._events, checks, self.log, direct, self._begin)
         self._timers = Timers(self._events, self._machines)
-        self._connections = Connections(self._events, self._machines, charter, conditions.first_dial)
-        bandwidth = (PeerBandwidth if conditions.shares_bandwidth else LinkBandwidth)(conditions.bandwidth)
-        lanes = Lanes(self._events, self._machines, self._connections, bandwidth, strict=strict, log=self.log)
+        self._bandwidth = bandwidth_for(self._events, conditions)
+        self._connections = Connections(self._events, self._machines, self._bandwidth, charter, conditions.first_dial)
+        lanes = Lanes(self._events, self._machines, self._connections, self._bandwidth, strict=strict, log=self.log)
         work = Work(self._events, self._machines, conditions)
         self._processes = Processes(
             self.peers, self._new_machine, self._events, self._machines, self._timers, work, self._connections
@@ -252,6 +254,10 @@ class Network:
                 self.peers[place].fails = True
             case Stop(peer=place):
                 self._machines.deliver(self.peers[place], self.peers[place].incarnation, StopRequested())
+            case Reset(peer=place):
+                self._connections.reset(self.peers[place])
+            case Outage():
+                self._begin_outage(fault)
             case Slow() | Cut() | Partition() | Loss() | Delay() | Duplicate() | Reorder():
                 self._active.append(fault)
                 self._apply_active()
@@ -259,6 +265,14 @@ class Network:
                     if breaks(fault, link):
                         self._connections.close(link, link.epoch, "connection reset")
                 self._events.add(fault.until, self._heal, fault)
+
+    def _begin_outage(self, outage: Outage) -> None:
+        for link in self._links:
+            first, second = link.ends
+            if (first.place in outage.peers) != (second.place in outage.peers):
+                link.out_until = max(link.out_until, outage.until)
+        self._bandwidth.update()
+        self._events.add(outage.until, self._bandwidth.update)
 
     def heal(self, fault: Fault) -> None:
         """End a fault before its time, right after the current event."""

@@ -60,8 +60,10 @@ from p2pfl.simulation.faults import (
     Freeze,
     Lie,
     Loss,
+    Outage,
     Partition,
     Reorder,
+    Reset,
     Schedule,
     Slow,
     Stop,
@@ -233,6 +235,43 @@ def test_bandwidth_takes_its_time() -> None:
     net.run(200)
     times = [at for at, input in script(net, 0).inputs if isinstance(input, BulkReceived)]
     assert times[1] - times[0] == pytest.approx(8, abs=0.5)
+
+
+def arrivals(net: Network) -> list[float]:
+    net.run(200)
+    return [step.at for step in net.log if isinstance(getattr(step, "input", None), BulkReceived)]
+
+
+def once_to_p0(script: Script, input: Input, now: Seconds) -> list[Effect]:
+    is_first_link = input == LinkUp(PeerId("p0")) and script.kinds(LinkUp).count(input) == 1
+    return bulk(1)(script, input, now) if is_first_link else []
+
+
+@pytest.mark.parametrize(
+    ("faults", "times"),
+    [
+        ([], [8 / 0.8, 8 / 0.2]),
+        ([Reset(5.0, 2)], [5 + 4 / 1.0]),
+        ([Outage(5.0, 25.0, (2,))], [5 + 4 / 1.0, 20 + 8 / 0.2]),
+    ],
+)
+def test_payloads_share_a_downlink_as_far_as_their_uplinks_allow(faults: list[Fault], times: list[float]) -> None:
+    rates = ((0.01, 1.0), (100.0, 0.01), (0.2, 0.01))
+    conditions = Conditions(latency=1e-4, start=0.0, first_dial=0.0, rates=rates)
+    net = network([quiet, once_to_p0, once_to_p0], faults, conditions=conditions, log=True)
+    assert arrivals(net) == pytest.approx(times, abs=0.01)
+
+
+def test_an_outage_delays_messages_and_loses_them_only_with_the_connection() -> None:
+    outage = Outage(10.0, 30.0, (1,))
+    kept = network([quiet, pinging(1.0)], [outage], log=True)
+    kept.run(200)
+    assert heard(kept) == list(range(heard(kept)[0], heard(kept)[-1] + 1))
+    assert not [step for step in kept.log if 10 < step.at < 30 and isinstance(step.input, Received)]
+    broken = network([quiet, pinging(1.0)], [outage, Reset(20.0, 1)])
+    broken.run(200)
+    assert set(heard(broken)).isdisjoint(range(11, 29))
+    assert 90 in heard(broken)
 
 
 def test_a_banned_peer_is_gone_for_a_minute_and_a_dropped_link_comes_back_at_once() -> None:

@@ -1,29 +1,42 @@
 """How long the bytes of a message take in a simulated network, beside its latency."""
 
-from collections import defaultdict
+from collections import Counter, defaultdict
+from collections.abc import Callable
+from dataclasses import dataclass
 
 from p2pfl.core.wire import Message, encode_header
+from p2pfl.simulation.events import EventQueue
 from p2pfl.simulation.network.host import Direction
+from p2pfl.simulation.network.spec import Conditions
 
-_Port = tuple[int, str]
-"""A peer's place, and "up" for what it sends or "down" for what it receives."""
+_UP, _DOWN = 0, 1
+_Port = tuple[int, int]
+"""A peer's place, and `_UP` for what it sends or `_DOWN` for what it receives."""
+
+
+def _ports(direction: Direction) -> tuple[_Port, _Port]:
+    return (direction.sender.place, _UP), (direction.receiver.place, _DOWN)
 
 
 class LinkBandwidth:
     """Each direction of each link carries so many bytes a second. Only payloads take time."""
 
-    def __init__(self, rate: float) -> None:
-        self._rate = rate
+    def __init__(self, events: EventQueue, conditions: Conditions) -> None:
+        self._events = events
+        self._conditions = conditions
 
-    def message_done(self, direction: Direction, message: Message, now: float) -> float:
+    def message_done(self, direction: Direction, message: Message) -> float:
         """Return when a message without a payload has passed that is sent now."""
         del direction, message
-        return now
+        return self._events.now
 
-    def payload_done(self, direction: Direction, size: int, now: float) -> float:
-        """Return when a payload of `size` bytes has passed that begins now."""
+    def carry(self, direction: Direction, size: int, done: Callable[[], None]) -> None:
+        """Begin a payload of `size` bytes, and call `done` when it has passed."""
         del direction
-        return now + size / self._rate
+        self._events.add(self._events.now + size / self._conditions.bandwidth, done)
+
+    def update(self) -> None:
+        """Take note that a connection has closed, or that an outage has begun or ended."""
 
 
 class PeerBandwidth(LinkBandwidth):
@@ -33,24 +46,102 @@ class PeerBandwidth(LinkBandwidth):
     and delay the payloads that follow.
     """
 
-    def __init__(self, rate: float) -> None:
-        super().__init__(rate)
+    def __init__(self, events: EventQueue, conditions: Conditions) -> None:
+        super().__init__(events, conditions)
         self._messages_until: dict[_Port, float] = defaultdict(float)
         self._payloads_until: dict[_Port, float] = defaultdict(float)
 
-    def message_done(self, direction: Direction, message: Message, now: float) -> float:
+    def message_done(self, direction: Direction, message: Message) -> float:
         """See `LinkBandwidth`."""
         size = len(encode_header(message))
-        self._occupy(self._payloads_until, direction, size, now)
-        return self._occupy(self._messages_until, direction, size, now)
+        self._occupy(self._payloads_until, direction, size)
+        return self._occupy(self._messages_until, direction, size)
 
-    def payload_done(self, direction: Direction, size: int, now: float) -> float:
+    def carry(self, direction: Direction, size: int, done: Callable[[], None]) -> None:
         """See `LinkBandwidth`."""
-        return self._occupy(self._payloads_until, direction, size, now)
+        self._events.add(self._occupy(self._payloads_until, direction, size), done)
 
-    def _occupy(self, busy_until: dict[_Port, float], direction: Direction, size: int, now: float) -> float:
+    def _occupy(self, busy_until: dict[_Port, float], direction: Direction, size: int) -> float:
         """Queue bytes at the sender and at the receiver; return when they have passed both."""
-        ports = ((direction.sender.place, "up"), (direction.receiver.place, "down"))
+        ports = _ports(direction)
         for port in ports:
-            busy_until[port] = max(busy_until[port], now) + size / self._rate
+            busy_until[port] = max(busy_until[port], self._events.now) + size / self._rate(port)
         return max(busy_until[port] for port in ports)
+
+    def _rate(self, port: _Port) -> float:
+        place, way = port
+        return self._conditions.rates[place][way] if self._conditions.rates else self._conditions.bandwidth
+
+
+@dataclass
+class _Flow:
+    """A payload under way: the bytes that are `left`, and how many pass in a second."""
+
+    direction: Direction
+    done: Callable[[], None]
+    left: float
+    rate: float = 0.0
+
+
+class FairBandwidth(PeerBandwidth):
+    """Each peer has its own rates up and down. Its payloads share them by max-min fairness, much as under TCP.
+
+    A payload rests during an outage, and is lost with its connection. Either frees its share for the others.
+    """
+
+    def __init__(self, events: EventQueue, conditions: Conditions) -> None:
+        super().__init__(events, conditions)
+        self._flows: list[_Flow] = []
+        self._updated_at = 0.0
+        self._next_end = 0
+        """The number of the event that ends the next payload. Each change of the shares outdates the earlier ones."""
+
+    def message_done(self, direction: Direction, message: Message) -> float:
+        """See `LinkBandwidth`."""
+        return super().message_done(direction, message) if self._conditions.shares_bandwidth else self._events.now
+
+    def carry(self, direction: Direction, size: int, done: Callable[[], None]) -> None:
+        """See `LinkBandwidth`."""
+        self._flows.append(_Flow(direction, done, size))
+        self.update()
+
+    def update(self) -> None:
+        """See `LinkBandwidth`."""
+        now = self._events.now
+        self._flows = [flow for flow in self._flows if flow.direction.link.connected]
+        for flow in self._flows:
+            flow.left -= flow.rate * (now - self._updated_at)
+            flow.rate = 0.0
+        self._updated_at = now
+        moving = [flow for flow in self._flows if flow.direction.link.out_until <= now]
+        self._share(moving)
+        self._next_end = self._events.next_number
+        if moving:
+            first = min(moving, key=lambda flow: flow.left / flow.rate)
+            self._events.add(now + first.left / first.rate, self._end, first, self._next_end)
+
+    def _share(self, flows: list[_Flow]) -> None:
+        """Divide the narrowest port equally among its flows, then the narrowest of what is left, and so on."""
+        free = {port: self._rate(port) for flow in flows for port in _ports(flow.direction)}
+        while flows:
+            users = Counter(port for flow in flows for port in _ports(flow.direction))
+            share, narrowest = min((free[port] / count, port) for port, count in users.items())
+            for flow in flows:
+                if narrowest in _ports(flow.direction):
+                    flow.rate = share
+                    for port in _ports(flow.direction):
+                        free[port] -= share
+            flows = [flow for flow in flows if not flow.rate]
+
+    def _end(self, flow: _Flow, number: int) -> None:
+        if number == self._next_end:
+            self._flows = [each for each in self._flows if each is not flow]
+            self.update()
+            flow.done()
+
+
+def bandwidth_for(events: EventQueue, conditions: Conditions) -> LinkBandwidth:
+    """Return the model of bandwidth that the conditions ask for."""
+    if conditions.rates:
+        return FairBandwidth(events, conditions)
+    return (PeerBandwidth if conditions.shares_bandwidth else LinkBandwidth)(events, conditions)

@@ -17,6 +17,7 @@ from p2pfl.core.machine import (
 )
 from p2pfl.core.wire import Hello
 from p2pfl.simulation.events import EventQueue
+from p2pfl.simulation.network.bandwidth import LinkBandwidth
 from p2pfl.simulation.network.host import FIRST_PAUSE, Direction, Host, Link
 from p2pfl.simulation.network.machines import Machines
 
@@ -39,9 +40,12 @@ _FLUSH_INTERVAL = 0.25
 class Connections:
     """Opens and closes the connections of all links. `charter` is the hash that each Hello carries."""
 
-    def __init__(self, events: EventQueue, machines: Machines, charter: bytes, first_dial: float | None) -> None:
+    def __init__(
+        self, events: EventQueue, machines: Machines, bandwidth: LinkBandwidth, charter: bytes, first_dial: float | None
+    ) -> None:
         self._events = events
         self._machines = machines
+        self._bandwidth = bandwidth
         self._charter = charter
         self._first_dial = FIRST_PAUSE if first_dial is None else first_dial
 
@@ -69,7 +73,8 @@ class Connections:
         first, second = link.ends
         if number != link.dial or link.connected or not (first.running and second.running):
             return  # A peer that starts later dials then.
-        if first.frozen or second.frozen or link.directions[0].blocked or link.directions[1].blocked:
+        is_cut = link.directions[0].blocked or link.directions[1].blocked or link.out_until > self._events.now
+        if first.frozen or second.frozen or is_cut:
             link.pause = min(2 * link.pause, LONGEST_PAUSE)
             self._dial_after(link, link.pause)
         elif max(link.banned_until) > self._events.now:
@@ -114,10 +119,16 @@ class Connections:
         """Close the connection. Each side learns it after a latency; then the link is dialed again."""
         if epoch == link.epoch and link.connected:
             link.connected = False
+            self._bandwidth.update()
             for direction in link.directions:
-                at = self._events.now + direction.draw_latency()
+                at = max(self._events.now, link.out_until) + direction.draw_latency()
                 self._events.add(at, self._tell_down, link, epoch, direction.receiver_side, reason)
             self._dial_after(link, link.pause)
+
+    def reset(self, peer: Host) -> None:
+        """Close all connections of a peer."""
+        for direction in peer.outgoing.values():
+            self.close(direction.link, direction.link.epoch, "connection reset")
 
     def disconnect(self, peer: Host, effect: Disconnect) -> None:
         """Close the link to a peer that misbehaved, and refuse that peer for a while."""
@@ -169,8 +180,9 @@ class Connections:
         link.up[direction.side] = False
         if link.connected:
             link.connected = False
+            self._bandwidth.update()
             if tell and not direction.blocked:
-                at = self._events.now + direction.draw_latency()
+                at = max(self._events.now, link.out_until) + direction.draw_latency()
                 self._events.add(at, self._tell_down, link, link.epoch, direction.receiver_side, reason)
 
     def _tell_down(self, link: Link, epoch: int, side: int, reason: str) -> None:

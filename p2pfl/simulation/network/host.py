@@ -99,6 +99,8 @@ class Host:
         """Each round in which it adopted a model, and the model."""
         self.events: list[tuple[float, Event]] = []
         """What it reported, each with its virtual time."""
+        self.sent_bytes = 0
+        """The size of all payloads that it has begun to send, refused and broken ones included."""
 
     @property
     def running(self) -> bool:
@@ -245,6 +247,7 @@ class Link:
         connected: whether there is a connection.
         up: for each side, whether its machine was told that the link is up.
         banned_until: for each side, the time until which it refuses the other.
+        out_until: the time until which an `Outage` holds up all bytes.
         pause: seconds before the next dial.
         dial: the number of the event that dials next.
     """
@@ -263,6 +266,7 @@ class Link:
         self.connected = False
         self.up = [False, False]
         self.banned_until = [-math.inf, -math.inf]
+        self.out_until = 0.0
         self.pause = FIRST_PAUSE
         self.dial = 0
         for direction in self.directions:

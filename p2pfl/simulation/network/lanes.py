@@ -8,6 +8,9 @@ An event carries the `epoch` of its connection, and is ignored if there is a new
 peer goes to its `backlog`, and runs when the peer goes on.
 """
 
+from collections.abc import Callable
+from functools import partial
+
 from p2pfl.core.errors import Malformed, RemoteError
 from p2pfl.core.machine import (
     AcceptBulk,
@@ -76,7 +79,7 @@ class Lanes:
         if direction.draw_loss() or direction.control >= MAX_BACKLOG:
             self._log_lost(direction, message)
             return
-        at = self._bandwidth.message_done(direction, message, self._events.now) + direction.draw_latency()
+        at = self._bandwidth.message_done(direction, message) + direction.draw_latency()
         if not direction.reorder:
             at = max(at, direction.control_at)
             direction.control_at = at
@@ -92,13 +95,25 @@ class Lanes:
         if receiver.frozen:
             receiver.backlog.append((self._arrive, (direction, epoch, message)))
             return
-        if epoch != link.epoch:
+        if epoch != link.epoch or self._is_held(self._arrive, direction, epoch, message):
             return
         direction.control -= 1
         if direction.blocked:
             self._log_lost(direction, message)
         elif link.up[direction.receiver_side]:
             self._machines.feed(receiver, Received(direction.sender.peer, message))
+
+    def _is_held(self, arrive: Callable[..., None], direction: Direction, epoch: int, *carried: object) -> bool:
+        """Return whether an outage holds up an arrival. That follows afterwards, if the connection has survived."""
+        if direction.link.out_until <= self._events.now:
+            return False
+
+        def retransmit() -> None:
+            if direction.is_open(epoch, self._events.now):
+                arrive(direction, epoch, *carried)
+
+        self._events.add(direction.link.out_until, retransmit)
+        return True
 
     def _arrive_again(self, direction: Direction, message: Message) -> None:
         receiver = direction.receiver
@@ -150,6 +165,8 @@ class Lanes:
             return
         if not direction.is_open(epoch, self._events.now):
             return
+        if self._is_held(self._offer, direction, epoch, message, payload):
+            return
         accepted = False
         if direction.blocked:
             self._log_lost(direction, message)
@@ -157,8 +174,9 @@ class Lanes:
             answers = self._machines.feed(receiver, BulkOffered(direction.sender.peer, message))
             accepted = any(type(answer) is AcceptBulk for answer in answers)
         # A refused payload takes the same time: it is under way before the sender learns that nobody wants it.
-        at = self._bandwidth.payload_done(direction, payload.nbytes, self._events.now)
-        self._events.add(at, self._end_payload, direction, epoch, message, payload if accepted else None)
+        direction.sender.sent_bytes += payload.nbytes
+        end = partial(self._end_payload, direction, epoch, message, payload if accepted else None)
+        self._bandwidth.carry(direction, payload.nbytes, end)
 
     def _end_payload(self, direction: Direction, epoch: int, message: Message, payload: Vector | None) -> None:
         """Let a payload arrive, and free the lane for the next one. `payload` is None if it was not accepted."""
@@ -167,6 +185,8 @@ class Lanes:
             receiver.backlog.append((self._end_payload, (direction, epoch, message, payload)))
             return
         if not direction.is_open(epoch, self._events.now):
+            return
+        if self._is_held(self._end_payload, direction, epoch, message, payload):
             return
         if payload is not None and direction.blocked:
             self._log_lost(direction, message)

@@ -58,7 +58,9 @@ class Conditions:
         compute: bytes a second that a computation reads.
         start: seconds within which all peers start.
         shares_bandwidth: whether `bandwidth` is that of a peer, for all its links together, and not that of each link.
+            Only then do messages without a payload take time beyond their latency.
         first_dial: the most seconds after its start until a peer dials; None for as many as a real peer waits.
+        rates: by place, the bytes a second that a peer sends and receives over all its links, in place of `bandwidth`.
     """
 
     latency: float = 0.03
@@ -69,3 +71,4 @@ class Conditions:
     start: float = 1.0
     shares_bandwidth: bool = False
     first_dial: float | None = None
+    rates: tuple[tuple[float, float], ...] = ()
