@@ -168,7 +168,13 @@ class Persisted:
 
 @dataclass(frozen=True, slots=True)
 class StopRequested:
-    """The operator asks this peer to leave after the current round. A second request means: leave at once."""
+    """The operator asks this peer to leave after the current round. A second request means: leave at once.
+
+    A peer that `will_return`, as after a restart of `p2pfl serve`, says no goodbye. The others then wait for it as for
+    any member whose link has closed.
+    """
+
+    will_return: bool = False
 
 
 @dataclass(frozen=True, slots=True)

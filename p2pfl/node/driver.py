@@ -49,6 +49,7 @@ from p2pfl.core.wire import SPOKEN, Hello, JobMessage, Message, Ping, StatementM
 from p2pfl.node.network.discovery import Directory
 from p2pfl.node.network.links import Links
 from p2pfl.node.network.refusals import Refusals
+from p2pfl.node.network.transfers import Meter
 from p2pfl.node.network.transport import Transport
 from p2pfl.node.worker_threads import Worker, WorkerThreads, WriteRecord, computed
 
@@ -158,9 +159,14 @@ class Driver:
         """Whether a worker thread still makes local steps."""
         return self._threads.is_training
 
-    def stop(self) -> None:
-        """Ask the machine to leave the federation's rounds."""
-        self.feed(StopRequested())
+    @property
+    def meters(self) -> list[Meter]:
+        """The large payloads that are being sent or received."""
+        return self._links.meters
+
+    def stop(self, *, will_return: bool = False) -> None:
+        """Ask the machine to leave the federation's rounds; see `StopRequested`."""
+        self.feed(StopRequested(will_return))
 
     def pause_links(self, reason: str) -> None:
         """Close all links, and neither open nor accept one until `resume_links`."""

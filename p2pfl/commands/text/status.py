@@ -115,6 +115,8 @@ def _describe_progress(status: Status, progress: Progress, now: float) -> Iterat
     ago = elapsed_text(max(0.0, now - progress.written_at))
     done = f"{min(progress.rounds, rounds)} of {rounds} completed{further}"
     yield f"round     {done}; {_state(status, progress)}; updated {ago} ago"
+    for transfer in progress.running_transfers(now):
+        yield f"transfer  {transfer}"
     if progress.reason:
         heading = "failed" if progress.outcome == "failed" else "warning"
         yield f"{heading:10}{printable(progress.reason)}"

@@ -111,6 +111,7 @@ class GroupMachine:
         self._rounds = Rounds(state, self._inbox, self._sessions, self._syncing, self._bounds, resume)
         self._started_at = 0.0
         self._is_budget_noted = False
+        self._will_return = False
         self._linger = 2 * plan.deadlines.round
         """Seconds that this peer stays after its goodbye, for members that lack the final average."""
         self._reminded: set[int] = set()
@@ -161,7 +162,8 @@ class GroupMachine:
                 return self._on_link_down(peer, reason, now)
             case WorkFailed(error):
                 return self._state.finish(error)
-            case StopRequested():
+            case StopRequested(will_return):
+                self._will_return = will_return
                 return self._on_stop()
 
     def _on_computed(self, key: Key, result: object) -> list[Effect]:
@@ -459,13 +461,14 @@ class GroupMachine:
         return state.finish(None) if self._can_repeat_round() else []
 
     def _can_repeat_round(self) -> bool:
-        """Return whether this peer still trains, in a group that has no sum without it and so awaits its restart.
+        """Return whether this peer still trains, and the others await its restart or have no sum without it.
 
-        To end such a round would skip it for good, and all would lose its sum.
+        To end such a round would skip it for good.
         """
         session = self.session
         is_needed = self._plan.graph is None and len(self._plan.roster) <= self._plan.min_survivors
-        if session is None or not is_needed or not self._training_timeout:
+        is_awaited = self._will_return and bool(self._plan.deadlines.reconnect)
+        if session is None or not (is_needed or is_awaited) or not self._training_timeout:
             return False
         is_training = self._state.phase is State.TRAINING and session.outcome is None
         return is_training and not session.took_part(self._plan.me)
@@ -473,6 +476,8 @@ class GroupMachine:
     def _leave(self, now: Seconds) -> list[Effect]:
         """Say goodbye, and stay to answer the others until they have said goodbye too, or a timer fires."""
         state = self._state
+        if self._will_return and state.ending.common is None:
+            return state.finish(None)
         byes = [effect for place in state.members.linked() for effect in self._say_goodbye(place)]
         return [*state.enter(State.LEAVING), *byes, SetTimer(LEAVE, Seconds(now + self._linger))]
 

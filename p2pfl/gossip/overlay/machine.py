@@ -166,7 +166,8 @@ class PeerMachine:
                 return [] if state.phase is State.LEAVING else self._on_averaged(result, now)
             case WorkFailed(error):
                 return state.finish(error)
-            case StopRequested():
+            case StopRequested(will_return):
+                self._state.will_return = will_return
                 return self._on_stop(now)
             case Persisted():
                 self._model.checkpoints.on_written()
@@ -230,6 +231,8 @@ class PeerMachine:
 
     def _leave(self, now: Seconds) -> list[Effect]:
         """Say goodbye, and stay until the neighbors have said goodbye too: they may still need this peer's update."""
+        if self._state.will_return:
+            return self._state.finish(None)
         linked = [peer for peer, neighbor in self._state.neighborhood.members.items() if neighbor.linked]
         return [
             self._abandon_round(),

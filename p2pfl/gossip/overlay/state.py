@@ -34,6 +34,7 @@ class PeerState:
         phase: what it is doing, such as linking or training.
         round: the round that it is in.
         stop_asked: whether its operator has asked it to stop.
+        will_return: whether it stops only for a restart.
         agreed: whether the rounds after training have proved that all members' models agree.
         disagreement: why they have ended without that proof; empty if they have not.
     """
@@ -44,6 +45,7 @@ class PeerState:
         self.phase = State.STARTING
         self.round = round
         self.stop_asked = False
+        self.will_return = False
         self.agreed = False
         self.disagreement = ""
 

@@ -23,7 +23,7 @@ import trio
 
 from p2pfl.core.errors import InvalidConfig, LocalError, P2pflError
 from p2pfl.core.extras import missing_extra
-from p2pfl.core.ledger import Approve, End
+from p2pfl.core.ledger import Approve, End, Refuse
 from p2pfl.core.text import printable
 from p2pfl.crypto.identity import Identity
 from p2pfl.crypto.keyring import Signer
@@ -215,9 +215,10 @@ def _work_on_job(work: Work, file: LedgerFile, job_id: str, folder: JobFolder, s
 
 
 def _dropped_out(file: LedgerFile, job_id: str) -> set[str]:
-    """Return the members for whom the job has ended without a result, as the ledger says now."""
+    """Return the members for whom the job has ended without a result, and this one if it has refused the job."""
     file.refresh()
-    return without_result(file.find(job_id))
+    job = file.find(job_id)
+    return without_result(job) | (job.firsts(Refuse).keys() & {file.me})
 
 
 def _run(file: LedgerFile, job: OwnJob[Any], runtime: Runtime) -> None:

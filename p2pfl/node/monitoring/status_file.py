@@ -1,6 +1,6 @@
 """The status file of a running peer: what it is doing, whom it can reach, and how the last round went.
 
-Of the other members it holds names and whether they are reachable, and no figures.
+Of the other members it holds names, whether they are reachable and the running transfers, but no metrics.
 """
 
 import json
@@ -29,6 +29,7 @@ from p2pfl.core.trace import (
     Waiting,
 )
 from p2pfl.node.disk.store import read_bytes, write_quickly
+from p2pfl.node.network.transfers import Transfer
 
 STATUS_FILE = "status.json"
 METRICS_FILE = "metrics.txt"
@@ -89,6 +90,7 @@ class Progress(Settings):
         is_ahead: whether the peer waits for them after its round, or after training.
         lacks_script: whether the peer needs this member's script, which has ended.
         agreed: whether the peer has ended with a model that is known to agree with those of all other members.
+        transfers: the payloads that have been on their way for more than a few seconds.
     """
 
     written_at: float
@@ -110,6 +112,11 @@ class Progress(Settings):
     is_ahead: bool = False
     lacks_script: bool = False
     agreed: bool = False
+    transfers: tuple[Transfer, ...] = Field(default=(), strict=False)
+
+    def running_transfers(self, now: float) -> tuple[Transfer, ...]:
+        """Return the transfers, unless the peer has ended or was killed. `now` is in seconds since 1970."""
+        return () if self.outcome or now - self.written_at > LONGEST_PERIOD else self.transfers
 
     def wait_text(self) -> str:
         """Return for whom the peer waits, and until when; empty if it does not wait."""
@@ -220,11 +227,14 @@ class StatusWriter:
         self._has_news = False
         write_quickly(self._path, self._progress.model_dump_json(indent=1).encode())
 
-    async def keep(self) -> None:
+    async def keep(self, transfers: Callable[[], tuple[Transfer, ...]] = tuple) -> None:
         """Write the file after news, and at least every `LONGEST_PERIOD` seconds, until cancelled."""
         import trio  # noqa: PLC0415 - `p2pfl status` reads the file without it
 
         while True:
+            if (running := transfers()) or self._progress.transfers:
+                self._progress = self._progress.model_copy(update={"transfers": running})
+                self._has_news = True
             if self._has_news or self._now() - self._progress.written_at >= LONGEST_PERIOD:
                 self.write()
             await trio.sleep(PERIOD)

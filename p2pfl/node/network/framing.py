@@ -7,6 +7,7 @@ messages (`has_digest`). `whole_frame` and `first_frame` are the fast path for s
 """
 
 import hmac
+from collections.abc import Callable, Iterator
 
 from p2pfl.core.arrays import empty_bytes
 from p2pfl.core.errors import Malformed, RemoteError, StreamReset
@@ -35,6 +36,8 @@ WRITE_BYTES = 256 * 1024
 copy. It is the size of a frame of the stream multiplexer."""
 SMALL_PAYLOAD = 64 * 1024
 """Payloads up to this size, in bytes, may take the fast path. A guess."""
+METERED_BYTES = 4 * WRITE_BYTES
+"""A larger payload is read and written in pieces of this size, so that its progress shows."""
 _VERSION_AT = 1
 """The position in a header of the one byte that holds the protocol version."""
 
@@ -49,7 +52,13 @@ async def write_message(lane: OutgoingLane, *messages: Message, version: int = V
 
 
 async def write_bulk(
-    lane: OutgoingLane, message: Message, payload: memoryview, trailer: bytes = b"", version: int = VERSION
+    lane: OutgoingLane,
+    message: Message,
+    payload: memoryview,
+    trailer: bytes = b"",
+    version: int = VERSION,
+    *,
+    count: Callable[[int], None] = lambda _: None,
 ) -> None:
     """Write a message and its payload, with the payload's digest if the version has it.
 
@@ -59,6 +68,7 @@ async def write_bulk(
         payload: the message's payload.
         trailer: the payload's digest; empty to compute it here if it is needed.
         version: a protocol version that the receiver understands.
+        count: called with the size of each piece of a large payload, once that is written.
 
     Raises:
         StreamReset: the lane is broken.
@@ -69,9 +79,16 @@ async def write_bulk(
         return
     trailer = _trailer(message, payload, trailer, version)
     await lane.write(encode_header(message, version))
-    await lane.write(payload)
+    for piece in _pieces(payload):
+        await lane.write(piece)
+        count(len(piece))
     if trailer:
         await lane.write(trailer)
+
+
+def _pieces(payload: memoryview) -> Iterator[memoryview]:
+    for begin in range(0, len(payload), METERED_BYTES):
+        yield payload[begin : begin + METERED_BYTES]
 
 
 def whole_frame(message: Message, payload: memoryview, trailer: bytes, version: int) -> bytes:
@@ -127,16 +144,21 @@ async def read_bulk_header(
     return message, has_digest(message, header[_VERSION_AT])
 
 
-async def read_payload(lane: IncomingLane, message: Message, *, is_hashed: bool = True) -> Block:
+async def read_payload(
+    lane: IncomingLane, message: Message, *, is_hashed: bool = True, count: Callable[[int], None] = lambda _: None
+) -> Block:
     """Read the payload of an accepted message, and check the digest that follows it if it `is_hashed`.
+
+    `count` is called with the size of each piece that has arrived.
 
     Raises:
         Malformed: the digest does not match the payload.
         StreamReset: the lane broke.
     """
     payload = empty_bytes(payload_length(message)).data
-    if payload:
-        await _fill(lane, memoryview(payload))
+    for piece in _pieces(memoryview(payload)):
+        await _fill(lane, piece)
+        count(len(piece))
     if not is_hashed:
         return payload
     trailer = bytearray(DIGEST_BYTES)

@@ -9,7 +9,8 @@ it: outgoing between `hold` and `flush`, incoming through `_take_small_messages`
 
 import random
 from collections import deque
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from functools import partial
 from typing import NamedTuple
 
@@ -45,6 +46,7 @@ from p2pfl.node.network.framing import (
     write_message,
 )
 from p2pfl.node.network.link import Link, LinkEvents, Queued
+from p2pfl.node.network.transfers import Direction, Meter
 from p2pfl.node.network.transport import IncomingLane, LaneKind, OutgoingLane, Transport
 
 MAX_JOINED = 16
@@ -125,6 +127,8 @@ class Links:
         self._lanes_to_flush: dict[tuple[Link, LaneKind], None] | None = None
         """Between `hold` and `flush`, the lanes that got messages, as an ordered set; else None."""
         self._payload_memory = ReceiveCredit()
+        self.meters: list[Meter] = []
+        """The payloads that a lane's task is writing or reading."""
         self._near_pause: set[Allowance] = set()
         """The allowances whose uncharged cost is half a `SLICE` or more; see `note_other_tasks_ran`."""
 
@@ -209,6 +213,15 @@ class Links:
         # Our Hello may tell the neighbor what is wrong, for example its version, so it gets the time to arrive.
         await trio.sleep(GRACE)
         await self._transport.disconnect(peer)
+
+    @contextmanager
+    def _metered(self, link: Link, direction: Direction, message: Message) -> Iterator[Meter]:
+        meter = Meter(link.peer, direction, "model data", payload_length(message), trio.current_time())
+        self.meters.append(meter)
+        try:
+            yield meter
+        finally:
+            self.meters.remove(meter)
 
     # Opening
 
@@ -448,7 +461,8 @@ class Links:
                     await write_message(lane, message, *further, version=link.version)
                 else:
                     link.bytes_being_written = len(payload)
-                    await write_bulk(lane, message, payload, payload_digest, link.version)
+                    with self._metered(link, "sending", message) as meter:
+                        await write_bulk(lane, message, payload, payload_digest, link.version, count=meter.add)
             finally:
                 link.running_writes -= 1
                 if payload is not None:
@@ -541,7 +555,8 @@ class Links:
         """Read an accepted payload when there is memory for it, and pass it on. If it is late, `reading` ends."""
         async with self._payload_memory.take(payload_length(message)):
             reading.deadline = trio.current_time() + receive_seconds(message)
-            payload = await read_payload(lane, message, is_hashed=is_hashed)
+            with self._metered(link, "receiving", message) as meter:
+                payload = await read_payload(lane, message, is_hashed=is_hashed, count=meter.add)
             reading.deadline = float("inf")
         self._events.bulk(link.peer, message, payload)
 

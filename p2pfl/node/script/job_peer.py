@@ -6,7 +6,7 @@ from pathlib import Path
 
 from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.core.text import quoted
+from p2pfl.core.text import elapsed_text, quoted, time_text
 from p2pfl.gossip.consortium.status import State
 from p2pfl.node.consortium.client import Consortium
 from p2pfl.node.disk.home import Home
@@ -39,11 +39,13 @@ class JobPeer:
             raise InvalidConfig(
                 f'job {job} needs no script; propose a training job with task = "script" for p2pfl.join'
             )
+        self._absent_seconds = charter.deadlines.absent
+        self._has_seen_peer = False
         told = ""
         while handle.state.is_open and not self._is_in_force():
             if self._consortium.file.me not in handle.approved:
                 raise InvalidConfig(f"this member has not approved job {job}; run p2pfl approve {job} first")
-            self._verify_serving()
+            self._await_peer()
             view = handle.view()
             if view.state in (State.WAITING, State.SIGNING) and view.status() != told:
                 told = view.status()
@@ -61,11 +63,10 @@ class JobPeer:
         """Return a connection to the job's process; None if the job is done.
 
         Raises:
-            P2pflError: the job has ended without a result.
+            P2pflError: the job has ended without a result, or `p2pfl serve` does not run.
         """
-        if self._job.state.is_open:
-            self._verify_serving()
         while self._job.state.is_open:  # also while `serve` starts the job's process again
+            self._await_peer()
             if (channel := connect(self._home.run_path)) is not None:
                 return channel
             time.sleep(POLL_SECONDS)
@@ -95,6 +96,25 @@ class JobPeer:
             return False
         return True
 
-    def _verify_serving(self) -> None:
-        if not self._consortium.peer.is_serving:
-            raise InvalidConfig(f"this member's peer does not run; start p2pfl serve {quoted(self._folder)}")
+    def _await_peer(self) -> None:
+        """Require `p2pfl serve` at the script's start. Later, wait up to `deadlines.absent` for its restart."""
+        if self._consortium.peer.is_serving:
+            self._has_seen_peer = True
+            return
+        step = f"start p2pfl serve {quoted(self._folder)}"
+        if not self._has_seen_peer:
+            raise InvalidConfig(f"this member's peer does not run; {step}")
+        seconds = self._absent_seconds
+        until = "" if seconds is None else f" until {time_text(time.time() + seconds)}"
+        sys.stderr.write(f"p2pfl.join: this member's peer has stopped, and the script waits for it{until}; {step}\n")
+        began = time.monotonic()
+        while not self._consortium.peer.is_serving:
+            if not self._job.state.is_open:  # The member has refused the job meanwhile.
+                return
+            if seconds is not None and time.monotonic() - began >= seconds:
+                raise InvalidConfig(
+                    f"this member's peer has not returned in {elapsed_text(seconds)} (deadlines.absent); {step}, "
+                    "and then this script"
+                )
+            time.sleep(POLL_SECONDS)
+        sys.stderr.write("p2pfl.join: this member's peer is back\n")

@@ -10,6 +10,7 @@ from p2pfl.core.errors import Malformed, RemoteError, StreamReset, TooLarge
 from p2pfl.core.ids import PeerId, Round
 from p2pfl.core.wire import DIGEST_BYTES, Bye, Chunk, Hello, Message, Part, Ping, Update, digest, encode_header
 from p2pfl.node.network.framing import (
+    METERED_BYTES,
     WRITE_BYTES,
     read_bulk_header,
     read_message,
@@ -66,7 +67,8 @@ def test_a_payload_of_any_size_comes_whole(size: int) -> None:
         assert await read_message(lane.incoming) == Ping(CHARTER, Round(4)), "nothing is left of the frame before"
         assert await read_message(lane.incoming) is None
         head = len(encode_header(message))
-        bulk = [head + size + DIGEST_BYTES] if size <= WRITE_BYTES else [head, size, DIGEST_BYTES]
+        pieces = [min(METERED_BYTES, size - begin) for begin in range(0, size, METERED_BYTES)]
+        bulk = [head + size + DIGEST_BYTES] if size <= WRITE_BYTES else [head, *pieces, DIGEST_BYTES]
         assert lane.writes[: len(bulk)] == bulk, "a small frame is one write, a large payload is not copied"
 
     run_trio(test)

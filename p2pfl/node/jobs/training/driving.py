@@ -30,6 +30,7 @@ from p2pfl.node.jobs.training.setup import Peer, TrainingMachine
 from p2pfl.node.jobs.training.shared_statistics import after_statistics
 from p2pfl.node.monitoring.status_file import StatusWriter
 from p2pfl.node.network.discovery import address_signer
+from p2pfl.node.network.transfers import read_meters
 from p2pfl.node.peer_services import PeerServices
 from p2pfl.node.worker_threads import Worker
 
@@ -94,15 +95,21 @@ async def drive(
     failure: Exception | None = None
     stop_asked = trio.Event()
     publish_metrics = await metrics_publisher(peer, recorder.metrics)
+    names = {member.peer_id: member.name for member in charter.members}
+
+    def stop() -> None:
+        """Stop the machine. `p2pfl serve` resumes it after its next start, unless this member has left the job."""
+        driver.stop(will_return=peer.is_served and peer.started.member not in dropped_out())
+
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(_stop_on_signal, driver, config.stop_seconds, stop_asked)
+        nursery.start_soon(_stop_on_signal, stop, config.stop_seconds, stop_asked)
         if publish_metrics is not None:
             nursery.start_soon(publish_metrics)
 
         def on_listening(bound: Sequence[str]) -> None:
             """Start the tasks that need the network. `bound` are the addresses at which the peer listens."""
             recorder.status.listens(tuple(bound))
-            nursery.start_soon(recorder.status.keep)
+            nursery.start_soon(recorder.status.keep, lambda: read_meters(driver.meters, names, trio.current_time()))
             begin = partial(driver.feed, TimerFired(START))  # All machines have this key.
             awaited = _awaited_neighbors(peer, first_round)
             nursery.start_soon(awaited.watch, recorder.status, recorder.record, begin, dropped_out)
@@ -208,16 +215,16 @@ async def _give_up_on_dropouts(driver: Driver, status: StatusWriter, dropped_out
             driver.feed(TimerFired(GIVE_UP))
 
 
-async def _stop_on_signal(driver: Driver, patience: float, asked: trio.Event) -> None:
+async def _stop_on_signal(stop: Callable[[], None], patience: float, asked: trio.Event) -> None:
     """Let the peer leave at the end of its round; at a second signal, or after `patience` seconds, at once."""
     try:
         with trio.open_signal_receiver(*STOP_SIGNALS) as signals:
             await anext(signals)
             asked.set()
-            driver.stop()
+            stop()
             with trio.move_on_after(patience):
                 await anext(signals)
-            driver.stop()
+            stop()
             await trio.sleep_forever()
     finally:
         # The model is saved next, and a signal must not interrupt that.
