@@ -26,6 +26,7 @@ from p2pfl.simulation.invariants import (
     LeastSizes,
     NoRoundLost,
     OffersAnswered,
+    OnlyEntitled,
     SpentOnce,
 )
 from p2pfl.simulation.medians import MeansComputed, MediansComputed
@@ -38,6 +39,7 @@ def invariants_of(case: Case, plan: GroupPlan, initial: Vector) -> list[Check]:
     checks = [
         SpentOnce(),
         OffersAnswered(),
+        OnlyEntitled(plan, is_masked=case.masked),
         Bounds(),
         _check_of_averages(case, plan, promise),
         HonestUnharmed(plan.roster, case.schedule().liars),

@@ -23,6 +23,13 @@ def agreeing_members(job: JobEntries, members: Collection[str], name: str) -> tu
     return tuple(sorted(author for author, end in ends.items() if end.result in results))
 
 
+def is_common_result(job: JobEntries, participants: Participants, result: str | None, asker: str) -> bool:
+    """Return whether most of a job's members report a result. The one who asks for it does not count: it may lie."""
+    others = participants.members.keys() - {asker}
+    holders = [name for name, end in job.firsts(End).items() if name in others and end.result == result]
+    return 2 * len(holders) > len(others)
+
+
 def proof_of(job: JobEntries, participants: Participants) -> list[Entry]:
     """Return the entries that show how a job ran, in the order of their arrival: at most one of a type by an author.
 

@@ -75,7 +75,7 @@ class PastRounds:
         """Keep the session of a round that has just ended; forget the oldest, but never the newest average."""
         session.retire()
         self._sessions[round] = session
-        newest = self._newest_release()
+        newest = max((each for each, past in self._sessions.items() if past.is_released), default=NO_ROUND)
         kept = {*sorted(self._sessions)[-PAST_ROUNDS:], newest}
         self._sessions = {each: past for each, past in self._sessions.items() if each in kept}
 
@@ -83,9 +83,16 @@ class PastRounds:
         """Return the session of a past round, if it is kept."""
         return self._sessions.get(round)
 
-    def _newest_release(self) -> Round:
-        """Return the latest round of which an average is kept; `NO_ROUND` if there is none."""
-        return max((round for round, past in self._sessions.items() if past.is_released), default=NO_ROUND)
+    def _may_have(self, place: int, session: AggregationRound) -> bool:
+        """Return whether a session has an average that a member may get. A group's average is for all members."""
+        if self._plan.graph is None:
+            return session.is_released
+        # Differencing: whoever collects the averages of overlapping stars can solve for single updates.
+        if place not in session.terms.group:
+            return False
+        # A sum of changes would come with its base, which is the average of another star.
+        released = session.output.release()
+        return released is not None and not released.format.base
 
     def answer(self, place: int, want: Want, now: Seconds) -> list[Effect]:
         """Send a member that catches up the proof of the newest average, or the average that it names."""
@@ -96,9 +103,10 @@ class PastRounds:
         return self._send_sessions_average(place, want, now)
 
     def _send_proof(self, place: int, want: Want, now: Seconds) -> list[Effect]:
-        """Send the proof of the newest average that this peer has, unless it is older than the member asks for."""
+        """Send the proof of the newest average that the member may have, unless it is older than it asks for."""
         final = self.last  # If the committee's final average is here, it is sent in place of a session's.
-        newest = self._newest_release() if final is None else final.released.round
+        rounds = (round for round, past in self._sessions.items() if self._may_have(place, past))
+        newest = max(rounds, default=NO_ROUND) if final is None else final.released.round
         if newest < want.round or not self._members.may_send(place, now, CATCH_UP_PROOF_COST):
             return []
         proof = self._sessions[newest].output.proof() if final is None else final.released.proof
@@ -113,7 +121,7 @@ class PastRounds:
         session = self._sessions.get(want.round)
         if session is None or session.id != want.session:
             return []
-        if not self._members.may_send(place, now, AVERAGE_COST) or not session.is_released:
+        if not self._members.may_send(place, now, AVERAGE_COST) or not self._may_have(place, session):
             return []
         return self._average_message(place, want, values=session.output.released())
 

@@ -43,11 +43,16 @@ class Averages:
             return run / AVERAGE_FILE if peer in neighbors(self._charter, self._home.config.name) else None
         if name == START_FILE:  # `OFFERED_FILE` is where this member keeps that average.
             return run / OFFERED_FILE if peer in self._receivers_of_start else None
-        if name == PROOF_FILE:
+        if name == PROOF_FILE and self.have_public_proofs:
             earlier_hash = self._charter.continues
             runs = [earlier for earlier in earlier_runs(self._home) if owner_of(earlier) == earlier_hash]
             return runs[0] / PROOF_FILE if runs else None
         return None
+
+    @cached_property
+    def have_public_proofs(self) -> bool:
+        """Whether the earlier charter's proofs are for all members. On a graph they contain a star's average."""
+        return self._earlier_charter().averaging.topology == "groups"
 
     @cached_property
     def _receivers_of_start(self) -> set[PeerId]:

@@ -3,6 +3,7 @@
 A stream carries one request, the file's size as the answer, and then the file's bytes.
 """
 
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated, ClassVar
@@ -10,12 +11,14 @@ from typing import Annotated, ClassVar
 import trio
 from pydantic import Field
 
-from p2pfl.core.errors import Malformed, StreamReset
+from p2pfl.core.errors import InvalidConfig, Malformed, StreamReset
 from p2pfl.core.ids import PeerId
 from p2pfl.core.ledger import End
 from p2pfl.gossip.consortium.participants import proposal_of
+from p2pfl.gossip.consortium.results import is_common_result
 from p2pfl.gossip.consortium.status import job_status
 from p2pfl.node.consortium.job_folder import JobFolder
+from p2pfl.node.consortium.job_objects import own_job
 from p2pfl.node.consortium.ledger_file import LedgerFile
 from p2pfl.node.disk.store import store_failed
 from p2pfl.node.jobs.kind import kind_named
@@ -59,6 +62,7 @@ def path_for(ledger_file: LedgerFile, peer: PeerId, job_id: str, name: str) -> P
     """Return the file that a member asks for; None if it may not have it.
 
     The proposal's files are for all who are invited. The result is for those who took part, once it is done here.
+    On a graph, one that most members do not report is for neighbors only.
     """
     asker = next((member.name for member in ledger_file.charter.members if member.peer_id == peer), "")
     job = ledger_file.ledger.job(job_id)
@@ -75,12 +79,16 @@ def path_for(ledger_file: LedgerFile, peer: PeerId, job_id: str, name: str) -> P
 
     participants = job_status(ledger_file.ledger, job, ledger_file.me).participants
     end = job.first(End, ledger_file.me)
-    has_taken_part = participants is not None and asker in participants.members
-    is_done_here = end is not None and end.outcome == "done"
-    if not (has_taken_part and is_done_here):
+    if participants is None or asker not in participants.members or end is None or end.outcome != "done":
         return None
-    shared = kind_named(proposal.kind).shared_result
-    return None if shared is None else folder.path / shared
+    kind = kind_named(proposal.kind)
+    if kind.shared_result is None:
+        return None
+    with suppress(InvalidConfig):  # The job's terms may have been removed.
+        # Differencing: whoever collects all members' own averages can solve for single updates.
+        if is_common_result(job, participants, end.result, asker) or asker in kind.neighbors(own_job(ledger_file, job)):
+            return folder.path / kind.shared_result
+    return None
 
 
 async def serve_file(ledger_file: LedgerFile, stream: DuplexStream) -> None:

@@ -28,7 +28,7 @@ from p2pfl.gossip.consortium.duties import is_stale
 from p2pfl.gossip.consortium.endings import failed_end, without_result
 from p2pfl.gossip.consortium.ledger import JobEntries
 from p2pfl.gossip.consortium.participants import Participants
-from p2pfl.gossip.consortium.results import agreed_result
+from p2pfl.gossip.consortium.results import agreed_result, is_common_result
 from p2pfl.node.consortium.failures import has_noise
 from p2pfl.node.consortium.job_folder import JobFolder
 from p2pfl.node.consortium.process import FAILED, FINAL, Work, run_process
@@ -229,7 +229,12 @@ class Runner:
             return None
         colluders = self._kind.colluders(self._job.charter)
         agreed = agreed_result(self._entries, self._participants, self._job.member, colluders)
-        return None if agreed is None else _Fetchable(*agreed)
+        if agreed is None:
+            return None
+        end, holders = agreed
+        if not is_common_result(self._entries, self._participants, end.result, self._job.member):
+            holders = tuple(sorted(set(holders).intersection(self._kind.neighbors(self._job))))  # Others would refuse.
+        return _Fetchable(end, holders) if holders else None
 
     @property
     def _is_deserted(self) -> bool:

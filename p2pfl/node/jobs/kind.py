@@ -459,6 +459,10 @@ class Kind(ABC, Generic[AnyCharter]):
         """Return how many members may lie together. A fetched `shared_result` needs more than so many to confirm it."""
         return 1
 
+    def neighbors(self, job: OwnJob[AnyCharter]) -> Collection[str]:
+        """Return with whom this member exchanges a `shared_result` even if most members do not report it."""
+        return job.charter.names()
+
     def fetched(
         self, job: OwnJob[AnyCharter], result: Result, signer: Signer | None = None, *, reads_data: bool = True
     ) -> Result | None:

@@ -3,6 +3,7 @@
     check.py             the base class, and what it may look at
     spent_once.py        no peer uploads or votes twice
     limits.py            payloads are answered, memory is bounded, sums have enough members
+    entitled.py          no member gets a vector that it may not have
     endings.py           a peer's report of its last model is true
     honest_unharmed.py   no honest member is punished
     no_round_lost.py     short pauses cost no round
@@ -12,6 +13,7 @@ The invariants about the values of averages are in `averages.py` and `distance.p
 
 from p2pfl.simulation.invariants.check import Check, InvariantViolated, PeerView, Step
 from p2pfl.simulation.invariants.endings import AgreementProven, DoneWithLastAverage
+from p2pfl.simulation.invariants.entitled import OnlyEntitled
 from p2pfl.simulation.invariants.honest_unharmed import HonestUnharmed
 from p2pfl.simulation.invariants.limits import Bounds, LeastSizes, OffersAnswered
 from p2pfl.simulation.invariants.no_round_lost import NoRoundLost
@@ -19,5 +21,5 @@ from p2pfl.simulation.invariants.spent_once import SpentOnce
 
 __all__ = [
     "AgreementProven", "Bounds", "Check", "DoneWithLastAverage", "HonestUnharmed", "InvariantViolated", "LeastSizes",
-    "NoRoundLost", "OffersAnswered", "PeerView", "SpentOnce", "Step",
+    "NoRoundLost", "OffersAnswered", "OnlyEntitled", "PeerView", "SpentOnce", "Step",
 ]  # fmt: skip

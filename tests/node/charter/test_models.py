@@ -252,10 +252,12 @@ def test_a_change_of_the_graph_gives_nobody_all_averages(tmp_path):
     for home in homes:
         (home.run_path / FINISHED_FILE).write_text(present.hash().hex())
         shutil.copy(tmp_path / present.model.file, home.run_path / AVERAGE_FILE)
+        (home.run_path / PROOF_FILE).write_bytes(b"a star's average")
         keep_change(home, draft)
         served.append(Averages(switch_to_next_charter(home), draft))
     for asker, count in ((homes[0], 2), (new, 3)):
         assert sum(each.file_for(START_FILE, asker.identity().peer_id) is not None for each in served) == count
+        assert not any(each.file_for(PROOF_FILE, asker.identity().peer_id) for each in served)
 
 
 def test_a_late_member_fetches_the_result_that_enough_members_name(homes, monkeypatch):

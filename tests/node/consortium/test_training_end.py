@@ -12,6 +12,7 @@ from p2pfl.gossip.consortium.status import job_status
 from p2pfl.gossip.overlay.settle import why_unproven
 from p2pfl.learning.vector import assign, flatten, load_model, save_model
 from p2pfl.node.consortium import decisions, process, runner
+from p2pfl.node.consortium.files import RESULT, path_for
 from p2pfl.node.disk.run_files import AVERAGE_FILE, BEST_FILE, MODEL_FILE
 from p2pfl.node.disk.start_file import metadata_in, write_over
 from p2pfl.node.jobs.kind import Result
@@ -125,3 +126,19 @@ def test_jobs_and_the_web_ui_warn_if_models_may_differ(banks, spoiled, monkeypat
     assert "WARNING: the final averaging lacked bank-c" in "".join(list_jobs(banks[AWAY], every=True))
     assert f"WARNING: {warning}" in result_lines(job)
     assert warning in of_training(job, spoiled.job).warnings
+
+
+@pytest.mark.parametrize("is_common", [False, True])
+def test_on_a_graph_only_neighbors_get_a_result_that_is_not_common(banks, is_common):
+    job = in_force(banks, target="default", epsilon="none", averaging={"topology": "path"})
+    results = {"bank-a": "a", "bank-b": "a" if is_common else "b", "bank-c": "a"}  # bank-c copies the hash.
+    for name, digit in results.items():
+        end = End(job=job.id, outcome="done", result=digit * 64)
+        decisions.end(banks[name].file, banks[name].signer, banks[name].file.find(job.id), end)
+    banks.carry()
+    neighbor, distant = (
+        path_for(banks["bank-a"].file, banks[name].signer.identity.peer_id, job.id, RESULT)
+        for name in ("bank-b", "bank-c")
+    )
+    assert neighbor.name == AVERAGE_FILE
+    assert distant == (neighbor if is_common else None)

@@ -15,7 +15,7 @@ import trio
 from p2pfl.core.charter import Charter, Member
 from p2pfl.core.errors import InvalidConfig, P2pflError, RemoteError, TransportError
 from p2pfl.core.ids import PeerId
-from p2pfl.node.charter.averages import needed_for_median
+from p2pfl.node.charter.averages import Averages, needed_for_median
 from p2pfl.node.charter.draft_exchange import DIAL_SECONDS
 from p2pfl.node.charter.protocol import PROTOCOL, fetch_file
 from p2pfl.node.disk.home import Home
@@ -129,6 +129,7 @@ class AverageFetcher:
         self._tell = tell
         self._offered = home.run_path / OFFERED_FILE
         self._initial = home.charter_path.parent / charter.model.file
+        self._averages = Averages(home, charter)
         self._asked_for_proof: set[PeerId] = set()
         self.latest = start_in(self._offered)
 
@@ -158,6 +159,8 @@ class AverageFetcher:
 
     async def take_proven(self, answers: Answers) -> None:
         """Take a later average with its proof. Each member gets one try, which limits the time that a liar wastes."""
+        if not self._averages.have_public_proofs:
+            return
         starts = dict(answers.by_peer)  # a copy, as further answers may arrive meanwhile
         for peer in sorted(starts, key=starts.__getitem__, reverse=True):  # the latest first
             if starts[peer].rounds > self.latest.rounds and peer not in self._asked_for_proof:

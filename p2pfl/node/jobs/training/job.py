@@ -35,6 +35,7 @@ from p2pfl.gossip.consortium.results import AGREED
 from p2pfl.gossip.round.rules import min_masked
 from p2pfl.learning.loading.built_in import BUILT_IN
 from p2pfl.learning.starting_point import carried_digest
+from p2pfl.node.charter import averages
 from p2pfl.node.charter.noise_terms import few_rows_notes
 from p2pfl.node.charter.weighting import LEAST_WEIGHT, count_fault, weight_warnings
 from p2pfl.node.disk.charter_file import files_of, render_charter
@@ -202,6 +203,11 @@ class Training(Kind[Charter]):
         It is at least 1 whatever the charter says, or a single member could hand out a false model.
         """
         return max(1, charter.averaging.colluders)
+
+    def neighbors(self, job: OwnJob[Charter]) -> Collection[str]:
+        """See `Kind`. On a graph, a result that is not common is this member's own average."""
+        peers = averages.neighbors(job.charter, job.member)
+        return [member.name for member in job.charter.members if member.peer_id in peers]
 
     def check_terms(self, job: OwnJob[Charter]) -> Checked:
         """Check the files, and the topology for each possible number of members."""
