@@ -32,6 +32,7 @@ Yes = Annotated[bool, typer.Option("--yes", "-y", help="Do not ask.")]
 
 @answering_app.command(epilog="Next: p2pfl jobs. The job runs when all its members have approved.")
 def approve(
+    context: typer.Context,
     folder: Folder,
     job: JobId,
     *,
@@ -59,7 +60,7 @@ def approve(
     from p2pfl.node.consortium.dataset_choice import reads_own_data
 
     handle = _job(folder, job)
-    questions = Consent(yes=yes)
+    questions = Consent(context, yes=yes)
     terms = terms_lines(handle, dataset)  # This waits for the file that the heading reads.
     say_all([*heading(handle.consortium, handle.view()), *terms])
     if reads_own_data(handle.terms(dataset).charter, dataset):

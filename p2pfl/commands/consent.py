@@ -5,6 +5,7 @@ import os
 import re
 import select
 import sys
+from collections.abc import Collection
 from contextlib import suppress
 from pathlib import Path
 
@@ -16,8 +17,9 @@ from p2pfl.core.errors import InvalidConfig
 ANSWER_SECONDS = 20
 """How long an open pipe may stay silent: a person at `ssh` can type, and a program does not hang. A guess."""
 _LINE_BYTES = 1024
-_CALLERS_LINE = re.compile(rb"(?!\W*no?\b).*([0-9a-f]{8}|p2pfl |[$=#])", re.IGNORECASE)
-"""A job's id or a line of shell: the input of `while read job` or `bash < script`, which this command has inherited."""
+_JOB_ID = re.compile(r"[0-9a-f]{8,64}")
+_ASSIGNMENT = re.compile(r"""(export +)?[a-z_]\w*=(\$\(.*\)|"[^"]*"|'[^']*'|\S*)""", re.IGNORECASE | re.ASCII)
+_COMMAND = re.compile(r"(\S*/)?(python[\d.]* +-m +)?p2pfl +(?P<name>\S+).*")
 
 
 class Consent:
@@ -27,7 +29,8 @@ class Consent:
         is_given: whether `--yes` or an answer of yes has come. If not, the command decides what silence means.
     """
 
-    def __init__(self, *, yes: bool) -> None:
+    def __init__(self, context: typer.Context, *, yes: bool) -> None:
+        self._commands = {"--version", *getattr(context.find_root().command, "commands", ())}
         self.is_given = yes
         self._asks = not yes
         self._seconds = ANSWER_SECONDS
@@ -54,7 +57,7 @@ class Consent:
             self._take_answer()
 
     def _take_answer(self) -> None:
-        line = _answer(self._seconds)
+        line = _answer(self._seconds, self._commands)
         if not line:
             self._seconds = 0
         elif line.strip("\ufeff \t\r\n").lower() in ("y", "yes"):
@@ -63,7 +66,7 @@ class Consent:
             raise InvalidConfig("the answer on standard input is not yes, so nothing was signed; to agree, add --yes")
 
 
-def _answer(seconds: float) -> str:
+def _answer(seconds: float, commands: Collection[str]) -> str:
     """Take a line from standard input; empty if no answer comes in time."""
     try:
         descriptor = sys.stdin.fileno()
@@ -74,7 +77,7 @@ def _answer(seconds: float) -> str:
     line = b""
     with suppress(OSError):  # `nohup` leaves an input that cannot be read.
         while len(line) < _LINE_BYTES and not line.endswith(b"\n") and select.select([descriptor], [], [], seconds)[0]:
-            if not line and _is_for_caller(_peek(descriptor).lstrip()):
+            if not line and _is_for_caller(_peek(descriptor).lstrip(), commands):
                 break
             byte = os.read(descriptor, 1)  # Further lines may be for the next command.
             if not byte:
@@ -83,17 +86,22 @@ def _answer(seconds: float) -> str:
     return line.decode(errors="replace")
 
 
-def _is_for_caller(text: bytes) -> bool:
-    """Return whether input is no answer, but the next item of a shell's loop over jobs or member folders."""
+def _is_for_caller(text: bytes, commands: Collection[str]) -> bool:
+    """Return whether all of the first line is a job's id, a member's folder, a shell assignment or a p2pfl command.
+
+    Such a line is no answer. It is the input of `while read job` or `bash < script`, which this command has inherited.
+    """
     from p2pfl.node.disk.home import CONFIG_FILE
 
     line = os.fsdecode(text.partition(b"\n")[0].strip())
-    if line.lower() in ("", "n", "no", "y", "yes"):
+    if line.rpartition("=")[2].strip("\"'").lower() in ("n", "no") or line.lower() in ("", "y", "yes"):
         return False
     with suppress(OSError):
         if Path(line, CONFIG_FILE).is_file():
             return True
-    return _CALLERS_LINE.match(text) is not None
+    if command := _COMMAND.fullmatch(line):
+        return command["name"] in commands  # "p2pfl must not approve" is an answer.
+    return bool(_JOB_ID.fullmatch(line) or _ASSIGNMENT.fullmatch(line))
 
 
 def _peek(descriptor: int) -> bytes:
