@@ -6,6 +6,8 @@ from typing import Any
 
 SAFE_EPSILON, SAFE_DELTA = 8.0, 1e-5
 """The largest privacy budget that counts as a bound. Both are conventions."""
+NORM_BOUND = "training.clip_norm"
+"""The setting of the weakness that no norm bound limits an update."""
 GUESSED_FORMAT = "Unless you declare your table's whole format, the guessed format is outside the bound."
 """A guess needs many rows, but one row can tip any threshold."""
 

@@ -14,9 +14,7 @@ from typing import Any
 from p2pfl.core.charter import Charter
 from p2pfl.core.verdict import Judgment, Verdict
 from p2pfl.learning.loading.built_in import BUILT_IN
-from p2pfl.node.jobs.kind import Job, Summary, judgment_of, kind_named
-from p2pfl.node.jobs.training.star_price import star_price
-from p2pfl.node.jobs.training.summary_shared import shared_lists, shared_risks
+from p2pfl.node.jobs.kind import Fact, Job, judgment_of, kind_named
 from p2pfl.node.jobs.training.verdict import has_local_bound
 
 A_MODEL = "a global model"
@@ -77,22 +75,20 @@ class PlainVerdict:
         what: what is learned, for `{what}` in the sentence.
         limits: sentences on when it does not hold.
         judgment: the verdict with its technical reasons, which the page shows as details.
-        summary: the technical description of the job, likewise.
+        facts: the technical description of the job.
         columns: the columns that the job reads; None if the terms do not list them.
         holder: the label holder of a vertical job, for `{holder}` in `what`.
-        price: what the sums of a training on a graph reveal; empty for other jobs.
-        shared: a script's statistics and metrics, and what their totals reveal; empty if there are none.
+        is_script: whether a script of the member reads the data, so that the peer has no table to check.
     """
 
     sentence: str
     what: str
     limits: tuple[str, ...]
     judgment: Judgment
-    summary: Summary
+    facts: list[Fact]
     columns: tuple[str, ...] | None
     holder: str = ""
-    price: str = ""
-    shared: str = ""
+    is_script: bool = False
 
 
 def plain_verdict(job: Job[Any], what: str, limits_of_noise: tuple[str, ...] = ()) -> PlainVerdict:
@@ -104,8 +100,8 @@ def plain_verdict(job: Job[Any], what: str, limits_of_noise: tuple[str, ...] = (
     limits = {Verdict.BOUNDED: limits_of_noise, Verdict.TOTALS: (EXCEPTIONS_OF_TOTALS,), Verdict.PEOPLE: ()}
     verdict = judgment.verdict
     if judgment.only_rare_combinations:
-        return PlainVerdict(RARE_SENTENCE, what, (EXCEPTIONS_OF_TOTALS,), judgment, kind.summary(job), columns)
-    return PlainVerdict(SENTENCES[verdict], what, limits[verdict], judgment, kind.summary(job), columns)
+        return PlainVerdict(RARE_SENTENCE, what, (EXCEPTIONS_OF_TOTALS,), judgment, kind.facts(job), columns)
+    return PlainVerdict(SENTENCES[verdict], what, limits[verdict], judgment, kind.facts(job), columns)
 
 
 def limits_of_noisy_study(job: Job[Any]) -> tuple[str, ...]:
@@ -128,11 +124,8 @@ def training_verdict(job: Job[Charter]) -> PlainVerdict:
         limits.append(UNLESS_CODE_LIES)
     if job.charter.is_private_script:
         limits.append(IF_SCRIPT_FITS)
-    plain = replace(
-        plain_verdict(job, TOTALS if job.charter.is_evaluation else A_MODEL, tuple(limits)),
-        price="; ".join(star_price(job.charter)),
-        shared="; ".join([*shared_lists(job.charter), *shared_risks(job.charter)]),
-    )
+    plain = plain_verdict(job, TOTALS if job.charter.is_evaluation else A_MODEL, tuple(limits))
+    plain = replace(plain, is_script=job.charter.task.source == "script")
     return replace(plain, sentence=sentence) if plain.judgment.verdict is Verdict.BOUNDED else plain
 
 

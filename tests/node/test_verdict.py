@@ -21,7 +21,7 @@ from p2pfl.studies.verdict import judge_study
 from p2pfl.tables import draft
 from p2pfl.vertical.terms import VerticalTerms
 from p2pfl.vertical.verdict import judge_vertical
-from p2pfl.web.language import reword
+from p2pfl.web.language import chinese, reword
 from tests.node.verdict_terms import BOUNDED, EXAMPLES, NOISY_SUMS, PLAIN, SAFE, SIXTEEN, WEIGHTED, outside
 
 HARMLESS = {
@@ -331,3 +331,12 @@ def test_the_approval_says_if_rounds_do_not_wait_for_slow_members(seconds, is_sa
     members = summary_of(Charter.model_validate(merged(PLAIN, {"deadlines": {"training": seconds}}))).members
     assert ("fall out of rounds" in members) == is_said
     assert "fall out" not in reword("zh", members)
+
+
+@pytest.mark.parametrize("setting", BOUNDED)
+def test_each_fact_has_a_label_of_its_own(setting):
+    facts = kind_named("training").facts(Job("0" * 64, "training", outside(setting), "a", 3, None, None))
+    labels = [fact.label.capitalize() for fact in facts]
+    assert len(set(labels)) == len(labels) > 4
+    assert set(labels) - {"Noise"} <= chinese()["page"].keys()
+    assert not any("WEAKER" in fact.text for fact in facts)

@@ -2,8 +2,10 @@
 
 import re
 
+import numpy as np
 import pytest
 
+from p2pfl import save_model
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.node.consortium.job_folder import LOG_LINES, JobFolder
 from p2pfl.node.consortium.peer_state import PeerState, write_peer_state
@@ -224,3 +226,13 @@ def test_the_form_that_proposes_again_has_the_earlier_note_which_can_be_deleted(
     shown = page.ask(address, {"members": BANKS[1:3], "note": note})
     again = page.bank.job(page.ask(address, shown.fields()).headers["location"].rpartition("/")[2])
     assert again.note == note
+
+
+def test_a_scripts_job_shows_its_script_and_its_missing_bound_once_and_unfolded(page, tmp_path):
+    save_model({"w": np.zeros(8, np.float32)}, tmp_path / "start.safetensors")
+    job = page.gets({"task": "script", "start": str(tmp_path / "start.safetensors")})
+    shown = page.ask(f"en/jobs/{job.id}").text
+    unfolded = re.sub(r"(?s)<details.*?</details>", "", shown)
+    for fact in ("replace the model", "a script of your own, which", "must then run your script"):
+        assert shown.count(fact) == unfolded.count(fact) == 1
+    assert "checks your table" not in shown

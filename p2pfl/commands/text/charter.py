@@ -30,8 +30,8 @@ from p2pfl.learning.training_terms import algorithm_of
 from p2pfl.node.charter.training_deadline import pace_advice
 from p2pfl.node.jobs.training.star_price import star_price, starless_warnings, sums_of
 from p2pfl.node.jobs.training.summary import what_script_losses_show
-from p2pfl.node.jobs.training.summary_shared import monitor_clauses, shared_lists, shared_risks
-from p2pfl.node.jobs.training.verdict import missing_bound
+from p2pfl.node.jobs.training.summary_shared import monitor_facts, shared_facts
+from p2pfl.node.jobs.training.verdict import is_unbounded, missing_bound
 from p2pfl.node.monitoring.status import what_others_see
 
 _BYTES_PER_VALUE = 4
@@ -81,9 +81,9 @@ def _describe_training(charter: Charter) -> Iterator[str]:
         yield f"          training ends after {training.patience} rounds without a lower held-out loss of all members"
     if shown := what_script_losses_show(charter):
         yield f"          all learn {'; '.join(shown)}"
-    yield from (f"          {clause}" for clause in monitor_clauses(charter))
+    yield from (f"          {fact.text}" for fact in monitor_facts(charter))
     if charter.shared is not None:
-        yield f"shared    {'; '.join([*shared_lists(charter), *shared_risks(charter)])}"
+        yield f"shared    {'; '.join(fact.text for fact in shared_facts(charter))}"
     yield from _describe_algorithm(charter)
     yield from _describe_masks(averaging)
     level = "that of the first release" if averaging.protection is None else f"{averaging.protection} of 4"
@@ -266,7 +266,7 @@ def describe_defense(charter: Charter) -> Iterator[str]:
     members, averaging = len(charter.members), charter.averaging
     if members < MIN_MASKED:
         return
-    if missing := missing_bound(charter):
+    if not is_unbounded(charter) and (missing := missing_bound(charter)):  # The verdict names the other case.
         yield missing
     if averaging.defense is None:
         if charter.training.traits.vectors > 1:

@@ -1,7 +1,7 @@
 """The text that `p2pfl jobs` prints: the list of all jobs, and the details of one.
 
 A member proposes a job, the invited members approve or refuse it, and then it runs. Before approving, a person reads
-the job's *summary*, which is six lines under `HEADINGS`, and its *verdict*: what the job can show of one person.
+the job's *facts*, each on a line under its label, and its *verdict*: what the job can show of one person.
 
 Titles, notes and reasons come from other members, so callers must pass each line through `printable`.
 """
@@ -24,28 +24,25 @@ from p2pfl.node.disk.data_digests import notes_on_change, warnings_on_starts
 from p2pfl.node.disk.model_comparison import read_comparison
 from p2pfl.node.disk.run_files import RUN_FOLDER
 from p2pfl.node.disk.warnings_file import read_warnings
-from p2pfl.node.jobs.kind import Family, Summary, family_of, judgment_of
+from p2pfl.node.jobs.kind import Fact, Family, family_of, judgment_of
 from p2pfl.node.jobs.training.ending import model_warning
 from p2pfl.node.jobs.training.unfinished import may_have_average
 from p2pfl.node.monitoring.advice import script_step
 
-HEADINGS = ("it reads", "it sends", "others learn", "noise", "code", "who takes part")
-"""The headings of a job's summary, in the order of the fields of `Summary`."""
 ENDED_SHOWN = 20
 """How many of the jobs that have ended are listed without `--all`."""
 TITLE_SHOWN = 40
 """The most characters of a title in the list."""
 
 
-def summary_lines(summary: Summary, headings: tuple[str, ...] = HEADINGS) -> list[str]:
-    """Return the lines of a summary, each with its heading."""
-    return [f"  {f'{name}:':16}{' '.join(text.split())}" for name, text in zip(headings, summary, strict=True)]
+def fact_lines(facts: list[Fact]) -> list[str]:
+    return [f"  {f'{fact.label}:':16}{' '.join(fact.text.split())}" for fact in facts]
 
 
 def terms_lines(job: JobHandle, dataset: str | None = None) -> list[str]:
     """Return a job's summary and its verdict. Their unit is that of `dataset`, if this member has yet to approve."""
     terms = job.terms(dataset)
-    return [*summary_lines(job.implementation.summary(terms)), *verdict_lines(judgment_of(terms))]
+    return [*fact_lines(job.implementation.facts(terms)), *verdict_lines(judgment_of(terms))]
 
 
 def kind_text(consortium: Consortium, view: JobView) -> str:

@@ -8,7 +8,7 @@ The lines hold other members' texts, so print them through `printable`.
 
 from collections.abc import Sequence
 
-from p2pfl.commands.text.jobs import HEADINGS, in_quotes, summary_lines
+from p2pfl.commands.text.jobs import fact_lines, in_quotes
 from p2pfl.commands.text.verdict import verdict_lines
 from p2pfl.core.ledger import Approve, Content, End, Entry, Propose, Refuse, Sign, Start, Withdraw
 from p2pfl.core.text import counted, datasets_text, rounded_up, time_text
@@ -111,7 +111,7 @@ def audit_lines(audit: Audit) -> list[str]:
         lines += [f"job {audit.job['id'][:8]}: {audit.job['kind']}: {in_quotes(audit.job['title'])}"]
         if audit.job["note"]:
             lines.append(f"its proposer notes: {in_quotes(audit.job['note'])}")
-        lines += summary_lines(audit.summary, (*HEADINGS[:-1], "who signed"))
+        lines += fact_lines([each._replace(label=each.label.replace("takes part", "signed")) for each in audit.facts])
         if audit.judgment is not None:
             lines += verdict_lines(audit.judgment)
         lines.append(f"approved and signed by {', '.join(f'{name} ({how})' for name, how in audit.approvals.items())}")

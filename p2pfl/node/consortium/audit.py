@@ -36,7 +36,7 @@ from p2pfl.node.consortium.job_folder import terms_in
 from p2pfl.node.consortium.job_objects import job_charter
 from p2pfl.node.disk.store import read_bytes
 from p2pfl.node.disk.tensor_file import tensors_digest
-from p2pfl.node.jobs.kind import Job, Summary, approved_person, judgment_of, kind_named
+from p2pfl.node.jobs.kind import Fact, Job, Summary, approved_person, judgment_of, kind_named
 from p2pfl.node.jobs.training.participation import Count
 
 MAX_BYTES = 1 << 30
@@ -58,7 +58,7 @@ class Audit:
         notes: what is unusual, and can have an honest cause.
         findings: what only a member that broke the rules, or an incomplete copy, explains.
         job: for a passport, the job's id, kind, title, note and result. The fields up to `datasets` are about that job.
-        summary: what the job reads, sends and reveals, as approvers were shown it.
+        summary, facts: what the job reads, sends and reveals, for programs and as approvers were shown it.
         judgment: what its terms can reveal about one person.
         approvals: who approved its terms, and whether a `person` or a `policy` did.
         named_by: the members that name the same result as the one that wrote the file.
@@ -80,6 +80,7 @@ class Audit:
     findings: list[str] = field(default_factory=list)
     job: dict[str, str] | None = None
     summary: Summary | None = None
+    facts: list[Fact] = field(default_factory=list, kw_only=True)
     judgment: Judgment | None = None
     approvals: dict[str, str] = field(default_factory=dict)
     named_by: tuple[str, ...] = ()
@@ -274,6 +275,7 @@ def _check_job(report: Audit, ledger: Ledger, passport: Passport) -> str:
         "result": end.result,
     }
     report.summary = kind_named(proposal.kind).summary(audited)
+    report.facts = kind_named(proposal.kind).facts(audited)
     report.judgment = judgment_of(audited)
     report.approvals = {
         name: "policy" if each.policy else "person" for name, each in sorted(participants.members.items())

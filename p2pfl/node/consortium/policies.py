@@ -18,7 +18,7 @@ from p2pfl.core.config import Policy
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.ledger import Approve, End
 from p2pfl.core.privacy_account import Account
-from p2pfl.core.verdict import Judgment, Verdict
+from p2pfl.core.verdict import NORM_BOUND, Judgment, Verdict
 from p2pfl.crypto.keyring import Signer
 from p2pfl.gossip.consortium.ledger import JobEntries
 from p2pfl.gossip.consortium.participants import proposal_of
@@ -226,7 +226,8 @@ def _against_verdict(policy: Policy, judgment: Judgment, *, needs_noise: bool) -
     can show single people. With `rare_combinations`, it accepts a job that shows only people with rare values.
     """
     for weakness in judgment.weaker:
-        is_excused = weakness.lacks_noise and not needs_noise
+        # A loop that the policy lists has no norm bound by default. For any other task, the job's check objects.
+        is_excused = weakness.setting == NORM_BOUND or (weakness.lacks_noise and not needs_noise)
         if not is_excused:
             return f"{weakness.setting} is WEAKER; {weakness.consequence}"
     if judgment.only_rare_combinations:

@@ -244,7 +244,7 @@ class Runtime:
 
 
 class Summary(NamedTuple):
-    """The six lines that a person reads before approving. Each is a plain sentence or two, without its heading."""
+    """The facts of a job under six fixed keys, for programs. Each is a plain sentence or two, without its heading."""
 
     reads: str
     sends: str
@@ -252,6 +252,22 @@ class Summary(NamedTuple):
     noise: str
     code: str
     members: str
+
+
+class Fact(NamedTuple):
+    """One line that a person reads before approving.
+
+    Attributes:
+        key: the field of `Summary` that includes it.
+        label: its heading. It has none if people read it in the verdict already.
+        text: the line itself.
+        is_prominent: whether the web UI shows it without a click.
+    """
+
+    key: str
+    label: str
+    text: str
+    is_prominent: bool = False
 
 
 @dataclass(frozen=True)
@@ -371,6 +387,11 @@ class Kind(ABC, Generic[AnyCharter]):
 
         It describes the worst case, in which only `job.min_members` take part. Never runs a proposer's code.
         """
+
+    def facts(self, job: Job[AnyCharter]) -> list[Fact]:
+        """Return the summary as people read it above the verdict: each fact once, under its own label."""
+        labels = ("it reads", "it sends", "others learn", "noise", "code", "who takes part")
+        return list(map(Fact, Summary._fields, labels, self.summary(job)))
 
     def scope(self, job: Job[AnyCharter]) -> Scope:  # noqa: ARG002
         """Return the columns, code and sizes that the job uses. A policy approves only if it allows all of them."""

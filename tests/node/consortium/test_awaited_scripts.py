@@ -84,7 +84,7 @@ def test_weighting_names_its_option_and_the_manuals_settings_remove_its_weakness
     assert "--weighted sets this minimum instead of the default 0.5" in warning
     assert not re.search(r"[a-z]+ [a-z]+", reword("zh", warning))
     said = p2pfl("propose", *options, "--set", "averaging.alpha_min=0.5", "--set", "averaging.weight_classes=4")
-    assert re.findall(r"WEAKER  .*\((.*)\)", said) == ["privacy", "model.seed"]
+    assert re.findall(r"WEAKER  .*\((.*)\)", said) == ["privacy", "training.clip_norm", "model.seed"]
 
 
 def status_writer(job, now=time.time):

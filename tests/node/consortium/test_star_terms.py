@@ -58,7 +58,10 @@ def test_the_proposer_is_warned_and_approvers_see_the_price(tmp_path):
     p2pfl.save_model({"w": np.ones(4, np.float32)}, tmp_path / "start.safetensors")
     job = banks["bank-a"].propose(task="script", start=str(tmp_path / "start.safetensors"), tell=told.append, **terms)
     assert "up to 100%, a member is in no star in any round" in "\n".join(told)
-    for shown in (job.summary().others_learn, training_verdict(job.terms()).price):
+    for shown in (
+        job.summary().others_learn,
+        str([each for each in training_verdict(job.terms()).facts if each.is_prominent]),
+    ):
         assert "the smallest sum has 3 members, and 75% of the members are in a sum" in shown
         assert "constant update after about 4 rounds" in shown
         assert "a higher averaging.colluders" in shown

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from p2pfl.commands.text.charter import describe_defense
+from p2pfl.commands.text.charter import describe_charter
 from p2pfl.core.terms import Deadlines
 from p2pfl.core.trace import Bounded, Bounding
 from p2pfl.crypto.masking.scales import EXPONENT_DIVISOR
@@ -167,8 +167,7 @@ def test_the_norm_check_covers_the_statistics(tmp_path):
 )
 def test_members_are_told_what_has_no_bound(tmp_path, clip_norm, said):
     charter = Peer.prepare(homes(tmp_path, averaging=WAYS["graph"], clip_norm=clip_norm)[0]).federation.charter
-    (line,) = describe_defense(charter)
-    assert said in line
+    assert sum(said in line for line in describe_charter(charter)) == 1
     without_waits = charter.model_copy(update={"deadlines": Deadlines()})
     assert oldest_release(without_waits) == ("0.4.0", "it has averaging.bounds")
 

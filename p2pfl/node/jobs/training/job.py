@@ -54,6 +54,7 @@ from p2pfl.node.disk.training_starts import Starts
 from p2pfl.node.jobs.kind import (
     Checked,
     EarlierJob,
+    Fact,
     Family,
     Job,
     JobFailed,
@@ -76,7 +77,7 @@ from p2pfl.node.jobs.training.participation import own_figures
 from p2pfl.node.jobs.training.round_log import begin_log
 from p2pfl.node.jobs.training.settled_model import agrees_with_result
 from p2pfl.node.jobs.training.star_price import starless_warnings
-from p2pfl.node.jobs.training.summary import SCRIPT, summarize
+from p2pfl.node.jobs.training.summary import SCRIPT, summarize, training_facts
 from p2pfl.node.jobs.training.unfinished import average_rounds
 from p2pfl.node.jobs.training.verdict import (
     has_local_bound,
@@ -134,9 +135,10 @@ class Training(Kind[Charter]):
         return dataset.person_column() if charter.can_sample_persons else None
 
     def summary(self, job: Job[Charter]) -> Summary:
-        """Return the six lines that a member sees before it approves."""
-        terms = job.charter.contributions
-        return summarize(job) if terms is None else contributions.with_contributions(summarize(job), job, terms)
+        return summarize(job)
+
+    def facts(self, job: Job[Charter]) -> list[Fact]:
+        return [fact for fact in training_facts(job) if fact.label]
 
     def scope(self, job: Job[Charter]) -> Scope:
         """Return its size, and the columns of its table, or the hash of another task's file, which can read all."""

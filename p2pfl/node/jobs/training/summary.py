@@ -1,4 +1,6 @@
-"""Writes the six lines that a member reads before it approves a training. They never depend on anybody's data."""
+"""Lists the facts that a member reads before it approves a training. They never depend on anybody's data."""
+
+from collections.abc import Iterator
 
 from p2pfl.core.charter import Charter
 from p2pfl.core.terms import AveragingTerms
@@ -6,54 +8,74 @@ from p2pfl.core.verdict import Judgment, Verdict
 from p2pfl.gossip.contribution import min_survivors
 from p2pfl.learning.loading.built_in import BUILT_IN
 from p2pfl.learning.starting_point import carried_digest
-from p2pfl.node.jobs.kind import Job, Summary
+from p2pfl.node.jobs.kind import Fact, Job, Summary
+from p2pfl.node.jobs.training.contributions.terms import contribution_facts
 from p2pfl.node.jobs.training.star_price import star_price
-from p2pfl.node.jobs.training.summary_shared import monitor_clauses, shared_lists, shared_risks
+from p2pfl.node.jobs.training.summary_shared import monitor_facts, shared_facts
 from p2pfl.node.jobs.training.verdict import has_several_groups, is_unbounded, judge_training, missing_bound
 
 SCRIPT = "script"
 """The built-in task under which each member trains with a script of its own."""
-_CODE_HASHES = "hashes of your script and its local modules, unless it gives compare_code=False"
+_CODE_HASHES = "others learn hashes of your script and its local modules, unless it gives compare_code=False"
+_PART_OF_TOTALS = "your part of each shared total, with secure aggregation"
+_STAR_LABELS = ("sums", "leak", "remedy", "with noise")
+"""The labels of the clauses of `star_price`, in their order."""
 MAX_NAMED = 40
 """The most columns that are named. `p2pfl jobs JOB --json` has all terms."""
 
 
 def summarize(job: Job[Charter]) -> Summary:
-    """Return the six lines, for the fewest members with which the job can run."""
+    """Return the facts, joined under the keys that programs read."""
+    facts = list(training_facts(job))
+    return Summary(*("; ".join(fact.text for fact in facts if fact.key == key) for key in Summary._fields))
+
+
+def training_facts(job: Job[Charter]) -> Iterator[Fact]:
+    """Yield the facts, for the fewest members with which the job can run."""
     charter = job.charter
+    yield Fact("reads", "it reads", _reads(charter))
     if charter.is_evaluation:
-        return _of_evaluation(job)
-    judgment = judge_training(charter)
-    sends = _sends(charter, judgment)
-    if (most := charter.averaging.samples_max) is not None:
-        sends += f"; your update is weighted by your number of training examples, at most {most}"
-    if charter.shared is not None and charter.shared.opens_totals:
-        sends += "; your part of each shared total, with secure aggregation"
-    learns = _learns(charter, judgment)
-    code = "; ".join(
-        filter(None, (_code(job), *monitor_clauses(charter), _limit_of_clipping(charter), missing_bound(charter)))
-    )
-    noise = "; ".join([_noise(charter, has_persons=job.person is not None), *shared_risks(charter)])
-    return Summary(_reads(charter), sends, learns, noise, code, _members(job))
+        yield Fact("sends", "it sends", f"{_PART_OF_TOTALS}; no update, because nothing is trained")
+        yield Fact("others_learn", "others learn", "the model that is evaluated")
+    else:
+        yield from _disclosures(job)
+    yield from shared_facts(charter)
+    yield from _code(job)
+    yield Fact("members", "who takes part", job.who())
+    if not charter.is_evaluation:
+        yield from _course(charter)
+    yield from contribution_facts(charter)
 
 
-def _of_evaluation(job: Job[Charter]) -> Summary:
+def _disclosures(job: Job[Charter]) -> Iterator[Fact]:
     charter = job.charter
-    sends = "your part of each shared total, with secure aggregation; no update, because nothing is trained"
-    learns = "; ".join(["the model that is evaluated", _CODE_HASHES, *shared_lists(charter)])
-    return Summary(_reads(charter), sends, learns, "; ".join(shared_risks(charter)), _code(job), job.who())
+    judgment = judge_training(charter)
+    yield Fact("sends", "it sends", _sends(charter, judgment))
+    if charter.shared is not None and charter.shared.opens_totals:
+        yield Fact("sends", "it also sends", _PART_OF_TOTALS)
+    if (most := charter.averaging.samples_max) is not None:
+        yield Fact("sends", "weight", f"your update is weighted by your number of training examples, at most {most}")
+    for label, text in (*_of_updates(charter), *_beside_updates(charter, judgment)):
+        yield Fact("others_learn", label, text, is_prominent=label in _STAR_LABELS)
+    yield Fact("noise", "" if charter.privacy is None else "noise", _noise(charter, has_persons=job.person is not None))
 
 
-def _limit_of_clipping(charter: Charter) -> str:
-    if not charter.training.clip_norm or is_unbounded(charter):
-        return ""
-    return "training.clip_norm stops mistakes, but not a malicious member, who can ruin the model within that bound"
-
-
-def _members(job: Job[Charter]) -> str:
-    if job.charter.deadlines.training is None:
-        return f"{job.who()}; without deadlines.training, members that train slower than the others fall out of rounds"
-    return job.who()
+def _course(charter: Charter) -> Iterator[Fact]:
+    """Yield what decides the resulting model."""
+    if charter.deadlines.training is None:
+        late = "without deadlines.training, members that train slower than the others fall out of rounds"
+        yield Fact("members", "slow members", late)
+    yield from monitor_facts(charter)
+    if is_unbounded(charter):
+        yield Fact("code", "", missing_bound(charter))
+        return
+    if charter.training.clip_norm:
+        limit = (
+            "training.clip_norm stops mistakes, but not a malicious member, who can ruin the model within that bound"
+        )
+        yield Fact("code", "poisoning", limit)
+    if uncovered := missing_bound(charter):
+        yield Fact("code", "buffers", uncovered, is_prominent=True)
 
 
 def _reads(charter: Charter) -> str:
@@ -82,30 +104,30 @@ def _sends(charter: Charter, judgment: Judgment) -> str:
     return f"{update}; no rows" if judgment.verdict is Verdict.BOUNDED else update
 
 
-def _learns(charter: Charter, judgment: Judgment) -> str:
+def _beside_updates(charter: Charter, judgment: Judgment) -> Iterator[tuple[str, str]]:
+    """Yield the label and the text of each further thing that the others learn."""
     averaging = charter.averaging
-    parts = _of_updates(charter)
     if averaging.masks == "on" and averaging.weights == "samples" and averaging.alpha_min < AveragingTerms().alpha_min:
-        parts.append("but each of them nearly your own update, if you have most of the examples")
+        yield "", "but each of them nearly your own update, if you have most of the examples"
     if judgment.verdict is not Verdict.BOUNDED:
-        parts.append("some rows, which they can reconstruct from that, above all if they are malicious")
+        yield "", "some rows, which they can reconstruct from that, above all if they are malicious"
     whom = "each group" if has_several_groups(charter) else "all members"
     if charter.task.all_member_rounds:  # Before training, one sum finds the means and deviations that scale columns.
-        parts.append(f"each number column's mean and deviation over {whom}")
+        yield "scaling", f"others learn each number column's mean and deviation over {whom}"
     if of_script := what_script_losses_show(charter):
-        parts.extend(of_script)
+        mean, *own = of_script
+        yield "mean loss", f"others learn {mean}"
+        yield "your loss", "; ".join(own)
     elif charter.training.loss_patience is not None:  # Early stopping needs the loss.
-        parts.append(f"the held-out loss over {whom}")
+        yield "mean loss", f"others learn the held-out loss over {whom}"
     if averaging.weights == "samples":  # Members are weighted by their rows, exactly or in a few classes of size.
-        parts.append("your number of rows" if averaging.weight_classes is None else "roughly how many rows you have")
+        size = "your number of rows" if averaging.weight_classes is None else "roughly how many rows you have"
+        is_in_verdict = any(each.setting == "averaging.weight_classes" for each in judgment.weaker)
+        yield "" if is_in_verdict else "your size", f"others learn {size}"
     if averaging.defense == "norm-check":
-        parts.append("random projections of your update")
-    if charter.task.source == SCRIPT:
-        parts.append(_CODE_HASHES)
-    parts += shared_lists(charter)
+        yield "norm check", "others learn random projections of your update"
     if judgment.weaker:
-        parts.append(f"WEAKER settings: {', '.join(each.setting for each in judgment.weaker)}")
-    return "; ".join(parts)
+        yield "", f"WEAKER settings: {', '.join(each.setting for each in judgment.weaker)}"
 
 
 def what_script_losses_show(charter: Charter) -> list[str]:
@@ -125,23 +147,26 @@ def what_script_losses_show(charter: Charter) -> list[str]:
     ]
 
 
-def _of_updates(charter: Charter) -> list[str]:
-    """Return what the others learn of the members' updates."""
+def _of_updates(charter: Charter) -> Iterator[tuple[str, str]]:
+    """Yield the label and the text of each thing that the others learn of the members' updates."""
     averaging = charter.averaging
     fewest = min_survivors(charter)  # the fewest members that an average may have
     if averaging.masks == "off":
-        return ["the model, and your own update of each round"]
-    averages = f"the model, and each round's average over {fewest} or more members"
-    own_update = f"your own update only if {averaging.colluders + 1} or more of them collude"
+        yield "others learn", "the model, and your own update of each round"
+        return
+    own_update = f"others learn your own update only if {averaging.colluders + 1} or more of them collude"
     is_divided = has_several_groups(charter)
     if is_divided and averaging.regroup == "never":  # A group that stays the same in all rounds is a cohort.
-        cohort = f"the model, and each round's average over your cohort of {fewest} or more"
-        return [cohort, f"{own_update}, or if members of your cohort are absent"]
+        yield "others learn", f"the model, and each round's average over your cohort of {fewest} or more"
+        yield "collusion", f"{own_update}, or if members of your cohort are absent"
+        return
+    yield "others learn", f"the model, and each round's average over {fewest} or more members"
     # Averages over different sets of members can be compared, which isolates one member's part over time.
-    has_overlapping_sums = is_divided or averaging.topology != "groups"
-    if has_overlapping_sums:
-        return [averages, "over many rounds, an estimate of your own update", *star_price(charter)]
-    return [averages, own_update]
+    if is_divided or averaging.topology != "groups":
+        yield "your update", "over many rounds, others get an estimate of your own update"
+        yield from zip(_STAR_LABELS, star_price(charter), strict=False)
+    else:
+        yield "collusion", own_update
 
 
 def _noise(charter: Charter, *, has_persons: bool) -> str:
@@ -155,16 +180,20 @@ def _noise(charter: Charter, *, has_persons: bool) -> str:
     return "; ".join(bounds) or "none: nothing bounds what the averages show of one row"
 
 
-def _code(job: Job[Charter]) -> str:
+def _code(job: Job[Charter]) -> Iterator[Fact]:
     task = job.charter.task
-    about_model = "" if job.continues is None else f"; it begins with the model of job {job.continues[:8]}"
     if task.source == SCRIPT:
-        return f"a script of your own, which calls p2pfl.join; no code of {job.proposer}{about_model}"
-    if task.source in BUILT_IN:
-        return f"only p2pfl's own, with the built-in task {task.source}{about_model}"
-    path = job.files / task.source.rpartition(":")[0]
-    warning = f"{job.proposer}'s file runs with your rights and your key"
-    # The file of a pretrained model can contain further files, such as its configuration.
-    if configuration := carried_digest(job.files / job.charter.model.file):
-        about_model += f"; the initial model brings files that configure it (SHA-256 {configuration})"
-    return f"{warning}; read it first: {path} (SHA-256 {task.sha256}){about_model}"
+        own = f"a script of your own, which calls p2pfl.join; no code of {job.proposer}"
+        yield Fact("code", "code", own, is_prominent=True)
+        yield Fact("others_learn", "code check", _CODE_HASHES)
+    elif task.source in BUILT_IN:
+        yield Fact("code", "code", f"only p2pfl's own, with the built-in task {task.source}")
+    else:
+        path = job.files / task.source.rpartition(":")[0]
+        yield Fact("code", "code", f"{job.proposer}'s file runs with your rights and your key")
+        yield Fact("code", "its file", f"read it first: {path} (SHA-256 {task.sha256})")
+        # The file of a pretrained model can contain further files, such as its configuration.
+        if digest := carried_digest(job.files / job.charter.model.file):
+            yield Fact("code", "model files", f"the initial model brings files that configure it (SHA-256 {digest})")
+    if job.continues is not None:
+        yield Fact("code", "initial model", f"it begins with the model of job {job.continues[:8]}")

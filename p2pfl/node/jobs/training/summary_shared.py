@@ -1,48 +1,48 @@
-"""The clauses of a job's summary that tell an approver which totals are opened, how often, and what they can show."""
+"""The facts of a job's summary that tell an approver which totals are opened, how often, and what they can show."""
+
+from collections.abc import Iterator
 
 from p2pfl.core.charter import Charter
 from p2pfl.core.terms import SharedMetric, SharedValue
+from p2pfl.node.jobs.kind import Fact
 
 
-def shared_lists(charter: Charter) -> list[str]:
-    """Return a clause for each time at which totals are opened, followed by one for each value."""
+def shared_facts(charter: Charter) -> Iterator[Fact]:
+    """Yield which totals are opened and when, and what they do not protect against."""
     shared = charter.shared
     if shared is None:
-        return []
-    clauses = []
-    if shared.sums_statistics:
-        clauses.append("the exact totals of these statistics, once before training")
-    elif shared.statistics:
-        clauses.append("the earlier job's totals of these statistics, which are not summed again")
-    clauses += [_value_text(name, value) for name, value in shared.statistics.items()]
+        return
+    if shared.statistics:
+        when = "the earlier job's totals of these statistics, which are not summed again"
+        if shared.sums_statistics:
+            when = "the exact totals of these statistics, once before training"
+        values = [_value_text(name, value) for name, value in shared.statistics.items()]
+        yield Fact("others_learn", "statistics", "; ".join([f"others learn {when}", *values]), is_prominent=True)
     if shared.metrics:
-        clauses.append(f"the exact totals behind these metrics, {_how_often(charter, shared.every)}")
-    clauses += [_metric_text(name, metric) for name, metric in shared.metrics.items()]
-    if any(metric.is_mean for metric in shared.metrics.values()):
-        clauses.append("the total number of evaluated examples")
-    return clauses
+        clauses = [f"others learn the exact totals behind these metrics, {_how_often(charter, shared.every)}"]
+        clauses += [_metric_text(name, metric) for name, metric in shared.metrics.items()]
+        if any(metric.is_mean for metric in shared.metrics.values()):
+            clauses.append("the total number of evaluated examples")
+        yield Fact("others_learn", "metrics", "; ".join(clauses), is_prominent=True)
+    if shared.opens_totals:
+        exposure = "totals have no noise, so a small count or a histogram can show whether a record was used"
+        yield Fact("noise", "small counts", exposure, is_prominent=True)
+        forgery = "a malicious member can falsify them unnoticed"
+        if charter.training.monitor is not None:
+            forgery += ", and so choose the model or stop the training"
+        yield Fact("noise", "false totals", forgery, is_prominent=True)
 
 
-def shared_risks(charter: Charter) -> list[str]:
-    """Return clauses on what the totals do not protect against."""
-    if charter.shared is None or not charter.shared.opens_totals:
-        return []
-    clauses = ["totals have no noise, so a small count or a histogram can show whether a record was used"]
-    if charter.training.monitor is None:
-        return [*clauses, "a malicious member can falsify them unnoticed"]
-    return [*clauses, "a malicious member can falsify them unnoticed, and so choose the model or stop the training"]
-
-
-def monitor_clauses(charter: Charter) -> list[str]:
-    """Return clauses on how the final model is chosen."""
+def monitor_facts(charter: Charter) -> Iterator[Fact]:
+    """Yield how the final model is chosen."""
     training = charter.training
     if training.monitor is None:
-        return []
+        return
     best = "highest" if training.mode == "max" else "lowest"
-    clauses = [f"all end with the global model that has the {best} {_quoted(training.monitor)}"]
+    yield Fact("code", "final model", f"all end with the global model that has the {best} {_quoted(training.monitor)}")
     if training.patience is not None:
-        clauses.append(f"training stops when the number of evaluations without a gain reaches {training.patience}")
-    return clauses
+        stop = f"training stops when the number of evaluations without a gain reaches {training.patience}"
+        yield Fact("code", "early stopping", stop)
 
 
 def _how_often(charter: Charter, every: int) -> str:

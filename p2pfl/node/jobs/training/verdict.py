@@ -23,7 +23,7 @@ from p2pfl.core.privacy import Budget, epsilon_of
 from p2pfl.core.table_terms import TableTerms
 from p2pfl.core.terms import PROTECTION, WEIGHT_CLASSES, AveragingTerms, TrainingTerms
 from p2pfl.core.text import rounded_up
-from p2pfl.core.verdict import GUESSED_FORMAT, SAFE_DELTA, SAFE_EPSILON, Judgment, Verdict, Weakness
+from p2pfl.core.verdict import GUESSED_FORMAT, NORM_BOUND, SAFE_DELTA, SAFE_EPSILON, Judgment, Verdict, Weakness
 from p2pfl.gossip.group.grouping import group_count, is_one_sum
 from p2pfl.learning.loading.built_in import BUILT_IN
 from p2pfl.node.disk.dataset import Dataset
@@ -242,6 +242,8 @@ def _weak_averaging(charter: Charter) -> Iterator[Weakness]:
             yield Weakness("averaging.alpha_min", "others may weigh so little that a sum nearly equals your update")
         if averaging.weight_classes is None or averaging.weight_classes > WEIGHT_CLASSES:
             yield Weakness("averaging.weight_classes", "your weight tells others closely how many rows you have")
+    if is_unbounded(charter):
+        yield Weakness(NORM_BOUND, "no norm bound is set, so one member can replace the model")
     if charter.contributions is not None:
         yield Weakness("contributions", "all members learn how good your data is, and exact sums over held-out rows")
 

@@ -5,6 +5,7 @@ does, hence the checks.
 """
 
 from collections import Counter
+from collections.abc import Iterator
 from dataclasses import replace
 from itertools import accumulate
 from pathlib import Path
@@ -15,7 +16,7 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.trace import RoundEnded
 from p2pfl.node.disk.store import sha256_of
 from p2pfl.node.disk.tracefile import TraceReader
-from p2pfl.node.jobs.kind import Job, OwnJob, Result, Summary, data_valuation
+from p2pfl.node.jobs.kind import Fact, OwnJob, Result, data_valuation
 from p2pfl.node.jobs.training.contributions.record import BASIS_FILE, FOLDER, note, read_record
 
 MAX_MEMBERS = 64
@@ -26,21 +27,24 @@ MAX_TESTS = 1 << 23
 """The most private tests of whether a sum has too few rows to be shown; see `_verify_size`."""
 
 
-def with_contributions(summary: Summary, job: Job[Charter], terms: ContributionTerms) -> Summary:
-    """Return the summary that a person reads before approving a training, with what contributions add to it."""
-    fees = terms.fees_of(job.charter.names())
-    listed = ", ".join(f"{name} {fee:,.2f}" for name, fee in fees.items())
-    members = summary.members
-    if any(fees.values()):
-        members += f"; fees: {listed}; each round in a sum earns {terms.price:g}, and the rest is divided by shares"
-    return summary._replace(
-        sends=f"{summary.sends}; for contributions, sums over your held-out rows under secure aggregation",
-        others_learn=f"{summary.others_learn}; the exact means and covariances of all members' held-out rows, by "
-        f"class; sums over fewer than {terms.min_rows} rows of others are left out, but differences can show them; "
-        "HOW GOOD YOUR DATA IS, as one number that the whole consortium sees, with your rounds, bytes and CPU "
-        "time",
-        members=members,
+def contribution_facts(charter: Charter) -> Iterator[Fact]:
+    """Yield what contributions add to the facts that a person reads before approving a training."""
+    terms = charter.contributions
+    if terms is None:
+        return
+    yield Fact("sends", "further sums", "for contributions, sums over your held-out rows under secure aggregation")
+    moments = (
+        "others learn the exact means and covariances of all members' held-out rows, by class; sums over fewer than "
+        f"{terms.min_rows} rows of others are left out, but differences can show them"
     )
+    yield Fact("others_learn", "held-out rows", moments)
+    value = "HOW GOOD YOUR DATA IS, as one number that the whole consortium sees, with your rounds, bytes and CPU time"
+    yield Fact("others_learn", "your rating", value)
+    fees = terms.fees_of(charter.names())
+    if any(fees.values()):
+        listed = ", ".join(f"{name} {fee:,.2f}" for name, fee in fees.items())
+        payment = f"fees: {listed}; each round in a sum earns {terms.price:g}, and the rest is divided by shares"
+        yield Fact("members", "payment", payment)
 
 
 def verify(job: OwnJob[Charter], terms: ContributionTerms) -> None:
