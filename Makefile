@@ -20,7 +20,7 @@
 PYTHON ?= python3
 VENV ?= .venv
 BIN := $(VENV)/bin
-# PyTorch's build: cpu, default (with CUDA on Linux), one for a CUDA such as cu126, or auto, which suits this machine.
+# PyTorch's build: cpu, default (with CUDA on Linux), one such as cu126 or rocm7.2, or auto, which suits this machine.
 TORCH ?= auto
 # Marks an environment with the tools for development.
 STAMP := $(VENV)/.installed

@@ -26,6 +26,8 @@ def gpu_line() -> str:
 
 
 def why_unavailable() -> str:
+    if torch.version.hip is not None:
+        return f"no AMD GPU is visible to ROCm {torch.version.hip}; {OTHER_BUILD}"
     if torch.version.cuda is None:
         return f"this build has no CUDA; {OTHER_BUILD}"
     if shutil.which("nvidia-smi") is None:

@@ -1,6 +1,6 @@
 """Installs packages into the environment that runs this file, in the versions of constraints.txt.
 
-Usage: python tools/install.py [--torch auto|cpu|default|cuNNN] ARGUMENTS OF PIP INSTALL
+Usage: python tools/install.py [--torch auto|cpu|default|cuNNN|rocmN.N] ARGUMENTS OF PIP INSTALL
 PyTorch comes first, because its default build for Linux brings gigabytes of CUDA. No bytecode is compiled.
 """
 
@@ -71,10 +71,14 @@ def replace_file(path: Path, content: bytes) -> None:
 def install_torch(build: str, has_uv: bool, may_use_uv: bool) -> bool:
     """Install PyTorch without its requirements; return whether that worked."""
     torch = pinned("torch")
-    if build.startswith("cu"):
+    if build.startswith(("cu", "rocm")):
         is_in_own_sources = succeeds(*PIP, "--no-deps", f"{torch}+{build}", may_fail=True)
         return is_in_own_sources or succeeds(*UV, "--no-deps", "--torch-backend", build, torch)
-    if build == "auto" and has_gpu():
+    if build == "auto" and not has_nvidia_gpu() and has_amd_gpu():
+        if may_use_uv and succeeds(*UV, "--no-deps", "--torch-backend", "auto", torch, may_fail=True):
+            return True
+        print("warning: no build of PyTorch was found for this AMD GPU; name one, as in make install TORCH=rocm7.2")
+    if build == "auto" and has_nvidia_gpu():
         # The default build needs a recent driver. uv chooses one for the driver that is here.
         if may_use_uv and succeeds(*UV, "--no-deps", "--torch-backend", "auto", torch, may_fail=True):
             return True
@@ -91,7 +95,13 @@ def install_torch(build: str, has_uv: bool, may_use_uv: bool) -> bool:
     return succeeds(*PIP, "--no-deps", torch)
 
 
-def has_gpu() -> bool:
+def has_amd_gpu() -> bool:
+    """Ask the program that uv asks. It lists the CPU as gfx000."""
+    program = "rocm_agent_enumerator"
+    return shutil.which(program) is not None and re.search(r"gfx[1-9]", output_of(program)) is not None
+
+
+def has_nvidia_gpu() -> bool:
     return shutil.which("nvidia-smi") is not None and output_of("nvidia-smi", "-L").startswith("GPU ")
 
 
@@ -127,6 +137,6 @@ if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__, allow_abbrev=False)
     parser.add_argument("--torch", default="auto", help="auto: cpu without a GPU")
     options, for_pip = parser.parse_known_args()
-    if not re.fullmatch(r"auto|cpu|default|cu\d+", options.torch):
+    if not re.fullmatch(r"auto|cpu|default|cu\d+|rocm[\d.]+", options.torch):
         sys.exit(f"error: {options.torch} is no build of PyTorch; set TORCH to auto, cpu, default or one such as cu126")
     sys.exit(0 if install(for_pip, options.torch) else 1)

@@ -46,6 +46,8 @@ def step_of(command):
         ({"build": "cu126"}, "pip:cu126", "pip:cu126 uv:cu126 uv:."),
         ({"build": "cu126"}, "pip:cu126 uv:cu126", "pip:cu126 uv:cu126"),
         ({"gpu": "GPU 0: A100", "build": "cpu"}, "", "pip:cpu uv:."),
+        ({"amd": "gfx000\ngfx90a"}, "", "uv:auto uv:."),
+        ({"build": "rocm7.2"}, "pip:rocm7.2", "pip:rocm7.2 uv:rocm7.2 uv:."),
         ({"build": "default"}, "", "pip:cuda uv:."),
         ({"installed": "torch"}, "", "uv:."),
         ({"settings": "global.index-url='https://mirror.example'"}, "", "pip:cpu pip:."),
@@ -59,6 +61,8 @@ def test_the_cpu_build_is_preferred_and_each_way_has_a_fallback(machine, failing
     def run(command, **_):
         if command[0] == "nvidia-smi":
             return SimpleNamespace(stdout=machine.get("gpu", "No devices were found"))
+        if command[0] == "rocm_agent_enumerator":
+            return SimpleNamespace(stdout=machine.get("amd", "gfx000"))
         if "config" in command:
             return SimpleNamespace(stdout=machine.get("settings", ""))
         made.append(step_of(command))
