@@ -136,3 +136,10 @@ def test_a_program_proposes_a_trial(trial, tmp_path):
     assert "stops mistakes, but not a malicious member" in str(job.summary())
     assert "ran under sm4" in told[0]
     assert "clip_norm is 1.5" in told[1]
+
+
+def test_a_doubtful_bound_is_offered_and_not_set(trial):
+    (trial / RESULT_FILE).write_text('{"clip_norm": 6.4, "clip_norm_is_safe": false}')
+    told = []
+    assert "clip_norm" not in settings_like(trial, {}, tell=told.append)["training"]
+    assert "--set training.clip_norm=6.4" in told[0]

@@ -104,8 +104,12 @@ def _table(values: Mapping[str, Any], key: str) -> Mapping[str, Any]:
 def _with_clip_norm(values: dict[str, Any], trial: Path, tried: Charter, tell: Callable[[str], None]) -> dict[str, Any]:
     """Add the trial's bound, unless the user has chosen one, or honest updates of the job may be longer."""
     training = validate(TrainingTerms, values.get("training", {}), "the job: training")
-    clip_norm = _safe_clip_norm(trial / RESULT_FILE)
+    clip_norm, is_safe = _measured_clip_norm(trial / RESULT_FILE)
     if clip_norm is None or "clip_norm" in training.model_fields_set:
+        return values
+    if not is_safe:
+        if not _has_dp_sgd(values) and training.traits.vectors == 1:  # Other updates cannot take the trial's bound.
+            tell(clipping_advice(clip_norm))
         return values
     changed = changes_of_updates(tried.training, training)
     if training.rounds > tried.training.rounds:
@@ -124,12 +128,18 @@ def _with_clip_norm(values: dict[str, Any], trial: Path, tried: Charter, tell: C
     return merged(values, {"training": {"clip_norm": clip_norm}})
 
 
-def _safe_clip_norm(path: Path) -> float | None:
-    """Return None also for a trial that has failed, or was made by release 0.4.0."""
+def clipping_advice(clip_norm: float) -> str:
+    """Return how to use a trial's bound, which may be too low for real members."""
+    return f"To clip updates, propose with --set training.clip_norm={clip_norm:g}; take more if members have more data."
+
+
+def _measured_clip_norm(path: Path) -> tuple[float | None, bool]:
+    """Return a trial's bound, if it has one, and whether honest members will stay below it."""
     if not path.exists():
-        return None
+        return None, False
     try:
         result = json.loads(read_text(path, "the trial's result"))
-        return float(result["clip_norm"]) if result.get("clip_norm_is_safe") else None
+        bound = result.get("clip_norm")
+        return None if bound is None else float(bound), bool(result.get("clip_norm_is_safe"))
     except (ValueError, TypeError, KeyError, AttributeError) as error:
         raise InvalidConfig(f"{path}: is damaged; remove it, or run the trial again") from error
