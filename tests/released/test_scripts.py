@@ -1,4 +1,4 @@
-"""The example scripts of releases 0.3.0 and 0.4.0 train unchanged. Those with callbacks are equal in both."""
+"""The example scripts of all releases from 0.3.0 on train unchanged."""
 
 import os
 import re
@@ -112,3 +112,13 @@ def test_the_script_of_release_0_4_runs_as_a_trial(tmp_path):
     first, *others = (torch.load(path)["4.weight"] for path in tmp_path.glob("trial/**/federated*/**/digits.pt"))
     assert len(others) >= 2
     assert all(torch.equal(first, other) for other in others)
+
+
+@pytest.mark.long
+@pytest.mark.timeout(1800)
+@pytest.mark.parametrize(("example", "options"), [("train.py", []), ("private.py", ["--epsilon", "3"])])
+def test_the_scripts_of_release_0_5_run_as_trials(example, options, tmp_path):
+    script = Path(__file__).parent / "282977f9" / "examples" / example
+    run_together(tmp_path, [[sys.executable, "-m", "p2pfl", "run", script, "--peers", "3", "--run", "trial", *options]])
+    first, *others = map(torch.load, tmp_path.glob("trial/**/federated*/**/digits.pt"))
+    torch.testing.assert_close(others, [first, first], rtol=0, atol=0)
