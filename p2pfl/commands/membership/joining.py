@@ -39,7 +39,9 @@ def join(
     invitation: Annotated[str, typer.Argument(help="The line that you were sent, or the saved mail with it.")],
     *,
     name: Annotated[str | None, typer.Option(help="This member's name, one of those invited.")] = None,
-    folder: Annotated[Path, typer.Option(help="Where to create this member's folder.")] = Path(),
+    folder: Annotated[
+        Path, typer.Option(help="Where to create this member's folder. To replace a key, name the member's old folder.")
+    ] = Path(),
     given: MemberOptions,
     code: Code = None,
     wait: Wait = DAY,
@@ -60,8 +62,9 @@ def join(
         draft = _receive(invited, received, wait)
         _describe(draft)
         name = _own_name(name, draft, invited)
-        _verify_may_join(folder / name, draft)
-        home = open_member(folder / name, given)
+        own_folder = _own_folder(folder, name)
+        _verify_may_join(own_folder, draft)
+        home = open_member(own_folder, given)
         verify_table(home, received, "ask the member who invites for wider ranges")
         stored_folder = draft_folder(home, draft.version)
         if not is_signed(stored_folder / received.name):  # An earlier run may have got as far as signing.
@@ -107,6 +110,15 @@ def _own_name(name_option: str | None, draft: "BaseCharter", invitation: "Invita
     if member is not None and member.peer_id == invitation.peer:
         raise InvalidConfig(f"--name {name}: is the member who invites; give your own name")
     return name
+
+
+def _own_folder(folder: Path, name: str) -> Path:
+    """Return the member's folder. An old one is taken over, so that a new key keeps the spent privacy budgets."""
+    from p2pfl.node.disk.home import CONFIG_FILE, open_home
+
+    if (folder / name / CONFIG_FILE).exists() or not (folder / CONFIG_FILE).exists():
+        return folder / name
+    return folder if open_home(folder).config.name == name else folder / name
 
 
 def _verify_may_join(folder: Path, draft: "BaseCharter") -> None:

@@ -30,7 +30,7 @@ from p2pfl.node.disk.key_files import (
     load_sm2_key,
 )
 from p2pfl.node.disk.run_owner import owner_of, run_folder
-from p2pfl.node.disk.store import read_text, write_atomic
+from p2pfl.node.disk.store import KEY_MODE, read_text, write_atomic
 
 if TYPE_CHECKING:
     from p2pfl.crypto.keyring import Signer
@@ -246,7 +246,7 @@ def create_home(path: Path, config: PeerConfig, passphrase: bytes | None = None)
         raise InvalidConfig(f"{path / CONFIG_FILE}: exists already; choose another name")
     path.mkdir(parents=True, exist_ok=True)
     identity = create_identity(path / config.identity, passphrase)
-    write_atomic(path / CONFIG_FILE, render_config(config).encode())
+    write_atomic(path / CONFIG_FILE, render_config(config).encode(), KEY_MODE)  # Its URLs may get passwords.
     return Home(path, config), identity
 
 

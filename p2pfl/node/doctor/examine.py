@@ -84,6 +84,7 @@ def examine(
         )
     findings.append(Finding("settings", Level.OK, f"{home.path / home.file}: member {home.config.name}"))
     findings += policy_findings(home)
+    findings += standing_checks.password_findings(home)
     charter, of_reading = _read_charter(home)
     findings += [*own_checks.extras_findings(home, charter, environment), *of_reading]
     identity, of_keys = own_checks.key_findings(home, charter)

@@ -123,7 +123,12 @@ async def _target_finding(home: Home, target: Target, *, sends_test: bool) -> Fi
 def _notice_warnings(home: Home) -> Iterator[Finding]:
     if problem := privilege_problem(home):
         yield Finding("notices", Level.WARN, problem, ADVICE)
+
+
+def password_findings(home: Home) -> Iterator[Finding]:
+    """Warn if others can read passwords in `peer.toml`, which releases before 0.6.0 created readable for all."""
     path = home.path / home.file
-    if home.config.notices.urls and path.stat().st_mode & (stat.S_IRGRP | stat.S_IROTH):
+    if (home.config.notices.urls or "@" in home.config.proxy) and path.stat().st_mode & (stat.S_IRGRP | stat.S_IROTH):
         what = f"{path}: others than its owner may read its URLs, and any password in them"
-        yield Finding("notices", Level.WARN, what, f"run `chmod 600 {quoted(path)}`")
+        check = "notices" if home.config.notices.urls else "settings"
+        yield Finding(check, Level.WARN, what, f"run `chmod 600 {quoted(path)}`")

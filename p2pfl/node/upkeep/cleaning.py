@@ -79,6 +79,7 @@ class Leftovers:
 def all_leftovers(file: LedgerFile, now: float) -> list[Leftovers]:
     """Return the leftovers of all jobs that have ended for this member, in the order of their proposals."""
     continued_jobs = {proposal_of(job).continues for job in file.open_jobs()}
+    open_terms = {job.id: _terms_text(JobFolder.of(file.home, job.id)) for job in file.open_jobs()}
     leftovers = []
     for job_id, state in file.states().items():
         folder = JobFolder.of(file.home, job_id)
@@ -100,10 +101,19 @@ def all_leftovers(file: LedgerFile, now: float) -> list[Leftovers]:
             needed_for = "`p2pfl serve` has yet to end it"
         elif job.id in continued_jobs:
             needed_for = "an open job continues it"
+        elif users := [other for other, terms in open_terms.items() if job.id in terms]:  # as for a propensity model
+            needed_for = f"the open job {users[0][:8]} uses its result"
         elif is_recent and (members := _members_without_result(job, status)):
             needed_for = f"{', '.join(members)} may still fetch its result"
         leftovers.append(Leftovers(job.id, proposal_of(job).kind, folder, ended_at, paths, needed_for, still_scores))
     return leftovers
+
+
+def _terms_text(folder: JobFolder) -> str:
+    try:
+        return str(folder.terms())
+    except InvalidConfig:  # They have not arrived yet.
+        return ""
 
 
 def _members_without_result(job: JobEntries, status: JobStatus) -> list[str]:

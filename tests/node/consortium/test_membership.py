@@ -5,6 +5,8 @@ import shutil
 import pytest
 
 from p2pfl import studies
+from p2pfl.commands.membership.joining import _own_folder
+from p2pfl.commands.membership.new_member import MemberOptions, open_member
 from p2pfl.core.causes import Cause
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.gossip.consortium.endings import failed_end
@@ -143,3 +145,18 @@ def test_a_training_begins_without_a_member_that_has_failed_and_keeps_its_rows_h
     header, *rows = table.read_text().splitlines(keepends=True)
     table.write_text("".join([header, *reversed(rows)]))
     assert p2pfl("evaluate", folders["bank-a"], "--job", job.id) == measured
+
+
+def test_joining_with_the_old_folder_keeps_its_history_under_a_new_key(tmp_path):
+    banks = Offline(make_consortium(tmp_path, BANKS[:3]))
+    banks.run(approved_study(banks, BANKS[1:3]))
+    folder, charter = banks.folders["bank-a"], banks["bank-a"].file.charter
+    open_home(folder).identity_path.unlink()
+    assert _own_folder(folder, "bank-e") == folder / "bank-e"
+    open_member(_own_folder(folder, "bank-a"), MemberOptions(announce=["127.0.0.1:4001"]))
+    put_in_force(banks.folders, charter, 2, BANKS[:3])
+    with (folder / "loans.csv").open("a") as table:
+        table.write("30,40000,0.5,north,no\n")
+    told = []
+    Consortium(folder).propose(STUDY, tell=told.append)
+    assert any("by only 1" in line for line in told)

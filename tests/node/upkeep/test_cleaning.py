@@ -101,6 +101,18 @@ def test_nothing_is_removed_behind_a_link_to_the_proposals_files(banks, p2pfl, t
     assert not (folder / "answer").exists()
 
 
+def test_a_result_stays_until_the_job_that_names_it_ends(banks):
+    job, _ = finished(banks)
+    waiting = banks.propose()
+    path = waiting.terms().files / "terms.json"
+    values = json.loads(path.read_text())
+    values["terms"]["study"] = {"propensity": job.id}
+    path.write_text(json.dumps(values))
+    assert waiting.id[:8] in all_leftovers(banks["bank-a"].file, time.time())[0].needed_for
+    waiting.withdraw()
+    assert not all_leftovers(banks["bank-a"].file, time.time())[0].needed_for
+
+
 def test_what_is_still_needed_stays(banks, p2pfl):
     member = banks.folders["bank-a"]
     job, folder = finished(banks, by=BANKS[:2])

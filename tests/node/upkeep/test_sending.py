@@ -16,6 +16,7 @@ from p2pfl.core.config import PeerConfig
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.settings import validate
 from p2pfl.node.disk.home import Home, change_settings, create_home
+from p2pfl.node.doctor.standing_checks import password_findings
 from p2pfl.node.upkeep import notices, outbox, sending
 from p2pfl.node.upkeep.outbox import Outbox
 from p2pfl.node.upkeep.outbox_file import OUTBOX_FILE, read_queues
@@ -105,9 +106,11 @@ def test_a_slip_in_the_settings_quotes_no_secret(slip):
 def test_settings_stay_private_when_the_program_changes_them(tmp_path):
     home, _ = create_home(tmp_path, PeerConfig(name="ant"))
     assert "notices" not in (tmp_path / "peer.toml").read_text()  # so that an earlier release still reads it
-    (tmp_path / "peer.toml").chmod(0o600)
-    change_settings(home, {"next": "charter-2/charter.toml"})
+    home = change_settings(home, {"proxy": "http://ant:secret@proxy.example:8080"})
     assert (tmp_path / "peer.toml").stat().st_mode & 0o777 == 0o600
+    assert not list(password_findings(home))
+    (tmp_path / "peer.toml").chmod(0o644)
+    assert "chmod 600" in next(password_findings(home)).todo
 
 
 @pytest.mark.long
