@@ -32,14 +32,18 @@ def curves(
     """Write the losses and metrics of each round as curves. They stay on this machine."""
     from p2pfl.node.jobs.kind import Family
     from p2pfl.node.jobs.training.job import home_of
+    from p2pfl.node.monitoring.shared_metrics import means_of
     from p2pfl.report.trackers import Curves
 
     usual_output = run / "curves"
+    means: list[str] = []
     if handle := chosen_job(run, job or newest_training(run, ("running", "done", "failed"))):
         if handle.implementation.family is not Family.TRAINING:
             raise InvalidConfig(f"job {handle.id[:8]} is of the kind {handle.kind}; this command needs a training job")
         usual_output = handle.consortium.file.home.path / "curves" / handle.id[:8]
-        run = home_of(handle.in_force()).path
+        in_force = handle.in_force()
+        run = home_of(in_force).path
+        means = means_of(in_force.charter)
     folder = (output or usual_output) / to
     sent = Curves(run, to, folder)
     count = 0
@@ -53,3 +57,5 @@ def curves(
     finally:
         sent.close()
     say(f"{folder}: {counted(count, 'point')}")
+    if means:
+        say(f"under all_members, these are means of the members' figures: {', '.join(means)}")

@@ -98,7 +98,7 @@ def test_the_table_has_the_last_and_the_best_mean():
         "local-only": mean_curve([record(0, 1, 5, 2), record(0, 3, 7, 4)]),
         "federated": record(0, 1, math.nan).curve,
     }
-    assert [line.split() for line in table_lines(Result(curves, 0, (), ()))[1:]] == [
+    assert [line.split() for line in table_lines(Result(curves, 0, (), ()))[1:-1]] == [
         ["local-only", "3.000", "(2.000)", "3.000", "(6.000)", "3.000"],
         ["federated", "nan", "(1.000)", "nan", "(1.000)", "nan"],
     ]

@@ -64,17 +64,18 @@ def test_the_best_value_is_no_worse_than_the_kept_one():
 def test_the_report_has_each_site_and_the_shared_metrics(tmp_path):
     curve = {rounds: {"auc": auc, "examples": 9} for rounds, auc in enumerate((0.5, 0.8, 0.7))}
     site = local_only(curve, best_round=1).beside(Comparison({"federated": curve}))
-    shared = Comparison({"federated": {1: {"auc": 0.9}}})
+    shared = Comparison({"federated": {1: {"auc": 0.9}}}, means=["auc"])
     result = Result(site.curves, 1, (), (), sites={"north": site}, shared=shared, best_round=1)
     assert [" ".join(line.split()) for line in table_lines(result)] == [
         "kept (best) auc",
         "north local-only 0.8000 (0.8000)",
         "north federated 0.7000 (0.8000)",
-        "all sites federated 0.9000 (0.9000)",
+        "all sites federated 0.9000 (0.9000) mean",
     ]
     write_report(tmp_path, result)
     written = json.loads((tmp_path / "comparison.json").read_text())
     assert (written["sites"]["north"]["local-only"]["auc"]["last"], written["shared"]["auc"]["last"]) == (0.8, 0.9)
+    assert written["means"] == ["auc"]
 
 
 def test_each_site_is_told_its_own_epochs():

@@ -19,6 +19,7 @@ from p2pfl.report.drawing import BLACK, BLUE, GREY, ORANGE, VERMILION, can_draw,
 
 PLOT_FILE = "comparison.png"
 MAX_PLOTTED = 4
+MEAN_OVER_PEERS = "a row of several peers shows the mean of their metrics"
 _STYLES = {
     "local-only": (ORANGE, ":"),
     "federated": (BLUE, "-"),
@@ -29,8 +30,10 @@ _STYLES = {
 
 def table_lines(result: Result) -> list[str]:
     """Return a table with a row for each mode, or for each site and mode, and one for the shared metrics."""
+    if result.shared is None and result.sites:
+        return table_of(result.sites)
     if result.shared is None:
-        return table_of(result.sites or {"": result})
+        return [*table_of({"": result}), MEAN_OVER_PEERS]
     return table_of({**(result.sites or {"mean": result}), ALL_SITES: result.shared})
 
 
@@ -41,6 +44,7 @@ def write_report(folder: Path, result: Result) -> None:
         "metrics": result.to_json(),
         "sites": {name: site.to_json() for name, site in result.sites.items()},
         "shared": None if result.shared is None else result.shared.to_json()["federated"],
+        "means": [] if result.shared is None else result.shared.means,
         "best_round": result.best_round,
         "largest_update": result.largest_update,
         "clip_norm": result.clip_norm,
@@ -63,7 +67,10 @@ def _plot(result: Result) -> Figure:
     for place, metric in enumerate(metrics, start=1):
         axes = figure.add_subplot(rows, columns, place)
         _draw_metric(axes, result, metric)
-        axes.set_title(metric if can_draw(metric) else f"metric {place}", loc="left", parse_math=False)
+        title = metric if can_draw(metric) else f"metric {place}"
+        if result.shared is not None and metric in result.shared.means:
+            title += f" ({ALL_SITES}: mean)"
+        axes.set_title(title, loc="left", parse_math=False)
         axes.set_xlabel("rounds")
         axes.xaxis.set_major_locator(MaxNLocator(integer=True))
         axes.spines[["top", "right"]].set_visible(False)
@@ -83,7 +90,8 @@ def _draw_metric(axes: Axes, result: Result, metric: str) -> None:
         for mode in result.curves:
             series = result.series(mode, metric)
             color, style = _STYLES[mode]
-            axes.plot(list(series), list(series.values()), style, color=color, linewidth=2, label=mode)
+            label = mode if mode == "centralized" else f"{mode} (mean)"
+            axes.plot(list(series), list(series.values()), style, color=color, linewidth=2, label=label)
     if result.shared is not None:
         series = result.shared.series("federated", metric)
         color = BLACK if result.sites else VERMILION

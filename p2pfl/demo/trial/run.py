@@ -61,6 +61,7 @@ from p2pfl.node.disk.start_file import add_constants, link
 from p2pfl.node.disk.store import write_atomic
 from p2pfl.node.disk.trial_files import JOB_FILE, START_FILE
 from p2pfl.node.jobs.training.ending import result_warnings
+from p2pfl.node.monitoring.shared_metrics import means_of
 from p2pfl.node.script.comparison import ALL_SITES, Comparison, Curve, until
 from p2pfl.node.script.federated_metrics import best_round_in, best_round_note, shared_metrics_in
 from p2pfl.node.script.peer_link import read_terms
@@ -292,7 +293,8 @@ class Trial:
     def _note_sharing(self, event: Event) -> None:
         if isinstance(event, SharedEvaluated) and event.rounds > self._rounds_shown.get(ALL_SITES, 0):
             self._rounds_shown[ALL_SITES] = event.rounds
-            self._show_metrics(ALL_SITES, event.rounds, event.metrics)
+            means = means_of(load_charter(self._folder / CHARTER_FILE))
+            self._show_metrics(ALL_SITES, event.rounds, event.metrics, means)
 
     def _let_one_leave(self) -> None:
         running = self._running()
@@ -322,10 +324,14 @@ class Trial:
                 metrics = mean_of([record.curve.get(each, {}) for record, each in zip(records, reached, strict=True)])
             else:
                 metrics = mean_of([record.curve.get(rounds, {}) for record in records])
-            self._show_metrics(name, rounds, metrics)
+            self._show_metrics(name, rounds, metrics, means=list(metrics) if len(records) > 1 else [])
 
-    def _show_metrics(self, name: str, rounds: int, metrics: Mapping[str, float]) -> None:
-        figures = "".join(f"  {metric} {value:#.4g}" for metric, value in metrics.items() if metric != EXAMPLES)
+    def _show_metrics(self, name: str, rounds: int, metrics: Mapping[str, float], means: Sequence[str]) -> None:
+        figures = "".join(
+            f"  {metric} {value:#.4g}{' (mean)' if metric in means else ''}"
+            for metric, value in metrics.items()
+            if metric != EXAMPLES
+        )
         width = len("local-only-") + max(map(len, self._settings.sites), default=2)
         self._tell(f"{name:<{width}} round {rounds} of {self._rounds}{figures}")
 
@@ -393,7 +399,7 @@ class Trial:
     def _with_shared(self, result: Result, run: Path) -> Result:
         """Add the metrics over all sites, and let the rows show the models that `training.monitor` has chosen."""
         training = self._settings.training
-        shared = shared_metrics_in(run, training)
+        shared = shared_metrics_in(run, load_charter(self._folder / CHARTER_FILE))
         best_round = best_round_in(run, training)
         kept: dict[str, dict[str, float]] = {}
         if training.monitor is not None:

@@ -36,10 +36,12 @@ class Comparison:
     Attributes:
         curves: by row.
         kept: by row, the metrics of the model that `training.monitor` has chosen in place of the last one.
+        means: the metrics that are means of the sites' figures, and so may differ from the pooled ones.
     """
 
     curves: Mapping[str, Curve]
     kept: Mapping[str, Mapping[str, float]] = field(default_factory=dict, kw_only=True)
+    means: Sequence[str] = field(default=(), kw_only=True)
 
     @property
     def metrics(self) -> list[str]:
@@ -73,7 +75,8 @@ class Comparison:
     def cell(self, row: str, metric: str) -> str:
         last = f"{self.last(row, metric):#.4g}"
         best = self.best(row, metric)
-        return last if best is None else f"{last} ({best:#.4g})"
+        figures = last if best is None else f"{last} ({best:#.4g})"
+        return f"{figures} mean" if metric in self.means else figures
 
     def to_json(self) -> dict[str, Any]:
         return {row: {metric: self._figures(row, metric) for metric in self.metrics} for row in self.curves}

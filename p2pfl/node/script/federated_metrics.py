@@ -4,12 +4,14 @@ from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
+from p2pfl.core.charter import Charter
 from p2pfl.core.errors import Malformed
 from p2pfl.core.terms import TrainingTerms
 from p2pfl.core.text import counted
 from p2pfl.core.trace import Evaluated, Event, PeerFinished
 from p2pfl.node.disk.shared_values import evaluations_in, final_evaluation
 from p2pfl.node.disk.tracefile import TRACE_FILE, TraceReader
+from p2pfl.node.monitoring.shared_metrics import means_of
 from p2pfl.node.script.comparison import Comparison, Curve, until
 
 
@@ -41,15 +43,16 @@ def _events_in(run: Path) -> Iterator[Event]:
             return
 
 
-def shared_metrics_in(run: Path, training: TrainingTerms) -> Comparison | None:
+def shared_metrics_in(run: Path, charter: Charter) -> Comparison | None:
     """Return the metrics over all members; None if there are none. No earlier model stands in for the final one."""
     curve = {each.rounds: each.metrics for each in evaluations_in(run)}
     if not curve:
         return None
     final = final_evaluation(run)
-    if final is not None and training.monitor is None and final.rounds == max(curve):
-        return Comparison({"federated": curve})
-    return Comparison({"federated": curve}, kept={"federated": {} if final is None else curve.get(final.rounds, {})})
+    if final is not None and charter.training.monitor is None and final.rounds == max(curve):
+        return Comparison({"federated": curve}, means=means_of(charter))
+    kept = {} if final is None else curve.get(final.rounds, {})
+    return Comparison({"federated": curve}, kept={"federated": kept}, means=means_of(charter))
 
 
 def best_round_in(run: Path, training: TrainingTerms) -> int | None:

@@ -46,7 +46,7 @@ def report(folder: Path, plan: Plan, measured: Measured) -> list[str]:
         notes.append("the job has no result here yet; once it has, this command prints that beside the baseline")
     else:
         own = own.beside(federated)
-        shared = shared_metrics_in(run, training)
+        shared = shared_metrics_in(run, plan.terms.charter)
         if (best_round := best_round_in(run, training)) is not None:
             notes.append(best_round_note(training, best_round))
     parts = {plan.member: own} if shared is None else {plan.member: own, ALL_SITES: shared}
@@ -56,6 +56,7 @@ def report(folder: Path, plan: Plan, measured: Measured) -> list[str]:
         "format": 1,
         "metrics": own.to_json(),
         "shared": None if shared is None else shared.to_json()["federated"],
+        "means": [] if shared is None else shared.means,
         "round_seconds": max(measured.seconds.values()),
         "warnings": warnings,
     }
