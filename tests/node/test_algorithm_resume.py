@@ -77,3 +77,13 @@ def test_a_killed_peer_goes_on_bit_for_bit(
     found, _ = LocalTraining(other, 100, state).train(checkpoint.round, checkpoint.base, 10.0, checkpoint.mixed)
     store.close()
     np.testing.assert_array_equal(found.vector, expected.vector)
+
+
+@pytest.mark.parametrize("algorithm", ["fedadam", "diloco", "qg-dsgdm", "k-gt", "gradient-tracking"])
+def test_a_curve_describes_the_average_and_not_the_outer_step(algorithm: str) -> None:
+    one = trainer(algorithm, None)
+    worker = LocalTraining(one, 1)
+    trained, _ = worker.train(Round(0), one.begin(initial(Small(), 0)), 10.0, False)
+    average = trained.vector * np.float32(0.9)
+    _, events = worker.train(Round(1), average, 10.0, True)
+    assert events[0].metrics == one.evaluate(average[: one.size])

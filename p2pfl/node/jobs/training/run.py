@@ -523,7 +523,7 @@ class LocalTraining:
             return self._train(round, vector, seconds, mixed)
 
     def _train(self, round: Round, vector: Vector, seconds: float, mixed: bool) -> tuple[Trained, Sequence[Event]]:
-        events = self._evaluate(round, vector, mixed)
+        events = self._evaluate(round, vector)
         if self._pay is not None and not self._pay(round):
             if not self._reported_spent:
                 events.append(Note(SPENT))
@@ -549,13 +549,14 @@ class LocalTraining:
         # One assignment, because `state_before` runs in another thread.
         self._snapshots = (previous, _Snapshot(round, self._trainer.begin_state()))
 
-    def _evaluate(self, round: Round, vector: Vector, mixed: bool) -> list[Event]:
-        """Evaluate the model before a round, and show it to `best`, if either is due; return events for the trace."""
+    def _evaluate(self, round: Round, vector: Vector) -> list[Event]:
+        """Evaluate the average before a round, and show it to `best`, if either is due; return events for the trace."""
         is_due = round % self._evaluate_every == 0
         best_needs_it = self._best is not None and round == self._best.last_round
         if not is_due and not best_needs_it:
             return []
-        model = self._trainer.model_after(vector, mixed)  # Some algorithms keep more than the model in the vector.
+        # The average before any outer step: shared metrics and the job's result are of that model, too.
+        model = self._trainer.model_after(vector, mixed=False)
         metrics = metrics_after(round, self._trainer, model)
         if self._best is not None:
             self._best.see(round, model, metrics.get("loss"))
