@@ -114,6 +114,13 @@ class BulkReceived:
 
 
 @dataclass(frozen=True, slots=True)
+class BulkSkipped:
+    """An offered payload has ended without arriving. Even a refused one takes its time, and others wait behind it."""
+
+    peer: PeerId
+
+
+@dataclass(frozen=True, slots=True)
 class TimerFired:
     """The timer `key` has expired."""
 
@@ -191,6 +198,7 @@ Input = (
     | Received
     | BulkOffered
     | BulkReceived
+    | BulkSkipped
     | TimerFired
     | Trained
     | Computed

@@ -31,10 +31,11 @@ DELTA = 1e-5
 DEADLINES = {"start": 60.0, "round": 5.0}
 """In seconds. Messages take far less than `round`, even on a busy machine, so that equal seeds give equal models. In
 groups, local steps have the default of `deadlines.training`."""
-CHAOS_DEADLINES = {"start": 60.0, "round": 4.0, "heartbeat": 2.0, "silence": 6.0}
+CHAOS_DEADLINES = {"start": 60.0, "round": 4.0, "heartbeat": 2.0, "silence": 6.0, "reconnect": 0.0}
 """In seconds, for `--chaos`, which kills and freezes peers. The deadline of a round is shorter than usual, because each
 frozen peer makes its group wait that long once. It cannot be much shorter, because a group needs 3 to 6 seconds to
-begin again without a dead member: with 1.5 seconds, one death cost every peer 3 to 4 rounds."""
+begin again without a dead member: with 1.5 seconds, one death cost every peer 3 to 4 rounds. Nobody
+waits for a peer to reconnect, since the demo shows how the others go on."""
 USUAL_PEERS = 8
 """The number of peers for which `DEADLINES` are chosen."""
 

@@ -9,19 +9,28 @@ has used up that limit gets one turn in a round until it delivers.
 import math
 from collections import defaultdict
 from dataclasses import dataclass
+from typing import TYPE_CHECKING
 
 from p2pfl.core.ids import PeerId, Round
 from p2pfl.core.machine import BulkOffered, Input, LinkDown, LinkUp, Received
 from p2pfl.core.terms import Deadlines
+from p2pfl.core.terms.network import RECONNECT
 from p2pfl.core.wire import Activity, Hello, Ping, Update
 from p2pfl.gossip.membership import NO_ROUND
+from p2pfl.gossip.transfers import Transfers, longest_transfer
+
+if TYPE_CHECKING:
+    import networkx as nx
 
 TURNS = 3
 """A round waits for so many slow members in a row, of which each holds up the next. A guess."""
-RECONNECT = 1.5
-"""For how many times `deadlines.round` a lost link is awaited: a pause that long, and the time to dial again."""
 VOID_SUM = 4
 """By how many times `deadlines.round` a turn is longer than its local steps. A failing sum takes about that long."""
+
+
+def longest_exchange(graph: "nx.Graph", parameters: int) -> float:
+    """Return the seconds that a round's transfers may take at the member with the most neighbors."""
+    return longest_transfer(parameters, models=1 + max(len(graph[node]) for node in graph))
 
 
 @dataclass
@@ -49,9 +58,20 @@ class _Progress:
 
 
 class NeighborWaits:
-    """One peer's deadlines for its neighbors. `start_timeout` is how long a member waits for links before round 0."""
+    """One peer's deadlines for its neighbors.
 
-    def __init__(self, deadlines: Deadlines, start_timeout: float | None) -> None:
+    Args:
+        start_timeout: how long a member waits for links before round 0.
+        transfers: says which neighbors are busy. The caller keeps it up to date.
+        exchange: the seconds of `longest_exchange`, which the limits allow for under `deadlines.reconnect`.
+    """
+
+    def __init__(
+        self, deadlines: Deadlines, start_timeout: float | None, transfers: Transfers, exchange: float
+    ) -> None:
+        self.transfers = transfers
+        self._exchange = exchange + transfers.longest_outage if deadlines.reconnect else 0.0
+        self._reconnect = deadlines.reconnect or RECONNECT * deadlines.round
         self._deadlines = deadlines
         self._training_timeout = deadlines.training or 0.0
         self._start_timeout = start_timeout or self._training_timeout
@@ -89,7 +109,7 @@ class NeighborWaits:
             self._round = round
             self._waits_since = now
             limit = min(now + TURNS * self._turn, self._settling_limit)
-            self._limit = max(limit, now + self._deadlines.round)
+            self._limit = max(limit, now + self._deadlines.round + self._exchange)
 
     def begin_settling(self, diameter: int, now: float) -> None:
         """Start one clock for all settling rounds, unless it runs. A member d hops away can be d rounds behind."""
@@ -99,7 +119,7 @@ class NeighborWaits:
     def _turn(self) -> float:
         """The seconds for which one honest member can hold up a round."""
         timeout = max(self._training_timeout, self._start_timeout)
-        return self._own_seconds + timeout + VOID_SUM * self._deadlines.round
+        return self._own_seconds + timeout + VOID_SUM * self._deadlines.round + self._exchange
 
     # Its neighbors
 
@@ -171,11 +191,12 @@ class NeighborWaits:
             deadline = max(deadline, neighbor.back_at + self._deadlines.start + for_steps)
         if neighbor.has_stalled:
             deadline = min(deadline, self._waits_since + self._turn)
-        return min(deadline, self._limit, neighbor.lost_at + RECONNECT * self._deadlines.round)
+        return min(deadline, self._limit, neighbor.lost_at + self._reconnect)
 
     def update_due(self, peer: PeerId, round: Round) -> float:
         """Return until when to wait for a neighbor's update or advert. Once it has trained, that is only a message."""
         if not self.has_trained(peer, round):
             return self.until(peer)
         sent_at = max(self._waits_since, self._neighbors[peer].reported_at)
-        return min(self.until(peer), sent_at + RECONNECT * self._deadlines.round)
+        due = sent_at + RECONNECT * self._deadlines.round
+        return min(self.until(peer), max(due, self.transfers.busy_until(peer)), due + self._exchange)

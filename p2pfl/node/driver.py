@@ -18,6 +18,7 @@ from p2pfl.core.machine import (
     Block,
     BulkOffered,
     BulkReceived,
+    BulkSkipped,
     CancelTimer,
     Compute,
     Computed,
@@ -311,6 +312,10 @@ class Driver:
     def bulk(self, peer: PeerId, message: Message, payload: Block) -> None:
         """Pass a message with its payload on to the machine."""
         self._feed_soon(BulkReceived(peer, message, payload))
+
+    def skipped(self, peer: PeerId) -> None:
+        """Tell the machine that an offered payload has ended without arriving."""
+        self._feed_soon(BulkSkipped(peer))
 
     def fault(self, peer: PeerId, error: RemoteError) -> None:
         """Report and ban a neighbor that has sent something invalid."""

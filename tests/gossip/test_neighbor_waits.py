@@ -18,6 +18,7 @@ from p2pfl.core.wire.frames import _fields
 from p2pfl.gossip.neighbor_waits import NeighborWaits
 from p2pfl.gossip.overlay.machine import PeerMachine
 from p2pfl.gossip.overlay.settle import MAY_DIFFER, why_unproven, why_unsettled
+from p2pfl.gossip.transfers import Transfers
 from p2pfl.simulation.faults import Crash, Freeze
 from p2pfl.simulation.log import StepEntry
 from p2pfl.web.language import reword
@@ -160,7 +161,7 @@ def test_a_liar_that_stays_a_round_behind_costs_its_neighbor_one_average(monkeyp
 
 
 def linked():
-    waits = NeighborWaits(SHORT, None)
+    waits = NeighborWaits(SHORT, None, Transfers(SHORT), exchange=0.0)
     waits.record(LinkUp("liar"), 0, 0.0)
     return waits
 

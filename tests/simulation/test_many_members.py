@@ -21,6 +21,7 @@ from p2pfl.gossip.group.training import LocalTraining
 from p2pfl.gossip.norm_bound import NormBound
 from p2pfl.gossip.round.release import released_base
 from p2pfl.gossip.round.secure_sum import MaskTerms
+from p2pfl.gossip.transfers import Transfers
 from p2pfl.node.charter.draft_settings import with_settings
 from p2pfl.node.charter.membership import join_charter
 from p2pfl.simulation import simnet, standard
@@ -116,7 +117,10 @@ def told(plan, round):
     members = Members(plan.neighbors)
     for place in plan.neighbors:
         members[place].linked = True
-    return {plan.roster.index(ping.peer) for ping in Links(plan, members).announce(Round(round))}
+    return {
+        plan.roster.index(ping.peer)
+        for ping in Links(plan, members, Transfers(plan.deadlines), None).announce(Round(round))
+    }
 
 
 def test_an_ordinary_round_is_announced_to_the_groups_that_wait_for_the_last_group():

@@ -4,6 +4,7 @@ Any peer can send any bytes. So each field is checked against its limit before a
 and only the one encoding that `encode_header` gives is accepted.
 """
 
+from collections.abc import Sequence
 from typing import Any
 
 import msgpack
@@ -45,6 +46,7 @@ from p2pfl.core.wire.messages import (
     Bye,
     Hello,
     JobMessage,
+    LinkReport,
     Message,
     Ping,
     Update,
@@ -144,13 +146,15 @@ def _versions(lowest: int, rest: list[object]) -> Versions:
     raise Malformed(f"a Hello has at most 1 further field, got {len(rest)}")
 
 
-def _message(kind: object, charter: bytes, round: Round, rest: list[object]) -> Message:
+def _message(kind: object, charter: bytes, round: Round, rest: list[object]) -> Message:  # noqa: PLR0912
     """Return any message but a `Hello`. `rest` has the header's fields after the round."""
     match kind, rest:
         case StatementMessage.kind, [signer, body, signature]:
             return StatementMessage(charter, round, _statement([signer, body, signature]))
         case Ping.kind, [] | [_]:
-            return Ping(charter, round, Activity(integer("activity", rest[0], max(Activity))) if rest else None)
+            return Ping(charter, round, _activity(rest))
+        case Ping.kind, [list(activity), report] if len(activity) <= 1 and report:
+            return Ping(charter, round, _activity(activity), LinkReport(integer("report", report, sum(LinkReport))))
         case Bye.kind, []:
             return Bye(charter, round)
         case Update.kind, [length, spread, bool(complete), weight, *optional] if len(optional) <= 1:
@@ -191,6 +195,10 @@ def _statement(value: object) -> Statement:
         case [signer, bytes(body), bytes(signature)]:
             return decode_statement(place("signer", signer), body, signature)
     raise Malformed("a statement needs signer, body and signature")
+
+
+def _activity(optional: Sequence[object]) -> Activity | None:
+    return Activity(integer("activity", optional[0], max(Activity))) if optional else None
 
 
 def _have_masks(values: list[object]) -> tuple[int, ...]:

@@ -59,6 +59,8 @@ def _fields(message: Message) -> list[object]:
             return _packed(message.statement)
         case Hello() if message.versions.highest != message.versions.lowest:
             return [message.versions.highest]
+        case Ping() if message.report:
+            return [[] if message.activity is None else [int(message.activity)], int(message.report)]
         case Ping() if message.activity is not None:
             return [int(message.activity)]
         case Update():

@@ -1,7 +1,7 @@
 """The messages by which peers keep a link, find each other, average with their neighbors, and run other jobs."""
 
 from dataclasses import dataclass
-from enum import IntEnum
+from enum import IntEnum, IntFlag
 from typing import ClassVar
 
 from p2pfl.core.ids import Round
@@ -40,17 +40,29 @@ class Activity(IntEnum):
     WAITING = 2
 
 
+class LinkReport(IntFlag):
+    """What a ping says of its sender's transfers; see `p2pfl.gossip.transfers`."""
+
+    IDLE = 0
+    RECEIVING = 1
+    NEIGHBOR_BUSY = 2
+    HAS_UPDATE = 4
+    """The sender has the receiver's update of the ping's round."""
+
+
 @dataclass(frozen=True, slots=True)
 class Ping:
     """The sender is alive, and in this round.
 
     `activity` is sent only on fixed graphs with `deadlines.training`. Releases that cannot read it refuse such terms.
+    The same holds for `report` and `deadlines.reconnect`.
     """
 
     kind: ClassVar[int] = 1
     charter: bytes
     round: Round
     activity: Activity | None = None
+    report: LinkReport = LinkReport.IDLE
 
 
 @dataclass(frozen=True, slots=True)

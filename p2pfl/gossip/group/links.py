@@ -2,10 +2,11 @@
 
 from p2pfl.core.ids import Round, Seconds
 from p2pfl.core.machine import DropLink, Effect, Send, SetTimer
-from p2pfl.core.wire import Ping
+from p2pfl.core.wire import LinkReport, Ping
 from p2pfl.gossip.group.members import Members
 from p2pfl.gossip.group.plan import GroupPlan
 from p2pfl.gossip.neighbor_waits import NeighborWaits
+from p2pfl.gossip.transfers import Transfers
 
 HEARTBEAT = "heartbeat"
 """The key of the timer that calls `Links.on_heartbeat`."""
@@ -14,7 +15,10 @@ HEARTBEAT = "heartbeat"
 class Links:
     """One peer's links. It notes their state in `members`."""
 
-    def __init__(self, plan: GroupPlan, members: Members, waits: NeighborWaits | None = None) -> None:
+    def __init__(self, plan: GroupPlan, members: Members, transfers: Transfers, waits: NeighborWaits | None) -> None:
+        self._transfers = transfers
+        self._report = LinkReport.IDLE
+        """What the last heartbeat said of this peer's transfers."""
         self._waits = waits
         self._plan = plan
         self._members = members
@@ -39,12 +43,13 @@ class Links:
     @property
     def gone_at(self) -> float | None:
         """When all others count as gone; None while there is a link. That takes a while, as links may come back."""
-        return None if self._cut_off_at is None else self._cut_off_at + self._plan.deadlines.round
+        seconds = max(self._plan.deadlines.round, self._plan.deadlines.reconnect or 0.0)
+        return None if self._cut_off_at is None else self._cut_off_at + seconds
 
     def ping(self, place: int, round: Round) -> Effect:
         """Tell a member that this peer is there, and in which round."""
         activity = None if self._waits is None else self._waits.activity
-        return Send(self._plan.roster[place], Ping(self._plan.charter, round, activity))
+        return Send(self._plan.roster[place], Ping(self._plan.charter, round, activity, self._report))
 
     def announce(self, round: Round) -> list[Effect]:
         """Tell the linked members that this peer enters a round. Those who are left out learn it from a heartbeat."""
@@ -77,6 +82,7 @@ class Links:
         # A timer that fires late means that this peer was suspended. What its neighbors sent is still to be read.
         was_suspended = now - self._heartbeat_due > self._plan.deadlines.heartbeat
         effects = [self.set_heartbeat(now)]
+        self._report = self._transfers.report(() if self._plan.graph is None else self._plan.roster)
         for place in self._members.linked():
             member = self._members[place]
             if was_suspended:

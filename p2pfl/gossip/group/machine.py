@@ -18,6 +18,7 @@ from p2pfl.core.machine import (
     Adopt,
     BulkOffered,
     BulkReceived,
+    BulkSkipped,
     CancelTimer,
     Compute,
     Computed,
@@ -65,6 +66,7 @@ from p2pfl.gossip.norm_bound import NormBound
 from p2pfl.gossip.round.keyring import Keyring
 from p2pfl.gossip.round.secure_sum import MaskTerms
 from p2pfl.gossip.round.session import AggregationRound
+from p2pfl.gossip.transfers import longest_transfer
 
 START = "start"
 """The key of the timer that calls `_on_start_deadline`."""
@@ -104,6 +106,7 @@ class GroupMachine:
         self._plan = plan
         self.weight = weight
         self.waits = state.waits
+        self.transfers = state.transfers
         self._inbox = Inbox(state)
         self._bounds = Bounds(plan, initial, masks, weight)  # limits how far an average moves the model
         self._sessions = Sessions(state, weight)  # opens the session of each round
@@ -114,6 +117,8 @@ class GroupMachine:
         self._will_return = False
         self._linger = 2 * plan.deadlines.round
         """Seconds that this peer stays after its goodbye, for members that lack the final average."""
+        self._leaves_by = 0.0
+        """When it leaves even if one of them is still busy."""
         self._reminded: set[int] = set()
         """The members that were sent the final average's proof since this peer last said goodbye to them."""
         self._owes_advance = False
@@ -130,6 +135,7 @@ class GroupMachine:
         """Take one input; see `p2pfl.core.machine.Machine`."""
         if self._state.has_finished:
             return [RefuseBulk("this peer has finished")] if isinstance(input, BulkOffered) else []
+        self.transfers.record(input, now)
         if self.waits is not None:
             self.waits.record(input, self.round, now)
         effects = self._take(input, now)
@@ -147,6 +153,8 @@ class GroupMachine:
                 return self._on_computed(key, result)
             case TimerFired(key):
                 return self._on_timer(key, now)
+            case BulkSkipped():
+                return []
             case Trained():
                 return self._rounds.on_trained(input, now)
             case Persisted(WorkKey() as key):  # a record that a session has asked for
@@ -189,6 +197,8 @@ class GroupMachine:
         if place is None or place == self._plan.me:
             return [Disconnect(peer, NotAMember("is not a member", peer))]
         self._state.links.link_up(place, now)
+        if self.session is not None:
+            self.session.link_up(place)
         effects: list[Effect] = [Emit(LinkChanged(self._plan.names[place], up=True)), self._state.ping(place)]
         # Each member gets the proofs against all proven liars. If it is one of them, it gets nothing else.
         effects += self._state.excluded.meet(place)
@@ -339,6 +349,9 @@ class GroupMachine:
                 return effects
             return self._begin_round_or_sync(now)
         if key == LEAVE and self._state.phase is State.LEAVING:
+            staying = (self._plan.roster[who] for who, each in self._state.members.items() if each.left_after is None)
+            if now < self._leaves_by and any(map(self.transfers.is_busy, staying)):
+                return [SetTimer(LEAVE, Seconds(min(now + self._linger, self._leaves_by)))]
             return self._state.finish(None)
         return []
 
@@ -479,6 +492,7 @@ class GroupMachine:
         if self._will_return and state.ending.common is None:
             return state.finish(None)
         byes = [effect for place in state.members.linked() for effect in self._say_goodbye(place)]
+        self._leaves_by = now + self._linger + longest_transfer(self._plan.parameters, models=2)
         return [*state.enter(State.LEAVING), *byes, SetTimer(LEAVE, Seconds(now + self._linger))]
 
     def _say_goodbye(self, place: int) -> list[Effect]:
@@ -605,13 +619,15 @@ class GroupMachine:
 
         It may wait after:
 
-        1. a ping from another group, which changes nothing for this peer's sum;
+        1. a skipped payload or a ping from another group, which change nothing for this peer's sum;
         2. an input without effects, if the next input is queued already;
         3. a step of a payload on its way to being hashed, since another input will report the hash.
 
         Case 2 only postpones an advance that is needed. While one is postponed, cases 1 and 3 do not apply.
         """
         session = self._state.session
+        if isinstance(input, BulkSkipped):
+            return True
         combines_groups = self._state.plan.combines
         if combines_groups and not self._owes_advance and self._is_ping_of_other_group(input):  # case 1
             return True

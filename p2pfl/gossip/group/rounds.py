@@ -143,6 +143,9 @@ class _RunningRound:
         self._committee_deadline: float | None = None
         """Until when this peer waits for the committee; None if it waits for none."""
         self._collects_since: float | None = None
+        self._holds_until: float | None = None
+        """Until when the sum waits for members that it needs; None before it first does."""
+        self._held_for: tuple[int, ...] = ()
         self.began = now
         self.outcome: Outcome | None = None
 
@@ -191,6 +194,11 @@ class _RunningRound:
         """Give the session up if it cannot succeed, let it take its next steps, and exclude proven liars."""
         session = self.session
         expected = self._pace.expected(session, status, now)
+        if session.terms.reconnect and self._plan.graph is None:
+            unlinked = [who for who in session.terms.group if who not in status.linked]
+            expected = expected.union(filter(self._is_dialing, unlinked))
+            self._held_for = self._needed(unlinked, now)
+            session.hold(now, is_held=bool(self._held_for))
         self._give_up_if_in_vain(session, now)
         if session.training_ends is None:
             session.training_ends = self._training.latest_end(now)
@@ -204,6 +212,31 @@ class _RunningRound:
             effects += self._state.convict(conviction)
         return effects
 
+    def _is_dialing(self, who: int) -> bool:
+        """Return whether a member is connecting again, and would be awaited if it had a link."""
+        state = self._state
+        member = state.members[who]
+        return state.transfers.is_dialing(self._plan.roster[who]) and (member.in_step or member.is_back(state.round))
+
+    def _needed(self, unlinked: list[int], now: Seconds) -> tuple[int, ...]:
+        """Return the unlinked members that a running sum of all waits for, because the next round would, too."""
+        state = self._state
+        session = self.session
+        terms = session.terms
+        is_sum_of_all = session.is_member and len(terms.group) == len(terms.roster) and state.round < self._plan.rounds
+        if not unlinked or not is_sum_of_all or state.stop_asked or terms.may_begin(session.linked):
+            return ()
+        needed = tuple(who for who in unlinked if state.transfers.may_return(terms.roster[who]))
+        remaining = {who for who in (*session.linked, *needed) if who == terms.me or self._is_in_round(who)}
+        if not terms.may_begin(remaining):
+            return ()
+        if self._holds_until is None:  # Flapping: a further outage gains no time.
+            self._holds_until = now + (self._plan.deadlines.absent or math.inf)
+        return needed if now < self._holds_until else ()
+
+    def _is_in_round(self, who: int) -> bool:
+        return self._state.members[who].claim <= self._state.round
+
     def _report_wait(self, status: GroupStatus, now: Seconds) -> list[Effect]:
         """Say for whom the round waits, once that has lasted for a heartbeat. End the run if too few stay too long."""
         state = self._state
@@ -212,6 +245,8 @@ class _RunningRound:
         timeout = session.terms.training_timeout
         wait = session.advert_wait
         is_short = session.is_short
+        if self._held_for and not any(map(self._is_dialing, self._held_for)):
+            return self._member_wait.report(events.waits_for(plan, state.round, self._held_for))
         if wait is not None and now >= wait.since + plan.deadlines.heartbeat:
             if wait.training:
                 seconds = self._pace.training_left(session, wait.since, now)
@@ -638,7 +673,8 @@ class _FallingBehind:
             now: the time.
             step_timeout: how many seconds a stage of a round waits for an answer.
         """
-        if _is_certified(session) and not _is_abandoned(session, status):
+        is_fetching = bool(session.terms.reconnect) and session.survivors is not None and session.is_receiving
+        if is_fetching or (_is_certified(session) and not _is_abandoned(session, status)):
             self.leave_at = None  # The sum may still be finished, so it is not interrupted.
             return
         if session.outcome is not None:  # The round has ended, so there is nothing to give up.

@@ -50,6 +50,8 @@ class Sessions:
         suspects_of_norm_check = self.elimination.suspended(state.round)
         suspended = self._suspensions.suspended(terms, suspects_of_norm_check)
         session = self.session_type(terms, state.keyring, state.patience, now, masks, self._weight, base, suspended)
+        if terms.reconnect:
+            session.wait_for_busy(state.transfers)
         session.heard_at = lambda who: state.presence.heard_in_round_at(who, state.round)
         for conviction in state.excluded.convictions:
             session.convict(conviction)

@@ -148,6 +148,7 @@ class StarMachine:
 
     def handle(self, input: Input, now: Seconds) -> list[Effect]:
         """Take one input; see `p2pfl.core.machine.Machine`."""
+        self._rounds.transfers.record(input, now)
         self._neighbors.record(input, self._settling_plan.charter)
         if self._settling is not None:
             return self._while_settling(self._settling, input, now)

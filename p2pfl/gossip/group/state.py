@@ -15,13 +15,14 @@ from p2pfl.gossip.group.model_state import ModelState
 from p2pfl.gossip.group.plan import GroupPlan
 from p2pfl.gossip.group.presence import Presence
 from p2pfl.gossip.membership import NO_ROUND
-from p2pfl.gossip.neighbor_waits import NeighborWaits
+from p2pfl.gossip.neighbor_waits import NeighborWaits, longest_exchange
 from p2pfl.gossip.round.blame.conviction import Conviction
 from p2pfl.gossip.round.deadlines import REPEATS, RttEstimator
 from p2pfl.gossip.round.keyring import Keyring
 from p2pfl.gossip.round.masking.deals import WrongKeys
 from p2pfl.gossip.round.secure_sum import MaskTerms
 from p2pfl.gossip.round.session import AggregationRound
+from p2pfl.gossip.transfers import Transfers
 
 MIN_WAIT = 0.25
 """The fewest seconds that a stage waits before it takes a member for gone; a guess for links between continents."""
@@ -47,6 +48,7 @@ class GroupState:
         session: the sum of `round`, also once it has ended; None while this peer is in no round.
         patience: how long to wait for an answer. Each session adapts it to how fast the others answer.
         members: what each other member has said of its round, and when it was last heard.
+        transfers: says which members move bytes or dial again.
         waits: the deadlines for neighbors; None in groups, and without `deadlines.training`.
         links: the connections to the others.
         presence: decides whom a round waits for.
@@ -72,8 +74,12 @@ class GroupState:
         self.patience = RttEstimator(shortest=MIN_WAIT, longest=longest_wait)
         members = Members(place for place in range(len(plan.roster)) if place != plan.me)
         self.members = members
-        self.waits = NeighborWaits(plan.deadlines, plan.start_timeout) if plan.awaits_neighbors else None
-        self.links = Links(plan, members, self.waits)
+        self.transfers = Transfers(plan.deadlines)
+        self.waits: NeighborWaits | None = None
+        if plan.graph is not None and plan.awaits_neighbors:
+            exchange = longest_exchange(plan.graph, plan.parameters)
+            self.waits = NeighborWaits(plan.deadlines, plan.start_timeout, self.transfers, exchange)
+        self.links = Links(plan, members, self.transfers, self.waits)
         self.presence = Presence(plan, members)
         self.catch_up = CatchUp(plan, members)
         self.ending = Ending(plan, members)
@@ -161,6 +167,7 @@ class GroupState:
             return self.finish(RoundFailed(events.own_lie(conviction)))
         if self.session is not None:
             self.session.convict(conviction)
+        self.transfers.give_up(self.plan.roster[conviction.who])
         return self.excluded.add(conviction)
 
     def finish(self, error: P2pflError | None) -> list[Effect]:

@@ -8,6 +8,8 @@ deadline. Its weight goes to the peer itself. A peer that is far behind the fron
 Memory is allocated only for one update of each neighbor in this round and in each of the next `LOOKAHEAD`.
 """
 
+from collections import deque
+from dataclasses import replace
 from enum import Enum, auto
 
 import numpy as np
@@ -28,6 +30,7 @@ from p2pfl.core.machine import (
     Block,
     BulkOffered,
     BulkReceived,
+    BulkSkipped,
     CancelTimer,
     Computed,
     Disconnect,
@@ -60,11 +63,11 @@ from p2pfl.core.trace import (
     Waiting,
 )
 from p2pfl.core.upload_log import Resume
-from p2pfl.core.wire import Activity, Bye, Hello, Message, Ping, Update
+from p2pfl.core.wire import Activity, Bye, Hello, LinkReport, Message, Ping, Update
 from p2pfl.crypto.masking.sum_header import WEIGHT_ONE
 from p2pfl.gossip.last_average import LastAverage
 from p2pfl.gossip.membership import NO_ROUND
-from p2pfl.gossip.neighbor_waits import NeighborWaits
+from p2pfl.gossip.neighbor_waits import NeighborWaits, longest_exchange
 from p2pfl.gossip.overlay.average import Average
 from p2pfl.gossip.overlay.neighborhood import MAX_LIARS, NeighborUpdate
 from p2pfl.gossip.overlay.own_model import OwnModel
@@ -72,6 +75,7 @@ from p2pfl.gossip.overlay.pick import Pick, pick_after, picking
 from p2pfl.gossip.overlay.plan import Plan
 from p2pfl.gossip.overlay.settle import Claim, Settling, why_unproven, why_unsettled
 from p2pfl.gossip.overlay.state import LOOKAHEAD, PeerState
+from p2pfl.gossip.transfers import Transfers
 
 START = "start"
 """The key of the timer for the deadline of the start."""
@@ -105,8 +109,17 @@ class PeerMachine:
         weight: int = WEIGHT_ONE,
         waits: NeighborWaits | None = None,
     ) -> None:
+        self._records_transfers = waits is None
+        """False after stars: `StarMachine` then records the inputs, some of which this machine gets late."""
+        self._transfers = Transfers(plan.deadlines) if waits is None else waits.transfers
+        self._longest_exchange = longest_exchange(plan.graph, plan.parameters)
         if waits is None and plan.deadlines.training:
-            waits = NeighborWaits(plan.deadlines, plan.start_timeout)
+            waits = NeighborWaits(plan.deadlines, plan.start_timeout, self._transfers, self._longest_exchange)
+        self._sent: deque[SendBulk] = deque(maxlen=2)
+        """Under `deadlines.reconnect`, the last updates. A slow one can still be under way in the next round."""
+        self._returned: set[PeerId] = set()
+        """The neighbors with a new link, until their ping says which of those updates they lack."""
+        self._leaves_by = 0.0
         self._waits = waits
         self._pick: Pick | None = None
         """None while this peer averages."""
@@ -135,6 +148,8 @@ class PeerMachine:
         """Handle one input; see `p2pfl.core.machine.Machine`."""
         if self._state.phase in (State.DONE, State.FAILED):
             return [RefuseBulk("this peer has finished")] if isinstance(input, BulkOffered) else []
+        if self._records_transfers:
+            self._transfers.record(input, now)
         if self._waits is None:
             return self._take(input, now)
         repeated = self._repeat_update(self._waits, input)
@@ -158,6 +173,8 @@ class PeerMachine:
                 return self._on_offer(peer, message, now)
             case BulkReceived(peer, message, payload):
                 return self._on_update(peer, message, payload, now)
+            case BulkSkipped():
+                return []
             case TimerFired(key):
                 return self._on_timer(key, now)
             case Trained():
@@ -184,6 +201,9 @@ class PeerMachine:
         if key == ROUND and self._waits is None:
             return self._on_round_deadline()
         if key == LEAVE and state.phase is State.LEAVING:
+            staying = (peer for peer, neighbor in state.neighborhood if neighbor.left_after is None)
+            if now < self._leaves_by and any(map(self._transfers.is_busy, staying)):
+                return [SetTimer(LEAVE, Seconds(min(now + self._plan.deadlines.round, self._leaves_by)))]
             return state.finish(None)
         return []
 
@@ -234,6 +254,7 @@ class PeerMachine:
         if self._state.will_return:
             return self._state.finish(None)
         linked = [peer for peer, neighbor in self._state.neighborhood.members.items() if neighbor.linked]
+        self._leaves_by = now + self._transfers.longest_outage + self._longest_exchange
         return [
             self._abandon_round(),
             *self._state.enter(State.LEAVING),
@@ -247,7 +268,10 @@ class PeerMachine:
 
     def _finish_if_alone(self) -> list[Effect]:
         state = self._state
-        is_anybody_here = any(neighbor.linked and neighbor.left_after is None for _, neighbor in state.neighborhood)
+        is_anybody_here = any(
+            (neighbor.linked or self._transfers.is_dialing(peer)) and neighbor.left_after is None
+            for peer, neighbor in state.neighborhood
+        )
         return [] if is_anybody_here and not state.stop_asked else state.finish(None)
 
     # Links and messages
@@ -267,7 +291,9 @@ class PeerMachine:
         neighbor.in_step = False
         effects += self._update_bypasses(now)
         # Send again what the neighbor has missed while it had no link.
-        if peer in self._state.neighborhood.weights and self._stage is not _Stage.NOT_EXCHANGING:
+        if self._sent:
+            self._returned.add(peer)
+        elif peer in self._state.neighborhood.weights and self._stage is not _Stage.NOT_EXCHANGING:
             effects.append(self._send_update((peer,)))
         if self._state.phase is State.LEAVING:
             effects.append(self._goodbye(peer))
@@ -296,12 +322,22 @@ class PeerMachine:
                 neighbor.claim = round
             case Ping(_, round):
                 neighbor.claim = max(neighbor.claim, round)
+                if peer in self._returned:
+                    return self._send_lacking(peer, message) + self._on_neighbor_round(now)
             case Bye(_, round):
                 neighbor.left_after = round
                 return [*self._state.report_standings(), *self._proceed()]
             case _:
                 return []
         return self._on_neighbor_round(now)
+
+    def _send_lacking(self, peer: PeerId, ping: Ping) -> list[Effect]:
+        """Send a neighbor the updates that were lost with its last link, once."""
+        self._returned.remove(peer)
+        if peer not in self._state.neighborhood.weights:
+            return []
+        first = ping.round + 1 if LinkReport.HAS_UPDATE in ping.report else ping.round
+        return [replace(sent, peers=(peer,)) for sent in self._sent if sent.message.round >= first]
 
     def _on_neighbor_round(self, now: Seconds) -> list[Effect]:
         """React to a neighbor that has named its round: begin, or stop waiting if the others are far ahead."""
@@ -386,7 +422,11 @@ class PeerMachine:
 
     def _ping(self, peer: PeerId) -> Effect:
         activity = None if self._waits is None else self._waits.activity
-        return Send(peer, Ping(self._plan.charter, self._state.round, activity))
+        state = self._state
+        report = self._transfers.report()
+        if self._plan.deadlines.reconnect and state.round in state.neighborhood.members[peer].updates:
+            report |= LinkReport.HAS_UPDATE
+        return Send(peer, Ping(self._plan.charter, state.round, activity, report))
 
     def _ping_or_drop(self, now: Seconds) -> list[Effect]:
         """Ping each linked member, or drop its link. Call this when the timer has fired, before it is set again."""
@@ -464,7 +504,10 @@ class PeerMachine:
     def _exchange(self, now: Seconds) -> list[Effect]:
         self._stage = _Stage.WAITING
         self._sent_at = now
-        update = self._send_update(self._state.neighborhood.linked())
+        linked = self._state.neighborhood.linked()
+        update = self._send_update(tuple(peer for peer in linked if peer not in self._returned))
+        if self._plan.deadlines.reconnect:
+            self._sent.append(update)
         if self._waits is None:
             return [update, SetTimer(ROUND, Seconds(now + self._plan.deadlines.round)), *self._end_wait_if_done()]
         self._waits.end_steps(now)
@@ -504,7 +547,7 @@ class PeerMachine:
                     return [self._send_update((peer,))]
         return []
 
-    def _send_update(self, peers: tuple[PeerId, ...]) -> Effect:
+    def _send_update(self, peers: tuple[PeerId, ...]) -> SendBulk:
         """Send the model, with the spread that this peer knows of, and whether all reports of it have arrived."""
         model = self._model
         report = self._settling.claim

@@ -193,7 +193,7 @@ class Neighborhood:
             Effects that end the extra links no longer needed (`Forsake`) and dial the new ones (`Seek`). None if the
             same members are dead as before.
         """
-        dead_if_lost_before = now - PATIENCE * self._plan.deadlines.silence
+        dead_if_lost_before = now - max(PATIENCE * self._plan.deadlines.silence, self._plan.deadlines.reconnect or 0.0)
         watched = self._sought.union(self._plan.weights)
         dead = frozenset(
             peer

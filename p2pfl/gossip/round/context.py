@@ -15,6 +15,7 @@ from p2pfl.core.statements import (
     decode_statement,
     encode_body,
 )
+from p2pfl.core.terms import Deadlines
 from p2pfl.core.wire import Chunk, Part, StatementMessage
 from p2pfl.gossip.round.blame.accusations import convict
 from p2pfl.gossip.round.blame.conviction import Conviction
@@ -27,6 +28,7 @@ from p2pfl.gossip.round.statement_store import Statements, content_as
 from p2pfl.gossip.round.steps import Step
 from p2pfl.gossip.round.suspended import NOBODY, Suspended
 from p2pfl.gossip.round.traffic import MIN_RATE, MIN_WORK, Traffic
+from p2pfl.gossip.transfers import Transfers
 
 _Content = TypeVar("_Content", bound=Content)
 
@@ -34,6 +36,7 @@ _RESULT_STAGES = 10
 """For how many stages a peer waits for the members to begin summing."""
 _MAX_VALUE_BYTES = 8
 """An upper bound on the bytes that a chunk has for each value of the vector."""
+_NOBODY_BUSY = Transfers(Deadlines())
 _IN_LATER_ROUND = -math.inf
 """What `Context.heard_at` returns for a member that has gone on to a later round."""
 
@@ -51,6 +54,7 @@ class Context:
             there is no `last_average`.
         statements: all signed statements of the round.
         traffic: payloads under way.
+        transfers: says which members move bytes or dial again.
         deadlines: all waits, with the current time and the measured patience.
         suspects: members that broke the protocol; no session that this peer proposes or joins has them.
         grounds: the statements that made members suspects, until this peer has sent them to the others.
@@ -80,6 +84,7 @@ class Context:
         self.base_digest: bytes | None = b"" if self.last_average is None else None
         self.statements = Statements()
         self.traffic = Traffic(now)
+        self.transfers = _NOBODY_BUSY
         self.deadlines = Timeouts(now, patience, self.traffic)
         self.suspects: set[int] = set()
         self.grounds: list[Statement] = []
@@ -153,8 +158,20 @@ class Context:
 
     def is_here(self, who: int) -> bool:
         """Return whether a member was heard lately. A live member is, as it regularly asks for what it lacks."""
+        if self.terms.reconnect and who != self.terms.me:  # A silent member soon loses its link.
+            return (who in self.linked or self.is_busy(who)) and self.heard_at(who) != _IN_LATER_ROUND
         lately = REPEATS * self.deadlines.patience.unmeasured
         return who == self.terms.me or (who in self.linked and self.deadlines.now <= self.heard_at(who) + lately)
+
+    def is_busy(self, who: int) -> bool:
+        """Return whether a member moves bytes in this round, or is awaited while it dials again."""
+        peer = self.terms.roster[who]
+        is_held_for = self.deadlines.is_held and self.transfers.may_return(peer)
+        return is_held_for or self.transfers.is_busy(peer, self.terms.round)
+
+    def may_have_queued(self, who: int) -> bool:
+        """Return whether a member's payload may wait behind another, so that a request would bring a second copy."""
+        return self.transfers.is_sending(self.terms.roster[who], within=self.deadlines.step_timeout)
 
     def is_ahead(self, who: int) -> bool:
         """Return whether a member is in a later round. A leaf judges the leaves that it cannot hear by its center."""
@@ -243,7 +260,14 @@ class Context:
         work_seconds = len(enrolled.members) * self.terms.parameters / MIN_WORK
         vector_bytes = _MAX_VALUE_BYTES * self.terms.parameters
         transfer_seconds = vectors * (vector_bytes / MIN_RATE)
-        self.deadlines.set_for_transfer(wait, seconds + work_seconds, transfer_seconds, run)
+        if self.terms.reconnect and self.terms.center is not None:  # Every member's vector passes the center's link.
+            transfer_seconds *= len(enrolled.members)
+        self.set_while_busy(wait, seconds + work_seconds, transfer_seconds, run)
+
+    def set_while_busy(self, wait: Wait, seconds: float, transfer: float = 0.0, run: int = 0) -> None:
+        """Set a deadline that busy members put off, by at most `transfer` seconds and one outage."""
+        transfers = self.transfers
+        self.deadlines.set_for_transfer(wait, seconds + transfers.lull, transfer + transfers.longest_outage, run)
 
     def await_results(self, enrolled: Enrolled) -> None:
         """Set the deadline for results, after which those that are missing count as lost."""

@@ -5,9 +5,12 @@ its own `step_timeout`, so these differ; `longest_stage` is the limit that all h
 
 A stage can be as short as a second, and a busy machine pauses for longer. So a peer does not count the time in which it
 did not run itself (`move_to`), and waits on where giving up would lose the sum (`allow_pause`).
+
+Under `deadlines.reconnect`, the time of a wait for a transfer runs only once no member is busy (`gossip/transfers.py`).
 """
 
 import math
+from collections.abc import Callable
 from dataclasses import dataclass, replace
 from enum import StrEnum
 from functools import cached_property
@@ -155,13 +158,19 @@ class Timeouts:
         now: the present time in seconds, which the session keeps up to date.
         patience: how fast the members answer.
         has_paused: whether this peer has woken late in this round.
+        busy_until: returns until when any member of the group is busy; None without `deadlines.reconnect`.
+        is_held: whether all waits stand still, because no round could begin without the members that are cut off.
     """
 
     def __init__(self, now: float, patience: RttEstimator, traffic: Traffic) -> None:
         self.now = now
         self.patience = patience
         self.has_paused = False
+        self.busy_until: Callable[[], float] | None = None
+        self.is_held = False
         self._traffic = traffic
+        self._spans: dict[tuple[Wait, int], float] = {}
+        """The seconds that a wait for a transfer lasts if nobody is busy, by wait and run."""
         self._deadlines: dict[tuple[Wait, int], float] = {}
         """The time of each deadline, by wait and run."""
         self._hard_limits: dict[tuple[Wait, int], float] = {}
@@ -187,13 +196,17 @@ class Timeouts:
     @property
     def wakes_at(self) -> float | None:
         """The next deadline; None if there is none."""
+        if self.is_held:
+            return self.now + self.patience.longest
         times = (*self._deadlines.values(), *self._hard_limits.values())
         return min([at for at in times if at > self.now], default=None)
 
     def move_to(self, now: float) -> None:
         """Set the clock. If this peer wakes late, its waits end later: what others sent meanwhile is still unread."""
         wakes_at = self.wakes_at if now > self.now + self.patience.seconds else None
-        if wakes_at is not None and now > wakes_at + self.patience.seconds:
+        if self.is_held:
+            self._shift([key for key in self._deadlines if key[0] is not Wait.REPEAT], now - self.now)
+        elif wakes_at is not None and now > wakes_at + self.patience.seconds:
             self.has_paused = True
             running = [key for key, at in self._deadlines.items() if at > self.now and key[0] is not Wait.REPEAT]
             self._shift(running, min(now - self.now, self.longest_pause))
@@ -212,10 +225,10 @@ class Timeouts:
         seconds = min(self.now + self.step_timeout - self._deadlines[key], pause_left)
         if seconds > 0:
             self._pause_left[key] = pause_left - seconds
-            self._shift([(wait, run) for wait in (first, *later)], seconds)
+            self._shift([(wait, run) for wait in (first, *later)], seconds, with_limits=self.busy_until is None)
 
-    def _shift(self, keys: list[tuple[Wait, int]], seconds: float) -> None:
-        for times in (self._deadlines, self._hard_limits):
+    def _shift(self, keys: list[tuple[Wait, int]], seconds: float, *, with_limits: bool = True) -> None:
+        for times in (self._deadlines, self._hard_limits) if with_limits else (self._deadlines,):
             for key in times.keys() & keys:
                 times[key] += seconds
 
@@ -233,7 +246,15 @@ class Timeouts:
             run: which run of the check it is, from 0.
         """
         self.set(wait, seconds, run)
-        self._hard_limits.setdefault((wait, run), self.now + (seconds + transfer))
+        if (wait, run) not in self._hard_limits:
+            self._hard_limits[wait, run] = self.now + (seconds + transfer)
+            self._spans[wait, run] = seconds
+
+    def renew(self, wait: Wait) -> None:
+        """Let the time of a running wait for a transfer begin anew, within its hard limit."""
+        key = (wait, _FIRST_RUN)
+        if key in self._hard_limits and not self.is_due(wait):
+            self._deadlines[key] = min(self.now + self._spans[key], self._hard_limits[key])
 
     def restart(self, wait: Wait, seconds: float = 0.0) -> None:
         """Let a wait end after so many seconds, whatever its deadline was."""
@@ -266,9 +287,15 @@ class Timeouts:
 
     def is_over(self, wait: Wait, run: int = _FIRST_RUN) -> bool:
         """Return whether a transfer has timed out: it is due and no data came for a stage, or it is at its limit."""
-        if self.is_due(wait, run) and self.now >= self._traffic.quiet_at + self.step_timeout:
+        is_quiet = self.is_due(wait, run) and self.now >= self._traffic.quiet_at + self.step_timeout
+        # Each wait gets its whole time again, so that those which follow each other do not end at once.
+        if is_quiet and not self.is_anybody_busy(within=self._spans.get((wait, run), 0.0)):
             return True
         return self.now >= self._hard_limits.get((wait, run), math.inf)
+
+    def is_anybody_busy(self, within: float = 0.0) -> bool:
+        """Return whether a member of the group moves bytes or dials again, or did within so many seconds."""
+        return self.is_held or (self.busy_until is not None and self.now < self.busy_until() + within)
 
     def left(self, wait: Wait, run: int = _FIRST_RUN) -> float:
         """Return the seconds until a deadline comes; 0 if it has, or none is set."""

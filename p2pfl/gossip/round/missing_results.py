@@ -25,7 +25,7 @@ def is_hopeless(context: Context, holdings: ChunkStore, certificate: Certificate
     deadlines = context.deadlines
     enrolled = certificate.enrolled
     last_payload_at = context.traffic.quiet_at
-    if deadlines.now < last_payload_at + deadlines.step_timeout:  # A result may be coming in.
+    if deadlines.now < last_payload_at + deadlines.step_timeout or deadlines.is_anybody_busy():  # A result may come.
         deadlines.cancel(Wait.HOPELESS)
         return False
 

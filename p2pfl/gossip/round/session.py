@@ -54,6 +54,7 @@ from p2pfl.gossip.round.stages.upload import Upload
 from p2pfl.gossip.round.steps import Step
 from p2pfl.gossip.round.survivors import absent
 from p2pfl.gossip.round.suspended import NOBODY, Suspended
+from p2pfl.gossip.transfers import Transfers
 
 
 class AggregationRound:
@@ -109,6 +110,21 @@ class AggregationRound:
 
         While these stay the same and no deadline is due, the stages have nothing to do, and `advance` skips them.
         """
+
+    def wait_for_busy(self, transfers: Transfers) -> None:
+        """Let the round's waits go on while members of the group move bytes or dial again."""
+        peers = [self.terms.roster[who] for who in self.terms.group]
+        round = self.terms.round
+        self._context.transfers = transfers
+        self._context.deadlines.busy_until = lambda: max(transfers.busy_until(peer, round) for peer in peers)
+
+    def hold(self, now: float, *, is_held: bool) -> None:
+        """Stop the clock of all waits, or let it run again."""
+        deadlines = self._context.deadlines
+        if is_held or deadlines.is_held:
+            deadlines.move_to(now)
+            deadlines.is_held = is_held
+            self._note_news()
 
     def _note_news(self) -> None:
         """Let the next `advance` run the stages, even if no deadline is due."""
@@ -172,7 +188,8 @@ class AggregationRound:
 
     def accepted(self, sender: int, chunk: Chunk, now: float) -> None:
         """Note that an accepted chunk is coming in."""
-        self._context.traffic.accept(sender, chunk, now + self.patience.seconds)
+        sharing = len(self.terms.group) if self.terms.reconnect else 1
+        self._context.traffic.accept(sender, chunk, now + self.patience.seconds, sharing)
 
     def received(self, sender: int, chunk: Chunk, payload: Block) -> list[Effect]:
         """Take an accepted chunk that arrived."""
@@ -184,6 +201,11 @@ class AggregationRound:
         if self._forward is not None and withheld.session == self.id:
             self._forward.take_withheld(sender, withheld.uploader)
             self._note_news()
+
+    def link_up(self, who: int) -> None:
+        """Let a member ask at once for the payloads that were sent while it had no link."""
+        if self.terms.reconnect:
+            self._context.traffic.drop_link(who)
 
     def link_down(self, who: int, *, was_silent: bool = False) -> None:
         """Forget what was under way from and to a member. `was_silent`: it had missed heartbeats, as in a pause."""

@@ -51,9 +51,9 @@ class Traffic:
     signed_at: dict[int, float] = field(default_factory=dict)
     fallback_requests: int = 0
 
-    def accept(self, sender: int, chunk: Chunk, begins_by: float) -> None:
-        """Note that a payload is coming in. It must keep the lowest rate from the time `begins_by` on."""
-        self.coming[sender] = Transfer(chunk.part, chunk.chunk, begins_by + chunk.length / MIN_RATE)
+    def accept(self, sender: int, chunk: Chunk, begins_by: float, sharing: int = 1) -> None:
+        """Note that a payload is coming in. From `begins_by` on it must keep the lowest rate, divided by `sharing`."""
+        self.coming[sender] = Transfer(chunk.part, chunk.chunk, begins_by + sharing * chunk.length / MIN_RATE)
         self.has_new_payload = True
 
     def arrive(self, sender: int) -> None:

@@ -38,6 +38,11 @@ FAST_LEAD = 24 << 20
 MAX_LEAD = 28 << 20
 """The largest lead that counts, so that a connection is slow again after a quarter of a second without progress."""
 
+FRAME_SECONDS = 0.5
+"""On a thin link, frames shrink until each takes about so long, because heartbeats wait behind them. A guess."""
+SMALLEST_FRAME = 16 * 1024
+"""They shrink to no fewer bytes than the kernel may queue anyway."""
+
 OWN_RECORD = 192 * 1024
 """Size from which a frame's data is a record of its own, in bytes. Measured: with 256 KiB that saves 8 % of the CPU
 time of both ends, with 128 KiB nothing."""
@@ -117,6 +122,8 @@ class FrameWriter:
         self._limits = limits
         self._frame_size = limits.plain_frame if self._records is None else limits.frame
         """The most bytes of data in a frame, as long as the connection is not known to be fast."""
+        self._timely_size = self._frame_size
+        """As many of these as the connection sends in about `FRAME_SECONDS`."""
         self._pace = Pace()
         """Measures whether the connection is fast enough for frames of `limits.fast_frame` bytes."""
         self._fastest_pace = Pace(times=limits.fastest_frame / limits.fast_frame)
@@ -195,7 +202,9 @@ class FrameWriter:
         try:
             size = stream.reserve_window(min(len(data), self._largest_frame()))
             if size:
+                began = trio.current_time()
                 await self._write(encode(DATA, 0, stream.stream_id, size), data[:size])
+                self._fit_frames(size, trio.current_time() - began)
             return size
         finally:
             self._write_lock.release()
@@ -206,7 +215,13 @@ class FrameWriter:
             return self._limits.fastest_frame
         if self._pace.is_fast:
             return self._limits.fast_frame
-        return self._frame_size
+        return self._timely_size
+
+    def _fit_frames(self, size: int, seconds: float) -> None:
+        """Shrink the next frames after a slow write, and let them grow after a quick one."""
+        if size >= SMALLEST_FRAME:
+            timely = int(size * FRAME_SECONDS / seconds) if seconds > FRAME_SECONDS / 2 else 2 * self._timely_size
+            self._timely_size = min(max(timely, SMALLEST_FRAME), self._frame_size)
 
     async def _write(self, header: bytes = b"", body: memoryview = _NOTHING) -> None:
         """Write the queued frames, and then a frame's `header` and `body`, in one write that cannot be cancelled.

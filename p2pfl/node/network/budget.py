@@ -43,20 +43,22 @@ SEND_SECONDS = 60.0
 RECEIVE_SECONDS = 20.0
 """The same for receiving an accepted payload. A guess: the charter's default for a silent member."""
 
+MAX_SHARING = 20
+"""At most so many links share `MIN_RATE`. A group of 64 members then still fits through 2 Mbit/s."""
 MAX_RECEIVING = 1 << 30
 """Most bytes of accepted payloads that are received at the same time, from all neighbors together. A guess."""
 MIN_PAYLOADS = 4
 """Payloads that may be received at the same time, however large, so that a few slow ones do not block all others."""
 
 
-def send_seconds(message: Message) -> float:
-    """Return how long sending a message may take, in seconds."""
-    return SEND_SECONDS + payload_length(message) / MIN_RATE
+def send_seconds(message: Message, links: int = 1) -> float:
+    """Return how long sending a message may take, in seconds, if so many links share the lowest rate."""
+    return SEND_SECONDS + min(links, MAX_SHARING) * payload_length(message) / MIN_RATE
 
 
-def receive_seconds(message: Message) -> float:
-    """Return how long receiving a message's payload may take, in seconds."""
-    return RECEIVE_SECONDS + payload_length(message) / MIN_RATE
+def receive_seconds(message: Message, links: int) -> float:
+    """Return how long receiving a message's payload may take; see `send_seconds`."""
+    return RECEIVE_SECONDS + min(links, MAX_SHARING) * payload_length(message) / MIN_RATE
 
 
 class Allowance:

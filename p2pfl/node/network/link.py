@@ -46,6 +46,9 @@ class LinkEvents(Protocol):
     def bulk(self, peer: PeerId, message: Message, payload: Block) -> None:
         """Handle a message with its payload."""
 
+    def skipped(self, peer: PeerId) -> None:
+        """Handle the end of an offered payload that was refused, or has broken off."""
+
     def fault(self, peer: PeerId, error: RemoteError) -> None:
         """Handle something invalid from a neighbor, whose link is closed."""
 

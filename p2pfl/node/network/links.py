@@ -451,7 +451,7 @@ class Links:
             message, payload, payload_digest = queue.popleft()
             link.running_writes += 1
             # A scope or a deadline for each message would add a quarter to the cost of a small one.
-            deadline = trio.current_time() + send_seconds(message)
+            deadline = trio.current_time() + send_seconds(message, len(self._links))
             if abs(deadline - time_limit.deadline) > DEADLINE_STEP:
                 time_limit.deadline = deadline
             try:
@@ -529,10 +529,23 @@ class Links:
                 self._pass_on_addresses(link, message)
             elif not has_payload:
                 self._events.message(link.peer, message)
-            elif self._events.offer(link.peer, message):
+            else:
+                await self._offer_payload(link, lane, message, reading, is_hashed=is_hashed)
+
+    async def _offer_payload(
+        self, link: Link, lane: IncomingLane, message: Message, reading: trio.CancelScope, *, is_hashed: bool
+    ) -> None:
+        """Read or skip a payload, as the protocol wishes. The protocol learns of its end in any case."""
+        has_arrived = False
+        try:
+            if self._events.offer(link.peer, message):
                 await self._read_payload(link, lane, message, reading, is_hashed=is_hashed)
+                has_arrived = True
             elif not link.is_banned:
                 await skip_payload(lane, message, link.allowance, is_hashed=is_hashed)
+        finally:
+            if not has_arrived:
+                self._events.skipped(link.peer)
 
     async def _read_hello(self, link: Link, lane: IncomingLane) -> bool:
         """Read the first message of a control lane; return False if the lane was closed before it."""
@@ -554,7 +567,7 @@ class Links:
     ) -> None:
         """Read an accepted payload when there is memory for it, and pass it on. If it is late, `reading` ends."""
         async with self._payload_memory.take(payload_length(message)):
-            reading.deadline = trio.current_time() + receive_seconds(message)
+            reading.deadline = trio.current_time() + receive_seconds(message, len(self._links))
             with self._metered(link, "receiving", message) as meter:
                 payload = await read_payload(lane, message, is_hashed=is_hashed, count=meter.add)
             reading.deadline = float("inf")
@@ -582,6 +595,7 @@ class Links:
                 self._events.bulk(link.peer, message, memoryview(bytearray(payload)))
             else:  # The payload is refused, but receiving it has cost time.
                 link.allowance.note(len(payload) / SKIPPED_BYTES)
+                self._events.skipped(link.peer)
         if link.is_banned:
             reading.cancel()
             return len(data)  # all of it is discarded

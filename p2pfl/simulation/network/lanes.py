@@ -16,6 +16,7 @@ from p2pfl.core.machine import (
     AcceptBulk,
     BulkOffered,
     BulkReceived,
+    BulkSkipped,
     Disconnect,
     Received,
     Send,
@@ -192,6 +193,8 @@ class Lanes:
             self._log_lost(direction, message)
         elif payload is not None:
             self._machines.feed(receiver, BulkReceived(direction.sender.peer, message, bytearray(payload.tobytes())))
+        if payload is None or direction.blocked:
+            self._machines.feed(receiver, BulkSkipped(direction.sender.peer))
         if direction.is_open(epoch, self._events.now):
             direction.busy = False
             self._send_next(direction)

@@ -50,6 +50,9 @@ class Watch:
     def bulk(self, peer: PeerId, message: Message, payload: bytearray) -> None:
         pass
 
+    def skipped(self, peer: PeerId) -> None:
+        pass
+
     def fault(self, peer: PeerId, error: RemoteError) -> None:
         self.faults.append((peer, error.reason))
         self.links.ban(peer, error.reason)

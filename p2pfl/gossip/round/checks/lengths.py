@@ -328,14 +328,15 @@ class NormCheck:
         """Set the deadline for projections, and return whether these members may still send theirs."""
         context = self.context
         self._set_deadline(PROJECTION_STAGES)
-        if not silent or context.deadlines.is_due(Wait.LENGTHS):
+        if not silent or context.deadlines.is_over(Wait.LENGTHS):
             return False
         return not context.are_gone(silent, Wait.MEASURED_GONE)
 
     def _set_deadline(self, stages: int) -> None:
-        """Set this stage's deadline, unless it is set. It allows for computing, but no vector has to be transferred."""
+        """Set this stage's deadline, unless it is set. It allows for computing."""
+        vectors = 0.5 if self.context.terms.reconnect else 0.0  # Others may still be receiving the results.
         self.context.set_for_transfer(
-            Wait.LENGTHS, self.enrolled, stages * self.context.deadlines.step_timeout, vectors=0.0
+            Wait.LENGTHS, self.enrolled, stages * self.context.deadlines.step_timeout, vectors
         )
 
     def _rely_on_members(self, *, are_final: bool) -> list[Effect]:
@@ -351,7 +352,7 @@ class NormCheck:
             self._pass(adoptable)
         elif are_final or self._have_all_verdicts():
             self._set_deadline(ADOPTION_STAGES)
-            if context.deadlines.is_due(Wait.LENGTHS):
+            if context.deadlines.is_over(Wait.LENGTHS):
                 return self._fail()
         return []
 

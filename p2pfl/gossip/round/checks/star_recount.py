@@ -30,7 +30,7 @@ from p2pfl.gossip.round.payloads.chunk_store import ChunkStore
 from p2pfl.gossip.round.release import adopters, results_digest
 from p2pfl.gossip.round.secure_sum import MaskTerms, is_sum
 from p2pfl.gossip.round.steps import recount_key
-from p2pfl.gossip.round.traffic import usual_seconds
+from p2pfl.gossip.round.traffic import MIN_RATE, usual_seconds
 
 CHUNK = 0
 """Other groups sum a vector in several chunks. A star sums it whole, as its only chunk."""
@@ -260,10 +260,13 @@ class StarRecount:
         # Only the center sees that a leaf is gone. The other leaves wait `VERDICT_STAGES` for that leaf's checksums
         # before they begin their recount.
         stages = VERDICT_STAGES + RECOUNT_STAGES
-        deadlines.set(Wait.RECOUNTED, stages * deadlines.step_timeout + usual_seconds(shown_bytes))
+        if context.terms.reconnect:
+            context.set_while_busy(Wait.RECOUNTED, stages * deadlines.step_timeout, shown_bytes / MIN_RATE)
+        else:
+            context.set_while_busy(Wait.RECOUNTED, stages * deadlines.step_timeout + usual_seconds(shown_bytes))
         # A leaf is undecided until it has signed which result it adopts.
         undecided = set(self._others) - context.statements.of(Adopted, self.enrolled.id).keys()
-        if deadlines.is_due(Wait.RECOUNTED) or context.are_gone(undecided - agreeing, Wait.RECOUNTERS_GONE):
+        if deadlines.is_over(Wait.RECOUNTED) or context.are_gone(undecided - agreeing, Wait.RECOUNTERS_GONE):
             return False
         is_honest_leaf_undecided = len(undecided) > context.terms.colluders
         could_undecided_make_quorum = not self._is_quorum(agreeing) and self._is_quorum(agreeing | undecided)

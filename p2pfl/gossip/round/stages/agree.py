@@ -266,7 +266,8 @@ class Agree:
         seconds = _voting_stages(self.enrolled) * context.deadlines.step_timeout
         if are_few and len(context.may_be_pausing(members)) >= threshold(len(members)):
             context.deadlines.allow_pause(Wait.VOTERS)
-        return context.deadlines.lasts(Wait.VOTERS, holds=are_few, seconds=seconds)
+        is_in_vain = are_few and not context.deadlines.is_anybody_busy()
+        return context.deadlines.lasts(Wait.VOTERS, holds=is_in_vain, seconds=seconds)
 
     # Judging proposals
 

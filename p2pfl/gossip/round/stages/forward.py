@@ -165,9 +165,12 @@ class _Asking:
         """Return whether an upload cannot come for lack of a link, or has been idle for longer than usual."""
         context = self.context
         now = self.context.deadlines.now
-        if uploader not in context.linked:
+        is_busy = context.is_busy(uploader)
+        if uploader not in context.linked and not is_busy:
             return True
-        if not self.holdings.uploads.has_signed(uploader) or uploader in context.traffic.coming:
+        # After the vote, no limit for uploads ends this wait, so a liar could withhold one by staying busy.
+        is_awaited = is_busy and not self.holdings.is_closed
+        if is_awaited or not self.holdings.uploads.has_signed(uploader) or uploader in context.traffic.coming:
             self._idle_since.pop((chunk, uploader), None)
             return False
         return now >= self._idle_since.setdefault((chunk, uploader), now) + _usual_wait(self.holdings, chunk)

@@ -125,6 +125,8 @@ class Pull:
         context = self.context
         traffic = context.traffic
         enrolled = holdings.enrolled
+        if context.may_have_queued(signer) and not context.deadlines.is_over(Wait.DEPUTY):
+            return None
         missing_since = traffic.signed_at.setdefault(chunk, context.deadlines.now)
         usual_wait = 2 * context.deadlines.patience.seconds + usual_seconds(enrolled.format.size(chunk))
         if self._can_ask(signer) and context.deadlines.now < missing_since + usual_wait:
@@ -149,7 +151,7 @@ class Pull:
             # Once this peer has told the group which uploads it got, it needs only those that were voted into the sum.
             is_needed = not holdings.is_closed or holdings.is_missing(chunk, uploader)
             is_lost = has_stopped_sending and not holdings.uploads.has(chunk, uploader)
-            if self._can_ask(uploader) and is_lost and is_needed:
+            if self._can_ask(uploader) and is_lost and is_needed and not context.may_have_queued(uploader):
                 yield _Request(uploader, Part.UPLOAD, chunk)
 
     # Answers

@@ -120,7 +120,7 @@ class Reduce:
         """Return whether a chunk's result is missing, and its aggregator has been unlinked for a while or is late."""
         deadlines = self.context.deadlines
         aggregator, _ = self.enrolled.holders(chunk)
-        is_unlinked = aggregator not in self.context.linked
+        is_unlinked = aggregator not in self.context.linked and not self.context.is_busy(aggregator)
         is_gone = deadlines.lasts(Wait.ORPHANED, holds=is_unlinked, seconds=deadlines.step_timeout)
         # Only the payload counts, because an aggregator may sign its result and then send it to nobody.
         if self.holdings.results.has(chunk):

@@ -207,7 +207,7 @@ class Timeouts(Deadlines):
         training: how long a peer that has trained waits for members that still train. 0: only `round` limits that.
     """
 
-    @field_validator("training")
+    @field_validator("training", "reconnect")
     @classmethod
     def _omit_zero(cls, seconds: float | None) -> float | None:
         # This switches off the base class's validator of the same name: here, None stands for the default of a draft.

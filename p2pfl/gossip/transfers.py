@@ -1,0 +1,158 @@
+"""The rule of `deadlines.reconnect` for groups, stars and neighbors: a member that is *busy* is not given up.
+
+A member on a thin link needs minutes for a model, and one behind a firewall loses its connections now and then. A
+timeout that suits both would make every crash expensive. So timeouts stay short, and run only while nobody is busy:
+
+* A payload from the member is coming in.
+* Its pings report a transfer: it receives from this peer or from a third member.
+* It has missed a heartbeat, so its link is congested or about to close.
+* Its link has closed, and its time to dial again is not over.
+
+A malicious member can be busy forever. So each wait has a hard limit, which is fixed when it begins, from the model's
+size. Nothing that is recorded here moves such a limit.
+"""
+
+import math
+from collections.abc import Iterable
+from dataclasses import dataclass
+
+from p2pfl.core.ids import PeerId, Round
+from p2pfl.core.machine import BulkOffered, BulkReceived, BulkSkipped, Input, LinkDown, LinkUp, Received
+from p2pfl.core.terms import Deadlines
+from p2pfl.core.wire import Bye, LinkReport, Ping
+from p2pfl.gossip.membership import NO_ROUND
+from p2pfl.gossip.round.traffic import MIN_RATE
+
+_SILENT_BEATS = 1.5
+"""A member that was not heard for so many heartbeats has missed one."""
+_LULL_BEATS = 3
+"""A member stays busy for so many heartbeats more. In that time a neighbor notices a silence, and reports it."""
+
+
+def longest_transfer(parameters: int, models: int) -> float:
+    """Return the seconds in which so many models of float32 pass the slowest link that is supported."""
+    return models * 4 * parameters / MIN_RATE
+
+
+@dataclass
+class _Link:
+    """What a peer knows of one member's link.
+
+    Attributes:
+        heard_at: when the member last sent anything.
+        lost_at: when the link closed; None while it is open.
+        sent_until: when the member's last payload ended; infinity while one is coming in.
+        busy_at: when it last returned or reported a transfer.
+        round, report: those of its last ping.
+        has_left: whether it has said goodbye on this link.
+    """
+
+    heard_at: float
+    lost_at: float | None = None
+    sent_until: float = -math.inf
+    busy_at: float = -math.inf
+    round: Round = NO_ROUND
+    report: LinkReport = LinkReport.IDLE
+    has_left: bool = False
+
+
+class Transfers:
+    """Tracks which members are busy. Without `deadlines.reconnect` none ever is, and both attributes are 0.
+
+    Attributes:
+        lull: the seconds for which a member stays busy after the last sign of it.
+        longest_outage: the seconds from the start of an outage until its member is given up.
+    """
+
+    def __init__(self, deadlines: Deadlines) -> None:
+        self._reconnect = deadlines.reconnect or 0.0
+        self._silent_after = _SILENT_BEATS * deadlines.heartbeat
+        self.lull = _LULL_BEATS * deadlines.heartbeat if self._reconnect else 0.0
+        self.longest_outage = deadlines.silence + deadlines.heartbeat + self._reconnect if self._reconnect else 0.0
+        self._links: dict[PeerId, _Link] = {}
+        self._given_up: set[PeerId] = set()
+        self._now = 0.0
+
+    def record(self, input: Input, now: float) -> None:
+        """Take note of an input and its time, to which all answers refer. It does no harm to record one twice."""
+        self._now = now
+        if not self._reconnect:
+            return
+        if not isinstance(input, (Received, BulkOffered, BulkReceived, BulkSkipped, LinkUp, LinkDown)):
+            return
+        link = self._links.get(input.peer)
+        if link is None:
+            if input.peer in self._given_up:
+                return
+            link = self._links[input.peer] = _Link(now, lost_at=-math.inf)
+        if now > link.heard_at + self._silent_after:
+            link.busy_at = now
+        link.heard_at = now
+        match input:
+            case Received(_, Ping(round=round, report=report)):
+                link.round, link.report = round, report
+                if report & (LinkReport.RECEIVING | LinkReport.NEIGHBOR_BUSY):
+                    link.busy_at = now
+            case Received(_, Bye()):
+                link.has_left = True
+            case BulkOffered():
+                link.sent_until = math.inf
+            case BulkReceived() | BulkSkipped():
+                link.sent_until = now
+            case LinkUp(peer):  # A payload may have begun already.
+                self._links[peer] = _Link(now, sent_until=link.sent_until, busy_at=now)
+            case LinkDown() if link.lost_at is None:
+                link.lost_at = now
+                link.sent_until = -math.inf
+
+    def give_up(self, peer: PeerId) -> None:
+        """Never wait for a member again, because it is excluded or has ended the job."""
+        self._given_up.add(peer)
+        self._links.pop(peer, None)
+
+    def busy_until(self, peer: PeerId, round: Round | None = None) -> float:
+        """Return until when a member is busy, as far as is known now; a time in the past if it is not.
+
+        With `round`, the reports of a member that is in a later round do not count.
+        """
+        link = self._links.get(peer)
+        if link is None:
+            return -math.inf
+        if link.lost_at is not None:
+            return -math.inf if link.has_left else link.lost_at + self._reconnect
+        if round is not None and link.round > round:
+            return link.sent_until + self.lull
+        return math.inf if self._is_silent(link) else max(link.sent_until, link.busy_at) + self.lull
+
+    def _is_silent(self, link: _Link) -> bool:
+        return self._now > link.heard_at + self._silent_after
+
+    def is_busy(self, peer: PeerId, round: Round | None = None) -> bool:
+        """Return whether a member moves bytes or dials again; see `busy_until`."""
+        return self._now < self.busy_until(peer, round)
+
+    def may_return(self, peer: PeerId) -> bool:
+        """Return whether a member has lost its link, however long ago, and has not left for good."""
+        link = self._links.get(peer)
+        return link is not None and link.lost_at is not None and not link.has_left
+
+    def is_dialing(self, peer: PeerId) -> bool:
+        """Return whether a member has lost its link, and still has time to connect again."""
+        return self.may_return(peer) and self.is_busy(peer)
+
+    def is_sending(self, peer: PeerId, within: float = 0.0) -> bool:
+        """Return whether a member's payload is coming in, even a refused one, or has ended within so many seconds."""
+        return peer in self._links and self._now < self._links[peer].sent_until + within
+
+    def report(self, neighbors: Iterable[PeerId] = ()) -> LinkReport:
+        """Return what this peer's pings say of itself, and of these neighbors, which may have no link to each other."""
+        if any(link.sent_until == math.inf for link in self._links.values()):
+            return LinkReport.RECEIVING
+        return LinkReport.NEIGHBOR_BUSY if any(map(self._is_busy_itself, neighbors)) else LinkReport.IDLE
+
+    def _is_busy_itself(self, peer: PeerId) -> bool:
+        # `NEIGHBOR_BUSY` is not passed on, or two peers would keep each other busy.
+        link = self._links.get(peer)
+        if link is None or link.lost_at is not None:
+            return self.is_dialing(peer)
+        return LinkReport.RECEIVING in link.report or self._is_silent(link)
