@@ -96,6 +96,8 @@ def list_jobs(consortium: Consortium, *, every: bool) -> list[str]:
 def _status(consortium: Consortium, view: JobView) -> str:
     if view.warnings:
         return f"WARNING on your table; {_progress(consortium, view)}"
+    if view.mistakes:
+        return f"WARNING on your script; {_progress(consortium, view)}"
     return _progress(consortium, view)
 
 
@@ -172,6 +174,7 @@ def describe_job(job: JobHandle, *, with_terms: bool = True) -> list[str]:
         lines += _participation_lines(job)
         run = JobFolder.of(job.consortium.file.home, job.id).path / RUN_FOLDER
         lines += [f"WARNING: {warning}" for warning in read_warnings(run)]
+    lines += [f"WARNING on your script: {mistake.line}" for mistake in view.mistakes]
     if view.state.is_open:
         lines += _peer_warnings(job.consortium)
     if step := _next_step(job, view):

@@ -5,7 +5,7 @@ Titles, notes and reasons come from other members. Show them as plain text, and 
 
 import time
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field
 from typing import Any, NamedTuple
 
 from p2pfl.core.causes import Cause
@@ -17,6 +17,8 @@ from p2pfl.gossip.consortium.status import JobStatus, State, job_status
 from p2pfl.node.consortium.job_folder import JobFolder, Step
 from p2pfl.node.consortium.ledger_file import LedgerFile
 from p2pfl.node.consortium.peer_state import PeerState, read_peer_state
+from p2pfl.node.disk.mistakes_file import Mistake, read_mistakes
+from p2pfl.node.disk.run_files import RUN_FOLDER
 from p2pfl.node.disk.table_warnings import serious_warnings
 
 SHORT = 8
@@ -50,6 +52,7 @@ class JobView:
         datasets: each member's own name for the dataset that it gives; before the start, of those who have approved.
         causes: why a member's part has ended without a result, as far as all members may know.
         warnings: what the job has found wrong with this member's table, such as lost rows; they may quote its data.
+        mistakes: what p2pfl has found in this member's script, each with its `kind`, `problem`, `advice` and `caller`.
     """
 
     id: str
@@ -75,6 +78,7 @@ class JobView:
     datasets: dict[str, str] = field(default_factory=dict)
     causes: dict[str, Cause] = field(default_factory=dict)
     warnings: tuple[str, ...] = ()
+    mistakes: tuple[Mistake, ...] = ()
 
     def silent(self, me: str) -> tuple[str, ...]:
         """Return the other members that have received the proposal, and have neither approved nor refused it.
@@ -86,7 +90,11 @@ class JobView:
 
     def to_json(self) -> dict[str, Any]:
         """Return the attributes as plain values."""
-        return vars(self) | {"state": self.state.value, "step": None if self.step is None else self.step._asdict()}
+        return vars(self) | {
+            "state": self.state.value,
+            "step": None if self.step is None else self.step._asdict(),
+            "mistakes": [asdict(each) for each in self.mistakes],
+        }
 
     def why_ended(self) -> str:
         """Return in words which members have made the job fail or lapse, and why; empty if none has."""
@@ -125,6 +133,7 @@ def job_view(file: LedgerFile, job: JobEntries, peer: PeerState) -> JobView:
     proposal_entry = next(entry for entry in job.entries if entry.id == job.id)
     # A member that has written any entry about the job must have its proposal.
     receivers = {me, *peer.received.get(job.id, ()), *(entry.author for entry in job.entries)}
+    folder = JobFolder.of(file.home, job.id).path
     return JobView(
         id=job.id,
         kind=proposal.kind,
@@ -148,7 +157,8 @@ def job_view(file: LedgerFile, job: JobEntries, peer: PeerState) -> JobView:
         check_failed=bool(local.failed_check),
         datasets=_datasets(job, status),
         causes=_causes(file, job, status),
-        warnings=tuple(map(str, serious_warnings(JobFolder.of(file.home, job.id).path))),
+        warnings=tuple(map(str, serious_warnings(folder))),
+        mistakes=tuple(read_mistakes(folder / RUN_FOLDER)),
     )
 
 

@@ -20,6 +20,7 @@ from p2pfl.learning.constants import float_buffers
 from p2pfl.learning.loading.members import is_personal
 from p2pfl.learning.loading.weights import some
 from p2pfl.learning.trainers.rounds import Trained as Update
+from p2pfl.node.disk.mistakes_file import Mistake, add_mistake
 from p2pfl.node.disk.warnings_file import add_warning, remove_warning
 from p2pfl.node.jobs.training.same_code import SameCode
 from p2pfl.node.jobs.training.same_values import SameValues
@@ -29,9 +30,11 @@ from p2pfl.node.jobs.training.setup import Peer
 from p2pfl.node.jobs.training.update_fault import update_fault
 from p2pfl.node.jobs.training.update_watch import UpdateWatch
 
-CLIPPED = (
+CLIPPED = Mistake(
+    "update-clipped",
     "in {round} this member's update was {factor:.3g} times as long as training.clip_norm = {limit:g}, and was scaled "
-    "down; {advice}"
+    "down",
+    "{advice}",
 )
 _CLIPPED_BY_MISTAKE = (
     "check the learning rate, the number of steps and the scale of the inputs, or agree on a larger one"
@@ -112,9 +115,10 @@ class ScriptChecks:
             self._was_clipped = True
             limit = self._charter.training.clip_norm
             advice = _CLIPPED_BY_MISTAKE if self._charter.privacy is None else _CLIPPED_FOR_NOISE
-            self._link.warn(
-                CLIPPED.format(round=round_text(round), factor=update.norm / limit, limit=limit, advice=advice)
-            )
+            clipped = CLIPPED.format(round=round_text(round), factor=update.norm / limit, limit=limit, advice=advice)
+            if self._charter.privacy is None:
+                add_mistake(self._peer.home.run_path, clipped)
+            self._link.warn(clipped.text)
         if (
             update.note and self._charter.training.loss_patience is None
         ):  # With that, the script prints all notes at its end.
