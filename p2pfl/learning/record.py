@@ -7,12 +7,22 @@ never changes it, so that shallow copies of a task do not affect each other.
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Protocol
 
 if TYPE_CHECKING:
     from torch import Tensor
 
 ATTRIBUTE = "_p2pfl"
+
+
+class ScriptConnection(Protocol):
+    """What a task needs of the connection to its script. The peer, in a higher layer, provides it."""
+
+    def wait(self) -> None:
+        """Return when a script is connected."""
+
+    def refuse(self, reason: str) -> None:
+        """End the script with this error."""
 
 
 @dataclass(frozen=True)
@@ -42,7 +52,7 @@ class Record:
     has_example_noise: bool = False
     takes_any_examples: bool = False
     wrapped: Any = None
-    link: Any = None
+    link: ScriptConnection | None = None
     own_shapes: frozenset[str] = frozenset()
     not_in_vector: frozenset[str] = frozenset()
     is_mapped: bool = False

@@ -144,11 +144,6 @@ class JoinedScript(Script):
         if link is not None:
             note(self, link=link)
 
-    @property
-    def _link(self) -> ScriptLink:
-        link: ScriptLink = record_of(self).link
-        return link
-
     def model(self) -> nn.Module:
         """Return the task's model, with the script's personal tensors where these have other shapes."""
         model: nn.Module = record_of(self).wrapped.model()
@@ -166,10 +161,12 @@ class JoinedScript(Script):
         return ScriptSteps(self, link_of(self), local_steps)
 
     def wait_for_script(self) -> None:
-        self._link.wait()
+        if (link := record_of(self).link) is not None:
+            link.wait()
 
     def refuse_script(self, reason: str) -> None:
-        self._link.refuse(reason)
+        if (link := record_of(self).link) is not None:
+            link.refuse(reason)
 
 
 def warn_script(task: Task, warning: str) -> None:
@@ -181,5 +178,5 @@ def warn_script(task: Task, warning: str) -> None:
 
 def link_of(task: Task) -> ScriptLink | None:
     """Return the link that `JoinedScript.accept_hello` has stored in a task; None for a task without a script."""
-    link: ScriptLink | None = record_of(task).link
-    return link
+    link = record_of(task).link
+    return link if isinstance(link, ScriptLink) else None
