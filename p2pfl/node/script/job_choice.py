@@ -1,4 +1,4 @@
-"""Finds the job for which `p2pfl run --config` starts a script."""
+"""Finds the job for which a script trains, if neither it nor `p2pfl run --config` names one."""
 
 from pathlib import Path
 
@@ -7,7 +7,10 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.text import quoted
 from p2pfl.gossip.consortium.status import State
 from p2pfl.node.consortium.client import Consortium, JobHandle
+from p2pfl.node.consortium.views import JobView
 from p2pfl.node.disk.charter_file import load_any_charter
+from p2pfl.node.disk.home import open_home
+from p2pfl.node.disk.run_owner import has_finished
 
 
 def waiting_job(folder: Path) -> str | None:
@@ -18,12 +21,11 @@ def waiting_job(folder: Path) -> str | None:
     """
     consortium = Consortium(folder)
     me = consortium.name
-    open_jobs = [view for view in consortium.views() if view.state.is_open and me in view.invited]
-    jobs = [view for view in open_jobs if _needs_script(consortium.job(view.id))]
+    jobs = _open_script_jobs(consortium)
     approved = [view.id for view in jobs if me in view.approved]
     if len(approved) > 1:
         ids = ", ".join(job[:8] for job in approved)
-        raise InvalidConfig(f"the jobs {ids} all need a script; choose one with --job")
+        raise InvalidConfig(f"the jobs {ids} all need a script; choose one with --job, or with job= in the script")
     if approved:
         return approved[0]
     if jobs:
@@ -33,8 +35,22 @@ def waiting_job(folder: Path) -> str | None:
         return None
     raise InvalidConfig(
         f"{folder}: no job waits for a script; propose one with p2pfl propose {quoted(folder)} --like TRIAL, "
-        "or name a finished one with --job to get its model"
+        "or name a finished one with --job or job= to get its model"
     )
+
+
+def job_to_join(folder: Path) -> str | None:
+    """Return `waiting_job` for a script that names only its folder. The charter's own training comes before any job."""
+    home = open_home(folder)
+    charter = load_any_charter(home.charter_path)
+    if isinstance(charter, Charter):
+        if is_for_scripts(charter) and not has_finished(home.run_path, charter):
+            return None
+        consortium = Consortium(folder)
+        jobs = _open_script_jobs(consortium) if consortium.peer.is_serving else []
+        if not any(consortium.name in view.approved for view in jobs):
+            return None
+    return waiting_job(folder)
 
 
 def job_to_try(folder: Path) -> str | None:
@@ -45,7 +61,7 @@ def job_to_try(folder: Path) -> str | None:
     """
     consortium = Consortium(folder)
     views = [view for view in consortium.views() if consortium.name in view.invited]
-    jobs = [view.id for view in views if view.state.is_open and _needs_script(consortium.job(view.id))]
+    jobs = [view.id for view in _open_script_jobs(consortium)]
     if len(jobs) > 1:
         raise InvalidConfig(f"the jobs {', '.join(job[:8] for job in jobs)} all need a script; choose one with --job")
     if jobs:
@@ -59,6 +75,11 @@ def job_to_try(folder: Path) -> str | None:
         f"{folder}: --alone needs a job's settings; wait for a proposal, or make one with p2pfl propose "
         f"{quoted(folder)} --like TRIAL"
     )
+
+
+def _open_script_jobs(consortium: Consortium) -> list[JobView]:
+    views = [view for view in consortium.views() if view.state.is_open and consortium.name in view.invited]
+    return [view for view in views if _needs_script(consortium.job(view.id))]
 
 
 def _needs_script(job: JobHandle) -> bool:

@@ -8,6 +8,7 @@ from pathlib import Path
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.node.script import peer_link
 from p2pfl.node.script.alone.link import open_alone_link
+from p2pfl.node.script.job_choice import job_to_join
 from p2pfl.node.script.remote.command import run_command, via
 from p2pfl.node.script.remote.link import RemoteLink
 from p2pfl.node.script.role import ALONE
@@ -43,4 +44,4 @@ def open_link(folder: Path, job: str | None) -> AbstractContextManager[peer_link
         return open_alone_link(Path(os.environ[ALONE]))
     if command := via():
         return closing(RemoteLink(partial(run_command, command), job))
-    return peer_link.open_link(folder, job)
+    return peer_link.open_link(folder, job_to_join(folder) if job is None else job)
