@@ -16,6 +16,7 @@ from p2pfl.core.text import counted, quoted
 if TYPE_CHECKING:
     from p2pfl.demo.trial.results import Result
     from p2pfl.demo.trial.settings import TrialSettings
+    from p2pfl.node.script.runner import Script
 
 run_app = typer.Typer()
 
@@ -29,11 +30,14 @@ _OF_TRIALS = ("peers", "sites", "topology", "suite", "alpha", "weighted", "share
 @run_app.command(epilog="Next: p2pfl propose FOLDER --like TRIAL; at a real member, p2pfl export.")
 def run(
     context: typer.Context,
-    script: Annotated[Path, typer.Argument(metavar="SCRIPT", help="A Python file that calls p2pfl.join.")],
+    target: Annotated[str, typer.Argument(metavar="SCRIPT", help="A Python file that calls p2pfl.join.")],
     arguments: Annotated[
         list[str] | None, typer.Argument(metavar="[-- ARGUMENTS]", help="The script's own arguments.")
     ] = None,
     *,
+    module: Annotated[
+        bool, typer.Option("--module", "-m", help="SCRIPT is a module, as in python -m package.train.")
+    ] = False,
     peers: Annotated[
         int | None,
         typer.Option(min=3, max=MAX_PEERS, help="The number of peers on this machine. Default: 4, or a file's nodes."),
@@ -87,10 +91,7 @@ def run(
     A trial starts real peers with secure aggregation, and compares local-only, federated and centralized training. The
     script trains on p2pfl.partition(dataset), inside p2pfl.join(model=model, evaluate=test).
     """
-    if not script.is_file():
-        raise InvalidConfig(f"{script}: there is no such file; name your training script, as in p2pfl run train.py")
-    if script.suffix not in (".py", ""):
-        raise InvalidConfig(f"{script}: is no Python script; name a .py file, and export a notebook as one first")
+    script = _module_named(target) if module else _file_named(target)
     if config is not None:
         refuse_options(context, _OF_TRIALS, "applies only to a trial, and with --config the job has the settings")
         if alone:
@@ -124,6 +125,23 @@ def run(
     _run_trial(settings, folder, debug=bool(context.obj))
 
 
+def _file_named(name: str) -> Path:
+    script = Path(name)
+    if not script.is_file():
+        raise InvalidConfig(
+            f"{script}: there is no such file; name your training script, as in p2pfl run train.py, or a module with -m"
+        )
+    if script.suffix not in (".py", ""):
+        raise InvalidConfig(f"{script}: is no Python script; name a .py file, and export a notebook as one first")
+    return script
+
+
+def _module_named(name: str) -> str:
+    if "/" in name or name.endswith(".py") or not all(name.split(".")):
+        raise InvalidConfig(f"-m {name}: is no module's name; write it as in -m package.train, or leave -m out")
+    return name
+
+
 def _site_names(context: typer.Context, sites: str) -> tuple[str, ...]:
     refuse_options(context, ("peers", "alpha"), "applies only to partitions, and with --sites each has its own data")
     names = tuple(name.strip() for name in sites.split(",") if name.strip())
@@ -135,7 +153,7 @@ def _site_names(context: typer.Context, sites: str) -> tuple[str, ...]:
     return names
 
 
-def _environment_of_member(script: Path, config: Path, job: str | None) -> dict[str, str]:
+def _environment_of_member(script: "Script", config: Path, job: str | None) -> dict[str, str]:
     from p2pfl.commands.job_common import arrived_job
     from p2pfl.node.consortium.client import Consortium
     from p2pfl.node.script.job_choice import waiting_job
@@ -149,7 +167,7 @@ def _environment_of_member(script: Path, config: Path, job: str | None) -> dict[
 
 
 def _environment_alone(
-    script: Path, config: Path, job: str | None, rounds: int | None, wanted: Path | None
+    script: "Script", config: Path, job: str | None, rounds: int | None, wanted: Path | None
 ) -> dict[str, str]:
     from p2pfl.commands.job_common import arrived_job
     from p2pfl.node.consortium.client import Consortium
@@ -167,7 +185,7 @@ def _environment_alone(
     return {FOLDER: str(config.absolute()), JOB: job_id or ""} | plan.save(folder)
 
 
-def _become_script(script: Path, arguments: Sequence[str], environment: dict[str, str]) -> None:
+def _become_script(script: "Script", arguments: Sequence[str], environment: dict[str, str]) -> None:
     """Replace this process by the script, which so gets the terminal and all signals."""
     from p2pfl.node.script.runner import command_for
 

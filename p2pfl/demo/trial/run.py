@@ -144,7 +144,7 @@ class Trial:
 
     def _write_job(self, baselines: Sequence[Record], constant: list[str] | None) -> None:
         """Write the job's file for `p2pfl propose --like`."""
-        job: dict[str, Any] = {"name": self._settings.script.name, "task": "script", "start": START_FILE}
+        job: dict[str, Any] = {"name": Path(self._settings.script).name, "task": "script", "start": START_FILE}
         if constant is not None:
             job["constant"] = constant
         if self._settings.weighted:

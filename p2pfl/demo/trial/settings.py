@@ -3,7 +3,6 @@
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from pathlib import Path
 from typing import Any
 
 from p2pfl.core.base_charter import check_name
@@ -14,6 +13,7 @@ from p2pfl.gossip.overlay.topology import overlay
 from p2pfl.node.charter.chosen_topology import are_numbered, for_members, nodes_of
 from p2pfl.node.charter.noise_terms import Epsilon, with_script_noise
 from p2pfl.node.jobs.training.job_file import SECTIONS
+from p2pfl.node.script.runner import Script
 
 SITE = "{site}"
 """In the script's arguments, this stands for the name of each copy's site."""
@@ -29,7 +29,7 @@ class TrialSettings:
         InvalidConfig: an option cannot be used.
     """
 
-    script: Path
+    script: Script
     terms: Mapping[str, Any]
     arguments: Sequence[str] = field(default=(), repr=False)
     peers: int = 4

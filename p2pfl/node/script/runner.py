@@ -1,4 +1,4 @@
-"""Runs a user's script for `p2pfl run`, as `python SCRIPT` would, in an interpreter of its own."""
+"""Runs a user's script for `p2pfl run`, as `python SCRIPT` or `python -m MODULE` would, in an interpreter of its own."""
 
 import os
 import runpy
@@ -9,18 +9,22 @@ import time
 import traceback
 from collections.abc import Sequence
 from functools import partial
+from importlib.util import find_spec
 from pathlib import Path
 from types import TracebackType
 
-from p2pfl.core.errors import P2pflError
+from p2pfl.core.errors import InvalidConfig, P2pflError
 from p2pfl.node.script.role import Role, own_role
 
+Script = Path | str
+"""A file, or the name of a module."""
 _WATCH_SECONDS = 0.5
 
 
-def command_for(script: Path, arguments: Sequence[str]) -> list[str]:
+def command_for(script: Script, arguments: Sequence[str]) -> list[str]:
     """Return the command that runs a script. With -P, no file of the working folder takes the place of a module."""
-    return [sys.executable, "-P", "-m", "p2pfl.node.script.runner", str(script.absolute()), *arguments]
+    target = str(script.absolute()) if isinstance(script, Path) else script
+    return [sys.executable, "-P", "-m", "p2pfl.node.script.runner", target, *arguments]
 
 
 def _main() -> None:
@@ -34,9 +38,26 @@ def _main() -> None:
         # With unequal seeds, `random_split` would put one copy's test examples into another's training data.
         seed_generators(role.seed)
         sys.meta_path.insert(0, SeedsTorch(role.seed, hides_draws=role.is_private))
-    sys.path.insert(0, str(Path(script).resolve().parent))
-    sys.excepthook = partial(_report, script, role)
-    runpy.run_path(script, run_name="__main__")
+    sys.excepthook = partial(_report, role)
+    if Path(script).is_absolute():
+        sys.path.insert(0, str(Path(script).resolve().parent))
+        runpy.run_path(script, run_name="__main__")
+    else:
+        sys.path.insert(0, str(Path.cwd()))
+        _verify_exists(script)
+        runpy.run_module(script, run_name="__main__", alter_sys=True)
+
+
+def _verify_exists(module: str) -> None:
+    """Refuse a missing module in one line. This imports its packages, so only the script's process can do it."""
+    try:
+        spec = find_spec(module)
+    except ModuleNotFoundError as error:
+        if not f"{module}.".startswith(f"{error.name}."):  # One of its packages imports something that is missing.
+            raise
+        spec = None
+    if spec is None:
+        raise InvalidConfig(f"-m {module}: there is no such module; start p2pfl run where python -m {module} works")
 
 
 def _end_with(launcher: int) -> None:
@@ -46,11 +67,10 @@ def _end_with(launcher: int) -> None:
     os.killpg(os.getpid(), signal.SIGKILL)
 
 
-def _report(
-    script: str, role: Role | None, kind: type[BaseException], error: BaseException, frames: TracebackType | None
-) -> None:
+def _report(role: Role | None, kind: type[BaseException], error: BaseException, frames: TracebackType | None) -> None:
     """Print an error of p2pfl as one line, and any other with the traceback from the script's first frame on."""
-    while frames is not None and frames.tb_frame.f_code.co_filename != script:
+    launching = (__file__, runpy.run_path.__code__.co_filename)
+    while frames is not None and frames.tb_frame.f_code.co_filename in launching:
         frames = frames.tb_next
     if isinstance(error, P2pflError):
         sys.stderr.write(f"error: {error}\n")
