@@ -38,6 +38,14 @@ class Split(NamedTuple):
     examples: int
     alpha: float | None
     digest: str
+    in_blocks: bool = False
+
+    @property
+    def method(self) -> str:
+        """How the parts were made, in words."""
+        if self.in_blocks:
+            return "as consecutive blocks"
+        return "at random (IID), for lack of labels" if self.alpha is None else f"by label, alpha {self.alpha:g}"
 
 
 @dataclass
@@ -46,6 +54,8 @@ class Record:
 
     gates: set[Gate] = field(default_factory=set)
     splits: list[Split] = field(default_factory=list)
+    is_sequence: dict[int, bool] = field(default_factory=dict)
+    """For each partitioned length, whether its only dataset was a one-dimensional array, whose order is lost."""
     examples: int | None = None
     curve: Curve = field(default_factory=dict)
     rounds: int = 0
@@ -146,7 +156,9 @@ class Copy:
             case "counted":
                 record.examples = event["examples"]
             case "partitioned":
-                record.splits.append(Split(event["count"], event["alpha"], event["digest"]))
+                record.splits.append(Split(event["count"], event["alpha"], event["digest"], "in_blocks" in event))
+            case "scrambled":
+                record.is_sequence[event["count"]] = event["is_sequence"]
             case "evaluated":
                 record.curve[event["rounds"]] = event["metrics"]
                 record.best_round = event["best_round"]

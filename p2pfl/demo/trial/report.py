@@ -2,6 +2,7 @@
 
 import json
 import math
+from dataclasses import asdict
 from pathlib import Path
 
 from matplotlib import colormaps
@@ -52,6 +53,7 @@ def write_report(folder: Path, result: Result) -> None:
         "graph": None if result.gossip is None else result.gossip.to_json(),
         "notes": result.notes,
         "warnings": result.warnings,
+        "mistakes": [asdict(each) for each in result.mistakes],
     }
     write_atomic(folder / RESULT_FILE, json.dumps(values, indent=1, allow_nan=False).encode())
     if result.metrics or result.gossip:

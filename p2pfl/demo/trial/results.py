@@ -11,6 +11,7 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.terms import TrainingTerms
 from p2pfl.demo.trial.copies import Record
 from p2pfl.demo.trial.gossip import Gossip
+from p2pfl.node.disk.mistakes_file import Mistake
 from p2pfl.node.jobs.training.improvement import LEAST_GAIN
 from p2pfl.node.script.comparison import Comparison, Curve, is_best_when_low, local_only, monitor_doubts
 from p2pfl.node.script.federated_metrics import own_metrics_in
@@ -20,6 +21,12 @@ CLIP_MARGIN = 2
 NO_METRICS = (
     "no comparison: the script gives no metrics; give p2pfl.join or the callback evaluate=, a function of the model "
     'that returns a dict such as {"accuracy": 0.9}'
+)
+SCRAMBLED = Mistake(
+    "sequence-scrambled",
+    "each peer got single values, drawn at random from a one-dimensional array of {count}, so their order is lost",
+    "for text or a time series, pass shuffle=False to cut consecutive blocks; for independent examples, shuffle=True",
+    caller="p2pfl.partition",
 )
 _TIMING = re.compile(r"time|second")
 """Such as `eval_runtime` of Hugging Face's trainer, which differs on equal data."""
@@ -37,6 +44,7 @@ class Result(Comparison):
         sites: with `--sites`, each site's own metrics.
         shared: in the row `federated`, the metrics over the examples of all peers; None if they share none.
         best_round: after how many rounds the global model was best by `training.monitor`.
+        mistakes: the records behind those `warnings` that are about the script.
     """
 
     largest_update: float
@@ -47,6 +55,7 @@ class Result(Comparison):
     sites: Mapping[str, Comparison] = field(default_factory=dict)
     shared: Comparison | None = None
     best_round: int | None = None
+    mistakes: Sequence[Mistake] = ()
 
     @property
     def clip_norm(self) -> float | None:
@@ -137,6 +146,12 @@ def clip_doubt(charter: Charter, federated: Sequence[Record], curve: Curve) -> s
     if first is None or last is None:
         return 'evaluate= gave no "loss"'
     return "" if 0 <= last <= first / 2 < math.inf and first > 0 else "the loss has not halved"
+
+
+def mistakes_of(record: Record) -> list[Mistake]:
+    """Return the mistakes of a copy that has ended. Only then is it known that an array has remained alone."""
+    scrambled = [SCRAMBLED.format(count=count) for count, is_sequence in record.is_sequence.items() if is_sequence]
+    return [*scrambled[:1], *record.mistakes]
 
 
 def each_once(of_peers: Mapping[str, Sequence[str]]) -> list[str]:

@@ -41,6 +41,7 @@ from p2pfl.demo.trial.results import (
     length_notes,
     mean_curve,
     mean_of,
+    mistakes_of,
     site_doubts,
     site_rows,
     start_warnings,
@@ -183,8 +184,7 @@ class Trial:
         self._wait_until(lambda: bool(record.curve and (record.splits or record.rounds)))
         if record.splits:
             split = max(record.splits, key=lambda each: each.examples)
-            how = "at random (IID), for lack of labels" if split.alpha is None else f"by label, alpha {split.alpha:g}"
-            self._tell(f"{split.examples} examples in {self._settings.peers} parts, {how}")
+            self._tell(f"{split.examples} examples in {self._settings.peers} parts, {split.method}")
         if reasons := why_no_comparison(record):
             # A buffer counts as constant only if it has lasted through all rounds.
             self._wait_until(lambda: centralized.has_ended or not record.unchanged)
@@ -367,7 +367,7 @@ class Trial:
         of_peers = {
             name: [
                 each
-                for each in (*result_warnings(run), *(mistake.line for mistake in copy.record.mistakes))
+                for each in (*result_warnings(run), *(mistake.line for mistake in mistakes_of(copy.record)))
                 if each not in attendance.replaced
             ]
             for (name, run), copy in zip(runs.items(), federated, strict=True)
@@ -379,6 +379,7 @@ class Trial:
             warnings=[*warnings, *attendance.warnings, *each_once(of_peers)],
             clip_doubt=clip_doubt(charter, records, curves["federated"]),
             gossip=gossip,
+            mistakes=list(dict.fromkeys(mistake for record in records for mistake in mistakes_of(record))),
             sites={
                 site: site_rows(self._records("local-only")[index], runs[site], charter.training)
                 for index, site in enumerate(self._settings.sites)

@@ -3,6 +3,7 @@
 import sys
 from collections.abc import Mapping, Sized
 from importlib import import_module
+from numbers import Real
 from typing import Any
 
 import numpy as np
@@ -14,6 +15,10 @@ from p2pfl.node.script.arrays.leaves import is_instance
 MAX_CLASSES = 50_000
 _TORCH = "torch.utils.data"
 _LABEL_COLUMNS = ("label", "labels")
+_LABEL_ATTRIBUTES = ("targets", "labels", "_labels")
+_WRAPPED_ATTRIBUTES = ("samples", "_samples", "reader", "dataset")
+"""As in torchvision and timm."""
+_FIRST_VALUES = 256
 
 
 def length_of(dataset: Any) -> int | None:
@@ -30,21 +35,32 @@ def length_of(dataset: Any) -> int | None:
     return len(dataset) if isinstance(dataset, Sized) and hasattr(dataset, "__getitem__") else None
 
 
-def select(dataset: Any, indices: list[int]) -> Any:
+def select(dataset: Any, indices: list[int] | range) -> Any:
     """Return these examples, in the dataset's own type where that is possible."""
     if _is_tuple_of_columns(dataset):
         return tuple(select(column, indices) for column in dataset)
+    # A slice copies nothing: a corpus may be a mapped file, which the script partitions for each batch.
+    rows = slice(indices.start, indices.stop) if isinstance(indices, range) else np.asarray(indices)
     if _is_sparse(dataset):
-        return dataset.tocsr()[indices]
+        return dataset.tocsr()[rows]
     if _is_hugging_face(dataset):
         return dataset.select(indices)
     if hasattr(dataset, "iloc"):
-        return dataset.iloc[indices]
-    if _is_array(dataset):
-        return dataset[np.asarray(indices)]
+        return dataset.iloc[rows]
+    if _is_array(dataset) or type(dataset) is str:
+        return dataset[rows]
     if isinstance(dataset, list | tuple | range) or _TORCH not in sys.modules:
         return [dataset[index] for index in indices]
-    return import_module("p2pfl.node.script.trial.torch_part").part_of(dataset, indices)
+    return import_module("p2pfl.node.script.trial.torch_part").part_of(dataset, list(indices))
+
+
+def beginning_of_sequence(dataset: Any) -> str | None:
+    """Return the first values of a one-dimensional array or list of numbers, which tell it from others; else None."""
+    if not isinstance(dataset, list) and not (_is_array(dataset) and dataset.ndim == 1):
+        return None
+    first = select(dataset, range(min(len(dataset), _FIRST_VALUES)))
+    values = first.tolist() if hasattr(first, "tolist") else first
+    return repr(values) if all(isinstance(each, Real) for each in values) else None
 
 
 def classes_of(dataset: Any, labels: Any, count: int) -> NDArray[np.int64] | None:
@@ -87,7 +103,19 @@ def _own_labels(dataset: Any) -> Any:
         return _column(dataset, names[0])
     if isinstance(dataset, list) and all(isinstance(each, tuple) and len(each) == 2 for each in dataset):
         return [label for _, label in dataset]
-    return getattr(dataset, "targets", getattr(dataset, "labels", None))
+    return _labels_in_attributes(dataset)
+
+
+def _labels_in_attributes(dataset: Any) -> Any:
+    for name in _LABEL_ATTRIBUTES:
+        if (labels := getattr(dataset, name, None)) is not None:
+            return labels
+    for name in _WRAPPED_ATTRIBUTES:
+        inner = getattr(dataset, "__dict__", {}).get(name)  # A property might load the examples.
+        is_wrapped = inner is not None and inner is not dataset and length_of(inner) == length_of(dataset)
+        if is_wrapped and (labels := _own_labels(inner)) is not None:
+            return labels
+    return None
 
 
 def _labels_among(columns: tuple[Any, ...], count: int) -> NDArray[Any] | None:
