@@ -61,6 +61,7 @@ class Record:
     rounds: int = 0
     steps: int = 0
     largest_update: float = 0.0
+    has_changed_model: bool = False
     checksums: dict[str, int] = field(default_factory=dict)
     """Of each tensor that the script gave `p2pfl.join`. Only the first copy and one federated copy report them."""
     drawn_steps: set[int | None] = field(default_factory=set)
@@ -169,7 +170,7 @@ class Copy:
                 record.withheld = event["withheld"]
             case "trained":
                 record.rounds = event["rounds"]
-                record.steps = event["steps"]
+                record.steps = event["steps"] or record.steps + (event["drawn"] or 0)  # Only torch's are counted.
                 record.drawn_steps.add(event["drawn"])
                 record.longest_seconds = max(record.longest_seconds, event["seconds"])
                 if math.isfinite(event["norm"]):
@@ -178,6 +179,8 @@ class Copy:
                 mistake = Mistake(**event["mistake"])
                 if mistake.kind == OF_PEER or has_room(record.mistakes, mistake):
                     record.mistakes.append(mistake)
+            case "changed":
+                record.has_changed_model = True
             case "drew":
                 record.round_length = event["length"]
             case "watched":

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from p2pfl.core.charter import Charter
-from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.errors import InvalidConfig, RoundFailed
 from p2pfl.core.terms import TrainingTerms
 from p2pfl.demo.trial.copies import Record
 from p2pfl.demo.trial.gossip import Gossip
@@ -18,6 +18,8 @@ from p2pfl.node.script.federated_metrics import own_metrics_in
 
 CLIP_MARGIN = 2
 """The suggested `clip_norm` over the largest update of the trial. A guess."""
+_FAIR_SHARE = 0.9
+"""With this share of all peers' steps, centralized still counts as a fair baseline. A guess."""
 NO_METRICS = (
     "no comparison: the script gives no metrics; give p2pfl.join or the callback evaluate=, a function of the model "
     'that returns a dict such as {"accuracy": 0.9}'
@@ -201,10 +203,10 @@ def doubts(centralized: Record, local: Sequence[Record], *, is_private: bool = F
                 "p2pfl.partition, with a fixed seed"
             )
             break
-    if not is_private and 0 < centralized.steps <= max(record.steps for record in local):
+    if not is_private and (steps := missing_steps(centralized, local)):
         reasons.append(
-            f"centralized made {centralized.steps} steps, and the peers {sum(record.steps for record in local)} "
-            "together, so with equal batches it saw fewer examples; train by epochs, or with federation.batches"
+            f"centralized made only {steps} that the peers made together, so with equal batches it saw fewer examples; "
+            "for a fair baseline, train by epochs, or let only federation.batches limit the steps"
         )
     whole = {split.examples for split in centralized.splits}
     if any(split.examples not in whole for record in local for split in record.splits):
@@ -213,6 +215,25 @@ def doubts(centralized: Record, local: Sequence[Record], *, is_private: bool = F
             "examples than centralized; call it once, on all training data"
         )
     return reasons
+
+
+def missing_steps(centralized: Record, local: Sequence[Record]) -> str:
+    """Return a text such as `32 of 90 steps` if centralized has made clearly fewer than all peers; else nothing."""
+    together = sum(record.steps for record in local)
+    partial_batches = (len(local) - 1) * centralized.rounds  # Each peer's epoch may end with one.
+    is_like_one_peer = any(centralized.steps <= record.steps for record in local)
+    if centralized.steps and (is_like_one_peer or centralized.steps + partial_batches < _FAIR_SHARE * together):
+        return f"{centralized.steps} of {together} steps"
+    return ""
+
+
+def verify_trained(federated: Sequence[Record]) -> None:
+    """Raise `RoundFailed` if no peer has changed its model in any round."""
+    if not any(record.has_changed_model for record in federated):
+        raise RoundFailed(
+            "no peer's model has changed in any round, so nothing was federated; check that the learning rate is above "
+            "0, and join the very model that is trained: if a trainer makes a copy, join that in its callback"
+        )
 
 
 def weighting_notes(federated: Sequence[Record]) -> list[str]:

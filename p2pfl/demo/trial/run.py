@@ -41,11 +41,13 @@ from p2pfl.demo.trial.results import (
     length_notes,
     mean_curve,
     mean_of,
+    missing_steps,
     mistakes_of,
     site_doubts,
     site_rows,
     start_warnings,
     verify_same_data,
+    verify_trained,
     weighting_notes,
     why_no_comparison,
 )
@@ -126,6 +128,7 @@ class Trial:
             has_cost = self._is_private and any(first.record.curve.values())
             without_noise = self._run_without_noise(baselines, constant) if has_cost else []
             self._run_federation(federation)
+        verify_trained(self._records("federated"))
         warnings += start_warnings(first.record, self._records("federated")[1], first.role.name)
         shutil.copy(self._result_run(federation) / MODEL_FILE, self._folder / MODEL_FILE)
         add_constants(self._folder / INITIAL_FILE, self._folder / MODEL_FILE)
@@ -374,6 +377,7 @@ class Trial:
         }
         return Result(
             curves=curves,
+            remarks=self._remarks(),
             largest_update=max(record.largest_update for record in records),
             notes=notes,
             warnings=[*warnings, *attendance.warnings, *each_once(of_peers)],
@@ -385,6 +389,13 @@ class Trial:
                 for index, site in enumerate(self._settings.sites)
             },
         )
+
+    def _remarks(self) -> dict[str, str]:
+        centralized = self._records("centralized")
+        if not centralized or self._is_private:  # Under DP-SGD it has larger batches instead of more steps.
+            return {}
+        steps = missing_steps(centralized[0], self._records("local-only"))
+        return {"centralized": f"only {steps}"} if steps else {}
 
     def _with_privacy(self, result: Result, without_noise: Sequence[Record]) -> Result:
         """Add the rows of the federation without noise, if there was one, and the notes on DP-SGD."""

@@ -37,11 +37,13 @@ class Comparison:
         curves: by row.
         kept: by row, the metrics of the model that `training.monitor` has chosen in place of the last one.
         means: the metrics that are means of the sites' figures, and so may differ from the pooled ones.
+        remarks: by row, what the table says after its figures.
     """
 
     curves: Mapping[str, Curve]
     kept: Mapping[str, Mapping[str, float]] = field(default_factory=dict, kw_only=True)
     means: Sequence[str] = field(default=(), kw_only=True)
+    remarks: Mapping[str, str] = field(default_factory=dict, kw_only=True)
 
     @property
     def metrics(self) -> list[str]:
@@ -113,9 +115,11 @@ def table_of(parts: Mapping[str, Comparison]) -> list[str]:
     if not metrics:
         return []
     corner = "kept (best)" if any(part.kept for part in parts.values()) else "last (best)"
-    rows = [["", corner, *map(printable, metrics)]]
+    rows = [["", corner, *map(printable, metrics), ""]]
     for name, part in parts.items():
-        rows += [[name, row, *(part.cell(row, metric) for metric in metrics)] for row in part.curves]
+        for row in part.curves:
+            cells = [part.cell(row, metric) for metric in metrics]
+            rows.append([name, row, *cells, part.remarks.get(row, "")])
     return _aligned(rows if any(parts) else [row[1:] for row in rows])
 
 

@@ -26,6 +26,7 @@ from p2pfl.node.jobs.training.script.messages import (
 )
 from p2pfl.node.script.frameworks import has_several_ranks, is_torch_model
 from p2pfl.node.script.matching import is_personal
+from p2pfl.node.script.mistakes.unchanged import is_unchanged
 from p2pfl.node.script.peer_link import Link, Load, Terms, open_link, read_terms
 from p2pfl.node.script.role import Role
 from p2pfl.node.script.saving import save_model
@@ -94,7 +95,8 @@ class TrialLink:
         self._inner = inner
         terms = inner.terms()
         personal = [name for name in terms.shapes if is_personal(terms.charter, name)]
-        self._outside_norm = {*tied, *personal, *running_statistics(terms.buffers)}
+        self._statistics = set(running_statistics(terms.buffers))
+        self._outside_norm = {*tied, *personal, *self._statistics}
         self._request: Request | None = None
         self._requested_at = 0.0
         self._is_sketched = terms.charter.averaging.topology != "groups" and role.mode != "centralized"
@@ -140,6 +142,8 @@ class TrialLink:
         if self._buffers.unchanged:
             self._buffers.see(answer.tensors)
             self._role.tell("watched", unchanged=self._buffers.unchanged)
+        if not is_unchanged(request.tensors, answer.tensors, self._statistics):
+            self._role.tell("changed")
         rounds = request.round + 1
         self._role.tell("trained", rounds=rounds, steps=self._steps, drawn=answer.steps, norm=norm, seconds=seconds)
         if self._role.mode == "federated":
