@@ -15,12 +15,27 @@ from p2pfl.core.errors import InvalidConfig
 
 Arrays = Mapping[str, NDArray[Any]]
 """A model's arrays by key, in the order of its `state_dict` or its `get_weights`."""
+PARTITION_ID = "partition-id"
 
 
 def is_client_app(value: object) -> bool:
     """Return whether a value is a `ClientApp` of Flower."""
     module = sys.modules.get("flwr.clientapp.client_app")  # If it is not imported, no app can exist.
     return isinstance(value, getattr(module, "ClientApp", ()))
+
+
+class _NodeConfig(dict[str, Any]):
+    """Notes whether the app asks for its partition."""
+
+    is_partition_read = False
+
+    def __getitem__(self, key: str) -> Any:
+        self.is_partition_read |= key == PARTITION_ID
+        return super().__getitem__(key)
+
+    def get(self, key: str, default: Any = None) -> Any:
+        self.is_partition_read |= key == PARTITION_ID
+        return super().get(key, default)
 
 
 class FlowerApp:
@@ -41,8 +56,9 @@ class FlowerApp:
             )
         self._app = app
         self._flwr = flwr = import_module("flwr.app")
+        self.node_config = _NodeConfig(_flat(node_config))
         self._context = flwr.Context(
-            run_id=1, node_id=1, node_config=_flat(node_config), state=flwr.RecordDict(), run_config=_flat(run_config)
+            run_id=1, node_id=1, node_config=self.node_config, state=flwr.RecordDict(), run_config=_flat(run_config)
         )
         self._server_round = 0
         """The round that was last trained, counted from 1 as in Flower. An evaluation is sent with this number too."""

@@ -9,7 +9,7 @@ from collections import deque
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -56,6 +56,8 @@ class Record:
     splits: list[Split] = field(default_factory=list)
     is_sequence: dict[int, bool] = field(default_factory=dict)
     """For each partitioned length, whether its only dataset was a one-dimensional array, whose order is lost."""
+    partition_id_by: Literal["trial", "script"] | None = None
+    """Who has set the `partition-id` that a Flower app has read."""
     examples: int | None = None
     curve: Curve = field(default_factory=dict)
     rounds: int = 0
@@ -181,6 +183,8 @@ class Copy:
                     record.mistakes.append(mistake)
             case "changed":
                 record.has_changed_model = True
+            case "app_partitioned":
+                record.partition_id_by = event["by"]
             case "drew":
                 record.round_length = event["length"]
             case "watched":

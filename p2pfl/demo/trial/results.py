@@ -168,9 +168,14 @@ def each_once(of_peers: Mapping[str, Sequence[str]]) -> list[str]:
 def why_no_comparison(centralized: Record) -> list[str]:
     """Return what the script lacks for baselines, after its first round."""
     reasons = []
-    if not centralized.splits:
+    if not centralized.splits and centralized.partition_id_by == "script":
         reasons.append(
-            "no comparison: the script never calls p2pfl.partition, so every peer trains on all data, whatever "
+            "no comparison: node_config gives all peers the same partition-id, and so the same data; leave out "
+            "partition-id and num-partitions, which the trial then sets for each peer"
+        )
+    elif not centralized.splits and centralized.partition_id_by is None:
+        reasons.append(
+            "no comparison: the script never calls p2pfl.partition, so all peers train on the same data, whatever "
             "--alpha is; train on p2pfl.partition(dataset)"
         )
     if not any(centralized.curve.values()):
@@ -193,6 +198,7 @@ def doubts(centralized: Record, local: Sequence[Record], *, is_private: bool = F
     reasons = []
     # With its own statistics, each baseline scales even the same test data in its own way.
     initial = {} if centralized.statistics else centralized.curve[0]
+    splitter = "p2pfl.partition" if centralized.splits else "the app takes its partition"
     for name, value in initial.items():
         values = [record.curve[0].get(name, value) for record in local]
         others = [each for each in values if not math.isclose(each, value, rel_tol=1e-4, abs_tol=1e-7)]
@@ -200,7 +206,7 @@ def doubts(centralized: Record, local: Sequence[Record], *, is_private: bool = F
             reasons.append(
                 f"the rows are not comparable: the same initial model has {name} {value:.5g} in one copy and "
                 f"{others[0]:.5g} in another, so they evaluate on different data; split off the test data before "
-                "p2pfl.partition, with a fixed seed"
+                f"{splitter}, with a fixed seed"
             )
             break
     if not is_private and (steps := missing_steps(centralized, local)):

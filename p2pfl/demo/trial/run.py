@@ -188,6 +188,10 @@ class Trial:
         if record.splits:
             split = max(record.splits, key=lambda each: each.examples)
             self._tell(f"{split.examples} examples in {self._settings.peers} parts, {split.method}")
+        elif record.partition_id_by == "trial":
+            self._tell(
+                f"the app splits its data into {self._settings.peers} parts by partition-id, whatever --alpha is"
+            )
         if reasons := why_no_comparison(record):
             # A buffer counts as constant only if it has lasted through all rounds.
             self._wait_until(lambda: centralized.has_ended or not record.unchanged)

@@ -5,10 +5,11 @@ from pathlib import Path
 from types import MappingProxyType
 from typing import Any
 
-from p2pfl.learning.flower_app import Arrays, FlowerApp
+from p2pfl.learning.flower_app import PARTITION_ID, Arrays, FlowerApp
 from p2pfl.learning.raw_tensor import RawTensor
 from p2pfl.node.script.frameworks import weights_of
 from p2pfl.node.script.joined import join
+from p2pfl.node.script.role import Role, own_role
 
 _EMPTY: Mapping[str, Any] = MappingProxyType({})
 
@@ -34,7 +35,8 @@ def join_flower(
         app: a `ClientApp` with `@app.train()`, and perhaps `@app.evaluate()`.
         model: the model that the app trains, in any form that `p2pfl.join` takes. It gives the arrays their keys.
         run_config: the app's `context.run_config`.
-        node_config: its `context.node_config`.
+        node_config: its `context.node_config`. Unless it sets them, `partition-id` and `num-partitions` are each
+            copy's own in a trial. Elsewhere they are 0 and 1, so that a member trains on all its data.
         train_config: what the record `config` has for training, beside `server-round`.
         evaluate_config: the same for evaluating.
         options: `examples`, `job`, `same` and `compare_code`, as for `p2pfl.join`.
@@ -43,7 +45,8 @@ def join_flower(
         InvalidConfig: the folder, the charter, the model or the app's reply does not fit.
         RoundFailed: the peer has ended before the last round.
     """
-    flower = FlowerApp(app, run_config, node_config)
+    role = own_role()
+    flower = FlowerApp(app, run_config, {**_partition_of(role), **node_config})
 
     def evaluate(average: Any) -> dict[str, float]:
         return flower.evaluate(_arrays_of(average), evaluate_config)
@@ -51,10 +54,18 @@ def join_flower(
     with join(folder, model, keep=[flower], evaluate=evaluate, **options) as federation:
         for round in federation:
             trained, loss = flower.train(_arrays_of(federation.model), round, train_config)
+            if role is not None and flower.node_config.is_partition_read:
+                role.tell("app_partitioned", by="script" if PARTITION_ID in node_config else "trial")
             federation.model = _with_arrays(federation.model, trained)
             if loss is not None:
                 federation.report(loss)
     return federation.model
+
+
+def _partition_of(role: Role | None) -> dict[str, int]:
+    if role is None or role.site or role.mode == "centralized":
+        return {PARTITION_ID: 0, "num-partitions": 1}
+    return {PARTITION_ID: role.index, "num-partitions": role.peers}
 
 
 def _arrays_of(model: Any) -> Arrays:
