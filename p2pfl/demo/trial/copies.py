@@ -9,6 +9,7 @@ from collections import deque
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Any, Literal, NamedTuple
 
 import numpy as np
@@ -82,6 +83,8 @@ class Record:
     shareable: dict[str, Any] = field(default_factory=dict)
     withheld: str = ""
     """The first copy's `[shared.statistics]` and `[shared.metrics]`, and why it could not share the latter."""
+    written: set[Path] = field(default_factory=set)
+    """The files and folders that its Python code has written, relative to the working folder."""
     mistakes: list[Mistake] = field(default_factory=list)
     round_length: str = ""
     """What `federation.batches` has said of the first round; empty if the script does not use it."""
@@ -106,6 +109,7 @@ class Copy:
         self._bytes_read = 0
         role.output.mkdir(parents=True)
         (role.folder / EVENTS_FILE).touch()
+        self.started_at = role.output.stat().st_mtime_ns  # by the clock that also dates the script's files
         with self._log.open("wb") as log:
             self._process = subprocess.Popen(  # noqa: S603 - the user's own script
                 command,
@@ -185,6 +189,8 @@ class Copy:
                 record.has_changed_model = True
             case "app_partitioned":
                 record.partition_id_by = event["by"]
+            case "wrote":
+                record.written.add(Path(event["path"]))
             case "drew":
                 record.round_length = event["length"]
             case "watched":

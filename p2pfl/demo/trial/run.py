@@ -52,7 +52,7 @@ from p2pfl.demo.trial.results import (
     why_no_comparison,
 )
 from p2pfl.demo.trial.settings import TrialSettings
-from p2pfl.demo.trial.shared_files import shared_files
+from p2pfl.demo.trial.shared_files import Phases, SharedFiles, shared_files
 from p2pfl.demo.trial.sharing import job_terms, sharing_hints, trial_terms
 from p2pfl.gossip.overlay.topology import overlay_of
 from p2pfl.learning.loading.weights import some
@@ -100,6 +100,8 @@ class Trial:
         self._gpus = visible_gpus(self._environment)
         self._cleanup = ExitStack()
         self._copies: list[Copy] = []
+        self._written: list[set[Path]] = []
+        """The paths of each copy that was ever started."""
         self._launcher: Launcher | None = None
         self._rounds_shown: dict[str, int] = {}
         self._shown_at = time.monotonic()
@@ -132,11 +134,15 @@ class Trial:
         warnings += start_warnings(first.record, self._records("federated")[1], first.role.name)
         shutil.copy(self._result_run(federation) / MODEL_FILE, self._folder / MODEL_FILE)
         add_constants(self._folder / INITIAL_FILE, self._folder / MODEL_FILE)
-        last_to_leave = next(copy for copy in self._copies if copy.role.mode == "federated")
-        files = shared_files(Path.cwd(), first_join, last_to_leave.role.opened_at("leave"), last_to_leave.role.name)
+        files = self._shared_files(first_join)
         hints = sharing_hints(load_charter(self._folder / CHARTER_FILE), first.record)
         result = self._result(federation, [*files.notes, *hints], [*warnings, *files.warnings])
         return self._with_shared(self._with_privacy(result, without_noise), self._result_run(federation))
+
+    def _shared_files(self, first_join: int) -> SharedFiles:
+        last = next(copy for copy in self._copies if copy.role.mode == "federated")  # It starts first, and leaves last.
+        phases = Phases(first_join, last.started_at, last.role.opened_at("leave"))
+        return shared_files(Path.cwd(), phases, self._written, last.role.name)
 
     def _found_federation(self, baselines: Sequence[Record], constant: list[str] | None) -> LocalFederation:
         """Write the peers' folders and their charter, by what these copies have reported so far."""
@@ -222,6 +228,7 @@ class Trial:
         link(self._folder / START_FILE, folder / START_FILE)
         other = Trial(folder, self._settings, self._tell, debug=self._debug)
         other._omits_noise = True
+        other._written = self._written
         with other._cleanup:
             other._run_federation(other._found_federation(baselines, constant))
         shutil.rmtree(folder / PEERS_FOLDER)  # Their charter claims a privacy that their models do not have.
@@ -274,6 +281,7 @@ class Trial:
         copy = Copy(role, command_for(settings.script, settings.arguments_of(site)), environment)
         self._cleanup.callback(copy.stop)
         self._copies.append(copy)
+        self._written.append(copy.record.written)
         self._wait_until(lambda: bool(copy.record.gates))
         return copy
 

@@ -1,8 +1,8 @@
 """Notices files that the copies of a script write into their common working folder."""
 
 import os
-from collections import deque
-from collections.abc import Iterator
+from collections import Counter, deque
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from itertools import islice
 from pathlib import Path
@@ -14,8 +14,8 @@ MAX_ENTRIES = 50_000
 MAX_IN_FOLDER = 2000
 """The search is breadth first and bounded, because the folder may hold a dataset of millions of files."""
 SHOWN = 3
-_HARMLESS = ("__pycache__", "lightning_logs")
-"""Lightning gives each copy a version of its own."""
+_MODEL_SUFFIXES = (".pt", ".pth", ".ckpt", ".tar", ".bin", ".pkl", ".safetensors", ".h5", ".keras", ".onnx", ".model")
+"""Compiled code writes such files, so no copy reports them."""
 _NOT_OF_SCRIPTS = (CHARTER_FILE, "pyvenv.cfg")
 """These mark the folders of trials, members and environments."""
 
@@ -27,32 +27,60 @@ class SharedFiles(NamedTuple):
     warnings: list[str]
 
 
-def shared_files(folder: Path, since_ns: int, alone_ns: int, last: str = "federated-0") -> SharedFiles:
-    """Name the files below `folder` that were modified after `since_ns`, and warn of those that any copy may have left.
+class Phases(NamedTuple):
+    """When the parts of a trial began, in nanoseconds. From `alone` on, one copy ran, with the last global model."""
 
-    From `alone_ns` on, only the copy `last` ran, and it had the last global model.
+    baselines: int
+    federation: int
+    alone: int
+
+
+def shared_files(folder: Path, phases: Phases, written: Sequence[set[Path]], last: str = "federated-0") -> SharedFiles:
+    """Say who has last written the files below `folder` that the copies share, and warn of those from a baseline.
+
+    Args:
+        folder: the working folder.
+        phases: the times by which the last writer is known.
+        written: for each copy, the relative paths that it has reported.
+        last: the copy that has ended last.
     """
-    modified = _modified_since(folder, since_ns)
+    writers = Counter(path for paths in written for path in paths)
+    own = _own_paths([{path for path in paths if writers[path] == 1} for paths in written])
+    modified = {
+        str(path): time_ns
+        for path, time_ns in _modified_since(folder, phases.baselines).items()
+        if (path in writers or path.suffix in _MODEL_SUFFIXES) and own.isdisjoint([path, *path.parents])
+    }
     lines = SharedFiles([], [])
-    if saved := [name for name, time_ns in modified.items() if time_ns >= alone_ns]:
+    if saved := [name for name, time_ns in modified.items() if time_ns >= phases.alone]:
         lines.notes.append(f"last written by {last}, after its training: {_some(saved)}")
-    if doubtful := [name for name, time_ns in modified.items() if time_ns < alone_ns]:
+    if earlier := [name for name, time_ns in modified.items() if phases.federation <= time_ns < phases.alone]:
+        lines.notes.append(f"last written by any of the federated copies, before the final model: {_some(earlier)}")
+    if stale := [name for name, time_ns in modified.items() if time_ns < phases.federation]:
         lines.warnings.append(
-            f"{_some(doubtful)} changed in the working folder, which all copies share, and may be from any of them; "
-            "save after training, or write into federation.output or $P2PFL_OUTPUT"
+            f"a baseline, and not the federation, has last written {_some(stale)} in the working folder, which all "
+            "copies share; save after training, or write into federation.output or $P2PFL_OUTPUT"
         )
     return lines
 
 
-def _modified_since(folder: Path, since_ns: int) -> dict[str, int]:
-    own_output = [os.fstat(descriptor) for descriptor in (1, 2)]
+def _own_paths(unshared: Sequence[set[Path]]) -> set[Path]:
+    """Return the paths by which the copies keep apart, such as `outputs/TIME`, given those that only one has written.
+
+    A single writer is not enough: only the first copy makes a common folder that is missing.
+    """
+    copies_in = Counter(parent for paths in unshared for parent in {path.parent for path in paths})
+    # The first copy may have been stopped before it wrote.
+    return {path for paths in unshared for path in paths if copies_in[path.parent] >= len(unshared) - 1}
+
+
+def _modified_since(folder: Path, since_ns: int) -> dict[Path, int]:
     modified = {}
     for path in islice(_entries(folder), MAX_ENTRIES):
         with suppress(OSError):
-            stat = path.stat()
-            is_own_output = any(os.path.samestat(stat, each) for each in own_output)
-            if stat.st_mtime_ns > since_ns and path.is_file() and not is_own_output:
-                modified[str(path.relative_to(folder))] = stat.st_mtime_ns
+            time_ns = path.stat().st_mtime_ns
+            if time_ns > since_ns and path.is_file():
+                modified[path.relative_to(folder)] = time_ns
     return modified
 
 
@@ -66,7 +94,7 @@ def _entries(root: Path) -> Iterator[Path]:
     while folders:
         with suppress(OSError), os.scandir(folders.popleft()) as entries:
             for entry in islice(entries, MAX_IN_FOLDER):
-                if entry.name.startswith(".") or entry.name in _HARMLESS:
+                if entry.name.startswith(".") or entry.name == "__pycache__":
                     continue
                 path = Path(entry.path)
                 yield path

@@ -3,6 +3,7 @@
 A loader has one iterator across rounds, so that short rounds still reach all of a large dataset.
 """
 
+import itertools
 import math
 import sys
 from collections.abc import Iterable, Iterator, Sized
@@ -33,6 +34,7 @@ class _Passes:
 
     Attributes:
         has_finished_pass: whether each batch was drawn at least once.
+        is_counter: whether it only counts steps, for a script that draws its batches itself.
     """
 
     def __init__(self, loader: Iterable[Any], first_epoch: int) -> None:
@@ -42,6 +44,7 @@ class _Passes:
         self._drawn = 0
         self.length = _length_of(loader)
         self.has_finished_pass = False
+        self.is_counter = isinstance(loader, range | itertools.count | itertools.repeat)
 
     def draw(self) -> Any:
         """Return the next batch."""
@@ -137,7 +140,8 @@ class Batches:
         round, self._round = self._round, None
         if round is None or not round.steps:
             return None
-        if any(key not in round.loaders and not each.has_finished_pass for key, each in self._loaders.items()):
+        dropped = [each for key, each in self._loaders.items() if key not in round.loaders]
+        if any(not each.has_finished_pass and not each.is_counter for each in dropped):
             warn(REPLACED)
         self._loaders = round.loaders
         if self._prints:

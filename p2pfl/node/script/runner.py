@@ -15,6 +15,7 @@ from types import TracebackType
 
 from p2pfl.core.errors import InvalidConfig, P2pflError
 from p2pfl.node.script.role import Role, own_role
+from p2pfl.node.script.trial.write_watch import WriteWatch
 
 Script = Path | str
 """A file, or the name of a module."""
@@ -38,6 +39,7 @@ def _main() -> None:
         # With unequal seeds, `random_split` would put one copy's test examples into another's training data.
         seed_generators(role.seed)
         sys.meta_path.insert(0, SeedsTorch(role.seed, hides_draws=role.is_private))
+        sys.addaudithook(WriteWatch(role).note)
     sys.excepthook = partial(_report, role)
     if Path(script).is_absolute():
         sys.path.insert(0, str(Path(script).resolve().parent))

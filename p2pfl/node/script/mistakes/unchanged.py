@@ -1,6 +1,6 @@
 """Notices that a round has left a script's model as it was, in any framework. Else the run would end untrained."""
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Mapping
 
 import numpy as np
 
@@ -14,10 +14,21 @@ _ROUNDING = {"bfloat16": 2.0**-8, "float16": 2.0**-11, "float32": 2.0**-24, "flo
 UNCHANGED = Mistake(
     "model-unchanged",
     "the model has not changed in {round}, so this member only shrinks the others' update",
-    "does the trainer or optimizer work on a copy? Join the model that it trains, or copy the result back in each "
-    "round. A member that only tests belongs in an evaluation job afterwards: p2pfl propose FOLDER --continue JOB "
-    "--rounds 0",
+    "is the learning rate 0, or does the trainer or optimizer work on a copy? Join the model that it trains, or copy "
+    "the result back in each round. A member that only tests belongs in an evaluation job afterwards: p2pfl propose "
+    "FOLDER --continue JOB --rounds 0",
 )
+ZERO_RATE = Mistake(
+    "zero-learning-rate",
+    "the model has not changed in {round}, because the learning rate is 0",
+    "let the schedule last until the last round, and give p2pfl.join the program's length as total_steps=",
+)
+
+
+def has_zero_rate(keep: Iterable[object]) -> bool:
+    """Return whether there are optimizers of torch among these objects, and all their learning rates are 0."""
+    rates = [group.get("lr") for each in keep for group in getattr(each, "param_groups", ())]
+    return bool(rates) and all(rate == 0 for rate in rates)
 
 
 def is_unchanged(average: Mapping[str, RawTensor], trained: Mapping[str, RawTensor], buffers: Collection[str]) -> bool:

@@ -15,7 +15,7 @@ from p2pfl.node.script.mistakes.overwritten import SAMPLE_SIZE, differing_keys, 
 from p2pfl.node.script.mistakes.progress_watch import FALLEN_BACK, TRAINS_ALONE, WATCHED_TENSORS, ProgressWatch, Samples
 from p2pfl.node.script.mistakes.samples import frozen_keys, samples_of, step_counter
 from p2pfl.node.script.mistakes.shared_folder import SHARED_OUTPUT, WorkingFolder
-from p2pfl.node.script.mistakes.unchanged import UNCHANGED, is_unchanged
+from p2pfl.node.script.mistakes.unchanged import UNCHANGED, ZERO_RATE, has_zero_rate, is_unchanged
 from p2pfl.node.script.opening import FOLDER
 from p2pfl.node.script.peer_link import Link, Terms
 from p2pfl.node.script.role import own_output
@@ -83,6 +83,7 @@ class MistakeWatch:
         self._never_changed = names
         self._rounds_with_change = 0
         self._steps_before = 0
+        self._began_with_zero_rate = False
 
     def begin_loop(self, terms: Terms) -> None:
         """Note that the script has connected, under these terms."""
@@ -101,6 +102,7 @@ class MistakeWatch:
             self._tell_overwritten(own)
         if isinstance(request, Train):
             self._open_round = request.round
+            self._began_with_zero_rate = self._has_zero_rate()
             self._steps_before = step_counter(self._weights.model, self._trained)
             self._local.note_global(self._weights.model)
 
@@ -111,7 +113,7 @@ class MistakeWatch:
         self._open_round = None
         self._local.note_trained(self._weights.model, request.round)
         if is_unchanged(request.tensors, answer.tensors, self._terms.buffers):
-            self._warn(UNCHANGED.format(round=round_text(request.round)))
+            self._warn_of_no_change(request.round)
         else:
             self._warn_of_replaced_arrays(request, answer)
         self._progress.note_round(request.round, request.tensors, answer.tensors, self._terms.buffers)
@@ -134,7 +136,7 @@ class MistakeWatch:
 
     def expect_no_training(self) -> None:
         """Note that the script only follows the remaining rounds, and has been told so."""
-        self._given.add(UNCHANGED.kind)
+        self._given |= {UNCHANGED.kind, ZERO_RATE.kind}
 
     def note_output(self) -> None:
         """Note that the script uses `federation.output`."""
@@ -166,6 +168,14 @@ class MistakeWatch:
             warn(warning)
         elif FOLDER in os.environ and self._terms.charter.training.rounds and differing_keys(own, given):
             sys.stderr.write(STARTS_FROM_JOB)
+
+    def _has_zero_rate(self) -> bool:
+        return has_zero_rate(getattr(self._weights, "keep", ()))
+
+    def _warn_of_no_change(self, round: int) -> None:
+        if self._began_with_zero_rate == self._has_zero_rate():  # Otherwise a schedule only begins or ends at 0.
+            mistake = ZERO_RATE if self._began_with_zero_rate else UNCHANGED
+            self._warn(mistake.format(round=round_text(round)))
 
     def _warn_of_replaced_arrays(self, request: Train, answer: Trained) -> None:
         if not isinstance(self._weights, ArrayWeights) or not self._weights.is_trained_in_place:
