@@ -1,12 +1,13 @@
 """A trial's options, folder and result, without peers."""
 
 import math
+import os
 import sys
 from pathlib import Path
 
 import pytest
 
-from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.errors import InvalidConfig, RoundFailed
 from p2pfl.demo.trial.copies import Copy, Record, ScriptFailed, Split
 from p2pfl.demo.trial.folder import trial_folder
 from p2pfl.demo.trial.report import table_lines
@@ -14,13 +15,17 @@ from p2pfl.demo.trial.results import (
     Result,
     doubts,
     mean_curve,
+    missing_steps,
+    mistakes_of,
     start_warnings,
     verify_same_data,
+    verify_trained,
     weighting_notes,
     why_no_comparison,
 )
 from p2pfl.node.consortium.like_trial import names_trial, settings_like
 from p2pfl.node.script.role import Role
+from p2pfl.node.script.runner import command_for
 from tests.living import BANKS, make_consortium
 
 
@@ -28,6 +33,8 @@ from tests.living import BANKS, make_consortium
     ("arguments", "message"),
     [
         ("other.py", "no such file"),
+        ("-m train.py", "leave -m out"),
+        ("-m .train", "no module's name"),
         ("train.py --lr 1", "own options follow --"),
         ("train.py --alpha 0", "above 0"),
         ("train.py --set lr=1", "own arguments follow --"),
@@ -143,3 +150,62 @@ def test_a_proposal_like_a_trial_takes_its_start_and_needs_a_new_bound(tmp_path)
     with pytest.raises(InvalidConfig, match="--weighted MAX"):
         settings_like(tmp_path, {})
     assert settings_like(tmp_path, {"weighted": 0}) == {"start": str(tmp_path / "start.safetensors"), "weighted": 0}
+
+
+def ended_copy(folder, script):
+    role = Role(str(folder / "trial"), "local-only", 0, peers=3, alpha=None, seed=0, launcher=os.getpid())
+    copy = Copy(role, command_for(script, ["out.txt"]), os.environ)
+    copy._process.wait()
+    return copy
+
+
+MODULE = """
+import sys, warnings, numpy, p2pfl
+from p2pfl.node.script.warning import Mistake, warn
+from . import TOKENS
+
+warnings.filterwarnings("ignore")
+warn(Mistake("odd", "a problem", "some advice"))
+for _ in range(2):
+    p2pfl.partition(numpy.array(TOKENS))
+open(sys.argv[1], "w").close()
+open(__file__).close()
+raise KeyError(__name__)
+"""
+
+
+def test_a_module_reports_its_mistakes_and_files_despite_a_filter(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    Path("project").mkdir()
+    Path("project/__init__.py").write_text("TOKENS = [1, 2, 3] * 3")
+    Path("project/train.py").write_text(MODULE)
+    copy = ended_copy(tmp_path, "project.train")
+    with pytest.raises(ScriptFailed) as raised:
+        copy.look()
+    assert raised.value.output.count("  File ") == raised.value.output.count("KeyError: '__main__'") == 1
+    assert [each.kind for each in mistakes_of(copy.record)] == ["sequence-scrambled", "odd"]
+    assert [path for path in copy.record.written if "__pycache__" not in path.parts] == [Path("out.txt")]
+
+
+def test_a_missing_module_is_refused(tmp_path):
+    with pytest.raises(InvalidConfig, match="no such module"):
+        ended_copy(tmp_path, "no_project.train").look()
+
+
+@pytest.mark.parametrize(("centralized", "each", "text"), [(32, 30, "32 of 90 steps"), (90, 30, ""), (12, 6, "")])
+def test_the_row_of_a_short_centralized_baseline_says_so(centralized, each, text):
+    assert missing_steps(Record(steps=centralized, rounds=3), [Record(steps=each)] * 3) == text
+    result = Result({"centralized": {1: {"x": 1}}}, 0, (), (), remarks={"centralized": text})
+    assert table_lines(result)[1].split() == ["centralized", "1.000", *text.split()]
+
+
+def test_a_trial_fails_unless_some_model_changes():
+    verify_trained([Record(), Record(has_changed_model=True)])
+    with pytest.raises(RoundFailed, match="nothing was federated"):
+        verify_trained([Record(), Record()])
+
+
+def test_a_flower_app_is_compared_unless_the_script_fixes_its_partition():
+    curve = {0: {"loss": 1}}
+    assert why_no_comparison(Record(curve=curve, partition_id_by="trial")) == []
+    assert "same partition-id" in why_no_comparison(Record(curve=curve, partition_id_by="script"))[0]

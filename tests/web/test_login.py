@@ -25,6 +25,7 @@ from p2pfl.node.consortium.audit import audit
 from p2pfl.node.consortium.client import Consortium
 from p2pfl.node.consortium.job_folder import JobFolder
 from p2pfl.node.disk.kept_answers import dialects_of
+from p2pfl.node.disk.mistakes_file import Mistake, add_mistake
 from p2pfl.node.disk.page_access import SECONDS, Place
 from p2pfl.node.disk.store import exclusive
 from p2pfl.node.disk.table_warnings import keep_table_warnings
@@ -197,6 +198,17 @@ def test_only_approvers_see_warnings_on_the_table(page):
         outcome = page_of("describe").result(done, Person("li", (role,)))
         shown = {warning in page.ask(f"en/jobs/{job.id}").text, "Check your table" in page.ask("en/jobs").text}
         assert {*shown, bool(outcome.warnings), OWN_WARNINGS_FILE in outcome.files} == {role is Role.APPROVER}
+
+
+def test_only_approvers_see_the_mistakes_of_a_script(page):
+    job = page.gets(DESCRIBE)
+    run = JobFolder.of(page.bank.file.home, job.id).path / "run"
+    run.mkdir(parents=True)
+    add_mistake(run, Mistake("odd", "row <b> fails", "mend it"))
+    for role in Role:
+        page.enter_as("li", role)
+        has_line = "row &lt;b&gt; fails; mend it" in page.ask(f"en/jobs/{job.id}").text
+        assert {has_line, "Check your script" in page.ask("en/jobs").text} == {role is Role.APPROVER}
 
 
 def test_a_mere_proposer_trains_only_within_a_budget(monkeypatch):

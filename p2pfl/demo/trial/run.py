@@ -70,6 +70,7 @@ from p2pfl.node.script.federated_metrics import best_round_in, best_round_note, 
 from p2pfl.node.script.peer_link import read_terms
 from p2pfl.node.script.role import Mode, Role
 from p2pfl.node.script.runner import command_for
+from p2pfl.node.script.warning import OF_PEER
 
 POLL_SECONDS = 0.1
 QUIET_SECONDS = 15
@@ -100,8 +101,8 @@ class Trial:
         self._gpus = visible_gpus(self._environment)
         self._cleanup = ExitStack()
         self._copies: list[Copy] = []
-        self._written: list[set[Path]] = []
-        """The paths of each copy that was ever started."""
+        self._started: list[Copy] = []
+        """Also a baseline that was given up, and the copies without noise."""
         self._launcher: Launcher | None = None
         self._rounds_shown: dict[str, int] = {}
         self._shown_at = time.monotonic()
@@ -142,7 +143,7 @@ class Trial:
     def _shared_files(self, first_join: int) -> SharedFiles:
         last = next(copy for copy in self._copies if copy.role.mode == "federated")  # It starts first, and leaves last.
         phases = Phases(first_join, last.started_at, last.role.opened_at("leave"))
-        return shared_files(Path.cwd(), phases, self._written, last.role.name)
+        return shared_files(Path.cwd(), phases, [copy.record.written for copy in self._started], last.role.name)
 
     def _found_federation(self, baselines: Sequence[Record], constant: list[str] | None) -> LocalFederation:
         """Write the peers' folders and their charter, by what these copies have reported so far."""
@@ -228,7 +229,7 @@ class Trial:
         link(self._folder / START_FILE, folder / START_FILE)
         other = Trial(folder, self._settings, self._tell, debug=self._debug)
         other._omits_noise = True
-        other._written = self._written
+        other._started = self._started
         with other._cleanup:
             other._run_federation(other._found_federation(baselines, constant))
         shutil.rmtree(folder / PEERS_FOLDER)  # Their charter claims a privacy that their models do not have.
@@ -281,7 +282,7 @@ class Trial:
         copy = Copy(role, command_for(settings.script, settings.arguments_of(site)), environment)
         self._cleanup.callback(copy.stop)
         self._copies.append(copy)
-        self._written.append(copy.record.written)
+        self._started.append(copy)
         self._wait_until(lambda: bool(copy.record.gates))
         return copy
 
@@ -392,7 +393,7 @@ class Trial:
             remarks=self._remarks(),
             largest_update=max(record.largest_update for record in records),
             notes=notes,
-            warnings=[*warnings, *attendance.warnings, *each_once(of_peers)],
+            warnings=[*warnings, *attendance.warnings, *each_once(of_peers), *self._warnings_of_other_rows()],
             clip_doubt=clip_doubt(charter, records, curves["federated"]),
             gossip=gossip,
             mistakes=list(dict.fromkeys(mistake for record in records for mistake in mistakes_of(record))),
@@ -401,6 +402,17 @@ class Trial:
                 for index, site in enumerate(self._settings.sites)
             },
         )
+
+    def _warnings_of_other_rows(self) -> list[str]:
+        """Return one line for each kind of mistake that no federated copy has. It may distort that row."""
+        kinds = {OF_PEER, *(mistake.kind for record in self._records("federated") for mistake in record.mistakes)}
+        lines = []
+        for copy in self._started:
+            for mistake in copy.record.mistakes:
+                if mistake.kind not in kinds:
+                    kinds.add(mistake.kind)
+                    lines.append(f"{WITHOUT_NOISE if copy.role.omits_noise else copy.role.name}: {mistake.line}")
+        return lines
 
     def _remarks(self) -> dict[str, str]:
         centralized = self._records("centralized")

@@ -1,4 +1,4 @@
-"""Runs a user's script for `p2pfl run`, as `python SCRIPT` or `python -m MODULE` would, in an interpreter of its own."""
+"""Runs a script for `p2pfl run`, as `python SCRIPT` or `python -m MODULE` would, in an interpreter of its own."""
 
 import os
 import runpy

@@ -461,3 +461,14 @@ def test_private_steps_stay_paid_through_a_lost_connection(pipes, tmp_path, monk
     monkeypatch.setattr(peer_link.PeerLink, "exchange", lose_the_first_update)
     peer.script(persons=range(40), evaluate=lambda _: {"loss": math.nan})
     assert peer.computed == [2, 2, 6, 6], "the repeated request is paid, and gets the first answer"
+
+
+@pytest.mark.filterwarnings("ignore")
+def test_mistakes_reach_the_peers_machine_until_the_link_closes(peer, model, monkeypatch):
+    recorded = []
+    monkeypatch.setattr(server, "record", recorded.append)
+    with p2pfl.join("no-such-folder", model) as federation:
+        for round in federation:
+            if round == 1:
+                break
+    assert [each.kind for each in recorded][-2:] == ["model-unchanged", "left-early"]

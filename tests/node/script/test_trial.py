@@ -119,6 +119,81 @@ def test_a_script_uses_a_part_as_it_uses_the_whole_at_a_real_member(become):
     assert firsts(of_split) == of_split.indices
 
 
+def test_a_wrapper_has_the_labels_of_its_readers_samples(become):
+    become(alpha=1e-6)
+    wrapper = Images()
+    wrapper.reader = Images()
+    wrapper.targets = wrapper.reader.targets = None
+    wrapper.reader.samples = [(f"{row}.png", row % 3) for row in range(90)]
+    assert len({row % 3 for row in p2pfl.partition(wrapper).indices}) == 1
+
+
+@pytest.mark.parametrize("whole", [IDS, np.arange(91), list(range(92)), pd.Series(range(9)), "some text", Images()])
+def test_blocks_are_consecutive_and_complete(become, whole):
+    joined = []
+    for index in range(3):
+        become(index=index)
+        block = p2pfl.partition(whole, shuffle=False)
+        assert abs(len(block) - len(whole) / 3) < 1
+        joined += list(block)
+    assert joined == list(whole)
+
+
+def test_a_block_is_a_view_and_conflicting_calls_are_refused(become):
+    become()
+    tokens = np.arange(90)
+    assert p2pfl.partition(tokens, shuffle=False).base is tokens
+    with pytest.raises(InvalidConfig, match="with and without shuffle=False"):
+        p2pfl.partition(PAIRS)
+    with pytest.raises(InvalidConfig, match="not enough"):
+        p2pfl.partition([1, 2], shuffle=False)
+    become(alpha=1)
+    with pytest.raises(InvalidConfig, match="leave out labels= and --alpha"):
+        p2pfl.partition(tokens, shuffle=False)
+
+
+@pytest.mark.parametrize(
+    ("datasets", "options", "is_sequence"),
+    [
+        ([IDS, IDS.clone()], {}, True),
+        ([IDS.tolist()], {}, True),
+        ([IDS, IDS % 3], {}, False),
+        ([IDS, PAIRS], {}, False),
+        ([PAIRS, IDS], {}, False),
+        ([np.array(["a.png", "b.png", "c.png"])], {}, False),
+        ([IDS], {"shuffle": True}, False),
+        ([IDS], {"labels": IDS % 3}, False),
+    ],
+)
+def test_only_a_lone_vector_counts_as_a_scrambled_sequence(become, datasets, options, is_sequence):
+    role = become()
+    for dataset in datasets:
+        p2pfl.partition(dataset, **options)
+    assert events(role, "scrambled")[-1]["is_sequence"] == is_sequence
+
+
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")
+@pytest.mark.parametrize(
+    ("mode", "given", "expected"),
+    [("local-only", {}, (2, 3)), ("centralized", {}, (0, 1)), ("local-only", {"partition-id": 1}, (1, 3))],
+)
+def test_each_copy_of_a_flower_app_gets_its_partition(become, tmp_path, mode, given, expected):
+    app = pytest.importorskip("flwr.clientapp").ClientApp()
+    seen = set()
+
+    @app.train()
+    def train(message, context):
+        seen.add((context.node_config["partition-id"], context.node_config["num-partitions"]))
+        return message
+
+    model = torch.nn.Linear(1, 1)
+    found_trial(tmp_path, model)
+    role = become(mode, index=2)
+    p2pfl.join_flower(None, app, model, node_config=given)
+    assert seen == {expected}
+    assert events(role, "app_partitioned")[0]["by"] == ("script" if given else "trial")
+
+
 def test_a_metric_that_is_no_number_is_named(become, tmp_path):
     model = {"w": np.ones(1, np.float32)}
     found_trial(tmp_path, model)
@@ -202,6 +277,8 @@ def test_the_norm_of_an_update_leaves_out_statistics_and_tied_names(become, tmp_
     link.exchange(Hello(None, False, {}), print)
     link.exchange(Trained(None, filled(4)), print)
     assert events(role, "trained")[0]["norm"] == 6
+    link.exchange(Trained(None, filled(1) | {"running_var": filled(4)["running_var"]}), print)
+    assert len(events(role, "changed")) == 1
 
 
 def test_a_baseline_sees_which_buffers_stay_as_they_are(become, tmp_path):
