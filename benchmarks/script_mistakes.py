@@ -29,7 +29,7 @@ import p2pfl
 from p2pfl.core.charter import Charter
 from p2pfl.core.trace import Evaluated
 from p2pfl.core.vector_layout import VectorLayout
-from p2pfl.demo.trial.results import CLIP_MARGIN, clip_doubt
+from p2pfl.demo.trial.results import CLIP_MARGIN, is_clipping_safe
 from p2pfl.gossip.norm_bound import NormBound
 from p2pfl.gossip.own_steps import OwnSteps
 from p2pfl.learning.raw_tensor import RawTensor
@@ -132,7 +132,7 @@ def honest_job(setting: Setting, rounds: int, random: np.random.Generator) -> li
         copies = run_job(setting, initial, learners[0].partitions(len(learners)), rounds)
         losses = np.mean([each.losses for each in copies], axis=0)
         curve = {0: {"loss": losses[0]}, rounds: {"loss": losses[-1]}}
-        if not clip_doubt(charter_of(rounds), [SimpleNamespace(drawn_steps={STEPS})], curve):
+        if is_clipping_safe(charter_of(rounds), [SimpleNamespace(drawn_steps={STEPS})], curve):
             clip_norm = CLIP_MARGIN * max(each.longest for each in copies)
     return run_job(setting, initial, learners, rounds, clip_norm=clip_norm)
 

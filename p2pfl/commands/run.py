@@ -212,6 +212,7 @@ def _run_trial(settings: "TrialSettings", wanted: Path | None, *, debug: bool) -
 
 def _show(result: "Result", folder: Path, settings: "TrialSettings") -> None:
     from p2pfl.demo.trial.report import PLOT_FILE, table_lines
+    from p2pfl.node.consortium.like_trial import clipping_advice
     from p2pfl.node.disk.run_files import MODEL_FILE
 
     say("")
@@ -223,14 +224,12 @@ def _show(result: "Result", folder: Path, settings: "TrialSettings") -> None:
     for note in filter(None, (result.stagnation(), *result.notes)):
         say(note)
     if result.clip_norm is not None:
-        largest = f"the largest update had norm {result.largest_update:.3g}"
-        bound = f"training.clip_norm={result.clip_norm:g}"
-        if "clip_norm" in settings.terms["training"]:
-            say(largest)
-        elif result.clip_doubt:
-            say(f"{largest}; propose --like does not set {bound}, because {result.clip_doubt}")
-        else:
-            say(f"{largest}; to bound mistaken updates, propose --like sets {bound}")
+        say(f"the largest update had norm {result.largest_update:.3g}")
+        if result.is_clipping_safe and "clip_norm" not in settings.terms["training"]:
+            say(f"A job from this trial will clip updates at training.clip_norm={result.clip_norm:g}.")
+        elif settings.leaves_clipping_open:
+            say("A job from this trial will not clip updates, so one member's mistake can ruin the model.")
+            say(clipping_advice(result.clip_norm))
     if result.metrics or result.gossip:
         say(f"plot: {folder / PLOT_FILE}")
     say(f"model: {folder / MODEL_FILE}")

@@ -85,7 +85,7 @@ def test_a_script_goes_from_a_trial_to_real_members(p2pfl, tmp_path):
     assert losses["centralized"] == pytest.approx([6 + error**2 for error in (4, 2, 1)])
     assert losses["federated"] == pytest.approx(losses["centralized"], rel=1e-4)
     assert losses["local-only"][-1] == pytest.approx(7 + 6 * 0.75**2)
-    assert "not set training.clip_norm=14, " in output, "the largest update is 3.5 in each of four weights"
+    assert "--set training.clip_norm=14; " in output, "the largest update is 3.5 in each of four weights"
     assert Path("last.txt").read_text() == "federated-0 ['--debug']"
     assert "last written by federated-0, after its training: last.txt" in output
     assert not result["warnings"]

@@ -14,7 +14,7 @@ from p2pfl.demo.trial.copies import Record
 from p2pfl.demo.trial.gossip import Gossip, distances_of
 from p2pfl.demo.trial.peers import create_peers
 from p2pfl.demo.trial.report import PLOT_FILE, write_report
-from p2pfl.demo.trial.results import Result, clip_doubt, each_once, federated_curve, finishers
+from p2pfl.demo.trial.results import Result, each_once, federated_curve, finishers, is_clipping_safe
 from p2pfl.learning.raw_tensor import RawTensor
 from p2pfl.node.consortium.like_trial import settings_like
 from p2pfl.node.disk.charter_file import CHARTER_FILE, load_charter
@@ -95,18 +95,20 @@ def trial(tmp_path_factory):
 
 
 def test_a_bound_is_safe_after_equal_steps_that_halved_the_loss(trial):
-    def doubt(steps=20, last=1.0, metric="loss", **training):
+    def is_safe(steps=20, last=1.0, metric="loss", **training):
         charter = load_charter(trial / CHARTER_FILE)
         charter = charter.model_copy(update={"training": charter.training.model_copy(update=training)})
         records = [Record(drawn_steps={20}), Record(drawn_steps={20, steps})]
-        return clip_doubt(charter, records, {0: {metric: 2.0}, 5: {metric: last}})
+        return is_clipping_safe(charter, records, {0: {metric: 2.0}, 5: {metric: last}})
 
-    assert doubt() == ""
-    assert "federation.batches" in doubt(steps=None) == doubt(steps=7)
-    assert "not halved" in doubt(last=1.1) == doubt(last=np.nan)
-    assert '"loss"' in doubt(metric="error")
-    assert "cannot be clipped" in doubt(algorithm="k-gt")
-    assert "own" in doubt(clip_norm=3.0)
+    assert is_safe()
+    assert not is_safe(steps=None)
+    assert not is_safe(steps=7)
+    assert not is_safe(last=1.1)
+    assert not is_safe(last=np.nan)
+    assert not is_safe(metric="error")
+    assert not is_safe(algorithm="k-gt")
+    assert not is_safe(clip_norm=3.0)
 
 
 @pytest.mark.parametrize(

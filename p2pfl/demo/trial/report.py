@@ -49,7 +49,7 @@ def write_report(folder: Path, result: Result) -> None:
         "best_round": result.best_round,
         "largest_update": result.largest_update,
         "clip_norm": result.clip_norm,
-        "clip_norm_is_safe": result.clip_norm is not None and not result.clip_doubt,
+        "clip_norm_is_safe": result.clip_norm is not None and result.is_clipping_safe,
         "graph": None if result.gossip is None else result.gossip.to_json(),
         "notes": result.notes,
         "warnings": result.warnings,

@@ -41,7 +41,7 @@ class Result(Comparison):
     Attributes:
         curves: by mode, the mean over its copies. Without a comparison there is only `federated`.
         largest_update: the largest L2 norm of a peer's update in a round, before any clipping.
-        clip_doubt: why `clip_norm` may clip honest real members, and so stays out of the job; empty if it goes in.
+        is_clipping_safe: whether `clip_norm` goes into the job. Otherwise it might clip honest real members.
         gossip: None if the peers averaged in groups.
         sites: with `--sites`, each site's own metrics.
         shared: in the row `federated`, the metrics over the examples of all peers; None if they share none.
@@ -52,7 +52,7 @@ class Result(Comparison):
     largest_update: float
     notes: Sequence[str]
     warnings: Sequence[str]
-    clip_doubt: str = ""
+    is_clipping_safe: bool = True
     gossip: Gossip | None = None
     sites: Mapping[str, Comparison] = field(default_factory=dict)
     shared: Comparison | None = None
@@ -130,24 +130,21 @@ def length_notes(lengths: Mapping[str, str], *, by_site: bool) -> list[str]:
     return notes
 
 
-def clip_doubt(charter: Charter, federated: Sequence[Record], curve: Curve) -> str:
-    """Return why the updates of honest real members may be much longer than the trial's; empty if they are not.
+def is_clipping_safe(charter: Charter, federated: Sequence[Record], curve: Curve) -> bool:
+    """Return whether a job can take the trial's bound, because honest real members will stay below it.
 
-    Rounds of whole epochs grow with a member's data. A model that had little to learn made only short updates.
+    Updates from whole epochs or from DP-SGD depend on a member's number of rows. A model that had little to learn
+    made only small updates.
     """
-    if charter.training.clip_norm:
-        return "the job keeps the trial's own training.clip_norm"
-    if charter.is_private_script:
-        return "under DP-SGD the length of an update depends on the member's number of rows"
-    if charter.training.traits.vectors > 1:
-        return "this training.algorithm cannot be clipped"
+    if charter.training.clip_norm or charter.is_private_script or charter.training.traits.vectors > 1:
+        return False
     if {steps for record in federated for steps in record.drawn_steps} != {charter.training.local_steps}:
-        return "not all rounds had training.local_steps batches from federation.batches"
+        return False
     first = curve.get(0, {}).get("loss")
     last = curve[max(curve)].get("loss")
     if first is None or last is None:
-        return 'evaluate= gave no "loss"'
-    return "" if 0 <= last <= first / 2 < math.inf and first > 0 else "the loss has not halved"
+        return False
+    return 0 <= last <= first / 2 < math.inf and first > 0
 
 
 def mistakes_of(record: Record) -> list[Mistake]:

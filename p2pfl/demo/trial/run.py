@@ -32,11 +32,11 @@ from p2pfl.demo.trial.peers import create_peers, launcher_of
 from p2pfl.demo.trial.privacy import WITHOUT_NOISE, WITHOUT_NOISE_FOLDER, privacy_notes
 from p2pfl.demo.trial.results import (
     Result,
-    clip_doubt,
     doubts,
     each_once,
     federated_curve,
     finishers,
+    is_clipping_safe,
     kept_metrics,
     length_notes,
     mean_curve,
@@ -394,7 +394,7 @@ class Trial:
             largest_update=max(record.largest_update for record in records),
             notes=notes,
             warnings=[*warnings, *attendance.warnings, *each_once(of_peers), *self._warnings_of_other_rows()],
-            clip_doubt=clip_doubt(charter, records, curves["federated"]),
+            is_clipping_safe=is_clipping_safe(charter, records, curves["federated"]),
             gossip=gossip,
             mistakes=list(dict.fromkeys(mistake for record in records for mistake in mistakes_of(record))),
             sites={

@@ -136,7 +136,7 @@ def test_each_of_two_loaders_keeps_its_place():
 
 def test_a_new_range_in_each_round_only_counts_steps():
     with joined() as (federation, _):
-        assert [list(federation.batches(range(100))) for _ in federation] == [[0, 1]] * 3
+        assert [list(federation.batches(range(5))) for _ in federation] == [[0, 1]] * 3
 
 
 def test_a_new_loader_in_each_round_is_released_and_warned_of_if_examples_are_left():

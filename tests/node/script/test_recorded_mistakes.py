@@ -53,7 +53,9 @@ def test_a_learning_rate_of_zero_is_not_blamed_on_a_copy():
 
 def propose(folder):
     save_model({name: np.zeros(2, np.float32) for name in ("slopes", "intercept")}, folder / "start.safetensors")
-    return Consortium(folder / "bank-a").propose(task="script", start=str(folder / "start.safetensors"), rounds=2)
+    return Consortium(folder / "bank-a").propose(
+        task="script", start=str(folder / "start.safetensors"), training={"rounds": 2}
+    )
 
 
 def test_a_script_that_names_only_its_folder_takes_the_one_waiting_job(tmp_path, monkeypatch):
@@ -91,5 +93,5 @@ def test_only_the_mistaken_member_has_the_record_until_it_cleans(p2pfl, tmp_path
     assert "WARNING on your script" in p2pfl.well("jobs", "bank-a")
     assert "but not intercept" in p2pfl.well("jobs", "bank-a", job.id)
     assert json.loads(p2pfl.well("jobs", "bank-a", job.id, "--json"))["mistakes"][0]["kind"] == "array-not-averaged"
-    p2pfl.well("clean", "bank-a", "--job", job.id, "--yes")
+    p2pfl.well("clean", "bank-a", job.id, "--yes")
     assert not job.mistakes
