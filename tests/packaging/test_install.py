@@ -114,6 +114,7 @@ def test_the_installation_says_whether_a_gpu_works(machine, said, monkeypatch):
         tool = load_tool("gpu_check")
     tool.shutil = SimpleNamespace(which=lambda _: machine.get("driver"))
     torch.version.cuda = machine.get("cuda")
+    torch.version.hip = None
     torch.backends.mps.is_available.return_value = "mps" in machine
     torch.cuda.is_available.return_value = "gpus" in machine
     torch.cuda.device_count.return_value = machine.get("gpus")

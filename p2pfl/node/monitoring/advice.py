@@ -128,5 +128,5 @@ def invitation_again(member: str) -> str:
     """Return how somebody becomes a member of a charter in force, with a new key or after it has left."""
     return (
         f"another member runs p2pfl invite ITS-FOLDER --member {member}, and you join again: p2pfl join INVITATION "
-        f"--name {member}"
+        f"--name {member} --folder YOUR-FOLDER"
     )

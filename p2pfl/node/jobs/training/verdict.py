@@ -203,7 +203,7 @@ def _claim_for_members(charter: Charter) -> str:
 def _weak_noise(charter: Charter) -> Iterator[Weakness]:
     privacy = charter.privacy
     if privacy is None:
-        yield _without_noise("privacy", "without differential privacy, other members can reconstruct some of your rows")
+        yield _without_noise("privacy", "without differential privacy, nothing limits what is revealed of one row")
         return
     for key, budget in (("privacy", charter.budget), ("privacy.examples", charter.example_budget)):
         if budget is not None and budget.epsilon > SAFE_EPSILON:
