@@ -1,7 +1,7 @@
 """Finds out of which framework a script's model is. It imports none that the script has not imported itself."""
 
 import sys
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
@@ -22,11 +22,27 @@ def weights_of(model: Any, keep: Sequence[Any]) -> Weights:
     Raises:
         InvalidConfig: the model or one of the objects is of no known kind.
     """
+    model = as_one_model(model)
     if is_torch_model(model):
         from p2pfl.node.script.torch_weights import TorchWeights  # noqa: PLC0415 - imports torch
 
         return TorchWeights(model, keep)
     return ArrayWeights(model, keep)
+
+
+def as_one_model(model: Any) -> Any:
+    """Return a dict or list of torch modules as one module, and any other model as it is."""
+    entries = list(model.values()) if isinstance(model, Mapping) else model
+    if not isinstance(entries, list | tuple) or not any(map(is_torch_model, entries)):
+        return model
+    from p2pfl.node.script.modules import Modules  # noqa: PLC0415 - imports torch
+
+    return Modules(model)
+
+
+def as_given(model: Any) -> Any:
+    """Undo `as_one_model`."""
+    return model.given if is_instance(model, "p2pfl.node.script.modules", "Modules") else model
 
 
 def is_torch_model(model: object) -> bool:

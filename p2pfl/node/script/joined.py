@@ -1,61 +1,42 @@
-"""The script's side of `p2pfl.join`. It reaches the model only through `Weights`, and so imports no framework.
+"""`p2pfl.join`, and what a script can call on its result.
 
-After the script's hello, requests and answers alternate on a `Link` until the peer ends. Each `Train` becomes
-one pass of the user's `for` loop. Messages have tensors by name, never by key.
+Three layers do the work: `loop.py` follows the user's loop, `steps.py` says when a round is due, and `session.py`
+exchanges the model with the peer. The trainers' callbacks use the lower two.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from numbers import Integral
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Self, TypeVar, cast
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.terms import PrivacyTerms
-from p2pfl.core.text import round_text
 from p2pfl.core.verdict import Verdict
-from p2pfl.learning.raw_tensor import RawTensor
-from p2pfl.node.jobs.training.script.account import NOT_PRIVATE
-from p2pfl.node.jobs.training.script.messages import (
-    Answer,
-    Hello,
-    Pooled,
-    Train,
-    Trained,
-)
-from p2pfl.node.jobs.training.script.messages import (
-    Evaluate as EvaluateRequest,
-)
 from p2pfl.node.jobs.training.verdict import judge_training
-from p2pfl.node.script.batches import Batches
-from p2pfl.node.script.code_digests import code_digests, script_name
+from p2pfl.node.script.code_digests import code_digests
 from p2pfl.node.script.digests import digests_of
-from p2pfl.node.script.frameworks import is_torch_model, link_for, weights_of
-from p2pfl.node.script.matching import match
-from p2pfl.node.script.mistakes.constant_watch import ConstantWatch
+from p2pfl.node.script.frameworks import as_given, as_one_model, link_for, weights_of
+from p2pfl.node.script.lifetime import Lifetime
+from p2pfl.node.script.loop import Loop
 from p2pfl.node.script.mistakes.local_weights import warn_if_local
-from p2pfl.node.script.mistakes.watch import MistakeWatch
 from p2pfl.node.script.opening import folder_and_job
-from p2pfl.node.script.partitioning import partitioned_examples, warn_of_several_lengths
-from p2pfl.node.script.peer_link import Link
-from p2pfl.node.script.privacy.rules import NO_BATCHES, NO_DP, ONLY_ONCE, SAME_STAYS_LOCAL, unsupported
+from p2pfl.node.script.partitioning import partitioned_examples
+from p2pfl.node.script.privacy.rules import NO_BATCHES, NO_DP, ONLY_ONCE, SAME_STAYS_LOCAL
 from p2pfl.node.script.role import own_output, own_role
-from p2pfl.node.script.sharing.evaluation import Evaluation
+from p2pfl.node.script.session import Session
 from p2pfl.node.script.sharing.numbers import number_of
-from p2pfl.node.script.sharing.replaced_buffers import ReplacedBuffers
 from p2pfl.node.script.sharing.statistics import Member, joining
 from p2pfl.node.script.trial.link import open_trial_link
-from p2pfl.node.script.warning import show, warn
-from p2pfl.node.script.weights import Evaluate, Weights
-from p2pfl.node.script.window import IGNORES_WINDOW, Ranks, Window
+from p2pfl.node.script.warning import warn
+from p2pfl.node.script.weights import Evaluate
 
 if TYPE_CHECKING:
-    from p2pfl.node.script.privacy.steps import Private, PrivateRounds
+    from p2pfl.node.script.privacy.steps import Private
     from p2pfl.node.script.torch_weights import TorchWeights
 
 Batch = TypeVar("Batch")
 
 
-@contextmanager
 def join(
     folder: str | Path | None = None,
     model: Any = None,
@@ -66,24 +47,30 @@ def join(
     job: str | None = None,
     same: Mapping[str, Any] | None = None,
     compare_code: bool = True,
-) -> Iterator["Joined"]:
-    """Take part in federated training with this model. Iterate over the result, and train in each round.
+    total_steps: int | None = None,
+) -> "Joined":
+    """Take part in federated training with this model, in a loop of your own.
 
-        with p2pfl.join(model=model) as federation:
-            for round in federation:  # the model now has the average
-                for batch in federation.batches(loader):
-                    train_step(model, batch)
+        federation = p2pfl.join(model=model, keep=[optimizer], total_steps=epochs)
+        for epoch in federation:
+            train(model)
+            federation.step()  # at the end of a round, the model becomes the global one
+            validate_and_save(model)
 
-    After the loop the model has the last average. A script that is started again goes on where it was. Under
+    After the loop the model has the job's result. A script that is started again goes on where it was. Under
     `torchrun`, every rank calls it, after `init_process_group`; together they are one member.
+
+    It also works in a `with` statement. Without one, it is closed by the last round, `Joined.close`, another `join`
+    for the same folder, or the program's exit.
 
     Args:
         folder: the member's folder, with a charter that all have signed. None: `p2pfl run` provides it. A local
             trial ignores `folder` and `job`.
         model: a model of torch, Keras or Flax's NNX, or a pytree of arrays; see `Joined.model`. It has the names and
-            shapes of the charter's initial model, and may be on any device.
-        keep: optimizers, schedules and other objects with `state_dict`, whose states survive a restart. Without
-            torch: optimizers of Keras and Flax, numpy's generators, and dicts or lists of arrays.
+            shapes of the charter's initial model, and may be on any device. A dict or list of torch modules counts as
+            one model, in which a wholly frozen module, such as an EMA, is averaged too.
+        keep: what must survive a restart: optimizers, schedules, other objects with `state_dict`, and dicts of
+            numbers. Without torch: optimizers of Keras and Flax, numpy's generators, and dicts or lists of arrays.
         evaluate: returns the metrics of a model by name, as numbers or torchmetrics objects, which are then reset.
             If the job shares them, numbers need `examples`, the size of the validation set; see `Joined.metrics`.
             `training.patience` without `training.monitor` needs `loss`, whose mean over the members all of them learn.
@@ -95,15 +82,56 @@ def join(
             Under DP-SGD it is not compared, because a hash can show a single row.
         compare_code: whether to compare hashes of the script and its local modules with the other members, and to
             warn if they differ.
+        total_steps: the length of your loop, in epochs, batches or whatever `Joined.step` counts. The steps are divided
+            evenly among the job's rounds, and `join` returns with the model and `keep` loaded. None: a step is a round.
 
     Raises:
-        InvalidConfig: the folder, the charter, the model or a value of `same` does not fit.
+        InvalidConfig: the folder, the charter, the model, `total_steps` or a value of `same` does not fit.
         RoundFailed: the peer has refused an update or ended before the last round, or another rank has failed.
     """
+    if total_steps is not None:
+        total_steps = _checked_steps(total_steps)
+    lifetime = Lifetime()
+    with lifetime.closing_on_error():
+        session = open_session(
+            lifetime,
+            folder,
+            model,
+            total_steps,
+            keep=keep,
+            evaluate=evaluate,
+            examples=examples,
+            job=job,
+            same=same,
+            compare_code=compare_code,
+        )
+        return Joined(session, lifetime, total_steps)
+
+
+def _checked_steps(total_steps: object) -> int:
+    if isinstance(total_steps, bool) or not isinstance(total_steps, Integral) or total_steps < 1:
+        raise InvalidConfig(f"p2pfl.join: total_steps is {total_steps!r}; give the loop's length as an int, at least 1")
+    return int(total_steps)
+
+
+def open_session(
+    lifetime: Lifetime,
+    folder: str | Path | None,
+    model: Any,
+    total_steps: int | None,
+    /,
+    *,
+    keep: Sequence[Any] = (),
+    evaluate: Evaluate | None = None,
+    examples: int | None = None,
+    job: str | None = None,
+    same: Mapping[str, Any] | None = None,
+    compare_code: bool = True,
+) -> Session:
+    """Reach the member's peer or the trial, until `lifetime` is closed. The other arguments are those of `join`."""
     if model is None:
         raise InvalidConfig("p2pfl.join: the model is missing; write p2pfl.join(model=model)")
-    keep = list(keep) if isinstance(keep, list | tuple) else [keep]
-    weights = weights_of(model, keep)
+    weights = weights_of(model, kept_objects(keep))
     digests = digests_of(same)
     role = own_role()
     member: Member
@@ -113,61 +141,96 @@ def join(
         opening = link_for(weights, folder, job)
     else:
         member = role
+        role.tell("planned", total_steps=total_steps)
         opening = open_trial_link(role, weights, partitioned_examples() if examples is None else int(examples))
-    with opening as link, joining(member) as has_summed:
-        code = code_digests() if compare_code and role is None else {}  # The copies in a trial run one file.
-        federation = Joined(link, weights, evaluate, examples, digests, code, has_summed=has_summed)
-        try:
-            yield federation
-            federation._evaluate_without_loop()
-        except BaseException as error:
-            watch_of(federation).leave(has_failed=not isinstance(error, SystemExit) or bool(error.code))
-            raise
-        finally:
-            federation._end_private()
-        watch_of(federation).leave(has_failed=False)
+    lifetime.begin(member)
+    link = lifetime.contexts.enter_context(opening)
+    has_summed = lifetime.contexts.enter_context(joining(member))
+    code = code_digests() if compare_code and role is None else {}  # The copies in a trial run one file.
+    session = Session(link, weights, evaluate, examples, digests, code, has_summed=has_summed)
+    return lifetime.contexts.enter_context(session)
+
+
+def kept_objects(keep: Any) -> list[Any]:
+    """Return the objects in `keep`, which may be a single one. None stands for one that an option has turned off."""
+    listed = keep if isinstance(keep, list | tuple) else [keep]
+    return [each for each in listed if each is not None]
 
 
 class Joined:
-    """The rounds of a federation; see `join`.
+    """What `join` returns. Iterate over it to train, or call `step` from a loop or a callback of your own.
 
-    Attributes:
-        rounds, local_steps, batch_size: as in the charter. `batches` follows `local_steps`; the loader sets its own
-            batch size.
+    The loop yields the numbers of the remaining steps, from 0. Without `total_steps` these are the numbers of rounds,
+    which skip after an absence. A number may come again after a restart. A pass that does not call `step` makes that
+    call at its end. After `break`, the round's update is not sent.
     """
 
-    def __init__(
-        self,
-        link: Link,
-        weights: Weights,
-        evaluate: Evaluate | None,
-        examples: int | None,
-        digests: Mapping[str, str],
-        code: Mapping[str, str] | None = None,
-        *,
-        has_summed: bool = False,
-    ) -> None:
-        self._link = link
-        self._weights = weights
-        self._has_summed = has_summed
-        self._has_looped = False
-        self._private: PrivateRounds | None = None
-        self._examples = examples
-        self._digests = digests
-        self._code = code or {}
-        self._loss: float | None = None
-        self._constants = ConstantWatch(weights)
-        self._ranks = link if isinstance(link, Ranks) else None
-        self._is_first_rank = self._ranks is None or self._ranks.is_first_rank
-        self._batches = Batches(prints=self._is_first_rank)
-        self._window = Window(0, self._ranks)
-        self._has_warned_of_window = False
-        self._evaluation = Evaluation(weights, evaluate, self._ranks)
-        self._read_charter()
-        self._replaced = ReplacedBuffers()
-        if has_summed:
-            self._replaced.verify(self._read, link, self._terms)
-        self._watch = MistakeWatch(weights, self._terms, self._key_of_name, is_first_rank=self._is_first_rank)
+    def __init__(self, session: Session, lifetime: Lifetime | None = None, total_steps: int | None = None) -> None:
+        self._session = session
+        self._lifetime = lifetime or Lifetime()
+        self._loop = Loop(session, self._lifetime, total_steps)
+        if session.terms.charter.is_private_script:
+            self._loop.verify_steps_are_rounds("p2pfl.join: DP-SGD")
+        elif total_steps is not None:
+            self._loop.start()
+
+    def __enter__(self) -> Self:
+        self._lifetime.has_with = True
+        return self
+
+    def __exit__(self, kind: object, error: BaseException | None, frames: object) -> None:
+        self._lifetime.close(error)
+
+    def __iter__(self) -> Iterator[int]:
+        return self._loop.passes()
+
+    def step(self) -> bool:
+        """Count one step, and end the round if one is due. Call it after training, before you validate and save.
+
+        At the end of a round it sends the model, blocks until the average arrives, and loads that. The last call loads
+        the job's result, which under `training.monitor` is the best model. With several ranks, all call it together.
+
+        Returns:
+            Whether the model is now the global one.
+
+        Raises:
+            InvalidConfig: it is called twice in one pass of the loop, outside any round, or after the last one.
+            RoundFailed: as for `join`.
+        """
+        return self._loop.step()
+
+    def close(self) -> None:
+        """Leave the federation without sending an update. Later calls do nothing."""
+        self._lifetime.close()
+
+    def disconnect(self) -> None:
+        """End the connection to the peer."""
+        self._session.disconnect()
+
+    @property
+    def steps_done(self) -> int:
+        """The steps so far, also those before a restart. A loop of your own goes on from here."""
+        return self._loop.steps_done
+
+    @property
+    def is_finished(self) -> bool:
+        """Whether the model has the job's result. After missed rounds or early stopping, steps are then left over."""
+        return self._loop.steps.is_finished
+
+    @property
+    def rounds(self) -> int:
+        """The job's number of rounds."""
+        return self._session.training.rounds
+
+    @property
+    def local_steps(self) -> int:
+        """The job's `training.local_steps`, which `batches` and `private` follow."""
+        return self._session.training.local_steps
+
+    @property
+    def batch_size(self) -> int:
+        """The job's `training.batch_size`, which `private` follows. A loader sets its own."""
+        return self._session.training.batch_size
 
     @property
     def model(self) -> Any:
@@ -175,11 +238,11 @@ class Joined:
 
         If training returns new arrays, as in JAX, set this to them before the round ends.
         """
-        return self._weights.model
+        return as_given(self._session.weights.model)
 
     @model.setter
     def model(self, model: Any) -> None:
-        self._weights.model = model
+        self._session.weights.model = as_one_model(model)
         warn_if_local(model)
 
     @property
@@ -189,18 +252,18 @@ class Joined:
         In a round they are those of the average that it began with, and after the loop those of the final model. Empty
         if the job shares none, or not all members have evaluated that model.
         """
-        return self._evaluation.metrics
+        return self._session.evaluation.metrics
 
     @property
     def output(self) -> Path:
         """The folder for the script's files: the working folder, or a new one for a trial's copy or `--alone`."""
-        self._watch.note_output()
+        self._session.watch.note_output()
         return own_output() or Path.cwd()
 
     @property
     def noise(self) -> PrivacyTerms | None:
         """The charter's table `privacy`, with the noise that the peer adds to this member's updates; None for none."""
-        return self._terms.charter.privacy
+        return self._session.terms.charter.privacy
 
     @property
     def verdict(self) -> Verdict:
@@ -208,13 +271,13 @@ class Joined:
 
         Noise that the script adds without `private` is not taken into account, because no peer can check it.
         """
-        return judge_training(self._terms.charter).verdict
+        return judge_training(self._session.terms.charter).verdict
 
     @property
     def verdict_reason(self) -> str:
         """What the other members learn of one person, in a sentence or two."""
-        has_persons = self._private is not None and self._private.unit == "person"
-        return judge_training(self._terms.charter, has_persons=has_persons).reason
+        has_persons = self._session.private is not None and self._session.private.unit == "person"
+        return judge_training(self._session.terms.charter, has_persons=has_persons).reason
 
     def batches(self, loader: Iterable[Batch], accumulate: int = 1) -> Iterator[Batch]:
         """Yield this round's batches: `training.local_steps` times `accumulate`, whatever the size of the dataset.
@@ -228,11 +291,14 @@ class Joined:
             accumulate: the batches in one step of the optimizer, for gradient accumulation.
 
         Raises:
-            InvalidConfig: no round is under way, a pass has no batch, `accumulate` is below 1, or the job has DP-SGD.
+            InvalidConfig: no round is under way, a pass has no batch, `accumulate` is below 1, the job has DP-SGD, or
+                `total_steps` is not its number of rounds.
         """
-        if self._terms.charter.is_private_script:
+        if self._session.terms.charter.is_private_script:
             raise InvalidConfig(NO_BATCHES)
-        return self._batches.of(loader, accumulate)
+        self._loop.verify_steps_are_rounds("federation.batches")
+        self._session.window.begin()
+        return self._session.batches.of(loader, accumulate)
 
     def private(
         self,
@@ -264,199 +330,34 @@ class Joined:
                 paid for, any other backward pass into the model, a changed buffer, or a round without a step.
             RoundFailed: the model or the loss fails whatever a row's values are.
         """
-        charter = self._terms.charter
+        charter = self._session.terms.charter
         if not (charter.is_private_script or charter.is_evaluation):  # The same script evaluates its model later.
             raise InvalidConfig(NO_DP)
-        if self._private is not None or self._has_looped:
+        if self._session.private is not None or self._loop.has_iterated:
             raise InvalidConfig(ONLY_ONCE)
-        self._verify_can_be_private()
+        self._session.verify_can_be_private()
         from p2pfl.node.script.privacy.steps import Private, PrivateRounds  # noqa: PLC0415 - imports torch
 
-        self._private = PrivateRounds(cast("TorchWeights", self._weights), charter, dataset, loss, persons, collate)
-        if self._digests and charter.is_private_script:
+        self._session.private = PrivateRounds(
+            cast("TorchWeights", self._session.weights), charter, dataset, loss, persons, collate
+        )
+        if self._session.digests and charter.is_private_script:
             warn(SAME_STAYS_LOCAL)
-        return Private(self._private)
+        if self._loop.steps.total is not None and not self._session.has_started:
+            self._loop.start()
+        return Private(self._session.private)
 
     def is_window_over(self) -> bool:
         """Return whether `training.window` ends this round. A loop without `batches` asks after each step.
 
         With several ranks, all call it together, and rank 0's clock decides.
         """
-        return self._window.is_over()
+        return self._session.window.is_over()
 
     def report(self, loss: Any) -> None:
         """Tell the mean loss of this round's training, for the trace, the status and the other members.
 
-        A job with DP-SGD ignores it, because it has no noise.
+        Call it before `step`. A job with DP-SGD ignores it, because it has no noise.
         """
-        if self._private is None:
-            self._loss = number_of(loss)
-
-    def __iter__(self) -> Iterator[int]:
-        """Yield the number of each round, from 0, when the model has the average to train from.
-
-        Numbers are skipped after an absence, and a round may come again after a restart. With `training.patience`
-        the loop can end early, at all members together.
-        """
-        self._verify_is_private()
-        self._has_looped = True
-        self.disconnect()  # If an earlier loop was left early, this makes the peer repeat the unfinished round.
-        # A peer may end early, as when the charter changes. `connect` is False only after all rounds.
-        while self._link.connect():
-            self._read_charter()  # The members may have signed a new version meanwhile.
-            self._watch.begin_loop(self._terms)
-            yield from self._answer_requests()
-            self.disconnect()
-            self._constants.end()
-        self._end_private()
-        last_model = self._link.load_last_average(self._load)
-        self._watch.end_loop(self._link, last_model)
-        self._evaluation.end(self._link)
-
-    def _verify_can_be_private(self) -> None:
-        if self._watch.has_trainer:
-            raise unsupported("a trainer's callback")
-        if self._ranks is not None:
-            raise unsupported("several ranks")
-        if not is_torch_model(self._weights.model):
-            raise unsupported("other frameworks than PyTorch")
-
-    def _verify_is_private(self) -> None:
-        """Refuse a script without `private` before it connects. The peer would refuse it too, with less to say."""
-        if self._terms.charter.is_private_script and self._private is None:
-            self._verify_can_be_private()
-            raise InvalidConfig(f"p2pfl.join: {NOT_PRIVATE}")
-
-    def _end_private(self) -> None:
-        if self._private is not None:
-            self._private.close()
-
-    def _evaluate_without_loop(self) -> None:
-        """Take part in a job without rounds, for which a script needs no loop."""
-        if not self.rounds and self._evaluation.is_on and not self._has_looped:
-            list(self)
-
-    def _answer_requests(self) -> Iterator[int]:
-        """Answer the peer until it ends. For a request to train, yield the round, so that the user's loop does it."""
-        message: Answer = self._hello()
-        stage = "at the start"
-        # `exchange` sends the message, waits for the next request, and writes its tensors into the model with `_load`.
-        while (request := self._link.exchange(message, self._load)) is not None:
-            self._constants.begin()
-            for warning in request.warnings:
-                show(warning)
-            if not isinstance(request, Train):
-                stage = self._stage_of(request) or stage
-            if isinstance(request, Pooled):
-                message = self._evaluation.compute(request, stage)
-                continue
-            self._watch.note_request(request)
-            if isinstance(request, Train):
-                if request.kept:  # After a restart: the saved states of the objects in `keep`, such as optimizers.
-                    self._weights.restore(bytes(request.kept))
-                    request.kept = b""  # frees the memory
-                self._loss = None
-                self._evaluation.begin_round(request.round)
-                self._begin_steps(request)
-                with self._weights.watch_round(request.round):  # warns if the script discards the average
-                    yield request.round
-                self._warn_if_window_is_ignored(request.round)
-                message = self._trained(request.round)
-                self._watch.note_trained(request, message)
-                self._replaced.note_trained(request, message)
-                self._evaluation.forget()
-                stage = f"after round {request.round + 1} of {self.rounds}"
-            else:
-                message = self._evaluation.evaluate(request, stage)
-
-    def _stage_of(self, request: EvaluateRequest | Pooled) -> str | None:
-        """Return which model a request is about, if the peer tells."""
-        training = self._terms.charter.training
-        if not self.rounds:
-            return "the job's model"
-        # After an early stop by the loss, the peer also counts rounds without training.
-        if not request.after_rounds or training.loss_patience is not None:
-            return None
-        is_shared = isinstance(request, Pooled) or request.shares
-        if training.monitor and not is_shared and request.after_rounds >= self.rounds:
-            return "the final model"
-        return f"after round {min(request.after_rounds, self.rounds)} of {self.rounds}"
-
-    def disconnect(self) -> None:
-        """End the connection to the peer."""
-        if self._private is not None:
-            self._private.abandon_round()
-        self._link.disconnect()
-
-    def _read_charter(self) -> None:
-        self._terms = self._link.terms()
-        self._key_of_name, self._reshaped_personal = match(self._weights, self._terms)
-        self._constant_names = frozenset(self._terms.constants)
-        training = self._terms.charter.training
-        self.rounds = training.rounds
-        self.local_steps = training.local_steps
-        self.batch_size = training.batch_size
-        self._evaluation.follow(self._terms.charter)
-
-    def _begin_steps(self, request: Train) -> None:
-        training = self._terms.charter.training
-        self._window = Window(training.window, self._ranks)
-        if self._private is None:
-            self._batches.begin_round(request.round, training, self._window)
-        else:
-            self._private.begin_round(request, self._terms.charter)
-
-    def _hello(self) -> Hello:
-        """Return the script's first message.
-
-        It has only the personal tensors whose shapes differ from the charter's. The peer has all others already, in
-        the initial model.
-        """
-        examples = None if self._examples is None else int(self._examples)
-        if self._private is not None:
-            examples = self._private.count
-        elif examples is None and self._terms.charter.averaging.weights == "samples":
-            examples = partitioned_examples()
-            warn_of_several_lengths()
-        personal = self._read(self._reshaped_personal)
-        return Hello(
-            examples,
-            self._evaluation.is_on,
-            self._digests,
-            personal,
-            script=script_name(),
-            code=self._code,
-            takes_notices=True,
-            has_summed=self._has_summed,
-            unit=None if self._private is None else self._private.unit,
-        )
-
-    def _load(self, tensors: Mapping[str, RawTensor]) -> None:
-        self._weights.write({self._key_of_name[name]: tensor for name, tensor in tensors.items()})
-        self._constants.note_loaded(self._key_of_name[name] for name in tensors.keys() & self._constant_names)
-
-    def _read(self, names: Sequence[str]) -> dict[str, RawTensor]:
-        keys = {name: self._key_of_name[name] for name in names}
-        tensors = self._weights.read(list(keys.values()))
-        return {name: tensors[key] for name, key in keys.items() if key in tensors}
-
-    def _trained(self, round: int) -> Trained:
-        """Return the answer after a round's training. Raise `InvalidConfig` if that has changed a constant."""
-        steps = self._batches.end_round() if self._private is None else self._private.end_round()
-        self._constants.verify()
-        if round == self.rounds - 1:  # After this answer, it would be too late to correct the script.
-            self._constants.end()
-        names = [name for name in self._key_of_name if name not in self._constant_names]
-        return Trained(self._loss, self._read(names), self._weights.kept_state(), steps)
-
-    def _warn_if_window_is_ignored(self, round: int) -> None:
-        if self._window.is_ignored() and self._is_first_rank and not self._has_warned_of_window:
-            self._has_warned_of_window = True
-            seconds = self._terms.charter.training.window
-            warning = IGNORES_WINDOW.format(round=round_text(round), seconds=seconds)
-            warn(warning)
-
-
-def watch_of(federation: Joined) -> MistakeWatch:
-    """Return what looks for the script's mistakes. It is not for users, and so no attribute."""
-    return federation._watch
+        if self._session.private is None:
+            self._session.loss = number_of(loss)

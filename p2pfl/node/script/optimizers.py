@@ -8,8 +8,11 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from p2pfl.core.errors import InvalidConfig
+from p2pfl.learning.tensor_codec import encode_in_parts
+from p2pfl.learning.trainers.kept_state import state_of
 from p2pfl.node.script.arrays.leaves import is_instance
 from p2pfl.node.script.corrected_rate import correction
+from p2pfl.node.script.schedules import bare_schedule
 from p2pfl.node.script.warning import Mistake, warn
 
 Groups = Sequence[Sequence[tuple[str | None, bool]]]
@@ -75,7 +78,7 @@ def correct_rates(keep: Sequence[Any], earlier_rates: Sequence[Sequence[float]])
 
 def _schedules(objects: Sequence[Any], optimizer: Any) -> Iterator[Any]:
     for each in objects:
-        schedule = each.scheduler if is_instance(each, "accelerate.scheduler", "AcceleratedScheduler") else each
+        schedule = bare_schedule(each)
         is_schedule = is_instance(schedule, "torch.optim.lr_scheduler", "LRScheduler")
         if is_schedule and schedule.optimizer.param_groups is optimizer.param_groups:  # Either may be a wrapper.
             yield schedule
@@ -99,8 +102,10 @@ def storable(kept: Any) -> Any:
     """Return the object whose `state_dict` stands for one in `keep`.
 
     Raises:
-        InvalidConfig: it is an optimizer whose state cannot be restored.
+        InvalidConfig: it is an optimizer or a dict whose state cannot be restored.
     """
+    if isinstance(kept, dict) and not hasattr(kept, "load_state_dict"):
+        return _Numbers(kept)
     if not is_instance(kept, "torch.distributed.optim", "ZeroRedundancyOptimizer"):
         return kept
     if kept._overlap_with_ddp:
@@ -109,6 +114,20 @@ def storable(kept: Any) -> Any:
             "turn that off, or remove it from keep"
         )
     return _ZeroShard(kept)
+
+
+class _Numbers:
+    """A dict of the script's, such as its counters, which is restored in place."""
+
+    def __init__(self, values: dict[Any, Any]) -> None:
+        self._values = values
+        encode_in_parts(state_of(self), "p2pfl.join: in keep, the dict")  # refuses now, and not after a round's work
+
+    def state_dict(self) -> dict[Any, Any]:
+        return self._values
+
+    def load_state_dict(self, state: dict[Any, Any]) -> None:
+        self._values.update(state)
 
 
 class _ZeroShard:

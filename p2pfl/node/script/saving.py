@@ -8,7 +8,8 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.learning.raw_tensor import to_safetensors
 from p2pfl.learning.starting_point import KINDS
 from p2pfl.node.script.arrays.holders import holder_of, tensors_in
-from p2pfl.node.script.frameworks import is_torch_model
+from p2pfl.node.script.frameworks import as_one_model, is_torch_model
+from p2pfl.node.script.mistakes.local_saves import note_saved
 from p2pfl.node.script.mistakes.local_weights import warn_if_local
 
 
@@ -22,11 +23,15 @@ def save_model(model: Any, path: str | Path) -> None:
     Raises:
         InvalidConfig: the model is of no known kind, or the file cannot be written.
     """
+    model = as_one_model(model)
     warn_if_local(model)
+    note_saved(model)
     if is_torch_model(model):
+        from p2pfl.node.script.modules import followers_in, unfrozen  # noqa: PLC0415 - imports torch
         from p2pfl.node.script.torch_weights import save_module  # noqa: PLC0415 - imports torch
 
-        save_module(model, path)
+        with unfrozen(followers_in(model)):
+            save_module(model, path)
         return
     holder = holder_of(model)
     kinds = {"buffers": holder.buffers(), "frozen": holder.frozen(), "tied": {}}

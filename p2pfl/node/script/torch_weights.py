@@ -22,6 +22,7 @@ from p2pfl.learning.tensor_codec import decode, encode_in_parts
 from p2pfl.learning.trainers.kept_state import load_into, state_of
 from p2pfl.node.script import shards
 from p2pfl.node.script.mistakes.jump_watch import JumpWatch
+from p2pfl.node.script.modules import Modules, parts_of
 from p2pfl.node.script.optimizers import (
     correct_rates,
     first_rates,
@@ -50,10 +51,13 @@ class TorchWeights:
 
     def __init__(self, model: nn.Module, keep: Sequence[Any]) -> None:
         for kept in keep:
-            if isinstance(kept, nn.Module) and unwrapped(kept) is unwrapped(model):
+            if isinstance(kept, nn.Module) and unwrapped(kept) in parts_of(model):
                 raise InvalidConfig("p2pfl.join: keep has the model, which comes from the average; remove it there")
-            if not (isinstance(kept, torch.Generator) or hasattr(kept, "load_state_dict")):
-                raise InvalidConfig(f"p2pfl.join: keep has a {type(kept).__name__}; it takes objects with state_dict")
+            if not (isinstance(kept, torch.Generator | dict) or hasattr(kept, "load_state_dict")):
+                raise InvalidConfig(
+                    f"p2pfl.join: keep has a {type(kept).__name__}; "
+                    "it takes objects with state_dict, and dicts of numbers"
+                )
         if any(type(module).__name__ == "FullyShardedDataParallel" for module in model.modules()):
             raise InvalidConfig(
                 "p2pfl.join: FullyShardedDataParallel shows only copies of its weights; use fully_shard (FSDP 2)"
@@ -130,27 +134,35 @@ class TorchWeights:
         modes = [(module, module.training) for module in self.model.modules()]
         self.model.eval()
         try:
-            return evaluate(self.model)
+            return evaluate(self.model.given if isinstance(self.model, Modules) else self.model)
         finally:
             for module, was_training in modes:
                 module.training = was_training
 
-    def kept_state(self) -> Parts:
+    def kept_state(self, progress: Mapping[str, int] | None = None) -> Parts:
         """Return the classes and states of the objects in `keep`."""
-        if not self.keep:
+        if not self.keep and not progress:
             return []
         states = [shards.with_plain_shards(state_of(each)) for each in self._storables]
         model_state = self._state()
         groups = [groups_of(each, model_state) for each in self.keep]
         kept: dict[str, object] = {"kinds": self._kinds(), "states": states, "groups": groups, "rates": self._rates}
+        if progress:
+            kept["progress"] = dict(sorted(progress.items()))
         return encode_in_parts(kept, "p2pfl.join: the state of what is kept")
 
-    def restore(self, kept_state: bytes) -> None:
-        """Give the objects in `keep` their states from before a restart."""
+    def restore(self, kept_state: bytes) -> dict[str, int]:
+        """Give the objects in `keep` their states from before a restart, and return the loop's progress."""
         kept = decode(kept_state, [each.device for each in self.model.parameters()])
         warn_of_lost_accountant(self.keep)
         if OF_RANKS in kept:  # With several ranks, each would have been given only its own state.
             raise other_number_of_ranks(before=len(kept[OF_RANKS]), now=1)
+        progress: dict[str, int] = kept.get("progress", {})
+        if not progress and kept["kinds"] == ["Progress", *self._kinds()]:  # a trainer's count, up to 0.5.0
+            progress = kept["states"][0]
+            kept = {name: of_objects[1:] for name, of_objects in kept.items()}
+        if not kept["kinds"]:
+            return progress
         if kept["kinds"] != self._kinds():
             raise InvalidConfig(
                 f"p2pfl.join: keep had [{', '.join(kept['kinds'])}] before the restart, and has "
@@ -169,6 +181,7 @@ class TorchWeights:
                     "was then"
                 ) from error
         correct_rates(self.keep, kept.get("rates", ()))  # 0.4.0 has stored none.
+        return progress
 
     def _kinds(self) -> list[str]:
         return [type(each).__name__ for each in self.keep]

@@ -1,7 +1,7 @@
 """What `p2pfl.join` needs of a script's model, whatever its framework."""
 
 import math
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from typing import Any, NamedTuple, Protocol
@@ -54,7 +54,8 @@ class Weights(Protocol):
     """The tensors of a script's model, and the objects in `join(keep=...)`, whose states must survive a restart."""
 
     model: Any
-    """The model, in the form in which the script gave it."""
+    """The model, as `as_one_model` has returned it."""
+    keep: Sequence[Any]
 
     def shapes(self) -> dict[str, tuple[int, ...]]:
         """Return the shape of each tensor by key. A tied tensor is there under each of its keys."""
@@ -93,8 +94,8 @@ class Weights(Protocol):
     def metrics(self, evaluate: Evaluate) -> object:
         """Return what the user's function says of the model."""
 
-    def kept_state(self) -> Parts:
-        """Return the states of the objects in `keep`, in any format; empty if there are none. The peer stores them."""
+    def kept_state(self, progress: Mapping[str, int] | None = None) -> Parts:
+        """Return the states in `keep` and the loop's `progress`, in any format; empty if there is neither."""
 
-    def restore(self, kept_state: bytes) -> None:
-        """Give the objects in `keep` the states that `kept_state` returned before a restart, in one piece."""
+    def restore(self, kept_state: bytes) -> dict[str, int]:
+        """Give the objects in `keep` what `kept_state` returned before a restart, and return the progress in it."""

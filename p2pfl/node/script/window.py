@@ -32,7 +32,7 @@ class Ranks(Protocol):
 
 
 class Window:
-    """The time of one round, which begins now.
+    """The time of one round, which begins now, or with the first call of `begin`.
 
     Args:
         seconds: `training.window`; 0 for no limit.
@@ -44,6 +44,13 @@ class Window:
         self._ranks = ranks
         self._began = monotonic()
         self._last_asked = self._began
+        self._has_begun = False
+
+    def begin(self) -> None:
+        """Note that the script begins to train. Until now it has validated and saved the previous round's model."""
+        if not self._has_begun:
+            self._has_begun = True
+            self._began = self._last_asked = monotonic()
 
     def is_over(self) -> bool:
         """Return whether no further step may begin. All ranks call it after each step."""

@@ -21,6 +21,7 @@ from p2pfl.node.script.joined import Joined
 from p2pfl.node.script.local_link import LocalLink
 from p2pfl.node.script.ranks.link import RanksLink
 from p2pfl.node.script.ranks.meeting import connected_ranks
+from p2pfl.node.script.session import Session
 from p2pfl.node.script.sharing.metric_kinds import CountedExamples
 from tests.node.script.pooling_peer import Pooling, evaluated
 from tests.node.script.stand_in import run_ranks, verify_success
@@ -119,7 +120,7 @@ def test_a_baseline_has_its_own_metrics_in_each_round():
     with Pooling(model, 2).as_peer(shared_metrics=LOSS) as peer:
         link = LocalLink(peer.terms(), 2)
         link.initial_model = peer.initial_model
-        federation = Joined(link, weights_of(model, []), lambda _: next(results), None, {})
+        federation = Joined(Session(link, weights_of(model, []), lambda _: next(results), None, {}))
         for _ in federation:
             seen.append(federation.metrics["loss"])
             model.bias.data += 1
@@ -224,7 +225,7 @@ def at_ranks(*results):
     def metrics_at(rank):
         with connected_ranks(store, rank, len(results)) as group:
             link = RanksLink(group, None if rank else peer)
-            federation = Joined(link, weights_of(nn.Linear(1, 1), []), lambda _: results[rank], None, {})
+            federation = Joined(Session(link, weights_of(nn.Linear(1, 1), []), lambda _: results[rank], None, {}))
             list(federation)
             return federation.metrics
 

@@ -12,7 +12,7 @@ from torch.utils.data import DataLoader, IterableDataset
 
 import p2pfl
 from p2pfl.core.errors import InvalidConfig, RoundFailed
-from p2pfl.node.script.callbacks import rounds as rounds_module
+from p2pfl.node.script import lifetime
 from p2pfl.node.script.callbacks.rounds import TrainerRounds
 from tests.models.members import EXAMPLES
 from tests.node.script.stand_in import Crash, StandIn, run_ranks, verify_success
@@ -40,11 +40,11 @@ def steps_by_round(path, planned, numbers, stop_after=None, loads_best=True):
     with StandIn(model, 4, lambda _, trained: trained * 0).as_peer() as peer:
         peer.numbers = numbers
         rounds = TrainerRounds(path, model, [], planned, {})
-        while not rounds.is_finished and rounds.progress.steps != stop_after:
+        while not rounds.is_finished and rounds.steps.done != stop_after:
             rounds.begin_batch()
             model.bias.data += 1
-            rounds.progress.steps += 1
-            if rounds.is_round_complete:
+            rounds.steps.done += 1
+            if rounds.steps.is_round_due():
                 rounds.next_round(0.5)
         if loads_best:
             model.bias.data.fill_(100)
@@ -77,9 +77,9 @@ def test_a_trainer_that_stops_early_follows_the_others(tmp_path, loads_best, ste
 
 
 def test_fewer_steps_than_rounds_are_refused(tmp_path):
-    with pytest.raises(InvalidConfig, match="plans 3 steps, and the charter has 4 rounds"):
+    with pytest.raises(InvalidConfig, match="plans 3 steps, and the job has 4 rounds"):
         steps_by_round(tmp_path, 3, [0])
-    assert tmp_path not in rounds_module._open
+    assert tmp_path not in lifetime._open
 
 
 def test_the_trainers_script_has_two_more_lines():

@@ -5,7 +5,7 @@ plain objects: numpy's generators, and anything with `load_state_dict`.
 """
 
 import json
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import numpy as np
@@ -43,9 +43,9 @@ class Kept:
         self._first_rates = self._rates()
         self.state()  # What cannot be stored is refused now, and not after a round's work.
 
-    def state(self) -> bytes:
-        """Return the states of all objects; empty if there are none."""
-        if not self._class_names:
+    def state(self, progress: Mapping[str, int] | None = None) -> bytes:
+        """Return the states of all objects, and the loop's progress; empty if there is neither."""
+        if not self._class_names and not progress:
             return b""
         try:
             plain = json.dumps([_plain_state(each) for each in self._plain])
@@ -54,10 +54,12 @@ class Kept:
                 f"p2pfl.join: a state in keep is not plain: {error}; keep arrays in a dict, or use numpy's default_rng"
             ) from error
         metadata = {"kinds": json.dumps(self._class_names), "plain": plain, "rates": json.dumps(self._first_rates)}
+        if progress:
+            metadata["progress"] = json.dumps(progress)
         return b"".join(to_safetensors(self._tensors(), metadata))
 
-    def restore(self, state: bytes) -> None:
-        """Give the objects what `state` returned before a restart.
+    def restore(self, state: bytes) -> dict[str, int]:
+        """Give the objects what `state` returned before a restart, and return the progress in it.
 
         Raises:
             InvalidConfig: the objects have other classes or other arrays than before the restart.
@@ -67,6 +69,9 @@ class Kept:
         except ValueError as error:
             raise InvalidConfig("p2pfl.join: keep had torch's objects before the restart; give the same") from error
         kinds = json.loads(metadata["kinds"])
+        progress: dict[str, int] = json.loads(metadata.get("progress", "{}"))
+        if not kinds:
+            return progress
         if kinds != self._class_names:
             raise InvalidConfig(
                 f"p2pfl.join: keep had [{', '.join(kinds)}] before the restart, and has "
@@ -86,6 +91,7 @@ class Kept:
             holder.write({key: tensors[f"{index}.{key}"] for key in holder.leaves()})
         for each, plain in zip(self._plain, json.loads(metadata["plain"]), strict=True):
             _load_plain_state(each, plain)
+        return progress
 
     def _rates(self) -> dict[str, float]:
         """Return the learning rates that are arrays, by name: Keras's, and those of optax's `inject_hyperparams`."""

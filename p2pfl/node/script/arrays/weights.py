@@ -45,6 +45,7 @@ class ArrayWeights:
 
     def __init__(self, model: Any, keep: Sequence[Any]) -> None:
         self._holder = holder_of(model)
+        self.keep = keep
         self._kept = Kept(keep, model)
         self._keras_fit = KerasFit()
         self._first_shapes = self.shapes()
@@ -140,16 +141,17 @@ class ArrayWeights:
         """Call the user's evaluation function on the model, and return its result."""
         return evaluate(self._holder.value)
 
-    def kept_state(self) -> Parts:
+    def kept_state(self, progress: Mapping[str, int] | None = None) -> Parts:
         """Return the states of the objects in `keep`."""
-        return [self._kept.state()]
+        return [self._kept.state(progress)]
 
-    def restore(self, kept_state: bytes) -> None:
-        """Give the objects in `keep` their states from before a restart."""
+    def restore(self, kept_state: bytes) -> dict[str, int]:
+        """Give the objects in `keep` their states from before a restart, and return the loop's progress."""
         # A dict in `keep` may hold the model beside the optimizer's state. Its old values must not replace the average.
         average = copy.deepcopy(self.read(self._first_shapes.keys()))
-        self._kept.restore(kept_state)
+        progress = self._kept.restore(kept_state)
         self._holder.write(average)
+        return progress
 
     def _verify_shapes(self) -> None:
         """Check that the model has the keys and shapes that it began with. New arrays would never be averaged."""

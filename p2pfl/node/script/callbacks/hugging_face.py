@@ -82,7 +82,6 @@ class HuggingFaceCallback(TrainerCallback):
         _verify_settings(args, state)
         optimizer = parts["optimizer"]
         keep = [optimizer, parts["lr_scheduler"], getattr(optimizer, "scaler", None)]
-        keep = [each for each in keep if each is not None]
         trainer = _trainer_with(state)
         handler = trainer.callback_handler
         if any(isinstance(each, EarlyStoppingCallback) for each in handler.callbacks):
@@ -96,9 +95,9 @@ class HuggingFaceCallback(TrainerCallback):
             args.output_dir = str(output)
         self._logged_losses = []
         self._steps_since_log = 0
-        self._has_restarted = self._rounds.progress.steps > 0
+        self._has_restarted = self._rounds.steps.done > 0
         if self._has_restarted:
-            _go_to_step(self._rounds.progress.steps, trainer, parts["train_dataloader"])
+            _go_to_step(self._rounds.steps.done, trainer, parts["train_dataloader"])
         self._has_begun_after_last_round = self._rounds.is_finished
         control.should_training_stop = self._rounds.is_finished
 
@@ -106,9 +105,9 @@ class HuggingFaceCallback(TrainerCallback):
         """Count the step. At the end of a round ask for a log, since only that tells a callback the loss."""
         if self._has_restarted and (steps_per_epoch := _steps_per_epoch(parts["train_dataloader"], args)):
             state.epoch = state.global_step / steps_per_epoch  # The trainer counts from its own start.
-        self._rounds.progress.steps += 1
+        self._rounds.steps.done += 1
         self._steps_since_log += 1
-        if self._rounds.is_round_complete:
+        if self._rounds.steps.is_round_due():
             control.should_log = True
         if self._has_begun_after_last_round:
             control.should_save = False
@@ -123,7 +122,7 @@ class HuggingFaceCallback(TrainerCallback):
             return
         self._logged_losses += [float(parts["logs"]["loss"])] * self._steps_since_log
         self._steps_since_log = 0
-        if self._rounds.is_round_complete:
+        if self._rounds.steps.is_round_due():
             loss = sum(self._logged_losses) / len(self._logged_losses)
             self._logged_losses = []
             self._rounds.next_round(loss)

@@ -25,8 +25,7 @@ from p2pfl.node.script.warning import Mistake, warn
 LOCAL_WEIGHTS = Mistake(
     "local-weights",
     "the model now has this member's local weights from inside {round}, and not the global model",
-    "to keep the best global model, validate and save before a round's first step or in evaluate=, or set "
-    "training.patience",
+    "to keep the best global model, validate and save when federation.step() returns True, or set training.monitor",
 )
 MAX_ROUNDS = 2000
 """Weights from earlier rounds are not recognized. So many samples take up to 64 MB."""

@@ -26,20 +26,23 @@ def frozen_keys(model: Any) -> set[str]:
     """Return the keys of the parameters that the script does not train."""
     if not is_torch_model(model):
         return set(holder_of(model).frozen())
-    arrays = _arrays(model).items()
-    return {key for key, each in arrays if is_instance(each, "torch.nn", "Parameter") and not each.requires_grad}
+    from p2pfl.node.script.modules import followers_in  # noqa: PLC0415 - imports torch
+
+    followers = followers_in(model)
+    parameters = {key: each for key, each in arrays_of(model).items() if is_instance(each, "torch.nn", "Parameter")}
+    return {key for key, each in parameters.items() if not each.requires_grad and each not in followers}
 
 
 def samples_of(model: Any, keys: Collection[str], size: int) -> Samples:
     """Return about `size` evenly spaced values of each of these arrays that exists and has floating point values."""
-    arrays = _arrays(model)
-    return {key: _sample(arrays[key], key, size) for key in keys if key in arrays and _has_floats(arrays[key])}
+    arrays = arrays_of(model)
+    return {key: sample(arrays[key], key, size) for key in keys if key in arrays and has_floats(arrays[key])}
 
 
 def step_counter(model: Any, keys: Collection[str]) -> int:
     """Return a number that grows by at least 1 with each step of an optimizer, or else not at all."""
     if is_torch_model(model):  # torch counts the changes that are made in place, except through `.data`.
-        arrays = _arrays(model)
+        arrays = arrays_of(model)
         return max(
             (int(arrays[key]._version) for key in keys if key in arrays and not arrays[key].is_inference()), default=0
         )
@@ -48,15 +51,15 @@ def step_counter(model: Any, keys: Collection[str]) -> int:
     return 0
 
 
-def _arrays(model: Any) -> dict[str, Any]:
+def arrays_of(model: Any) -> dict[str, Any]:
     return dict(bare_model(model).state_dict(keep_vars=True)) if is_torch_model(model) else holder_of(model).leaves()
 
 
-def _has_floats(array: Any) -> bool:
+def has_floats(array: Any) -> bool:
     return "float" in str(getattr(array, "dtype", type(array))) and not getattr(array, "is_meta", False)
 
 
-def _sample(array: Any, key: str, size: int) -> Vector:
+def sample(array: Any, key: str, size: int) -> Vector:
     if is_instance(array, "torch", "Tensor"):
         from p2pfl.node.script.shards import sample_of  # noqa: PLC0415 - imports torch
 

@@ -9,6 +9,7 @@ from contextlib import ExitStack, contextmanager
 
 import torch
 from torch import Tensor
+from torch.utils.hooks import unserializable_hook
 
 from p2pfl.node.script.shards import sample_of, shard_of
 from p2pfl.node.script.warning import Mistake, warn
@@ -68,8 +69,10 @@ class _Gradient:
     @contextmanager
     def watch(self, parameter: Tensor) -> Iterator[None]:
         self._sample = None
+        # Without this mark, `torch.save(model)` warns of the hook.
+        before_adding = unserializable_hook(lambda _: self._before_adding(parameter))
         with (
-            parameter.register_hook(lambda _: self._before_adding(parameter)),  # type: ignore[no-untyped-call]
+            parameter.register_hook(before_adding),  # type: ignore[no-untyped-call]
             parameter.register_post_accumulate_grad_hook(self._after_adding),  # type: ignore[no-untyped-call]
         ):
             yield

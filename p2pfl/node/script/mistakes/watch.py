@@ -10,10 +10,13 @@ from p2pfl.core.text import round_text
 from p2pfl.learning.raw_tensor import RawTensor
 from p2pfl.node.jobs.training.script.messages import Request, Train, Trained
 from p2pfl.node.script.arrays.weights import ArrayWeights
+from p2pfl.node.script.frameworks import is_torch_model
+from p2pfl.node.script.mistakes.local_saves import SAVES_LOCAL, LocalSaves
 from p2pfl.node.script.mistakes.local_weights import LocalWeights, warn_if_local
 from p2pfl.node.script.mistakes.overwritten import SAMPLE_SIZE, differing_keys, overwrite_warning
 from p2pfl.node.script.mistakes.progress_watch import FALLEN_BACK, TRAINS_ALONE, WATCHED_TENSORS, ProgressWatch, Samples
 from p2pfl.node.script.mistakes.samples import frozen_keys, samples_of, step_counter
+from p2pfl.node.script.mistakes.schedule_length import ScheduleLengths
 from p2pfl.node.script.mistakes.shared_folder import SHARED_OUTPUT, WorkingFolder
 from p2pfl.node.script.mistakes.unchanged import UNCHANGED, ZERO_RATE, has_zero_rate, is_unchanged
 from p2pfl.node.script.opening import FOLDER
@@ -33,7 +36,8 @@ LEFT_EARLY = Mistake(
     "the script has left the loop in {round} of {rounds}, so that round's update is not sent, and its model is not "
     "the final global one",
     "the others go on without this member, or wait for it if too few remain; start the script again without the "
-    "break, and use training.patience to stop all members together",
+    "break, or with a federation.step() for each of total_steps, and use training.patience to stop all members "
+    "together",
 )
 NO_LOOP = Mistake(
     "no-loop",
@@ -84,6 +88,14 @@ class MistakeWatch:
         self._rounds_with_change = 0
         self._steps_before = 0
         self._began_with_zero_rate = False
+        self._saves = LocalSaves(self._trained[:WATCHED_TENSORS])
+        self._calls_step = False
+        self._schedules: ScheduleLengths | None = None
+        if is_first_rank and is_torch_model(weights.model):
+            from p2pfl.node.script.mistakes.kept_copy import kept_copy  # noqa: PLC0415 - imports torch
+
+            if mistake := kept_copy(weights.model, weights.keep):
+                warn(mistake)
 
     def begin_loop(self, terms: Terms) -> None:
         """Note that the script has connected, under these terms."""
@@ -105,12 +117,31 @@ class MistakeWatch:
             self._began_with_zero_rate = self._has_zero_rate()
             self._steps_before = step_counter(self._weights.model, self._trained)
             self._local.note_global(self._weights.model)
+            self._schedules = self._schedules or ScheduleLengths(self._weights.keep)
+            if self._is_first_rank and not (self.has_trainer or self._calls_step):
+                self._saves.begin_round(self._weights.model)
+
+    def note_step(self) -> None:
+        """Note that the script calls `federation.step()`, and so knows when its model is the global one."""
+        self._calls_step = True
+
+    def note_pass_without_step(self) -> None:
+        """Note the end of a pass that has not called `federation.step()`."""
+        if self._saves.has_found and not self._calls_step:
+            self._warn(SAVES_LOCAL)
+
+    def compare_schedules(self) -> None:
+        """Note the end of a pass in a loop without `total_steps`."""
+        rounds = self._terms.charter.training.rounds
+        if self._is_first_rank and self._schedules is not None and (mistake := self._schedules.after_pass(rounds)):
+            self._warn(mistake)
 
     def note_trained(self, request: Train, answer: Trained) -> None:
         """Note the end of a round, and give its answer the `most_steps`."""
         steps = step_counter(self._weights.model, self._trained) - self._steps_before
         answer.most_steps = steps if steps >= _FEWEST_STEPS else None
         self._open_round = None
+        self._saves.stop()
         self._local.note_trained(self._weights.model, request.round)
         if is_unchanged(request.tensors, answer.tensors, self._terms.buffers):
             self._warn_of_no_change(request.round)
@@ -147,6 +178,7 @@ class MistakeWatch:
     def leave(self, *, has_failed: bool) -> None:
         """Note that the script leaves `join`."""
         self._folder.release()
+        self._saves.stop()
         if has_failed or not self._is_first_rank:
             return
         if self.has_trainer:

@@ -12,6 +12,10 @@ NO_DP = (
     "a trial, or to p2pfl propose"
 )
 ONLY_ONCE = "federation.private: call it once, before `for round in federation`; join datasets with ConcatDataset"
+ONE_MODULE = (
+    "p2pfl.join: this job has DP-SGD, which calls the model itself, and so takes no dict or list of modules; put them "
+    "into one nn.Module with a forward, and an EMA into keep"
+)
 NO_BATCHES = (
     "federation.batches: this job has DP-SGD, which draws its own batches; write `for _ in private: optimizer.step()`"
 )

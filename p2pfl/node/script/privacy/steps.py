@@ -37,6 +37,7 @@ class PrivateRounds:
         unit: what is sampled.
         count: the exact number of units. Only the member's own peer learns it.
         planned_steps: those of each round.
+        is_paused: whether `steps` makes none, because the script repeats a pass that will be discarded.
     """
 
     def __init__(
@@ -55,6 +56,7 @@ class PrivateRounds:
         self._make_gradients = partial(dataset_gradients, model, dataset, loss, persons=persons, collate=collate)
         self._guard = ModelGuard(model, weights.keep)
         self._watch = GradientWatch(model)
+        self.is_paused = False
         self._made_for: tuple[Charter, int | None] | None = None
         self._paid = 0
         """The steps that this round may make; 0 outside a round."""
@@ -76,10 +78,13 @@ class PrivateRounds:
         self._guard.arm()
         self._watch.arm()
         self._paid = request.paid_steps
+        self.is_paused = False
         self._made = 0
 
     def steps(self) -> Iterator[int]:
         """Make the round's remaining steps. Raises `InvalidConfig` if there is none."""
+        if self.is_paused:
+            return
         yield self._step()
         while self._made != self.planned_steps:
             yield self._step()

@@ -1,0 +1,55 @@
+"""Makes one model of several torch modules, such as a GAN's two networks, or a model and its moving average (EMA)."""
+
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import contextmanager
+from typing import Any
+
+from torch import nn
+
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.learning.loading.weights import unwrapped
+
+
+class Modules(nn.Module):
+    """The unwrapped modules of a dict or list, which is `given`. A tensor's key begins with its module's key or index.
+
+    An entry may be None, as for an EMA that an option turns off.
+    """
+
+    def __init__(self, given: Any) -> None:
+        super().__init__()
+        self.given = given
+        for name, module in given.items() if isinstance(given, Mapping) else enumerate(given):
+            if isinstance(module, nn.Module):
+                self._modules[str(name)] = unwrapped(module)  # `add_module` refuses names such as "train".
+            elif module is not None:
+                raise InvalidConfig(
+                    f"model[{name!r}] is a {type(module).__name__} among torch modules; give only modules there: "
+                    "the one inside it, or single parameters in an nn.ParameterList"
+                )
+
+
+def parts_of(model: nn.Module) -> list[nn.Module]:
+    """Return the unwrapped modules that the script has given as its model."""
+    return list(model.children()) if isinstance(model, Modules) else [unwrapped(model)]
+
+
+def followers_in(model: nn.Module) -> set[nn.Parameter]:
+    """Return the parameters of the wholly frozen ones among several modules. They are averaged, as an EMA must be."""
+    if not isinstance(model, Modules):
+        return set()
+    trained = [part for part in model.children() if any(each.requires_grad for each in part.parameters())]
+    return set(model.parameters()) - {each for part in trained for each in part.parameters()}
+
+
+@contextmanager
+def unfrozen(parameters: Iterable[nn.Parameter]) -> Iterator[None]:
+    """Let these parameters count as trained in a model that is saved in this context."""
+    frozen = [each for each in parameters if each.is_floating_point() and not each.requires_grad]
+    for parameter in frozen:
+        parameter.requires_grad = True
+    try:
+        yield
+    finally:
+        for parameter in frozen:
+            parameter.requires_grad = False
