@@ -3,6 +3,7 @@
 import os
 import sys
 from collections.abc import Sequence
+from dataclasses import replace
 from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
@@ -50,7 +51,10 @@ def run(
         ),
     ] = None,
     rounds: Annotated[
-        int | None, typer.Option(min=1, help="The number of rounds. Default: 10; with --alone, the job's.")
+        int | None,
+        typer.Option(
+            min=1, help="Default: one round for each of the script's total_steps, or 10; with --alone, the job's."
+        ),
     ] = None,
     topology: TopologyOption = None,
     suite: Annotated[str | None, typer.Option(help=f"{SUITES_HELP} Default: aes.")] = None,
@@ -89,7 +93,7 @@ def run(
     """Federate your training script: in a local trial, or as a real member.
 
     A trial starts real peers with secure aggregation, and compares local-only, federated and centralized training. The
-    script trains on p2pfl.partition(dataset), inside p2pfl.join(model=model, evaluate=test).
+    script trains on p2pfl.partition(dataset), after p2pfl.join(model=model, evaluate=test).
     """
     script = _module_named(target) if module else _file_named(target)
     if config is not None:
@@ -119,9 +123,12 @@ def run(
         peers = len(names) or len(nodes_of(terms.get("averaging", {}))) or USUAL_PEERS
     if not 3 <= peers <= MAX_PEERS:
         raise InvalidConfig(f"{topology}: has {peers} nodes; give a trial a graph of 3 to {MAX_PEERS}")
-    terms = merged(terms, settings_from(changes or ()))
+    changed = settings_from(changes or ())
+    terms = merged(terms, changed)
     budget = epsilon_from(epsilon) or "none"
     settings = TrialSettings(script, terms, arguments or (), peers, alpha, seed, weighted, names, share_metrics, budget)
+    if rounds is None and "rounds" not in changed.get("training", {}):
+        settings = replace(settings, has_default_rounds=True)
     _run_trial(settings, folder, debug=bool(context.obj))
 
 

@@ -60,6 +60,7 @@ class Record:
     partition_id_by: Literal["trial", "script"] | None = None
     """Who has set the `partition-id` that a Flower app has read."""
     examples: int | None = None
+    total_steps: int | None = None
     curve: Curve = field(default_factory=dict)
     rounds: int = 0
     steps: int = 0
@@ -160,6 +161,8 @@ class Copy:
                 record.gates.add(event["gate"])
             case "initialized":
                 record.checksums = event["checksums"]
+            case "planned":
+                record.total_steps = event["total_steps"]
             case "counted":
                 record.examples = event["examples"]
             case "partitioned":
@@ -212,12 +215,12 @@ class Copy:
             return f"ended with exit code {code}"
         if "join" not in self.record.gates:
             return (
-                "ended without joining; write `with p2pfl.join(model=model) as federation:` and "
+                "ended without joining; write `federation = p2pfl.join(model=model, total_steps=epochs)` and "
                 "`for epoch in federation:`, or give its trainer p2pfl's callback"
             )
         return (
-            f"ended in {round_text(self.record.rounds)}; let `for epoch in federation` run to its end, "
-            "and stop early with --set training.patience=5"
+            f"ended in {round_text(self.record.rounds)}; let `for epoch in federation` run to its end, or call "
+            "federation.step() until federation.is_finished, and stop early with --set training.patience=5"
         )
 
     def _failure(self, what: str, output: str) -> ScriptFailed:

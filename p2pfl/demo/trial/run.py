@@ -119,6 +119,8 @@ class Trial:
         with interrupted_by_signals(), self._cleanup:
             first = self._start("local-only" if self._settings.sites else "centralized", 0)
             first_join = time.time_ns()  # What the script has downloaded until here is no output.
+            self._settings = self._settings.for_steps(first.record.total_steps)
+            self._rounds = self._settings.rounds
             federation = self._look_at_script(first)
             warnings = self._run_sites_alone() if self._settings.sites else self._run_baselines(first)
             baselines = [first.record, *self._records("local-only")]

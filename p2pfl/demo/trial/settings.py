@@ -2,7 +2,7 @@
 
 import math
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from p2pfl.core.base_charter import check_name
@@ -17,6 +17,8 @@ from p2pfl.node.script.runner import Script
 
 SITE = "{site}"
 """In the script's arguments, this stands for the name of each copy's site."""
+MAX_DEFAULT_ROUNDS = 1000
+"""More steps are probably batches, for which a round each would be slow. A guess."""
 _TABLES = (*SECTIONS, "security")
 """Real members choose `security` for their consortium, and the others for each job."""
 
@@ -39,6 +41,7 @@ class TrialSettings:
     sites: Sequence[str] = ()
     share_metrics: bool = False
     epsilon: Epsilon = "none"
+    has_default_rounds: bool = False
 
     def __post_init__(self) -> None:
         for key, value in self.terms.items():
@@ -91,6 +94,17 @@ class TrialSettings:
         names_sites = not are_numbered(nodes) or set(nodes) & set(self.sites)
         if names_sites and (odd := set(nodes) ^ set(self.sites)):
             raise InvalidConfig(f"only one of --sites and the graph has {min(odd)!r}; give both the same names")
+
+    def for_steps(self, total_steps: int | None) -> "TrialSettings":
+        """Return the settings with a round for each of the script's steps, unless the user has chosen the rounds."""
+        if total_steps is None or not self.has_default_rounds:
+            return self
+        if total_steps > MAX_DEFAULT_ROUNDS:
+            raise InvalidConfig(
+                f"the script has total_steps={total_steps}, too many for a round each; say how often to average, "
+                "as with --rounds 50"
+            )
+        return replace(self, terms=merged(self.terms, {"training": {"rounds": total_steps}}))
 
     def sections(self) -> dict[str, Any]:
         """Return `terms` with the steps and the noise that a proposal would get for `epsilon`."""

@@ -76,7 +76,7 @@ def join(
             `training.patience` without `training.monitor` needs `loss`, whose mean over the members all of them learn.
         examples: the number of training examples, for `--weighted`. Default: that of `p2pfl.partition`'s result.
         job: the id of an approved job, or its beginning, to train beside `p2pfl serve`. None: that of `p2pfl run`,
-            or else the charter's own training, for which a peer is started.
+            or else the charter's own training, for which a peer is started, or the one approved job that waits.
         same: what must be equal at all members, by name, such as the list of classes. Before its first round the peer
             compares hashes with the other members, and ends the script if its value is not that of most.
             Under DP-SGD it is not compared, because a hash can show a single row.

@@ -18,6 +18,7 @@ from torch.optim import lr_scheduler
 
 import p2pfl
 from p2pfl.core.errors import InvalidConfig
+from p2pfl.demo.trial.settings import TrialSettings
 from p2pfl.learning.starting_point import KINDS
 from p2pfl.node.script import frameworks, lifetime, window
 from p2pfl.node.script.callbacks.rounds import TrainerRounds
@@ -165,17 +166,16 @@ def scheduled(total, order, iterates, dies_at=None):
     state = {"step": 0} if "c" in order else None
     federation = p2pfl.join("bank", model, keep=[optimizer, schedule, state], total_steps=total)
     own_steps = iter(lambda: None if federation.is_finished else federation.steps_done, None)
-    group = optimizer.param_groups[0]
     actions = {
         "t": partial(train, model, optimizer),
         "f": federation.step,
         "s": schedule and schedule.step,
         "c": lambda: state.update(step=state["step"] + 1),
-        "d": lambda: group.update(lr=group["lr"] / 2),
+        "d": lambda: optimizer.param_groups[0].update(lr=optimizer.param_groups[0]["lr"] / 2),
     }
     seen = []
     for step in federation if iterates else own_steps:
-        seen.append((step, group["lr"], copy.copy(state)))
+        seen.append((step, optimizer.param_groups[0]["lr"], copy.copy(state)))
         for action in order:
             actions[action]()
             if (step, action) == dies_at:
@@ -271,6 +271,14 @@ def test_misuse_is_refused_and_sends_nothing(options, misuse, error):
     with peer_of(3).as_peer() as peer, pytest.raises(InvalidConfig, match=error):
         misuse(p2pfl.join("bank", network(), **options))
     assert not peer.answers
+
+
+def test_a_trial_has_a_round_for_each_step_by_default():
+    chosen, default = (TrialSettings(None, {"training": {"rounds": 10}}, has_default_rounds=each) for each in (0, 1))
+    assert [default.for_steps(total).rounds for total in (None, 3, 1000)] == [10, 3, 1000]
+    assert chosen.for_steps(1001).rounds == 10
+    with pytest.raises(InvalidConfig, match="--rounds"):
+        default.for_steps(1001)
 
 
 def test_the_next_join_and_the_exit_close_with_the_uncaught_error(monkeypatch):

@@ -64,6 +64,40 @@ def test_each_step_is_paid_before_it_is_computed_and_a_repeated_round_counts_twi
     assert np.array_equal(peer.sent[2].vector, peer.sent[1].vector)
 
 
+def stepping(peer, after_step, total_steps=ROUNDS):
+    """Train without `with`, and step the scheduler after `federation.step()`. Return the rate of each private step."""
+    model = new_model()
+    optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
+    schedule = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.5)
+    rates = []
+    with closing(p2pfl.join(peer.folder, model, keep=[optimizer, schedule], total_steps=total_steps)) as federation:
+        private = federation.private(rows(), cross_entropy)
+        while not federation.is_finished:
+            for _ in private:
+                optimizer.step()
+                rates += schedule.get_last_lr()
+            federation.step()
+            after_step(model)
+            schedule.step()
+    return rates
+
+
+@pytest.mark.filterwarnings("ignore:Detected call of `lr_scheduler.step")
+def test_the_guards_stay_armed_after_step_and_a_repeated_pass_costs_nothing(peer):
+    with pytest.raises(InvalidConfig, match="total_steps is 6, and the job has 3 rounds"):
+        stepping(peer, id, total_steps=6)
+    with pytest.raises(InvalidConfig, match="another backward pass"):
+        stepping(peer, lambda model: model.weight.sum().backward())
+    assert peer.paid == 2 * STEPS
+    assert stepping(peer, id) == [0.5] * STEPS
+    assert [each.steps for each in peer.sent] == [STEPS, STEPS, 0]
+
+
+def test_several_modules_are_refused(peer):
+    with pytest.raises(InvalidConfig, match="no dict or list"), p2pfl.join(peer.folder, [new_model()]) as federation:
+        federation.private(rows(), cross_entropy)
+
+
 def test_a_restarted_peer_keeps_its_count_and_its_steps_and_a_seed_repeats_no_noise(peer):
     peer.rounds = 1
     seen = []

@@ -190,6 +190,16 @@ def test_only_rank_0_starts_the_command(tmp_path):
     verify_success(run_ranks(tmp_path, 2, rank_behind_pipes))
 
 
+def test_step_brings_the_global_model(tmp_path, peer, model):
+    federation = p2pfl.join(tmp_path / "missing", model, total_steps=3)
+    seen = []
+    while not federation.is_finished:
+        model.bias.data += 1
+        federation.step()
+        seen.append(model.bias.item())
+    assert (uploads(peer), seen) == ([1, 3, 7], [2, 6, 14])
+
+
 def test_a_trainers_callbacks_need_no_folder(tmp_path, peer, model):
     rounds = TrainerRounds(tmp_path / "missing", model, [], 3, {})
     while not rounds.is_finished:

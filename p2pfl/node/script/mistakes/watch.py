@@ -202,7 +202,7 @@ class MistakeWatch:
             sys.stderr.write(STARTS_FROM_JOB)
 
     def _has_zero_rate(self) -> bool:
-        return has_zero_rate(getattr(self._weights, "keep", ()))
+        return has_zero_rate(self._weights.keep)
 
     def _warn_of_no_change(self, round: int) -> None:
         if self._began_with_zero_rate == self._has_zero_rate():  # Otherwise a schedule only begins or ends at 0.
