@@ -84,6 +84,8 @@ class NeighborWaits:
         self._round = NO_ROUND
         self._waits_since = math.inf
         self._limit = math.inf
+        self._update_limits: dict[PeerId, float] = {}
+        """By neighbor that has trained, the hard limit for its update of this round."""
         self._settling_limit = math.inf
         self._stalled_round = NO_ROUND
         """The last round whose limit was used up."""
@@ -96,6 +98,7 @@ class NeighborWaits:
             self.activity = Activity.TRAINING
             self._steps_began = now
         self._waits_since = self._limit = math.inf
+        self._update_limits = {}
 
     def end_steps(self, now: float) -> None:
         """Note that this peer has no more local steps to make in its round."""
@@ -108,6 +111,7 @@ class NeighborWaits:
         if round != self._round:
             self._round = round
             self._waits_since = now
+            self._update_limits = {}
             limit = min(now + TURNS * self._turn, self._settling_limit)
             self._limit = max(limit, now + self._deadlines.round + self._exchange)
 
@@ -199,4 +203,7 @@ class NeighborWaits:
             return self.until(peer)
         sent_at = max(self._waits_since, self._neighbors[peer].reported_at)
         due = sent_at + RECONNECT * self._deadlines.round
-        return min(self.until(peer), max(due, self.transfers.busy_until(peer)), due + self._exchange)
+        if self._exchange:
+            limit = self._update_limits.setdefault(peer, due + self._exchange)  # A further report gains no time.
+            due = min(max(due, self.transfers.busy_until(peer)), limit)
+        return min(self.until(peer), due)

@@ -88,10 +88,20 @@ def test_new_terms_are_left_out_for_an_old_member_until_it_upgrades(banks, scrip
     assert "0.4.0" not in told
 
 
+@pytest.mark.parametrize(
+    ("release", "deadlines", "seconds"),
+    [("0.6.0", {}, 90), ("0.6.0", {"round": 10}, 15), ("0.6.0", {"reconnect": 0}, None), ("0.5.0", {}, None)],
+)
+def test_the_time_to_reconnect(banks, script, release, deadlines, seconds):
+    _, charter, told = propose(banks, {"bank-b": release}, deadlines=deadlines, **script)
+    assert charter.terms()["deadlines"].get("reconnect") == seconds
+    assert ("WARNING: deadlines.reconnect is left out" in told) == (release == "0.5.0")
+
+
 def test_only_invited_members_count_and_an_unknown_release_is_named(banks, script):
     _, charter, told = propose(banks, {"bank-c": "0.3.0"}, members=["bank-b"], averaging={"masks": "off"}, **script)
     assert charter.deadlines.training == 7200
-    assert "bank-b must run p2pfl 0.4.0" in told
+    assert "bank-b must run p2pfl 0.6.0" in told
 
 
 def test_a_job_that_moves_to_a_fixed_graph_keeps_the_term(banks, script):

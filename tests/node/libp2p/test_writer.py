@@ -8,7 +8,7 @@ import trio
 from trio.testing import MockClock
 
 from p2pfl.node.libp2p.limits import Limits
-from p2pfl.node.libp2p.yamux import FrameWriter
+from p2pfl.node.libp2p.yamux import SMALLEST_FRAME, FrameWriter
 from tests.node.libp2p.memory_channel import RecordChannel
 
 
@@ -30,6 +30,8 @@ def test_frames_and_the_sockets_queue_grow_and_shrink_with_the_speed() -> None:
             (4e7, 300, limits.fast_frame),
             (2e8, 300, limits.fastest_frame),
             (1e6, 2, limits.frame),
+            (1e4, 2, SMALLEST_FRAME),
+            (1e7, 5, limits.frame),
         ]:
             channel.rate = rate
             assert [await writer.write_data(stream, data) for _ in range(frames)][-1] == size

@@ -26,6 +26,7 @@ class Watch:
         self.heard: list[tuple[PeerId, Message]] = []
         self.faults: list[tuple[PeerId, str]] = []
         self.changed = trio.Event()
+        self.skips = 0
         self.links: Links
 
     def _notify(self) -> None:
@@ -51,7 +52,8 @@ class Watch:
         pass
 
     def skipped(self, peer: PeerId) -> None:
-        pass
+        self.skips += 1
+        self._notify()
 
     def fault(self, peer: PeerId, error: RemoteError) -> None:
         self.faults.append((peer, error.reason))
