@@ -26,6 +26,7 @@ from p2pfl.node.disk.shared_values import FINAL, TOTALS, evaluations_in, final_e
 from p2pfl.node.disk.state_file import checkpoint_path
 from p2pfl.node.disk.store import is_held
 from p2pfl.node.disk.tracefile import TRACE_FILE, TraceReader
+from p2pfl.node.disk.warnings_file import read_warnings
 from p2pfl.node.jobs.training import shared_metrics
 from p2pfl.node.jobs.training.best_average import judge_fetched
 from p2pfl.node.jobs.training.ending import take_fetched
@@ -86,6 +87,17 @@ def complete(evaluator, rounds, is_best):
     stored = evaluator.store(Evaluation(rounds, rounds, digest(average), metrics, is_best, bytes([rounds]), average))
     evaluator._history.add(stored)
     evaluator.note(stored.event())
+
+
+@pytest.mark.parametrize(
+    ("auc", "is_best", "warns"), [(0.9, False, True), (0.9, True, False), (0.500001, False, False)]
+)
+def test_a_member_that_is_outvoted_on_a_clear_gain_warns(restarted, tmp_path, auc, is_best, warns):
+    evaluator = restarted()
+    complete(evaluator, 0, is_best=True)
+    evaluator._steps.pooled.return_value = {"auc": np.array(auc)}
+    complete(evaluator, 1, is_best)
+    assert bool(read_warnings(tmp_path)) == warns
 
 
 def test_own_metrics_are_recorded_if_no_round_follows(restarted):

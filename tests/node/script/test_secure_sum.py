@@ -85,6 +85,13 @@ def test_one_tensor_makes_all_totals_tensors(peer):
     assert [each.dtype for each in total.values()] == [torch.int64, torch.float64]
 
 
+def test_labeled_values_in_a_list_keep_their_labels(peer):
+    counts = pd.Series(list("bba")).value_counts()
+    total = summed(counts=[1, (counts,)])
+    assert peer.summed[0] == {"counts/0": 1, "counts/1/0/a": 1, "counts/1/0/b": 2}
+    pd.testing.assert_series_equal(total["counts"][1][0], 3 * counts)
+
+
 def test_labeled_values_are_added_by_label(peer):
     counts = pd.Series([2.0, 2.0, 1.0]).value_counts()
     table = pd.DataFrame({"b": [1, 2], "a": [0.5, 1]}, index=["y", "x"])

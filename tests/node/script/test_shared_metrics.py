@@ -2,6 +2,7 @@
 
 import math
 from concurrent.futures import ThreadPoolExecutor
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -15,6 +16,7 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.terms.shared import SharedMetric
 from p2pfl.node.jobs.training.script.messages import Pooled
 from p2pfl.node.jobs.training.script.values import difference, metrics_fault
+from p2pfl.node.script.callbacks import lightning_validation
 from p2pfl.node.script.callbacks.evaluation import plain_metrics
 from p2pfl.node.script.frameworks import weights_of
 from p2pfl.node.script.joined import Joined
@@ -23,6 +25,8 @@ from p2pfl.node.script.ranks.link import RanksLink
 from p2pfl.node.script.ranks.meeting import connected_ranks
 from p2pfl.node.script.session import Session
 from p2pfl.node.script.sharing.metric_kinds import CountedExamples
+from p2pfl.node.script.sharing.returned import Returned
+from p2pfl.node.script.sharing.torch_metrics import read_metric
 from tests.node.script.pooling_peer import Pooling, evaluated
 from tests.node.script.stand_in import run_ranks, verify_success
 
@@ -31,7 +35,7 @@ RANDOM = torch.Generator().manual_seed(0)
 LABELS = torch.randint(2, (301,), generator=RANDOM)
 LOGITS = 1.5 * torch.randn(301, generator=RANDOM) + 2 * LABELS - 1
 SITES = (slice(20), slice(20, 90), slice(90, None))
-THRESHOLDS = torch.linspace(-20, 12, 200).sigmoid()
+THRESHOLDS = torch.linspace(0, 1, 2049)[1:]
 LOSS = {"loss": SharedMetric()}
 
 
@@ -206,17 +210,158 @@ def test_other_settings_differ_but_not_the_last_bit_of_thresholds(tm):
 
     auc = tm.AUROC("binary", thresholds=THRESHOLDS)
     assert not fault(auc, tm.AUROC("binary", thresholds=THRESHOLDS.nextafter(torch.ones(1)), validate_args=False))
-    assert "other thresholds" in fault(auc, tm.AUROC("binary", thresholds=200))
+    assert "other thresholds" in fault(auc, tm.AUROC("binary", thresholds=2048))
     assert "hash: none" in fault(tm.F1Score("binary", threshold=0.3), tm.F1Score("binary"))
 
 
-@pytest.mark.parametrize(("thresholds", "shift"), [(200, -7), (torch.linspace(0.1, 1, 200), 0)])
+@pytest.mark.parametrize(("thresholds", "shift"), [(200, -7), (torch.linspace(0.4, 1, 200), 0)])
 def test_an_auc_with_unfit_thresholds_warns(tm, thresholds, shift):
     exact = updated(tm.AUROC("binary")).compute()
     with pytest.warns(UserWarning, match="'auc' may be off"):
         _, coarse = evaluated(MODEL, {"auc": updated(tm.AUROC("binary", thresholds=thresholds), shift=shift)})
-    _, fine = evaluated(MODEL, {"auc": updated(tm.AUROC("binary", thresholds=THRESHOLDS), shift=shift)})
+    advised = tm.AUROC("binary", thresholds=2049)
+    advised.update((LOGITS + shift).asinh().sigmoid(), LABELS)
+    _, fine = evaluated(MODEL, {"auc": advised})
     assert abs(fine["auc"] - exact) < 0.002 < abs(coarse["auc"] - exact)
+
+
+def test_a_curve_is_closed_at_both_ends_and_its_states_are_not(tm):
+    thresholds = torch.tensor([0.7, 0.5, 0.3])
+    objects = {"auc": tm.AUROC, "ap": tm.AveragePrecision, "roc": tm.ROC}
+    objects = {name: kind("binary", thresholds=thresholds) for name, kind in objects.items()}
+    for metric in objects.values():
+        metric.update(LABELS.float(), LABELS)
+    with pytest.warns(UserWarning, match="wraps a metric"):
+        evaluated(MODEL, {"gini": 2 * objects["auc"].clone() - 1}, shares=False)
+    answer, metrics = evaluated(MODEL, objects)
+    assert answer.metrics == {"auc": 1, "ap": 1}
+    assert (metrics["auc"], metrics["roc/0"].tolist()) == (1, [0, 0, 0, 0, 1])
+    assert answer.values["auc.confmat"].shape == (3, 2, 2)
+
+
+@pytest.mark.parametrize(
+    ("kind", "options"),
+    [
+        ("BinaryAUROC", {"max_fpr": 0.2}),
+        ("BinaryAveragePrecision", {}),
+        ("BinaryEER", {}),
+        ("BinarySensitivityAtSpecificity", {"min_specificity": 0.9}),
+        ("MultilabelAUROC", {"num_labels": 7}),
+        ("MultilabelAveragePrecision", {"num_labels": 7, "average": "micro"}),
+    ],
+)
+def test_a_binned_metric_is_near_the_exact_one_or_doubted(tm, kind, options):
+    def metric(thresholds):
+        made = getattr(tm.classification, kind)(thresholds=thresholds, **options)
+        made.update(LOGITS.sigmoid().reshape(-1, 7), LABELS.reshape(-1, 7))
+        return made
+
+    exact = np.ravel(metric(None).compute())[0]
+    for thresholds in (3, 10, 30, 100, 3000):
+        returned = Returned({"x": metric(thresholds)}, None)
+        assert returned.doubts() or abs(next(iter(returned.local.values())) - exact) <= 0.01
+    assert not returned.doubts()
+
+
+def test_an_auc_of_one_class_warns(tm):
+    with pytest.warns(UserWarning, match="'auc' is undefined"):
+        evaluated(MODEL, {"auc": updated(tm.AUROC("binary", thresholds=9), LABELS == 0)}, shares=False)
+
+
+def curve_of(evaluate, in_round=lambda: None):
+    model = nn.Linear(1, 1)
+    with Pooling(model, 2, shares=False).as_peer() as peer, p2pfl.join("bank", model, evaluate=evaluate) as federation:
+        for _ in federation:
+            in_round()
+            model.bias.data += 1
+    return [each.metrics for each in peer.evaluated]
+
+
+def test_coarse_bins_warn_in_any_round_but_before_training(tm):
+    def train(*shifts):
+        metrics = (updated(tm.AUROC("binary", thresholds=200), shift=shift) for shift in shifts)
+        curve_of(lambda _: {"auc": next(metrics)})
+
+    train(-7, 0, 0)
+    with pytest.warns(UserWarning, match="'auc' may be off"):
+        train(0, -7, 0)
+
+
+def test_only_the_evaluated_model_counts_but_a_metric_of_training_is_kept(tm):
+    def in_round():
+        validation.update(100)
+        training.update(7)
+
+    def evaluate(_):
+        calls.append(validation(1))
+        return {"validation": validation, "training": training}
+
+    validation, training, calls = tm.MeanMetric(), tm.MeanMetric(), []
+    in_round()
+    assert curve_of(evaluate, in_round) == [{"validation": 1, "training": 7}] * 3
+    assert len(calls) == 4
+
+
+def test_one_metric_of_a_collection_covers_one_round(tm):
+    def evaluate(_):
+        collection.update(next(predictions), LABELS)
+        return {"f1": collection["f1"]}
+
+    collection = tm.MetricCollection({"accuracy": tm.Accuracy("binary"), "f1": tm.F1Score("binary")})
+    predictions = iter([1 - LABELS, LABELS, 1 - LABELS])
+    assert curve_of(evaluate) == [{"f1": 0}, {"f1": 1}, {"f1": 0}]
+
+
+def test_a_state_without_data_is_no_obstacle(tm):
+    def evaluate(rows, reduction="mean"):
+        variation = tm.image.TotalVariation(reduction)
+        variation.update(LOGITS[rows, None, None, None] * torch.eye(2))
+        return {"psnr": updated(tm.image.PeakSignalNoiseRatio(2.0), rows), "variation": variation}
+
+    assert pooled(evaluate) == pytest.approx(
+        {name: each.compute().item() for name, each in evaluate(slice(301)).items()}
+    )
+    with pytest.raises(InvalidConfig, match="'variation' cannot be shared"):
+        evaluated(MODEL, evaluate(SITES[0], "none"))
+
+
+def test_arguments_that_are_no_attributes_change_the_hash(tm):
+    for kind, *settings in [
+        (tm.text.SacreBLEUScore, {}, {"tokenize": "char"}, {"lowercase": True}),
+        (tm.text.TranslationEditRate, {}, {"normalize": True}),
+        (tm.image.SpatialCorrelationCoefficient, {}, {"window_size": 4}),
+        (tm.image.PeakSignalNoiseRatio, {"data_range": 1}, {"data_range": 255}),
+    ]:
+        assert len({read_metric(kind(**each)).settings for each in settings}) == len(settings)
+
+
+@pytest.mark.filterwarnings("ignore:(?!p2pfl)")
+def test_lightning_finds_the_states_of_a_result_after_its_reset(tm):
+    def end_epoch():
+        results = {name: metric.compute() for name, metric in module.items()}
+        results["percent"] *= 100
+        for metric in module.values():
+            metric.reset()
+        logged.update(results.pop("classes"), **results)
+        for name, value in logged.items():
+            module.log(name, value)
+
+    classes = tm.ClasswiseWrapper(tm.Recall("multiclass", num_classes=2, average=None), prefix="recall")
+    classes.update((LOGITS > 0).long(), LABELS)
+    module = nn.ModuleDict({name: updated(tm.F1Score("binary")) for name in ("f1", "percent")} | {"classes": classes})
+    module.log = mock.Mock()
+    logged = {}
+    loop = mock.Mock(_results={}, _on_evaluation_epoch_end=end_epoch)
+    with mock.patch.object(lightning_validation, "import_module"):
+        sources = lightning_validation._Sources(loop, module)
+    with sources.watching():
+        loop._on_evaluation_epoch_end()
+    returned = {name: sources.metric(name, value) for name, value in logged.items()} | {"examples": 301}
+    answer, metrics = evaluated(MODEL, returned)
+    assert [name for name, metric in answer.shared.items() if metric.is_mean] == ["percent"]
+    assert metrics == pytest.approx({name: value.item() for name, value in logged.items()})
+    of_older_job = {"f1": SharedMetric()}
+    assert evaluated(MODEL, returned, shared_metrics=of_older_job)[0].shared == of_older_job
 
 
 def at_ranks(*results):

@@ -1,6 +1,7 @@
 """The peer's side of shared metrics: asks the script, stores what it says, and names the final model's evaluation."""
 
 import json
+import math
 import threading
 import time
 from collections.abc import Callable
@@ -24,6 +25,7 @@ from p2pfl.learning.vector import assign
 from p2pfl.node.disk.evaluation_files import EvaluationFiles
 from p2pfl.node.disk.run_files import AVERAGE_FILE
 from p2pfl.node.disk.shared_values import OWN_METRICS, Stored, Values, read_values, write_values
+from p2pfl.node.disk.warnings_file import add_warning
 from p2pfl.node.jobs.training.script.messages import Hello
 from p2pfl.node.jobs.training.script.steps import ScriptSteps
 from p2pfl.node.jobs.training.script.task import link_of, warn_script
@@ -42,6 +44,10 @@ NO_BEST = "no evaluation gave a finite {monitor} over all members, so the final 
 INITIAL_IS_BEST = (
     "no average was better by {monitor} than the initial model, so that is the final model; check the learning rate "
     "and training.monitor_mode"
+)
+OUTVOTED = (
+    "other members compute another {monitor} from the same totals, so the kept model may not be the best; ask them "
+    "to upgrade: p2pfl 0.5.0 ignores the scores beyond a metric's thresholds"
 )
 OTHER_EXAMPLES = (
     "its script evaluates another number of examples than before its restart, and the totals would show the "
@@ -140,8 +146,20 @@ class SharedMetrics:
 
     def store(self, evaluation: Evaluation) -> Evaluation:
         """See `Evaluator.store`."""
+        if self._is_outvoted(evaluation):
+            warning = OUTVOTED.format(monitor=self._history.monitor)
+            add_warning(self._run, warning)
+            warn_script(self._peer.federation.task.task, warning)
         may_be_final = evaluation.is_best or self._measured.is_last
         return self._files.store(evaluation, self._results, self._measured.model if may_be_final else None)
+
+    def _is_outvoted(self, evaluation: Evaluation) -> bool:
+        """Return whether the members' vote on a gain contradicts this member's figures by more than rounding."""
+        history = self._history
+        if history.monitor is None or history.best is None or history.is_gain(evaluation.metrics) == evaluation.is_best:
+            return False
+        new, best = (each.metrics.get(history.monitor, math.nan) for each in (evaluation, history.best))
+        return not math.isclose(new, best, rel_tol=1e-4)
 
     def _ask(self, question: Callable[[], Answer | None]) -> Answer:
         """Return the script's answer. For the last evaluation, wait for a script that has ended to be started again."""

@@ -5,17 +5,19 @@ Lightning has no public way to do either.
 
 import copy
 import warnings
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import replace
+from functools import partial
 from importlib import import_module
 from operator import itemgetter
 from typing import Any
 
-from p2pfl.core.terms.shared import EXAMPLES
+from p2pfl.core.terms.shared import EXAMPLES, MAX_SHARED_NUMBERS
 from p2pfl.node.script.callbacks.replacing import replacing
-from p2pfl.node.script.sharing.metric_kinds import Additive, CountedExamples, Local, weighted_mean
-from p2pfl.node.script.sharing.numbers import array_of
-from p2pfl.node.script.sharing.torch_metrics import has_computed, is_metric, read_metric
+from p2pfl.node.script.sharing.metric_kinds import Additive, CountedExamples, Local, parts_of, weighted_mean
+from p2pfl.node.script.sharing.numbers import array_of, is_tensor
+from p2pfl.node.script.sharing.torch_metrics import is_metric, read_metric
 
 _EXTREME = 'is logged with reduce_fx="max" or "min", which no sum gives; log a mean, or give the callback evaluate='
 
@@ -59,6 +61,8 @@ class _Sources:
         self._log = module.log
         self._utilities = import_module(type(loop).__module__.partition(".loops.")[0] + ".utilities.data")
         self._metrics: dict[str, Additive | Local] = {}
+        self._computed: list[tuple[Any, Additive]] = []
+        """Each single number that a `compute()` has returned at the end of the epoch, with its states."""
         self._weights: set[int] = set()
         self._rows = 0
 
@@ -75,7 +79,7 @@ class _Sources:
     def metric(self, name: str, logged: Any) -> Any:
         """Return a logged value in the form that can be added over members."""
         metric = self._metrics.get(name, logged)
-        return Local(lambda _: logged, metric.reason) if isinstance(metric, Local) else metric
+        return replace(metric, compute=lambda _: logged) if isinstance(metric, Local) else metric
 
     def _counted_step(self, batch: Any, *arguments: Any, **options: Any) -> None:
         with suppress(Exception), warnings.catch_warnings(action="ignore"):  # Such a module logs with `batch_size=`.
@@ -87,7 +91,9 @@ class _Sources:
         for result in results.values():
             if result.meta.on_epoch and not result.has_reset and (metric := self._of_steps(result)) is not None:
                 self._metrics |= dict.fromkeys(results._forked_name(result, on_step=False), metric)
-        with replacing(self._module, log=self._watched_log):
+        with replacing(self._module, log=self._watched_log), ExitStack() as watched:
+            for each in filter(is_metric, self._module.modules()):
+                watched.enter_context(replacing(each, compute=partial(self._watched_compute, each, each.compute)))
             self._end_epoch()
 
     def _of_steps(self, result: Any) -> Additive | Local | None:
@@ -104,11 +110,23 @@ class _Sources:
         self._weights.add(weight)
         return None
 
+    def _watched_compute(self, metric: Any, compute: Callable[[], Any]) -> Any:
+        read = read_metric(metric)
+        result = compute()
+        parts = {key: part for key, part in parts_of("", result).items() if is_tensor(part) and part.numel() == 1}
+        if isinstance(read, Additive):
+            # Each part is shared with all the states. Those of very many classes would not fit, and stay means.
+            repeated = (len(parts) - 1) * sum(state.size for state in read.states.values())
+            if repeated <= MAX_SHARED_NUMBERS // 2:
+                self._computed += [(part, read.part(key, float(part))) for key, part in parts.items()]
+        return result
+
     def _watched_log(self, name: str, value: Any, *arguments: Any, **options: Any) -> None:
         """Also find the metric in `self.log("auc", self.auc.compute())`, which would else become a mean of AUCs."""
-        for metric in filter(is_metric, self._module.modules()):
-            if metric is value:
-                self._metrics[name] = read_metric(metric)
-            elif has_computed(metric, value) and isinstance(read := read_metric(metric), Additive):
-                self._metrics[name] = read
+        if is_metric(value):
+            self._metrics[name] = read_metric(value)
+        for result, metric in self._computed:
+            # `auc *= 100` changes the result in place.
+            if result is value and repr(float(value)) == repr(metric.logged):  # As texts, two NaNs are equal.
+                self._metrics[name] = metric
         self._log(name, value, *arguments, **options)

@@ -2,31 +2,26 @@
 
 import os
 import sys
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from typing import Any, NoReturn
-
-from blake3 import blake3
 
 from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig, problem_and_advice
 from p2pfl.core.terms.shared import EXAMPLES
 from p2pfl.node.jobs.training.script.messages import Computed, Evaluate, Evaluated, Pooled
 from p2pfl.node.jobs.training.script.values import Values, difference, encode_values
+from p2pfl.node.monitoring.shared_metrics import means_of
 from p2pfl.node.script import weights as model_access
 from p2pfl.node.script.opening import FOLDER
 from p2pfl.node.script.peer_link import Link
 from p2pfl.node.script.privacy.rules import warn_of_data
 from p2pfl.node.script.role import ALONE, own_role
 from p2pfl.node.script.sharing.returned import CALLER, Returned, single_numbers
+from p2pfl.node.script.sharing.reused_metrics import ReusedMetrics
+from p2pfl.node.script.sharing.torch_metrics import COARSE
 from p2pfl.node.script.warning import Mistake, warn
 from p2pfl.node.script.window import Ranks
 
-MAX_BINNING_ERROR = 0.005
-_COARSE = Mistake(
-    "coarse-thresholds",
-    "{name!r} may be off by {error:.3f}, because many scores lie between the same two thresholds, or beyond all",
-    "put more thresholds where the scores are, as with thresholds=torch.linspace(-20, 12, 2000).sigmoid()",
-)
 _REPEATED = Mistake(
     "ranks-repeat-metrics",
     "evaluate returns the same values at all ranks, and they are added up, so this member's examples count several "
@@ -64,8 +59,12 @@ class Evaluation:
         self._warned: set[Mistake] = set()
         self._has_pooled = False
         self._pooled_after: int | None = None
-        self._binning_errors: dict[tuple[str, str], float] = {}
-        """Those that are too large, by a metric's name and its model's `_key`. Only the final model's matter."""
+        self._reused = ReusedMetrics(ranks)
+        self._means: list[str] = []
+        self._is_initial = True
+        """Whether the model is the one that a training begins with."""
+        self._initial_results = b""
+        self._initial_doubts: dict[str, Mistake] = {}
         self.metrics: dict[str, Any] = _NoMetrics()
 
     @property
@@ -76,6 +75,7 @@ class Evaluation:
     def follow(self, charter: Charter) -> None:
         """Work under this charter. Raises `InvalidConfig` if that needs an `evaluate=`, and there is none."""
         self._charter = charter
+        self._means = means_of(charter)
         is_required = charter.training.patience is not None or bool(charter.shared_metrics)
         is_shown = FOLDER in os.environ or own_role() is not None
         self._evaluate = None if self._is_default and not (is_required or is_shown) else self._given
@@ -115,7 +115,9 @@ class Evaluation:
             self._warn(Mistake("metric-failed", failure, advice=""))
         if request.lacks_average:
             stage += " (no average with this member)"
-        self._show(f"{stage}, at this member" if self._charter.shared_metrics else stage, answer.metrics)
+        doubts = returned.doubts()
+        self._note_doubts(doubts, request.after_rounds)
+        self._show(f"{stage}, at this member" if self._charter.shared_metrics else stage, answer.metrics, doubts)
         if request.shares:
             self._share(returned, answer)
         elif own_role() is not None:  # A later proposal may share what the trial does not.
@@ -133,11 +135,16 @@ class Evaluation:
             results = self._ranks.gather(results)[0]
         self._has_pooled = True
         self._pooled_after = request.after_rounds
-        self._publish(results, stage)
+        doubts = returned.doubts(request.values) if self._is_first_rank else {}
+        self._note_doubts(doubts, request.after_rounds)
+        if self._is_initial and self._initial_doubts:
+            self._initial_results = encode_values(results)
+        self._publish(results, stage, doubts)
         return Computed(results)
 
     def begin_round(self, round: int) -> None:
         """Forget the metrics, unless they are of the average that this round begins with."""
+        self._is_initial = False
         if self._pooled_after not in (None, round):
             self.forget()
 
@@ -151,13 +158,24 @@ class Evaluation:
             return
         results = link.final_metrics()
         self._publish(results, "the final model" if self._has_pooled and self._charter.training.monitor else None)
-        for (name, key), error in self._binning_errors.items():
-            if key == _key(results):
-                self._warn(_COARSE.format(name=name, error=error))
+        if self._initial_doubts and encode_values(results) == self._initial_results:
+            self._note_doubts(self._initial_doubts, after_rounds=None)
 
     def _call(self) -> Returned:
-        self._returned = Returned({} if self._evaluate is None else self._weights.metrics(self._evaluate), self._ranks)
+        given = self._reused.call(lambda: {} if self._evaluate is None else self._weights.metrics(self._evaluate))
+        self._returned = Returned(given, self._ranks, self._means)
+        self._reused.reset(given.values())
         return self._returned
+
+    def _note_doubts(self, doubts: Mapping[str, Mistake], after_rounds: int | None) -> None:
+        """Warn of them. An untrained model's scores are nearly equal, so its bins matter only if it is kept."""
+        if after_rounds or self._charter.is_evaluation:
+            self._is_initial = False
+        for name, doubt in doubts.items():
+            if self._is_initial and doubt is COARSE:
+                self._initial_doubts[name] = doubt
+            else:
+                self._warn(doubt.format(name=name))
 
     def _shared_names(self, returned: Returned) -> list[str]:
         listed = self._charter.shared_metrics
@@ -189,32 +207,24 @@ class Evaluation:
             raise InvalidConfig(
                 f"{CALLER}: training.monitor is {monitor!r}, which is no single number; monitor another"
             )
-        for name, error in returned.binning_errors(totals).items():
-            if error >= MAX_BINNING_ERROR:
-                self._binning_errors[name, _key(results)] = error
         return results
 
-    def _publish(self, results: Values, stage: str | None) -> None:
+    def _publish(self, results: Values, stage: str | None, inexact: Collection[str] = ()) -> None:
         numbers = single_numbers(results)
         self.metrics = (results | numbers) or _NoMetrics()
-        means = {name for name, metric in self._charter.shared_metrics.items() if metric.is_mean}
         if stage is not None and ALONE not in os.environ:  # There the totals are only this member's.
-            labeled = {f"{name} (mean)" if name in means else name: value for name, value in numbers.items()}
-            self._show(f"{stage}, over all members", dict(sorted(labeled.items())))
+            labeled = {f"{name} (mean)" if name in self._means else name: value for name, value in numbers.items()}
+            self._show(f"{stage}, over all members", dict(sorted(labeled.items())), inexact)
 
-    def _show(self, stage: str, metrics: Mapping[str, float]) -> None:
+    def _show(self, stage: str, metrics: Mapping[str, float], inexact: Collection[str]) -> None:
         """Print metrics under `p2pfl run --config`."""
         figures = "  ".join(f"{name} {value:#.4g}" for name, value in metrics.items() if name != EXAMPLES)
         if figures and self._is_first_rank and FOLDER in os.environ:
-            sys.stderr.write(f"{CALLER}: {stage}: {figures}\n")
+            remark = f"; may be off by more than 0.01: {', '.join(inexact)}" if inexact else ""
+            sys.stderr.write(f"{CALLER}: {stage}: {figures}{remark}\n")
 
     def _warn(self, warning: Mistake) -> None:
         if warning not in self._warned:
             self._warned.add(warning)
             show = warn_of_data if self._charter.is_private_script else warn
             show(warning)
-
-
-def _key(results: Values) -> str:
-    """Return what tells one model's results from another's."""
-    return blake3(encode_values(results)).hexdigest()

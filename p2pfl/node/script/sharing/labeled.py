@@ -1,11 +1,12 @@
 """Takes the argument of `p2pfl.secure_sum` apart, and gives its form to the totals.
 
 Each entry of an inner dict, a `Series` or a `DataFrame` is a value with a name of its own, such as `sum/age`. Added by
-position, the `value_counts()` of two members would mix up their classes.
+position, the `value_counts()` of two members would mix up their classes. A list that contains such a value is
+labeled by position, as in `counts/0/a`.
 """
 
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
 import numpy as np
@@ -25,7 +26,7 @@ _SMALLEST_REAL = 1e-61
 def values_in(given: object) -> Values:
     """Return the arrays to sum, sorted by name. Raises `InvalidConfig`, naming a value that cannot be summed."""
     leaves: dict[str, Any] = {}
-    for name, leaf in _leaves(given) if _has_labels(given) else ():
+    for name, leaf in _leaves(given) if _has_labels(given) and not isinstance(given, list | tuple) else ():
         if name in leaves:
             raise InvalidConfig(f"{CALLER}: two values have the name {name!r}; rename one")
         if len(leaves) == MAX_SHARED_NAMES:
@@ -55,7 +56,13 @@ def in_form_of(given: Any, totals: Values) -> Any:
 
 
 def _has_labels(value: object) -> bool:
+    if isinstance(value, list | tuple):
+        return any(_has_labels(each) for each in value if not isinstance(each, int | float))
     return isinstance(value, Mapping) or any(is_instance(value, "pandas", name) for name in ("Series", "DataFrame"))
+
+
+def _items(labeled: Any) -> Iterable[tuple[Any, Any]]:
+    return enumerate(labeled) if isinstance(labeled, list | tuple) else labeled.items()
 
 
 def _text(label: object) -> str:
@@ -66,7 +73,7 @@ def _text(label: object) -> str:
 
 
 def _leaves(labeled: Any, prefix: str = "") -> Iterator[tuple[str, Any]]:
-    for label, value in labeled.items():
+    for label, value in _items(labeled):
         if _has_labels(value):
             yield from _leaves(value, f"{prefix}{_text(label)}/")
         else:
@@ -84,10 +91,10 @@ def _array(name: str, value: object) -> NDArray[Any]:
 
 
 def _filled(labeled: Any, totals: Values, prefix: str, device: Any) -> Any:
-    if not isinstance(labeled, Mapping):
+    if not isinstance(labeled, Mapping | list | tuple):
         device = None
     filled = {}
-    for label, value in labeled.items():
+    for label, value in _items(labeled):
         name = prefix + _text(label)
         if _has_labels(value):
             filled[label] = _filled(value, totals, f"{name}/", device)
@@ -95,6 +102,8 @@ def _filled(labeled: Any, totals: Values, prefix: str, device: Any) -> Any:
             filled[label] = _on_device(totals[name], value.device if is_tensor(value) else device)
     if isinstance(labeled, Mapping):
         return filled
+    if isinstance(labeled, list | tuple):
+        return list(filled.values())
     pandas = sys.modules["pandas"]
     if isinstance(labeled, pandas.Series):
         return pandas.Series(list(filled.values()), labeled.index, name=labeled.name)

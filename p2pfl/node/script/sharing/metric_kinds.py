@@ -1,13 +1,14 @@
 """The forms of a metric other than a plain number, and the names of a metric's results."""
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 import numpy as np
 
 from p2pfl.node.jobs.training.script.values import Values
 from p2pfl.node.script.sharing.numbers import array_of
+from p2pfl.node.script.warning import Mistake
 
 
 class CountedExamples(int):
@@ -24,7 +25,8 @@ class Additive:
         compute: returns the metric for any states: a number, an array, or a dict or tuple of such.
         is_empty: whether this process has had no example for it.
         settings: the hash of its thresholds and other settings; None for the defaults.
-        binning_error: for a binned AUC, returns how far the bins may have moved it.
+        doubt: returns why the metric may be wrong for these states, with `{name}` still to be filled in; or None.
+        logged: the number that a trainer has logged for it, which a job of release 0.5.0 may list as a mean.
     """
 
     kind: str
@@ -32,7 +34,12 @@ class Additive:
     compute: Callable[[Values], Any]
     is_empty: bool
     settings: str | None = None
-    binning_error: Callable[[Values], float] | None = None
+    doubt: Callable[[Values], Mistake | None] = lambda _: None
+    logged: float | None = None
+
+    def part(self, key: str, logged: float) -> "Additive":
+        """Return the metric whose result is one of `parts_of` this one's."""
+        return replace(self, compute=lambda states: parts_of("", self.compute(states))[key], logged=logged)
 
 
 @dataclass(frozen=True)
@@ -42,10 +49,12 @@ class Local:
     Attributes:
         compute: returns it, given whether all ranks do that now.
         reason: completes a sentence that begins with its name, and gives advice.
+        doubt: as for `Additive`.
     """
 
     compute: Callable[[bool], Any]
     reason: str
+    doubt: Mistake | None = None
 
 
 def weighted_mean(mean: float, examples: int) -> Additive:
@@ -55,12 +64,17 @@ def weighted_mean(mean: float, examples: int) -> Additive:
 
 
 def results_of(name: str, result: Any) -> Values:
-    """Return a metric's arrays. The parts of a dict or tuple get names such as `roc/0`."""
+    """Return `parts_of` a metric's result as arrays."""
+    return {key: array_of(part) for key, part in parts_of(name, result).items()}
+
+
+def parts_of(name: str, result: Any) -> dict[str, Any]:
+    """Return a metric's tensors. The parts of a dict or tuple get names such as `roc/0`."""
     if isinstance(result, list | tuple):
         result = dict(enumerate(result))
     if not isinstance(result, Mapping):
-        return {name: array_of(result)}
-    results: Values = {}
+        return {name: result}
+    parts: dict[str, Any] = {}
     for key, part in result.items():
-        results |= results_of(f"{name}/{key}", part)
-    return results
+        parts |= parts_of(f"{name}/{key}", part)
+    return parts

@@ -2,6 +2,7 @@
 
 import math
 from collections.abc import Collection, Mapping
+from contextlib import suppress
 from typing import Any
 
 import numpy as np
@@ -20,6 +21,7 @@ from p2pfl.node.jobs.training.script.values import (
 from p2pfl.node.script.sharing.metric_kinds import Additive, CountedExamples, Local, results_of
 from p2pfl.node.script.sharing.numbers import number_of, verify_names, verify_shapes
 from p2pfl.node.script.sharing.torch_metrics import is_collection, is_metric, read_metric
+from p2pfl.node.script.warning import Mistake
 from p2pfl.node.script.window import Ranks
 
 CALLER = "p2pfl.join"
@@ -29,7 +31,12 @@ _FEW_COUNTS = 8
 
 
 class Returned:
-    """Reads what `evaluate=` has returned, and resets its torchmetrics objects. All ranks make one together.
+    """Reads what `evaluate=` has returned. All ranks make one together.
+
+    Args:
+        returned: the result.
+        ranks: None in a single process.
+        means: the names that the job lists as plain numbers.
 
     Attributes:
         entries: this rank's metrics by name, without `examples`.
@@ -41,11 +48,11 @@ class Returned:
         InvalidConfig: it is no dict of numbers and metrics.
     """
 
-    def __init__(self, returned: object, ranks: Ranks | None) -> None:
-        given = _by_name(returned)
+    def __init__(self, returned: object, ranks: Ranks | None, means: Collection[str] = ()) -> None:
+        given = by_name(returned)
         is_counted = isinstance(given.get(EXAMPLES), CountedExamples)
         self._examples = _number(EXAMPLES, given.pop(EXAMPLES)) if EXAMPLES in given else None
-        self.entries = {name: _entry(name, value) for name, value in given.items()}
+        self.entries = {name: _entry(name, value, is_mean=name in means) for name, value in given.items()}
         own = self._own_values()
         self._of_ranks = [own] if ranks is None else ranks.gather(own)
         self._values = self._added()
@@ -56,8 +63,6 @@ class Returned:
             self._compute_locally(name)
         if self._examples is not None and not is_counted:
             self.local[EXAMPLES] = self._examples
-        for metric in filter(is_metric, given.values()):
-            metric.reset()
 
     def describe(self, names: Collection[str]) -> dict[str, SharedMetric]:
         """Return these metrics as a job lists them. Raises `InvalidConfig` for one that cannot be shared."""
@@ -112,13 +117,16 @@ class Returned:
                 results[name] = np.array(totals[name] / examples if examples > 0 else math.nan)  # A member may lie.
         return results
 
-    def binning_errors(self, totals: Values) -> dict[str, float]:
-        """Return, for each binned AUC among the totals, how far its bins may have moved it."""
-        return {
-            name: entry.binning_error(states)
-            for name, entry in self.entries.items()
-            if isinstance(entry, Additive) and entry.binning_error and (states := _states_in(totals, name, entry))
-        }
+    def doubts(self, totals: Values | None = None) -> dict[str, Mistake]:
+        """Return by name why a metric may be wrong: that of these totals, or else this member's own."""
+        doubts = {}
+        for name, entry in self.entries.items():
+            if isinstance(entry, Additive) and (states := _states_in(totals or self._values, name, entry)):
+                with suppress(TypeError, ValueError, RuntimeError, LookupError):  # Computing it reports the failure.
+                    doubts[name] = entry.doubt(states)
+            elif isinstance(entry, Local) and totals is None:
+                doubts[name] = entry.doubt
+        return {name: doubt for name, doubt in doubts.items() if doubt is not None}
 
     def _count(self) -> int | None:
         examples = self._examples
@@ -178,7 +186,8 @@ def single_numbers(results: Values) -> dict[str, float]:
     return {name: float(value) for name, value in results.items() if not value.ndim}
 
 
-def _by_name(returned: Any) -> dict[str, Any]:
+def by_name(returned: Any) -> dict[str, Any]:
+    """Return a result of `evaluate=` with its collections taken apart. Raises `InvalidConfig` if it is no dict."""
     if not (isinstance(returned, Mapping) or is_collection(returned)):
         raise InvalidConfig(
             f"{CALLER}: evaluate returned {type(returned).__name__}; return a dict of numbers or torchmetrics objects"
@@ -192,7 +201,9 @@ def _by_name(returned: Any) -> dict[str, Any]:
     return given
 
 
-def _entry(name: str, value: Any) -> Entry:
+def _entry(name: str, value: Any, *, is_mean: bool) -> Entry:
+    if isinstance(value, Additive) and is_mean and value.logged is not None:
+        return value.logged
     if isinstance(value, Additive | Local):
         return value
     return read_metric(value) if is_metric(value) else _number(name, value)
