@@ -245,6 +245,7 @@ def test_a_curve_is_closed_at_both_ends_and_its_states_are_not(tm):
         ("BinaryAUROC", {"max_fpr": 0.2}),
         ("BinaryAveragePrecision", {}),
         ("BinaryEER", {}),
+        ("BinaryLogAUC", {}),
         ("BinarySensitivityAtSpecificity", {"min_specificity": 0.9}),
         ("MultilabelAUROC", {"num_labels": 7}),
         ("MultilabelAveragePrecision", {"num_labels": 7, "average": "micro"}),

@@ -51,4 +51,4 @@ def _staircase(predicted: Array, first: int) -> Array:
     # Precision also changes between the corners.
     between = [np.interp(np.linspace(0, axis[-1], _MAX_STEPS + 1).round(), axis, ranks) for axis in corners.T]
     finer_ranks = np.unique(np.concatenate([ranks, *between]))
-    return np.stack([np.interp(finer_ranks, ranks, axis) for axis in corners.T], axis=1)
+    return np.stack([np.interp(finer_ranks, ranks, axis) for axis in corners.T], axis=1).round().astype(np.int64)

@@ -2,7 +2,6 @@
 
 import math
 from collections.abc import Collection, Mapping
-from contextlib import suppress
 from typing import Any
 
 import numpy as np
@@ -122,8 +121,7 @@ class Returned:
         doubts = {}
         for name, entry in self.entries.items():
             if isinstance(entry, Additive) and (states := _states_in(totals or self._values, name, entry)):
-                with suppress(TypeError, ValueError, RuntimeError, LookupError):  # Computing it reports the failure.
-                    doubts[name] = entry.doubt(states)
+                doubts[name] = entry.doubt(states)
             elif isinstance(entry, Local) and totals is None:
                 doubts[name] = entry.doubt
         return {name: doubt for name, doubt in doubts.items() if doubt is not None}

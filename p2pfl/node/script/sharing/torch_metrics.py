@@ -245,23 +245,28 @@ class _Binned:
         return _compute(self._twin, self._closed(states))
 
     def doubt(self, states: Values) -> Mistake | None:
+        try:
+            with warnings.catch_warnings(action="ignore"):
+                return self._doubt(self._closed(states))
+        except (RuntimeError, TypeError, ValueError, LookupError):  # A subclass may take no other thresholds.
+            return COARSE
+
+    def _doubt(self, states: Values) -> Mistake | None:
         """Compare the metric with those of the best and the worst order of the examples within each bin."""
-        states = self._closed(states)
         counts = states["confmat"]
-        with warnings.catch_warnings(action="ignore"):
-            shown = _figures(_compute_from(self._twin, states))
-            if not shown.size or not counts.any():
-                return None
-            average = _argument(self._twin, "average", None)
-            if average == "micro" and counts.ndim == 4:  # All labels make one curve.
-                counts = counts.sum(1, keepdims=True)
-            if average != "weighted" and not counts[0].sum(-1).all():
-                return _MISSING_CLASS
-            for higher in (0, 1):
-                finer = extreme(counts, higher)
-                bound = _compute_from(self._twin, {**states, "confmat": finer, "thresholds": np.zeros(len(finer))})
-                if _are_far(shown, _figures(bound)):
-                    return COARSE
+        shown = _figures(_compute_from(self._twin, states))
+        if not shown.size:
+            return None
+        average = _argument(self._twin, "average", None)
+        if average == "micro" and counts.ndim == 4:  # All labels make one curve.
+            counts = counts.sum(1, keepdims=True)
+        if average != "weighted" and not counts[0].sum(-1).all():
+            return _MISSING_CLASS
+        for higher in (0, 1):
+            finer = extreme(counts, higher)
+            bound = _compute_from(self._twin, {**states, "confmat": finer, "thresholds": np.zeros(len(finer))})
+            if _are_far(shown, _figures(bound)):
+                return COARSE
         return None
 
     def _closed(self, states: Values) -> Values:
@@ -271,7 +276,7 @@ class _Binned:
 
 def _doubt_of_wrapped(metric: Any) -> Mistake | None:
     """Judge a binned metric inside a wrapper, which computes it on the open curve."""
-    if not (states := _sums_of(metric)):
+    if not metric.update_count or not (states := _sums_of(metric)):
         return None
     binned = _Binned(_copy_on_cpu(metric))
     if _are_far(_figures(_compute(_copy_on_cpu(metric), states)), _figures(binned.compute(states))):
