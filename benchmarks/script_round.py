@@ -71,13 +71,24 @@ def auc_evaluation() -> Callable[[nn.Module], dict[str, Any]]:
     return evaluate
 
 
-def member(weights: int, base_bytes: int, evaluates: int) -> None:
+def adam_with_state(model: nn.Module) -> torch.optim.Adam:
+    """Return an optimizer that has made a step, and so has a state of twice the model's size."""
+    optimizer = torch.optim.Adam(model.parameters())
+    sum(parameter.sum() for parameter in model.parameters()).backward()
+    optimizer.step()
+    optimizer.zero_grad()
+    return optimizer
+
+
+def member(weights: int, base_bytes: int, evaluates: int, keeps_adam: int) -> None:
     """Be the script of a trial."""
     model = make_model(weights, base_bytes)
     starts: list[float] = []
-    with p2pfl.join(model=model, evaluate=auc_evaluation() if evaluates else None) as federation:
-        for _ in federation:
-            local_round(model, starts)
+    optimizer = adam_with_state(model) if keeps_adam else None
+    federation = p2pfl.join(model=model, keep=[optimizer], evaluate=auc_evaluation() if evaluates else None)
+    for _ in federation:
+        local_round(model, starts)
+        federation.step()
     (federation.output / STARTS_FILE).write_text(json.dumps(starts))
 
 
@@ -121,7 +132,9 @@ def disk_bytes(folder: Path) -> int:
     return sum({each.st_ino: each.st_size for each in map(Path.lstat, folder.rglob("*"))}.values())
 
 
-def trial(peers: int, rounds: int, weights: int, base_bytes: int = 0, auc: str | None = None) -> dict[str, float]:
+def trial(
+    peers: int, rounds: int, weights: int, base_bytes: int = 0, auc: str | None = None, *, adam: bool = False
+) -> dict[str, float]:
     """Run a trial; return a round's time, and the peaks of a peer's memory and of the disk, sampled each second.
 
     `auc` is "local", "shared", or None for no evaluation.
@@ -131,7 +144,7 @@ def trial(peers: int, rounds: int, weights: int, base_bytes: int = 0, auc: str |
         options = ["--peers", peers, "--rounds", rounds, "--run", folder]
         if auc == "shared":
             options.append("--share-metrics")
-        options += ["--", "--member", weights, base_bytes, int(auc is not None)]
+        options += ["--", "--member", weights, base_bytes, int(auc is not None), int(adam)]
         command = [sys.executable, "-m", "p2pfl", "run", __file__, *map(str, options)]
         memory = disk = 0
         with subprocess.Popen(command, stdout=subprocess.DEVNULL) as process:
@@ -157,7 +170,8 @@ def main() -> None:
     parser.add_argument("--millions", type=float, default=11, help="of trained weights")
     parser.add_argument("--gigabytes", type=float, default=1, help="of the frozen base")
     parser.add_argument("--rounds", type=int, default=12)
-    parser.add_argument("--member", type=int, nargs=3, help=argparse.SUPPRESS)
+    parser.add_argument("--adam", action="store_true", help="in the part weights, also store Adam's state each round")
+    parser.add_argument("--member", type=int, nargs=4, help=argparse.SUPPRESS)
     options = parser.parse_args()
     if options.member:
         member(*options.member)
@@ -168,7 +182,7 @@ def main() -> None:
     if "weights" in options.parts:
         weights = int(options.millions * 1e6)
         figures["gloo"] = {"seconds": round(gloo_seconds(weights, options.rounds), 4)}
-        figures["weights"] = trial(4, options.rounds, weights)
+        figures["weights"] = trial(4, options.rounds, weights, adam=options.adam)
         values["over_gloo"] = figures["weights"]["seconds"] / figures["gloo"]["seconds"]
     if "base" in options.parts:
         size = int(options.gigabytes * 1e9)

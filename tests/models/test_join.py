@@ -48,11 +48,9 @@ def network(outputs=2):
     return model
 
 
-def test_the_script_has_three_more_lines():
-    plain, after = (
-        [line.strip() for line in (LOOPS / name).read_text().splitlines()[1:]] for name in ("plain.py", "joined.py")
-    )
-    assert len([line for line in difflib.ndiff(plain, after) if line.startswith("+ ") and line[2:]]) == 3
+def test_the_script_has_four_new_lines_and_none_indented():
+    plain, after = ((LOOPS / name).read_text().splitlines()[1:] for name in ("plain.py", "joined.py"))
+    assert len([line for line in difflib.ndiff(plain, after) if line.startswith("+ ") and line[2:]]) == 4
 
 
 def test_the_charter_knows_what_is_frozen_tied_or_a_buffer(tmp_path):

@@ -18,17 +18,18 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(1800)]
 
 SAVING = """
 import os, runpy, sys, torch, p2pfl
-from contextlib import contextmanager
 from p2pfl.node.script import joined
 from p2pfl.node.script.shards import whole
 
-def saving(*arguments, **options):
-    with join(*arguments, **options) as federation:
-        yield federation
-    state = {key.removeprefix("module."): whole(value) for key, value in arguments[1].state_dict().items()}
-    torch.save(state, f"{arguments[0]}-rank-{os.environ.get('RANK', 0)}.pt")
+def saving(lifetime, folder, model, *arguments, **options):
+    @lifetime.contexts.callback
+    def save():
+        state = {key.removeprefix("module."): whole(value) for key, value in model.state_dict().items()}
+        torch.save(state, f"{folder}-rank-{os.environ.get('RANK', 0)}.pt")
 
-join, joined.join = joined.join, contextmanager(saving)
+    return open_session(lifetime, folder, model, *arguments, **options)
+
+open_session, joined.open_session = joined.open_session, saving
 sys.argv.pop(0)
 sys.path.insert(0, os.path.dirname(sys.argv[0]))
 runpy.run_path(sys.argv[0], run_name="__main__")
