@@ -16,6 +16,7 @@ import numpy as np
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.node.script.arrays.leaves import is_instance, shape_of
+from p2pfl.node.script.frameworks import is_torch_model
 from p2pfl.node.script.mistakes.samples import arrays_of, has_floats, sample, samples_of
 from p2pfl.node.script.warning import Mistake
 
@@ -49,6 +50,8 @@ class LocalSaves:
 
     def begin_round(self, model: Any) -> None:
         self._model = model
+        # torch's tensors last. Under FSDP, a `state_dict` at one rank alone could make the ranks' next step hang.
+        self._tensors = arrays_of(model) if is_torch_model(model) else None
         self._global = samples_of(model, self._keys, _SAMPLE_SIZE)
         _of_thread.watch = self
         for module, kind, function in _SAVERS:
@@ -60,8 +63,8 @@ class LocalSaves:
         _of_thread.watch = None
 
     def look_at(self, saved: Any) -> None:
-        arrays = arrays_of(self._model)
-        now = samples_of(self._model, self._global, _SAMPLE_SIZE)
+        arrays = self._tensors or arrays_of(self._model)
+        now = {key: sample(arrays[key], key, _SAMPLE_SIZE) for key in self._global.keys() & arrays.keys()}
         local = {key: values for key, values in now.items() if not np.array_equal(values, self._global[key])}
         shapes = {shape_of(arrays[key]) for key in local}
         for value in islice(_values_in(saved, _MAX_DEPTH), _MAX_VALUES):
@@ -83,7 +86,9 @@ def note_saved(saved: Any) -> None:
 
 
 def _values_in(saved: Any, depth: int) -> Iterator[Any]:
-    if is_instance(saved, "torch.nn", "Module") or is_instance(saved, "keras", "Model"):
+    if is_torch_model(saved):
+        yield from saved.parameters()
+    elif is_instance(saved, "keras", "Model"):
         yield from arrays_of(saved).values()
     elif depth and isinstance(saved, Mapping | list | tuple):
         for each in saved.values() if isinstance(saved, Mapping) else saved:

@@ -35,9 +35,8 @@ LEFT_EARLY = Mistake(
     "left-early",
     "the script has left the loop in {round} of {rounds}, so that round's update is not sent, and its model is not "
     "the final global one",
-    "the others go on without this member, or wait for it if too few remain; start the script again without the "
-    "break, or with a federation.step() for each of total_steps, and use training.patience to stop all members "
-    "together",
+    "the others go on without this member, or wait for it if too few remain; start the script again, and let it run "
+    "until federation.is_finished; in place of a break, use training.patience to stop all members together",
 )
 NO_LOOP = Mistake(
     "no-loop",
