@@ -191,6 +191,13 @@ class WorkFailed:
     error: P2pflError
 
 
+@dataclass(frozen=True, slots=True)
+class DroppedOut:
+    """By the ledger, these members of the job were removed, or have ended their part without a result."""
+
+    peers: frozenset[PeerId]
+
+
 Input = (
     Started
     | LinkUp
@@ -205,6 +212,7 @@ Input = (
     | Persisted
     | WorkFailed
     | StopRequested
+    | DroppedOut
 )
 
 

@@ -18,6 +18,8 @@ from p2pfl.gossip.round.session import AggregationRound
 
 UNKNOWN_MEMBER = "a member"
 """What a note calls a possible liar whom this peer cannot name."""
+UNCONFIRMED = "too few members were left to confirm the last model, so others may have another; compare the results"
+"""The warning of a peer that has the last average of the training, but no final one."""
 
 
 def round_ended(
@@ -135,13 +137,16 @@ def waits(plan: GroupPlan, session: AggregationRound, expected: frozenset[int]) 
         session: the round's session.
         expected: the members who seem to be running, so that this peer expects them to take part.
     """
+    quorum = session.terms.quorum
+    if quorum.is_cut_off:
+        return waits_for(plan, session.terms.round, quorum.unlinked, quorum.needed)
     absent = [who for who in session.absent() if who != plan.me]
     if session.advert_wait is not None:
         absent = [who for who in absent if not session.took_part(who) or who not in session.linked]
     # A running member may be absent only because it waits, too. So it is named only if all absent members are running.
     not_running = [who for who in absent if who not in expected]
-    missing = tuple(plan.names[who] for who in not_running or absent)
-    return Waiting(session.terms.round, missing, plan.min_survivors, plan.deadlines.absent or 0.0)
+    has_all_members = len(session.terms.group) == len(plan.roster)
+    return waits_for(plan, session.terms.round, not_running or absent, quorum.needed if has_all_members else 0)
 
 
 def waits_for_training(plan: GroupPlan, round: Round, members: Collection[int], seconds: float) -> Waiting:
@@ -150,9 +155,10 @@ def waits_for_training(plan: GroupPlan, round: Round, members: Collection[int], 
     return Waiting(round, names, plan.min_survivors, seconds, training=True)
 
 
-def waits_for(plan: GroupPlan, round: Round, absent: tuple[int, ...]) -> Waiting:
-    """Return the event that a round waits for these members of its committee."""
-    return Waiting(round, tuple(plan.names[who] for who in absent), plan.min_survivors, plan.deadlines.absent or 0.0)
+def waits_for(plan: GroupPlan, round: Round, absent: Sequence[int], quorum: int = 0) -> Waiting:
+    """Return the event that a round waits for these members, to have enough for a sum and for the `quorum`."""
+    needed = max(plan.min_survivors, quorum)
+    return Waiting(round, tuple(plan.names[who] for who in absent), needed, plan.deadlines.absent or 0.0)
 
 
 def given_up(waiting: Waiting) -> RoundFailed:

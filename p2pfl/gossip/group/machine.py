@@ -23,6 +23,7 @@ from p2pfl.core.machine import (
     Compute,
     Computed,
     Disconnect,
+    DroppedOut,
     Effect,
     Emit,
     Input,
@@ -170,6 +171,9 @@ class GroupMachine:
                 return self._on_link_down(peer, reason, now)
             case WorkFailed(error):
                 return self._state.finish(error)
+            case DroppedOut(peers):
+                self._state.quorum.gone.update({self._state.places[peer] for peer in peers} - {self._plan.me})
+                return []
             case StopRequested(will_return):
                 self._will_return = will_return
                 return self._on_stop()
@@ -199,6 +203,7 @@ class GroupMachine:
         self._state.links.link_up(place, now)
         if self.session is not None:
             self.session.link_up(place)
+        self._state.quorum.linked.add(place)
         effects: list[Effect] = [Emit(LinkChanged(self._plan.names[place], up=True)), self._state.ping(place)]
         # Each member gets the proofs against all proven liars. If it is one of them, it gets nothing else.
         effects += self._state.excluded.meet(place)
@@ -214,6 +219,7 @@ class GroupMachine:
         if place is None or place == self._plan.me or not self._state.members[place].linked:
             return []
         self._state.links.link_down(place, now)
+        self._state.quorum.linked.discard(place)
         self._state.catch_up.forget(place)
         if self.session is not None:
             silent_for = now - self._state.members[place].heard_at
@@ -447,7 +453,7 @@ class GroupMachine:
             return self._leave(now)
         if self._do_others_have_final_average(session):
             return self._syncing.begin(now, is_final=True)
-        if ending.is_over(now, state.links.gone_at):  # No rounds remain, or too few members for a sum.
+        if ending.is_over(now, state.gone_at):  # No rounds remain, or too few members for a sum.
             return self._leave(now)
         return self._begin_round_or_sync(now)
 

@@ -34,6 +34,7 @@ from p2pfl.gossip.group.grouping import (
 )
 from p2pfl.gossip.group.part import ModelPart
 from p2pfl.gossip.norm_bound import NormBound
+from p2pfl.gossip.round.quorum import Quorum
 from p2pfl.gossip.round.rules import RoundConfig, max_colluders
 from p2pfl.gossip.round.secure_sum import MaskTerms
 
@@ -200,6 +201,12 @@ class GroupPlan:
     def training_timeout(self, round: Round) -> float:
         """Return the seconds that a round waits for members' local steps; 0 if only `deadlines.round` applies."""
         return (self.deadlines.training or 0.0) if round < self.rounds else 0.0
+
+    def new_quorum(self) -> Quorum:
+        """Return the quorum at this peer's start. Graphs, and charters without `deadlines.reconnect`, ask for none."""
+        if self.graph is not None or self.deadlines.reconnect is None:
+            return Quorum()
+        return Quorum(len(self.roster), self.colluders, linked={self.me})
 
     @property
     def awaits_neighbors(self) -> bool:

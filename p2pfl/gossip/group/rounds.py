@@ -168,11 +168,12 @@ class _RunningRound:
         # `status` says which members of the group are linked, and how far they have come.
         status, has_status_changed = state.presence.status(session.terms, state.round)
         awaits_adverts = session.advert_wait is not None and state.presence.can_still_sum(session.terms)
-        session.may_skip = status.may_skip and not awaits_adverts
+        may_skip = status.may_skip and not state.quorum.is_cut_off
+        session.may_skip = may_skip and not awaits_adverts
         session.linked = status.linked
         is_alone_in_group = len(session.terms.group) == 1
         if state.plan.has_committee(state.round) and is_alone_in_group:  # This peer is not in the committee.
-            return self._await_committee(now, may_skip=status.may_skip)
+            return self._await_committee(now, may_skip=may_skip)
 
         effects = self._advance_session(status, now)
         effects += self._report_wait(status, now)
@@ -302,6 +303,8 @@ class _RunningRound:
         if is_wait_pointless or (is_overdue and may_skip):
             self.session.give_up()
         self.outcome = self.session.outcome
+        if self.outcome is None and state.quorum.is_cut_off:
+            return self._member_wait.wait(events.waits(state.plan, self.session, frozenset()), now)
         if self.outcome is None and is_overdue:
             return self._member_wait.wait(events.waits_for(state.plan, state.round, absent), now)
         return []
@@ -378,7 +381,7 @@ class _RunningRound:
         They wait only in rounds that combine all groups' averages. The sum cannot succeed if too few of the group are
         connected. Only the group's own members can notice that, because a liar may stay connected to them alone.
         """
-        if not self._plan.collects(session.terms.round):
+        if not self._plan.collects(session.terms.round) or self._state.quorum.is_cut_off:
             return False
         lacks_members = session.is_trained and len(session.linked) < self._plan.min_survivors
         if not lacks_members or seconds < LAST_STAGES * step_timeout:
@@ -388,7 +391,7 @@ class _RunningRound:
 
     def _wants_no_part(self, session: AggregationRound, now: Seconds) -> bool:
         """Return whether this peer may stop, or leaves the last average to others because its model may be stale."""
-        return self._may_stop(session, now) or self._syncing.abstains(now)
+        return self._may_stop(session, now) or (self._syncing.abstains(now) and not self._state.quorum.is_cut_off)
 
     def _may_stop(self, session: AggregationRound, now: Seconds) -> bool:
         """Return whether this peer was asked to stop, and the others' sum does not need it."""

@@ -1,5 +1,7 @@
 """Opens each round's session without excluded and suspended members, and remembers what it shows of the others."""
 
+from dataclasses import replace
+
 from p2pfl.core.ids import Seconds
 from p2pfl.core.machine import (
     Effect,
@@ -42,7 +44,7 @@ class Sessions:
         state = self._state
         plan = state.plan
         masks = plan.masks_in(state.round, state.masks)
-        terms = plan.terms(state.round)
+        terms = replace(plan.terms(state.round), quorum=state.quorum)
         # The base is the last average. A round may sum only a part of the vector, and then needs only that part of it.
         base = plan.part(state.round).of(state.carried.base)
         for conviction in state.excluded.convictions:

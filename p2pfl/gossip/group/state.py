@@ -51,6 +51,7 @@ class GroupState:
         transfers: says which members move bytes or dial again.
         waits: the deadlines for neighbors; None in groups, and without `deadlines.training`.
         links: the connections to the others.
+        quorum: says whether this peer is in the larger part of a split job.
         presence: decides whom a round waits for.
         catch_up: fetches an average that this peer has missed.
         median: fetches the averages of all groups, in rounds that take their median or mean.
@@ -80,6 +81,7 @@ class GroupState:
             exchange = longest_exchange(plan.graph, plan.parameters)
             self.waits = NeighborWaits(plan.deadlines, plan.start_timeout, self.transfers, exchange)
         self.links = Links(plan, members, self.transfers, self.waits)
+        self.quorum = plan.new_quorum()
         self.presence = Presence(plan, members)
         self.catch_up = CatchUp(plan, members)
         self.ending = Ending(plan, members)
@@ -125,9 +127,20 @@ class GroupState:
         """Return whether the others are so far beyond a round that fetching their average beats running it."""
         return self.front >= round + SYNC_LAG
 
+    @property
+    def _lacks_confirmation(self) -> bool:
+        """Whether the job's result needs a quorum, and none has settled on this peer's model."""
+        has_one_result = self.quorum.needed > 0 and self.ending.is_common(Round(self.plan.rounds))
+        return has_one_result and self.plan.rounds > 0 and self.carried.released < self.plan.rounds
+
+    @property
+    def gone_at(self) -> float | None:
+        """When this peer ends because it has no link; None if it has one, or the others may settle on another model."""
+        return None if self._lacks_confirmation else self.links.gone_at
+
     def is_deserted(self, now: Seconds) -> bool:
         """Return whether training is over, and so many have left that too few are here for a sum."""
-        return self.round >= self.plan.rounds and self.ending.is_deserted(now, self.links.gone_at)
+        return self.round >= self.plan.rounds and self.ending.is_deserted(now, self.gone_at)
 
     def running_session(self, round: Round | None) -> AggregationRound | None:
         """Return the session of this round, if this peer is in it and it has not ended."""
@@ -168,6 +181,7 @@ class GroupState:
         if self.session is not None:
             self.session.convict(conviction)
         self.transfers.give_up(self.plan.roster[conviction.who])
+        self.quorum.gone.add(conviction.who)
         return self.excluded.add(conviction)
 
     def finish(self, error: P2pflError | None) -> list[Effect]:
@@ -183,7 +197,7 @@ class GroupState:
             reason = events.left_behind(self.carried.released)
         else:
             outcome = "done"
-            reason = ""
+            reason = events.UNCONFIRMED if self._lacks_confirmation else ""
         return [
             *self.enter(State.FAILED if error is not None else State.DONE),
             Emit(PeerFinished(outcome, self.round, self.ending.do_all_agree(), reason)),

@@ -35,6 +35,7 @@ from p2pfl.core.machine import (
     Computed,
     Disconnect,
     DropLink,
+    DroppedOut,
     Effect,
     Emit,
     Input,
@@ -186,6 +187,8 @@ class PeerMachine:
             case StopRequested(will_return):
                 self._state.will_return = will_return
                 return self._on_stop(now)
+            case DroppedOut():
+                return []
             case Persisted():
                 self._model.checkpoints.on_written()
                 return []

@@ -5,7 +5,7 @@ In formulas, n counts the members, T the votes needed, and c the colluders.
 
 import hashlib
 from collections.abc import Collection
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cache
 
 from p2pfl.core.canonical import Value, canonical
@@ -20,6 +20,7 @@ from p2pfl.core.statements import (
     FalseSum,
 )
 from p2pfl.crypto.masking.sum_header import WEIGHT_ONE
+from p2pfl.gossip.round.quorum import Quorum
 
 MIN_MASKED = 3
 """The fewest members of a masked sum: from the sum of two, each learns the other's update."""
@@ -97,6 +98,7 @@ class RoundConfig:
         training_timeout: seconds after its own advert for which a peer waits for members that still train; 0 in rounds
             without local steps, and without `deadlines.training`.
         reconnect: the charter's `deadlines.reconnect` in seconds; 0 if it has none.
+        quorum: this peer's running count of the job's members; only the terms of its own session have it.
     """
 
     charter: bytes
@@ -118,6 +120,7 @@ class RoundConfig:
     may_stop: bool = False
     training_timeout: float = 0.0
     reconnect: float = 0.0
+    quorum: Quorum = field(default_factory=Quorum, compare=False)
 
     @property
     def guards(self) -> Guards:
@@ -148,12 +151,15 @@ class RoundConfig:
         return enough and (self.center is None or self.center in members)
 
     def may_begin(self, members: Collection[int]) -> bool:
-        """Return whether this peer itself would begin a session with these members. In stars it asks for more.
+        """Return whether this peer itself would begin a session with these members. It asks for more than `allows`.
 
+        A group needs the quorum, which a proof cannot show: it depends on who had left the job by then.
         A leaf cannot see whom its center leaves out, so it demands T of the star's members. `allows` does not, because
         peers of older versions begin smaller sessions, whose averages must still be accepted.
         """
-        return self.allows(members) and (self.center is None or len(members) >= threshold(len(self.group)))
+        if self.center is None:
+            return self.allows(members) and self.quorum.is_met(members, self.group)
+        return self.allows(members) and len(members) >= threshold(len(self.group))
 
     def aggregators(self, members: tuple[int, ...]) -> tuple[int, ...]:
         """Return who sums the chunks of a session of these members, in the chunks' order."""

@@ -28,7 +28,7 @@ from p2pfl.core.text import printable
 from p2pfl.crypto.identity import Identity
 from p2pfl.crypto.keyring import Signer
 from p2pfl.crypto.sm2_signatures import Sm2SigningKey
-from p2pfl.gossip.consortium.endings import without_result
+from p2pfl.gossip.consortium.endings import departed, without_result
 from p2pfl.node.consortium.failures import cause_of_error
 from p2pfl.node.consortium.good_settings import last_good_home
 from p2pfl.node.consortium.job_folder import JobFolder
@@ -215,10 +215,13 @@ def _work_on_job(work: Work, file: LedgerFile, job_id: str, folder: JobFolder, s
 
 
 def _dropped_out(file: LedgerFile, job_id: str) -> set[str]:
-    """Return the members for whom the job has ended without a result, and this one if it has refused the job."""
+    """Return the members that were removed or have ended without a result, and this one if it has refused the job."""
+    with suppress(InvalidConfig):  # The charter may be changing just now.
+        file.take_up(last_good_home(file.home.path / file.home.file))
     file.refresh()
     job = file.find(job_id)
-    return without_result(job) | (job.firsts(Refuse).keys() & {file.me})
+    removed = departed(file.ledger, job) - job.firsts(End).keys()
+    return without_result(job) | removed | (job.firsts(Refuse).keys() & {file.me})
 
 
 def _run(file: LedgerFile, job: OwnJob[Any], runtime: Runtime) -> None:

@@ -233,7 +233,7 @@ class Runtime:
         signer: the member's keys.
         progress: see `Progress`.
         second_transport: a separate set of such connections, for a job that runs two protocols in a row.
-        dropped_out: reads the ledger, and returns the members whose part in the job has ended without a result.
+        dropped_out: reads the ledger, and returns the members that were removed, or have ended without a result.
     """
 
     transport: PeerTransport

@@ -90,9 +90,11 @@ class CommonBase:
 
     def _find(self, bases: dict[int, bytes]) -> bytes | None:
         """Return a base that T members advertise, or that an honest member has adopted; None if there is none."""
+        terms = self.context.terms
+        has_quorum = terms.quorum.is_met(bases, terms.group)  # Most of a committee may be in the smaller part.
         for base, count in Counter(bases.values()).items():
             # Colluders alone reach neither number, so they cannot choose the final model.
-            if count >= self._needed or self._has_honest_adopter(base):
+            if (has_quorum and count >= self._needed) or self._has_honest_adopter(base):
                 return base
         return None
 

@@ -14,8 +14,9 @@ from typing import NamedTuple
 
 import trio
 
+from p2pfl.core.charter import Charter
 from p2pfl.core.ids import PeerId, Round
-from p2pfl.core.machine import TimerFired, WorkFailed
+from p2pfl.core.machine import DroppedOut, TimerFired, WorkFailed
 from p2pfl.core.trace import State, Waiting
 from p2pfl.gossip.group.machine import START
 from p2pfl.gossip.overlay.plan import Plan
@@ -116,8 +117,7 @@ async def drive(
             if (link := link_of(peer.federation.task.task)) is not None:
                 watch = partial(watch_script, lambda: link.is_awaited, charter.deadlines, driver)
                 nursery.start_soon(watch, recorder.status, recorder.record, stop_asked)
-            if charter.shared_metrics:
-                nursery.start_soon(_give_up_on_dropouts, driver, recorder.status, dropped_out)
+            nursery.start_soon(report_dropouts, driver, charter, recorder.status, dropped_out)
             if checks is not None:
                 checks.serve(nursery, end=lambda error: driver.feed(WorkFailed(error)))
             if services is not None:
@@ -206,13 +206,18 @@ def neighbors_of(peer: Peer) -> Collection[PeerId]:
     return {plan.roster[place] for place in plan.neighbors}
 
 
-async def _give_up_on_dropouts(driver: Driver, status: StatusWriter, dropped_out: Callable[[], set[str]]) -> None:
-    """Cancel an evaluation that waits for a member that will never come."""
+async def report_dropouts(
+    driver: Driver, charter: Charter, status: StatusWriter, dropped_out: Callable[[], set[str]]
+) -> None:
+    """While the machine waits, tell it who will never come. That lowers its quorum, and cancels an evaluation."""
     while True:
         await trio.sleep(POLL_SECONDS)
         progress = status.progress
-        if progress.state == State.EVALUATING and progress.waiting and dropped_out():
-            driver.feed(TimerFired(GIVE_UP))
+        names = dropped_out() if progress.waiting else set()
+        if peers := frozenset(PeerId(member.peer_id) for member in charter.members if member.name in names):
+            driver.feed(DroppedOut(peers))
+            if progress.state == State.EVALUATING:
+                driver.feed(TimerFired(GIVE_UP))
 
 
 async def _stop_on_signal(stop: Callable[[], None], patience: float, asked: trio.Event) -> None:
