@@ -44,7 +44,7 @@ class Deadlines(Settings):
         training: how long a peer that has trained waits for connected members that still train, and before the first
             round for all members to start. With 0 or None, `round` and `start` limit these waits.
         reconnect: how long a member whose link closes is awaited. New jobs get 1.5 times `round`, which is 90 s. With
-            it, transfers are awaited while they make progress, and a round of all members needs a majority of them.
+            it, transfers are awaited while they make progress, and groups go on only with a majority of all members.
             0 or None turns all three off.
     """
 

@@ -146,7 +146,7 @@ class GroupMachine:
             effects += self._advance(now)
         return effects + self._set_wake(now)
 
-    def _take(self, input: Input, now: Seconds) -> list[Effect]:
+    def _take(self, input: Input, now: Seconds) -> list[Effect]:  # noqa: PLR0912 - a case for each input
         match input:  # the most frequent ones first
             case Received() | BulkOffered() | BulkReceived():
                 return self._inbox.take(input, now)
@@ -172,7 +172,8 @@ class GroupMachine:
             case WorkFailed(error):
                 return self._state.finish(error)
             case DroppedOut(peers):
-                self._state.quorum.gone.update({self._state.places[peer] for peer in peers} - {self._plan.me})
+                for place in {self._state.places[peer] for peer in peers} - {self._plan.me}:
+                    self._state.count_out(place)
                 return []
             case StopRequested(will_return):
                 self._will_return = will_return

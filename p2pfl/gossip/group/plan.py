@@ -204,7 +204,7 @@ class GroupPlan:
 
     def new_quorum(self) -> Quorum:
         """Return the quorum at this peer's start. Graphs, and charters without `deadlines.reconnect`, ask for none."""
-        if self.graph is not None or self.deadlines.reconnect is None:
+        if self.graph is not None or not self.deadlines.reconnect:
             return Quorum()
         return Quorum(len(self.roster), self.colluders, linked={self.me})
 

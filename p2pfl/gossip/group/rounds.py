@@ -143,6 +143,8 @@ class _RunningRound:
         self._committee_deadline: float | None = None
         """Until when this peer waits for the committee; None if it waits for none."""
         self._collects_since: float | None = None
+        self._cut_off_at = -math.inf
+        """When this peer last had links to fewer members than the quorum."""
         self._holds_until: float | None = None
         """Until when the sum waits for members that it needs; None before it first does."""
         self._held_for: tuple[int, ...] = ()
@@ -168,6 +170,7 @@ class _RunningRound:
         # `status` says which members of the group are linked, and how far they have come.
         status, has_status_changed = state.presence.status(session.terms, state.round)
         awaits_adverts = session.advert_wait is not None and state.presence.can_still_sum(session.terms)
+        self._await_rest_of_split(now)
         may_skip = status.may_skip and not state.quorum.is_cut_off
         session.may_skip = may_skip and not awaits_adverts
         session.linked = status.linked
@@ -218,6 +221,16 @@ class _RunningRound:
         state = self._state
         member = state.members[who]
         return state.transfers.is_dialing(self._plan.roster[who]) and (member.in_step or member.is_back(state.round))
+
+    def _await_rest_of_split(self, now: Seconds) -> None:
+        """After a split, links return one by one. Give the last ones time, or their members would miss the round."""
+        state = self._state
+        quorum = state.quorum
+        if not quorum.has_enough_links:
+            self._cut_off_at = now
+        quorum.is_rejoining = now < self._cut_off_at + self.session.terms.reconnect and any(
+            state.members[who].in_step and state.transfers.may_return(self._plan.roster[who]) for who in quorum.unlinked
+        )
 
     def _needed(self, unlinked: list[int], now: Seconds) -> tuple[int, ...]:
         """Return the unlinked members that a running sum of all waits for, because the next round would, too."""

@@ -172,6 +172,11 @@ class GroupState:
         self.phase = state
         return [Emit(StateChanged(state, self.round))]
 
+    def count_out(self, place: int) -> None:
+        """Neither wait for a member again, nor count it in the quorum."""
+        self.transfers.give_up(self.plan.roster[place])
+        self.quorum.gone.add(place)
+
     def convict(self, conviction: Conviction) -> list[Effect]:
         """Take part in nothing with a member that has lied, and show the proof to all others."""
         if conviction.who in self.excluded:
@@ -180,8 +185,7 @@ class GroupState:
             return self.finish(RoundFailed(events.own_lie(conviction)))
         if self.session is not None:
             self.session.convict(conviction)
-        self.transfers.give_up(self.plan.roster[conviction.who])
-        self.quorum.gone.add(conviction.who)
+        self.count_out(conviction.who)
         return self.excluded.add(conviction)
 
     def finish(self, error: P2pflError | None) -> list[Effect]:

@@ -17,12 +17,14 @@ class Quorum:
         colluders: how many of them may collude.
         linked: the members that have a link with this peer, and this peer.
         gone: the members that were removed or excluded, or have ended without a result.
+        is_rejoining: whether a split has just ended, and further links are awaited.
     """
 
     members: int = 0
     colluders: int = 0
     linked: set[int] = field(default_factory=set)
     gone: set[int] = field(default_factory=set)
+    is_rejoining: bool = False
 
     @property
     def needed(self) -> int:
@@ -37,9 +39,14 @@ class Quorum:
         return len(self.linked.difference(group).union(present) - self.gone) >= self.needed
 
     @property
+    def has_enough_links(self) -> bool:
+        """Whether the linked members are a quorum."""
+        return self.is_met((), ())
+
+    @property
     def is_cut_off(self) -> bool:
-        """Whether this peer has links to too few members."""
-        return not self.is_met((), ())
+        """Whether this peer waits for links, and neither proposes a sum nor skips one."""
+        return self.is_rejoining or not self.has_enough_links
 
     @property
     def unlinked(self) -> list[int]:

@@ -266,7 +266,8 @@ class AggregationRound:
             expected: members of the group that are linked and keep step.
             lagging: those of them that are in an earlier round, together with their group.
         """
-        counted = (len(self.terms.quorum.linked), len(self.terms.quorum.gone))
+        quorum = self.terms.quorum
+        counted = (len(quorum.linked), len(quorum.gone), quorum.is_rejoining)
         inputs = (expected, lagging, counted, self.linked, self.may_skip, self.is_deserted, self.training_ends)
         has_work = self.outcome is None and (inputs != self._last_inputs or self._is_deadline_due(now))
         self._update_context(now)

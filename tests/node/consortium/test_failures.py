@@ -20,8 +20,10 @@ from p2pfl.node.consortium import decisions, process, runner
 from p2pfl.node.consortium.failures import cause_of_error
 from p2pfl.node.consortium.job_folder import JobFolder
 from p2pfl.node.consortium.job_objects import own_job
+from p2pfl.node.consortium.ledger_file import LedgerFile
 from p2pfl.node.disk.data_digests import read_used_data
 from p2pfl.node.jobs.kind import Result
+from tests.node.charter.versions import put_in_force
 from tests.node.consortium import offline
 from tests.node.consortium.dishonest import scheduler_of
 
@@ -225,3 +227,11 @@ def test_the_digests_of_a_result_are_equal_at_all_members_as_release_0_2_expects
     job = in_force(banks)
     assert run_at(banks, "bank-a", job, monkeypatch).digests == {"basis": "2" * 64}
     assert read_used_data(job.terms().folder) is not None
+
+
+def test_a_running_job_learns_that_a_member_was_removed(banks):
+    job = in_force(banks)
+    file = LedgerFile(banks["bank-a"].file.home)
+    assert process._dropped_out(file, job.id) == set()
+    put_in_force(banks.folders, file.charter, 2, BANKS[:2])
+    assert process._dropped_out(file, job.id) == {"bank-c"}

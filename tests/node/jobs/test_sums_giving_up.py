@@ -9,7 +9,7 @@ import trio
 from trio.testing import MockClock
 
 from p2pfl.core.errors import RoundFailed
-from p2pfl.core.machine import Emit, SetTimer
+from p2pfl.core.machine import DroppedOut, Emit, SetTimer
 from p2pfl.core.terms import SharedTerms
 from p2pfl.core.trace import EvaluationCanceled, WaitingForMetrics
 from p2pfl.gossip.exact_sum.messages import Topic
@@ -20,12 +20,13 @@ from p2pfl.node.jobs.training.script.channel import connect, listen
 from p2pfl.node.jobs.training.script.messages import Hello, Sum, packed
 from p2pfl.node.jobs.training.shared_statistics import SharedStatistics
 from p2pfl.node.monitoring.status_file import StatusWriter
+from p2pfl.simulation.case_plans import charter_of
 from tests.gossip.sharing.members import PATIENCE, Training, crash_at
 from tests.memory import MemoryNetwork, MemoryTransport
 from tests.pump import charter_for, identities
 
 
-@pytest.mark.parametrize("dropped_out", [{"south"}, set()])
+@pytest.mark.parametrize("dropped_out", [{"m1"}, set()])
 def test_the_last_evaluation_is_canceled_when_a_member_leaves_the_job(tmp_path, dropped_out):
     training = Training(tmp_path, [0, 1], peers=4)
     status = StatusWriter(tmp_path / "status.json")
@@ -33,8 +34,9 @@ def test_the_last_evaluation_is_canceled_when_a_member_leaves_the_job(tmp_path, 
     async def watch():
         fed = []
         with trio.move_on_after(1.5 * driving.POLL_SECONDS):
-            await driving._give_up_on_dropouts(Mock(feed=fed.append), status, lambda: dropped_out)
-        return [SetTimer(each.key, training.network.now) for each in fed]
+            await driving.report_dropouts(Mock(feed=fed.append), charter_of(training.case), status, lambda: dropped_out)
+        assert fed[:1] in ([], [DroppedOut(frozenset({"peer-1"}))])
+        return [SetTimer(each.key, training.network.now) for each in fed[1:]]
 
     def with_watch(effects):
         events = [each.event for each in effects if isinstance(each, Emit)]

@@ -56,6 +56,8 @@ class Pull:
         interval = deadlines.patience.seconds
         if terms.training_timeout and attempt == 0 and holdings is None:
             interval = self._pace_while_others_train()
+        if terms.quorum.is_cut_off and holdings is None:  # That can last for a day.
+            interval = max(interval, min(QUIET_INTERVAL, terms.patience / 2))
         if not deadlines.is_due(Wait.REPEAT):
             return []
         deadlines.restart(Wait.REPEAT, interval)
