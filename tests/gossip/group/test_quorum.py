@@ -88,7 +88,7 @@ def test_without_the_term_both_halves_go_on():
 
 
 def test_the_smaller_part_keeps_its_average_and_says_whom_it_lacks():
-    run = Run(job_of(8, split(range(3), 4.0, NEVER), rounds=2, absent=20.0))
+    run = Run(job_of(8, split(range(3), 4.0, NEVER), rounds=2, absent=20.0, reconnect=1.0))
     assert done(run) == {3, 4, 5, 6, 7}
     assert len(models(run)) == 1
     for who in range(3):
