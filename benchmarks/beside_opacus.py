@@ -11,7 +11,7 @@ import time
 import warnings
 from collections.abc import Callable, Iterator
 from functools import partial
-from itertools import islice
+from itertools import islice, pairwise, starmap
 from typing import Any, NamedTuple
 
 import torch
@@ -26,7 +26,7 @@ from p2pfl.crypto.suite import suite
 from p2pfl.learning.trainers.dataset_gradients import dataset_gradients
 from p2pfl.learning.trainers.private_trainer import ExampleNoise
 
-MAX_RATIO, MAX_GAP = 2.0, 0.01
+MAX_RATIO, MAX_GAP = 1.2, 0.01
 TERMS = ExampleTerms(noise=4.29, clip=1.0, epsilon=3.0, rate=0.25)
 STEPS, DELTA = 120, 1e-5
 """What `TERMS` pay for, beside the noisy count."""
@@ -74,7 +74,48 @@ def lora(width: int) -> Script:
     return Script(model.train(), rows, None)
 
 
+class Residual(nn.Module):
+    """The block of ResNet-18, with group norm."""
+
+    def __init__(self, inputs: int, outputs: int) -> None:
+        super().__init__()
+        stride = outputs // inputs
+        self.main = nn.Sequential(normed(inputs, outputs, 3, stride), nn.ReLU(), normed(outputs, outputs, 3, 1))
+        self.shortcut = nn.Identity() if stride == 1 else normed(inputs, outputs, 1, stride)
+
+    def forward(self, inputs: torch.Tensor) -> torch.Tensor:
+        """Add both paths."""
+        return torch.relu(self.main(inputs) + self.shortcut(inputs))
+
+
+def normed(inputs: int, outputs: int, kernel: int, stride: int) -> nn.Module:
+    """Return a convolution with group norm."""
+    return nn.Sequential(nn.Conv2d(inputs, outputs, kernel, stride, kernel // 2, bias=False), nn.GroupNorm(32, outputs))
+
+
+def resnet() -> Script:
+    """Return ResNet-18 with group norm, 11.2 million weights, and 256 images of 32 x 32 pixels."""
+    stem = normed(3, 64, 7, 2), nn.ReLU(), nn.MaxPool2d(3, 2, 1)
+    blocks = starmap(Residual, pairwise([64, 64, 64, 128, 128, 256, 256, 512, 512]))
+    model = nn.Sequential(*stem, *blocks, nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(512, 10))
+    return Script(model, TensorDataset(torch.rand(256, 3, 32, 32), torch.randint(10, (256,))))
+
+
+def transformer() -> Script:
+    """Return a BERT of four layers and 5.3 million weights, all trained, and 256 texts of 64 tokens."""
+    import transformers  # noqa: PLC0415 - it takes seconds to load
+
+    sizes = {"hidden_size": 256, "intermediate_size": 1024, "num_attention_heads": 4, "num_hidden_layers": 4}
+    config = transformers.BertConfig(**sizes, vocab_size=8000, max_position_embeddings=64)
+    # Opacus needs positions for each row.
+    texts = torch.randint(8000, (256, 64))
+    rows = [{"input_ids": text, "position_ids": torch.arange(64), "labels": text[0] % 2} for text in texts]
+    return Script(transformers.BertForSequenceClassification(config).train(), rows, None)
+
+
+WITH_TARGET = {"ResNet-18": resnet, "transformer": transformer}
 SCRIPTS: dict[str, Callable[[], Script]] = {
+    **WITH_TARGET,
     "perceptron 64-32-10": partial(perceptron, 8, 32),
     "perceptron 784-128-10": partial(perceptron, 28, 128),
     "CNN, 8 x 8": partial(cnn, 8, 32, 1),
@@ -167,7 +208,8 @@ def compare(only: str, repeats: int) -> tuple[dict[str, Any], dict[str, Any]]:
             ours, theirs = seconds_of_steps(make(), repeats)
             print(f"{name:32}Opacus {1e3 * theirs:7.1f} ms   p2pfl {1e3 * ours:7.1f} ms   {ours / theirs:5.2f} times")
             figures[name] = {"opacus_seconds": theirs, "private_seconds": ours}
-            targets[name] = at_most(ours / theirs, MAX_RATIO)
+            if model in WITH_TARGET:
+                targets[name] = at_most(ours / theirs, MAX_RATIO)
     name = "script: accuracy"
     if only in name:
         figures[name] = accuracies()

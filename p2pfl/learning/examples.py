@@ -58,7 +58,7 @@ class Examples:
         """Return copies of the inputs and targets at these indices, int64 [m]."""
 
         def select(tensor: Tensor) -> Tensor:
-            return tensor.index_select(0, chosen)
+            return tensor.index_select(0, chosen.to(tensor.device))
 
         return on_tensors(select, self.inputs), on_tensors(select, self.targets)
 

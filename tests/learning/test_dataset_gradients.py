@@ -36,6 +36,7 @@ def seed():
 @pytest.fixture(params=[1, 5], ids=["alone", "vmap"])
 def width(request, monkeypatch):
     monkeypatch.setattr(example_gradients, "batch_width", lambda *_: request.param)
+    monkeypatch.setattr(example_gradients, "takes_other_lengths", lambda *_: False)
 
 
 def engine(model, dataset=ROWS, loss=cross_entropy, rate=1.0, **more):
@@ -174,6 +175,34 @@ def test_steps_on_another_device(width):
         assert not private.take_note()
 
 
+def test_a_dataset_may_be_on_the_device():
+    model = nn.Linear(16, 3)
+    expected = clipped_sum(engine(model, loss=weighted))
+    with OtherDevice():
+        loss = nn.CrossEntropyLoss(torch.tensor([200.0, 1.0, 1.0]).to("meta"))
+        private = engine(model.to("meta"), TensorDataset(X.to("meta"), Y.to("meta")), loss)
+        assert clipped_sum(private) == pytest.approx(expected, abs=1e-4)
+        assert "class weights" in private.take_note()
+
+
+def test_a_frozen_batch_norm_keeps_its_statistics_even_after_train(width):
+    model = nn.Sequential(nn.BatchNorm1d(16).requires_grad_(False).eval(), nn.Linear(16, 3))
+    expected = by_hand(model, (cross_entropy(model(x[None]), y[None]) for x, y in ROWS))
+    private = engine(model)
+    model.train()
+    assert clipped_sum(private) == expected
+    assert model[0].training
+    assert not model[0].running_mean.any()
+
+
+@pytest.mark.parametrize("rows", [TEXTS, TEXTS[:1] * 11 + [TEXTS[0] | {"label": 1}]], ids=["unpadded", "padded"])
+def test_rows_that_may_be_unpadded_are_computed_alone_and_class_weights_are_warned_of(rows):
+    private = engine(Tied(), rows, nn.CrossEntropyLoss(torch.tensor([20.0, 1, 1, 1, 1])))
+    private.step()
+    assert set(private.clipped._widths.values()) == {1}
+    assert "class weights" in private.take_note()
+
+
 class Asserting(OtherDevice):
     """Notes the operations that fail on the device. After one of them, CUDA would be unusable."""
 
@@ -248,8 +277,10 @@ MIXING = {
     "class weights": lambda: engine(cnn(), loss=weighted),
     "tied weights": lambda: engine(Tied(), TEXTS),
     "the batch's mean": lambda: engine(Own(lambda _, inputs: inputs + 100 * inputs.mean(0))),
-    "an attribute": lambda: engine(Own(remembering)),
-    "a buffer's data": lambda: engine(Own(lambda layer, inputs: inputs + layer.seen.data.add_(inputs[0]))),
+    "an attribute": lambda: engine(Own(remembering), is_verified=True),
+    "a buffer's data": lambda: engine(
+        Own(lambda layer, inputs: inputs + layer.seen.data.add_(inputs[0])), is_verified=True
+    ),
     "collate": lambda: engine(cnn(), collate=centering),
 }
 
@@ -269,6 +300,18 @@ def test_no_rounding_takes_a_gradient_beyond_the_clip_and_no_full_batch_overflow
         total = ClippedSum([torch.zeros(size)], clip)
         total.add([(value * clip).expand(MAX_PLACES, size)], torch.zeros(MAX_PLACES), list(range(MAX_PLACES)))
         assert 0.9999 < np.linalg.norm(total.total() / MAX_PLACES / CLIP_UNITS) <= 1
+
+
+def test_single_rows_give_the_integers_of_a_batch_and_overflow_nothing():
+    gradients = torch.randn(2, 70_000)
+    alone, together = (ClippedSum([gradients[0]], 1.0) for _ in range(2))
+    alone.add([gradients[:1]], torch.zeros(1), [0])
+    together.add([gradients], torch.zeros(2), [0])
+    assert np.array_equal(alone.total(), together.total())
+    many = ClippedSum([torch.zeros(1)], 1.0)
+    for _ in range(600):
+        many.add([torch.ones(1, 1)], torch.zeros(1), [0])
+    assert 599.9 < many.total()[0] / CLIP_UNITS <= 600
 
 
 @pytest.mark.parametrize("row", [(X[0] * math.nan, Y[0]), (X[0], Y[0] + 7), (X[0, :5], Y[0]), (object(), 0), None])
@@ -374,15 +417,15 @@ def test_a_replaced_buffer_is_put_back_and_warned_of(width):
     private = engine(model)
     private.step()
     assert not model.seen.any()
-    assert private.take_note().startswith("the model replaces its buffer seen")
+    assert private.take_note().startswith("the model or the loss changes model.seen")
 
 
 def test_what_isolation_would_silently_drop_is_refused():
     model = cnn()
     weight = model[1].weight
-    with pytest.raises(RoundFailed, match="keeps a parameter in a list or variable"):
+    with pytest.raises(RoundFailed, match="list or variable"):
         engine(model, loss=lambda outputs, _: outputs.sum() + weight.sum()).step()
-    with pytest.raises(RoundFailed, match="changes its seen"):
+    with pytest.raises(RoundFailed, match="seen changes in-place"):
         engine(Own(lambda layer, inputs: inputs + layer.seen.add_(1))).step()
     private = engine(model)
     weight.requires_grad_(False)

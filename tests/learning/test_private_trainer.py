@@ -200,18 +200,17 @@ def test_what_is_frozen_stays_and_dropout_is_drawn_for_each_example() -> None:
     assert torch.equal(one.model[0].weight, before)
 
 
-def test_no_single_seed_of_torch_gives_the_dropout_of_a_whole_step(monkeypatch):
+def test_no_single_seed_of_torch_gives_the_dropout_of_a_whole_step(monkeypatch, capsys):
     monkeypatch.setattr(batch_width, "MAX_PLACES", 4)
-    seeds = []
 
     class Noting(Linear):
         def loss(self, outputs, targets):
-            seeds.append(torch.initial_seed())
+            print(torch.initial_seed())  # noqa: T201 - a list would be put back
             return super().loss(outputs, targets)
 
     one = trainer(Noting(), batch_size=len(EXAMPLES), local_steps=1)
     one.train(one.start(), 0)
-    assert len(set(seeds)) >= 10, "ten batches or more"
+    assert len(set(capsys.readouterr().out.split())) >= 10, "ten batches or more"
 
 
 # The noisy count
@@ -354,7 +353,8 @@ def test_layers_that_mix_examples_are_refused_by_name() -> None:
     [
         (nn.BatchNorm2d(4, affine=False), "batch norm mixes"),
         (nn.InstanceNorm1d(4, track_running_stats=True), "running statistics have no noise"),
-        (nn.BatchNorm1d(4).requires_grad_(False).eval(), "batch norm mixes"),
+        (nn.BatchNorm1d(4).requires_grad_(False), "batch norm mixes"),
+        (nn.BatchNorm1d(4).eval(), "batch norm mixes"),
         (nn.Embedding(4, 4, max_norm=1.0).requires_grad_(False), "set max_norm=None"),
         (nn.EmbeddingBag(4, 4, sparse=True), "set sparse=False"),
         (nn.LazyLinear(4), "give the size"),

@@ -7,6 +7,8 @@ choice counts the work for a blank example. It must depend on no example's value
 import math
 import random
 import warnings
+from contextlib import suppress
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -47,9 +49,9 @@ def batch_width(model: IsolatedModel, blank: Example, expected: int, device: tor
     work = _Work()
     before = _generator_states()
     try:
-        with warnings.catch_warnings(), work:
+        with warnings.catch_warnings():
             warnings.filterwarnings("error", "There is a performance drop")  # `vmap` would loop over the places.
-            model.gradients(on_tensors(lambda tensor: tensor[None], blank))
+            model.gradients(on_tensors(lambda tensor: tensor[None], blank), work)
     except Exception:  # noqa: BLE001 - plain autograd will tell whether the model is at fault
         return 1
     # A batch would share these draws, and one example more changes which others are in a batch together.
@@ -66,6 +68,31 @@ def batch_width(model: IsolatedModel, blank: Example, expected: int, device: tor
 
     widest = max(1, min(MAX_PLACES, expected, MAX_VALUES // work.values))
     return min(range(1, widest + 1), key=cost)
+
+
+def takes_other_lengths(model: IsolatedModel, blank: Example) -> bool:
+    """Return whether the model also computes an example that is half or twice as long, in some dimension.
+
+    Its examples may then be unpadded, and each would be alone in a wide batch. Whether they really are must not
+    matter: one example of another length would change how all others are rounded.
+    """
+
+    def resized(old: int, new: int, tensor: torch.Tensor) -> torch.Tensor:
+        return tensor.new_zeros([new if size == old else size for size in tensor.shape])
+
+    for length in {size for tensor in tensors(blank[0]) for size in tensor.shape if size > 1}:
+        for other in (length // 2, 2 * length):
+            if other == 1:  # It would be broadcast.
+                continue
+            with (
+                suppress(Exception),
+                warnings.catch_warnings(action="ignore"),
+                model.state.protected(),
+                torch.no_grad(),
+            ):
+                model.loss_of(on_tensors(partial(resized, length, other), blank))
+                return True
+    return False
 
 
 def _generator_states() -> tuple[object, ...]:

@@ -15,7 +15,7 @@ Three measures ensure that, for any model and loss:
 
 import os
 import random
-from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
 from itertools import product
 from typing import NamedTuple
@@ -30,10 +30,12 @@ from p2pfl.learning.copies import send
 from p2pfl.learning.examples import DatasetExamples, Examples
 from p2pfl.learning.nested import Nested, each, on_tensors
 from p2pfl.learning.seeding import seeded
-from p2pfl.learning.trainers.batch_width import batch_width
+from p2pfl.learning.trainers.autograd_check import NotIsolated, compare_with_autograd
+from p2pfl.learning.trainers.batch_width import batch_width, takes_other_lengths
 from p2pfl.learning.trainers.clipped_sum import ClippedSum
 from p2pfl.learning.trainers.isolated_model import Example, IsolatedModel, Loss, in_mode
 from p2pfl.learning.trainers.mean_loss import is_loss_a_mean
+from p2pfl.learning.trainers.private_layers import held_still
 
 _TRIALS = 8
 """On how many examples a model or loss must fail before it counts as broken. A guess."""
@@ -61,7 +63,7 @@ class ExampleGradients:
 
     Args:
         objective: gives the loss.
-        model: the model, on its device. It computes in the mode that it has.
+        model: the model, on its device. It computes in the mode that it has, but see `held_still`.
         parameters: those of its parameters that are trained, in the order of the sum.
         examples: the training examples.
         clip: the largest L2 norm of an example's gradient.
@@ -71,7 +73,7 @@ class ExampleGradients:
 
     Attributes:
         fault: why an example last counted as zero, for the operator; empty if none has.
-        replaced: the buffers that the model has replaced in `verify`.
+        undone: the paths of the state that the model or the loss has changed in vain.
     """
 
     def __init__(
@@ -88,7 +90,7 @@ class ExampleGradients:
     ) -> None:
         self.objective = objective
         self.fault = ""
-        self.replaced: list[str] = []
+        self.undone: list[str] = []
         self._model = model
         self._parameters = parameters
         self._examples = examples
@@ -114,54 +116,48 @@ class ExampleGradients:
         """
         if not self._is_verified:
             self.verify()
-        model = self._isolated()
         total = ClippedSum(self._parameters, self._clip)
         added = 0
-        with self._secret_generators():
-            for indices, read in self._by_shape(chosen):
+        with self._secret_generators(), held_still(self._model):
+            shapes = self._by_shape(chosen)
+            model = self._isolated()
+            for indices, read in shapes:
                 width = self._width(model, read(indices[:1]))
                 for batch in self._draw_batches(indices, width):
                     added += self._add(total, model, read, batch, width, self._seed())
+        self.undone = self.undone or model.undone()
         self._failures_in_a_row = 0 if added else self._failures_in_a_row + len(chosen)
         return total.total()
 
     def verify(self) -> None:
-        """Try the model and the loss on the first examples, after their values are replaced by zeros, or by ones.
+        """Compare with plain autograd on one of the first examples, after its values are replaced by synthetic ones.
 
         Later failures only count as zero, so a broken loss would otherwise train on nothing. The values are replaced
         because it must not depend on them whether the training ends.
 
         Raises:
+            NotIsolated: see `compare_with_autograd`.
             RoundFailed: each trial failed.
         """
-        failures: list[P2pflError] = []
-        with self._secret_generators():
-            shapes = self._by_shape(torch.arange(min(_TRIALS, len(self._examples))))
-            for blank, (indices, read) in product((torch.zeros_like, torch.ones_like), shapes):
-                try:
-                    with self.objective.blame("loss"):
-                        self.replaced = self._isolated().verify(on_tensors(blank, _first(read(indices[:1]))))
-                except P2pflError as error:
-                    failures.append(error)
-                else:
-                    failures.clear()  # One success shows that they work.
-                    break
-        if failures:
-            raise failures[0]
+        examples = {_shape(example): example for example in self._first_examples()}.values()
+        self._compare(examples, (_synthetic, torch.zeros_like, torch.ones_like))
         self._is_verified = True
 
     def accepts_real_examples(self) -> bool:
-        """Return whether model and loss work for one of the first examples. No gradient is computed.
+        """Return whether model and loss work for one of the first examples. Its gradient is dropped.
 
         Ask only before other members have had a hand in the model: they could make the answer show one example.
+
+        Raises:
+            NotIsolated: see `compare_with_autograd`.
         """
-        with self._secret_generators():
-            for indices, read in self._by_shape(torch.arange(min(_TRIALS, len(self._examples)))):
-                for index in indices:
-                    with suppress(P2pflError), self.objective.blame("loss"):
-                        self._isolated().verify(_first(read([index])), differentiates=False)
-                        return True
-        return False
+        try:
+            self._compare(self._first_examples(), [torch.clone])
+        except NotIsolated:
+            raise
+        except P2pflError:
+            return False
+        return True
 
     def is_loss_a_mean(self, seed: int) -> bool:
         """Return False if a sample shows that single examples change the loss; see `mean_loss`."""
@@ -171,14 +167,41 @@ class ExampleGradients:
             suppress(Exception),
             self._secret_generators(),
             torch.no_grad(),
-            model.on_copies(),
+            model.state.protected(),
             in_mode(self._model, training=False),
         ):
             precision = max(
                 torch.finfo(each.dtype).eps for each in self._model.parameters() if each.is_floating_point()
             )
-            return is_loss_a_mean(lambda batch: model.loss_of(self._sent(batch)), self._examples, seed, precision)
+            return is_loss_a_mean(lambda batches: model.loss_of(*self._sent(batches)), self._examples, seed, precision)
         return True
+
+    def _first_examples(self) -> list[Example]:
+        with self._secret_generators():
+            shapes = self._by_shape(torch.arange(min(_TRIALS, len(self._examples))))
+        return [_first(read([index])) for indices, read in shapes for index in indices]
+
+    def _compare(self, examples: Iterable[Example], fills: Sequence[Callable[[Tensor], Tensor]]) -> None:
+        """Compare with plain autograd until an example has a gradient. Raise the first error if all fail."""
+        failures: list[P2pflError] = []
+        has_worked = False
+        with self._secret_generators(), held_still(self._model):
+            model = self._isolated()
+            for fill, example in product(fills, examples):
+                try:
+                    with self.objective.blame("loss"):
+                        has_gradient = compare_with_autograd(model, on_tensors(fill, example))
+                except NotIsolated:
+                    raise
+                except P2pflError as error:
+                    failures = failures or [error]
+                    continue
+                has_worked = True
+                if has_gradient:
+                    break
+        if failures and not has_worked:
+            raise failures[0]
+        self.undone = model.undone()
 
     def _isolated(self) -> IsolatedModel:
         return IsolatedModel(self._model, self._parameters, self.objective.loss)
@@ -234,7 +257,10 @@ class ExampleGradients:
             if len(self._widths) == _MAX_SHAPES:
                 self._widths.clear()
             blank = on_tensors(torch.zeros_like, _first(stacked))
-            self._widths[key] = batch_width(model, blank, self._expected, self._parameters[0].device)
+            if isinstance(self._examples, DatasetExamples) and takes_other_lengths(model, blank):
+                self._widths[key] = 1
+            else:
+                self._widths[key] = batch_width(model, blank, self._expected, self._parameters[0].device)
         return self._widths[key]
 
     def _draw_batches(self, indices: list[int], width: int) -> list[dict[int, int]]:
@@ -285,6 +311,13 @@ class ExampleGradients:
             return self._add(total, model, read, {0: filler}, 1, self._seed())
         self.fault = fault
         return 0
+
+
+def _synthetic(like: Tensor) -> Tensor:
+    """Return ones, or floats between 0 and 1 that differ: a normalization would turn equal ones into zeros."""
+    if not like.is_floating_point() or like.layout != torch.strided:
+        return torch.ones_like(like)
+    return torch.rand(like.shape, generator=torch.Generator().manual_seed(0), device="cpu").to(like)
 
 
 def _shape(value: Nested) -> Hashable:

@@ -1,21 +1,22 @@
 """Differentiates a model and its loss for one example at a time, so that no example reaches another or the model.
 
 The model always sees a batch of one. No layer needs a rule of its own, and a tied weight gets the sum of its uses. It
-computes with stand-ins for its trained parameters and buffers, and the attributes of its layers are put back after each
-call. What code keeps elsewhere, such as in a list or a global variable, is beyond this.
+computes with stand-ins for its trained parameters, and what it or the loss writes is undone after each call; see
+`reachable_state`.
 """
 
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 from torch.nn.attention import SDPBackend, sdpa_kernel
+from torch.overrides import TorchFunctionMode
 
-from p2pfl.core.errors import RoundFailed
-from p2pfl.learning.nested import Nested, call
+from p2pfl.learning.nested import Nested, call, each
 from p2pfl.learning.trainers.range_checks import RangeChecks
+from p2pfl.learning.trainers.reachable_state import MODEL, ReachableState
 
 Loss = Callable[[Nested, Nested], Tensor]
 Example = tuple[Nested, Nested]
@@ -30,117 +31,124 @@ class IsolatedModel:
     def __init__(self, model: nn.Module, parameters: Sequence[Tensor], loss: Loss) -> None:
         self._model = model
         self._loss = loss
-        self._parameters = parameters
-        tables: list[Any] = [
-            table for layer in model.modules() for table in (vars(layer), layer._parameters, layer._buffers)
-        ]
-        self._attributes = [(table, dict(table)) for table in tables if isinstance(table, dict)]
+        self.parameters = parameters
+        self.state = ReachableState(model, loss)
+        trained = {id(parameter): index for index, parameter in enumerate(parameters)}
+        tables: list[Any] = [table for layer in model.modules() for table in (vars(layer), layer._parameters)]
         self._slots = [
-            (table, name, value) for table in tables for name, value in table.items() if isinstance(value, Tensor)
+            (table, name, trained[id(value)])
+            for table in tables
+            for name, value in table.items()
+            if id(value) in trained
         ]
-        self._buffers = {value for _, _, value in self._slots if not isinstance(value, nn.Parameter)}
 
     def gradient(self, example: Example) -> Gradients:
-        """Differentiate one example by plain autograd, which works for any model."""
-        with torch.enable_grad(), self.on_copies() as trained:
-            loss = self.loss_of(example)
-            gradients = torch.autograd.grad(loss, trained, materialize_grads=True)
-        return [gradient.detach().to_dense()[None] for gradient in gradients], loss.detach()[None]
+        """Differentiate one example without `vmap`, which works for any model."""
+        with self._on_stand_ins() as trained:
+            return self._differentiate(example, trained)
 
-    def gradients(self, examples: Example) -> Gradients:
-        """Differentiate stacked examples, [n, 1, ...], by `vmap`. That fails if the model branches on their values."""
-        trained = [parameter.detach() for parameter in self._parameters]
+    def plain_gradient(self, example: Example) -> Gradients:
+        """Differentiate the real parameters, as a plain loop does. Call it only within `state.protected`."""
+        caches = torch.is_autocast_cache_enabled()
+        torch.set_autocast_cache_enabled(False)  # Cached weights would round in another way, and outlive this call.
+        try:
+            with torch.enable_grad():
+                return self._differentiate(example, self.parameters, retain_graph=True)
+        finally:
+            torch.set_autocast_cache_enabled(caches)
+
+    def gradients(self, examples: Example, meter: AbstractContextManager[Any] | None = None) -> Gradients:
+        """Differentiate stacked examples, [n, 1, ...], by `vmap`. That fails if the model branches on their values.
+
+        `meter` is entered for the computation alone, without the copying of state.
+        """
 
         def of_one(*example: Nested) -> Gradients:
             def loss_at(*stand_ins: Tensor) -> Tensor:
-                # The buffers need no copies: `torch.func` refuses to write into them.
-                with self._replaced(dict(zip(self._parameters, stand_ins, strict=True))):
+                with self._replaced(stand_ins), _NoDataAssignment():
                     return self.loss_of((example[0], example[1]))
 
             loss, backward, *_ = torch.func.vjp(loss_at, *trained)
             return backward(torch.ones_like(loss), retain_graph=False), loss
 
         # The fused kernels of attention have no rule for `vmap`.
-        with torch.no_grad(), sdpa_kernel(SDPBackend.MATH):
+        with torch.no_grad(), sdpa_kernel(SDPBackend.MATH), self.state.protected(), meter or nullcontext():
+            trained = [parameter.detach() for parameter in self.parameters]
             of_all: Gradients = torch.func.vmap(of_one, randomness="different")(*examples)
         return of_all
 
-    def verify(self, example: Example, *, differentiates: bool = True) -> list[str]:
-        """Check on an example that isolation does not silently change what the model learns.
+    def bypassed(self, example: Example) -> list[Tensor]:
+        """Return the parameters that the loss reaches past their stand-ins, even if that gradient is still zero."""
+        with self._on_stand_ins():
+            leaves = _leaves(self.loss_of(example))
+        return [parameter for parameter in self.parameters if parameter in leaves]
 
-        Returns:
-            The names of the buffers that the model replaces. Undoing that is harmless only for a cache.
+    def name_of(self, parameter: Tensor) -> str:
+        return next(name for name, other in self._model.named_parameters() if other is parameter)
 
-        Raises:
-            RoundFailed: the model writes into its own state, or the loss bypasses the stand-ins.
-        """
-        with torch.enable_grad(), self.on_copies() as trained:
-            before = {name: (tensor, tensor._version) for name, tensor in self._state().items()}
-            loss = self.loss_of(example)
-            after = self._state()
-            for name, (tensor, version) in before.items():
-                if tensor._version != version:
-                    raise RoundFailed(
-                        f"the model changes its {name} in-place while it computes, and no noise would hide that; under "
-                        "DP-SGD only the optimizer may change the model: remove that update"
-                    )
-            if not _leaves(loss).isdisjoint(self._parameters):
-                raise RoundFailed(
-                    "the model or the loss keeps a parameter in a list or variable of its own, where DP-SGD gets no "
-                    "gradient of it; read it from its layer in each call, or use the optimizer's weight_decay"
-                )
-            if differentiates or not loss.requires_grad:  # Without a graph, this only raises.
-                torch.autograd.grad(loss, trained, allow_unused=True)
-        return [name for name, (tensor, _) in before.items() if after.get(name) is not tensor]
+    def saved_paths(self) -> set[str]:
+        """Return the paths of the tensors in the model's `state_dict`."""
+        return {f"{MODEL}.{name}" for name in self._model.state_dict(keep_vars=True)}
 
-    def loss_of(self, batch: tuple[Nested, Nested]) -> Tensor:
-        """Return the loss as a scalar. Call it only within `on_copies`."""
-        inputs, targets = batch
-        with nullcontext() if self._parameters[0].is_cpu else RangeChecks():
-            loss = self._loss(call(self._model, inputs), targets)
+    def undone(self) -> list[str]:
+        """Return the paths of the undone changes, except for what the model holds and does not save: its caches."""
+        if not self.state.changed:
+            return []
+        return sorted(self.state.changed_outside_model() | (self.state.changed & self.saved_paths()))
+
+    def loss_of(self, *batches: tuple[Nested, Nested]) -> Tensor:
+        """Return the loss of the batches' joined outputs, as a scalar. Call it only within `state.protected`."""
+        with nullcontext() if self.parameters[0].is_cpu else RangeChecks():
+            pairs = [(call(self._model, inputs), targets) for inputs, targets in batches]
+            outputs, targets = pairs[0] if len(pairs) == 1 else each(_joined, *pairs)
+            loss = self._loss(outputs, targets)
         if not isinstance(loss, Tensor) or loss.numel() != 1:
             raise ValueError("the loss must be a tensor with one number, such as a mean")
         return loss.reshape(()) if loss.ndim else loss
 
-    @contextmanager
-    def on_copies(self) -> Iterator[list[Tensor]]:
-        """Let the model compute with copies, and yield those of the trained parameters."""
-        # Copies that are no leaves stay out of the cache of `torch.autocast`, which would keep them all.
-        trained = {parameter: parameter.detach().requires_grad_().clone() for parameter in self._parameters}
-        with self._replaced({buffer: buffer.detach().clone() for buffer in self._buffers} | trained):
-            yield list(trained.values())
+    def _differentiate(self, example: Example, trained: Sequence[Tensor], *, retain_graph: bool = False) -> Gradients:
+        loss = self.loss_of(example)
+        gradients = torch.autograd.grad(loss, trained, retain_graph=retain_graph, materialize_grads=True)
+        return [gradient.detach().to_dense()[None] for gradient in gradients], loss.detach()[None]
 
     @contextmanager
-    def _replaced(self, stand_ins: dict[Tensor, Tensor]) -> Iterator[None]:
-        """Like `torch.func.functional_call`, but it also covers the loss, and restores all attributes."""
+    def _on_stand_ins(self) -> Iterator[list[Tensor]]:
+        with self.state.protected(), torch.enable_grad():
+            # Views are no leaves, and so stay out of the cache of `torch.autocast`, which would keep them all.
+            trained = [parameter.data.requires_grad_().view_as(parameter) for parameter in self.parameters]
+            with self._replaced(trained):
+                yield trained
+
+    @contextmanager
+    def _replaced(self, stand_ins: Sequence[Tensor]) -> Iterator[None]:
+        """Like `torch.func.functional_call`, but it also covers the loss."""
         try:
-            for table, name, tensor in self._slots:
-                table[name] = stand_ins.get(tensor, tensor)
+            for table, name, index in self._slots:
+                table[name] = stand_ins[index]
             yield
         finally:
-            for table, name, tensor in self._slots:  # also in the tables of TorchScript, which are no dicts
-                table[name] = tensor
-            for table, original in self._attributes:
-                table.update(original)
-                if len(table) > len(original):
-                    for name in table.keys() - original.keys():
-                        del table[name]
+            for table, name, index in self._slots:
+                table[name] = self.parameters[index]
 
-    def _state(self) -> dict[str, Tensor]:
-        state = self._model.state_dict(keep_vars=True)
-        tensors = [*self._model.named_parameters(), *self._model.named_buffers()]
-        return {name: tensor for name, tensor in tensors if name in state}  # Other buffers are caches.
+
+class _NoDataAssignment(TorchFunctionMode):
+    """Raises at `tensor.data = value`, which under `vmap` damages the tensor, and then crashes the process."""
+
+    _SETTER = vars(torch._C.TensorBase)["data"].__set__
+
+    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        if func == self._SETTER:
+            raise RuntimeError("vmap allows no assignment to .data")
+        return func(*args, **(kwargs or {}))
 
 
 @contextmanager
-def without_traces(model: nn.Module) -> Iterator[None]:
-    """Put a model's buffers and attributes back afterwards, and keep a value out of range from breaking its device."""
+def without_traces(model: nn.Module, loss: Loss | None = None) -> Iterator[ReachableState]:
+    """Put the state of a model and a loss back afterwards, and keep a value out of range from breaking the device."""
     is_on_cpu = all(parameter.is_cpu for parameter in model.parameters())
-    with (
-        IsolatedModel(model, [], lambda outputs, _: outputs).on_copies(),
-        nullcontext() if is_on_cpu else RangeChecks(),
-    ):
-        yield
+    state = ReachableState(model, loss)
+    with state.protected(), nullcontext() if is_on_cpu else RangeChecks():
+        yield state
 
 
 @contextmanager
@@ -153,6 +161,10 @@ def in_mode(model: nn.Module, *, training: bool) -> Iterator[None]:
     finally:
         for layer, mode in modes.items():
             layer.training = mode
+
+
+def _joined(first: Any, *others: Any) -> Any:
+    return torch.cat([first, *others]) if isinstance(first, Tensor) and first.ndim else first
 
 
 def _leaves(loss: Tensor) -> set[Tensor]:

@@ -25,13 +25,16 @@ _ROUNDINGS = 4
 def is_loss_a_mean(loss_of: Callable[[Nested], torch.Tensor], examples: Examples, seed: int, precision: float) -> bool:
     """Return whether a batch's loss is the mean of its examples' losses, on a sample. Non-finite losses are ignored.
 
-    `precision` is the machine epsilon of the model's coarsest type.
+    `loss_of` takes a batch as a list of parts. `precision` is the machine epsilon of the model's coarsest type.
     """
     for rows in _sample_of(examples, seed).split(_BATCH_SIZE):
-        batch = examples.take(rows)
-        singles = [on_tensors(itemgetter(slice(row, row + 1)), batch) for row in range(len(rows))]
-        of_batch = loss_of(batch)
-        mean = sum(float(loss_of(single)) for single in singles) / len(singles)
+        try:
+            batches = [examples.take(rows)]
+            singles = [on_tensors(itemgetter(slice(row, row + 1)), batches[0]) for row in range(len(rows))]
+        except (RuntimeError, ValueError):  # Unpadded rows cannot be stacked, but their outputs can.
+            batches = singles = [examples.take(row) for row in rows.split(1)]
+        of_batch = loss_of(batches)
+        mean = sum(float(loss_of([single])) for single in singles) / len(singles)
         tolerance = max(1e-3, _ROUNDINGS * max(precision, torch.finfo(of_batch.dtype).eps))
         if of_batch.isfinite() and not math.isclose(float(of_batch), mean, rel_tol=tolerance, abs_tol=1e-6):
             return False
@@ -45,5 +48,5 @@ def _sample_of(examples: Examples, seed: int) -> torch.Tensor:
     classes = classes_in(examples) if examples.is_plain else None
     if classes is None:
         return at_random
-    _, first_of_class = np.unique(classes.numpy(), return_index=True)
+    _, first_of_class = np.unique(classes.cpu().numpy(), return_index=True)
     return torch.cat([torch.from_numpy(first_of_class[:_SAMPLE_SIZE]), at_random])

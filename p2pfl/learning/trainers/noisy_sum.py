@@ -21,6 +21,8 @@ SAFE_LENGTH = CLIP_UNITS * (1 - 1e-6)
 """The limit that callers put on a scaled gradient's norm. Its margin covers the error of computing that in float64."""
 DEVIATION = 2.0**24
 """The standard deviation of the noise, in its own, coarser units."""
+PIECE = 1 << 16
+"""So many values are processed at a time, so that intermediate results stay in a core's cache."""
 
 
 def with_noise(total: Integers, terms: ExampleTerms, gaussian: Gaussian) -> NDArray[np.float64]:
@@ -38,8 +40,13 @@ def with_noise(total: Integers, terms: ExampleTerms, gaussian: Gaussian) -> NDAr
     allowed_move = DEVIATION / terms.noise
     rounding_move = math.sqrt(len(total))
     divisor = math.floor(CLIP_UNITS / (allowed_move - rounding_move)) + 1  # m
-    noisy = total // divisor + gaussian.take(len(total))
-    return noisy.astype(np.float64) * (divisor * terms.clip / CLIP_UNITS)
+    noisy = np.empty(len(total), np.float64)
+    for begin in range(0, len(total), PIECE):
+        piece = total[begin : begin + PIECE]
+        noisy[begin : begin + PIECE] = (piece // divisor + gaussian.take(len(piece))) * (
+            divisor * terms.clip / CLIP_UNITS
+        )
+    return noisy
 
 
 def verify_rounding(noise: float, clip: float, size: int) -> None:

@@ -1,4 +1,7 @@
-"""Refuses the layers that DP-SGD cannot train, by name and with a replacement."""
+"""Refuses the layers that DP-SGD cannot train, by name and with a replacement, and holds others still."""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
 
 from torch import nn
 from torch.nn.modules.batchnorm import _BatchNorm
@@ -6,12 +9,15 @@ from torch.nn.modules.instancenorm import _InstanceNorm
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.learning.trainers.isolated_model import in_mode
+from p2pfl.learning.trainers.spectral_norms import iterates
 
 _MAX_NAMES = 5
 
 
 def verify_layers(model: nn.Module, owner: str) -> None:
     """Check that no layer of a model, in training mode, mixes examples or keeps something of them.
+
+    A frozen batch norm that is now in `eval` mode passes, because `held_still` keeps it there.
 
     Args:
         model: the model; its parameters do not matter, and its mode stays.
@@ -20,13 +26,34 @@ def verify_layers(model: nn.Module, owner: str) -> None:
     Raises:
         InvalidConfig: the model has such a layer.
     """
+    fixed = {layer for layer in model.modules() if _is_frozen_norm(layer) and not layer.training}
     with in_mode(model, training=True):
-        refused = {name: reason for name, layer in model.named_modules() if (reason := _refusal(layer))}
+        refused = {
+            name: reason for name, layer in model.named_modules() if layer not in fixed and (reason := _refusal(layer))
+        }
     if refused:
         reason = next(iter(refused.values()))
         names = [name or type(model).__name__ for name in refused if refused[name] == reason]
         more = f" and {len(names) - _MAX_NAMES} more" if len(names) > _MAX_NAMES else ""
         raise InvalidConfig(f"{owner}: privacy.examples cannot train {', '.join(names[:_MAX_NAMES])}{more}: {reason}")
+
+
+@contextmanager
+def held_still(model: nn.Module) -> Iterator[None]:
+    """Keep frozen batch norms and spectral norms from updating their buffers, even after `model.train()`."""
+    held = [layer for layer in model.modules() if layer.training and (_is_frozen_norm(layer) or iterates(layer))]
+    try:
+        for layer in held:
+            layer.training = False
+        yield
+    finally:
+        for layer in held:
+            layer.training = True
+
+
+def _is_frozen_norm(layer: nn.Module) -> bool:
+    is_norm = isinstance(layer, _BatchNorm | _InstanceNorm)
+    return is_norm and not any(parameter.requires_grad for parameter in layer.parameters(recurse=False))
 
 
 def _refusal(layer: nn.Module) -> str:
@@ -35,7 +62,10 @@ def _refusal(layer: nn.Module) -> str:
     is_trained = any(parameter.requires_grad for parameter in parameters)
     keeps_statistics = layer.training and getattr(layer, "track_running_stats", False)
     if isinstance(layer, _BatchNorm) and (is_trained or keeps_statistics):
-        return "batch norm mixes the examples of a batch; replace it, for example by nn.GroupNorm"
+        return (
+            "batch norm mixes the examples of a batch; if it is pretrained, call .requires_grad_(False).eval() on it, "
+            "and otherwise replace it, for example by nn.GroupNorm"
+        )
     if isinstance(layer, _InstanceNorm) and keeps_statistics:
         return "its running statistics have no noise; set track_running_stats=False"
     if isinstance(layer, nn.Embedding | nn.EmbeddingBag):

@@ -28,6 +28,7 @@ from p2pfl.crypto.suite import Suite, suite
 from p2pfl.learning.task import Data, Task, blame
 from p2pfl.learning.tasks.tabular_3 import Tabular3
 from p2pfl.learning.trainers.example_gradients import ExampleGradients, Objective
+from p2pfl.learning.trainers.isolated_model import in_mode, without_traces
 from p2pfl.learning.trainers.local_steps import Stepped
 from p2pfl.learning.trainers.noisy_sum import DEVIATION, verify_rounding, with_noise
 from p2pfl.learning.trainers.private_layers import verify_layers
@@ -49,9 +50,9 @@ NO_EXAMPLES = "this member has no usable training examples, so it sends only noi
 NOT_EVALUATED = "the model is not evaluated on this member's held-out data: {reason}"
 COUNTS_AS_ZERO = "some training examples add nothing to the model: {reason}"
 ONLY_NOISE = "every training example fails, so this member trains on noise alone: {reason}"
-REPLACES_BUFFER = (
-    "the model replaces its buffer {name} while it computes, and DP-SGD undoes that after each example; if it is only "
-    "a cache, register it with persistent=False, and otherwise remove that update"
+UNDONE = (
+    "the model or the loss changes {name} while it computes, and DP-SGD undoes that after each example; remove that "
+    "update, or if it is only a cache, make it a buffer of the model with persistent=False"
 )
 _LOSS_TEST_SEEDS = (1, 0)
 """The first two calls of `take_note` test whether the loss is a mean, on samples with these seeds. A guess."""
@@ -177,10 +178,10 @@ class PrivateGradients:
             self.note(NO_EXAMPLES)
 
     def verify(self) -> None:
-        """Try the model and the loss on blank examples, as the first step does. That costs no budget.
+        """Try the model and the loss on a synthetic example, as the first step does. That costs no budget.
 
         Raises:
-            RoundFailed: they fail whatever an example's values are.
+            RoundFailed: they fail whatever an example's values are, or DP-SGD would change what they compute.
         """
         if isinstance(self.clipped, ExampleGradients):
             self.clipped.verify()
@@ -206,7 +207,7 @@ class PrivateGradients:
             self._streams = Coins(noise.suite, noise.entropy(SEED_BYTES), self.rate), noise.gaussian(DEVIATION)
         coins, gaussian = self._streams
         chosen = self._units.rows(coins.take(len(self._units)))
-        gradient = torch.from_numpy(with_noise(self.clipped.sum(chosen), noise.terms, gaussian) / self.divisor)
+        gradient = torch.from_numpy(with_noise(self.clipped.sum(chosen), noise.terms, gaussian)).div_(self.divisor)
         parts = gradient.split([parameter.numel() for parameter in self.parameters])
         for parameter, part in zip(self.parameters, parts, strict=True):
             # In the parameter's own memory format, as autograd gives it.
@@ -219,8 +220,8 @@ class PrivateGradients:
             self.note(ONLY_NOISE, reason=clipped.fault)
         elif clipped.fault:
             self.note(COUNTS_AS_ZERO, reason=clipped.fault)
-        if isinstance(clipped, ExampleGradients) and clipped.replaced:
-            self.note(REPLACES_BUFFER, name=clipped.replaced[0])
+        if isinstance(clipped, ExampleGradients) and clipped.undone:
+            self.note(UNDONE, name=clipped.undone[0])
         seeds = self._unused_loss_test_seeds
         if isinstance(clipped, ExampleGradients) and seeds and not clipped.is_loss_a_mean(seeds.pop(0)):
             self.note(NO_MEAN, loss=clipped.objective.name)
@@ -257,6 +258,7 @@ class PrivateSteps(TaskSteps):
 
     Raises:
         InvalidConfig: a number is out of range, there are too few examples, or the model has layers that mix examples.
+        RoundFailed: see `PrivateGradients.verify`.
     """
 
     def __init__(
@@ -289,6 +291,8 @@ class PrivateSteps(TaskSteps):
                 objective, self.model, parameters, data.train, noise.terms.clip, math.ceil(divisor), noise.entropy
             )
         self.private = PrivateGradients(self.model, parameters, clipped, units, noise, rate, divisor)
+        with in_mode(self.model, training=True):
+            self.private.verify()  # here, where a refusal costs no budget
 
     def gradient(self, start: Vector, round: int, *, again: bool) -> Stepped:
         """Refuse: such a gradient would have no noise."""
@@ -305,7 +309,8 @@ class PrivateSteps(TaskSteps):
             self.private.note(NOT_EVALUATED, reason="it has none")
             return {}
         try:
-            return super()._evaluate()
+            with without_traces(self.model, self._task.loss):  # What they kept of these rows would steer later steps.
+                return super()._evaluate()
         except Exception as error:  # noqa: BLE001 - no example may end a training
             self.private.note(NOT_EVALUATED, reason=" ".join(str(error).split()))
             return {}
@@ -323,8 +328,8 @@ class PrivateSteps(TaskSteps):
         self.model.train()
         steps = 0
         while goes_on(steps):
-            with one_power_iteration(self.model):
-                self.private.step()
+            one_power_iteration(self.model)
+            self.private.step()
             steer()
             with blame(self._task, "optimizer", RoundFailed, f"{round_text(round)}: "):
                 self.optimizer.step()

@@ -1,7 +1,4 @@
-"""Lets a task with spectral normalization train under DP-SGD."""
-
-from collections.abc import Iterator
-from contextlib import contextmanager
+"""Lets a model with spectral normalization train under DP-SGD."""
 
 import torch
 from torch import nn
@@ -10,28 +7,21 @@ from torch.nn.utils.parametrize import ParametrizationList
 from torch.nn.utils.spectral_norm import SpectralNorm
 
 
-@contextmanager
-def one_power_iteration(model: nn.Module) -> Iterator[None]:
-    """Advance each spectral norm as one forward pass does, which needs only the weights, and then hold it still.
+def iterates(layer: nn.Module) -> bool:
+    """Return whether a layer makes a power iteration in each forward pass."""
+    parts = (layer, *layer._forward_pre_hooks.values())
+    return layer.training and any(isinstance(part, _SpectralNorm | SpectralNorm) for part in parts)
 
-    Otherwise its buffers would show the number of forward passes, which depends on the examples.
+
+@torch.no_grad()
+def one_power_iteration(model: nn.Module) -> None:
+    """Advance each spectral norm as one forward pass does, which needs only the weights.
+
+    A step holds it still. Otherwise its buffers would show the number of forward passes, which depends on the examples.
     """
-    held: list[nn.Module] = []
-    with torch.no_grad():
-        for layer in model.modules():
-            if isinstance(layer, ParametrizationList):
-                norms = [each for each in layer if isinstance(each, _SpectralNorm) and each.training]
-                if norms:
-                    layer()
-                    held += norms
-            for hook in layer._forward_pre_hooks.values():
-                if isinstance(hook, SpectralNorm) and layer.training:
-                    hook.compute_weight(layer, do_power_iteration=True)
-                    held.append(layer)
-    try:
-        for layer in held:
-            layer.training = False
-        yield
-    finally:
-        for layer in held:
-            layer.training = True
+    for layer in model.modules():
+        if isinstance(layer, ParametrizationList) and any(map(iterates, layer)):
+            layer()
+        for hook in layer._forward_pre_hooks.values():
+            if isinstance(hook, SpectralNorm) and layer.training:
+                hook.compute_weight(layer, do_power_iteration=True)

@@ -44,6 +44,7 @@ class TorchWeights:
 
     Attributes:
         is_first_rank: False in the other ranks, which take part in each read but get no tensors.
+        private_loss: the loss of `federation.private`, whose state `evaluate=` must not change either.
 
     Raises:
         InvalidConfig: `keep` has the model or an object without a state, or the model's weights cannot be written.
@@ -64,6 +65,7 @@ class TorchWeights:
             )
         self.model = model
         self.is_first_rank = True
+        self.private_loss: Any = None
         self.keep = keep
         self._rates = [first_rates(each) for each in keep]
         self._storables = [storable(each) for each in keep]

@@ -11,6 +11,7 @@ from torch.nn.functional import cross_entropy
 
 import p2pfl
 from p2pfl.core.errors import InvalidConfig, RoundFailed
+from p2pfl.node.script.privacy.model_guard import ModelGuard
 from tests.node.script.paying_peer import ROUNDS, STEPS, Paying, make_members, new_model, rows
 from tests.node.script.stand_in import Crash
 
@@ -68,16 +69,63 @@ def test_a_validation_loss_that_is_not_finite_ends_no_training(peer, loss):
 
 
 @pytest.mark.parametrize("fused", [False, True])
-def test_a_grad_scaler_is_warned_of(peer, fused):
+def test_a_grad_scaler_made_in_the_loop_is_warned_of(peer, fused):
     def step(optimizer, _):
+        scaler = torch.amp.GradScaler("cpu")
         scaler.scale(torch.ones(()))
         scaler.step(optimizer)
         scaler.update()
 
     peer.rounds = 1
-    scaler = torch.amp.GradScaler("cpu")
     with pytest.warns(UserWarning, match="remove any GradScaler"):
         train(peer, step, wrap=lambda plain: torch.optim.SGD(plain.param_groups[0]["params"], lr=1.0, fused=fused))
+
+
+def test_a_grad_scaler_that_scales_nothing_costs_no_round(peer):
+    scaler = torch.amp.GradScaler("cpu")
+    with pytest.warns(UserWarning, match="GradScaler is switched off"):
+        train(peer, lambda optimizer, _: scaler.step(optimizer) or scaler.update())
+    assert [each.steps for each in peer.sent] == [STEPS] * ROUNDS
+    assert scaler.is_enabled()
+
+
+def test_a_loss_with_state_is_refused_at_no_cost(peer):
+    def loss(outputs, targets):
+        seen.append(targets)
+        return cross_entropy(outputs, targets) / len(seen)
+
+    seen = []
+    with pytest.raises(RoundFailed, match="keeps state between calls, in seen"):
+        peer.script(loss=loss)
+    peer.script()
+    assert peer.paid == STEPS * ROUNDS
+
+
+def test_evaluate_leaves_nothing_of_its_rows_in_the_loss(peer):
+    def loss(outputs, targets):
+        return cross_entropy(outputs, targets) / levels[-1]
+
+    levels = [1]
+    with pytest.warns(UserWarning, match="evaluate= changes levels"):
+        peer.script(loss=loss, evaluate=lambda _: levels.append(9) or {})
+    assert levels == [1]
+
+
+@pytest.mark.parametrize("normalize", [nn.utils.spectral_norm, nn.utils.parametrizations.spectral_norm])
+def test_only_a_private_step_may_advance_a_spectral_norm(normalize):
+    model = normalize(nn.Linear(8, 8))
+    for parameter in model.parameters():
+        nn.init.normal_(parameter)
+    before = next(model.buffers()).clone()
+    guard = ModelGuard(model, [])
+    guard.arm()
+    guard.release()
+    with guard.private_step():
+        assert not torch.equal(next(model.buffers()), before)
+    guard.verify_buffers()
+    model(torch.ones(8))
+    with pytest.raises(InvalidConfig, match="changed the buffer"), guard.private_step():
+        pass
 
 
 def test_a_script_that_rejects_blank_rows_trains_and_a_broken_one_does_not(peer):

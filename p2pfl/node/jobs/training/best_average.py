@@ -8,7 +8,7 @@ model, which knows nothing, gives the scale of the losses. This needs no message
 import math
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -24,6 +24,7 @@ from p2pfl.learning.loop_task import LoopTask
 from p2pfl.learning.own_judgment import Losses, losses_of_mean, losses_of_rows
 from p2pfl.learning.task import make_model
 from p2pfl.learning.tensor_codec import decode
+from p2pfl.learning.trainers.isolated_model import without_traces
 from p2pfl.learning.vector import assign, flatten, load_model, save_model
 from p2pfl.node.disk.charter_file import load_charter
 from p2pfl.node.disk.due_comparison import read_due
@@ -217,9 +218,13 @@ class OwnBest:
         """
         peer = self._peer
         losses = None
-        if not isinstance(peer.federation.task.task, LoopTask):  # A loop shows no rows.
+        task = peer.federation.task.task
+        if not isinstance(task, LoopTask):  # A loop shows no rows.
             assign(peer.trainer.model, model)
-            losses = losses_of_rows(peer.federation.task.task, peer.trainer.model, peer.data.test)
+            # Under DP-SGD, what the model or the loss kept of these rows would steer later steps.
+            is_private = peer.federation.charter.example_budget is not None
+            with without_traces(peer.trainer.model, task.loss) if is_private else nullcontext():
+                losses = losses_of_rows(task, peer.trainer.model, peer.data.test)
         if losses is None and mean_loss is not None:
             return losses_of_mean(mean_loss, self._best.losses)
         return losses

@@ -1,8 +1,11 @@
 """Finds habits of a plain training loop that waste paid gradients. It sees only values with noise."""
 
-from contextlib import ExitStack
+import gc
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
 
 from torch import Tensor, nn
+from torch.amp.grad_scaler import GradScaler
 from torch.linalg import vector_norm
 from torch.optim.optimizer import Optimizer, register_optimizer_step_pre_hook
 
@@ -29,6 +32,12 @@ SHRUNK = Mistake(
     "gradient-shrunk",
     "the gradient is scaled down over {factor} times before the optimizer's step, so the model may hardly learn",
     "each row is clipped after loss=, so remove any GradScaler, loss scaling or clipping of your own",
+    caller="federation.private",
+)
+SCALER_OFF = Mistake(
+    "grad-scaler-off",
+    "private gradients are not scaled, so the script's GradScaler is switched off during this job",
+    "remove it, and for mixed precision use bfloat16",
     caller="federation.private",
 )
 _MAX_SHRINKING = 100
@@ -85,6 +94,29 @@ class GradientWatch:
         if warning not in self._warned:
             self._warned.add(warning)
             warn(warning)
+
+
+@contextmanager
+def without_grad_scalers() -> Iterator[None]:
+    """Switch off each `GradScaler`. Its `step` would raise in a paid round, or divide a gradient it has not scaled."""
+    scalers = []
+    if _grad_scalers():
+        gc.collect()  # A discarded one needs no warning.
+        scalers = _grad_scalers()
+    if scalers:
+        warn(SCALER_OFF)
+    try:
+        for scaler in scalers:
+            scaler._enabled = False
+        yield
+    finally:
+        for scaler in scalers:
+            scaler._enabled = True
+
+
+def _grad_scalers() -> list[GradScaler]:
+    referrers = gc.get_referrers(GradScaler, *GradScaler.__subclasses__())
+    return [each for each in referrers if issubclass(type(each), GradScaler) and each.is_enabled()]
 
 
 def _gradient_length(parameter: Tensor) -> float:

@@ -3,9 +3,9 @@
 It catches mistakes of the member's own script. It is no defense against a script that means harm.
 """
 
-from collections.abc import Sequence
-from contextlib import ExitStack
-from typing import Any, NoReturn
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from typing import Any
 from weakref import WeakSet
 
 from torch import Tensor, nn
@@ -15,6 +15,7 @@ from torch.utils.hooks import unserializable_hook
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.learning.pieces import checksum
+from p2pfl.learning.trainers.spectral_norms import iterates, one_power_iteration
 from p2pfl.node.script.warning import Mistake, warn
 
 OTHER_BACKWARD = (
@@ -43,6 +44,7 @@ class ModelGuard:
     def __init__(self, model: nn.Module, keep: Sequence[Any]) -> None:
         self._model = model
         self._hooks = ExitStack()
+        self._is_in_step = False
         self._buffers: dict[str, int] = {}
         self._checked: WeakSet[Optimizer] = WeakSet()
         for kept in keep:  # now, because a restart gives them the state of paid steps
@@ -56,9 +58,22 @@ class ModelGuard:
         for parameter in self._model.parameters():
             parameter.grad = None
             if parameter.requires_grad:
-                self._hooks.enter_context(parameter.register_hook(_refuse_gradient))
+                self._hooks.enter_context(parameter.register_hook(self._refuse_gradient))
         self._hooks.enter_context(register_optimizer_step_pre_hook(self._verify_unused))
         self._buffers = self._checksums()
+
+    @contextmanager
+    def private_step(self) -> Iterator[None]:
+        """Advance the spectral norms, and allow the backward passes of the comparison with plain autograd."""
+        if any(map(iterates, self._model.modules())):
+            self.verify_buffers()
+            one_power_iteration(self._model)
+            self._buffers = self._checksums()
+        self._is_in_step = True
+        try:
+            yield
+        finally:
+            self._is_in_step = False
 
     def verify_buffers(self) -> None:
         """Raise `InvalidConfig` if a buffer has changed since `arm`. One that is never sent can still steer others."""
@@ -89,9 +104,8 @@ class ModelGuard:
             raise InvalidConfig(USED_OPTIMIZER.format(kind=type(optimizer).__name__))
         self._checked.add(optimizer)
 
+    def _refuse_gradient(self, _: Tensor) -> None:
+        if not self._is_in_step:
+            raise InvalidConfig(OTHER_BACKWARD)
 
-def _refuse_gradient(_: Tensor) -> NoReturn:
-    raise InvalidConfig(OTHER_BACKWARD)
-
-
-unserializable_hook(_refuse_gradient)  # Otherwise `torch.save` warns of it.
+    unserializable_hook(_refuse_gradient)  # Otherwise `torch.save` warns of it.

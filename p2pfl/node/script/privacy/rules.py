@@ -28,6 +28,11 @@ SAME_STAYS_LOCAL = Mistake(
     "same= is not compared in a job with DP-SGD, because a hash can show a single row",
     "write these values as constants into the script, whose code is compared",
 )
+EVALUATION_UNDONE = Mistake(
+    "evaluation-undone",
+    "evaluate= changes {name}, which the model or the loss can read, and DP-SGD undoes that",
+    "keep results in a variable that neither of them uses",
+)
 
 
 def unsupported(what: str) -> InvalidConfig:

@@ -2,6 +2,7 @@
 
 import os
 from collections.abc import Callable, Iterator
+from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -9,11 +10,13 @@ from typing import Any
 from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig, RoundFailed, problem_and_advice
 from p2pfl.learning.loading.weights import unwrapped
+from p2pfl.learning.trainers.autograd_check import NotIsolated
 from p2pfl.learning.trainers.dataset_gradients import count_units, dataset_gradients
+from p2pfl.learning.trainers.private_layers import held_still
 from p2pfl.learning.trainers.private_trainer import ExampleNoise, PrivateGradients
 from p2pfl.node.jobs.training.script.account import NO_STEPS
 from p2pfl.node.jobs.training.script.messages import Train, Unit
-from p2pfl.node.script.privacy.gradient_watch import GradientWatch
+from p2pfl.node.script.privacy.gradient_watch import GradientWatch, without_grad_scalers
 from p2pfl.node.script.privacy.model_guard import ModelGuard
 from p2pfl.node.script.privacy.rules import NO_DP, warn_of_data
 from p2pfl.node.script.role import own_role
@@ -49,7 +52,8 @@ class PrivateRounds:
         persons: Any,
         collate: Callable[[list[Any]], Any] | None,
     ) -> None:
-        model = unwrapped(weights.model)
+        self._model = model = unwrapped(weights.model)
+        weights.private_loss = loss
         self.unit: Unit = "row" if persons is None else "person"
         self.count = count_units(dataset, persons)
         self.planned_steps = charter.training.local_steps
@@ -57,6 +61,7 @@ class PrivateRounds:
         self._guard = ModelGuard(model, weights.keep)
         self._watch = GradientWatch(model)
         self.is_paused = False
+        self._scalers = ExitStack()
         self._made_for: tuple[Charter, int | None] | None = None
         self._paid = 0
         """The steps that this round may make; 0 outside a round."""
@@ -65,11 +70,13 @@ class PrivateRounds:
             # A wrong model or loss is refused here, where that costs no budget.
             self._gradients = self._gradients_for(charter, noisy_count=None)
             self._verify()
+            self._scalers.enter_context(without_grad_scalers())
             self._guard.arm()
 
     def begin_round(self, request: Train, charter: Charter) -> None:
         if self._made_for != (charter, request.noisy_count):
-            self._gradients = self._gradients_for(charter, request.noisy_count)
+            with held_still(self._model):  # The script may have called `model.train()` since its layers were checked.
+                self._gradients = self._gradients_for(charter, request.noisy_count)
             self._made_for = (charter, request.noisy_count)
         self.planned_steps = charter.training.local_steps
         # A count of the script's own would be a second one, for which the budget does not pay.
@@ -105,10 +112,13 @@ class PrivateRounds:
         self._paid = 0
         self._guard.release()
         self._watch.release()
+        self._scalers.close()
 
     def _verify(self) -> None:
         try:
             self._gradients.verify()
+        except NotIsolated:
+            raise
         except RoundFailed:
             # A model may reject blank rows, as one that needs an end-of-text token does.
             if not self._gradients.accepts_real_examples():
@@ -121,7 +131,8 @@ class PrivateRounds:
         if self._made >= self._paid:
             raise InvalidConfig(BEYOND_PAID.format(steps=self._paid))
         self._made += 1  # first, so that an interrupted step counts
-        self._gradients.step()
+        with self._guard.private_step():
+            self._gradients.step()
         self._watch.note_gradient()
         if note := self._gradients.take_note():
             warn_of_data(Mistake("private-step", *problem_and_advice(note), caller="federation.private"))

@@ -14,7 +14,7 @@ from p2pfl.node.monitoring.shared_metrics import means_of
 from p2pfl.node.script import weights as model_access
 from p2pfl.node.script.opening import FOLDER
 from p2pfl.node.script.peer_link import Link
-from p2pfl.node.script.privacy.rules import warn_of_data
+from p2pfl.node.script.privacy.rules import EVALUATION_UNDONE, warn_of_data
 from p2pfl.node.script.role import ALONE, own_role
 from p2pfl.node.script.sharing.returned import CALLER, Returned, single_numbers
 from p2pfl.node.script.sharing.reused_metrics import ReusedMetrics
@@ -98,13 +98,17 @@ class Evaluation:
         from p2pfl.learning.trainers.isolated_model import without_traces  # noqa: PLC0415 - imports torch
 
         try:
-            with without_traces(self._weights.model):  # What a buffer kept of these rows would steer later steps.
-                return self._evaluated(request, stage)
+            # What the model or the loss kept of these rows would steer later steps.
+            with without_traces(self._weights.model, getattr(self._weights, "private_loss", None)) as state:
+                answer = self._evaluated(request, stage)
         except Exception as error:  # noqa: BLE001 - no row may end a training
             # Other members would see this one leave, and one row may be the cause.
             cause = f"{type(error).__name__}: {' '.join(str(error).split())}"
             self._warn(Mistake("evaluation-failed", f"evaluate= has failed, and training goes on: {cause}", advice=""))
             return Evaluated({})
+        if undone := state.changed_outside_model():
+            self._warn(EVALUATION_UNDONE.format(name=min(undone)))
+        return answer
 
     def _evaluated(self, request: Evaluate, stage: str) -> Evaluated:
         returned = self._call()
