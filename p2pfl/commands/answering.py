@@ -78,7 +78,7 @@ def approve(
     from_options = {"id": id_columns, "consent": consent, "min_rows": min_rows}
     given = {key: value for key, value in from_options.items() if value is not None}
     options = settings_from(option or (), "--option") | given
-    view = handle.approve(dataset, confirm=confirm, options=options).view()
+    view = handle.approve(dataset, tell=say, confirm=confirm, options=options).view()
     # Once all have answered, the job waits only for its proposer, to start it.
     waits_only_for_proposer = view.waits_for == (view.proposer,)
     status = "all have answered" if waits_only_for_proposer else view.status()

@@ -49,7 +49,7 @@ def open_model(
             del trained  # A large model should not be in memory twice.
             trained = load_trained(folder, member, finetuned=True)
         if job is not None:
-            trained = replace(trained, stated=job.figures())
+            trained = replace(trained, stated=job.figures(), reported=job.reported_models())
         return _open_training(trained, finetuned=finetuned, is_last=not (unfinished or best))
     options = {"--member": member, "--finetuned": finetuned, "--unfinished": unfinished, "--best": best}
     if option := next((name for name, value in options.items() if value), None):

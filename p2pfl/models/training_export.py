@@ -8,6 +8,7 @@ from pathlib import Path
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.text import printable
+from p2pfl.gossip.consortium.results import ReportedModels
 from p2pfl.learning.loading.weights import unwrapped
 from p2pfl.learning.record import note
 from p2pfl.learning.starting_point import FILE, carried_by, write_files
@@ -60,10 +61,12 @@ def _origin_lines(path: Path, trained: TrainedModel) -> list[str]:
     is_last = "unfinished" not in origin and "best_rounds" not in origin
     if "monitor" in origin and "warning" not in origin:
         lines = [printable(f"{path}: the best global model by {origin['monitor']}")]
-    elif warning := _warning(trained.peer) if is_last else printable(origin["warning"]):
+    elif warning := _warning(trained.peer, trained.reported) if is_last else printable(origin["warning"]):
         lines = [f"{path}: the model of {member}", f"warning: {warning}"]
     else:
         lines = [f"{path}: the model of {member}; its averaged parameters agree with those of all other members"]
+    if not is_last and trained.reported.warning:
+        lines.append(f"warning: {trained.reported.warning}")
     until = None if is_last else int(origin.get("best_rounds") or origin["rounds"])
     is_done = trained.peer.outcome.kind == "done"
     participation = participation_in(trained.peer.home.run_path, trained.stated, is_done=is_done, until=until)
@@ -72,11 +75,11 @@ def _origin_lines(path: Path, trained: TrainedModel) -> list[str]:
     return lines
 
 
-def _warning(peer: PeerRun) -> str:
+def _warning(peer: PeerRun, reported: ReportedModels) -> str:
     """Return why a member's model is not known to be that of all members; empty if it is."""
-    if peer.outcome.reason:  # The peer has recorded a failure or a warning itself.
-        return printable(peer.outcome.reason)
-    if peer.outcome.agreed:  # Its model is known to be within the tolerance of the others'.
+    if warning := reported.amended(peer.outcome.reason):
+        return printable(warning)
+    if peer.outcome.agreed or reported.is_unanimous:
         return ""
     if peer.outcome.kind != "done":
         return "the peer was stopped before the end, so the others can have another model"

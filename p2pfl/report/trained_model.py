@@ -14,6 +14,7 @@ from torch import nn
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.table_terms import TableTerms
 from p2pfl.core.text import counted, printable
+from p2pfl.gossip.consortium.results import ReportedModels
 from p2pfl.learning.task import Data, LoopTask, Task, make_model, read_data
 from p2pfl.learning.tasks.tabular import Tabular
 from p2pfl.learning.vector import assign, flatten, load_model
@@ -44,6 +45,7 @@ class TrainedModel:
         origin: the metadata of its file.
         is_finetuned: whether it is the member's fine-tuned model, and not the common one.
         stated: in a job, what each member has published at its end.
+        reported: in a job, which members report which model.
     """
 
     run: Run
@@ -53,6 +55,7 @@ class TrainedModel:
     origin: Mapping[str, str] = field(default_factory=dict)
     is_finetuned: bool = False
     stated: Mapping[str, Figures] = field(default_factory=dict)
+    reported: ReportedModels = field(default_factory=ReportedModels)
 
     @property
     def table(self) -> TableTerms | None:
@@ -210,9 +213,9 @@ def _with_best(trained: TrainedModel) -> TrainedModel:
 def metadata_of(trained: TrainedModel) -> dict[str, str]:
     """Return what an exported file says about its origin."""
     charter = trained.run.charter
-    from_file = {
-        key: trained.origin[key] for key in ("contributors", "best_rounds", "warning") if key in trained.origin
-    }
+    from_file = {key: trained.origin[key] for key in ("contributors", "best_rounds") if key in trained.origin}
+    if warning := trained.reported.amended(trained.origin.get("warning", "")):
+        from_file["warning"] = warning
     if "unfinished" in trained.origin:
         from_file |= {"unfinished": "true", "rounds": trained.origin["rounds"]}
     return {

@@ -81,7 +81,7 @@ def job_screen(visit: Visit, status: int = 200, **more: Any) -> Response:
         "participation": job.participation(),
     }
     # A live page reloads itself. That would take an error away, or empty a form that is being filled.
-    has_form = view.waits_for_you and details.verdict is not None
+    has_form = view.waits_for_you and details.verdict is not None and file.me not in view.receiving(file.me)
     is_live = status == 200 and not has_form and (_can_change(visit, view) or _is_comparing(details.outcome))
     return visit.show("job", status, is_live=is_live, **vars(details), **values, **more)
 

@@ -28,9 +28,9 @@ from p2pfl.node.disk.shared_values import EVALUATIONS, final_evaluation
 from p2pfl.node.disk.start_file import add_constants
 from p2pfl.node.disk.totals_file import totals_content
 from p2pfl.node.disk.tracefile import TRACE_FILE, TraceReader
+from p2pfl.node.disk.warnings_file import read_warnings
 from p2pfl.node.jobs.kind import OwnJob
 from p2pfl.node.jobs.training.contributions.statement import Statement
-from p2pfl.node.jobs.training.ending import result_warnings
 from p2pfl.node.monitoring.shared_metrics import METRICS_FILE, NOT_MEASURED, metrics_content
 from p2pfl.studies.answer import Answer, Table
 from p2pfl.studies.noisy.regression_limits import OF_ROWS
@@ -145,7 +145,7 @@ def of_training(job: JobHandle, own_job: OwnJob[Any]) -> Outcome:
         outcome.files[model.name] = model
         if own_job.charter.task.source == "script":
             outcome.before_download = partial(add_constants, own_job.files / own_job.charter.model.file, model)
-    outcome.warnings += result_warnings(own_job.folder / RUN_FOLDER)
+    outcome.warnings += filter(None, (job.model_warning(), *read_warnings(own_job.folder / RUN_FOLDER)))
     outcome.comparing = job.comparison_state()
     if (participation := job.participation()) is not None:
         outcome.warnings += participation.warnings

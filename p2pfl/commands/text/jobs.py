@@ -14,7 +14,6 @@ from p2pfl.core.causes import Cause
 from p2pfl.core.errors import P2pflError
 from p2pfl.core.text import datasets_text, quoted, time_text
 from p2pfl.gossip.consortium.status import State
-from p2pfl.gossip.overlay.settle import MAY_DIFFER
 from p2pfl.node.charter.change_record import Change
 from p2pfl.node.consortium.client import Consortium, JobHandle
 from p2pfl.node.consortium.comparison_state import GLOBAL_IS_WORSE
@@ -25,7 +24,6 @@ from p2pfl.node.disk.model_comparison import read_comparison
 from p2pfl.node.disk.run_files import RUN_FOLDER
 from p2pfl.node.disk.warnings_file import read_warnings
 from p2pfl.node.jobs.kind import Fact, Family, family_of, judgment_of
-from p2pfl.node.jobs.training.ending import model_warning
 from p2pfl.node.jobs.training.unfinished import may_have_average
 from p2pfl.node.monitoring.advice import script_step
 
@@ -86,6 +84,7 @@ def list_jobs(consortium: Consortium, *, every: bool) -> list[str]:
     lines = ["  ".join(map(str.ljust, row, widths)).rstrip() for row in rows] if views else ["no jobs yet"]
     if not_shown := len(file.ledger.proposals()) - len(views):
         lines.append(f"and {not_shown} earlier jobs; --all lists them")
+    lines += [f"job {view.id[:SHORT]}: {transfer}" for view in views for transfer in view.transfers]
     lines += [f"a change of the charter: {change_line(each)}" for each in consortium.changes()]
     lines += _peer_warnings(consortium)
     if views and views[0].waits_for_you:  # such jobs are listed first
@@ -104,7 +103,7 @@ def _status(consortium: Consortium, view: JobView) -> str:
 def _progress(consortium: Consortium, view: JobView) -> str:
     if family_of(view.kind) is Family.TRAINING and view.state is State.DONE:
         run = JobFolder.of(consortium.file.home, view.id).path / RUN_FOLDER
-        if MAY_DIFFER in (warning := model_warning(run)):
+        if warning := JobHandle(consortium, view.id).disagreement():
             return f"WARNING: {warning.partition(';')[0]}"
         participation = JobHandle(consortium, view.id).participation()
         if participation is not None and participation.warnings:
@@ -152,11 +151,14 @@ def describe_job(job: JobHandle, *, with_terms: bool = True) -> list[str]:
             lines.append(f"what it does cannot be shown: {error}")
     status = view.status()
     lines.append(f"state: {view.state}; {status}" if status else f"state: {view.state}")
+    lines += [f"transfer: {transfer}" for transfer in view.transfers]
+    receiving = view.receiving(job.consortium.name)
     width = max(map(len, view.invited))
     contacts = job.consortium.contacts
     for name in view.invited:
         contact = f"; contact: {in_quotes(contacts[name])}" if name in contacts else ""
-        lines.append(f"  {name:{width}}  {_member_stage(view, name)}{contact}")
+        stage = "is still receiving its files" if name in receiving else _member_stage(view, name)
+        lines.append(f"  {name:{width}}  {stage}{contact}")
     if silent := view.silent(job.consortium.name):
         lines.append(
             f"if no answer comes, ask {', '.join(silent)}: a member whose data fails the job's check cannot approve, "
@@ -165,13 +167,15 @@ def describe_job(job: JobHandle, *, with_terms: bool = True) -> list[str]:
     if view.problem:
         lines.append(f"problem here: {view.problem}")
     if view.result is not None and JobFolder.of(job.consortium.file.home, job.id).is_cleaned:
-        lines.append(f"result: {view.result}; it was cleaned, and is no longer here")
+        lines += [f"result: {view.result}; it was cleaned, and is no longer here", *_model_lines(job)]
     elif view.result is not None:
         lines += [f"result: {view.result}", *_result_or_why_not(job)]
     elif view.datasets:
         lines.append(datasets_text(view.datasets))
     if view.result is None:
         lines += _participation_lines(job)
+        if different := job.reported_models().warning:
+            lines.append(f"WARNING: {different}")
         run = JobFolder.of(job.consortium.file.home, job.id).path / RUN_FOLDER
         lines += [f"WARNING: {warning}" for warning in read_warnings(run)]
     lines += [f"WARNING on your script: {mistake.line}" for mistake in view.mistakes]
@@ -223,7 +227,7 @@ def result_lines(job: JobHandle) -> list[str]:
     """
     finished = job.finished()
     dataset = finished.dataset
-    lines = [*_participation_lines(job), *job.implementation.describe(finished)]
+    lines = [*_participation_lines(job), *_model_lines(job), *job.implementation.describe(finished)]
     if (comparing := job.comparison_state()) is not None:
         *figures, next_step = lines
         lines = [*figures, *comparing.lines(), next_step]
@@ -231,6 +235,11 @@ def result_lines(job: JobHandle) -> list[str]:
         lines = [datasets, *lines]
     warnings = [f"WARNING: {warning}" for warning in warnings_on_starts(finished.folder, dataset)]
     return _warnings_first(job.view(), [*warnings, *lines, *notes_on_change(finished.folder, dataset)])
+
+
+def _model_lines(job: JobHandle) -> list[str]:
+    warning = job.model_warning()
+    return [f"WARNING: {warning}"] if warning else []
 
 
 def _participation_lines(job: JobHandle) -> list[str]:
@@ -279,7 +288,7 @@ def job_json(job: JobHandle) -> dict[str, Any]:
     participation = job.participation()
     values["participation"] = None if participation is None else participation.to_json()
     values["comparison"] = comparison_json(job)
-    values["model_warning"] = model_warning(JobFolder.of(job.consortium.file.home, job.id).path / RUN_FOLDER)
+    values["model_warning"] = job.model_warning()
     try:
         terms = job.terms().charter.model_dump(mode="json", exclude_none=True)
         values["shared_metrics"] = job.shared_metrics()

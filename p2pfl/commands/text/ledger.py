@@ -15,7 +15,7 @@ from p2pfl.core.text import counted, datasets_text, rounded_up, time_text
 from p2pfl.crypto.charter.comparison_code import comparison_code
 from p2pfl.gossip.consortium.costs import is_noisy_study
 from p2pfl.gossip.consortium.endings import named_cause
-from p2pfl.gossip.consortium.results import agreeing_members
+from p2pfl.gossip.consortium.results import ReportedModels
 from p2pfl.gossip.consortium.status import job_status
 from p2pfl.node.consortium.audit import Audit
 from p2pfl.node.consortium.ledger_file import LedgerFile
@@ -54,13 +54,9 @@ def _agreement(file: LedgerFile, job_id: str) -> str:
     results = {name: end.result for name, end in job.firsts(End).items() if name in members and end.result}
     if len(set(results.values())) < 2:
         return ""
-    agreeing = max((agreeing_members(job, members, name) for name in sorted(results)), key=len)
-    if len(agreeing) == 1:
-        return "WARNING: the results differ, and the members' models are not known to agree"
-    text = f"the models of {', '.join(agreeing)} agree within averaging.tolerance, as they state"
-    if others := sorted(results.keys() - {*agreeing}):
-        text += f"; WARNING: that is not known of {', '.join(others)}"
-    return text
+    if warning := ReportedModels.of(job, members).warning:
+        return f"WARNING: {warning}"
+    return f"the models of {', '.join(sorted(results))} agree within averaging.tolerance, as they state"
 
 
 def _action(content: Content, *, is_of_noisy_study: bool, has_persons: bool) -> str:
@@ -129,6 +125,7 @@ def audit_lines(audit: Audit) -> list[str]:
         ):
             lines.append(f"this file does not show whether the model has any data of {', '.join(silent)}")
         lines += [f"{name}: {text}" for name, text in audit.files.items()]
+    lines += [f"WARNING: {text}" for text in audit.warnings]
     lines += [f"note: {text}" for text in audit.notes] + [f"FINDING: {text}" for text in audit.findings]
     lines += [
         f"ask a member whether version {number} has the fingerprint {code}" for number, code in audit.codes.items()

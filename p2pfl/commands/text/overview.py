@@ -14,6 +14,9 @@ def describe_overview(overview: Overview) -> Iterator[str]:
     yield f"jobs      {states}; {size_text(overview.jobs_bytes)} on the disk" if states else "jobs      none yet"
     for job, status in overview.running.items():
         yield f"running   {job[:SHORT]}: {status}"
+    for job, transfers in overview.transfers.items():
+        for transfer in transfers:
+            yield f"transfer  {job[:SHORT]}: {transfer}"
     if overview.waiting:
         yield f"for you   {_short(overview.waiting)}"
     for dataset in overview.datasets:

@@ -1,15 +1,18 @@
 """What the participants' `End` entries show of a job's result."""
 
 from collections.abc import Collection
+from dataclasses import dataclass, field
 from itertools import islice
 
 from p2pfl.core.ledger import End, Entry, Refuse, Sign, Start, Withdraw
 from p2pfl.gossip.consortium.ledger import JobEntries
 from p2pfl.gossip.consortium.participants import Participants
+from p2pfl.gossip.overlay.settle import MAY_DIFFER
 
 AGREED = "agreed"
 """A key in `End.figures`, after a training on a graph. There, models agree within a tolerance and not bit for bit, so
 their hashes differ. 1: settling has shown the author that all members' models agree. 0: it has not."""
+DIFFERENT = "members report different models"
 
 
 def agreeing_members(job: JobEntries, members: Collection[str], name: str) -> tuple[str, ...]:
@@ -28,6 +31,53 @@ def is_common_result(job: JobEntries, participants: Participants, result: str | 
     others = participants.members.keys() - {asker}
     holders = [name for name, end in job.firsts(End).items() if name in others and end.result == result]
     return 2 * len(holders) > len(others)
+
+
+@dataclass(frozen=True)
+class ReportedModels:
+    """Which members of a training report which model.
+
+    Attributes:
+        groups: the members whose models agree, by the hash that the first of them reports; the largest group first.
+        is_complete: whether all members have reported a model.
+    """
+
+    groups: dict[str, tuple[str, ...]] = field(default_factory=dict)
+    is_complete: bool = False
+
+    @classmethod
+    def of(cls, job: JobEntries, members: Collection[str]) -> "ReportedModels":
+        """Read the `End` entries of a training's members."""
+        ends = {name: end for name, end in sorted(job.firsts(End).items()) if name in members and end.result}
+        settled = [str(end.result) for end in ends.values() if end.figures.get(AGREED) == 1]
+        groups: dict[str, tuple[str, ...]] = {}
+        for name, end in ends.items():
+            result = settled[0] if end.result in settled else str(end.result)
+            groups[result] = (*groups.get(result, ()), name)
+        return cls(dict(sorted(groups.items(), key=lambda group: -len(group[1]))), len(ends) == len(members))
+
+    @property
+    def is_unanimous(self) -> bool:
+        return self.is_complete and len(self.groups) == 1
+
+    @property
+    def warning(self) -> str:
+        """Who reports which model, if they differ; else empty."""
+        if len(self.groups) < 2:
+            return ""
+        listed = ", ".join(f"{result[:8]} ({', '.join(names)})" for result, names in self.groups.items())
+        return f"{DIFFERENT}: {listed}; agree on whose model to use"
+
+    def without_doubt(self, own_warning: str) -> str:
+        """Return a peer's warning without its guess that models may differ, if the ledger shows whether they do."""
+        clauses = own_warning.split("; ")
+        if MAY_DIFFER in clauses[0] and (self.is_unanimous or self.warning):
+            return "; ".join(clauses[2:])  # The guess always comes first, and is followed by its advice.
+        return own_warning
+
+    def amended(self, own_warning: str) -> str:
+        """Return a peer's warning about its model together with what the ledger shows; empty if all is well."""
+        return "; ".join(filter(None, (self.warning, self.without_doubt(own_warning))))
 
 
 def proof_of(job: JobEntries, participants: Participants) -> list[Entry]:

@@ -23,6 +23,7 @@ from p2pfl.node.charter.messages import (
     DraftRequest,
     DraftText,
     FileRequest,
+    FileRestRequest,
     FileSize,
     OfferReply,
     ResultRequest,
@@ -111,7 +112,9 @@ class DraftServer:
                 reason = await trio.to_thread.run_sync(self._merge, text, peer)
                 await send(stream, OfferReply(reason[:LONGEST_REASON]))
             case FileRequest(name):
-                await self._give_file(stream, name, allowance)
+                await self._give_file(stream, name, 0, allowance)
+            case FileRestRequest(name, offset):
+                await self._give_file(stream, name, offset, allowance)
             case StartRequest():
                 start = await trio.to_thread.run_sync(start_in, self._average_file(START_FILE, peer))
                 await send(stream, StartAnswer(start))
@@ -133,15 +136,15 @@ class DraftServer:
             return ""
         return render_charter(draft)
 
-    async def _give_file(self, stream: DuplexStream, name: str, allowance: Allowance) -> None:
+    async def _give_file(self, stream: DuplexStream, name: str, offset: int, allowance: Allowance) -> None:
         """Send the average of this name, or else the draft's file, if the member may have it."""
         average = self._average_file(name, stream.peer)
         store = self._store_for(stream.peer)
         if average is not None:
-            await _send_file(stream, average, allowance)
+            await _send_file(stream, average, offset, allowance)
             self.were_sent.add(stream.peer)
         else:
-            await _send_file(stream, None if store is None else store.file_for(name, stream.peer), allowance)
+            await _send_file(stream, None if store is None else store.file_for(name, stream.peer), offset, allowance)
 
     def _store_for(self, peer: PeerId, known: bytes = NOTHING) -> DraftStore | None:
         return None if self._stores is None else self._stores.store_for(peer, known)
@@ -176,11 +179,12 @@ async def next_question(stream: DuplexStream, allowance: Allowance, *expected: t
     return decode(body, stream.peer, *expected)
 
 
-async def _send_file(stream: DuplexStream, path: Path | None, allowance: Allowance) -> None:
+async def _send_file(stream: DuplexStream, path: Path | None, offset: int, allowance: Allowance) -> None:
     if path is None:
         await send(stream, FileSize(NO_FILE))
         return
     with path.open("rb") as file:
-        size = os.fstat(file.fileno()).st_size
+        file.seek(offset)
+        size = max(0, os.fstat(file.fileno()).st_size - offset)
         await send(stream, FileSize(size))
         await send_file(stream, file, size, partial(allowance.spend, PIECE_COST))

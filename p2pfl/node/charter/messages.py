@@ -75,7 +75,19 @@ class ResultRequest:
     kind: ClassVar[int] = 4
 
 
-QUESTIONS = DraftRequest, DraftOffer, FileRequest, StartRequest, ResultRequest
+@dataclass(frozen=True)
+class FileRestRequest:
+    """Asks for a file from the byte `offset` on. The answer is a `FileSize` with the number of bytes that remain.
+
+    Releases before 0.6 close the stream without an answer.
+    """
+
+    kind: ClassVar[int] = 8
+    name: Annotated[str, Field(max_length=LONGEST_NAME)]
+    offset: Annotated[int, Field(ge=0, le=MAX_FILE)]
+
+
+QUESTIONS = DraftRequest, DraftOffer, FileRequest, FileRestRequest, StartRequest, ResultRequest
 
 
 @dataclass(frozen=True)

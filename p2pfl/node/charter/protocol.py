@@ -7,6 +7,7 @@ members, even if not all can reach each other.
     DraftRequest    DraftText            get the server's copy
     DraftOffer      OfferReply           give the server a copy to merge
     FileRequest     FileSize, the bytes  get a file that comes with the draft, or an averaged model
+    FileRestRequest FileSize, the bytes  get the rest of such a file, after a break
     StartRequest    StartAnswer          ask with which model the server's member begins a training
     ResultRequest   StartAnswer          ask with which model that member ended a training
 """
@@ -31,6 +32,7 @@ from p2pfl.node.charter.messages import (
     DraftRequest,
     DraftText,
     FileRequest,
+    FileRestRequest,
     FileSize,
     OfferReply,
     ResultRequest,
@@ -39,7 +41,7 @@ from p2pfl.node.charter.messages import (
 )
 from p2pfl.node.disk.charter_file import parse_any_charter, render_charter
 from p2pfl.node.disk.start_file import Start
-from p2pfl.node.network.file_transfer import receive_file
+from p2pfl.node.network.file_transfer import Parts, receive_file
 from p2pfl.node.network.requests import M, Message, decode, encode, read_answer, write_frame
 from p2pfl.node.network.transport import DuplexStream
 
@@ -118,7 +120,8 @@ async def fetch_file(stream: DuplexStream, name: str, path: Path, sha256: str | 
         stream: to the member.
         name: the file's name.
         path: where to write it.
-        sha256: the hash that it must have, in hexadecimal; None if it is checked in another way.
+        sha256: the hash that it must have, in hexadecimal; None if it is checked in another way. With a hash, a
+            transfer that has broken resumes at the next call for the same member.
         largest: the most bytes that it can have.
 
     Raises:
@@ -126,21 +129,29 @@ async def fetch_file(stream: DuplexStream, name: str, path: Path, sha256: str | 
         RemoteError: the member sent an invalid answer.
         TransportError: it did not answer in time, or the stream broke.
     """
-    size = (await ask(stream, FileRequest(name), FileSize)).size
-    if size == NO_FILE:
-        raise NoSuchFile(f"{name}: the member who invites does not have this file; ask for the draft's folder")
-    if size > largest:
-        raise TooLarge(f"announced {size} bytes of {name}; at most {largest} are possible", stream.peer)
-    temporary = path.with_name(f".{path.name}.part")
+    parts = Parts(path)
+    source = f"{stream.peer} {sha256}"
+    offset = parts.size(source)
+    can_resume = False  # An older release does not answer a request for the rest, and so gets a plain one next time.
     try:
-        digest = await receive_file(stream, temporary, size, QUESTION_SECONDS)
+        size = (await ask(stream, FileRestRequest(name, offset) if offset else FileRequest(name), FileSize)).size
+        if size == NO_FILE:
+            raise NoSuchFile(f"{name}: the member who invites does not have this file; ask for the draft's folder")
+        if offset + size > largest:
+            raise TooLarge(f"announced {offset + size} bytes of {name}; at most {largest} are possible", stream.peer)
+        can_resume = sha256 is not None
+        digest = await receive_file(stream, parts.of(source), size, QUESTION_SECONDS)
+        can_resume = False
         if sha256 not in (None, digest):
             raise InvalidConfig(f"{name}: arrived with another SHA-256 than the draft gives; ask for the file again")
-        temporary.replace(path)
+        parts.accept(source)
     except OSError as error:
+        can_resume = False
         raise InvalidConfig(f"{path}: cannot be written: {error.strerror}") from error
     finally:
-        temporary.unlink(missing_ok=True)
+        if not can_resume:
+            parts.of(source).unlink(missing_ok=True)
+        parts.prune()
 
 
 async def send(stream: DuplexStream, message: Message) -> None:

@@ -21,7 +21,7 @@ from p2pfl.crypto.charter.signing import charter_faults
 from p2pfl.gossip.consortium.entries import verify_entry
 from p2pfl.gossip.consortium.ledger import JobEntries, Ledger, Version
 from p2pfl.gossip.consortium.participants import Participants, proposal_of, valid_starts
-from p2pfl.gossip.consortium.results import agreeing_members
+from p2pfl.gossip.consortium.results import ReportedModels, agreeing_members
 from p2pfl.gossip.consortium.status import job_status
 from p2pfl.node.consortium.audit_file import (
     PASSPORT_SUFFIX,
@@ -36,7 +36,7 @@ from p2pfl.node.consortium.job_folder import terms_in
 from p2pfl.node.consortium.job_objects import job_charter
 from p2pfl.node.disk.store import read_bytes
 from p2pfl.node.disk.tensor_file import tensors_digest
-from p2pfl.node.jobs.kind import Fact, Job, Summary, approved_person, judgment_of, kind_named
+from p2pfl.node.jobs.kind import Fact, Family, Job, Summary, approved_person, family_of, judgment_of, kind_named
 from p2pfl.node.jobs.training.participation import Count
 
 MAX_BYTES = 1 << 30
@@ -68,6 +68,7 @@ class Audit:
         consents: what that member says it gave with `--consent`; None unless it is a partner in vertical trees,
             or in a job with `--partner-reasons`.
         rounds: for a training, in how many rounds each member states that it took part: `least` to `most` of `rounds`.
+        warnings: for each training whose members report different models, who reports which.
     """
 
     consortium: str
@@ -89,6 +90,7 @@ class Audit:
     people: list[dict[str, str]] = field(default_factory=list)
     consents: tuple[str, ...] | None = None
     rounds: dict[str, dict[str, int]] = field(default_factory=dict)
+    warnings: list[str] = field(default_factory=list)
 
 
 def audit(path: Path, model: Path | None = None, codes: Sequence[str] = ()) -> Audit:
@@ -186,6 +188,10 @@ def _audit_of(file: AuditFile, ledger: Ledger) -> Audit:
     ]
     for job in ledger.proposals():
         report.findings += _broken_rules(ledger, job)
+        participants = job_status(ledger, job, file.sealed_by).participants
+        is_training = family_of(proposal_of(job).kind) is Family.TRAINING
+        if participants and is_training and (warning := ReportedModels.of(job, participants.members).warning):
+            report.warnings.append(f"job {job.id[:8]}: {warning}")
     if file.passport is None:
         _check_chains(report, ledger)
     return report

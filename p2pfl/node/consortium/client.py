@@ -23,6 +23,7 @@ from p2pfl.core.verdict import Judgment
 from p2pfl.crypto.keyring import Signer
 from p2pfl.gossip.consortium.ledger import JobEntries
 from p2pfl.gossip.consortium.participants import proposal_of
+from p2pfl.gossip.consortium.results import DIFFERENT, ReportedModels
 from p2pfl.gossip.consortium.status import State
 from p2pfl.gossip.overlay.settle import MAY_DIFFER
 from p2pfl.node.charter.change_record import Change
@@ -55,13 +56,14 @@ from p2pfl.node.disk.run_files import RUN_FOLDER
 from p2pfl.node.disk.start_file import metadata_in
 from p2pfl.node.disk.store import read_text, write_atomic
 from p2pfl.node.disk.tracefile import TRACE_FILE
-from p2pfl.node.jobs.kind import Checked, Job, Kind, OwnJob, Summary, judgment_of, kind_named
+from p2pfl.node.jobs.kind import Checked, Family, Job, Kind, OwnJob, Summary, family_of, judgment_of, kind_named
 from p2pfl.node.jobs.training.contributions.statement import Statement, statement_of
 from p2pfl.node.jobs.training.ending import model_warning
 from p2pfl.node.jobs.training.participation import Figures, Participation, participation_in
 from p2pfl.node.jobs.training.unfinished import write_unfinished
 from p2pfl.node.monitoring.round_lines import RoundLines
 from p2pfl.node.monitoring.shared_metrics import means_of, shared_json
+from p2pfl.node.network.transfers import transfers_text
 
 PROGRESS_SECONDS = 5.0
 """The shortest time between two lines of `JobHandle.wait` about the same step."""
@@ -315,8 +317,9 @@ class JobHandle:
         _, job = self._entries()
         return kind_named(proposal_of(job).kind)
 
-    def _await_files(self, *, only_terms: bool) -> None:
-        """Wait a moment for the files of a proposal that has just arrived."""
+    def _await_files(self, *, only_terms: bool, tell: Tell = silently) -> None:
+        """Wait a moment for the files of a proposal that has just arrived, and for as long as bytes of them come in."""
+        progress = _ProgressFilter()
         until = time.monotonic() + ARRIVAL_SECONDS
         while time.monotonic() < until and self.consortium.peer.is_serving:
             file, job = self._entries()
@@ -328,6 +331,11 @@ class JobHandle:
             can_arrive = file.me in view.invited and view.state.is_open and not view.problem
             if not can_arrive:
                 return
+            for transfer in view.transfers:
+                if transfer.direction == "receiving" and transfer.rate:
+                    until = time.monotonic() + ARRIVAL_SECONDS
+                    if progress.lets_pass(transfer.what, str(transfer), time.monotonic()):
+                        tell(str(transfer))
             time.sleep(POLL_SECONDS)
 
     def terms(self, dataset: str | None = None) -> Job[Any]:
@@ -377,7 +385,7 @@ class JobHandle:
         Raises:
             InvalidConfig: the job takes no approval, the data does not fit, or a limit is reached.
         """
-        self._await_files(only_terms=False)
+        self._await_files(only_terms=False, tell=tell)
         file, job = self._entries()
         approve(
             file,
@@ -433,6 +441,8 @@ class JobHandle:
                 status = f"waits for this member's peer: run `p2pfl serve {self.consortium.file.home.path}`"
             # While the job runs, its status is a step with a counter. That step is one phase, whatever the count.
             phase = view.step.text if view.step is not None and not view.problem else status
+            if view.transfers:
+                status += f"; {transfers_text(view.transfers)}"
             if progress.lets_pass(phase, status, now):
                 tell(f"{view.state}: {status}")
             if timeout is not None and now - began > timeout:
@@ -500,7 +510,7 @@ class JobHandle:
         if failed is None:
             finished = self.finished()
             result = self.implementation.result(finished)
-            if MAY_DIFFER in (warning := model_warning(finished.folder / RUN_FOLDER)):
+            if warning := self.disagreement():
                 warnings.warn(f"job {self.id[:SHORT]}: {warning}", stacklevel=2)
         else:
             from p2pfl.node.jobs.training.job import KIND, home_of  # noqa: PLC0415 - kinds are loaded on demand
@@ -516,6 +526,22 @@ class JobHandle:
         if (comparing := self.comparison_state()) is not None and comparing.warning:
             warnings.warn(f"job {self.id[:SHORT]}: {comparing.warning}", stacklevel=2)
         return result
+
+    def reported_models(self) -> ReportedModels:
+        """Return which members of a training report which model; nothing for other kinds of job."""
+        view = self.view()
+        _, job = self._entries()
+        return ReportedModels.of(job, view.members) if family_of(view.kind) is Family.TRAINING else ReportedModels()
+
+    def model_warning(self) -> str:
+        """Return the warning about this member's model, and who reports which model if they differ; else empty."""
+        run = JobFolder.of(self.consortium.file.home, self.id).path / RUN_FOLDER
+        return self.reported_models().amended(model_warning(run))
+
+    def disagreement(self) -> str:
+        """Return `model_warning` if it says that the members' models differ, or may differ; else empty."""
+        warning = self.model_warning()
+        return warning if DIFFERENT in warning or MAY_DIFFER in warning else ""
 
     def comparison(self) -> Comparison | None:
         """Return how the local-only, global and personalized models do on this member's held-out rows.

@@ -1,8 +1,10 @@
 """Transfers a proposal's files to invited members, and a job's shared result to participants that missed its end.
 
-A stream carries one request, the file's size as the answer, and then the file's bytes.
+A stream carries one request, the file's size as the answer, and then the file's bytes from the requested offset on.
 """
 
+from collections import defaultdict
+from collections.abc import Container, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -11,7 +13,7 @@ from typing import Annotated, ClassVar
 import trio
 from pydantic import Field
 
-from p2pfl.core.errors import InvalidConfig, Malformed, StreamReset
+from p2pfl.core.errors import InvalidConfig, Malformed, StreamReset, Unreachable
 from p2pfl.core.ids import PeerId
 from p2pfl.core.ledger import End
 from p2pfl.gossip.consortium.participants import proposal_of
@@ -22,12 +24,16 @@ from p2pfl.node.consortium.job_objects import own_job
 from p2pfl.node.consortium.ledger_file import LedgerFile
 from p2pfl.node.disk.store import store_failed
 from p2pfl.node.jobs.kind import kind_named
+from p2pfl.node.libp2p.host import Libp2pTransport
 from p2pfl.node.libp2p.lanes import MuxedDuplexStream
-from p2pfl.node.network.file_transfer import PIECE_BYTES, receive_file, send_file
+from p2pfl.node.network.file_transfer import PIECE_BYTES, receive_file, send_file, skip_bytes
 from p2pfl.node.network.requests import Hash, decode, encode, read_answer, write_frame
+from p2pfl.node.network.transfers import Direction, Meter, Transfer, read_meters
 from p2pfl.node.network.transport import DuplexStream
 
 PROTOCOL = "/p2pfl/job-files/1"
+RESUMING_PROTOCOL = "/p2pfl/job-files/2"
+"""Whoever accepts this name also understands a `JobFileRestRequest`. Releases before 0.6 do not."""
 RESULT = ""
 """Stands for a job's shared result in place of a file's name."""
 UNAVAILABLE = -1
@@ -51,11 +57,50 @@ class JobFileRequest:
 
 
 @dataclass(frozen=True)
+class JobFileRestRequest(JobFileRequest):
+    """Asks for a file from the byte `offset` on."""
+
+    kind: ClassVar[int] = 2
+    offset: Annotated[int, Field(ge=0)]
+
+
+@dataclass(frozen=True)
 class JobFileSize:
-    """The answer to a request: the number of bytes that follow, or `UNAVAILABLE`."""
+    """The answer to a request: the size of the whole file, or `UNAVAILABLE`."""
 
     kind: ClassVar[int] = 1
     size: Annotated[int, Field(ge=UNAVAILABLE)]
+
+
+class FileMeters:
+    """The progress of each job's files. A meter outlasts a broken stream, so that short attempts add up."""
+
+    def __init__(self) -> None:
+        self._meters: dict[tuple[str, PeerId | None], Meter] = {}
+        """By job and receiver, which is None for this member. A member fetches a job's files one after the other."""
+
+    def begin(self, request: JobFileRequest, peer: PeerId, direction: Direction, offset: int, size: int) -> Meter:
+        """Return the meter for an attempt that begins at the byte `offset`."""
+        key = (request.job.hex(), peer if direction == "sending" else None)
+        meter = self._meters.get(key)
+        if meter is None or (meter.peer, meter.size) != (peer, size):
+            what = "the result" if request.name == RESULT else "the job's files"
+            meter = self._meters[key] = Meter(peer, direction, what, size, trio.current_time())
+        meter.done = offset
+        return meter
+
+    def read(self, names: Mapping[str, str], active_jobs: Container[str]) -> dict[str, tuple[Transfer, ...]]:
+        """Return the transfers by job, and forget those that are over. `names` are by peer id."""
+        by_job = defaultdict[str, list[Meter]](list)
+        now = trio.current_time()
+        for (job, receiver), meter in list(self._meters.items()):
+            # A receiver that has stopped asking may have got the file from another member.
+            is_given_up = job not in active_jobs if receiver is None else meter.rate(now) == 0
+            if is_given_up or meter.done >= meter.size:
+                del self._meters[job, receiver]
+            else:
+                by_job[job].append(meter)
+        return {job: read_meters(meters, names, now) for job, meters in by_job.items()}
 
 
 def path_for(ledger_file: LedgerFile, peer: PeerId, job_id: str, name: str) -> Path | None:
@@ -91,50 +136,76 @@ def path_for(ledger_file: LedgerFile, peer: PeerId, job_id: str, name: str) -> P
     return None
 
 
-async def serve_file(ledger_file: LedgerFile, stream: DuplexStream) -> None:
+async def serve_file(ledger_file: LedgerFile, meters: FileMeters, stream: DuplexStream) -> None:
     """Answer one request."""
     timeout = trio.move_on_after(PIECE_SECONDS)
 
-    async def restart_timeout() -> None:
+    async def after_piece() -> None:
+        meter.add(PIECE_BYTES)
         timeout.deadline = trio.current_time() + PIECE_SECONDS
 
     with timeout:
-        request = decode(await read_answer(stream, _MAX_FRAME, _LENGTH_BYTES), stream.peer, JobFileRequest)
+        body = await read_answer(stream, _MAX_FRAME, _LENGTH_BYTES)
+        request = decode(body, stream.peer, JobFileRequest, JobFileRestRequest)
+        offset = request.offset if isinstance(request, JobFileRestRequest) else 0
         path = path_for(ledger_file, stream.peer, request.job.hex(), request.name)
         size = path.stat().st_size if path is not None and path.is_file() else UNAVAILABLE
         await write_frame(stream, encode(JobFileSize(size)), _LENGTH_BYTES)
-        if path is not None and size > 0:
+        if path is not None and size > offset:
+            meter = meters.begin(request, stream.peer, "sending", offset, size)
             with path.open("rb") as opened:
-                await send_file(stream, opened, size, restart_timeout)
+                opened.seek(offset)
+                await send_file(stream, opened, size - offset, after_piece)
         # A reset would discard what is on its way, so read, which waits until the other member has ended the stream.
         # The whole file may still be in buffers, so allow the time for all its pieces once more.
         timeout.deadline += size / PIECE_BYTES * PIECE_SECONDS
         await stream.read_into(memoryview(bytearray(1)))
 
 
-async def fetch_file(stream: MuxedDuplexStream, job: str, name: str, path: Path, max_bytes: int) -> str:
-    """Write a member's file to `path` durably, and return its SHA-256. The caller checks and renames it.
+async def fetch_file(
+    transport: Libp2pTransport, peer: PeerId, request: JobFileRequest, part: Path, *, max_bytes: int, meters: FileMeters
+) -> str:
+    """Complete `part` with a member's file, durably, and return its SHA-256. The caller checks and renames it.
 
     Raises:
         InvalidConfig: the disk has no room.
         RemoteError: the member's answer is wrong.
         TransportError: the member does not have the file, or the stream broke.
     """
-    size = await _ask_size(stream, job, name)
-    if size == UNAVAILABLE:
-        raise StreamReset(f"{stream.peer} does not have the file")
-    if size > max_bytes:
-        raise Malformed(f"offered {size} bytes for a file of at most {max_bytes}", stream.peer)
-    if size > PIECE_BYTES:
-        stream.widen()  # Enlarge the receive window, so that a link with high latency is not slow.
+    offset = part.stat().st_size if part.exists() else 0
+    stream, request = await _open(transport, peer, request, offset)
     try:
-        return await receive_file(stream, path, size, PIECE_SECONDS)
+        size = await _ask_size(stream, request)
+        if size == UNAVAILABLE:
+            raise StreamReset(f"{peer} does not have the file")
+        if not offset <= size <= max_bytes:
+            raise Malformed(f"offered {size} bytes for a file of {offset} to {max_bytes}", peer)
+        if size > PIECE_BYTES:
+            stream.widen()  # Enlarge the receive window, so that a link with high latency is not slow.
+        meter = meters.begin(request, peer, "receiving", offset, size)
+        if not isinstance(request, JobFileRestRequest):
+            await skip_bytes(stream, offset, PIECE_SECONDS)
+        return await receive_file(stream, part, size - offset, PIECE_SECONDS, meter.add)
     except OSError as error:
-        raise store_failed(path, error) from error
+        part.unlink(missing_ok=True)  # The ledger needs the room more.
+        raise store_failed(part, error) from error
+    finally:
+        await stream.reset()
 
 
-async def _ask_size(stream: DuplexStream, job: str, name: str) -> int:
+async def _open(
+    transport: Libp2pTransport, peer: PeerId, request: JobFileRequest, offset: int
+) -> tuple[MuxedDuplexStream, JobFileRequest]:
+    """Open a stream, and return it with the request to send. An older release is asked for the whole file."""
+    if offset:
+        with suppress(Unreachable):
+            stream = await transport.open_stream(peer, RESUMING_PROTOCOL)
+            return stream, JobFileRestRequest(request.job, request.name, offset)
+    return await transport.open_stream(peer, PROTOCOL), request
+
+
+async def _ask_size(stream: DuplexStream, request: JobFileRequest) -> int:
     with trio.move_on_after(PIECE_SECONDS):
-        await write_frame(stream, encode(JobFileRequest(bytes.fromhex(job), name)), _LENGTH_BYTES)
+        await write_frame(stream, encode(request), _LENGTH_BYTES)
         return decode(await read_answer(stream, _MAX_FRAME, _LENGTH_BYTES), stream.peer, JobFileSize).size
     raise StreamReset(f"{stream.peer}: sent nothing for {PIECE_SECONDS:g} s")

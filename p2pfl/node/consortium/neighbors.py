@@ -36,12 +36,15 @@ from p2pfl.node.libp2p.host_factory import OPEN_DEADLINE
 from p2pfl.node.libp2p.lanes import MuxedDuplexStream
 from p2pfl.node.monitoring.reach import IndirectMembers
 from p2pfl.node.network.discovery import address_signer
+from p2pfl.node.network.file_transfer import Parts
 from p2pfl.node.network.transport import DuplexStream, LaneHandler, LaneKind, RefusalHandler
 
 PROTOCOL = "/p2pfl/ledger/1"
 
 MAX_RESULT_BYTES = 16 << 30
 """The largest result that is fetched."""
+RESUME_SECONDS = 90.0
+"""For this long after its last bytes, only the member that has sent part of a file is asked: it may dial again."""
 
 
 class _NoTraining:
@@ -142,6 +145,7 @@ class Neighbors:
         contacts: exchanges the members' contacts.
         releases: asks for their releases.
         search: finds those that are connected only through others.
+        meters: the progress of the files that are sent and fetched.
     """
 
     def __init__(self, file: LedgerFile, on_refused: Callable[[str, str], None]) -> None:
@@ -155,6 +159,7 @@ class Neighbors:
         self.contacts = Contacts(file)
         self.releases = Releases()
         self.search = IndirectMembers()
+        self.meters = files.FileMeters()
 
     async def keep(
         self, transport: Libp2pTransport, signer: Signer, task_status: Any = trio.TASK_STATUS_IGNORED
@@ -177,7 +182,8 @@ class Neighbors:
             moved=sign_addresses,
             sequence=int(time.time()),  # numbers this peer's announcements of its addresses, also across restarts
         )
-        transport.set_stream_handler(files.PROTOCOL, self._serve_file, at_once=files.AT_ONCE)
+        for protocol in (files.PROTOCOL, files.RESUMING_PROTOCOL):
+            transport.set_stream_handler(protocol, self._serve_file, at_once=files.AT_ONCE)
 
         def ready(_: Sequence[str]) -> None:
             self._links = _Links(transport, lanes, exchange, driver)
@@ -198,7 +204,7 @@ class Neighbors:
             self._file.keep(record.lines)
 
     async def _serve_file(self, stream: DuplexStream) -> None:
-        await files.serve_file(self._file, stream)
+        await files.serve_file(self._file, self.meters, stream)
 
     def spread(self) -> None:
         """Pass on what has been added to the ledger."""
@@ -288,29 +294,39 @@ class Neighbors:
 
         `is_right` gets the copy's path and its SHA-256.
         """
-        part = path.with_name(f".{path.name}.part")
-        for holder in holders:
-            member = self._file.charter.member(holder)
-            if self._links is None or member is None or holder not in self.linked:
-                continue
+        parts = Parts(path)
+        request = files.JobFileRequest(bytes.fromhex(job), name)
+        for holder in sorted(holders, key=lambda each: (not _has_grown_lately(parts.of(each)), -parts.size(each))):
+            part = parts.of(holder)
             try:
-                async with self._fetching[holder]:
-                    if self._links is None:  # the charter has changed during the wait
-                        return False
-                    stream = await self._links.transport.open_stream(PeerId(member.peer_id), files.PROTOCOL)
-                    try:
-                        sha256 = await files.fetch_file(stream, job, name, part, max_bytes)
-                    finally:
-                        await stream.reset()
+                sha256 = await self._fetch_from(holder, request, part, max_bytes)
                 if await trio.to_thread.run_sync(is_right, part, sha256):
-                    part.replace(path)
+                    parts.accept(holder)
                     sync_folder(path.parent)
                     return True
-            except (RemoteError, TransportError):
+            except TransportError:
+                parts.prune()
+                if _has_grown_lately(part):
+                    return False
                 continue
-            finally:
-                part.unlink(missing_ok=True)
+            except RemoteError:
+                pass  # A wrong answer discredits the part, as a wrong hash does.
+            part.unlink(missing_ok=True)
         return False
+
+    async def _fetch_from(self, holder: str, request: files.JobFileRequest, part: Path, max_bytes: int) -> str:
+        """Call `files.fetch_file` when it is this file's turn."""
+        async with self._fetching[holder]:
+            member = self._file.charter.member(holder)
+            if self._links is None or member is None or holder not in self.linked:
+                raise Unreachable(f"{holder} is not connected")
+            transport = self._links.transport
+            peer = PeerId(member.peer_id)
+            return await files.fetch_file(transport, peer, request, part, max_bytes=max_bytes, meters=self.meters)
+
+
+def _has_grown_lately(part: Path) -> bool:
+    return part.exists() and abs(time.time() - part.stat().st_mtime) < RESUME_SECONDS
 
 
 def _has_hash(wanted: str, _: Path, sha256: str) -> bool:

@@ -7,6 +7,7 @@ from pydantic import Field, ValidationError
 from p2pfl.core.settings import Settings
 from p2pfl.node.consortium.ledger_file import LedgerFile
 from p2pfl.node.disk.store import is_held, write_quickly
+from p2pfl.node.network.transfers import Transfer
 
 STATE_FILE = "peer.json"
 SERVE_LOCK = ".serve"
@@ -26,6 +27,7 @@ class PeerState(Settings):
         turned_away_by: the members that answer, but refuse this peer's connection.
         contacts: how each other member last said that it can be contacted; may be empty. It is untrusted text.
         releases: the release of p2pfl that each other member has last named. It is untrusted text.
+        transfers: by job, the files that are on their way.
     """
 
     is_serving: bool = False
@@ -38,6 +40,7 @@ class PeerState(Settings):
     turned_away_by: tuple[str, ...] = ()
     contacts: dict[str, str] = Field(default_factory=dict)
     releases: dict[str, str] = Field(default_factory=dict)
+    transfers: dict[str, tuple[Transfer, ...]] = Field(default_factory=dict)
 
     def lasting(self) -> "PeerState":
         """Return what stays true after the peer has ended."""

@@ -20,6 +20,7 @@ from p2pfl.node.consortium.peer_state import PeerState, read_peer_state
 from p2pfl.node.disk.mistakes_file import Mistake, read_mistakes
 from p2pfl.node.disk.run_files import RUN_FOLDER
 from p2pfl.node.disk.table_warnings import serious_warnings
+from p2pfl.node.network.transfers import Transfer
 
 SHORT = 8
 """The digits of an id that people see."""
@@ -53,6 +54,7 @@ class JobView:
         causes: why a member's part has ended without a result, as far as all members may know.
         warnings: what the job has found wrong with this member's table, such as lost rows; they may quote its data.
         mistakes: what p2pfl has found in this member's script, each with its `kind`, `problem`, `advice` and `caller`.
+        transfers: the job's files and model data that have been on their way for more than a few seconds.
     """
 
     id: str
@@ -79,13 +81,20 @@ class JobView:
     causes: dict[str, Cause] = field(default_factory=dict)
     warnings: tuple[str, ...] = ()
     mistakes: tuple[Mistake, ...] = ()
+    transfers: tuple[Transfer, ...] = ()
+
+    def receiving(self, me: str) -> set[str]:
+        """Return the members that are known to be still receiving the files of a job that waits for answers."""
+        if self.state is not State.WAITING:
+            return set()
+        return {each.member if each.direction == "sending" else me for each in self.transfers}
 
     def silent(self, me: str) -> tuple[str, ...]:
         """Return the other members that have received the proposal, and have neither approved nor refused it.
 
         One of them may be unable to approve because its data fails the job's check. Only that member can see this.
         """
-        owing = ({*self.waits_for} & {*self.received}) - {*self.approved, me}
+        owing = ({*self.waits_for} & {*self.received}) - {*self.approved, me, *self.receiving(me)}
         return tuple(sorted(owing)) if self.state is State.WAITING else ()
 
     def to_json(self) -> dict[str, Any]:
@@ -94,6 +103,7 @@ class JobView:
             "state": self.state.value,
             "step": None if self.step is None else self.step._asdict(),
             "mistakes": [asdict(each) for each in self.mistakes],
+            "transfers": [each.model_dump() for each in self.transfers],
         }
 
     def why_ended(self) -> str:
@@ -159,6 +169,7 @@ def job_view(file: LedgerFile, job: JobEntries, peer: PeerState) -> JobView:
         causes=_causes(file, job, status),
         warnings=tuple(map(str, serious_warnings(folder))),
         mistakes=tuple(read_mistakes(folder / RUN_FOLDER)),
+        transfers=(*peer.transfers.get(job.id, ()), *local.transfers),
     )
 
 
@@ -170,12 +181,14 @@ class _LocalState(NamedTuple):
         problem: why its peer does not go on, or has failed; empty if there is no problem.
         failed_check: why its data has failed the check before an approval; empty if it has not.
         needs_person: whether somebody has to answer the proposal, or to mend what keeps the peer from signing.
+        transfers: what a running training sends and receives.
     """
 
     step: Step | None = None
     problem: str = ""
     failed_check: str = ""
     needs_person: bool = False
+    transfers: tuple[Transfer, ...] = ()
 
 
 def _local_state(file: LedgerFile, job: JobEntries, status: JobStatus, *, takes_part: bool) -> _LocalState:
@@ -193,9 +206,11 @@ def _local_state(file: LedgerFile, job: JobEntries, status: JobStatus, *, takes_
     folder = JobFolder.of(file.home, job.id)
     problem = folder.problem
     step = folder.step if state is State.RUNNING else None
+    training = None if step is None else folder.training_status
+    transfers = () if training is None else training.running_transfers(time.time())
     owes_signature = state is State.SIGNING and job.first(Sign, me) is None
     # The peer signs by itself, so a missing signature needs a person only if there is a problem.
-    return _LocalState(step, problem, needs_person=owes_signature and bool(problem))
+    return _LocalState(step, problem, needs_person=owes_signature and bool(problem), transfers=transfers)
 
 
 def _reasons_against(job: JobEntries) -> dict[str, str]:

@@ -53,12 +53,12 @@ class Transfer(Settings):
 class Meter:
     """Counts the bytes of one transfer, of which `done` of `size` are through. Times are of a monotonic clock."""
 
-    def __init__(self, peer: PeerId, direction: Direction, what: str, size: int, now: float, *, done: int = 0) -> None:
+    def __init__(self, peer: PeerId, direction: Direction, what: str, size: int, now: float) -> None:
         self.peer = peer
         self.direction: Direction = direction
         self.what = what
         self.size = size
-        self.done = done
+        self.done = 0
         self._began = now
         self._moved = 0
         """Unlike `done`, this never goes back when a transfer resumes from an earlier byte."""

@@ -15,6 +15,7 @@ from p2pfl.node.jobs.training.job import home_of
 from p2pfl.node.jobs.training.job_shared import link_warning
 from p2pfl.node.jobs.training.participation import Participation
 from p2pfl.node.jobs.training.script.channel import Channel, connect
+from p2pfl.node.script.transfer_lines import TransferLines
 
 POLL_SECONDS = 0.2
 
@@ -41,6 +42,7 @@ class JobPeer:
             )
         self._absent_seconds = charter.deadlines.absent
         self._has_seen_peer = False
+        transfers = TransferLines("p2pfl.join")
         told = ""
         while handle.state.is_open and not self._is_in_force():
             if self._consortium.file.me not in handle.approved:
@@ -50,6 +52,7 @@ class JobPeer:
             if view.state in (State.WAITING, State.SIGNING) and view.status() != told:
                 told = view.status()
                 sys.stderr.write(f"p2pfl.join: job {job[:8]} has not begun: it {told}\n")
+            transfers.show(view.transfers)
             time.sleep(POLL_SECONDS)
         own_job = handle.in_force() if handle.state.is_open else handle.finished()  # The latter raises if it failed.
         self._home = home_of(own_job)
@@ -65,10 +68,12 @@ class JobPeer:
         Raises:
             P2pflError: the job has ended without a result, or `p2pfl serve` does not run.
         """
-        while self._job.state.is_open:  # also while `serve` starts the job's process again
+        transfers = TransferLines("p2pfl.join")
+        while (view := self._job.view()).state.is_open:  # also while `serve` starts the job's process again
             self._await_peer()
             if (channel := connect(self._home.run_path)) is not None:
                 return channel
+            transfers.show(view.transfers)  # A member that has missed the end fetches the result.
             time.sleep(POLL_SECONDS)
         self._job.finished()  # This raises if the job has ended without a result.
         return None
@@ -79,11 +84,13 @@ class JobPeer:
             return ""
         return link_warning(self._charter, self._consortium.peer.indirect)
 
+    def model_warning(self) -> str:
+        """Return `JobHandle.model_warning`, after waiting a moment for the others to report their models."""
+        self._job.await_ends()
+        return self._job.model_warning()
+
     def participation(self) -> Participation | None:
-        """Return who took part. Where this peer has not seen that, first wait a moment for the others' counts."""
-        seen = self._job.participation()
-        if seen is not None and any(count.least < count.most for count in seen.members.values()):
-            self._job.await_ends()
+        """Return who took part. Call `model_warning` first, which waits for the others' counts."""
         return self._job.participation()
 
     def close(self) -> None:

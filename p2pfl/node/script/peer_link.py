@@ -3,6 +3,7 @@
 import fcntl
 import json
 import sys
+import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass, field, replace
@@ -45,6 +46,7 @@ from p2pfl.node.script.mistakes.zero_statistics import check_zeros
 from p2pfl.node.script.peer_process import PeerProcess
 from p2pfl.node.script.privacy.rules import statistics_for
 from p2pfl.node.script.role import own_role
+from p2pfl.node.script.transfer_lines import TransferLines
 from p2pfl.node.script.warning import record_with, show
 
 LOCK_FILE = "script.lock"
@@ -293,9 +295,13 @@ class PeerLink:
         """Until the peer's next request, say whom it waits for. A script that waits in silence would seem to hang."""
         told = ""
         waited = 0
+        lines = TransferLines(caller)
         while channel.is_silent_for(LOOK_SECONDS):
             waited += LOOK_SECONDS
             status = progress_in(self._run)
+            if status is not None and (transfers := status.running_transfers(time.time())):
+                lines.show(transfers)
+                self._has_told_of_waiting = True
             wait = "" if status is None or status.lacks_script else status.wait_text()
             if self._channel is None and isinstance(self._peer, JobPeer):  # in `secure_sum`
                 wait = self._peer.link_warning() or wait
@@ -325,7 +331,8 @@ class PeerLink:
         if self._has_told_of_end:  # A trainer's callback loads the last average again when the trainer ends.
             return tensors
         self._has_told_of_end = True
-        if warning := model_warning(run):  # Such as that it is an earlier average, which the others do not have.
+        warning = self._peer.model_warning() if isinstance(self._peer, JobPeer) else model_warning(run)
+        if warning:  # Such as that it is an earlier average, which the others do not have.
             show(warning)
         training = self.terms().charter.training
         for line in monitor_lines(training, run):

@@ -43,6 +43,7 @@ REMOVED = {
         LOCK_FILE,
     ),  # the ledger has result and cause
     "files of a killed process": (".*.tmp", "tmp????????"),
+    "part of a result": (".*.part",),
 }
 """The files and folders in a job's folder that go, by what they hold."""
 PROPOSAL_FILES = "proposal's files"

@@ -78,6 +78,7 @@ class Overview:
         unsent_notices: for each recipient of notifications to the operator, how many are still queued.
         retention_days: how long results are kept; None for ever.
         expiring: the ids of the jobs whose files the peer removes next, because of `retention_days`.
+        transfers: by id, a line for each transfer of a job that takes more than a few seconds.
     """
 
     serving: bool
@@ -94,6 +95,7 @@ class Overview:
     unsent_notices: dict[str, int]
     retention_days: int | None
     expiring: list[str]
+    transfers: dict[str, list[str]]
 
 
 def overview_of(file: LedgerFile, now: float) -> Overview:
@@ -123,6 +125,7 @@ def overview_of(file: LedgerFile, now: float) -> Overview:
         unsent_notices={target.name: len(queues.get(target.id, ())) for target in targets_of(home)},
         retention_days=days,
         expiring=[each.job for each in all_leftovers(file, now) if is_expiring(each, days, now)] if days else [],
+        transfers={view.id: list(map(str, view.transfers)) for view in views if view.transfers},
     )
 
 

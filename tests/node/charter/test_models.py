@@ -1,6 +1,7 @@
 """Which model a member gives out, and takes, at a change of the charter and after the end of a training."""
 
 import shutil
+from contextlib import suppress
 
 import numpy as np
 import pytest
@@ -8,10 +9,11 @@ from safetensors.numpy import load_file, save_file
 
 from p2pfl.commands.membership.agreeing import join_draft
 from p2pfl.commands.membership.inviting import _invitation
-from p2pfl.core.errors import InvalidConfig, TransportError
+from p2pfl.core.errors import InvalidConfig, StreamReset, TransportError
 from p2pfl.core.machine import StopRequested
 from p2pfl.crypto.charter.guest_keys import guest_key
 from p2pfl.learning.vector import assign, save_model
+from p2pfl.node.charter import draft_server
 from p2pfl.node.charter.averages import Averages, neighbors
 from p2pfl.node.charter.change import draft_change
 from p2pfl.node.charter.draft_store import DraftStore
@@ -34,6 +36,7 @@ from p2pfl.node.jobs.training import fetch as result
 from p2pfl.node.jobs.training import start_model
 from p2pfl.node.jobs.training.best_average import OwnBest
 from p2pfl.node.jobs.training.last_average import save_average
+from p2pfl.node.network import file_transfer
 from p2pfl.node.switch import switch_to_next_charter
 from p2pfl.report.trained_model import load_trained
 from tests.commands.running import run
@@ -189,6 +192,33 @@ def test_a_killed_member_with_a_new_key_changes_to_the_next_version(homes):
     store = keep_change(lost, signed_by(draft, [*homes[1:], lost]))
     sign_draft(lost, store.path, store.read())
     assert switch_to_next_charter(lost).charter_path == store.path
+
+
+@pytest.mark.parametrize("is_old", [False, True])
+def test_a_broken_transfer_resumes_or_begins_again_with_an_older_release(homes, tmp_path, monkeypatch, is_old):
+    asker, asked, *_ = changed(homes)
+    monkeypatch.setattr(file_transfer, "PIECE_BYTES", 100)
+    read_piece, pieces = file_transfer._read_piece, []
+    if is_old:
+        monkeypatch.setattr(draft_server, "QUESTIONS", set(draft_server.QUESTIONS) - {draft_server.FileRestRequest})
+
+    async def break_once(stream, size, seconds):
+        pieces.append(size)
+        if len(pieces) == 2:
+            raise StreamReset("cut")
+        return await read_piece(stream, size, seconds)
+
+    async def main(network):
+        await network.watch(asked)
+        for _ in range(3 if is_old else 2):
+            stream = await network.wire(asker.identity().peer_id).open_stream(asked.identity().peer_id, PROTOCOL)
+            with suppress(TransportError):
+                await fetch_file(stream, START_FILE, tmp_path / "got", (await fetch_start(stream)).sha256)
+
+    monkeypatch.setattr(file_transfer, "_read_piece", break_once)
+    in_memory(main)
+    assert sum(pieces[2:]) == (tmp_path / "got").stat().st_size - (0 if is_old else 100)
+    assert not list(tmp_path.glob(".*.part"))
 
 
 def test_a_guest_gets_no_trained_model(homes, tmp_path):

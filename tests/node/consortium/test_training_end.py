@@ -17,6 +17,7 @@ from p2pfl.node.disk.run_files import AVERAGE_FILE, BEST_FILE, MODEL_FILE
 from p2pfl.node.disk.start_file import metadata_in, write_over
 from p2pfl.node.jobs.kind import Result
 from p2pfl.node.jobs.training.best_average import OwnBest
+from p2pfl.node.jobs.training.ending import model_warning
 from p2pfl.node.jobs.training.job import KIND, home_of
 from p2pfl.node.jobs.training.setup import Peer
 from p2pfl.web.outcomes import of_training
@@ -91,7 +92,7 @@ def test_a_fetched_average_is_judged_and_so_is_a_job_that_continues_it(banks, sp
     fetch(banks, spoiled, monkeypatch)
     assert spoiled.auc(spoiled.run / AVERAGE_FILE) < 0.4
     assert spoiled.auc(spoiled.run / MODEL_FILE) > 0.6
-    assert any(line.startswith("WARNING") and "clearly rejects" in line for line in KIND.describe(spoiled.job))
+    assert "clearly rejects" in model_warning(spoiled.job.folder / "run")
 
     seen = []
     following = banks[AWAY].propose(continues=spoiled.job.id, confirm=lambda _, checked: seen.extend(checked.warnings))
@@ -115,7 +116,7 @@ def test_a_fetched_average_is_judged_and_so_is_a_job_that_continues_it(banks, sp
 def test_a_member_that_cannot_judge_still_gets_the_result_and_is_told(banks, spoiled, monkeypatch):
     fetch(banks, spoiled, monkeypatch, dies=True)
     assert spoiled.auc(spoiled.run / MODEL_FILE) < 0.4
-    assert any("has not checked the model" in line for line in KIND.describe(spoiled.job))
+    assert "has not checked the model" in model_warning(spoiled.job.folder / "run")
 
 
 def test_jobs_and_the_web_ui_warn_if_models_may_differ(banks, spoiled, monkeypatch):

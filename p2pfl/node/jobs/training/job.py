@@ -51,6 +51,7 @@ from p2pfl.node.disk.table_warnings import keep_table_warnings
 from p2pfl.node.disk.tensor_file import tensors_digest, tensors_in
 from p2pfl.node.disk.tracefile import TRACE_FILE
 from p2pfl.node.disk.training_starts import Starts
+from p2pfl.node.disk.warnings_file import read_warnings
 from p2pfl.node.jobs.kind import (
     Checked,
     EarlierJob,
@@ -334,7 +335,7 @@ class Training(Kind[Charter]):
         progress = read_progress(run / STATUS_FILE)
         metrics = progress.metrics if progress is not None and progress.outcome == "done" else {}
         figures = "  ".join(f"{name} {value:.4g}" for name, value in metrics.items() if value is not None)
-        measured = [f"WARNING: {warning}" for warning in ending.result_warnings(run)]
+        measured = [f"WARNING: {warning}" for warning in read_warnings(run)]
         measured += evaluation_lines(job.charter, final_evaluation(run))
         if figures:
             measured.append(f"on this member's held-out data: {figures}")

@@ -1,0 +1,177 @@
+"""A job's files and results resume after a break, and people can watch them arrive."""
+
+import json
+import shutil
+import socket
+from contextlib import suppress
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+import trio
+
+from p2pfl.core.errors import StreamReset, Unreachable
+from p2pfl.node.consortium import client, files, neighbors
+from p2pfl.node.consortium.job_folder import JobFolder
+from p2pfl.node.consortium.peer_state import SERVE_LOCK, PeerState, write_peer_state
+from p2pfl.node.consortium.socket_lane import SocketLane
+from p2pfl.node.disk.store import exclusive
+from p2pfl.node.network import transfers
+from p2pfl.node.network.file_transfer import PIECE_BYTES, Parts
+from tests.node.consortium.offline import Toy
+from tests.trio_tools import trio_test
+from tests.web.browser import Browser
+
+CONTENT = np.random.default_rng(0).bytes(5 * PIECE_BYTES + 7)
+
+
+class BreakingStream(SocketLane):
+    """Breaks once it has delivered so many `pieces` of a file."""
+
+    pieces = 0
+
+    def widen(self):
+        pass
+
+    async def read_into(self, view):
+        self.pieces -= len(view) == PIECE_BYTES
+        if self.pieces < 0:
+            raise StreamReset("cut")
+        return await super().read_into(view)
+
+
+class Download:
+    """bank-b lacks a file of a proposal, which the two others have."""
+
+    def __init__(self, banks):
+        self.banks = banks
+        self.job = banks.propose()
+        self.paths = {name: JobFolder.of(banks[name].file.home, self.job.id).files / "big" for name in banks.folders}
+        self.path = self.paths["bank-b"]
+        self.path.unlink()
+        self.file = banks["bank-b"].file
+        self.names = {member.peer_id: member.name for member in self.file.charter.members}
+        self.neighbors = neighbors.Neighbors(self.file, print)
+
+    async def attempt(self, pieces=99, linked=("bank-a", "bank-c"), *, is_old=False):
+        """Try once, and return who was asked."""
+        asked = []
+
+        async def serve(name, stream):
+            with stream.socket, suppress(StreamReset):
+                await files.serve_file(self.banks[name].file, files.FileMeters(), stream)
+
+        async def open_stream(peer, protocol):
+            if is_old and protocol != files.PROTOCOL:
+                raise Unreachable("no such protocol")
+            near, far = map(BreakingStream, trio.socket.socketpair(socket.AF_UNIX))
+            near.pieces = pieces
+            far.peer = self.file.charter.member("bank-b").peer_id
+            asked.append(self.names[peer])
+            nursery.start_soon(serve, self.names[peer], far)
+            return near
+
+        self.neighbors._links = SimpleNamespace(
+            transport=SimpleNamespace(open_stream=open_stream), exchange=SimpleNamespace(linked=set(linked))
+        )
+        async with trio.open_nursery() as nursery:
+            await self.neighbors.fetch_files(self.file.ledger.job(self.job.id))
+        return asked
+
+    def is_complete(self):
+        return self.path.read_bytes() == CONTENT and not list(self.path.parent.glob(".*"))
+
+
+@pytest.fixture
+def download(banks, monkeypatch):
+    def draft(_, request):
+        (request.files / "big").write_bytes(CONTENT)
+        return "a toy", {}
+
+    monkeypatch.setattr(Toy, "draft", draft)
+    return Download(banks)
+
+
+@trio_test
+async def test_a_file_resumes_from_the_same_member_also_after_a_restart(download):
+    assert await download.attempt(2) == ["bank-a"]
+    assert await download.attempt(linked=["bank-c"]) == [], "bank-a may be dialing again"
+    download.neighbors = neighbors.Neighbors(download.file, print)
+    assert await download.attempt(3) == ["bank-a"]
+    assert download.is_complete()
+
+
+@trio_test
+async def test_another_member_takes_over_from_one_that_stays_away(download, monkeypatch):
+    await download.attempt(2)
+    monkeypatch.setattr(neighbors, "RESUME_SECONDS", 0)
+    assert await download.attempt(linked=["bank-c"]) == ["bank-c"]
+    assert download.is_complete()
+
+
+@trio_test
+async def test_an_older_release_sends_the_whole_file_again(download):
+    await download.attempt(2, is_old=True)
+    assert await download.attempt(is_old=True) == ["bank-a"]
+    assert download.is_complete()
+
+
+@pytest.mark.parametrize("rest", [CONTENT, b"short", CONTENT * 2], ids=["right", "shorter", "longer"])
+@trio_test
+async def test_a_wrong_part_is_deleted(download, rest):
+    download.paths["bank-a"].write_bytes(bytes(len(CONTENT)))
+    await download.attempt(2)
+    download.paths["bank-a"].write_bytes(rest)
+    await download.attempt(linked=["bank-a"])
+    assert [path.name for path in download.path.parent.iterdir()] == ["terms.json"]
+
+
+def test_many_sources_leave_at_most_two_parts(tmp_path):
+    parts = Parts(tmp_path / ("[x]" * 80))
+    for size in (9, 1, 2, 3, 0):
+        parts.of(str(size)).write_bytes(bytes(size))
+        parts.prune()
+    assert parts.size("9") == 9
+    assert len(list(tmp_path.iterdir())) <= 2
+
+
+def test_a_part_is_cleaned_with_its_job(download, p2pfl):
+    trio.run(download.attempt, 2)
+    download.banks["bank-b"].job(download.job.id).refuse()
+    p2pfl("clean", download.file.home.path, download.job.id[:8], "--yes")
+    assert not list(download.path.parent.glob(".*"))
+
+
+def test_a_transfer_shows_everywhere_and_an_approval_waits_for_it(download, p2pfl, monkeypatch):
+    async def begin():
+        await download.attempt(2)
+        later = trio.current_time() + transfers.QUIET_SECONDS
+        with monkeypatch.context() as patch:
+            patch.setattr(trio, "current_time", lambda: later)
+            return download.neighbors.meters.read(download.names, [download.job.id])
+
+    folder, job = download.file.home.path, download.job.id
+    line = "files from bank-a: 524 kB of 1.3 MB at "
+    with exclusive(download.file.folder, "held", SERVE_LOCK):
+        write_peer_state(download.file, PeerState(transfers=trio.run(begin)))
+        assert line in p2pfl("jobs", folder)
+        assert line in p2pfl("status", folder)
+        details = p2pfl("jobs", folder, job)
+        assert line in details
+        assert "bank-b  is still receiving its files" in details
+        assert json.loads(p2pfl("jobs", folder, job, "--json"))["transfers"][0]["done"] == 2 * PIECE_BYTES
+        page = Browser(folder).enter()
+        assert line in page.ask(f"en/jobs/{job}").text
+        assert "524 kB / 1.3 MB" in page.ask(f"zh/jobs/{job}").text
+
+        clock = SimpleNamespace(now=0.0, monotonic=lambda: clock.now)
+
+        def sleep(_):
+            clock.now += client.ARRIVAL_SECONDS / 2
+            if clock.now > 3 * client.ARRIVAL_SECONDS:
+                shutil.copy(download.paths["bank-a"], download.path)
+
+        clock.sleep = sleep
+        monkeypatch.setattr(client, "time", clock)
+        assert line in p2pfl("approve", folder, job, "--yes")
+    assert line not in p2pfl("jobs", folder), "the peer has ended"
