@@ -188,10 +188,11 @@ class FailWork:
 
 @dataclass(frozen=True, slots=True)
 class Stop:
-    """The operator stops the peer in an orderly way."""
+    """The operator stops the peer in an orderly way, and starts it `restart_after` seconds after its end, or never."""
 
     at: float
     peer: int
+    restart_after: float | None = None
 
 
 @dataclass(frozen=True, slots=True)

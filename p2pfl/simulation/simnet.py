@@ -36,7 +36,6 @@ from p2pfl.core.machine import (
     Send,
     SendBulk,
     SetTimer,
-    StopRequested,
     Train,
 )
 from p2pfl.simulation.chance import stream
@@ -252,8 +251,8 @@ class Network:
                 self._timers.reschedule(self.peers[place])
             case FailWork(peer=place):
                 self.peers[place].fails = True
-            case Stop(peer=place):
-                self._machines.deliver(self.peers[place], self.peers[place].incarnation, StopRequested())
+            case Stop():
+                self._processes.stop(fault)
             case Reset(peer=place):
                 self._connections.reset(self.peers[place])
             case Outage():

@@ -11,11 +11,13 @@ from p2pfl.core.machine import (
     Finish,
     Machine,
     Started,
+    StopRequested,
 )
 from p2pfl.simulation.events import EventQueue
 from p2pfl.simulation.faults import (
     Crash,
     Freeze,
+    Stop,
 )
 from p2pfl.simulation.network.connections import Connections
 from p2pfl.simulation.network.disk import Disk
@@ -49,6 +51,8 @@ class Processes:
         self._timers = timers
         self._work = work
         self._connections = connections
+        self._restarts: dict[int, float] = {}
+        """By place, how long each peer that is stopping for a restart will be down."""
         self._update_unfinished()
 
     def _update_unfinished(self) -> None:
@@ -61,8 +65,18 @@ class Processes:
         self._machines.feed(peer, Started())
         self._connections.start(peer)
 
+    def stop(self, fault: Stop) -> None:
+        """Ask a peer's machine to stop."""
+        peer = self._peers[fault.peer]
+        if fault.restart_after is not None and peer.running:
+            self._restarts[fault.peer] = fault.restart_after
+        self._machines.deliver(peer, peer.incarnation, StopRequested(will_return=fault.restart_after is not None))
+
     def finish(self, peer: Host, effect: Finish) -> None:
         """End a peer whose machine says that it has finished."""
+        if peer.place in self._restarts:
+            self.crash(Crash(self._events.now, peer.place, self._restarts.pop(peer.place)))
+            return
         peer.finished = True
         peer.error = effect.error
         peer.timers.clear()

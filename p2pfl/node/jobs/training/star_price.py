@@ -10,6 +10,8 @@ from p2pfl.core.terms import AveragingTerms
 from p2pfl.gossip.contribution import min_survivors
 
 if TYPE_CHECKING:
+    import networkx as nx
+
     from p2pfl.gossip.theory.star_sums import StarSums
 
 RARE = 0.01
@@ -26,23 +28,28 @@ def sums_of(charter: Charter) -> "StarSums | None":
     averaging = charter.averaging
     if averaging.topology == "groups" or averaging.masks == "off":
         return None
-    return _sums(averaging, _names(charter), min_survivors(charter))
+    return _sums(averaging, member_names(charter), min_survivors(charter))
 
 
-def _names(charter: Charter) -> tuple[str, ...]:
+def member_names(charter: Charter) -> tuple[str, ...]:
     return tuple(sorted({*charter.names(), *(charter.invited or ())}))
+
+
+def graph_of(averaging: AveragingTerms, names: tuple[str, ...]) -> "nx.Graph":
+    """Return the fixed graph of these members. Raises `InvalidConfig` if it does not exist."""
+    from p2pfl.gossip.overlay.topology import named_edges, overlay  # noqa: PLC0415 - groups need no networkx
+
+    if averaging.topology == "edges":
+        return named_edges(names, averaging.edges)
+    return overlay(averaging.topology, len(names), averaging.topology_seed)
 
 
 @lru_cache(maxsize=32)
 def _sums(averaging: AveragingTerms, names: tuple[str, ...], min_members: int) -> "StarSums | None":
-    from p2pfl.gossip.overlay.topology import named_edges, overlay  # noqa: PLC0415 - groups need no networkx
     from p2pfl.gossip.theory.star_sums import star_sums  # noqa: PLC0415
 
     try:
-        if averaging.topology == "edges":
-            graph = named_edges(names, averaging.edges)
-        else:
-            graph = overlay(averaging.topology, len(names), averaging.topology_seed)
+        graph = graph_of(averaging, names)
     except InvalidConfig:  # `topology_faults` reports that.
         return None
     return star_sums(graph, averaging.colluders, min_members if averaging.stars == "filled" else None)
@@ -86,7 +93,7 @@ def starless_warnings(charter: Charter) -> tuple[str, ...]:
     sums = sums_of(charter)
     if sums is None:
         return ()
-    names = _names(charter)
+    names = member_names(charter)
     # A member has a sum at least if a center beside it is drawn first, also if that never happened in the sample.
     misses = [1 - max(share, 1 / len(names)) for share in sums.shares]
     rounds = max(0, charter.rounds - charter.task.all_member_rounds)

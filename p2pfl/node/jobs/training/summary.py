@@ -12,6 +12,7 @@ from p2pfl.node.jobs.kind import Fact, Job, Summary
 from p2pfl.node.jobs.training.contributions.terms import contribution_facts
 from p2pfl.node.jobs.training.star_price import star_price
 from p2pfl.node.jobs.training.summary_shared import monitor_facts, shared_facts
+from p2pfl.node.jobs.training.traffic import traffic_text
 from p2pfl.node.jobs.training.verdict import has_several_groups, is_unbounded, judge_training, missing_bound
 
 SCRIPT = "script"
@@ -51,6 +52,8 @@ def _disclosures(job: Job[Charter]) -> Iterator[Fact]:
     charter = job.charter
     judgment = judge_training(charter)
     yield Fact("sends", "it sends", _sends(charter, judgment))
+    if traffic := traffic_text(charter):
+        yield Fact("sends", "traffic", traffic)
     if charter.shared is not None and charter.shared.opens_totals:
         yield Fact("sends", "it also sends", _PART_OF_TOTALS)
     if (most := charter.averaging.samples_max) is not None:

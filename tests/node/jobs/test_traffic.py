@@ -1,0 +1,22 @@
+"""The traffic that an approval states is what the protocol sends."""
+
+import pytest
+from link_jobs import FAST, Job, Run
+
+from p2pfl.node.jobs.training.traffic import traffic_of, traffic_text
+from p2pfl.web.language import reword
+
+
+@pytest.mark.parametrize(
+    ("averaging", "error"),
+    [({}, 0.02), ({"parts": 4}, 0.02), ({"topology": "ring"}, 0.2), ({"topology": "path", "masks": "off"}, 0.2)],
+)
+def test_the_estimate_is_what_the_busiest_member_sends(averaging, error):
+    run = Run(Job([FAST] * 4, parameters=1e5, rounds=3, seconds=1, terms={"averaging": averaging}))
+    assert sum(traffic_of(run.charter)) == pytest.approx(max(map(run.models_sent, range(4))), rel=error)
+    assert "member" not in reword("zh", traffic_text(run.charter))
+
+
+def test_the_text_gives_bytes():
+    charter = Job([FAST] * 4, terms={"model": {"parameters": 25_000_000}}).charter()
+    assert traffic_text(charter) == "each member sends and receives about 525 MB of model data, 175 MB per round"
