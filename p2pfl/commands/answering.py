@@ -60,8 +60,9 @@ def approve(
     from p2pfl.node.consortium.dataset_choice import reads_own_data
 
     handle = _job(folder, job)
+    handle.await_files(only_terms=False, tell=say)  # The summary of a task's code needs all files.
     questions = Consent(context, yes=yes)
-    terms = terms_lines(handle, dataset)  # This waits for the file that the heading reads.
+    terms = terms_lines(handle, dataset)
     say_all([*heading(handle.consortium, handle.view()), *terms])
     if reads_own_data(handle.terms(dataset).charter, dataset):
         questions.ask("approve it, for the data that your script reads?")
@@ -78,7 +79,7 @@ def approve(
     from_options = {"id": id_columns, "consent": consent, "min_rows": min_rows}
     given = {key: value for key, value in from_options.items() if value is not None}
     options = settings_from(option or (), "--option") | given
-    view = handle.approve(dataset, tell=say, confirm=confirm, options=options).view()
+    view = handle.approve(dataset, confirm=confirm, options=options).view()
     # Once all have answered, the job waits only for its proposer, to start it.
     waits_only_for_proposer = view.waits_for == (view.proposer,)
     status = "all have answered" if waits_only_for_proposer else view.status()

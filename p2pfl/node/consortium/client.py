@@ -317,7 +317,7 @@ class JobHandle:
         _, job = self._entries()
         return kind_named(proposal_of(job).kind)
 
-    def _await_files(self, *, only_terms: bool, tell: Tell = silently) -> None:
+    def await_files(self, *, only_terms: bool, tell: Tell = silently) -> None:
         """Wait a moment for the files of a proposal that has just arrived, and for as long as bytes of them come in."""
         progress = _ProgressFilter()
         until = time.monotonic() + ARRIVAL_SECONDS
@@ -344,7 +344,7 @@ class JobHandle:
         Raises:
             InvalidConfig: this member is not invited, or the job configuration has not arrived or is wrong.
         """
-        self._await_files(only_terms=True)
+        self.await_files(only_terms=True)
         return open_job(*self._entries(), dataset=dataset)
 
     def summary(self) -> Summary:
@@ -385,7 +385,7 @@ class JobHandle:
         Raises:
             InvalidConfig: the job takes no approval, the data does not fit, or a limit is reached.
         """
-        self._await_files(only_terms=False, tell=tell)
+        self.await_files(only_terms=False, tell=tell)
         file, job = self._entries()
         approve(
             file,

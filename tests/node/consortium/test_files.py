@@ -10,6 +10,7 @@ import numpy as np
 import pytest
 import trio
 
+from p2pfl import save_model
 from p2pfl.core.errors import StreamReset, Unreachable
 from p2pfl.node.consortium import client, files, neighbors
 from p2pfl.node.consortium.job_folder import JobFolder
@@ -18,11 +19,8 @@ from p2pfl.node.consortium.socket_lane import SocketLane
 from p2pfl.node.disk.store import exclusive
 from p2pfl.node.network import transfers
 from p2pfl.node.network.file_transfer import PIECE_BYTES, Parts
-from tests.node.consortium.offline import Toy
 from tests.trio_tools import trio_test
 from tests.web.browser import Browser
-
-CONTENT = np.random.default_rng(0).bytes(5 * PIECE_BYTES + 7)
 
 
 class BreakingStream(SocketLane):
@@ -43,11 +41,14 @@ class BreakingStream(SocketLane):
 class Download:
     """bank-b lacks a file of a proposal, which the two others have."""
 
-    def __init__(self, banks):
+    def __init__(self, banks, start):
         self.banks = banks
-        self.job = banks.propose()
-        self.paths = {name: JobFolder.of(banks[name].file.home, self.job.id).files / "big" for name in banks.folders}
+        self.job = banks["bank-a"].propose(task="script", start=str(start), tell=print)
+        banks.carry()
+        model = self.job.terms().charter.model.file
+        self.paths = {name: JobFolder.of(banks[name].file.home, self.job.id).files / model for name in banks.folders}
         self.path = self.paths["bank-b"]
+        self.content = self.path.read_bytes()
         self.path.unlink()
         self.file = banks["bank-b"].file
         self.names = {member.peer_id: member.name for member in self.file.charter.members}
@@ -79,17 +80,13 @@ class Download:
         return asked
 
     def is_complete(self):
-        return self.path.read_bytes() == CONTENT and not list(self.path.parent.glob(".*"))
+        return self.path.read_bytes() == self.content and not list(self.path.parent.glob(".*"))
 
 
 @pytest.fixture
-def download(banks, monkeypatch):
-    def draft(_, request):
-        (request.files / "big").write_bytes(CONTENT)
-        return "a toy", {}
-
-    monkeypatch.setattr(Toy, "draft", draft)
-    return Download(banks)
+def download(banks, tmp_path):
+    save_model({"w": np.random.default_rng(0).random(5 * PIECE_BYTES // 4, np.float32)}, tmp_path / "start.safetensors")
+    return Download(banks, tmp_path / "start.safetensors")
 
 
 @trio_test
@@ -116,12 +113,12 @@ async def test_an_older_release_sends_the_whole_file_again(download):
     assert download.is_complete()
 
 
-@pytest.mark.parametrize("rest", [CONTENT, b"short", CONTENT * 2], ids=["right", "shorter", "longer"])
+@pytest.mark.parametrize("copies", [1, 0, 2], ids=["right", "shorter", "longer"])
 @trio_test
-async def test_a_wrong_part_is_deleted(download, rest):
-    download.paths["bank-a"].write_bytes(bytes(len(CONTENT)))
+async def test_a_wrong_part_is_deleted(download, copies):
+    download.paths["bank-a"].write_bytes(bytes(len(download.content)))
     await download.attempt(2)
-    download.paths["bank-a"].write_bytes(rest)
+    download.paths["bank-a"].write_bytes(download.content * copies)
     await download.attempt(linked=["bank-a"])
     assert [path.name for path in download.path.parent.iterdir()] == ["terms.json"]
 

@@ -405,7 +405,8 @@ def _verify_files(job: Job[Charter]) -> None:
     """Check that the proposal has the charter's files and no other: a task could import one that nobody has read."""
     task = job.charter.task
     hashes = files_of(job.charter)
-    names = {path.name for path in job.files.iterdir() if path.is_file()} - {TERMS_FILE}
+    # The part of a broken transfer remains if somebody has copied that file here. No proposed file has such a name.
+    names = {path.name for path in job.files.iterdir() if path.is_file() and not path.match(".*.part")} - {TERMS_FILE}
     if differing := names ^ hashes.keys():
         raise InvalidConfig(f"the proposal's files are not those that its settings name: {min(differing)}; refuse it")
     for name, sha256 in hashes.items():
