@@ -22,7 +22,6 @@ from p2pfl.lab.results.curves import Curve
 from p2pfl.lab.results.observing import Observer
 from p2pfl.lab.settings.charter_terms import charter_of, verify_peers
 from p2pfl.lab.settings.scenario import Scenario
-from p2pfl.lab.settings.tables.measuring import Cost
 from p2pfl.lab.setup import Setup
 from p2pfl.lab.simnet.churn import Churn
 from p2pfl.lab.simnet.peer import CheckpointWatch, SimulatedPeer
@@ -72,7 +71,7 @@ def run_peers(
         churn.schedule,
         seed=seed,
         charter=charter.hash(),
-        conditions=_conditions(scenario.cost),
+        conditions=_conditions(scenario),
         checks=[recorder, CheckpointWatch(peers)],
         director=churn,
     )
@@ -114,8 +113,11 @@ def _make_peers(scenario: Scenario, setup: Setup, seed: int, charter: Charter, s
     return peers
 
 
-def _conditions(cost: Cost) -> Conditions:
+def _conditions(scenario: Scenario) -> Conditions:
     """Return a network in which only that takes time which `[cost]` names."""
+    cost, peers = scenario.cost, scenario.peers
+    has_own_links = cost.upload or cost.download or scenario.faults.unsteady
+    up, down = ([*[cost.bandwidth] * peers, *(given or ())][-peers:] for given in (cost.upload, cost.download))
     return Conditions(
         latency=max(cost.latency, MIN_LATENCY),
         spread=0.0,
@@ -125,6 +127,7 @@ def _conditions(cost: Cost) -> Conditions:
         compute=math.inf,
         start=NO_TIME,
         first_dial=NO_TIME,
+        rates=tuple(zip(up, down, strict=True)) if has_own_links else (),
     )
 
 

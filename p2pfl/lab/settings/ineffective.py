@@ -142,6 +142,8 @@ NEEDS: Mapping[str, tuple[Need, ...]] = {
     ),
     "faults.split": (_SPLIT,),
     "faults.heal": (_SPLIT,),
+    "faults.every": (_set("faults.unsteady"),),
+    "faults.outage": (_set("faults.unsteady"),),
     "stopping.metric": (
         Need("stopping.patience or target", lambda run: run.stopping.patience or run.stopping.target is not None),
     ),

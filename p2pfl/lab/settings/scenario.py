@@ -39,12 +39,13 @@ OF_REAL_PEERS = (
     *("privacy.examples", "privacy.noise", "training.patience", "training.steps_max", "deadlines"),
     *("averaging.regroup", "averaging.weights", "averaging.bounds", "averaging.combine_groups"),
     *("averaging.bits", "averaging.change_clip", "averaging.random_parts", "averaging.parts"),
+    *("cost.upload", "cost.download", "faults.unsteady"),
 )
-"""Settings of a charter that take the code of real peers, and so the engine simnet, unless they have their default."""
+"""Settings that take the code of real peers, and so the engine simnet, unless they have their default."""
 NEWER_SETTINGS = (
     *("data.options", "training.schedule", "training.schedule_options", "averaging.gossip_steps"),
     *("averaging.global_every", "compression.options", "attackers.options", "defense.options"),
-    "training.learning_rate_factor",
+    *("training.learning_rate_factor", "faults.unsteady", "faults.every", "faults.outage"),
 )
 """Settings that are newer than the first stored runs. A run's hash leaves them out if they have their defaults, so that
 those runs are still found."""
@@ -171,6 +172,20 @@ class Scenario(Settings):
             if traits.has_global_momentum:
                 return f"averaging.masks on a graph with {traits.name}"
         return ""
+
+    @model_validator(mode="after")
+    def _links_have_peers(self) -> "Scenario":
+        counts = {
+            "cost.upload": len(self.cost.upload or ()),
+            "cost.download": len(self.cost.download or ()),
+            "faults.unsteady": self.faults.unsteady,
+        }
+        key = max(counts, key=counts.__getitem__)
+        if counts[key] > self.peers:
+            raise ValueError(
+                f"{key} is for {counts[key]} peers, and there are {self.peers}; give fewer, or raise peers"
+            )
+        return self
 
     @model_validator(mode="after")
     def _fits_masks(self) -> "Scenario":

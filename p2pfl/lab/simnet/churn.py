@@ -1,4 +1,4 @@
-"""Injects a scenario's faults into a simulated network: peers that leave and return, lost messages, and a split.
+"""Injects a scenario's faults into a simulated network: peers that leave, unsteady links, lost messages, and a split.
 
 The simulator (the engine "simnet") calls `Churn.step` whenever a peer has handled an input. `Presence` draws which
 peers are away in each round, so that they are the same as in the lab's other engine, which only multiplies matrices.
@@ -19,7 +19,7 @@ from p2pfl.core.machine import Effect, Emit, Input
 from p2pfl.core.trace import RoundEnded
 from p2pfl.lab.exchange.presence import Presence
 from p2pfl.lab.settings.scenario import Scenario
-from p2pfl.simulation.faults import Crash, Fault, Loss, Partition, Schedule
+from p2pfl.simulation.faults import Crash, Fault, Loss, Outage, Partition, Reset, Schedule
 from p2pfl.simulation.network.host import Host
 from p2pfl.simulation.simnet import Network
 
@@ -61,6 +61,10 @@ class Churn:
         """When the last round passed, with or without progress."""
         self._away: set[int] = set()
         self._split: Partition | None = None
+        self._faults = faults
+        self._unsteady = range(peers - faults.unsteady, peers)
+        self._steady_from = 0.0
+        """When the last break of the unsteady links ends that has been scheduled."""
         lost = (Loss(0.0, math.inf, faults.loss),) if faults.loss else ()
         self.schedule = Schedule((*lost, *self._new_partition(0.0)))
         self.left: set[int] = set()
@@ -74,7 +78,7 @@ class Churn:
         """
         del input
         self._count_stalled_round(network)
-        faults: list[Fault] = []
+        faults = self._next_breaks(network.now)
         for effect in effects:
             if isinstance(effect, Emit) and isinstance(effect.event, RoundEnded):
                 next_round = effect.event.round + 1
@@ -84,6 +88,16 @@ class Churn:
                     self.left.add(peer.place)
                     faults.append(Crash(network.now, peer.place, None, kept=ALL_WRITTEN))  # `_bring_back` restarts it.
         return [(len(effects), fault) for fault in faults]
+
+    def _next_breaks(self, now: float) -> list[Fault]:
+        """Return the next resets or outages. They are scheduled ahead, since a heartbeat can pass without a step."""
+        breaks: list[Fault] = []
+        while self._unsteady and self._steady_from <= now + self._round_seconds:
+            at = self._steady_from + self._faults.every
+            self._steady_from = at + self._faults.outage
+            for place in self._unsteady:
+                breaks.append(Outage(at, self._steady_from, (place,)) if self._faults.outage else Reset(at, place))
+        return breaks
 
     def _count_stalled_round(self, network: Network) -> None:
         """If peers are away and no round has ended for too long, count one as passed, so that they can return."""

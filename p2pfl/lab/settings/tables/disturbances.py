@@ -111,6 +111,9 @@ class Faults(Settings):
         split: the number of rounds after which the network is split. The default is a guess.
         heal: the number of rounds after which all peers reach each other again. The default is a guess.
         loss: the probability that a message is lost. Only for the engine simnet, which sends messages.
+        unsteady: the number of peers with an unsteady link; these are the last ones. Only for the engine simnet.
+        every: the virtual seconds for which such a link works before it breaks again.
+        outage: the seconds for which no byte then passes. 0: its connections are reset, and can be dialed at once.
     """
 
     missed: _Probability = 0.0
@@ -120,6 +123,9 @@ class Faults(Settings):
     split: Annotated[int, Field(ge=0)] = 20
     heal: Annotated[int, Field(ge=0)] = 60
     loss: _Probability = 0.0
+    unsteady: Annotated[int, Field(ge=0)] = 0
+    every: Annotated[float, Field(ge=1, allow_inf_nan=False)] = 300.0
+    outage: Annotated[float, Field(ge=0, allow_inf_nan=False)] = 0.0
 
     @model_validator(mode="after")
     def _heals_after_the_split(self) -> "Faults":

@@ -50,6 +50,9 @@ class Stopping(Settings):
         return self
 
 
+_Rate = Annotated[float, Field(gt=0, allow_inf_nan=False)]
+
+
 class Cost(Settings):
     """What takes time in a run, on both engines. Figures from it are labeled as modelled.
 
@@ -61,12 +64,17 @@ class Cost(Settings):
         step_seconds: the seconds of a local step.
         latency: the seconds that a message takes from peer to peer.
         bandwidth: the bytes a second that a peer can send over all its links together; it can receive as many.
+        upload: a list of the bytes a second that each peer can send, in place of `bandwidth`. A list with fewer entries
+            than peers is for the last ones. Only for the engine simnet.
+        download: the same for what they can receive.
         slow: the number of slow peers; these are the last ones.
         slowness: how many times as long a slow peer's local steps take.
     """
 
     step_seconds: Annotated[float, Field(gt=0, allow_inf_nan=False)] = 0.01
     latency: Annotated[float, Field(ge=0, allow_inf_nan=False)] = 0.05
-    bandwidth: Annotated[float, Field(gt=0, allow_inf_nan=False)] = 12.5e6
+    bandwidth: _Rate = 12.5e6
+    upload: Annotated[tuple[_Rate, ...], Field(strict=False)] | None = None
+    download: Annotated[tuple[_Rate, ...], Field(strict=False)] | None = None
     slow: Annotated[int, Field(ge=0)] = 0
     slowness: Annotated[float, Field(ge=1, allow_inf_nan=False)] = 1.0
