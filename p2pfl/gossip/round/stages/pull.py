@@ -38,8 +38,13 @@ class Pull:
         self.context = context
         self._lacked_bits: dict[int, int] = {}
         """For `_ask_back`, by member: the bits of the statements that its last `Have` showed and this peer lacked."""
-        self._first_statements = 0
-        """How many adverts and enrollments of the first attempt were here at `_news_at`."""
+        # Without `deadlines.reconnect`, a member that asks so rarely would seem to be gone.
+        terms = context.terms
+        longest = min(QUIET_INTERVAL, context.deadlines.patience.longest)
+        self._transfer_interval = min(usual_seconds(terms.parameters), longest) if terms.reconnect else 0.0
+        """The longest interval while payloads move. For a small model it is below the usual one, and so unused."""
+        self._seen: object = 0
+        """What `_seconds_unchanged` was given at `_news_at`."""
         self._news_at = context.deadlines.now
 
     def advance(self, attempt: int, session: bytes, holdings: ChunkStore | None, *, began: bool) -> list[Effect]:
@@ -58,6 +63,8 @@ class Pull:
             interval = self._pace_while_others_train()
         if terms.quorum.is_cut_off and holdings is None:  # That can last for a day.
             interval = max(interval, min(QUIET_INTERVAL, terms.patience / 2))
+        if holdings is not None and self._transfer_interval > interval:
+            interval = self._pace_during_transfers()
         if not deadlines.is_due(Wait.REPEAT):
             return []
         deadlines.restart(Wait.REPEAT, interval)
@@ -78,14 +85,27 @@ class Pull:
         deadlines = context.deadlines
         usual = deadlines.patience.seconds
         count = sum(len(context.statements.signed(kind, 0)) for kind in _KINDS_BEFORE_SESSION)
-        if count != self._first_statements:
-            self._first_statements = count
-            self._news_at = deadlines.now
-            if deadlines.left(Wait.REPEAT) > usual:  # A session may begin, with an advert that is missing here.
-                deadlines.restart(Wait.REPEAT, usual)
         lacks_adverts = len(context.statements.signed(Advert, 0)) < len(context.terms.group)
-        is_quiet = lacks_adverts and deadlines.now >= self._news_at + 2 * deadlines.step_timeout
+        is_quiet = self._seconds_unchanged(count) >= 2 * deadlines.step_timeout and lacks_adverts
         return max(usual, QUIET_INTERVAL) if is_quiet else usual
+
+    def _pace_during_transfers(self) -> float:
+        """Return the interval in a session with large payloads, which brings no new statement for minutes."""
+        context = self.context
+        is_receiving = bool(context.traffic.coming)
+        unchanged = self._seconds_unchanged((len(context.statements), context.linked, is_receiving))
+        is_quiet = is_receiving or unchanged >= context.deadlines.step_timeout
+        return self._transfer_interval if is_quiet else context.deadlines.patience.seconds
+
+    def _seconds_unchanged(self, seen: object) -> float:
+        """Return for how long `seen` has been the same. After news, ask soon: other news may have been lost."""
+        deadlines = self.context.deadlines
+        if seen != self._seen:
+            self._seen = seen
+            self._news_at = deadlines.now
+            if deadlines.left(Wait.REPEAT) > deadlines.patience.seconds:
+                deadlines.restart(Wait.REPEAT, deadlines.patience.seconds)
+        return deadlines.now - self._news_at
 
     def _have(self, attempt: int, session: bytes, holdings: ChunkStore | None) -> Have:
         terms = self.context.terms
