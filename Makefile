@@ -10,6 +10,7 @@
 # make guards switch off one guard of the protocol after another, and name those that no quick test needs
 # make fuzz   feed the decoders of what strangers send with nonsense, until stopped or for FUZZ_SECONDS
 # make soak   run the simulated network under drawn faults, until stopped or for SOAK_SECONDS; keep what fails
+# make soak-links  500 drawn jobs with large models over thin and unsteady links, from SOAK_SEED on
 # make matrix what befalls members at every stage of a masked round: 1000 cases of four, 200 of eight
 # make fingerprint  a hash of each of some simulated runs; a change that only moves code leaves them equal
 # make docs   the manual as a site with search, in build/site; it needs neither p2pfl nor PyTorch installed
@@ -30,7 +31,7 @@ EITHER_STAMP := $(or $(wildcard $(STAMP)),$(PLAIN_STAMP))
 INSTALLED_FROM := pyproject.toml constraints.txt setup.py p2pfl/crypto/_loops.c p2pfl/studies/boosting/_histogram.c
 export PIP_DISABLE_PIP_VERSION_CHECK = 1
 
-.PHONY: demo install docs docs-packages rehearsal test test-quick test-protocol test-addons test-accountants test-long test-gpu coverage guards check fingerprint fuzz soak matrix bench venv clean interop-packages table-packages
+.PHONY: demo install docs docs-packages rehearsal test test-quick test-protocol test-addons test-accountants test-long test-gpu coverage guards check fingerprint fuzz soak soak-links matrix bench venv clean interop-packages table-packages
 .DEFAULT_GOAL := demo
 
 define install_editable
@@ -149,6 +150,9 @@ fuzz: venv
 
 soak: venv
 	$(BIN)/python -m p2pfl.simulation.soak --seconds $(or $(SOAK_SECONDS),0)
+
+soak-links: venv
+	$(BIN)/python benchmarks/link_soak.py --seed $(or $(SOAK_SEED),0)
 
 matrix: venv
 	$(BIN)/python -m p2pfl.simulation.matrix --pauses --seeds $(or $(MATRIX_SEEDS),500)

@@ -2,6 +2,7 @@
 
 import pytest
 import torch
+from link_jobs import FAST, Job
 from safetensors.torch import save_file
 
 from p2pfl.demo.trial.peers import create_peers
@@ -49,6 +50,8 @@ def test_trial_proposal_and_simulation_agree(tmp_path, peers, topology, masks):
     # Only where no `deadlines.training` covers it, people get longer to start their scripts than a trial's copies.
     expected = set() if trial.deadlines.training else {"deadlines.start"}
     assert differing(trial, proposed(task="script", start=START_FILE)) == expected
+    soaked = Job([FAST] * peers, terms=chosen).charter()
+    assert not differing(soaked, trial.model_dump(mode="json", exclude_none=True))
     simulated = charter_of(Scenario.model_validate({"peers": peers, "engine": "simnet", **chosen}), 4, 3, seed=0)
     assert differing(simulated, proposed(task="digits")) <= set(WITHOUT_DEFAULT)
     assert with_defaults(trial, chosen) == trial
