@@ -15,6 +15,7 @@ from p2pfl.gossip.group.events import UNCONFIRMED
 from p2pfl.gossip.group.machine import GroupMachine
 from p2pfl.gossip.group.plan import GroupPlan
 from p2pfl.gossip.round.quorum import Quorum
+from p2pfl.gossip.round.stages.common_base import CommonBase
 from p2pfl.simulation.faults import Crash, Partition, Stop
 from p2pfl.simulation.invariants import Check
 from p2pfl.simulation.simnet import Network
@@ -136,6 +137,7 @@ def test_a_model_that_too_few_were_left_to_confirm_has_a_warning():
     assert {run.ends[who].reason for who in done(run)} == {UNCONFIRMED}
 
 
+@LONG
 def test_a_committee_in_the_smaller_part_settles_nothing(monkeypatch):
     job = job_of(16, averaging={"group_size": 3, "combine_groups": True, "masks": "off"}, absent=20.0)
     (committee,) = GroupPlan.for_peer(job.charter(), "peer-a").groups(1)
@@ -149,3 +151,10 @@ def test_a_committee_in_the_smaller_part_settles_nothing(monkeypatch):
     run = Run(job)
     assert done(run) == set(range(16)) - set(committee)
     assert len(models(run)) == 1
+
+
+@pytest.mark.parametrize(("linked", "common"), [(8, None), (9, b"base")])
+def test_a_committee_s_common_base_counts_only_in_the_larger_part(linked, common):
+    terms = SimpleNamespace(group=range(5), colluders=1, quorum=Quorum(16, 1, set(range(linked))))
+    stage = CommonBase(SimpleNamespace(terms=terms, statements=SimpleNamespace(signed=lambda *_: {})))
+    assert stage._find(dict.fromkeys(terms.group, b"base")) == common
