@@ -42,11 +42,14 @@ USUAL_PEERS = 8
 
 def basic_terms(settings: DemoSettings) -> dict[str, Any]:
     """Return all sections that do not depend on the data."""
+    deadlines = CHAOS_DEADLINES if settings.chaos else _deadlines(settings.peers)
+    if settings.liar:  # No link is thin here, and a liar would use up the time that is allowed for one.
+        deadlines = deadlines | {"reconnect": 0.0}
     return {
         "training": _training(settings),
         "averaging": averaging_terms(settings),
         "security": {"suite": settings.suite},
-        "deadlines": CHAOS_DEADLINES if settings.chaos else _deadlines(settings.peers),
+        "deadlines": deadlines,
     }
 
 

@@ -152,9 +152,9 @@ def oldest_release(charter: BaseCharter) -> Requirement:
 
 def _release_for_terms(charter: BaseCharter) -> Requirement:
     if isinstance(charter, Charter):
-        if charter.is_private_script:
-            return Requirement("0.5.0", "it has DP-SGD in scripts")
         for term in NEW_TERMS:
+            if charter.is_private_script and not is_older("0.5.0", term.release):
+                return Requirement("0.5.0", "it has DP-SGD in scripts")
             if term.is_in(charter):
                 return Requirement(term.release, f"it has {term.key}")
         if charter.hides_examples:

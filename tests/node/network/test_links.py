@@ -398,3 +398,22 @@ def test_rounds_go_on_while_one_peer_after_the_other_is_upgraded() -> None:
     for peer in running.charter.roster():
         assert len(running.rounds(peer)) >= 5
         assert all(record.absent == {} for record in running.rounds(peer))
+
+
+@pytest.mark.parametrize("size", [64, 1 << 20])
+def test_the_end_of_a_refused_payload_is_reported(size: int) -> None:
+    addresses = {peer: AT_HOME[peer] for peer in PEERS[:2]}
+
+    async def run() -> None:
+        network = MemoryNetwork()
+        async with (
+            living(MemoryTransport(network, PEERS[0]), addresses) as sender,
+            living(MemoryTransport(network, PEERS[1]), addresses) as receiver,
+        ):
+            await sender.until(lambda: bool(sender.up))
+            chunk = Chunk(CHARTER, Round(0), bytes(32), Part.UPLOAD, 0, size)
+            sender.links.send_bulk(PEERS[1:2], chunk, memoryview(bytes(size)))
+            await receiver.until(lambda: receiver.skips > 0)
+            assert (receiver.skips, receiver.faults) == (1, [])
+
+    on_a_jumping_clock(run)
