@@ -4,6 +4,7 @@ import json
 import shutil
 import socket
 from contextlib import suppress
+from functools import partial
 from types import SimpleNamespace
 
 import numpy as np
@@ -17,6 +18,7 @@ from p2pfl.node.consortium.job_folder import JobFolder
 from p2pfl.node.consortium.peer_state import SERVE_LOCK, PeerState, write_peer_state
 from p2pfl.node.consortium.socket_lane import SocketLane
 from p2pfl.node.disk.store import exclusive
+from p2pfl.node.disk.tensor_file import tensors_digest
 from p2pfl.node.network import transfers
 from p2pfl.node.network.file_transfer import PIECE_BYTES, Parts
 from tests.trio_tools import trio_test
@@ -76,8 +78,11 @@ class Download:
             transport=SimpleNamespace(open_stream=open_stream), exchange=SimpleNamespace(linked=set(linked))
         )
         async with trio.open_nursery() as nursery:
-            await self.neighbors.fetch_files(self.file.ledger.job(self.job.id))
+            await self.fetch()
         return asked
+
+    async def fetch(self):
+        await self.neighbors.fetch_files(self.file.ledger.job(self.job.id))
 
     def is_complete(self):
         return self.path.read_bytes() == self.content and not list(self.path.parent.glob(".*"))
@@ -121,6 +126,25 @@ async def test_a_wrong_part_is_deleted(download, copies):
     download.paths["bank-a"].write_bytes(download.content * copies)
     await download.attempt(linked=["bank-a"])
     assert [path.name for path in download.path.parent.iterdir()] == ["terms.json"]
+
+
+def test_a_missed_result_resumes(download):
+    banks, job = download.banks, download.job
+    trio.run(download.attempt)
+    for name in ("bank-b", "bank-c"):
+        banks[name].job(job.id).approve(tell=print)
+    banks.carry()
+    for name in ("bank-a", *banks.folders, "bank-a", "bank-c"):  # It starts, all sign, and two end.
+        banks.step(name, job)
+    average = job.finished().folder / "run" / "average.safetensors"
+    average.parent.mkdir()
+    average.write_bytes(download.content)
+    own = banks["bank-b"].job(job.id).in_force()
+    download.path = own.folder / "run" / average.name
+    download.fetch = partial(download.neighbors.fetch_result, own, tensors_digest(average), ("bank-a", "bank-c"))
+    for pieces in (2, 3):
+        assert trio.run(download.attempt, pieces) == ["bank-a"]
+    assert download.is_complete()
 
 
 def test_many_sources_leave_at_most_two_parts(tmp_path):
