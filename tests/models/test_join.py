@@ -15,6 +15,7 @@ from contextlib import ExitStack
 from types import SimpleNamespace
 from unittest.mock import Mock
 
+import numpy as np
 import pytest
 import torch
 from safetensors.torch import load_file, save_file
@@ -318,3 +319,37 @@ def test_scripts_join_an_approved_job_beside_serve(tmp_path, living):  # noqa: F
     living.finish(job)
     for model in models.values():
         assert model.bias.item() == pytest.approx(start.bias.item() + 2 * 0.2, abs=1e-4)
+
+
+COUNTING = """
+import os, sys, numpy as np, p2pfl
+index, fatal_step = map(int, sys.argv[1].split(","))
+model = {"weight": np.zeros((1, 2), np.float32)}
+state = {"step": 0}
+federation = p2pfl.join(f"bank-{index}", model, keep=[state], total_steps=8 if index else None)
+for step in federation:
+    assert step == state["step"]
+    if step == fatal_step:
+        os._exit(9)
+    model["weight"] += 0.01 * state["step"]
+    if index and federation.step():
+        np.save(f"{index}.npy", model["weight"])
+    state["step"] += 1
+"""
+
+
+@pytest.mark.long
+@pytest.mark.timeout(900)
+def test_members_with_and_without_step_lose_no_step_to_a_restart(tmp_path):
+    start = nn.Linear(2, 1, bias=False)
+    nn.init.zeros_(start.weight)
+    banks(tmp_path, start, rounds=4)
+    (tmp_path / "counting.py").write_text(COUNTING)
+    with ExitStack() as stack:
+        scripts = [started(stack, tmp_path, "counting.py", each) for each in ("0,-1", "1,-1", "2,5")]
+        assert scripts[2].wait() == 9
+        scripts[2] = started(stack, tmp_path, "counting.py", "2,-1")
+        assert [script.wait() for script in scripts] == [0, 0, 0]
+    one, other = (np.load(tmp_path / f"{index}.npy") for index in (1, 2))
+    assert np.array_equal(one, other)
+    assert one == pytest.approx(0.01 * (sum(range(4)) + 2 * sum(range(8))) / 3, abs=1e-4)

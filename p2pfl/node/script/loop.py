@@ -46,6 +46,7 @@ class Loop:
         self._lifetime = lifetime
         self._keep: Sequence[Any] = session.weights.keep
         self.steps = Steps(session, lifetime, total_steps)
+        session.has_own_length = total_steps is not None
         self.has_iterated = False
         self._is_in_pass = False
         self._awaits_step = False

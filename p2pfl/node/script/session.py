@@ -49,6 +49,7 @@ class Session:
 
     Attributes:
         loss: the mean training loss of this round, if the script has reported it.
+        has_own_length: whether the script has `total_steps`. It may then be unable to stop sooner, or save only last.
         progress: the loop's own numbers, which are stored and restored with the kept state.
     """
 
@@ -67,6 +68,8 @@ class Session:
         self.weights = weights
         self._has_summed = has_summed
         self.has_started = False
+        self.has_own_length = False
+        self._last_round: int | None = None
         self.progress: dict[str, int] = {}
         self._rounds = self._all_rounds()
         self._paid_request: Train | None = None
@@ -146,10 +149,25 @@ class Session:
             yield from self._answer_requests()
             self.disconnect()
             self._constants.end()
+        yield from self._rounds_after_last_sum()
         self._end_private()
         last_model = self._link.load_last_average(self._load)
         self.watch.end_loop(self._link, last_model)
         self.evaluation.end(self._link)
+
+    def _rounds_after_last_sum(self) -> Iterator[int]:
+        """Yield the rounds that a peer on a graph has left out, since it was not drawn for them. They are discarded."""
+        is_on_graph = self.terms.charter.averaging.topology != "groups"
+        last, self._last_round = self._last_round, None
+        if not (self.has_own_length and is_on_graph) or last is None or self.training.patience is not None:
+            return
+        self.pause_round()
+        for round in range(last + 1, self.training.rounds):
+            if not self.at_any_rank(bool(self._link.load_last_average(self._load))):
+                return  # `--alone` has no average, and makes fewer rounds on purpose.
+            self.window = Window(self.training.window, self._ranks)
+            self.batches.begin_round(round, self.training, self.window)
+            yield round
 
     def verify_can_be_private(self) -> None:
         if self.watch.has_trainer:
@@ -197,6 +215,7 @@ class Session:
             self.watch.note_request(request)
             if isinstance(request, Train):
                 self.loss = None
+                self._last_round = request.round
                 self.evaluation.begin_round(request.round)
                 self._begin_steps(request)
                 with self.weights.watch_round(request.round):  # warns if the script discards the average

@@ -90,10 +90,10 @@ class StandIn:
             yield self
 
 
-def _charter(local_steps=2, shared_metrics=None, **training):
+def _charter(local_steps=2, shared_metrics=None, topology="groups", **training):
     return SimpleNamespace(
         training=TrainingTerms(local_steps=local_steps, **training),
-        averaging=AveragingTerms(),
+        averaging=AveragingTerms().model_copy(update={"topology": topology}),
         task=SimpleNamespace(source="script"),
         exempts_statistics=False,
         is_private_script=False,

@@ -101,7 +101,8 @@ def test_a_while_loop_has_the_model_at_once_and_makes_up_no_missed_step():
         federation.step()
 
 
-def test_a_foreign_trainer_joins_with_its_own_copy_in_a_callback():
+@pytest.mark.parametrize(("topology", "drawn_for"), [("groups", [0, 1]), ("ring", [0])])
+def test_a_foreign_trainer_joins_with_its_own_copy_in_a_callback(topology, drawn_for):
     def fit(model, on_start, on_epoch_end):
         trainer = SimpleNamespace(model=copy.deepcopy(model), epochs=4)
         optimizer = torch.optim.SGD(trainer.model.parameters(), 0.1)
@@ -114,7 +115,8 @@ def test_a_foreign_trainer_joins_with_its_own_copy_in_a_callback():
     def join(trainer):
         trainer.federation = p2pfl.join("bank", trainer.model, total_steps=trainer.epochs)
 
-    with peer_of(2).as_peer() as peer:
+    with peer_of(2).as_peer(topology=topology) as peer:
+        peer.numbers = list(drawn_for)
         fit(network(), join, lambda trainer: trainer.federation.step())
     assert is_global(torch.load("last.pt"), peer)
 
