@@ -102,7 +102,7 @@ ZEROS = np.zeros(2)
     ("model", "keep", "told"),
     [
         (ZEROS, [], "is a ndarray without arrays in it"),
-        ({"a": ZEROS, "net": torch.nn.ReLU()}, [], "net is a ReLU"),
+        ({"a": ZEROS, "net": torch.nn.ReLU()}, [], "ndarray among torch modules"),
         ({"a": ZEROS, "b": ZEROS}, [], "one object as a and as b"),
         ([{"a": 0.0}] * 2, [], "one object as 0 and as 1"),
         ({"a.b": 0.0, "a": {"b": 0.0}}, [], "two arrays with the key a.b"),
