@@ -8,6 +8,7 @@ import trio
 
 from p2pfl.commands.text.jobs import list_jobs, result_lines
 from p2pfl.core.ledger import End
+from p2pfl.gossip.consortium.results import ReportedModels
 from p2pfl.gossip.consortium.status import job_status
 from p2pfl.gossip.overlay.settle import why_unproven
 from p2pfl.learning.vector import assign, flatten, load_model, save_model
@@ -124,6 +125,8 @@ def test_jobs_and_the_web_ui_warn_if_models_may_differ(banks, spoiled, monkeypat
     model, warning = spoiled.run / MODEL_FILE, why_unproven(["bank-c"])
     write_over(model, model, model, metadata_in(model) | {"warning": warning})
     job = banks[AWAY].job(spoiled.job.id)
+    assert not job.model_warning(), "all members report one model"
+    monkeypatch.setattr(ReportedModels, "is_unanimous", False)
     assert "WARNING: the final averaging lacked bank-c" in "".join(list_jobs(banks[AWAY], every=True))
     assert f"WARNING: {warning}" in result_lines(job)
     assert warning in of_training(job, spoiled.job).warnings
