@@ -147,7 +147,7 @@ class Pull:
         context = self.context
         traffic = context.traffic
         enrolled = holdings.enrolled
-        if context.may_have_queued(signer) and not context.deadlines.is_over(Wait.DEPUTY):
+        if self._awaits_queue(signer):
             return None
         missing_since = traffic.signed_at.setdefault(chunk, context.deadlines.now)
         usual_wait = 2 * context.deadlines.patience.seconds + usual_seconds(enrolled.format.size(chunk))
@@ -159,6 +159,16 @@ class Pull:
         candidates = [member for member in (signer, *others) if self._can_ask(member)]
         traffic.fallback_requests += 1
         return candidates[traffic.fallback_requests % len(candidates)] if candidates else None
+
+    def _awaits_queue(self, signer: int) -> bool:
+        """Return whether to wait for a result that may be queued behind its signer's other payloads."""
+        context = self.context
+        terms = context.terms
+        if not context.may_have_queued(signer) or context.deadlines.is_over(Wait.DEPUTY):
+            return False
+        # Stalling: with useless payloads, a liar could keep this peer in a round that the group has left.
+        ahead = sum(context.is_ahead(who) for who in terms.group if who != terms.me)
+        return terms.center is not None or ahead <= terms.colluders
 
     def _can_ask(self, member: int) -> bool:
         return member != self.context.terms.me and member in self.context.linked
