@@ -127,6 +127,7 @@ def _say_protections(charter: "BaseCharter") -> None:
     from p2pfl.commands.text.charter import describe_defense, describe_sums, describe_weights
     from p2pfl.commands.text.privacy import describe_noise
     from p2pfl.core.charter import Charter
+    from p2pfl.node.jobs.training.verdict import is_unbounded, missing_bound
     from p2pfl.node.monitoring.status import what_others_see
 
     if warning := what_others_see(charter):
@@ -136,6 +137,8 @@ def _say_protections(charter: "BaseCharter") -> None:
         weights = (f"weights: {line}" for line in describe_weights(charter))
         for line in (*sums, *weights, *describe_defense(charter), *describe_noise(charter)):
             say(line)
+        if is_unbounded(charter):  # Other commands say this in the verdict.
+            say(missing_bound(charter))
 
 
 def _step_when_in_force(charter: "BaseCharter") -> str:

@@ -165,8 +165,10 @@ def test_the_norm_check_covers_the_statistics(tmp_path):
 @pytest.mark.parametrize(
     ("clip_norm", "said"), [(0.0, "no norm bound is set"), (1.0, "does not cover buffers that hold statistics")]
 )
-def test_members_are_told_what_has_no_bound(tmp_path, clip_norm, said):
-    charter = Peer.prepare(homes(tmp_path, averaging=WAYS["graph"], clip_norm=clip_norm)[0]).federation.charter
+def test_members_are_told_what_has_no_bound(tmp_path, p2pfl, clip_norm, said):
+    home = homes(tmp_path, averaging=WAYS["graph"], clip_norm=clip_norm)[0]
+    charter = Peer.prepare(home).federation.charter
+    assert p2pfl("charter", "check", home.charter_path).out.count(said) == 1
     assert sum(said in line for line in describe_charter(charter)) == 1
     without_waits = charter.model_copy(update={"deadlines": Deadlines()})
     assert oldest_release(without_waits) == ("0.4.0", "it has averaging.bounds")
