@@ -204,7 +204,11 @@ def missed_sums(run: Run) -> Iterator[str]:
         ends = {key: at for key, (at, _) in run.rounds.items() if key[0] in members}
         round_began = min((at for (_, number), at in ends.items() if number == round - 1), default=0.0)
         sum_began = min(uploads.get((who, round), math.inf) for who in members)
-        ended = max((at for (_, number), at in ends.items() if number == round), default=math.inf)
+        # A member that skips the round has left it at the latest when it ends a later one.
+        ended = max(
+            min((at for (member, number), at in ends.items() if member == who and number >= round), default=math.inf)
+            for who in members
+        )
         is_excused = any(
             each.at <= ended and (round_began <= each.until if each.is_long else sum_began <= each.at)
             for each in absences

@@ -19,7 +19,7 @@ from dataclasses import dataclass
 from p2pfl.core.ids import PeerId, Round
 from p2pfl.core.machine import BulkOffered, BulkReceived, BulkSkipped, Input, LinkDown, LinkUp, Received
 from p2pfl.core.terms import Deadlines
-from p2pfl.core.wire import Bye, LinkReport, Ping
+from p2pfl.core.wire import Activity, Bye, LinkReport, Ping
 from p2pfl.gossip.membership import NO_ROUND
 from p2pfl.gossip.round.traffic import MIN_RATE
 
@@ -43,7 +43,7 @@ class _Link:
         lost_at: when the link closed; None while it is open.
         sent_until: when the member's last payload ended; infinity while one is coming in.
         busy_at: when it last returned or reported a transfer.
-        round, report: those of its last ping.
+        round, activity, report: those of its last ping.
         has_left: whether it has said goodbye on this link.
     """
 
@@ -52,6 +52,7 @@ class _Link:
     sent_until: float = -math.inf
     busy_at: float = -math.inf
     round: Round = NO_ROUND
+    activity: Activity | None = None
     report: LinkReport = LinkReport.IDLE
     has_left: bool = False
 
@@ -89,8 +90,8 @@ class Transfers:
             link.busy_at = now
         link.heard_at = now
         match input:
-            case Received(_, Ping(round=round, report=report)):
-                link.round, link.report = round, report
+            case Received(_, Ping(_, round, activity, report)):
+                link.round, link.activity, link.report = round, activity, report
                 if report & (LinkReport.RECEIVING | LinkReport.NEIGHBOR_BUSY):
                     link.busy_at = now
             case Received(_, Bye()):
@@ -139,6 +140,11 @@ class Transfers:
     def is_dialing(self, peer: PeerId) -> bool:
         """Return whether a member has lost its link, and still has time to connect again."""
         return self.may_return(peer) and self.is_busy(peer)
+
+    def has_trained(self, peer: PeerId, round: Round) -> bool:
+        """Return whether a member's last ping says that it has its update of a round. A restart undoes that."""
+        link = self._links.get(peer)
+        return link is not None and link.round == round and link.activity is Activity.WAITING
 
     def is_sending(self, peer: PeerId, within: float = 0.0) -> bool:
         """Return whether a member's payload is coming in, even a refused one, or has ended within so many seconds."""

@@ -2,7 +2,7 @@
 
 from p2pfl.core.ids import Round, Seconds
 from p2pfl.core.machine import DropLink, Effect, Send, SetTimer
-from p2pfl.core.wire import LinkReport, Ping
+from p2pfl.core.wire import Activity, LinkReport, Ping
 from p2pfl.gossip.group.members import Members
 from p2pfl.gossip.group.plan import GroupPlan
 from p2pfl.gossip.neighbor_waits import NeighborWaits
@@ -19,6 +19,8 @@ class Links:
         self._transfers = transfers
         self._report = LinkReport.IDLE
         """What the last heartbeat said of this peer's transfers."""
+        self.defers_in: Round | None = None
+        """The round in which pings say that this peer has trained, because its advert may come much later."""
         self._waits = waits
         self._plan = plan
         self._members = members
@@ -49,6 +51,8 @@ class Links:
     def ping(self, place: int, round: Round) -> Effect:
         """Tell a member that this peer is there, and in which round."""
         activity = None if self._waits is None else self._waits.activity
+        if round == self.defers_in:
+            activity = Activity.WAITING
         return Send(self._plan.roster[place], Ping(self._plan.charter, round, activity, self._report))
 
     def announce(self, round: Round) -> list[Effect]:

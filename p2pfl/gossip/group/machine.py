@@ -481,7 +481,7 @@ class GroupMachine:
         return state.finish(None) if self._can_repeat_round() else []
 
     def _can_repeat_round(self) -> bool:
-        """Return whether this peer still trains, and the others await its restart or have no sum without it.
+        """Return whether this peer has not adverted, and the others await its restart or have no sum without it.
 
         To end such a round would skip it for good.
         """
@@ -491,7 +491,7 @@ class GroupMachine:
         if session is None or not (is_needed or is_awaited) or not self._training_timeout:
             return False
         is_training = self._state.phase is State.TRAINING and session.outcome is None
-        return is_training and not session.took_part(self._plan.me)
+        return (is_training or session.advert_wait is not None) and not session.took_part(self._plan.me)
 
     def _leave(self, now: Seconds) -> list[Effect]:
         """Say goodbye, and stay to answer the others until they have said goodbye too, or a timer fires."""
@@ -590,7 +590,8 @@ class GroupMachine:
             return True
         # Among many members a single link can be late, and the own group should not begin without this peer for it.
         # Nor should the others, who have already waited `deadlines.training` for the missing ones, wait again.
-        if (plan.combines or self._training_timeout) and begun > plan.colluders:
+        deferring = sum(self.transfers.has_trained(peer, self._state.round) for peer in plan.roster)
+        if (plan.combines or self._training_timeout) and max(begun, deferring) > plan.colluders:
             return True
         return all(members[place].linked for place in plan.neighbors)
 

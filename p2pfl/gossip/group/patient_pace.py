@@ -3,6 +3,7 @@
 A star waits for its members' adverts, and a peer that has ended a round waits until its neighbors have entered it.
 """
 
+import math
 from collections.abc import Iterable
 
 from p2pfl.core.ids import Round, Seconds
@@ -24,6 +25,8 @@ class PatientPace(StarPace):
         self._waits = waits
         self._awaited: dict[int, float] = {}
         """The neighbors that were last found worth waiting for, with their deadlines."""
+        self._excused_at: dict[int, float] = {}
+        """By partner, when it last had a reason not to advert."""
 
     def deadlines(self) -> Iterable[float]:
         """See `StarPace`."""
@@ -45,11 +48,25 @@ class PatientPace(StarPace):
         for who in partners:
             if who == terms.me or self._members[who].claim > terms.round:
                 continue
-            peer = terms.roster[who]
-            has_adverted = session.took_part(who)
-            deadlines[who] = self._waits.until(peer) if has_adverted else self._waits.update_due(peer, terms.round)
+            deadlines[who] = self._due(session, who, now)
         self._await(deadlines, now)
         return frozenset(self._awaited)
+
+    def _due(self, session: AggregationRound, who: int, now: Seconds) -> float:
+        """Return until when a partner is awaited."""
+        terms = session.terms
+        peer = terms.roster[who]
+        until = self._waits.until(peer)
+        if session.took_part(who):
+            return until
+        if not terms.reconnect:
+            return self._waits.update_due(peer, terms.round)
+        # The partner may hold its advert back until this peer's has come, or repeat its steps after a restart.
+        if not session.took_part(terms.me) or not self._waits.transfers.has_trained(peer, terms.round):
+            self._excused_at[who] = now
+            return until
+        excused_until = self._excused_at.get(who, -math.inf) + terms.reconnect
+        return max(self._waits.update_due(peer, terms.round), min(until, excused_until))
 
     def _is_complete(self, session: AggregationRound) -> bool:
         terms = session.terms

@@ -38,7 +38,7 @@ from p2pfl.gossip.group.patient_pace import PatientPace
 from p2pfl.gossip.group.presence import GroupStatus
 from p2pfl.gossip.group.sessions import Sessions
 from p2pfl.gossip.group.star_pace import StarPace
-from p2pfl.gossip.group.state import GroupState
+from p2pfl.gossip.group.state import MIN_WAIT, GroupState
 from p2pfl.gossip.group.syncing import Syncing
 from p2pfl.gossip.group.training import LocalTraining
 from p2pfl.gossip.round.chunks import digest
@@ -204,6 +204,8 @@ class _RunningRound:
             self._held_for = self._needed(unlinked, now)
             session.hold(now, is_held=bool(self._held_for))
         self._give_up_if_in_vain(session, now)
+        if self._state.links.defers_in == self._state.round and not session.took_part(self._plan.me):
+            session.defer_advert(self._still_training(expected))
         if session.training_ends is None:
             session.training_ends = self._training.latest_end(now)
         # On an overlay, a peer skips the round if it is in no star, or in one that needs a suspended member. Then it
@@ -215,6 +217,15 @@ class _RunningRound:
         for conviction in [*session.convictions.values()]:
             effects += self._state.convict(conviction)
         return effects
+
+    def _still_training(self, expected: frozenset[int]) -> frozenset[int]:
+        """Return the expected members that have not said that they have trained."""
+        terms = self.session.terms
+        others = (who for who in terms.group if who != terms.me and self._is_in_round(who))
+        training = frozenset(who for who in others if not self._state.transfers.has_trained(terms.roster[who], terms.round))
+        if terms.center in expected:  # A leaf may have no link to the other leaves, so it waits for its center's advert.
+            return training
+        return training & expected
 
     def _is_dialing(self, who: int) -> bool:
         """Return whether a member is connecting again, and would be awaited if it had a link."""
@@ -507,10 +518,21 @@ class Rounds:
         """Take the result of the local steps."""
         state = self._state
         effects = self._contributor.on_trained(trained, now)
-        if state.waits is None:
+        if self._may_defer_advert(now):
+            state.links.defers_in = state.round
+        elif state.waits is None:
             return effects
-        state.waits.end_steps(now)
+        if state.waits is not None:
+            state.waits.end_steps(now)
         return effects + state.links.announce(state.round)
+
+    def _may_defer_advert(self, now: Seconds) -> bool:
+        """Return whether the advert may wait for the others' steps. That takes a ping more, which quick rounds save."""
+        running = self._current
+        if not isinstance(running, _RunningRound) or not running.session.is_trained:
+            return False
+        terms = running.session.terms
+        return bool(terms.reconnect and terms.training_timeout) and now >= running.began + MIN_WAIT
 
     def advance(self, now: Seconds) -> list[Effect]:
         """Do whatever the round allows now. In a pause that lasts too long, report who is missing."""

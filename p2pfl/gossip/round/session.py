@@ -126,6 +126,12 @@ class AggregationRound:
             deadlines.is_held = is_held
             self._note_news()
 
+    def defer_advert(self, training: frozenset[int]) -> None:
+        """Say for whose local steps this peer holds its advert back."""
+        if training != self._enroll.defers_for:
+            self._enroll.defers_for = training
+            self._note_news()
+
     def _note_news(self) -> None:
         """Let the next `advance` run the stages, even if no deadline is due."""
         self._last_inputs = None
