@@ -104,6 +104,8 @@ class Transfers:
                 self._links[peer] = _Link(now, sent_until=link.sent_until, busy_at=now)
             case LinkDown() if link.lost_at is None:
                 link.lost_at = now
+                # If its goodbye has overtaken a payload, it stays to repeat that.
+                link.has_left = link.has_left and link.sent_until < math.inf
                 link.sent_until = -math.inf
 
     def give_up(self, peer: PeerId) -> None:

@@ -222,8 +222,12 @@ class _RunningRound:
         """Return the expected members that have not said that they have trained."""
         terms = self.session.terms
         others = (who for who in terms.group if who != terms.me and self._is_in_round(who))
-        training = frozenset(who for who in others if not self._state.transfers.has_trained(terms.roster[who], terms.round))
-        if terms.center in expected:  # A leaf may have no link to the other leaves, so it waits for its center's advert.
+        training = frozenset(
+            who for who in others if not self._state.transfers.has_trained(terms.roster[who], terms.round)
+        )
+        if (
+            terms.center in expected
+        ):  # A leaf may have no link to the other leaves, so it waits for its center's advert.
             return training
         return training & expected
 

@@ -546,6 +546,8 @@ class PeerMachine:
         match input:
             case Received(peer, Ping(_, round, Activity())) | BulkOffered(peer, Update(round=round)):
                 has_caught_up = waits.round_of(peer) < self._state.round - LOOKAHEAD <= round
+                if self._sent and (peer in self._returned or waits.round_of(peer) == NO_ROUND):
+                    return []  # This is the first report on a new link, on which it has refused nothing.
                 if has_caught_up and self._stage is _Stage.WAITING and peer in self._state.neighborhood.weights:
                     return [self._send_update((peer,))]
         return []

@@ -35,6 +35,8 @@ class Pick:
 
     def is_common(self, plan: Plan, verdict: SettlingStatus) -> bool:
         """Return whether all peers that this one hears, directly or through others, have picked its model."""
+        if verdict.proven and self.same_hops <= plan.diameter:  # Nobody is missing, so a later window can prove it.
+            return self.is_proven(plan, verdict)
         return self.is_proven(plan, verdict) or self.same_hops >= len(plan.roster) - 1
 
     def is_proven(self, plan: Plan, verdict: SettlingStatus) -> bool:

@@ -1,0 +1,103 @@
+"""The soak over thin and unsteady links: its draws, its checks, and the faults that it has found."""
+
+from dataclasses import replace
+
+import numpy as np
+import pytest
+from link_jobs import FAST, Job, Run
+from link_soak import broken_promises, check_seed, different_models, draw_job, excess_traffic, missed_sums, run_job
+
+from p2pfl.core.machine import BulkOffered, Received
+from p2pfl.core.trace import Waiting
+from p2pfl.core.wire import Have
+from p2pfl.simulation.faults import Crash, Outage, Partition, Reset, Slow
+from p2pfl.simulation.log import StepEntry
+
+PATH = {"topology": "edges", "edges": [("a", "b"), ("a", "c")]}
+PAIR = {"topology": "edges", "edges": [("a", "b")], "masks": "off"}
+
+
+def job(mbits, averaging=None, deadlines=None, **options):
+    terms = {"averaging": averaging or {}, "deadlines": deadlines or {}}
+    return Job(mbits, terms=terms, **{"rounds": 1, "seconds": 5, "step": 0.02} | options)
+
+
+def flawless(job):
+    run = run_job(job)
+    assert not broken_promises(run), str(run)
+    assert [(end.agreed, end.reason) for end in run.ends.values()] == [(True, "")] * len(job.mbits), str(run)
+    return run
+
+
+def inputs(run, kind):
+    return [step for step in run.network.log if isinstance(step, StepEntry) and isinstance(step.input, kind)]
+
+
+@pytest.mark.parametrize("seeds", [range(5), pytest.param(range(5, 30), marks=pytest.mark.long)])
+def test_drawn_jobs_keep_the_promises(seeds):
+    assert {seed: findings for seed in seeds if (findings := check_seed(seed))} == {}
+
+
+def test_the_draws_span_their_ranges():
+    jobs = [draw_job(seed) for seed in range(40)]
+    rates = np.concatenate([each.mbits for each in jobs])
+    assert 2 <= rates.min() < 3
+    assert rates.max() == 1000
+    assert 150e6 < max(each.parameters for each in jobs) <= 250e6
+    assert {type(fault) for each in jobs for fault in each.faults} == {Reset, Outage, Partition, Crash}
+    assert jobs[7] == draw_job(7)
+
+
+def test_the_checks_notice_a_second_model_and_a_second_copy():
+    run = flawless(job([FAST] * 3))
+    host = run.network.peers[1]
+    host.adopted.append((9, host.last_model + 1e-6))
+    host.sent_bytes *= 1.11
+    assert "different models" in next(different_models(run))
+    assert next(excess_traffic(run)).startswith("b sends 1.8")
+
+
+@pytest.mark.parametrize("fault", [Reset(10, 3), Outage(8, 50, (3,))])
+def test_a_short_absence_between_sums_is_no_excuse(fault):
+    impatient = job([FAST] * 4, deadlines={"reconnect": None}, parameters=1e5, seconds=[5, 5, 5, 55], faults=[fault])
+    assert list(missed_sums(run_job(impatient))) == ["round 0 of abcd lacks d"]
+
+
+# What it has found
+
+
+def test_members_ask_rarely_while_a_large_payload_moves():
+    run = flawless(job([FAST, FAST, (5, 50)]))
+    questions = sum(isinstance(step.input.message, Have) for step in inputs(run, Received))
+    assert questions / 6 < run.network.now / 2
+
+
+@pytest.mark.parametrize(("averaging", "member"), [({}, 1), (PATH, 0), (PATH, 1)])
+def test_a_member_that_restarts_while_it_waits_for_the_slowest_is_in_the_sum(averaging, member):
+    run = flawless(job([FAST] * 3, averaging, seconds=[130, 130, 250], faults=[Crash(240, member, 20)]))
+    assert run.weights() == pytest.approx(1, abs=1e-3)
+
+
+def test_a_deferred_advert_waits_for_a_hung_member_only_once_and_names_it():
+    hung = job([FAST] * 4, deadlines={"training": 200}, parameters=1e5, faults=[Slow(0, 1, 3, 1000)])
+    run = Run(hung, patience=300)
+    assert run.sums_with(0) == 1
+    assert {event.missing for _, event in run.network.peers[0].events if isinstance(event, Waiting)} == {("d",), ()}
+
+
+def test_a_last_update_that_breaks_after_the_goodbye_is_sent_again():
+    steady = job([FAST, (5, 100)], PAIR)
+    flawless(replace(steady, faults=[Reset(run_job(steady).network.now - 20, 0)]))
+
+
+def test_a_restarted_neighbor_sends_its_update_once():
+    run = run_job(job([FAST] * 3, PATH | {"masks": "off"}, faults=[Crash(75, 0, 5)]))
+    offers = [
+        (step.place, step.input.peer, step.input.message.round) for step in inputs(run, BulkOffered) if step.at > 80
+    ]
+    assert len(set(offers)) == len(offers) > 0
+
+
+def test_a_path_without_faults_ends_without_a_warning():
+    weights = {"weights": "samples", "samples_max": 22984, "weight_classes": None, "alpha_min": 0.001}
+    flawless(job([FAST] * 3, PATH | weights, rounds=2, samples=[10348, 22984, 5657]))
