@@ -36,7 +36,7 @@ from p2pfl.learning.raw_tensor import RawTensor
 from p2pfl.node.charter.new_charter import draft_charter
 from p2pfl.node.jobs.training.improvement import no_improvement, note_loss
 from p2pfl.node.jobs.training.script.messages import Train, Trained
-from p2pfl.node.jobs.training.update_fault import update_fault
+from p2pfl.node.jobs.training.script.update_fault import update_fault
 from p2pfl.node.jobs.training.update_watch import UpdateWatch
 from p2pfl.node.script.arrays.weights import ArrayWeights
 from p2pfl.node.script.mistakes.watch import MistakeWatch

@@ -12,7 +12,7 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.ids import PeerId
 from p2pfl.node.charter.new_charter import draft_charter
 from p2pfl.node.disk.charter_file import load_charter
-from p2pfl.node.jobs.training.same_values import SameValues
+from p2pfl.node.jobs.training.script.same_values import SameValues
 from p2pfl.node.jobs.training.script.task import warn_script
 from p2pfl.node.script.digests import digests_of
 from tests.living import make_consortium

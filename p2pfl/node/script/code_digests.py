@@ -1,4 +1,4 @@
-"""Hashes a script and its local modules. `p2pfl.node.jobs.training.same_code` compares them between members."""
+"""Hashes a script and its local modules. `p2pfl.node.jobs.training.script.same_code` compares them between members."""
 
 import codecs
 import hashlib

@@ -1,4 +1,4 @@
-"""Hashes the values of `p2pfl.join(same=...)`. `p2pfl.node.jobs.training.same_values` compares them between members.
+"""Hashes the values of `p2pfl.join(same=...)`. `p2pfl.node.jobs.training.script.same_values` compares them.
 
 Two values get one digest if they have the same content: a list, a tuple and an array of the same items are equal, as
 are 1 and 1.0. The order counts in a sequence, but not in a dict or a set.

@@ -6,7 +6,7 @@ from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 
-from p2pfl.node.script.arrays.leaves import is_instance
+from p2pfl.node.script.arrays.leaves import is_instance, is_torch_model
 from p2pfl.node.script.arrays.weights import ArrayWeights
 from p2pfl.node.script.opening import open_link
 from p2pfl.node.script.peer_link import Link
@@ -43,11 +43,6 @@ def as_one_model(model: Any) -> Any:
 def as_given(model: Any) -> Any:
     """Undo `as_one_model`."""
     return model.given if is_instance(model, "p2pfl.node.script.modules", "Modules") else model
-
-
-def is_torch_model(model: object) -> bool:
-    """Return whether a model is written for torch. With torch as the backend of Keras, its models are modules too."""
-    return is_instance(model, "torch.nn", "Module") and not is_instance(model, "keras", "Model")
 
 
 def link_for(weights: Weights, folder: Path, job: str | None) -> AbstractContextManager[Link]:

@@ -8,7 +8,8 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.learning.raw_tensor import to_safetensors
 from p2pfl.learning.starting_point import KINDS
 from p2pfl.node.script.arrays.holders import holder_of, tensors_in
-from p2pfl.node.script.frameworks import as_one_model, is_torch_model
+from p2pfl.node.script.arrays.leaves import is_torch_model
+from p2pfl.node.script.frameworks import as_one_model
 from p2pfl.node.script.mistakes.local_saves import note_saved
 from p2pfl.node.script.mistakes.local_weights import warn_if_local
 

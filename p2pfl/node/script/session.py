@@ -25,9 +25,10 @@ from p2pfl.node.jobs.training.script.messages import (
 from p2pfl.node.jobs.training.script.messages import (
     Evaluate as EvaluateRequest,
 )
+from p2pfl.node.script.arrays.leaves import is_torch_model
 from p2pfl.node.script.batches import Batches
 from p2pfl.node.script.code_digests import script_name
-from p2pfl.node.script.frameworks import as_given, is_torch_model
+from p2pfl.node.script.frameworks import as_given
 from p2pfl.node.script.matching import match
 from p2pfl.node.script.mistakes.constant_watch import ConstantWatch
 from p2pfl.node.script.mistakes.watch import MistakeWatch

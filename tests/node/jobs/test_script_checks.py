@@ -18,11 +18,11 @@ from p2pfl.core.trace import RoundEnded
 from p2pfl.core.vector_layout import VectorLayout
 from p2pfl.learning.raw_tensor import RawTensor
 from p2pfl.node.jobs.training.run import LocalTraining
-from p2pfl.node.jobs.training.same_code import SameCode
 from p2pfl.node.jobs.training.script.checks import ScriptChecks
 from p2pfl.node.jobs.training.script.messages import MAIN, Train, Trained
+from p2pfl.node.jobs.training.script.same_code import SameCode
 from p2pfl.node.jobs.training.script.task import link_of
-from p2pfl.node.jobs.training.update_fault import update_fault
+from p2pfl.node.jobs.training.script.update_fault import update_fault
 from p2pfl.node.jobs.training.update_watch import UpdateWatch
 from p2pfl.node.script import peer_link
 from tests.living import BANKS, Living, make_consortium

@@ -13,7 +13,7 @@ from p2pfl.node.disk.totals_file import carried_totals
 from p2pfl.node.jobs.training.script.account import unit_fault
 from p2pfl.node.jobs.training.script.link import NOT_SUMMED
 from p2pfl.node.jobs.training.script.messages import Answer, Evaluated, Hello, Request, Train, Trained
-from p2pfl.node.jobs.training.update_fault import update_fault
+from p2pfl.node.jobs.training.script.update_fault import update_fault
 from p2pfl.node.script.alone.plan import read_plan
 from p2pfl.node.script.alone.report import Measured, report
 from p2pfl.node.script.local_link import LocalLink

@@ -131,3 +131,8 @@ def _is_random_key(leaf: Any) -> bool:
         return False
     dtypes = sys.modules["jax"].dtypes
     return bool(dtypes.issubdtype(leaf.dtype, dtypes.prng_key))
+
+
+def is_torch_model(model: object) -> bool:
+    """Return whether a model is written for torch. With torch as the backend of Keras, its models are modules too."""
+    return is_instance(model, "torch.nn", "Module") and not is_instance(model, "keras", "Model")

@@ -15,8 +15,7 @@ from typing import Any
 import numpy as np
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.node.script.arrays.leaves import is_instance, shape_of
-from p2pfl.node.script.frameworks import is_torch_model
+from p2pfl.node.script.arrays.leaves import is_instance, is_torch_model, shape_of
 from p2pfl.node.script.mistakes.samples import arrays_of, has_floats, sample, samples_of
 from p2pfl.node.script.warning import Mistake
 

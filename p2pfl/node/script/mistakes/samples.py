@@ -8,8 +8,7 @@ from typing import Any
 import numpy as np
 
 from p2pfl.node.script.arrays.holders import holder_of
-from p2pfl.node.script.arrays.leaves import is_instance, shape_of, values_of
-from p2pfl.node.script.frameworks import is_torch_model
+from p2pfl.node.script.arrays.leaves import is_instance, is_torch_model, shape_of, values_of
 from p2pfl.node.script.mistakes.progress_watch import Samples, Vector
 
 

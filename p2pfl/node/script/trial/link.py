@@ -24,7 +24,8 @@ from p2pfl.node.jobs.training.script.messages import (
     Train,
     Trained,
 )
-from p2pfl.node.script.frameworks import has_several_ranks, is_torch_model
+from p2pfl.node.script.arrays.leaves import is_torch_model
+from p2pfl.node.script.frameworks import has_several_ranks
 from p2pfl.node.script.matching import is_personal
 from p2pfl.node.script.mistakes.unchanged import is_unchanged
 from p2pfl.node.script.peer_link import Link, Load, Terms, open_link, read_terms

@@ -5,6 +5,7 @@ corrected one takes over the same round.
 """
 
 from collections.abc import Callable, Collection
+from typing import Protocol
 
 import numpy as np
 import trio
@@ -15,20 +16,24 @@ from p2pfl.core.machine import Vector
 from p2pfl.core.text import round_text
 from p2pfl.core.trace import Event, RoundEnded
 from p2pfl.crypto.masking.sum_header import WEIGHT_ONE
+from p2pfl.gossip.group.plan import GroupPlan
 from p2pfl.gossip.overlay.plan import Plan
 from p2pfl.learning.constants import float_buffers
 from p2pfl.learning.loading.members import is_personal
 from p2pfl.learning.loading.weights import some
 from p2pfl.learning.trainers.rounds import Trained as Update
+from p2pfl.learning.trainers.trainer import Trainer
+from p2pfl.node.disk.federation import Federation
+from p2pfl.node.disk.home import Home
 from p2pfl.node.disk.mistakes_file import Mistake, add_mistake
 from p2pfl.node.disk.warnings_file import add_warning, remove_warning
-from p2pfl.node.jobs.training.same_code import SameCode
-from p2pfl.node.jobs.training.same_values import SameValues
 from p2pfl.node.jobs.training.script.link import ScriptLink
 from p2pfl.node.jobs.training.script.messages import Hello, Refusal, Train, Trained
-from p2pfl.node.jobs.training.setup import Peer
-from p2pfl.node.jobs.training.update_fault import update_fault
+from p2pfl.node.jobs.training.script.same_code import SameCode
+from p2pfl.node.jobs.training.script.same_values import SameValues
+from p2pfl.node.jobs.training.script.update_fault import update_fault
 from p2pfl.node.jobs.training.update_watch import UpdateWatch
+from p2pfl.node.network.transport import PeerTransport
 
 CLIPPED = Mistake(
     "update-clipped",
@@ -44,6 +49,23 @@ NOISY_BUFFERS = (
     "training has not changed {names} in {round}, but privacy.noise will, which ruins a mask, a table or a frozen "
     "batch norm; if they are constant, propose a new job with --like a trial, or with their names as its key constant"
 )
+
+
+class Peer(Protocol):
+    """What the checks read of `p2pfl.node.jobs.training.setup.Peer`, which is built on this package."""
+
+    @property
+    def home(self) -> Home: ...
+    @property
+    def federation(self) -> Federation: ...
+    @property
+    def transport(self) -> PeerTransport: ...
+    @property
+    def trainer(self) -> Trainer: ...
+    @property
+    def plan(self) -> Plan | GroupPlan: ...
+    @property
+    def weight(self) -> int: ...
 
 
 class ScriptChecks:
