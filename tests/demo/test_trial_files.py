@@ -13,11 +13,11 @@ def write_at(path, seconds):
     os.utime(path, ns=(seconds * SECOND, seconds * SECOND))
 
 
-def files_in(folder, times, written=((),) * 4):
+def files_in(folder, times, written=((),) * 4, joins=(10,) * 4):
     for name, seconds in times.items():
         (folder / name).parent.mkdir(parents=True, exist_ok=True)
         write_at(folder / name, seconds)
-    phases = Phases(10 * SECOND, 15 * SECOND, 20 * SECOND)
+    phases = Phases(10 * SECOND, 15 * SECOND, 20 * SECOND, [each * SECOND for each in joins])
     return shared_files(folder, phases, [set(map(Path, names)) for names in written])
 
 
@@ -30,6 +30,12 @@ def test_each_shared_file_is_named_with_its_last_writer(tmp_path):
     ]
     [warning] = files.warnings
     assert "a baseline, and not the federation, has last written best.txt in" in warning
+
+
+def test_a_cache_that_a_later_site_makes_before_it_trains_is_not_named(tmp_path):
+    times = {"labels.cache": 11, "best.txt": 13}
+    [warning] = files_in(tmp_path, times, [[], times, [], []], joins=(10, 12, 16, 16)).warnings
+    assert "written best.txt in" in warning
 
 
 def test_the_file_of_another_program_is_not_named(tmp_path):

@@ -14,7 +14,7 @@ from p2pfl.learning.vector import load_model, save_model
 from p2pfl.node.disk.federation import open_federation
 from p2pfl.node.disk.home import open_home
 from p2pfl.node.disk.run_files import MODEL_FILE
-from p2pfl.node.disk.start_file import add_constants
+from p2pfl.node.disk.start_file import add_constants, add_tied_names
 from p2pfl.node.jobs.training.member_data import trainer_of
 from p2pfl.node.jobs.training.script.messages import Hello, Trained
 from p2pfl.node.jobs.training.script.task import JoinedScript, saved_names
@@ -99,6 +99,17 @@ def test_a_result_lacks_large_constants_and_its_readers_add_them(home):
     add_constants(federation.model_path, path)
     for whole in (exported.state_dict(), of_script, load_file(path)):
         torch.testing.assert_close(dict(whole), dict(model.state_dict()), rtol=0, atol=0)
+
+
+def test_a_result_with_tied_weights_loads_into_the_scripts_model(tmp_path):
+    model = nn.Sequential(nn.Embedding(3, 2), nn.Linear(2, 3))
+    model[1].weight = model[0].weight
+    task, _ = joined(open_home(banks(tmp_path, model)[0]), constants=())
+    path = tmp_path / "result.safetensors"
+    save_model(path, make_model(task), {})
+    assert "1.weight" not in load_file(path)
+    add_tied_names(path)
+    torch.testing.assert_close(load_file(path), dict(model.state_dict()), rtol=0, atol=0)
 
 
 def test_a_scripts_peer_ignores_the_device(home):

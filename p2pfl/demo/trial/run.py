@@ -60,7 +60,7 @@ from p2pfl.node.charter.new_charter import INITIAL_FILE
 from p2pfl.node.charter.weighting import weighting_terms
 from p2pfl.node.disk.charter_file import CHARTER_FILE, load_charter
 from p2pfl.node.disk.run_files import MODEL_FILE, PEERS_FOLDER, SOCKET_FILE
-from p2pfl.node.disk.start_file import add_constants, link
+from p2pfl.node.disk.start_file import add_constants, add_tied_names, link
 from p2pfl.node.disk.store import write_atomic
 from p2pfl.node.disk.trial_files import JOB_FILE, START_FILE
 from p2pfl.node.jobs.training.ending import result_warnings
@@ -137,6 +137,7 @@ class Trial:
         warnings += start_warnings(first.record, self._records("federated")[1], first.role.name)
         shutil.copy(self._result_run(federation) / MODEL_FILE, self._folder / MODEL_FILE)
         add_constants(self._folder / INITIAL_FILE, self._folder / MODEL_FILE)
+        add_tied_names(self._folder / MODEL_FILE)
         files = self._shared_files(first_join)
         hints = sharing_hints(load_charter(self._folder / CHARTER_FILE), first.record)
         result = self._result(federation, [*files.notes, *hints], [*warnings, *files.warnings])
@@ -144,7 +145,8 @@ class Trial:
 
     def _shared_files(self, first_join: int) -> SharedFiles:
         last = next(copy for copy in self._copies if copy.role.mode == "federated")  # It starts first, and leaves last.
-        phases = Phases(first_join, last.started_at, last.role.opened_at("leave"))
+        joins = [copy.role.opened_at("join") for copy in self._started]
+        phases = Phases(first_join, last.started_at, last.role.opened_at("leave"), joins)
         return shared_files(Path.cwd(), phases, [copy.record.written for copy in self._started], last.role.name)
 
     def _found_federation(self, baselines: Sequence[Record], constant: list[str] | None) -> LocalFederation:

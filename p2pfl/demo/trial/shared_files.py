@@ -33,6 +33,8 @@ class Phases(NamedTuple):
     baselines: int
     federation: int
     alone: int
+    joins: Sequence[int]
+    """When each copy began to train, in the order of their starts."""
 
 
 def shared_files(folder: Path, phases: Phases, written: Sequence[set[Path]], last: str = "federated-0") -> SharedFiles:
@@ -46,10 +48,14 @@ def shared_files(folder: Path, phases: Phases, written: Sequence[set[Path]], las
     """
     writers = Counter(path for paths in written for path in paths)
     own = _own_paths([{path for path in paths if writers[path] == 1} for paths in written])
+    # What a copy writes before it trains is no output, such as the cache of a site's dataset.
+    joined_at = {path: time_ns for paths, time_ns in zip(written, phases.joins, strict=True) for path in paths}
     modified = {
         str(path): time_ns
         for path, time_ns in _modified_since(folder, phases.baselines).items()
-        if (path in writers or path.suffix in _MODEL_SUFFIXES) and own.isdisjoint([path, *path.parents])
+        if (path in writers or path.suffix in _MODEL_SUFFIXES)
+        and own.isdisjoint([path, *path.parents])
+        and time_ns > joined_at.get(path, 0)
     }
     lines = SharedFiles([], [])
     if saved := [name for name, time_ns in modified.items() if time_ns >= phases.alone]:

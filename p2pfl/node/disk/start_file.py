@@ -24,6 +24,7 @@ from safetensors import SafetensorError, safe_open
 
 from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig
+from p2pfl.learning.starting_point import KINDS
 from p2pfl.learning.training_terms import algorithm_of
 from p2pfl.node.disk.run_files import (
     AVERAGE_FILE,
@@ -176,6 +177,16 @@ def add_constants(initial: Path, result: Path) -> None:
         names = set(tensors_in(result))
         if tensors_in(initial).keys() - names:
             write_over(initial, result, result, metadata_in(result), only=names)
+
+
+def add_tied_names(result: Path) -> None:
+    """Write a script's tied weights under each of their names, as `load_state_dict` needs them."""
+    metadata = metadata_in(result)
+    if tied := json.loads(metadata.get(KINDS, "{}")).get("tied"):
+        with open_tensors(result) as (file, stored):
+            stored |= {name: stored[first] for name, first in tied.items()}
+            in_file_order = sorted(stored, key=lambda name: stored[name].start)
+            replace_durably(result, file_of_tensors({name: (file, stored[name]) for name in in_file_order}, metadata))
 
 
 def link(source: Path, target: Path) -> None:
