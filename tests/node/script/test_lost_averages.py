@@ -54,6 +54,19 @@ def test_a_trainer_that_trains_a_copy_is_reported_once(dtype):
     assert [each.filename for each in caught] == [__file__]
 
 
+def test_a_later_round_without_an_optimizer_step_is_not_blamed_on_a_copy():
+    model = network()
+    is_due = iter((True, False))
+
+    def train():
+        backward(model)
+        if next(is_due):
+            step(model.parameters())
+
+    with pytest.warns(UserWarning, match="has not changed in round 2, although it did before.*accumulates"):
+        rounds_of(model, train, rounds=2)
+
+
 def test_one_changed_value_is_a_change():
     model = nn.Embedding(2000, 2)
     with StandIn(model, 2).as_peer() as peer, p2pfl.join("bank", model) as federation:

@@ -18,6 +18,12 @@ UNCHANGED = Mistake(
     "the result back in each round. A member that only tests belongs in an evaluation job afterwards: p2pfl propose "
     "FOLDER --continue JOB --rounds 0",
 )
+NO_LONGER_CHANGED = Mistake(
+    UNCHANGED.kind,
+    "the model has not changed in {round}, although it did before",
+    "each round needs an optimizer step on the joined model, at a learning rate above 0; if the script accumulates "
+    "gradients over more batches than a round has, accumulate fewer, or take fewer rounds",
+)
 ZERO_RATE = Mistake(
     "zero-learning-rate",
     "the model has not changed in {round}, because the learning rate is 0",

@@ -18,7 +18,7 @@ from p2pfl.node.script.mistakes.progress_watch import FALLEN_BACK, TRAINS_ALONE,
 from p2pfl.node.script.mistakes.samples import frozen_keys, samples_of, step_counter
 from p2pfl.node.script.mistakes.schedule_length import ScheduleLengths
 from p2pfl.node.script.mistakes.shared_folder import SHARED_OUTPUT, WorkingFolder
-from p2pfl.node.script.mistakes.unchanged import UNCHANGED, ZERO_RATE, has_zero_rate, is_unchanged
+from p2pfl.node.script.mistakes.unchanged import NO_LONGER_CHANGED, UNCHANGED, ZERO_RATE, has_zero_rate, is_unchanged
 from p2pfl.node.script.opening import FOLDER
 from p2pfl.node.script.peer_link import Link, Terms
 from p2pfl.node.script.role import own_output
@@ -145,6 +145,7 @@ class MistakeWatch:
         if is_unchanged(request.tensors, answer.tensors, self._terms.buffers):
             self._warn_of_no_change(request.round)
         else:
+            self._rounds_with_change += 1
             self._warn_of_replaced_arrays(request, answer)
         self._progress.note_round(request.round, request.tensors, answer.tensors, self._terms.buffers)
         # `Weights.watch_round` looks for the same fault during a round, and may have been first.
@@ -205,7 +206,8 @@ class MistakeWatch:
 
     def _warn_of_no_change(self, round: int) -> None:
         if self._began_with_zero_rate == self._has_zero_rate():  # Otherwise a schedule only begins or ends at 0.
-            mistake = ZERO_RATE if self._began_with_zero_rate else UNCHANGED
+            unchanged = NO_LONGER_CHANGED if self._rounds_with_change else UNCHANGED
+            mistake = ZERO_RATE if self._began_with_zero_rate else unchanged
             self._warn(mistake.format(round=round_text(round)))
 
     def _warn_of_replaced_arrays(self, request: Train, answer: Trained) -> None:
@@ -213,7 +215,6 @@ class MistakeWatch:
             return
         sent = [name for name in self._never_changed if name in answer.tensors and answer.tensors[name].data.size]
         self._never_changed = [name for name in sent if is_unchanged(request.tensors, {name: answer.tensors[name]}, ())]
-        self._rounds_with_change += 1
         if self._never_changed and self._rounds_with_change >= min(
             _ROUNDS_TO_CHANGE, self._terms.charter.training.rounds
         ):
