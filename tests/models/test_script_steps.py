@@ -16,6 +16,7 @@ from p2pfl.node.disk.home import open_home
 from p2pfl.node.disk.run_files import MODEL_FILE
 from p2pfl.node.disk.start_file import add_constants, add_tied_names
 from p2pfl.node.jobs.training.member_data import trainer_of
+from p2pfl.node.jobs.training.script.link import ScriptLink
 from p2pfl.node.jobs.training.script.messages import Hello, Trained
 from p2pfl.node.jobs.training.script.task import JoinedScript, saved_names
 from p2pfl.node.script.peer_link import PeerLink
@@ -44,6 +45,7 @@ def joined(home, script=None, constants=CONSTANTS):
         return Trained(None, {name: raw_of(tensor) for name, tensor in trained.items()}, [bytearray()])
 
     link = Mock(hello=Hello(None, False, {}, constants=constants), ask=Mock(side_effect=ask))
+    link.__class__ = ScriptLink
     task = JoinedScript(open_federation(home.charter_path).task.task)
     task.accept_hello(link.hello, link)
     return task, link
