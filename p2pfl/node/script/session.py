@@ -30,8 +30,8 @@ from p2pfl.node.script.batches import Batches
 from p2pfl.node.script.code_digests import script_name
 from p2pfl.node.script.frameworks import as_given
 from p2pfl.node.script.matching import match
+from p2pfl.node.script.mistake_watch import MistakeWatch
 from p2pfl.node.script.mistakes.constant_watch import ConstantWatch
-from p2pfl.node.script.mistakes.watch import MistakeWatch
 from p2pfl.node.script.partitioning import partitioned_examples, warn_of_several_lengths
 from p2pfl.node.script.peer_link import Link
 from p2pfl.node.script.privacy.rules import ONE_MODULE, unsupported
