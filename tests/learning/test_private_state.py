@@ -2,11 +2,12 @@
 
 import itertools
 import os
+import sys
 from collections import deque
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from types import SimpleNamespace
+from types import ModuleType, SimpleNamespace
 
 import numpy as np
 import pytest
@@ -15,6 +16,7 @@ from torch import nn
 from torch.nn.functional import mse_loss
 from torch.utils.data import TensorDataset
 
+from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.terms import ExampleTerms
 from p2pfl.crypto.suite import suite
 from p2pfl.learning.loading import task_files
@@ -116,6 +118,11 @@ def in_global(error):
     return LEVEL
 
 
+def in_named_global(error):
+    globals()["LEVEL"] += error
+    return globals()["LEVEL"]
+
+
 def appended(history, error):
     history.append(error)
     return 10 + sum(history)
@@ -136,6 +143,7 @@ PLACES = {
     "namespace": lambda: partial(add_to, SimpleNamespace(level=10.0)),
     "closure": in_closure,
     "global": lambda: in_global,
+    "globals()": lambda: in_named_global,
     "default": lambda: lambda error, levels=([10.0],): add_at(levels[0], error),
     "dict": lambda: partial(add_at, {0: 10.0}),
     "list": lambda: partial(appended, []),
@@ -250,3 +258,33 @@ def test_neither_steps_nor_evaluations_leave_an_outlier_in_a_task():
 
 def test_the_data_of_a_task_is_not_copied():
     assert not reachable_state.ReachableState(nn.Identity(), Scaled(0).loss)._tensors
+
+
+def test_an_attribute_does_not_lead_to_global_data_of_the_same_name():
+    assert not reachable_state.ReachableState(nn.Identity(), lambda outputs, targets: outputs.X - targets["Y"])._tensors
+
+
+def test_a_module_that_the_loss_imports_itself_is_isolated(model, monkeypatch):
+    def largest(error):
+        import own_levels
+
+        own_levels.level = max(own_levels.level, error.item())
+        return own_levels.level
+
+    monkeypatch.setitem(sys.modules, "own_levels", module := ModuleType("own_levels"))
+    module.level = 1e4  # No synthetic row moves it.
+    assert_rows_are_independent(engine(model, divided_by(largest)))
+    assert module.level == 1e4
+
+
+def test_a_layer_may_be_used_twice_under_a_decorator_of_autocast():
+    torch.manual_seed(0)
+    shared = nn.Linear(4, 4)
+    model = nn.Sequential(shared, shared, nn.Linear(4, 1))
+    model.forward = torch.autocast("cpu")(model.forward)
+    assert_rows_are_independent(engine(model, lambda outputs, targets: mse_loss(outputs.float(), targets)))
+
+
+def test_a_batch_norm_without_parameters_is_not_taken_for_frozen_after_a_validation():
+    with pytest.raises(InvalidConfig, match="of a batch; replace it"):
+        engine(nn.Sequential(nn.BatchNorm1d(4, affine=False), nn.Linear(4, 1)).eval())

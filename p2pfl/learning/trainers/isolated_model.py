@@ -49,13 +49,8 @@ class IsolatedModel:
 
     def plain_gradient(self, example: Example) -> Gradients:
         """Differentiate the real parameters, as a plain loop does. Call it only within `state.protected`."""
-        caches = torch.is_autocast_cache_enabled()
-        torch.set_autocast_cache_enabled(False)  # Cached weights would round in another way, and outlive this call.
-        try:
-            with torch.enable_grad():
-                return self._differentiate(example, self.parameters, retain_graph=True)
-        finally:
-            torch.set_autocast_cache_enabled(caches)
+        with torch.enable_grad(), _own_autocast_cache():
+            return self._differentiate(example, self.parameters, retain_graph=True)
 
     def gradients(self, examples: Example, meter: AbstractContextManager[Any] | None = None) -> Gradients:
         """Differentiate stacked examples, [n, 1, ...], by `vmap`. That fails if the model branches on their values.
@@ -113,9 +108,9 @@ class IsolatedModel:
 
     @contextmanager
     def _on_stand_ins(self) -> Iterator[list[Tensor]]:
-        with self.state.protected(), torch.enable_grad():
-            # Views are no leaves, and so stay out of the cache of `torch.autocast`, which would keep them all.
-            trained = [parameter.data.requires_grad_().view_as(parameter) for parameter in self.parameters]
+        with self.state.protected(), torch.enable_grad(), _own_autocast_cache():
+            # Leaves, as the parameters are: `torch.autocast` rounds the gradients of other tensors in another way.
+            trained = [parameter.data.requires_grad_() for parameter in self.parameters]
             with self._replaced(trained):
                 yield trained
 
@@ -161,6 +156,16 @@ def in_mode(model: nn.Module, *, training: bool) -> Iterator[None]:
     finally:
         for layer, mode in modes.items():
             layer.training = mode
+
+
+@contextmanager
+def _own_autocast_cache() -> Iterator[None]:
+    """Keep a surrounding `torch.autocast` from giving stale weights, and from holding on to those of each example."""
+    torch.clear_autocast_cache()
+    try:
+        yield
+    finally:
+        torch.clear_autocast_cache()
 
 
 def _joined(first: Any, *others: Any) -> Any:

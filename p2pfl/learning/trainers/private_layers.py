@@ -17,7 +17,8 @@ _MAX_NAMES = 5
 def verify_layers(model: nn.Module, owner: str) -> None:
     """Check that no layer of a model, in training mode, mixes examples or keeps something of them.
 
-    A frozen batch norm that is now in `eval` mode passes, because `held_still` keeps it there.
+    A frozen batch norm that is now in `eval` mode passes, because `held_still` keeps it there. One without
+    parameters does not: nothing shows that it is frozen, and a new one would never normalize.
 
     Args:
         model: the model; its parameters do not matter, and its mode stays.
@@ -26,7 +27,7 @@ def verify_layers(model: nn.Module, owner: str) -> None:
     Raises:
         InvalidConfig: the model has such a layer.
     """
-    fixed = {layer for layer in model.modules() if _is_frozen_norm(layer) and not layer.training}
+    fixed = {layer for layer in model.modules() if _is_frozen_norm(layer) and layer.affine and not layer.training}
     with in_mode(model, training=True):
         refused = {
             name: reason for name, layer in model.named_modules() if layer not in fixed and (reason := _refusal(layer))
@@ -62,6 +63,8 @@ def _refusal(layer: nn.Module) -> str:
     is_trained = any(parameter.requires_grad for parameter in parameters)
     keeps_statistics = layer.training and getattr(layer, "track_running_stats", False)
     if isinstance(layer, _BatchNorm) and (is_trained or keeps_statistics):
+        if not layer.affine:
+            return "batch norm mixes the examples of a batch; replace it, for example by nn.GroupNorm"
         return (
             "batch norm mixes the examples of a batch; if it is pretrained, call .requires_grad_(False).eval() on it, "
             "and otherwise replace it, for example by nn.GroupNorm"

@@ -9,13 +9,14 @@ Out of its reach are the global variables of installed packages, objects written
 items of a very long container. `autograd_check` looks for their effect.
 """
 
+import dis
 import sys
 from argparse import Namespace
 from array import array
 from collections import OrderedDict, UserDict, UserList, deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from functools import cache, cached_property, partial
+from functools import cache, cached_property, lru_cache, partial
 from operator import delitem, is_, setitem
 from pathlib import Path
 from types import (
@@ -191,6 +192,8 @@ class _Search:
         self.tensors: list[tuple[str, Tensor]] = []
         self.arrays: list[tuple[str, NDArray[Any]]] = []
         self._names = set(_IMPLICIT)
+        self._global_names: dict[int, set[str]] = {}
+        """For each table of global variables, those that its functions use. `tensor.data` must not lead to `data`."""
         self._by_name: list[_Holder] = []
         self._seen: dict[int, object] = {}
         self._waiting: deque[tuple[str, Any]] = deque()
@@ -257,10 +260,25 @@ class _Search:
         if origin == "user":
             path = ""
             self._names.update(_names_in(function.__code__))
-            self._visit_names(path, function.__globals__)
+            self._visit_globals(function)
         for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
             if self._is_new(cell):
                 self._hold(_descriptors(path, cell, {name: vars(CellType)["cell_contents"]}))
+
+    def _visit_globals(self, function: FunctionType) -> None:
+        table = function.__globals__
+        if id(table) not in self._global_names:
+            names = self._global_names[id(table)] = set()
+            holder = _table("", table, lambda: {name: table[name] for name in table.keys() & names})
+            self.holders.append(holder)
+            self._by_name.append(holder)
+        used = _globals_in(function.__code__)
+        self._global_names[id(table)].update(used)
+        if "globals" in used:
+            self._visit_names("", table)
+        for name in used:  # A module that the function imports itself is in none of its variables.
+            if name not in table:
+                self._follow(name, sys.modules.get(name))
 
     def _visit_class(self, kind: type) -> None:
         if _origin(kind.__module__) != "user":
@@ -348,6 +366,13 @@ def _names_in(code: CodeType) -> Iterator[str]:
             yield from _names_in(constant)
         elif isinstance(constant, str):
             yield constant
+
+
+@lru_cache(maxsize=4096)
+def _globals_in(code: CodeType) -> frozenset[str]:
+    """Return the global variables that code uses, and the modules that it imports."""
+    own = (each.argval for each in dis.get_instructions(code) if each.opname.endswith(("_GLOBAL", "_NAME")))
+    return frozenset(own).union(*(_globals_in(each) for each in code.co_consts if isinstance(each, CodeType)))
 
 
 def _path(parent: str, key: object) -> str:
