@@ -264,6 +264,14 @@ def test_a_binned_metric_is_near_the_exact_one_or_doubted(tm, kind, options):
     assert not returned.doubts()
 
 
+def test_the_bound_of_an_average_precision_covers_equal_scores(tm):
+    repeats = torch.tensor([70, 15, 30, 7])
+    scores, labels = (torch.tensor(each).repeat_interleave(repeats) for each in ([0.95, 0.75, 0.56, 0.54], [1, 0] * 2))
+    exact, binned = (tm.AveragePrecision("binary", thresholds=each) for each in (None, 11))
+    assert exact(scores, labels) - binned(scores, labels) > 0.01
+    assert Returned({"x": binned}, None).doubts()
+
+
 def test_an_auc_of_one_class_warns(tm):
     with pytest.warns(UserWarning, match="'auc' is undefined"):
         evaluated(MODEL, {"auc": updated(tm.AUROC("binary", thresholds=9), LABELS == 0)}, shares=False)

@@ -31,22 +31,25 @@ def closed(thresholds: Array, counts: Array) -> tuple[Array, Array]:
     return thresholds, counts
 
 
-def extreme(counts: Array, higher: int) -> Array:
+def extreme(counts: Array, higher: int, *, is_tied: bool) -> Array:
     """Return a closed curve's counts at finer thresholds, had the truth `higher` the higher scores within each bin.
 
-    That gives the best curve for 1, and the worst for 0.
+    That gives the best curve for 1, and the worst for 0. With `is_tied`, a bin's examples of one truth have equal
+    scores. All of its positives then get the precision of the last, so the average precision is higher still.
     """
     predicted = counts[::-1, ..., 1].reshape(len(counts), -1, 2)
-    paths = [_staircase(of_class, higher) for of_class in predicted.swapaxes(0, 1)]
+    paths = [_staircase(of_class, higher, is_tied=is_tied) for of_class in predicted.swapaxes(0, 1)]
     points = np.arange(max(map(len, paths)))[::-1]
     finer = np.stack([path.take(points, axis=0, mode="clip") for path in paths], axis=1)
     return np.stack([finer[:1] - finer, finer], axis=-1).reshape(-1, *counts.shape[1:])
 
 
-def _staircase(predicted: Array, first: int) -> Array:
+def _staircase(predicted: Array, first: int, *, is_tied: bool) -> Array:
     """Return a path through ascending points [points, truth], which always goes along the axis `first` first."""
     corners = predicted.repeat(2, axis=0)[:-1]
     corners[1::2, first] = predicted[1:, first]
+    if is_tied:
+        return corners
     ranks = corners.sum(1)
     # Precision also changes between the corners.
     between = [np.interp(np.linspace(0, axis[-1], _MAX_STEPS + 1).round(), axis, ranks) for axis in corners.T]

@@ -262,8 +262,8 @@ class _Binned:
             counts = counts.sum(1, keepdims=True)
         if average != "weighted" and not counts[0].sum(-1).all():
             return _MISSING_CLASS
-        for higher in (0, 1):
-            finer = extreme(counts, higher)
+        for higher, is_tied in ((0, False), (1, False), (1, True)):
+            finer = extreme(counts, higher, is_tied=is_tied)
             bound = _compute_from(self._twin, {**states, "confmat": finer, "thresholds": np.zeros(len(finer))})
             if _are_far(shown, _figures(bound)):
                 return COARSE
