@@ -32,7 +32,7 @@ _NO_ROUND = (
 _CLOSED = "p2pfl.join: the federation is closed; call p2pfl.join again to go on"
 _REPEATS = (
     "p2pfl.join: step {step} comes again, since the script may change keep after federation.step(); that call discards "
-    "the repeated training\n"
+    "the repeated training, so a range of your own must begin at federation.steps_done\n"
 )
 _CHANGES_LATE = "changes_late"
 """In `Session.progress`, this key marks a script that may change `keep` after `step()`."""
