@@ -148,6 +148,10 @@ class Transfers:
         link = self._links.get(peer)
         return link is not None and link.round == round and link.activity is Activity.WAITING
 
+    def is_behind(self, peer: PeerId, round: Round) -> bool:
+        """Return whether a member's last ping is of an earlier round."""
+        return peer in self._links and self._links[peer].round < round
+
     def is_sending(self, peer: PeerId, within: float = 0.0) -> bool:
         """Return whether a member's payload is coming in, even a refused one, or has ended within so many seconds."""
         return peer in self._links and self._now < self._links[peer].sent_until + within

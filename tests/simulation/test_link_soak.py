@@ -101,3 +101,19 @@ def test_a_restarted_neighbor_sends_its_update_once():
 def test_a_path_without_faults_ends_without_a_warning():
     weights = {"weights": "samples", "samples_max": 22984, "weight_classes": None, "alpha_min": 0.001}
     flawless(job([FAST] * 3, PATH | weights, rounds=2, samples=[10348, 22984, 5657]))
+
+
+@pytest.mark.parametrize(("averaging", "at"), [({}, 40), (PATH, 230)])
+def test_a_sum_soon_gives_up_a_member_that_has_restarted_into_the_next_round(averaging, at):
+    run = Run(job([(10, 10), FAST, FAST], averaging, rounds=2, faults=[Crash(at, 0, 10)]), patience=200)
+    assert [run.rounds[who, 0][1].outcome for who in (1, 2)] == ["void", "void"]
+
+
+@pytest.mark.parametrize("fault", [Reset(200, 3), Outage(200, 240, (3,))])
+def test_the_download_of_the_final_model_survives_a_break(fault):
+    flawless(job([FAST] * 3 + [(5, 5)], seconds=10, faults=[Crash(5, 3, 112), fault]))
+
+
+def test_a_member_that_returns_on_a_thin_link_goes_on_from_the_last_average():
+    run = flawless(job([FAST] * 3 + [(100, 10)], rounds=5, seconds=30, faults=[Crash(5, 3, 170)]))
+    assert run.weights()[:, :3].min() > 0.99, "a stale base would take back a quarter of the others' rounds"

@@ -83,6 +83,11 @@ class PastRounds:
         """Return the session of a past round, if it is kept."""
         return self._sessions.get(round)
 
+    def link_up(self, place: int) -> None:
+        """Let a member ask at once for the results that were lost with its last link."""
+        for session in self._sessions.values():
+            session.link_up(place)
+
     def _may_have(self, place: int, session: AggregationRound) -> bool:
         """Return whether a session has an average that a member may get. A group's average is for all members."""
         if self._plan.graph is None:

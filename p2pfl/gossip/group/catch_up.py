@@ -23,6 +23,7 @@ from p2pfl.gossip.membership import NO_ROUND
 from p2pfl.gossip.round.enrolled import NO_SESSION
 from p2pfl.gossip.round.release import Released
 from p2pfl.gossip.round.traffic import MIN_RATE, usual_seconds
+from p2pfl.gossip.transfers import Transfers
 
 
 class CatchUp:
@@ -35,9 +36,14 @@ class CatchUp:
             `group_median.py` fetches the outcome of such a round; this class only reports the round.
     """
 
-    def __init__(self, plan: GroupPlan, members: Members) -> None:
+    def __init__(self, plan: GroupPlan, members: Members, transfers: Transfers | None = None) -> None:
         self._plan = plan
         self._members = members
+        self._transfers = transfers or Transfers(plan.deadlines)
+        self._cut_off: dict[int, float] = {}
+        """The members that have lost their link since anybody was last asked, and until when they may dial again."""
+        self._queued_until = 0.0
+        """Until when an average is awaited that may be queued behind other payloads."""
         self._proofs: dict[int, Released | None] = {}
         """By member that was asked for a proof: its proof of an average that was new to this peer, or None."""
         self._answered: set[int] = set()
@@ -78,7 +84,8 @@ class CatchUp:
         stages = 1 + self._members_to_ask
         transfer = 4 * self._plan.parameters / MIN_RATE  # seconds for a model of float32 on the slowest link
         self._step_timeout = step_timeout
-        self._give_up_at = now + stages * step_timeout + 2 * transfer
+        self._give_up_at = now + stages * step_timeout + 2 * transfer + self._transfers.longest_outage
+        self._queued_until = now + transfer / 2  # Stalling: a liar that sends junk must leave time to ask another.
         self.is_final = is_final
         self._answered = set()
         self._requests = _AverageRequests(self._step_timeout)
@@ -103,6 +110,8 @@ class CatchUp:
 
         asked = sorted(self._members.linked(), key=rank)[: self._members_to_ask]
         self._proofs = dict.fromkeys(asked)
+        if asked:
+            self._cut_off = {}
         self._requests = _AverageRequests(self._step_timeout)
         self._proofs_due = now + self._step_timeout
         self.wakes_at = self._proofs_due
@@ -112,6 +121,7 @@ class CatchUp:
 
     def go_on(self, wanted: Round, now: Seconds) -> list[Effect]:
         """Ask the next member for the average that it has proved; if none is left, ask for proofs once more."""
+        self._await_queued(now)
         if self._may_ask_again and self._has_everybody_had_time(wanted, now):
             self._may_ask_again = False
             return self._ask_for_proofs(wanted, now)
@@ -126,16 +136,25 @@ class CatchUp:
         self.wakes_at = min((at for at in times if at > now), default=now)
         return effects
 
+    def _await_queued(self, now: Seconds) -> None:
+        """Give members more time to begin whose lane is still taken. To ask others would bring further copies."""
+        for place in self._proofs:
+            if now < self._queued_until and self._transfers.is_sending(self._plan.roster[place], self._step_timeout):
+                self._requests.renew(place, now)
+
     def _new_proofs(self, wanted: Round) -> dict[int, Released]:
         """Return, by member, the proofs of averages that are still new to this peer."""
         return {place: proof for place, proof in self._proofs.items() if proof is not None and proof.round >= wanted}
 
     def _has_everybody_had_time(self, wanted: Round, now: Seconds) -> bool:
         """Return whether the time for proofs is over, and each member with a new average has missed its deadline."""
+        if any(now < until and not self._members[place].linked for place, until in self._cut_off.items()):
+            return False
         return now >= self._proofs_due and self._requests.have_expired(self._new_proofs(wanted), now)
 
     def is_over(self, wanted: Round, now: Seconds) -> bool:
         """Return whether this peer gives up, or has adopted the average that it was looking for."""
+        self._await_queued(now)
         have_both_tries_failed = not self._may_ask_again and self._has_everybody_had_time(wanted, now)
         if have_both_tries_failed or now >= self._give_up_at:
             return True
@@ -164,6 +183,13 @@ class CatchUp:
     def end(self) -> None:
         """Forget whom this peer asked."""
         self._proofs = {}
+
+    def link_down(self, place: int, now: Seconds) -> None:
+        """Forget a member whose link has closed. If it may dial again, that does not use up a try."""
+        if self._plan.deadlines.reconnect:  # It stays for this peer even after its goodbye.
+            self._cut_off[place] = now + self._plan.deadlines.reconnect
+            self._may_ask_again = True
+        self.forget(place)
 
     def forget(self, place: int) -> None:
         """Expect nothing from this member any more."""
@@ -284,6 +310,11 @@ class _AverageRequests:
     def add(self, place: int, now: Seconds) -> None:
         """Note that a member is asked."""
         self._requests[place] = _Request(deadline=now + self._answer_seconds)
+
+    def renew(self, place: int, now: Seconds) -> None:
+        """Let the time for an answer begin anew, if the member was asked and its transfer has not begun."""
+        if place in self and not self._requests[place].has_transfer_begun:
+            self.add(place, now)
 
     def begin_transfer(self, place: int, length: int, now: Seconds) -> None:
         """Grant a member the time to send `length` bytes. Beginning a second time gains it no more."""

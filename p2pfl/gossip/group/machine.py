@@ -204,6 +204,7 @@ class GroupMachine:
         self._state.links.link_up(place, now)
         if self.session is not None:
             self.session.link_up(place)
+        self._inbox.past.link_up(place)
         self._state.quorum.linked.add(place)
         effects: list[Effect] = [Emit(LinkChanged(self._plan.names[place], up=True)), self._state.ping(place)]
         # Each member gets the proofs against all proven liars. If it is one of them, it gets nothing else.
@@ -221,7 +222,7 @@ class GroupMachine:
             return []
         self._state.links.link_down(place, now)
         self._state.quorum.linked.discard(place)
-        self._state.catch_up.forget(place)
+        self._state.catch_up.link_down(place, now)
         if self.session is not None:
             silent_for = now - self._state.members[place].heard_at
             self.session.link_down(place, was_silent=silent_for > 2 * self._plan.deadlines.heartbeat)

@@ -200,7 +200,9 @@ class _RunningRound:
         expected = self._pace.expected(session, status, now)
         if session.terms.reconnect and self._plan.graph is None:
             unlinked = [who for who in session.terms.group if who not in status.linked]
-            expected = expected.union(filter(self._is_dialing, unlinked))
+            expected = expected.union(
+                filter(self._is_dialing, unlinked), filter(self._catches_up, status.linked - expected)
+            )
             self._held_for = self._needed(unlinked, now)
             session.hold(now, is_held=bool(self._held_for))
         self._give_up_if_in_vain(session, now)
@@ -230,6 +232,13 @@ class _RunningRound:
         ):  # A leaf may have no link to the other leaves, so it waits for its center's advert.
             return training
         return training & expected
+
+    def _catches_up(self, who: int) -> bool:
+        """Return whether a member that has missed rounds downloads an average. That can outlast a round."""
+        state = self._state
+        if who == self._plan.me or state.members[who].left_after is not None:
+            return False
+        return state.round >= state.members[who].wait_from and state.transfers.is_busy(self._plan.roster[who])
 
     def _is_dialing(self, who: int) -> bool:
         """Return whether a member is connecting again, and would be awaited if it had a link."""

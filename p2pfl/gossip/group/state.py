@@ -83,7 +83,7 @@ class GroupState:
         self.links = Links(plan, members, self.transfers, self.waits)
         self.quorum = plan.new_quorum()
         self.presence = Presence(plan, members)
-        self.catch_up = CatchUp(plan, members)
+        self.catch_up = CatchUp(plan, members, self.transfers)
         self.ending = Ending(plan, members)
         self.excluded = Excluded(plan, members)
         self.median = GroupMedian(plan, members, keyring, masks)

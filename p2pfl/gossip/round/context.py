@@ -62,6 +62,7 @@ class Context:
         suspended: whom this round leaves out or waits for.
         linked: the members of the group that have a link to this peer, and this peer.
         disconnected: the members whose last link closed while they were still heard, as it does in a crash.
+        relinked: the members that have connected during the round; none without `deadlines.reconnect`.
         heard_at: a function that returns when a member last gave a sign of life, or `_IN_LATER_ROUND`.
     """
 
@@ -92,6 +93,7 @@ class Context:
         self.suspended = suspended if self.remembers_unready else replace(suspended, unready=None)
         self.linked = frozenset(terms.group)
         self.disconnected: set[int] = set()
+        self.relinked: set[int] = set()
         self.heard_at: Callable[[int], float] = lambda _: (
             math.inf
         )  # All count as here until `AggregationRound` replaces this.

@@ -40,10 +40,12 @@ def is_hopeless(context: Context, holdings: ChunkStore, certificate: Certificate
 
     reachable = context.reached
     in_this_round = frozenset(who for who in reachable if who == context.terms.me or not context.is_ahead(who))
+    # One that has lost its link may have restarted. If not, it is busy sending, and this is not reached.
+    may_have_restarted = context.relinked - in_this_round
 
     def may_come(chunk: int) -> bool:
         # Members in a later round still send the results that they have signed, but sum nothing any more.
-        senders = reachable if chunk in signed_chunks else in_this_round
+        senders = reachable - may_have_restarted if chunk in signed_chunks else in_this_round
         return can_sum(chunk, senders)
 
     may_any_come = any(may_come(chunk) for chunk in missing)

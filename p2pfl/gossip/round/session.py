@@ -211,6 +211,7 @@ class AggregationRound:
     def link_up(self, who: int) -> None:
         """Let a member ask at once for the payloads that were sent while it had no link."""
         if self.terms.reconnect:
+            self._context.relinked.add(who)
             self._context.traffic.drop_link(who)
 
     def link_down(self, who: int, *, was_silent: bool = False) -> None:

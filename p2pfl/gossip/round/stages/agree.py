@@ -261,7 +261,10 @@ class Agree:
         context = self.context
         members = self.enrolled.members
         # Those who have voted, and those whose votes can still reach this peer.
-        voters = context.reached.union(context.statements.signed(Vote, self.enrolled.id))
+        may_vote = context.reached
+        if context.terms.reconnect:  # A member that has restarted is linked, but in the next round.
+            may_vote = frozenset(who for who in may_vote if who == context.terms.me or not context.is_ahead(who))
+        voters = may_vote.union(context.statements.signed(Vote, self.enrolled.id))
         are_few = self.holdings.is_closed and len(voters.intersection(members)) < threshold(len(members))
         seconds = _voting_stages(self.enrolled) * context.deadlines.step_timeout
         if are_few and len(context.may_be_pausing(members)) >= threshold(len(members)):

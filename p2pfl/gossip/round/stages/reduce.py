@@ -198,7 +198,10 @@ class Reduce:
             summands = self.holdings.choice.summands(chunk, self.holdings.certificate) or b""
             effects += context.publish(Result(context.terms.round, session, chunk, result_digest, summands))
         for who in context.terms.group:
-            effects += context.send_chunk(who, session, Part.RESULT, chunk, result)
+            # A member in an earlier round would refuse the result, which would still fill its link.
+            is_behind = context.transfers.is_behind(context.terms.roster[who], context.terms.round)
+            if who in self.enrolled.members or not is_behind:
+                effects += context.send_chunk(who, session, Part.RESULT, chunk, result)
         return effects
 
     def _may_replace_result(self, chunk: int) -> bool:
