@@ -90,8 +90,11 @@ class Ending:
         return len(later_ends) > self._plan.colluders
 
     def _last_rounds(self) -> list[Round]:
-        """Return the last round of each connected member that has said goodbye."""
-        return [each.left_after for _, each in self._members.items() if each.linked and each.left_after is not None]
+        """Return the last round of each connected member that has said goodbye, or that may connect again."""
+        goodbyes = [(each.linked, each.left_after) for _, each in self._members.items() if each.left_after is not None]
+        # Those that hold the common average stay for a peer that dials again.
+        do_stay = bool(self._plan.deadlines.reconnect)
+        return [last for linked, last in goodbyes if linked or (do_stay and self.is_common(last))]
 
     def absent_from(self, round: Round) -> tuple[int, ...]:
         """Return who is missing in a round's committee; nobody while enough of its members are there for a sum."""
