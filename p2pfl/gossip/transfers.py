@@ -21,8 +21,9 @@ from p2pfl.core.machine import BulkOffered, BulkReceived, BulkSkipped, Input, Li
 from p2pfl.core.terms import Deadlines
 from p2pfl.core.wire import Activity, Bye, LinkReport, Ping
 from p2pfl.gossip.membership import NO_ROUND
-from p2pfl.gossip.round.traffic import MIN_RATE
 
+MIN_RATE = 64 * 1024.0
+"""Bytes a second below which a transfer counts as failed; a guess."""
 _SILENT_BEATS = 1.5
 """A member that was not heard for so many heartbeats has missed one."""
 _LULL_BEATS = 3

@@ -22,8 +22,8 @@ from p2pfl.gossip.group.plan import GroupPlan
 from p2pfl.gossip.membership import NO_ROUND
 from p2pfl.gossip.round.enrolled import NO_SESSION
 from p2pfl.gossip.round.release import Released
-from p2pfl.gossip.round.traffic import MIN_RATE, usual_seconds
-from p2pfl.gossip.transfers import Transfers
+from p2pfl.gossip.round.traffic import usual_seconds
+from p2pfl.gossip.transfers import MIN_RATE, Transfers
 
 
 class CatchUp:

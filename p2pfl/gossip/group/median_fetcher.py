@@ -28,7 +28,7 @@ from p2pfl.gossip.round.release import Released
 from p2pfl.gossip.round.release_proof import verified_release
 from p2pfl.gossip.round.rules import RoundConfig
 from p2pfl.gossip.round.secure_sum import MaskTerms
-from p2pfl.gossip.round.traffic import MIN_RATE
+from p2pfl.gossip.transfers import MIN_RATE
 
 LAST_STAGES = 2
 """How many more stages a peer searches once a group's sum is over or cannot succeed: time to ask two members. A

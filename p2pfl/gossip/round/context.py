@@ -27,8 +27,8 @@ from p2pfl.gossip.round.secure_sum import MaskTerms
 from p2pfl.gossip.round.statement_store import Statements, content_as
 from p2pfl.gossip.round.steps import Step
 from p2pfl.gossip.round.suspended import NOBODY, Suspended
-from p2pfl.gossip.round.traffic import MIN_RATE, MIN_WORK, Traffic
-from p2pfl.gossip.transfers import Transfers
+from p2pfl.gossip.round.traffic import MIN_WORK, Traffic
+from p2pfl.gossip.transfers import MIN_RATE, Transfers
 
 _Content = TypeVar("_Content", bound=Content)
 

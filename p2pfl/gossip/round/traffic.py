@@ -3,9 +3,8 @@
 from dataclasses import dataclass, field
 
 from p2pfl.core.wire import Chunk, Part
+from p2pfl.gossip.transfers import MIN_RATE
 
-MIN_RATE = 64 * 1024.0
-"""Bytes a second below which a transfer counts as failed; a guess."""
 MIN_WORK = 2.0**22
 """Values a second that every member can mask, cut or sum. A guess: a hundredth of what one core does."""
 ANSWER_PAUSE = 0.05

@@ -11,7 +11,7 @@ from contextlib import asynccontextmanager
 import trio
 
 from p2pfl.core.wire import Message, payload_length
-from p2pfl.gossip.round.traffic import MIN_RATE
+from p2pfl.gossip.transfers import MIN_RATE
 
 RATE = 1000.0
 """The cost that a neighbor may cause per second on average. A message costs 1, which is 0.05 ms of CPU time, so a

@@ -16,7 +16,7 @@ from p2pfl.gossip.round.enrolled import NO_SESSION
 from p2pfl.gossip.round.outcome import Outcome
 from p2pfl.gossip.round.output import Output
 from p2pfl.gossip.round.release import released_base
-from p2pfl.gossip.round.traffic import MIN_RATE
+from p2pfl.gossip.transfers import MIN_RATE
 from tests.pump import GroupPump, Node
 
 

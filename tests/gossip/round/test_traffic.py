@@ -10,7 +10,7 @@ from p2pfl.core.ids import Round
 from p2pfl.core.machine import AcceptBulk, BulkOffered, BulkReceived, Effect, Input, Vector
 from p2pfl.core.wire import Chunk, Message, Part
 from p2pfl.gossip.round.survivors import is_summable, largest
-from p2pfl.gossip.round.traffic import MIN_RATE
+from p2pfl.gossip.transfers import MIN_RATE
 from tests.pump import GroupPump
 
 MEMBERS, PARAMETERS = 4, 200_000

@@ -30,7 +30,8 @@ from p2pfl.gossip.round.payloads.chunk_store import ChunkStore
 from p2pfl.gossip.round.release import adopters, results_digest
 from p2pfl.gossip.round.secure_sum import MaskTerms, is_sum
 from p2pfl.gossip.round.steps import recount_key
-from p2pfl.gossip.round.traffic import MIN_RATE, usual_seconds
+from p2pfl.gossip.round.traffic import usual_seconds
+from p2pfl.gossip.transfers import MIN_RATE
 
 CHUNK = 0
 """Other groups sum a vector in several chunks. A star sums it whole, as its only chunk."""

@@ -26,7 +26,8 @@ from p2pfl.gossip.round.context import Context
 from p2pfl.gossip.round.deadlines import Wait
 from p2pfl.gossip.round.payloads.chunk_store import MAX_COPIES, ChunkStore
 from p2pfl.gossip.round.steps import Step
-from p2pfl.gossip.round.traffic import ANSWER_PAUSE, MIN_RATE, forwarding_seconds, usual_seconds
+from p2pfl.gossip.round.traffic import ANSWER_PAUSE, forwarding_seconds, usual_seconds
+from p2pfl.gossip.transfers import MIN_RATE
 
 _Upload = tuple[int, int]
 """The number of a chunk, and its uploader."""
