@@ -48,6 +48,7 @@ class Case:
         waits: whether the charter has what new jobs get: `deadlines.training`, and on a graph filled stars. The mixes
             `unequal` and `pauses` imply it. `pauses` also has the default timeouts; all others have shorter ones.
         noise: `privacy.noise`, the noise multiplier of member-level DP; 0 for none. It needs masks and `clip_norm`.
+        reconnect: whether the charter also has `deadlines.reconnect`, with its waits and quorum. It implies `waits`.
         says: a note for people on what went wrong when the case was saved. It has no effect on the run.
     """
 
@@ -71,11 +72,12 @@ class Case:
     says: str = ""
     waits: bool = False
     noise: float = 0.0
+    reconnect: bool = False
 
     @property
     def has_training_timeout(self) -> bool:
         """Whether the charter has `deadlines.training`."""
-        return self.waits or self.mix in ("unequal", "pauses")
+        return self.waits or self.reconnect or self.mix in ("unequal", "pauses")
 
     @property
     def only_pauses(self) -> bool:
@@ -90,8 +92,9 @@ class Case:
 def encode_case(case: Case) -> str:
     """Return the text of a case's file."""
     values = asdict(case) | {"faults": None if case.faults is None else encode_schedule(case.faults)}
-    if not case.noise:  # Earlier releases can then read the file.
-        del values["noise"]
+    for newer in ("noise", "reconnect"):
+        if not values[newer]:  # Earlier releases can then read the file.
+            del values[newer]
     return json.dumps({"case": 1} | values, indent=1) + "\n"
 
 

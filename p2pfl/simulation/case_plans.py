@@ -70,9 +70,10 @@ def _plans(case: Case) -> Plans:
 
 def _deadlines(case: Case) -> Deadlines:
     if case.only_pauses:
-        return Deadlines(training=7200.0)
+        return Deadlines(training=7200.0, reconnect=90.0 if case.reconnect else None)
     training = 24.0 if case.has_training_timeout else None
-    return Deadlines(start=10.0, round=8.0, heartbeat=2.0, silence=6.0, training=training)
+    reconnect = 12.0 if case.reconnect else None
+    return Deadlines(start=10.0, round=8.0, heartbeat=2.0, silence=6.0, training=training, reconnect=reconnect)
 
 
 def charter_of(case: Case) -> Charter:

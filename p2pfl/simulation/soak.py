@@ -50,7 +50,9 @@ PATIENCE = 400.0
 BATCH = 8
 """Runs that a process makes before it reports."""
 NETWORKS: tuple[dict[str, Any], ...] = (
-    *({"waits": True, "group": 4}, {"waits": True, "group": 8}, {"waits": True, "peers": 3}) * 2,
+    *({"reconnect": True, "group": 4}, {"reconnect": True, "group": 8}, {"reconnect": True, "peers": 3}),
+    {"reconnect": True, "topology": "ring"},
+    *({"waits": True, "group": 4}, {"waits": True, "group": 8}, {"waits": True, "peers": 3}),
     {"waits": True, "peers": 4, "noise": 1.0, "clip_norm": 1.0},
     {"waits": True, "topology": "ring"},
     {"waits": True, "topology": "torus", "peers": 12},
@@ -115,6 +117,8 @@ class Failure:
             options.append(" --weighted")
         if self.case.waits:
             options.append(" --waits")
+        if self.case.reconnect:
+            options.append(" --reconnect")
         return f"p2pfl replay --seed {self.case.seed} --mix {self.case.mix}{''.join(options)}"
 
 

@@ -87,7 +87,7 @@ def standard_network(
         checks=[*invariants_of(case, plans[0], initial), *checks],
         strict=case.seed % STRICT_EVERY == 0 if strict is None else strict,
         log=log,
-        quorum=1 if case.only_pauses else plans[0].min_survivors,
+        quorum=1 if case.only_pauses else max(plans[0].min_survivors, plans[0].new_quorum().needed),
         director=director,
     )
 

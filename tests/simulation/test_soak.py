@@ -76,19 +76,20 @@ class Drawn:
 
 
 FIRST_RELEASE = {"protection": 1}
-NEW_JOB = {"waits": True}
+NEW_JOB = {"reconnect": True}
 NOISE = {"noise": 1.0, "clip_norm": 1.0}
 DRAWN = {
     "new job, three members": Drawn(0, 1, 20, network=NEW_JOB | {"peers": 3}),
     "new job, noise": Drawn(0, 1, 15, network=NEW_JOB | NOISE | {"peers": 4}),
+    "new job, liars": Drawn(0, 1, 20, "hostile", NEW_JOB | {"peers": 5, "group": 5}),
     "new job, ring": Drawn(0, 0, 15, network=NEW_JOB | {"topology": "ring", "peers": 6}),
-    "new job, torus": Drawn(0, 0, 6, network=NEW_JOB | {"topology": "torus", "peers": 12}),
+    "without reconnect, torus": Drawn(0, 0, 6, network={"waits": True, "topology": "torus", "peers": 12}),
     "unequal speeds, ring": Drawn(0, 0, 10, "unequal", {"topology": "ring", "peers": 6}),
     "pauses, three members with noise": Drawn(0, 1, 20, "pauses", NOISE | {"peers": 3}),
     "pauses, two groups": Drawn(0, 0, 10, "pauses"),
     "pauses, ring": Drawn(0, 0, 20, "pauses", {"topology": "ring", "peers": 6}),
     "pauses, torus": Drawn(0, 0, 6, "pauses", {"topology": "torus", "peers": 12}),
-    "groups of 4": Drawn(0, 3, 500),
+    "groups of 4": Drawn(0, 2, 480),
     "groups of 8": Drawn(20_000, 1, 100, network={"group": 8}),
     "worse than any TCP": Drawn(0, 1, 100, "hostile"),
     "unequal speeds, three members": Drawn(0, 1, 60, "unequal", {"peers": 3}),
