@@ -14,7 +14,7 @@ from p2pfl.node.charter.cohorts import with_cohorts
 from p2pfl.node.charter.default_bounds import with_bounds
 from p2pfl.node.charter.default_stars import with_filled_stars
 from p2pfl.node.charter.default_steps import with_steps_max
-from p2pfl.node.charter.training_deadline import with_reconnect, with_training_deadline
+from p2pfl.node.charter.training_deadline import with_training_deadline
 
 
 def new_draft(values: Mapping[str, Any], where: str) -> Charter:
@@ -56,12 +56,11 @@ def with_defaults(
         "averaging.regroup": lambda so_far: with_cohorts(so_far, sizes),
         "averaging.stars": with_filled_stars,
         "averaging.bounds": lambda so_far: with_bounds(so_far, task),
-        "deadlines.training": with_training_deadline,
-        "deadlines.reconnect": with_reconnect,
         "training.steps_max": lambda so_far: with_steps_max(so_far, chosen.get("training", {})),
     }
     for name, with_default in defaults.items():
         section, key = name.split(".")
         if key not in chosen.get(section, {}) and name not in without:
             draft = with_default(draft)
-    return draft
+    left_out = {name.removeprefix("deadlines.") for name in without}
+    return with_training_deadline(draft, {*chosen.get("deadlines", {}), *left_out})

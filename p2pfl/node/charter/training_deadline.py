@@ -1,30 +1,25 @@
 """The defaults of `deadlines.training` and `reconnect` in drafts. The keys are optional, so stored hashes stay."""
 
+from collections.abc import Collection
+
 from p2pfl.core.charter import Charter
 from p2pfl.core.terms import Deadlines
 from p2pfl.core.terms.network import BUILT_IN_SECONDS, OWN_CODE_SECONDS, RECONNECT
 from p2pfl.learning.loading.built_in import BUILT_IN
 
 
-def with_training_deadline(draft: Charter) -> Charter:
-    """Return a draft with the default, unless it has a value."""
+def with_training_deadline(draft: Charter, without: Collection[str] = ()) -> Charter:
+    """Return a draft that waits for members with slow steps or links. The keys in `without` get no default."""
     deadlines = draft.deadlines
-    if deadlines.training is not None:
-        return draft
-    is_built_in = draft.task.source in BUILT_IN and draft.task.source != "script"
-    default = BUILT_IN_SECONDS if is_built_in else OWN_CODE_SECONDS
-    # The default must not shorten a wait that the author has lengthened by another setting.
-    seconds = max(default, deadlines.start, deadlines.round, draft.training.window)
-    return draft.model_copy(update={"deadlines": deadlines.model_copy(update={"training": seconds})})
-
-
-def with_reconnect(draft: Charter) -> Charter:
-    """Return a draft with the default, unless it has a value or does not wait for slow members at all."""
-    deadlines = draft.deadlines
-    if deadlines.reconnect is not None or deadlines.training is None:
-        return draft
-    seconds = RECONNECT * deadlines.round
-    return draft.model_copy(update={"deadlines": deadlines.model_copy(update={"reconnect": seconds})})
+    if deadlines.training is None and "training" not in without:
+        is_built_in = draft.task.source in BUILT_IN and draft.task.source != "script"
+        default = BUILT_IN_SECONDS if is_built_in else OWN_CODE_SECONDS
+        # The default must not shorten a wait that the author has lengthened by another setting.
+        seconds = max(default, deadlines.start, deadlines.round, draft.training.window)
+        deadlines = deadlines.model_copy(update={"training": seconds})
+    if deadlines.training is not None and deadlines.reconnect is None and "reconnect" not in without:
+        deadlines = deadlines.model_copy(update={"reconnect": RECONNECT * deadlines.round})
+    return draft.model_copy(update={"deadlines": deadlines})
 
 
 def with_start_for_scripts(draft: Charter) -> Charter:

@@ -9,8 +9,8 @@ from pathlib import Path
 from p2pfl.core.text import round_text
 from p2pfl.learning.raw_tensor import RawTensor
 from p2pfl.node.jobs.training.script.messages import Request, Train, Trained
+from p2pfl.node.script.arrays.leaves import is_torch_model
 from p2pfl.node.script.arrays.weights import ArrayWeights
-from p2pfl.node.script.frameworks import is_torch_model
 from p2pfl.node.script.mistakes.local_saves import SAVES_LOCAL, LocalSaves
 from p2pfl.node.script.mistakes.local_weights import LocalWeights, warn_if_local
 from p2pfl.node.script.mistakes.overwritten import SAMPLE_SIZE, differing_keys, overwrite_warning

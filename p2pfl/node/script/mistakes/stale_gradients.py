@@ -70,7 +70,7 @@ class _Gradient:
     def watch(self, parameter: Tensor) -> Iterator[None]:
         self._sample = None
         # Without this mark, `torch.save(model)` warns of the hook.
-        before_adding = unserializable_hook(lambda _: self._before_adding(parameter))
+        before_adding = unserializable_hook(lambda _: self._before_adding(parameter))  # type: ignore[no-untyped-call]
         with (
             parameter.register_hook(before_adding),  # type: ignore[no-untyped-call]
             parameter.register_post_accumulate_grad_hook(self._after_adding),  # type: ignore[no-untyped-call]
