@@ -4,6 +4,7 @@ Running jobs share the one connection to each member. So the ledger only adds st
 leaves working connections open.
 """
 
+import math
 import time
 from collections import defaultdict
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
@@ -14,7 +15,7 @@ from typing import Any, NamedTuple, NoReturn
 
 import trio
 
-from p2pfl.core.errors import InvalidConfig, OutOfTurn, RemoteError, TransportError, Unreachable
+from p2pfl.core.errors import InvalidConfig, OutOfTurn, RemoteError, StreamReset, TransportError, Unreachable
 from p2pfl.core.ids import PeerId
 from p2pfl.core.machine import TimerFired
 from p2pfl.core.trace import Event, Refused
@@ -23,6 +24,7 @@ from p2pfl.crypto.keyring import Signer
 from p2pfl.gossip.consortium.exchange import NEWS, Exchange
 from p2pfl.gossip.consortium.ledger import JobEntries
 from p2pfl.gossip.consortium.participants import proposal_of
+from p2pfl.gossip.transfers import MIN_RATE
 from p2pfl.node.consortium import files
 from p2pfl.node.consortium.contacts import Contacts
 from p2pfl.node.consortium.job_folder import JobFolder
@@ -41,8 +43,6 @@ from p2pfl.node.network.transport import DuplexStream, LaneHandler, LaneKind, Re
 
 PROTOCOL = "/p2pfl/ledger/1"
 
-MAX_RESULT_BYTES = 16 << 30
-"""The largest result that is fetched."""
 RESUME_SECONDS = 90.0
 """For this long after its last bytes, only the member that has sent part of a file is asked: it may dial again."""
 
@@ -154,6 +154,8 @@ class Neighbors:
         self._links: _Links | None = None
         # For each member, so that one that sends slowly holds up no other member's proposals.
         self._fetching = defaultdict[str, trio.CapacityLimiter](lambda: trio.CapacityLimiter(files.AT_ONCE))
+        self._turn_ends: dict[Path, dict[str, float]] = {}
+        """For each file that is being fetched, when each holder that has sent a part should have sent all of it."""
         self._compared_earlier: set[str] = set()
         """`compared` under earlier versions of the charter."""
         self.contacts = Contacts(file)
@@ -279,7 +281,7 @@ class Neighbors:
 
         path = job.folder / str(kind.shared_result)
         make_folder(path.parent)
-        return await self._fetch(job.id, files.RESULT, holders, path, MAX_RESULT_BYTES, is_right)
+        return await self._fetch(job.id, files.RESULT, holders, path, kind.max_result_bytes(job), is_right)
 
     async def _fetch(
         self,
@@ -296,18 +298,31 @@ class Neighbors:
         """
         parts = Parts(path)
         request = files.JobFileRequest(bytes.fromhex(job), name)
-        for holder in sorted(holders, key=lambda each: (not _has_grown_lately(parts.of(each)), -parts.size(each))):
+        # Trickling: a holder has precedence only for the time that the file takes on the slowest supported link.
+        turn_ends = self._turn_ends.setdefault(path, {})
+
+        def is_overdue(holder: str) -> bool:
+            return time.monotonic() >= turn_ends.get(holder, math.inf)
+
+        def rank(holder: str) -> tuple[bool, bool, int]:
+            return is_overdue(holder), not _has_grown_lately(parts.of(holder)), -parts.size(holder)
+
+        for holder in sorted(holders, key=rank):
             part = parts.of(holder)
+            began = time.monotonic()
             try:
                 sha256 = await self._fetch_from(holder, request, part, max_bytes)
                 if await trio.to_thread.run_sync(is_right, part, sha256):
                     parts.accept(holder)
                     sync_folder(path.parent)
+                    del self._turn_ends[path]
                     return True
             except TransportError:
                 parts.prune()
                 if _has_grown_lately(part):
-                    return False
+                    turn_ends.setdefault(holder, began + _turn_seconds(max_bytes))
+                    if not is_overdue(holder):
+                        return False
                 continue
             except RemoteError:
                 pass  # A wrong answer discredits the part, as a wrong hash does.
@@ -322,7 +337,13 @@ class Neighbors:
                 raise Unreachable(f"{holder} is not connected")
             transport = self._links.transport
             peer = PeerId(member.peer_id)
-            return await files.fetch_file(transport, peer, request, part, max_bytes=max_bytes, meters=self.meters)
+            with trio.move_on_after(_turn_seconds(max_bytes)):
+                return await files.fetch_file(transport, peer, request, part, max_bytes=max_bytes, meters=self.meters)
+            raise StreamReset(f"{holder} sends too slowly")
+
+
+def _turn_seconds(size: int) -> float:
+    return files.PIECE_SECONDS + size / MIN_RATE
 
 
 def _has_grown_lately(part: Path) -> bool:

@@ -502,6 +502,10 @@ class Kind(ABC, Generic[AnyCharter]):
             `result` with additions, such as this member's own figures; None to leave it as it is.
         """
 
+    def max_result_bytes(self, job: OwnJob[AnyCharter]) -> int:  # noqa: ARG002
+        """Return how large a `shared_result` can be. A member that offers more is not believed."""
+        return 1 << 20
+
     def digest_of(self, path: Path) -> str:
         """Return `Result.digest` of a file that another member sent as `shared_result`."""
         raise InvalidConfig(f"{path}: this kind of job has no shared result")

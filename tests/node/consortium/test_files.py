@@ -3,6 +3,7 @@
 import json
 import shutil
 import socket
+import time
 from contextlib import suppress
 from functools import partial
 from types import SimpleNamespace
@@ -10,6 +11,7 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 import trio
+import trio.testing
 
 from p2pfl import save_model
 from p2pfl.core.errors import StreamReset, Unreachable
@@ -112,6 +114,28 @@ async def test_another_member_takes_over_from_one_that_stays_away(download, monk
 
 
 @trio_test
+async def test_a_member_that_trickles_loses_its_precedence(download, monkeypatch):
+    await download.attempt(1)
+    monkeypatch.setattr(neighbors, "time", SimpleNamespace(time=time.time, monotonic=lambda: time.monotonic() + 100))
+    assert await download.attempt() == ["bank-c"]
+    assert download.is_complete()
+
+
+def test_a_stream_that_trickles_is_ended(download, monkeypatch):
+    asked = []
+
+    async def trickle(_transport, peer, *_, **__):
+        asked.append(download.names[peer])
+        await trio.sleep(3600)
+
+    monkeypatch.setattr(files, "fetch_file", trickle)
+    clock = trio.testing.MockClock(autojump_threshold=0)
+    trio.run(download.attempt, clock=clock)
+    assert asked == ["bank-a", "bank-c"]
+    assert clock.current_time() < 200
+
+
+@trio_test
 async def test_an_older_release_sends_the_whole_file_again(download):
     await download.attempt(2, is_old=True)
     assert await download.attempt(is_old=True) == ["bank-a"]
@@ -128,7 +152,7 @@ async def test_a_wrong_part_is_deleted(download, copies):
     assert [path.name for path in download.path.parent.iterdir()] == ["terms.json"]
 
 
-def test_a_missed_result_resumes(download):
+def test_a_missed_result_is_bounded_and_resumes(download):
     banks, job = download.banks, download.job
     trio.run(download.attempt)
     for name in ("bank-b", "bank-c"):
@@ -142,6 +166,10 @@ def test_a_missed_result_resumes(download):
     own = banks["bank-b"].job(job.id).in_force()
     download.path = own.folder / "run" / average.name
     download.fetch = partial(download.neighbors.fetch_result, own, tensors_digest(average), ("bank-a", "bank-c"))
+    average.write_bytes(download.content * 3)
+    trio.run(download.attempt, 2)
+    assert not list(download.path.parent.glob(".*.part"))
+    average.write_bytes(download.content)
     for pieces in (2, 3):
         assert trio.run(download.attempt, pieces) == ["bank-a"]
     assert download.is_complete()

@@ -293,6 +293,11 @@ class Training(Kind[Charter]):
             return result
         return replace(result, figures={**result.figures, AGREED: float(progress.agreed)})
 
+    def max_result_bytes(self, job: OwnJob[Charter]) -> int:
+        """Allow for the initial model's file with its metadata, and for tensors that it has in a smaller type."""
+        model = job.charter.model
+        return super().max_result_bytes(job) + (job.files / model.file).stat().st_size + 4 * model.parameters
+
     def digest_of(self, path: Path) -> str:
         """Return the hash of a file's tensors: each member's file has its own metadata."""
         return tensors_digest(path)
