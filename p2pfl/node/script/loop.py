@@ -112,6 +112,8 @@ class Loop:
             if counters_in(self._keep).items() & self._first_counters.items():
                 self._session.progress[_CHANGES_LATE] = True
             self._first_counters = {}
+        if not self._is_in_pass and not counters_in(self._keep):
+            self._note_late_change()  # Without passes, nothing tells when a rate was changed by hand.
         is_global = self._count()
         if is_global:
             self._after_round = self._numbers()
@@ -124,7 +126,11 @@ class Loop:
         if self._awaits_step:
             watch.note_pass_without_step()
             self._count()
-        elif self._after_round is not None and self._after_round != self._numbers():
+        else:
+            self._note_late_change()
+
+    def _note_late_change(self) -> None:
+        if self._after_round is not None and self._after_round != self._numbers():
             self._session.progress[_CHANGES_LATE] = True
 
     def _count(self) -> bool:

@@ -208,6 +208,25 @@ def test_a_restart_changes_neither_the_rates_nor_the_result(total, order, iterat
     assert is_global(peer.tensors, straight)
 
 
+def test_a_rate_that_a_while_loop_decays_by_hand_survives_a_restart():
+    def last_rate():
+        model, optimizer = with_optimizer()
+        optimizer.param_groups[0]["lr"] = 1.0
+        federation = p2pfl.join("bank", model, keep=[optimizer], total_steps=4)
+        while not federation.is_finished:
+            optimizer.zero_grad()
+            sum(each.sum() for each in model.parameters()).backward()
+            optimizer.step()
+            federation.step()
+            optimizer.param_groups[0]["lr"] /= 2
+        return optimizer.param_groups[0]["lr"]
+
+    with peer_of(4, crash_before=2).as_peer():
+        with pytest.raises(Crash):
+            last_rate()
+        assert last_rate() == 1 / 16
+
+
 def restarted_rank(rank):
     with peer_of(4).as_peer():
         expected = scheduled(8, "tfs", True)
