@@ -117,3 +117,8 @@ def test_the_download_of_the_final_model_survives_a_break(fault):
 def test_a_member_that_returns_on_a_thin_link_goes_on_from_the_last_average():
     run = flawless(job([FAST] * 3 + [(100, 10)], rounds=5, seconds=30, faults=[Crash(5, 3, 170)]))
     assert run.weights()[:, :3].min() > 0.99, "a stale base would take back a quarter of the others' rounds"
+
+
+def test_a_star_of_three_soon_gives_up_a_leaf_that_dies_in_its_upload():
+    run = Run(job([FAST] * 3, PATH, rounds=2, faults=[Crash(8, 2, None)]), patience=400)
+    assert [run.rounds[who, 0][1].outcome for who in (0, 1)] == ["void", "void"]

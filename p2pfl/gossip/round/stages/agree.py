@@ -262,7 +262,10 @@ class Agree:
         members = self.enrolled.members
         # Those who have voted, and those whose votes can still reach this peer.
         may_vote = context.reached
-        if context.terms.reconnect:  # A member that has restarted is linked, but in the next round.
+        if context.terms.reconnect:
+            if context.terms.center == context.terms.me:  # Nobody passes a dead leaf's vote on to its center.
+                may_vote = context.linked
+            # A member that has restarted is linked, but in the next round.
             may_vote = frozenset(who for who in may_vote if who == context.terms.me or not context.is_ahead(who))
         voters = may_vote.union(context.statements.signed(Vote, self.enrolled.id))
         are_few = self.holdings.is_closed and len(voters.intersection(members)) < threshold(len(members))
