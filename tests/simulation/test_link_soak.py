@@ -91,9 +91,9 @@ def test_a_last_update_that_breaks_after_the_goodbye_is_sent_again():
 
 
 def test_a_restarted_neighbor_sends_its_update_once():
-    run = run_job(job([FAST] * 3, PATH | {"masks": "off"}, faults=[Crash(75, 0, 5)]))
+    run = run_job(job([FAST] * 3, PATH, rounds=2, faults=[Crash(100, 0, 5)]))
     offers = [
-        (step.place, step.input.peer, step.input.message.round) for step in inputs(run, BulkOffered) if step.at > 80
+        (step.place, step.input.peer, step.input.message.round) for step in inputs(run, BulkOffered) if step.at > 105
     ]
     assert len(set(offers)) == len(offers) > 0
 
@@ -115,7 +115,7 @@ def test_the_download_of_the_final_model_survives_a_break(fault):
 
 
 def test_a_member_that_returns_on_a_thin_link_goes_on_from_the_last_average():
-    run = flawless(job([FAST] * 3 + [(100, 10)], rounds=5, seconds=30, faults=[Crash(5, 3, 170)]))
+    run = flawless(job([FAST] * 3 + [(100, 5)], rounds=7, seconds=30, faults=[Crash(5, 3, 170)]))
     assert run.weights()[:, :3].min() > 0.99, "a stale base would take back a quarter of the others' rounds"
 
 
