@@ -41,6 +41,7 @@ if TYPE_CHECKING:
     from p2pfl.node.script.callbacks.hugging_face import HuggingFaceCallback as HuggingFaceCallback
     from p2pfl.node.script.callbacks.lightning import LightningCallback as LightningCallback
     from p2pfl.node.script.flower import join_flower as join_flower
+    from p2pfl.node.script.job_parameters import parameters as parameters
     from p2pfl.node.script.joined import Joined as Joined
     from p2pfl.node.script.joined import join as join
     from p2pfl.node.script.partitioning import partition as partition
@@ -64,6 +65,7 @@ __all__ = [
     "__version__",
     "join",
     "join_flower",
+    "parameters",
     "partition",
     "save_model",
     "save_task",
@@ -84,6 +86,7 @@ _HOMES = {
     "Joined": "p2pfl.node.script.joined",
     "join": "p2pfl.node.script.joined",
     "join_flower": "p2pfl.node.script.flower",
+    "parameters": "p2pfl.node.script.job_parameters",
     "partition": "p2pfl.node.script.partitioning",
     "save_model": "p2pfl.node.script.saving",
     "secure_sum": "p2pfl.node.script.sharing.statistics",

@@ -17,7 +17,7 @@ from p2pfl.commands.common import say
 from p2pfl.commands.consent import Consent
 from p2pfl.commands.job_common import Folder, JobId, Options, arrived_job, say_all, warn_if_peer_is_down
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.core.text import datasets_text, quoted
+from p2pfl.core.text import counted, datasets_text, quoted
 
 if TYPE_CHECKING:
     from p2pfl.node.consortium.client import JobHandle
@@ -27,6 +27,7 @@ if TYPE_CHECKING:
 answering_app = typer.Typer()
 
 Reason = Annotated[str, typer.Option(help="Why. All members see it, and it stays in the ledger.")]
+Rest = Annotated[bool, typer.Option("--series", help="All jobs of its series that do not run yet.")]
 Yes = Annotated[bool, typer.Option("--yes", "-y", help="Do not ask.")]
 
 
@@ -48,6 +49,7 @@ def approve(
     ] = None,
     min_rows: Annotated[int | None, typer.Option(help="For a study: the fewest rows in a cell that is shown.")] = None,
     option: Options = None,
+    series: Annotated[bool, typer.Option("--series", help="Approve all jobs of its series that wait for you.")] = False,
     yes: Yes = False,
 ) -> None:
     """Show what a job does, check this member's data against it, and approve it.
@@ -55,7 +57,7 @@ def approve(
     It asks first, and also reads the answer from a pipe. Without a terminal and without any answer, it approves.
     The check runs the job's own task file, if it has one.
     """
-    from p2pfl.commands.text.jobs import heading, terms_lines
+    from p2pfl.commands.text.jobs import heading, series_approval_lines, terms_lines
     from p2pfl.core.settings import settings_from
     from p2pfl.node.consortium.dataset_choice import reads_own_data
 
@@ -64,10 +66,17 @@ def approve(
     questions = Consent(context, yes=yes)
     terms = terms_lines(handle, dataset)
     say_all([*heading(handle.consortium, handle.view()), *terms])
+    listed = handle.unanswered(say) if series else [handle]
+    if not listed:
+        say("no job of this series waits for your answer")
+        return
+    if len(handle.series()) > 1:
+        say_all(series_approval_lines(handle, listed))
+    what = f"the {counted(len(listed), 'job')} above" if series else "it"
     if reads_own_data(handle.terms(dataset).charter, dataset):
-        questions.ask("approve it, for the data that your script reads?")
+        questions.ask(f"approve {what}, for the data that your script reads?")
     else:
-        questions.ask(f"check this member's dataset {dataset or handle.dataset()}, and approve it?")
+        questions.ask(f"check this member's dataset {dataset or handle.dataset()}, and approve {what}?")
 
     def confirm(_: "OwnJob[Any]", checked: "Checked") -> None:
         for line in (*(f"warning: {line}" for line in checked.warnings), *checked.notes):
@@ -79,37 +88,37 @@ def approve(
     from_options = {"id": id_columns, "consent": consent, "min_rows": min_rows}
     given = {key: value for key, value in from_options.items() if value is not None}
     options = settings_from(option or (), "--option") | given
-    view = handle.approve(dataset, confirm=confirm, options=options).view()
+    view = handle.approve(dataset, confirm=confirm, options=options, series=listed if series else False).view()
     # Once all have answered, the job waits only for its proposer, to start it.
     waits_only_for_proposer = view.waits_for == (view.proposer,)
     status = "all have answered" if waits_only_for_proposer else view.status()
-    say(f"approved job {handle.id[:8]}; {status}")
+    say(f"approved {what}" if series else f"approved job {handle.id[:8]}; {status}")
     if not questions.is_given:
         say(
             "approved without a terminal or an answer; in a program, write --yes; "
-            f"to leave: p2pfl refuse {quoted(folder)} {handle.id[:8]}"
+            f"to leave: p2pfl refuse {quoted(folder)} {handle.id[:8]}{' --series' if series else ''}"
         )
     say(datasets_text(view.datasets))
     warn_if_peer_is_down(handle)
 
 
 @answering_app.command(epilog="Next: p2pfl jobs.")
-def refuse(folder: Folder, job: JobId, reason: Reason = "") -> None:
+def refuse(folder: Folder, job: JobId, reason: Reason = "", series: Rest = False) -> None:
     """Refuse a job, for good. If it runs, this member's peer leaves it. Also for a change of the charter."""
     if _try_to_close_change(folder, job, "refuse", reason):
         return
-    handle = _job(folder, job).refuse(reason)
-    say(f"refused job {handle.id[:8]}")
+    handle = _job(folder, job).refuse(reason, series=series)
+    say("refused the jobs of the series that do not run yet" if series else f"refused job {handle.id[:8]}")
     warn_if_peer_is_down(handle)
 
 
 @answering_app.command(epilog="Next: p2pfl jobs.")
-def withdraw(folder: Folder, job: JobId, reason: Reason = "") -> None:
+def withdraw(folder: Folder, job: JobId, reason: Reason = "", series: Rest = False) -> None:
     """Take this member's proposal or change back, as long as it is not in force."""
     if _try_to_close_change(folder, job, "withdraw", reason):
         return
-    handle = _job(folder, job).withdraw(reason)
-    say(f"withdrew job {handle.id[:8]}")
+    handle = _job(folder, job).withdraw(reason, series=series)
+    say("withdrew the jobs of the series that do not run yet" if series else f"withdrew job {handle.id[:8]}")
     warn_if_peer_is_down(handle)
 
 

@@ -42,6 +42,14 @@ RunFolder = Annotated[
 ScenarioName = Annotated[
     str, typer.Argument(metavar="SCENARIO", help="A scenario's file, or a name from `p2pfl scenario list`.")
 ]
+ParameterOptions = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--param",
+        metavar="NAME=VALUE,...",
+        help="A number, true or false, for {param.NAME} in a script's arguments. Several make a series. Repeatable.",
+    ),
+]
 Changes = Annotated[
     list[str] | None,
     typer.Option("--set", metavar="KEY=VALUE", help="Change a setting, e.g. training.rounds=100. Repeatable."),

@@ -14,7 +14,16 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from p2pfl.commands.common import AsJson, Changes, EpsilonOption, MemberFolder, TopologyOption, emit, say
+from p2pfl.commands.common import (
+    AsJson,
+    Changes,
+    EpsilonOption,
+    MemberFolder,
+    ParameterOptions,
+    TopologyOption,
+    emit,
+    say,
+)
 from p2pfl.commands.job_common import (
     DatasetName,
     Folder,
@@ -111,6 +120,7 @@ def propose(
     contributions: Annotated[
         bool, typer.Option("--contributions", help="End with each member's share. Fees: --set contributions.fee=100.")
     ] = False,
+    parameters: ParameterOptions = None,
     changes: Changes = None,
     member: Invited = None,
     min_members: MinMembers = None,
@@ -135,8 +145,10 @@ def propose(
     as_json: AsJson = False,
 ) -> None:
     """Propose a job to the other members, and approve it for this member."""
-    from p2pfl.commands.text.jobs import comparison_json, result_lines
+    from p2pfl.commands.text.jobs import comparison_json, result_lines, series_json
+    from p2pfl.commands.text.series import series_table
     from p2pfl.core.settings import merged, settings_from
+    from p2pfl.core.terms.series import grid_from
     from p2pfl.node.consortium.client import Consortium
 
     column_names = None
@@ -157,6 +169,7 @@ def propose(
         "topology": topology,
         "epsilon": epsilon,
         "share_metrics": share_metrics,
+        "parameters": grid_from(parameters) if parameters else None,
         "contributions": {} if contributions else None,
     }
     given = {key: value for key, value in from_options.items() if value is not None}
@@ -179,13 +192,24 @@ def propose(
     )
     if not as_json:
         show_proposed(job)
-    if wait:
+    if wait and len(series := job.series()) > 1:
+        for each in series:
+            each.wait(tell=tell)
+        for line in series_table(job.series_results()):
+            tell(line)
+        if not any(each.result for each in series):
+            job.finished()
+    elif wait:
         job.wait(tell=tell).finished()
         if not as_json:
             for line in result_lines(job):
                 say(line)
     if as_json:
-        results = {"comparison": comparison_json(job), "shared_metrics": job.shared_metrics()}
+        results = {
+            "comparison": comparison_json(job),
+            "shared_metrics": job.shared_metrics(),
+            "series": series_json(job),
+        }
         emit(job.view().to_json() | {"judgment": job.judgment().to_json()} | results)
 
 

@@ -42,7 +42,7 @@ def say_all(lines: Sequence[str]) -> None:
 
 def show_proposed(job: "JobHandle") -> None:
     """Print a job that this member has just proposed: its id, a summary of its terms, and what happens next."""
-    from p2pfl.commands.text.jobs import in_quotes, kind_text, terms_lines
+    from p2pfl.commands.text.jobs import in_quotes, kind_text, series_approval_lines, terms_lines
 
     view = job.view()
     folder = quoted(job.consortium.file.home.path)
@@ -51,7 +51,11 @@ def show_proposed(job: "JobHandle") -> None:
         say(f"with the note {in_quotes(view.note)}")
     for line in terms_lines(job):
         say(line)
-    say(f"it waits for {', '.join(view.waits_for) or 'nobody'}; they run: p2pfl approve THEIR-FOLDER {job.id[:8]}")
+    approval = f"p2pfl approve THEIR-FOLDER {job.id[:8]}"
+    if len(series := job.series()) > 1:
+        say_all(series_approval_lines(job, series))
+        approval += " --series"
+    say(f"it waits for {', '.join(view.waits_for) or 'nobody'}; they run: {approval}")
     say(f"p2pfl jobs {folder} {job.id[:8]} shows who has received it")
     warn_if_peer_is_down(job)
 

@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from p2pfl.commands.common import SUITES_HELP, Changes, TopologyOption, refuse_options, say
-from p2pfl.core.errors import InvalidConfig
+from p2pfl.commands.common import SUITES_HELP, Changes, ParameterOptions, TopologyOption, refuse_options, say
+from p2pfl.core.errors import InvalidConfig, RoundFailed
 from p2pfl.core.text import counted, quoted
 
 if TYPE_CHECKING:
@@ -25,7 +25,19 @@ USUAL_PEERS = 4
 USUAL_ROUNDS = 10
 MAX_PEERS = 32
 """Each peer of a trial is two processes, each with the model."""
-_OF_TRIALS = ("peers", "sites", "topology", "suite", "alpha", "weighted", "share_metrics", "epsilon", "seed", "changes")
+_OF_TRIALS = (
+    "peers",
+    "sites",
+    "topology",
+    "suite",
+    "alpha",
+    "weighted",
+    "share_metrics",
+    "epsilon",
+    "seed",
+    "changes",
+    "parameters",
+)
 
 
 @run_app.command(epilog="Next: p2pfl propose FOLDER --like TRIAL; at a real member, p2pfl export.")
@@ -74,6 +86,7 @@ def run(
         ),
     ] = None,
     seed: Annotated[int, typer.Option(min=0, max=2**31, help="Seeds the partition and the script.")] = 0,
+    parameters: ParameterOptions = None,
     changes: Changes = None,
     folder: Annotated[
         Path | None, typer.Option("--run", help="The folder of a trial, or of --alone. Default: a new one in runs.")
@@ -103,12 +116,13 @@ def run(
         else:
             refuse_options(context, ("rounds", "folder"), "applies only to a trial, or with --alone")
             environment = _environment_of_member(script, config, job)
-        _become_script(script, arguments or (), environment)
+        _run_as_member(script, arguments or (), config, environment)
         return
     refuse_options(context, ("job", "alone"), "applies only with --config FOLDER")
     if find_spec("p2pfl.demo") is None:
         raise InvalidConfig("this installation leaves out trials; add --config FOLDER, or use a complete one")
     from p2pfl.core.settings import merged, settings_from
+    from p2pfl.core.terms.series import combinations, grid_from
     from p2pfl.demo.trial.settings import TrialSettings
     from p2pfl.node.charter.chosen_topology import nodes_of, with_topology
     from p2pfl.node.charter.noise_terms import epsilon_from
@@ -126,10 +140,28 @@ def run(
     changed = settings_from(changes or ())
     terms = merged(terms, changed)
     budget = epsilon_from(epsilon) or "none"
-    settings = TrialSettings(script, terms, arguments or (), peers, alpha, seed, weighted, names, share_metrics, budget)
+    grid = grid_from(parameters or ())
+    variants = combinations(grid)
+    settings = TrialSettings(
+        script,
+        terms,
+        arguments or (),
+        peers,
+        alpha,
+        seed,
+        weighted,
+        names,
+        share_metrics,
+        budget,
+        parameters=variants[0],
+    )
     if rounds is None and "rounds" not in changed.get("training", {}):
         settings = replace(settings, has_default_rounds=True)
-    _run_trial(settings, folder, debug=bool(context.obj))
+    if len(variants) > 1:
+        _run_trials(settings, grid, folder, debug=bool(context.obj))
+    else:
+        result, folder = _run_trial(settings, folder, debug=bool(context.obj))
+        _show(result, folder, settings)
 
 
 def _file_named(name: str) -> Path:
@@ -192,6 +224,34 @@ def _environment_alone(
     return {FOLDER: str(config.absolute()), JOB: job_id or ""} | plan.save(folder)
 
 
+def _run_as_member(script: "Script", arguments: Sequence[str], config: Path, environment: dict[str, str]) -> None:
+    """Run the script for the job in `environment`, or for all jobs that are left of its series."""
+    from p2pfl.commands.job_common import say_all
+    from p2pfl.commands.text.series import series_table
+    from p2pfl.node.consortium.client import Consortium
+    from p2pfl.node.script.arguments import filled
+    from p2pfl.node.script.job_choice import parameters_of
+    from p2pfl.node.script.opening import JOB
+    from p2pfl.node.script.role import ALONE, OUTPUT, SERIES_OUTPUT
+    from p2pfl.node.script.series_run import output_of, remaining, run_series
+
+    output = Path(environment.get(OUTPUT, Path.cwd()))
+    if environment[JOB] and ALONE not in environment:
+        job = Consortium(config).job(environment[JOB])
+        if getattr(job.terms().charter, "series", None) is not None:
+            if remaining(job.series()):
+                run_series(config, job.series(), script, arguments, say)
+                say_all(series_table(job.series_results()))
+                if not any(each.result for each in job.series()):
+                    raise RoundFailed(f"no job of the series has a result; p2pfl jobs {quoted(config)} says why")
+                say(f"next: p2pfl export {quoted(config)} model.safetensors --job JOB")
+                return
+            output = output_of(job)
+            environment = environment | {SERIES_OUTPUT: str(output)}
+    words, of_parameters = filled(arguments, parameters_of(config, environment[JOB] or None), output)
+    _become_script(script, words, environment | of_parameters)
+
+
 def _become_script(script: "Script", arguments: Sequence[str], environment: dict[str, str]) -> None:
     """Replace this process by the script, which so gets the terminal and all signals."""
     from p2pfl.node.script.runner import command_for
@@ -200,7 +260,44 @@ def _become_script(script: "Script", arguments: Sequence[str], environment: dict
     os.execve(command[0], command, os.environ | environment)  # noqa: S606 - the user's own script
 
 
-def _run_trial(settings: "TrialSettings", wanted: Path | None, *, debug: bool) -> None:
+def _run_trials(settings: "TrialSettings", grid: dict[str, Any], wanted: Path | None, *, debug: bool) -> None:
+    """Run a trial for each combination, in a numbered folder. The folder above them can be proposed as a series."""
+    import tomlkit
+
+    from p2pfl.core.terms.series import combinations, parameters_text
+    from p2pfl.demo.trial.copies import ScriptFailed
+    from p2pfl.demo.trial.folder import trial_folder
+    from p2pfl.demo.trial.report import series_lines
+    from p2pfl.node.disk.store import link
+    from p2pfl.node.disk.trial_files import JOB_FILE, START_FILE
+
+    results = {}
+    remarks = []
+    with trial_folder(wanted) as folder:
+        for number, variant in enumerate(combinations(grid), start=1):
+            name = f"{number}: {parameters_text(variant)}"
+            say(f"trial {name}")
+            try:
+                results[name], last = _run_trial(
+                    replace(settings, parameters=variant), folder / str(number), debug=debug
+                )
+            except ScriptFailed:
+                raise
+            except RoundFailed as error:
+                remarks.append(f"trial {name} failed: {error}")
+            else:
+                remarks += [f"warning: trial {name}: {warning}" for warning in results[name].warnings]
+        for line in ("", *series_lines(results), *remarks):
+            say(line)
+        if not results:
+            raise RoundFailed("all trials have failed; try other values")
+        link(last / START_FILE, folder / START_FILE)
+        job = tomlkit.loads((last / JOB_FILE).read_text("utf-8")).unwrap() | {"parameters": grid}
+        (folder / JOB_FILE).write_text(tomlkit.dumps(job), "utf-8")
+    _show_next(folder, settings)
+
+
+def _run_trial(settings: "TrialSettings", wanted: Path | None, *, debug: bool) -> tuple["Result", Path]:
     from p2pfl.demo.trial.copies import LOG_FILE, ScriptFailed
     from p2pfl.demo.trial.folder import trial_folder
     from p2pfl.demo.trial.report import write_report
@@ -214,7 +311,7 @@ def _run_trial(settings: "TrialSettings", wanted: Path | None, *, debug: bool) -
             sys.stderr.write(failure.output)
             raise
         write_report(folder, result)
-    _show(result, folder, settings)
+    return result, folder
 
 
 def _show(result: "Result", folder: Path, settings: "TrialSettings") -> None:
@@ -240,5 +337,15 @@ def _show(result: "Result", folder: Path, settings: "TrialSettings") -> None:
     if result.metrics or result.gossip:
         say(f"plot: {folder / PLOT_FILE}")
     say(f"model: {folder / MODEL_FILE}")
+    _show_next(folder, settings)
+
+
+def _show_next(folder: Path, settings: "TrialSettings") -> None:
+    from p2pfl.node.script.arguments import numbers_in
+
     weighted = " --weighted MAX" if settings.weighted else ""
     say(f"next, among real members: p2pfl propose FOLDER --like {quoted(folder)}{weighted}")
+    if numbers := numbers_in(settings.arguments):
+        options = " ".join(f"--param {name}={text}" for name, text in numbers.items())
+        say(f"  to give all members the same values, add any of: {options}")
+        say(f"  each member then writes {{param.{next(iter(numbers))}}} in place of the value")

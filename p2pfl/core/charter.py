@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 from typing import Self
 
-from pydantic import model_validator
+from pydantic import field_validator, model_validator
 
 from p2pfl.core.base_charter import AnyCharter, BaseCharter, ConsortiumCharter, Member, check_name
 from p2pfl.core.contribution_terms import ContributionTerms
@@ -24,6 +24,8 @@ from p2pfl.core.terms import (
     TaskTerms,
     TrainingTerms,
 )
+from p2pfl.core.terms.series import Parameters, SeriesTerms, checked_parameters
+from p2pfl.core.verdict import SAFE_DELTA, SAFE_EPSILON
 
 # Users' copies of the built-in tasks import ColumnTerms and TableTerms from here.
 __all__ = [
@@ -32,7 +34,11 @@ __all__ = [
 
 
 class Charter(BaseCharter):
-    """The configuration of one training job, which all members sign."""
+    """The configuration of one training job, which all members sign.
+
+    Attributes:
+        parameters: the values of `--param`, which each member's script must receive.
+    """
 
     task: TaskTerms
     model: ModelTerms
@@ -42,6 +48,33 @@ class Charter(BaseCharter):
     deadlines: Deadlines = Deadlines()
     contributions: ContributionTerms | None = None
     shared: SharedTerms | None = None
+    parameters: Parameters | None = None
+    series: SeriesTerms | None = None
+
+    @field_validator("parameters", mode="before")
+    @classmethod
+    def _check_values(cls, given: object) -> Parameters | None:
+        return None if given is None else checked_parameters(given)
+
+    @model_validator(mode="after")
+    def _check_parameters(self) -> "Charter":
+        if self.parameters is not None and self.task.source != "script":
+            raise ValueError("parameters need a script; remove them, and change a task's settings with --set")
+        if self.series is not None and not self.parameters:
+            raise ValueError("a series needs parameters; give several values with --param")
+        return self
+
+    @property
+    def sums_need_all(self) -> bool:
+        """Whether each sum needs all members, as in a series without a bound by differential privacy.
+
+        Two sums from one model that differ by one member reveal its update. That is not only so in the first round: a
+        round can fail, and parameters without effect give two jobs the same model in every round.
+        """
+        if self.series is None or self.averaging.masks == "off":
+            return False
+        budgets = () if self.privacy is None else (self.budget, self.privacy.examples)
+        return not any(each and each.epsilon <= SAFE_EPSILON and each.delta <= SAFE_DELTA for each in budgets)
 
     @model_validator(mode="after")
     def _check_shared(self) -> "Charter":

@@ -36,6 +36,8 @@ MAX_FILES = 16
 TERMS_FILE = "terms.json"
 """The file of each proposal that has its terms."""
 MAX_TERMS_BYTES = 16 << 20
+SERIES_FILE = "series.id"
+"""The proposals of a series share this file of random digits. A new key would make older peers drop their links."""
 RESERVED_FILE = "charter.toml"
 """No file of a proposal may have this name, because each member writes the job's charter into the same folder."""
 

@@ -55,6 +55,8 @@ def min_weight(averaging: AveragingTerms) -> int:
 def min_survivors(charter: Charter) -> int:
     """Return the fewest members that a masked sum may have under a charter."""
     fewest = min_masked(charter.averaging.colluders)
+    if charter.sums_need_all:
+        fewest = max(fewest, charter.size)
     return fewest if charter.privacy is None else max(fewest, charter.privacy.survivors or 0)
 
 

@@ -207,7 +207,7 @@ class Curves:
     """Reads the traces of a run as they grow, and logs the points in them. Call `close` at the end.
 
     Args:
-        path: the folder of a run of `p2pfl demo`, or of a member.
+        path: the folder of a run of `p2pfl demo`, or of a member; or the traces by their curves' names.
         logger: the name of the logger in `LOGGERS`.
         folder: where it writes.
 
@@ -215,10 +215,11 @@ class Curves:
         InvalidConfig: there is no run, no such logger, or its extra is not installed.
     """
 
-    def __init__(self, path: Path, logger: str, folder: Path) -> None:
+    def __init__(self, path: Path | Mapping[str, Path], logger: str, folder: Path) -> None:
         if logger not in LOGGERS:
             raise InvalidConfig(f"there is no logger {logger!r}; take one of {', '.join(LOGGERS)}")
-        self._readers = {name: TraceReader(trace) for name, trace in _traces_in(path).items()}
+        traces = _traces_in(path) if isinstance(path, Path) else path
+        self._readers = {name: TraceReader(trace) for name, trace in traces.items()}
         self._ends = {name: _TrainingEnd() for name in self._readers}
         self._exit_stack = ExitStack()
         self._loggers = {name: self._exit_stack.enter_context(LOGGERS[logger](folder, name)) for name in self._readers}

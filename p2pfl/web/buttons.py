@@ -107,6 +107,16 @@ class Buttons:
             case "approve":
                 visit.verify_approver()
                 self._approve(visit, job)
+            case "approve-series":
+                visit.verify_approver()
+                listed = [each for each in job.series() if each.id in visit.filled.get("listed", ())]
+                with self._turn_to_check(visit):
+                    job.approve(
+                        approved_dataset(visit, job) or None, series=listed, confirm=partial(_confirm_approval, visit)
+                    )
+            case "refuse-series":
+                visit.verify_approver()
+                job.refuse(reason, series=True)
             case "refuse":
                 visit.verify_approver()
                 job.refuse(reason)

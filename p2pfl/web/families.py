@@ -63,6 +63,8 @@ class _TrainingPage(FamilyPage):
         return outcomes.of_training(job, job.finished())
 
     def again_fields(self, job: Job[Any], me: str) -> tuple[Field, ...]:
+        if job.charter.task.source == "script":
+            return forms.PARAMETERS, forms.INVITE, forms.NOTE, forms.FEWEST
         return forms.INVITE, forms.NOTE, forms.FEWEST
 
     def is_harmless(self, values: Values, harmless_keys: set[str]) -> bool:

@@ -47,6 +47,7 @@ SCALES = {
     "identity": "yes, on the time itself",
 }
 ZPH = Field("zph", "Test proportional hazards", "choice", choices=SCALES)
+PARAMETERS = Field("parameters", "Parameters", "text", "Such as lr=0.01,0.1 epochs=2. Several values make a series.")
 FEWEST = Field("min_members", "Fewest members", "whole", "Leave it empty if all must take part.", is_rare=True)
 MIN_ROWS = "Fewest rows behind a number"
 OWN_MIN_ROWS = Field("options.min_rows", MIN_ROWS, "whole", is_rare=True)

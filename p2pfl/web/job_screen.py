@@ -13,12 +13,15 @@ from starlette.responses import Response
 
 from p2pfl.core.errors import InvalidConfig, P2pflError
 from p2pfl.core.ledger import Approve, End
+from p2pfl.core.terms.series import parameters_text
 from p2pfl.gossip.consortium.ledger import JobEntries
 from p2pfl.gossip.consortium.results import agreeing_members
 from p2pfl.gossip.consortium.status import State
 from p2pfl.node.consortium.client import JobHandle
 from p2pfl.node.consortium.job_folder import JobFolder
+from p2pfl.node.consortium.series import approval_facts, metric_columns, unanswered
 from p2pfl.node.consortium.views import JobView
+from p2pfl.node.jobs.kind import Fact
 from p2pfl.web import content, outcomes
 from p2pfl.web.approval import earlier_options
 from p2pfl.web.families import page_of
@@ -44,6 +47,7 @@ class Details:
             holder, which scores people with that model.
         outcome: the job's result, or its progress.
         fields, columns: the form of an approval, and the columns of the chosen dataset.
+        listed, series_facts: the ids that an approval of the series covers, and what it adds to the verdict.
         fault: the error that has stopped the reading; empty if there was none.
     """
 
@@ -55,6 +59,8 @@ class Details:
     outcome: outcomes.Outcome | None = None
     fields: tuple[Field, ...] = ()
     columns: tuple[str, ...] = ()
+    listed: list[str] = field(default_factory=list)
+    series_facts: list[Fact] = field(default_factory=list)
     fault: str = ""
 
 
@@ -70,8 +76,11 @@ def job_screen(visit: Visit, status: int = 200, **more: Any) -> Response:
         _read_details(details, visit, job, dataset)
     except P2pflError as error:
         details.fault = str(error)
+    series = job.series_results() if entries.series else []
     values = {
         "job": view,
+        "series": [(row, parameters_text(row.parameters)) for row in series],
+        "series_metrics": metric_columns(series),
         "dataset": dataset,
         "has_approved": entries.first(Approve, file.me) is not None,
         "signers": _signer_count(entries, view),
@@ -82,7 +91,8 @@ def job_screen(visit: Visit, status: int = 200, **more: Any) -> Response:
     }
     # A live page reloads itself. That would take an error away, or empty a form that is being filled.
     has_form = view.waits_for_you and details.verdict is not None and file.me not in view.receiving(file.me)
-    is_live = status == 200 and not has_form and (_can_change(visit, view) or _is_comparing(details.outcome))
+    can_change = _can_change(visit, view) or any(row.state.is_open for row in series)
+    is_live = status == 200 and not has_form and (can_change or _is_comparing(details.outcome))
     return visit.show("job", status, is_live=is_live, **vars(details), **values, **more)
 
 
@@ -130,6 +140,10 @@ def _read_details(details: Details, visit: Visit, job: JobHandle, dataset: str) 
         details.fields = page.option_fields(visit.consortium, terms, dataset)
         if page.approver_chooses_columns:
             details.columns = content.columns_of(visit.consortium, dataset)
+        file = visit.consortium.file
+        if (entries := file.find(job.id)).series:
+            details.listed = [each.id for each in unanswered(file, entries)]
+            details.series_facts = approval_facts(terms, len(details.listed))
 
 
 def _outcome(visit: Visit, job: JobHandle, *, checks_data: bool = False) -> outcomes.Outcome:

@@ -15,6 +15,7 @@ from typing import Any
 from starlette.responses import Response
 
 from p2pfl.core.errors import InvalidConfig, P2pflError
+from p2pfl.core.terms.series import grid_from
 from p2pfl.node.consortium.dataset_names import other_budgets
 from p2pfl.web import content, forms
 from p2pfl.web.approval import earlier_options
@@ -82,6 +83,9 @@ def again_arguments(visit: Visit) -> dict[str, Any]:
         if field.key in (forms.EXPOSED.key, forms.OWN_COLUMNS.key):
             options.setdefault(field.key.removeprefix("options."), [])
     values.setdefault("note", "")  # Likewise for a note that the person has deleted.
+    if "parameters" in values:
+        visit.verify_approver()  # Nobody has judged what other values make the script reveal.
+        values["parameters"] = grid_from(values["parameters"].split())
     return {"like": job, "dataset": approved_dataset(visit, job), "options": options, **values}
 
 

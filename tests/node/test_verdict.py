@@ -41,6 +41,8 @@ HARMLESS = {
     "task.table": "scaling",
     "task.table.target": "column classes low high outside notation missing_codes mean deviation",
     "task.table.columns": "kind low high outside mean deviation values other missing notation missing_codes",
+    # Only a person approves a script, and reads them. `test_series.py` has the WEAKER line of a series.
+    "": "parameters series.number series.size",
     # A member sends the same, however long it waits or whatever it pays.
     "deadlines": "start round heartbeat silence absent training reconnect",
     "contributions": "fee fees price min_rows",

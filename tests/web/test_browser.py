@@ -19,7 +19,7 @@ from p2pfl.node.disk.page_access import Access
 from p2pfl.node.disk.store import is_held
 from tests.living import BANKS, PATIENCE, Living, make_consortium
 from tests.node.consortium.offline import Offline
-from tests.node.consortium.sharing import measured_job
+from tests.node.consortium.sharing import measured_job, trial_in
 
 pytestmark = pytest.mark.timeout(2 * PATIENCE)
 
@@ -58,6 +58,32 @@ def test_from_a_proposal_to_its_result(browser, tmp_path):
         browser.get_by_text("技术细节").wait_for()
         assert browser.evaluate("document.documentElement.scrollWidth") <= 360
     assert {url.split("/")[2] for url in fetched} == {link.split("/")[2]}
+
+
+def test_a_series_is_approved_with_one_click(browser, tmp_path):
+    banks = Offline(make_consortium(tmp_path, BANKS[:3]))
+    first = banks["bank-b"].propose(like=trial_in(tmp_path), parameters={"lr": [0.01, 0.1, 1.0]})
+    banks.carry()
+    folder = banks.folders["bank-a"]
+    jobs = banks["bank-a"].job(first.id).series()
+    with serving(folder, "--page"):
+        banks.until(lambda: is_held(folder / "page"))
+        browser.goto(Access(folder).new_link())
+        browser.get_by_role("link", name="Review").first.click()
+        assert re.findall(r"lr=\S+", browser.inner_text("table.data")) == ["lr=0.01", "lr=0.1", "lr=1.0"]
+        browser.screenshot(path=tmp_path / "series.png", full_page=True)
+        browser.get_by_role("link", name=first.id[:8]).click()
+        browser.get_by_role("button", name="Approve only this job").click()
+        browser.get_by_text("You have approved.").wait_for()
+        assert ["bank-a" in job.approved for job in jobs] == [True, False, False]
+        browser.get_by_role("link", name=jobs[1].id[:8]).click()
+        browser.set_viewport_size({"width": 360, "height": 700})
+        browser.get_by_role("link", name="中文").click()
+        browser.get_by_text("隐私总开销").wait_for()
+        assert not re.search("[a-z]+ [a-z]+ [a-z]+", browser.inner_text("main"))
+        assert browser.evaluate("document.documentElement.scrollWidth") <= 360
+        browser.get_by_role("button", name="同意全部 2 个任务").click()
+        banks.until(lambda: all("bank-a" in job.approved for job in jobs))
 
 
 @pytest.mark.long

@@ -6,9 +6,11 @@ the job's *facts*, each on a line under its label, and its *verdict*: what the j
 Titles, notes and reasons come from other members, so callers must pass each line through `printable`.
 """
 
+import math
 from typing import Any
 
 from p2pfl.commands.text.change import change_line
+from p2pfl.commands.text.series import series_table
 from p2pfl.commands.text.verdict import verdict_lines
 from p2pfl.core.causes import Cause
 from p2pfl.core.errors import P2pflError
@@ -18,6 +20,7 @@ from p2pfl.node.charter.change_record import Change
 from p2pfl.node.consortium.client import Consortium, JobHandle
 from p2pfl.node.consortium.comparison_state import GLOBAL_IS_WORSE
 from p2pfl.node.consortium.job_folder import JobFolder
+from p2pfl.node.consortium.series import approval_facts
 from p2pfl.node.consortium.views import SHORT, JobView, first_job_views, job_views
 from p2pfl.node.disk.data_digests import notes_on_change, warnings_on_starts
 from p2pfl.node.disk.model_comparison import read_comparison
@@ -41,6 +44,24 @@ def terms_lines(job: JobHandle, dataset: str | None = None) -> list[str]:
     """Return a job's summary and its verdict. Their unit is that of `dataset`, if this member has yet to approve."""
     terms = job.terms(dataset)
     return [*fact_lines(job.implementation.facts(terms)), *verdict_lines(judgment_of(terms))]
+
+
+def series_approval_lines(job: JobHandle, listed: list[JobHandle]) -> list[str]:
+    """Return the listed jobs of a series, what they cost together, and when their approval lapses."""
+    ids = {each.id for each in listed}
+    rows = [row for row in job.series_results() if row.id in ids]
+    return [*series_table(rows), *fact_lines(approval_facts(job.terms(), len(listed)))]
+
+
+def series_json(job: JobHandle) -> list[dict[str, Any]] | None:
+    """Return the rows of a job's series for programs; None for a single job."""
+    if len(job.series()) == 1:
+        return None
+    return [row._asdict() | {"shared": _finite(row.shared), "own": _finite(row.own)} for row in job.series_results()]
+
+
+def _finite(metrics: dict[str, float]) -> dict[str, float | None]:
+    return {name: value if math.isfinite(value) else None for name, value in metrics.items()}
 
 
 def kind_text(consortium: Consortium, view: JobView) -> str:
@@ -181,9 +202,14 @@ def describe_job(job: JobHandle, *, with_terms: bool = True) -> list[str]:
     lines += [f"WARNING on your script: {mistake.line}" for mistake in view.mistakes]
     if view.state.is_open:
         lines += _peer_warnings(job.consortium)
+    lines += _series_lines(job)
     if step := _next_step(job, view):
         lines.append(f"next: {step}")
     return _warnings_first(view, lines)
+
+
+def _series_lines(job: JobHandle) -> list[str]:
+    return ["its series:", *series_table(job.series_results())] if len(job.series()) > 1 else []
 
 
 def _warnings_first(view: JobView, lines: list[str]) -> list[str]:
@@ -203,11 +229,12 @@ def _next_step(job: JobHandle, view: JobView) -> str | None:
             f'answered, so if the job must change: p2pfl refuse {folder} {short_id} --reason "WHAT TO CHANGE"'
         )
     if view.waits_for_you:
-        return f"p2pfl approve {folder} {short_id}, or p2pfl refuse {folder} {short_id}"
+        which = f"{short_id} --series" if len(job.series()) > 1 else short_id
+        return f"p2pfl approve {folder} {which}, or p2pfl refuse {folder} {which}"
     if view.step is not None and view.step.lacks_script:
         return script_step(str(job.consortium.file.home.path), short_id)
     has_enough_approvals = len(view.approved) >= view.min_members
-    if view.state is State.WAITING and view.proposer == own_name and has_enough_approvals:
+    if view.state is State.WAITING and view.proposer == own_name and has_enough_approvals and len(job.series()) == 1:
         return f"wait, or go on without those who are silent: p2pfl start {folder} {short_id}"
     if view.state in (State.FAILED, State.LAPSED) and own_name in view.approved:
         if may_have_average(JobFolder.of(job.consortium.file.home, job.id).path / RUN_FOLDER):
@@ -288,6 +315,7 @@ def job_json(job: JobHandle) -> dict[str, Any]:
     participation = job.participation()
     values["participation"] = None if participation is None else participation.to_json()
     values["comparison"] = comparison_json(job)
+    values["series"] = series_json(job)
     values["model_warning"] = job.model_warning()
     try:
         terms = job.terms().charter.model_dump(mode="json", exclude_none=True)

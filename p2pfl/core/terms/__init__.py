@@ -5,6 +5,7 @@
     averaging.py   who averages with whom, and how
     privacy.py     noise for differential privacy
     shared.py      the statistics and metrics that are summed exactly
+    series.py      a script's parameters, and the job's place in a series
     network.py     encryption and deadlines
 
 Each TOML table is a class, which checks what it can check alone. `p2pfl.core.charter` checks the sections against each

@@ -2,6 +2,7 @@
 
 import json
 import math
+from collections.abc import Mapping
 from dataclasses import asdict
 from pathlib import Path
 
@@ -15,7 +16,7 @@ from p2pfl.demo.trial.privacy import WITHOUT_NOISE
 from p2pfl.demo.trial.results import Result
 from p2pfl.node.disk.store import write_atomic
 from p2pfl.node.disk.trial_files import RESULT_FILE
-from p2pfl.node.script.comparison import ALL_SITES, table_of
+from p2pfl.node.script.comparison import ALL_SITES, Comparison, table_of
 from p2pfl.report.drawing import BLACK, BLUE, GREY, ORANGE, VERMILION, can_draw, png
 
 PLOT_FILE = "comparison.png"
@@ -36,6 +37,17 @@ def table_lines(result: Result) -> list[str]:
     if result.shared is None:
         return [*table_of({"": result}), MEAN_OVER_PEERS]
     return table_of({**(result.sites or {"mean": result}), ALL_SITES: result.shared})
+
+
+def series_lines(results: Mapping[str, Result]) -> list[str]:
+    """Return one table for several trials, by their names."""
+    parts: dict[str, Comparison] = {}
+    for name, result in results.items():
+        parts[name] = result
+        if result.shared is not None:
+            parts[f"{name}, {ALL_SITES}"] = result.shared
+    lines = table_of(parts)
+    return [*lines, MEAN_OVER_PEERS] if lines else []
 
 
 def write_report(folder: Path, result: Result) -> None:

@@ -60,11 +60,12 @@ from p2pfl.node.charter.new_charter import INITIAL_FILE
 from p2pfl.node.charter.weighting import weighting_terms
 from p2pfl.node.disk.charter_file import CHARTER_FILE, load_charter
 from p2pfl.node.disk.run_files import MODEL_FILE, PEERS_FOLDER, SOCKET_FILE
-from p2pfl.node.disk.start_file import add_constants, add_tied_names, link
-from p2pfl.node.disk.store import write_atomic
+from p2pfl.node.disk.start_file import add_constants, add_tied_names
+from p2pfl.node.disk.store import link, write_atomic
 from p2pfl.node.disk.trial_files import JOB_FILE, START_FILE
 from p2pfl.node.jobs.training.ending import result_warnings
 from p2pfl.node.monitoring.shared_metrics import means_of
+from p2pfl.node.script.arguments import filled
 from p2pfl.node.script.comparison import ALL_SITES, Comparison, Curve, until
 from p2pfl.node.script.federated_metrics import best_round_in, best_round_note, shared_metrics_in
 from p2pfl.node.script.peer_link import read_terms
@@ -283,7 +284,8 @@ class Trial:
             "MPLBACKEND": "agg",  # `pyplot.show` would wait for the user in each copy.
         }
         environment = with_gpu(defaults | self._environment, self._gpus, len(self._copies))
-        copy = Copy(role, command_for(settings.script, settings.arguments_of(site)), environment)
+        arguments, of_parameters = filled(settings.arguments_of(site), settings.parameters, role.output)
+        copy = Copy(role, command_for(settings.script, arguments), environment | of_parameters)
         self._cleanup.callback(copy.stop)
         self._copies.append(copy)
         self._started.append(copy)

@@ -9,10 +9,12 @@ from p2pfl.core.base_charter import check_name
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.settings import merged, validate
 from p2pfl.core.terms import SecurityTerms, TrainingTerms
+from p2pfl.core.terms.series import Parameters
 from p2pfl.gossip.overlay.topology import overlay
 from p2pfl.node.charter.chosen_topology import are_numbered, for_members, nodes_of
 from p2pfl.node.charter.noise_terms import Epsilon, with_script_noise
 from p2pfl.node.jobs.training.job_file import SECTIONS
+from p2pfl.node.script.arguments import named_in
 from p2pfl.node.script.runner import Script
 
 SITE = "{site}"
@@ -42,6 +44,7 @@ class TrialSettings:
     share_metrics: bool = False
     epsilon: Epsilon = "none"
     has_default_rounds: bool = False
+    parameters: Parameters = field(default_factory=dict)
 
     def __post_init__(self) -> None:
         for key, value in self.terms.items():
@@ -55,6 +58,7 @@ class TrialSettings:
         if self.alpha is not None and not (math.isfinite(self.alpha) and self.alpha > 0):
             raise InvalidConfig(f"--alpha is {self.alpha}; give a number above 0, such as 0.5 (skewed) or 100 (alike)")
         self._verify_sites()
+        named_in(self.arguments, self.parameters)
         if recorded := self.terms.get("shared", {}).keys() - {"every"}:
             raise InvalidConfig(f"--set shared.{min(recorded)}: a trial records that list; set only shared.every")
         if self.terms.get("shared") and not self.shares_metrics:

@@ -30,6 +30,8 @@ def trial_terms(settings: TrialSettings, first: Record) -> dict[str, Any]:
 def job_terms(settings: TrialSettings, first: Record) -> dict[str, Any]:
     """Return keys of the job's file. They also list metrics that stayed local, so that a proposal can share them."""
     terms = {key: table for key, table in settings.terms.items() if key in SECTIONS}
+    if settings.parameters:
+        terms["parameters"] = settings.parameters
     if settings.epsilon != "none":
         terms["epsilon"] = settings.epsilon
     if first.statistics:

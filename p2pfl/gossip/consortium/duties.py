@@ -48,7 +48,18 @@ def next_duty(ledger: Ledger, job: JobEntries, me: str, now: float, *, has_begun
     if not status.state.is_open or is_stale(job, me, now):
         # Others that have signed wait for this member, unless it tells them that it never will.
         return Duty.LAPSE
-    return Duty.SIGN if job.first(Sign, me) is None else None
+    # A proposer that starts a whole series at once must not get a process for each job.
+    return Duty.SIGN if job.first(Sign, me) is None and not _unended_in_series(ledger, job, Sign, me) else None
+
+
+def _unended_in_series(ledger: Ledger, job: JobEntries, kind: type[Sign | Start], me: str) -> list[JobEntries]:
+    return [] if job.series is None else [each for each in ledger.unended_with(kind, me) if each.series == job.series]
+
+
+def is_series_busy(ledger: Ledger, job: JobEntries) -> bool:
+    """Return whether the proposer has started a job of this job's series that has not ended for it."""
+    started = _unended_in_series(ledger, job, Start, job.proposer)
+    return any(job_status(ledger, each, job.proposer).state.is_open for each in started)
 
 
 def _duty_before_start(ledger: Ledger, job: JobEntries, status: JobStatus, me: str, now: float) -> Duty | None:
@@ -60,7 +71,7 @@ def _duty_before_start(ledger: Ledger, job: JobEntries, status: JobStatus, me: s
     if is_stale(job, me, now):
         return Duty.LAPSE
     # Once all invited members have answered, the job waits only for its proposer to start it.
-    waits_for_my_start = me == job.proposer and status.waits_for == (me,)
+    waits_for_my_start = me == job.proposer and status.waits_for == (me,) and not is_series_busy(ledger, job)
     return Duty.START if waits_for_my_start and len(open_jobs(ledger, me)) < MAX_OPEN_JOBS else None
 
 

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple, Protocol, TypeVar, cast, overload
 from weakref import WeakValueDictionary
 
 from p2pfl.core.charter import BaseCharter
-from p2pfl.core.ledger import Content, End, Entry, Propose
+from p2pfl.core.ledger import SERIES_FILE, Content, End, Entry, Propose
 
 T = TypeVar("T")
 
@@ -48,6 +48,13 @@ class JobEntries:
     proposer: str = ""
     _by_type: dict[type, dict[str, list[Entry]]] = field(default_factory=dict, repr=False)
     """The entries by type and author, each list sorted by time and id."""
+
+    @property
+    def series(self) -> str | None:
+        """What the jobs of one series have in common; None for a single job. No other proposer can add to a series."""
+        if self.proposal is None or SERIES_FILE not in self.proposal.files:
+            return None
+        return f"{self.version} {self.proposer} {self.proposal.files[SERIES_FILE].sha256}"
 
     def add(self, entry: Entry) -> None:
         """Add an entry about this job that is not here yet."""

@@ -1,9 +1,11 @@
 """The limits on entries and open jobs that keep one member from using up the others' CPUs and disks."""
 
+from collections import Counter
 from collections.abc import Iterable
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.core.ledger import Approve, Propose
+from p2pfl.core.ledger import SERIES_FILE, Approve, Propose
+from p2pfl.core.terms.series import MAX_SERIES
 from p2pfl.core.text import size_text
 from p2pfl.gossip.consortium.ledger import JobEntries, Ledger
 from p2pfl.gossip.consortium.participants import proposal_of
@@ -21,9 +23,12 @@ ENTRIES_A_DAY = 1000
 """How many entries an author may have for each day since a version began. A job takes three to five."""
 
 
-def open_jobs(ledger: Ledger, me: str) -> list[str]:
-    """Return the ids of the jobs that count toward a member's `MAX_OPEN_JOBS`."""
-    return [job.id for job in ledger.unended_with(Approve, me) if _is_committed_to(ledger, job, me)]
+def open_jobs(ledger: Ledger, me: str, except_series: str | None = None) -> list[str]:
+    """Return the ids of the jobs that count toward a member's `MAX_OPEN_JOBS`. Of a series, one runs and counts."""
+    jobs = {
+        job.series or job.id: job.id for job in ledger.unended_with(Approve, me) if _is_committed_to(ledger, job, me)
+    }
+    return [job for key, job in jobs.items() if key != except_series]
 
 
 def _is_committed_to(ledger: Ledger, job: JobEntries, me: str) -> bool:
@@ -45,13 +50,21 @@ def open_proposals(ledger: Ledger, proposer: str) -> list[JobEntries]:
 def verify_room(earlier: Iterable[JobEntries], proposal: Propose, proposer: str) -> None:
     """Check that a proposal is within the limits, beside the open ones that came before it.
 
+    A series counts as one proposal, and its equal files as one file.
+
     Raises:
         InvalidConfig: the proposal exceeds a limit.
     """
     proposals = [*map(proposal_of, earlier), proposal]
-    if len(proposals) > MAX_OPEN_PROPOSALS:
+    series = [each.files.get(SERIES_FILE, place) for place, each in enumerate(proposals)]
+    if max(Counter(series).values()) > MAX_SERIES:
+        raise InvalidConfig(f"a series of {proposer} has more than {MAX_SERIES} jobs; refuse it")
+    if len(set(series)) > MAX_OPEN_PROPOSALS:
         raise InvalidConfig(f"{proposer} has {MAX_OPEN_PROPOSALS} open proposals, the most allowed; withdraw one first")
-    size = sum(file.size for each in proposals for file in each.files.values())
+    stored = {
+        (key, name, file) for key, each in zip(series, proposals, strict=True) for name, file in each.files.items()
+    }
+    size = sum(file.size for _, _, file in stored)
     if size > MAX_OPEN_BYTES:
         raise InvalidConfig(
             f"the open proposals of {proposer} would have {size_text(size)} of files, and may have "

@@ -22,15 +22,17 @@ Confirm = Callable[[OwnJob[Any], Checked], None]
 """Shows a person what the check of the data found, before anything is signed. It raises to call that off."""
 
 
-def check_for_approval(file: LedgerFile, job: OwnJob[Any], *, is_by_policy: bool = False) -> Checked:
+def check_for_approval(file: LedgerFile, job: OwnJob[Any], *, is_by_policy: bool = False, jobs: int = 1) -> Checked:
     """Return the notes, warnings and conditions of an approval. If a policy approves, no row is read.
+
+    The privacy budget must cover `jobs` jobs like this one.
 
     Raises:
         InvalidConfig: the job cannot be approved.
     """
     kind = kind_named(job.kind)
     cost = kind.cost(job.charter)
-    verify_budget_covers(file, job.dataset, kind, job.charter, is_proposer=job.member == job.proposer)
+    verify_budget_covers(file, job.dataset, kind, job.charter, is_proposer=job.member == job.proposer, jobs=jobs)
     if not is_by_policy:
         for dialect in unconfirmed_dialects(job):
             dialect.recount()

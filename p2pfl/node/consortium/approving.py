@@ -2,12 +2,12 @@
 
 import json
 import time
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.core.ledger import Approve, End, Sign
+from p2pfl.core.ledger import Approve, End, Entry, Sign
 from p2pfl.crypto.keyring import Signer
 from p2pfl.gossip.consortium.entries import commitment_for
 from p2pfl.gossip.consortium.ledger import JobEntries
@@ -15,6 +15,7 @@ from p2pfl.gossip.consortium.limits import ENTRIES_A_DAY, allowance
 from p2pfl.gossip.consortium.participants import proposal_of
 from p2pfl.gossip.consortium.status import State, job_status
 from p2pfl.node.consortium.approval_check import Confirm, check_for_approval
+from p2pfl.node.consortium.budgets import verify_budget_covers
 from p2pfl.node.consortium.charges import without_record
 from p2pfl.node.consortium.dataset_choice import dataset_for, other_name, reads_own_data
 from p2pfl.node.consortium.dataset_names import remember_datasets
@@ -23,8 +24,9 @@ from p2pfl.node.consortium.dialects import unconfirmed_dialects
 from p2pfl.node.consortium.job_folder import JobFolder
 from p2pfl.node.consortium.job_objects import open_job, with_own_part
 from p2pfl.node.consortium.ledger_file import LedgerFile
+from p2pfl.node.consortium.series import series_of, unanswered
 from p2pfl.node.disk.dataset import Dataset
-from p2pfl.node.jobs.kind import Checked
+from p2pfl.node.jobs.kind import Checked, kind_named
 
 RESERVE = 100
 """A member may write only so many entries a day. This many are kept for the peer, to sign and end the open jobs."""
@@ -56,10 +58,7 @@ def approve(
     folder = JobFolder.of(file.home, job.id)
     earlier_approval = job.first(Approve, file.me)
     _verify_may_approve(file, job)
-    if missing := folder.missing(proposal_of(job)):
-        raise InvalidConfig(
-            f"job {job.id[:8]}: {missing[0]} has not arrived; `p2pfl serve` fetches it from a member that is up"
-        )
+    _verify_arrived(file, job)
     name = dataset or dataset_for(file, job)
     job_with_data = with_own_part(file, open_job(file, job), name, options)
     # If a person adds options to a policy's approval, the check must be the policy's again, for the same conditions.
@@ -81,6 +80,51 @@ def approve(
         folder.note_own_data()
     approval = approval_of(job.id, signer, job_with_data.dataset, checked, policy)
     _write_approval(file, signer, job, approval, options)
+
+
+def approve_series(
+    file: LedgerFile,
+    signer: Signer,
+    shown: JobEntries,
+    listed: Sequence[str],
+    dataset: str | None,
+    options: Mapping[str, Any],
+    confirm: Confirm,
+) -> None:
+    """Approve all of the `listed` jobs in the series of `shown`, or none. See `approve` for the rest."""
+    if strangers := set(listed) - {job.id for job in series_of(file, shown)}:
+        raise InvalidConfig(f"job {min(strangers)[:8]} is not in this series; approve it by itself")
+    jobs = [job for job in unanswered(file, shown) if job.id in listed]
+    if not jobs:
+        return
+    for job in jobs:
+        _verify_may_approve(file, job)
+        _verify_arrived(file, job)
+    first = with_own_part(file, open_job(file, jobs[0]), dataset or dataset_for(file, shown), options)
+    checked = check_for_approval(file, first, jobs=len(jobs))
+    confirm(first, checked)
+    with file.locked():
+        # Again, because the ledger may have changed during the check and the confirmation.
+        if any(job.first(Approve, file.me) for job in jobs):
+            raise InvalidConfig("a job of this series has been approved meanwhile; approve the series again")
+        verify_budget_covers(file, first.dataset, kind_named(first.kind), first.charter, jobs=len(jobs))
+        entries: list[Entry] = []
+        for job in jobs:
+            _verify_may_approve(file, job)
+            approval = approval_of(job.id, signer, first.dataset, checked, policy=None)
+            entries.append(file.entry(approval, signer, job.version, after=entries[-1] if entries else None))
+        if reads_own_data(first.charter, dataset):
+            for job in jobs:
+                JobFolder.of(file.home, job.id).note_own_data()
+        remember_datasets(file)
+        file.write(*entries)
+
+
+def _verify_arrived(file: LedgerFile, job: JobEntries) -> None:
+    if missing := JobFolder.of(file.home, job.id).missing(proposal_of(job)):
+        raise InvalidConfig(
+            f"job {job.id[:8]}: {missing[0]} has not arrived; `p2pfl serve` fetches it from a member that is up"
+        )
 
 
 def _write_approval(
@@ -146,7 +190,7 @@ def _verify_may_approve(file: LedgerFile, job: JobEntries) -> None:
         raise InvalidConfig(f"{what}: {me} has approved and signed it already")
     if job.first(Approve, me) is None:
         verify_daily_entries(file)
-        verify_open_jobs(file)
+        verify_open_jobs(file, except_series=job.series)
 
 
 def verify_daily_entries(file: LedgerFile) -> None:

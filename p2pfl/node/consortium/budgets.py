@@ -17,7 +17,7 @@ from p2pfl.core.verdict import Verdict
 from p2pfl.gossip.consortium.exposure import exposure
 from p2pfl.gossip.consortium.ledger import Ledger
 from p2pfl.gossip.consortium.participants import proposal_of
-from p2pfl.node.consortium.charges import Spent, charge_of, own_trainings, recorded_charge, spent_on
+from p2pfl.node.consortium.charges import Spent, charge_of, own_trainings, recorded_charge, reserved_on, spent_on
 from p2pfl.node.consortium.dataset_names import names_of, other_budgets, remember_datasets
 from p2pfl.node.consortium.ledger_file import LedgerFile
 from p2pfl.node.disk.dataset import Dataset
@@ -59,8 +59,9 @@ def verify_budget_covers(
     except_version: str = "",
     *,
     is_proposer: bool = False,
+    jobs: int = 1,
 ) -> None:
-    """Check that a dataset's privacy budget, if it has one, covers a job on top of what has been spent.
+    """Check that a dataset's privacy budget, if it has one, covers `jobs` such jobs beside what is spent or reserved.
 
     A job with DP counts as spent under all names of its file, so it must fit the budgets of all.
 
@@ -70,11 +71,11 @@ def verify_budget_covers(
     Raises:
         InvalidConfig: the job's noise gives no bound on this dataset, or too little of the budget is left.
     """
-    _verify_fits(file, dataset, kind, charter, except_version, is_proposer=is_proposer)
+    _verify_fits(file, dataset, kind, charter, except_version, is_proposer=is_proposer, jobs=jobs)
     if not kind.cost(charter):
         return
     for other in other_budgets(file, dataset.name):
-        _verify_fits(file, other, kind, charter, except_version, is_proposer=is_proposer)
+        _verify_fits(file, other, kind, charter, except_version, is_proposer=is_proposer, jobs=jobs)
         # The job samples persons, and sizes a study's noise, by the dataset that it runs on.
         has_same_persons = other.person_column() in (None, dataset.person_column())
         if not has_same_persons or dataset.limits.colluders < other.limits.colluders:
@@ -85,7 +86,14 @@ def verify_budget_covers(
 
 
 def _verify_fits(
-    file: LedgerFile, dataset: Dataset, kind: Kind[Any], charter: BaseCharter, except_version: str, *, is_proposer: bool
+    file: LedgerFile,
+    dataset: Dataset,
+    kind: Kind[Any],
+    charter: BaseCharter,
+    except_version: str,
+    *,
+    is_proposer: bool,
+    jobs: int,
 ) -> None:
     budget = dataset.limits.epsilon
     if budget is None:
@@ -99,6 +107,14 @@ def _verify_fits(
     if charge is None:
         raise InvalidConfig(f"{what}, and {_why_unbounded(kind, charter, dataset.limits, request)}")
     account = Account(budget, charges_of(spent_on(file, dataset.name, except_version)))
+    reserved = reserved_on(file, dataset.name, charter.name)
+    planned = Account(budget, account.charges + reserved + (charge,) * (jobs - 1))
+    if account.takes(charge) and not planned.takes(charge):
+        raise InvalidConfig(
+            f"{what}, which does not cover {jobs} more beside {len(reserved)} reserved and {len(account.charges)} "
+            f"signed jobs (epsilon {rounded_up(epsilon_spent(planned.with_job(charge).charges))} together); "
+            f"{request} fewer jobs or a lower --epsilon"
+        )
     if not account.takes(charge):
         total = epsilon_spent(account.with_job(charge).charges)
         # At the account's order a job can cost more than at the best one.

@@ -18,9 +18,11 @@ from p2pfl.core.charter import BaseCharter, Charter
 from p2pfl.core.config import DEFAULT_DATASET, DatasetLimits
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.example_privacy import ORDERS
+from p2pfl.core.ledger import Approve, Sign
 from p2pfl.core.privacy import rho_for, study_epsilon
 from p2pfl.core.privacy_account import Charge
 from p2pfl.gossip.consortium.costs import RHO, Cost, SignedJob, signed_jobs
+from p2pfl.gossip.consortium.entries import charter_name
 from p2pfl.node.consortium.dataset_names import names_of
 from p2pfl.node.consortium.job_objects import open_job
 from p2pfl.node.consortium.ledger_file import LedgerFile
@@ -105,6 +107,18 @@ def spent_on(file: LedgerFile, dataset: str, except_version: str = "") -> list[S
             if digest != except_version and charter.privacy is not None:
                 spent.append(_spent_by_version(file, digest, charter, limits))
     return spent
+
+
+def reserved_on(file: LedgerFile, dataset: str, except_charter: str = "") -> tuple[Charge, ...]:
+    """Return the charges of the open jobs in series that this member has approved, and not yet signed."""
+    names = names_of(file, dataset)
+    charges = []
+    for job in file.open_jobs():
+        approval = job.first(Approve, file.me)
+        is_to_come = job.first(Sign, file.me) is None and charter_name(job.id) != except_charter
+        if job.series is not None and is_to_come and approval is not None and approval.dataset in names:
+            charges.append(recorded_charge(approval.conditions))
+    return tuple(filter(None, charges))
 
 
 def own_trainings(file: LedgerFile) -> Iterator[tuple[str, Charter]]:

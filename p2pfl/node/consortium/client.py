@@ -30,7 +30,7 @@ from p2pfl.node.charter.change_record import Change
 from p2pfl.node.charter.drafts import Drafts
 from p2pfl.node.consortium import decisions
 from p2pfl.node.consortium.approval_check import Confirm
-from p2pfl.node.consortium.approving import approve
+from p2pfl.node.consortium.approving import approve, approve_series
 from p2pfl.node.consortium.audit_file import is_audit_file, ledger_text, passport_text
 from p2pfl.node.consortium.comparison_state import ComparisonState, comparison_state
 from p2pfl.node.consortium.dataset_choice import dataset_for
@@ -47,6 +47,7 @@ from p2pfl.node.consortium.ledger_file import MIN_PREFIX, LedgerFile
 from p2pfl.node.consortium.like_trial import names_trial, settings_like
 from p2pfl.node.consortium.peer_state import PeerState, read_peer_state
 from p2pfl.node.consortium.proposing import JobRequest, propose
+from p2pfl.node.consortium.series import SeriesRow, place_of, series_of, series_rows, unanswered
 from p2pfl.node.consortium.views import SHORT, JobView, job_view, job_views
 from p2pfl.node.disk.home import Home, open_home
 from p2pfl.node.disk.model_comparison import Comparison
@@ -244,6 +245,8 @@ class Consortium:
                 `weighted=50_000` weights members by their training examples, of which none has more than that.
                 `topology="ring"` lets members gossip with their neighbors on that graph, or on one in a file of edges.
                 `share_metrics=True` opens a script's metrics over all members; with 0 rounds, a job does only that.
+                `parameters={"lr": 0.1}` gives all scripts that value. A list of values makes a series, of which the
+                first job is returned.
 
         Raises:
             InvalidConfig: a setting is wrong, this member's data does not fit, or a limit is reached.
@@ -371,6 +374,7 @@ class JobHandle:
         tell: Tell = silently,
         confirm: Confirm | None = None,
         options: Mapping[str, Any] | None = None,
+        series: "bool | Sequence[JobHandle]" = False,
         **keys: Any,
     ) -> "JobHandle":
         """Check this member's data, and approve the job. That runs a task's file, if the job has one.
@@ -380,12 +384,21 @@ class JobHandle:
             tell: called with lines about the data.
             confirm: called before anything is signed; it raises to call the approval off.
             options: the same as `keys`.
+            series: True approves all jobs of its series that wait for this member, or none. A list names which.
             **keys: what the kind of job asks of an approver, such as `id=["phone"]`.
 
         Raises:
             InvalidConfig: the job takes no approval, the data does not fit, or a limit is reached.
         """
         self.await_files(only_terms=False, tell=tell)
+        if series is not False:
+            listed = [each.id for each in (self.unanswered(tell) if series is True else series)]
+            file, job = self._entries()
+            chosen = {**(options or {}), **keys}
+            approve_series(
+                file, self.consortium.signer, job, listed, dataset, chosen, confirm or _confirm_without_asking(tell)
+            )
+            return self
         file, job = self._entries()
         approve(
             file,
@@ -397,17 +410,53 @@ class JobHandle:
         )
         return self
 
-    def refuse(self, reason: str = "") -> "JobHandle":
-        """Refuse the job, or end this member's part in it. All members see the reason."""
+    def refuse(self, reason: str = "", *, series: bool = False) -> "JobHandle":
+        """Refuse the job, or end this member's part in it. All members see the reason.
+
+        With `series`, refuse all jobs of its series that do not run yet.
+        """
         file, job = self._entries()
-        decisions.refuse(file, self.consortium.signer, job, reason)
+        for each in self._rest_of_series() if series else [job]:
+            decisions.refuse(file, self.consortium.signer, each, reason)
         return self
 
-    def withdraw(self, reason: str = "") -> "JobHandle":
-        """Take this member's proposal back."""
+    def withdraw(self, reason: str = "", *, series: bool = False) -> "JobHandle":
+        """Take this member's proposal back; with `series`, all jobs of its series that do not run yet."""
         file, job = self._entries()
-        decisions.withdraw(file, self.consortium.signer, job, reason)
+        for each in self._rest_of_series() if series else [job]:
+            decisions.withdraw(file, self.consortium.signer, each, reason)
         return self
+
+    def _rest_of_series(self) -> list[JobEntries]:
+        """Return the jobs that do not run yet, the last first, so that ending one does not start the next."""
+        file, job = self._entries()
+        rest = [each for each in series_of(file, job) if file.states()[each.id] in (State.WAITING, State.SIGNING)]
+        if not rest:
+            raise InvalidConfig("no job of this series waits; to leave one that runs, refuse it without --series")
+        return rest[::-1]
+
+    def series(self) -> list["JobHandle"]:
+        """Return the jobs of this job's series in their order; only this job if it is in none."""
+        return [JobHandle(self.consortium, each.id) for each in series_of(*self._entries())]
+
+    def series_results(self) -> list[SeriesRow]:
+        """Return for each job of `series` its `id`, `state` and `parameters`, and the metrics `shared` and `own`."""
+        return series_rows(*self._entries())
+
+    def unanswered(self, tell: Tell = silently) -> list["JobHandle"]:
+        """Wait a moment for the whole series to arrive, and return its jobs that wait for this member's answer.
+
+        Raises:
+            InvalidConfig: the job is in no series, one is missing, or they differ in more than their parameters.
+        """
+        self.terms()
+        place = place_of(*self._entries())
+        until = time.monotonic() + (ARRIVAL_SECONDS if self.consortium.peer.is_serving else 0)
+        while place is not None and len(self.series()) < place.size and time.monotonic() < until:
+            time.sleep(POLL_SECONDS)
+        for each in self.series():
+            each.await_files(only_terms=False, tell=tell)
+        return [JobHandle(self.consortium, each.id) for each in unanswered(*self._entries())]
 
     def start(self) -> "JobHandle":
         """Start this member's proposal with those who have approved so far."""

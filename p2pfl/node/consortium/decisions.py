@@ -17,7 +17,7 @@ from p2pfl.core.settings import validate
 from p2pfl.crypto.charter.signing import sign_charter
 from p2pfl.crypto.keyring import Signer
 from p2pfl.gossip.consortium.costs import units_of
-from p2pfl.gossip.consortium.duties import Duty, next_duty, start_of
+from p2pfl.gossip.consortium.duties import Duty, is_series_busy, next_duty, start_of
 from p2pfl.gossip.consortium.ledger import JobEntries
 from p2pfl.gossip.consortium.limits import MAX_OPEN_JOBS, open_jobs
 from p2pfl.gossip.consortium.participants import proposal_of
@@ -75,15 +75,17 @@ def start(file: LedgerFile, signer: Signer, job: JobEntries) -> None:
     with file.locked():
         state = _state_of_own_proposal(file, job, "start")
         if state is State.WAITING:
+            if is_series_busy(file.ledger, job):
+                raise InvalidConfig(f"job {job.id[:8]}: another job of its series runs; wait until that has ended")
             verify_open_jobs(file)
             _write(file, signer, job, start_of(file.ledger, job))
         elif state not in (State.SIGNING, State.RUNNING, State.DONE):
             raise InvalidConfig(f"job {job.id[:8]} cannot start: its state is {state}; propose it again")
 
 
-def verify_open_jobs(file: LedgerFile) -> None:
+def verify_open_jobs(file: LedgerFile, except_series: str | None = None) -> None:
     """Raise `InvalidConfig` if this member has as many open jobs as it may have."""
-    taken = open_jobs(file.ledger, file.me)
+    taken = open_jobs(file.ledger, file.me, except_series)
     if len(taken) >= MAX_OPEN_JOBS:
         raise InvalidConfig(
             f"{file.me} has {len(taken)} open jobs, the most allowed: {', '.join(job[:8] for job in taken)}; wait "

@@ -35,7 +35,7 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.ledger import TERMS_FILE, Propose
 from p2pfl.core.text import printable
 from p2pfl.node.disk.home import Home
-from p2pfl.node.disk.run_files import RUN_FOLDER
+from p2pfl.node.disk.run_files import REFUSED_FILE, RUN_FOLDER
 from p2pfl.node.disk.store import KEY_MODE, make_folder, read_bytes, write_atomic, write_quickly
 from p2pfl.node.jobs.kind import Result
 from p2pfl.node.monitoring.status_file import WAITS_FOR_SCRIPT, Progress, progress_in
@@ -218,6 +218,11 @@ class JobFolder:
     def problem(self) -> str:
         """Why this member's peer does not go on, or why the job's process failed; empty if there is no problem."""
         return self._text("problem.txt")
+
+    @property
+    def refused_update(self) -> str:
+        """Why a script's update has made this job of a series fail; empty if none has."""
+        return self._text(f"{RUN_FOLDER}/{REFUSED_FILE}")
 
     def note_problem(self, text: str) -> bool:
         """Write the problem, or remove it with an empty text; return whether that is news."""

@@ -9,6 +9,7 @@ from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.settings import merged, parse_toml, validate
 from p2pfl.core.terms import SecurityTerms, TrainingTerms
+from p2pfl.core.terms.series import combinations
 from p2pfl.core.terms.training import without_monitor
 from p2pfl.node.charter.inherited_clip import changes_of_updates
 from p2pfl.node.disk.charter_file import CHARTER_FILE, load_charter
@@ -79,6 +80,7 @@ def settings_like(
     values["start"] = str(trial.absolute() / str(values.get("start", START_FILE)))
     if isinstance(changes.get("averaging"), Mapping) and changes["averaging"].get("topology", "edges") != "edges":
         values = merged(values, {"averaging": {"edges": []}})
+    tried_parameters = combinations(values.get("parameters", {}))
     values = merged(values, changes)
     if not (trial / CHARTER_FILE).exists():  # The job's file and the weights were copied alone.
         return values
@@ -88,7 +90,8 @@ def settings_like(
             f"WARNING: the trial ran under {tried.security.suite}, but the job runs under this consortium's suite, "
             f"{security.suite}"
         )
-    return _with_clip_norm(values, trial, tried, tell)
+    has_other_parameters = combinations(values.get("parameters", {})) != tried_parameters
+    return _with_clip_norm(values, trial, tried, tell, has_other_parameters=has_other_parameters)
 
 
 def _has_dp_sgd(values: Mapping[str, Any]) -> bool:
@@ -101,7 +104,9 @@ def _table(values: Mapping[str, Any], key: str) -> Mapping[str, Any]:
     return table if isinstance(table, Mapping) else {}
 
 
-def _with_clip_norm(values: dict[str, Any], trial: Path, tried: Charter, tell: Callable[[str], None]) -> dict[str, Any]:
+def _with_clip_norm(
+    values: dict[str, Any], trial: Path, tried: Charter, tell: Callable[[str], None], *, has_other_parameters: bool
+) -> dict[str, Any]:
     """Add the trial's bound, unless the user has chosen one, or honest updates of the job may be longer."""
     training = validate(TrainingTerms, values.get("training", {}), "the job: training")
     clip_norm, is_safe = _measured_clip_norm(trial / RESULT_FILE)
@@ -118,6 +123,8 @@ def _with_clip_norm(values: dict[str, Any], trial: Path, tried: Charter, tell: C
         changed.append("privacy")
     if Path(str(values["start"])).resolve() != (trial / START_FILE).resolve():
         changed.append("start")
+    if has_other_parameters:
+        changed.append("--param")
     if changed:
         tell(
             f"the trial's training.clip_norm of {clip_norm:g} is left out, because {changed[0]} differs; for a bound "

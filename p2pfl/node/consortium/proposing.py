@@ -14,14 +14,16 @@ from pathlib import Path
 from typing import Any
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.core.ledger import TERMS_FILE, File, Propose
+from p2pfl.core.ledger import SERIES_FILE, TERMS_FILE, Entry, File, Propose
 from p2pfl.core.settings import validate
+from p2pfl.core.terms.series import Parameters, combinations
 from p2pfl.crypto.keyring import Signer
 from p2pfl.gossip.consortium.ledger import JobEntries
 from p2pfl.gossip.consortium.limits import open_proposals, verify_room
 from p2pfl.gossip.consortium.participants import proposal_of
 from p2pfl.node.consortium.approval_check import Confirm, check_for_approval
 from p2pfl.node.consortium.approving import approval_of, verify_daily_entries
+from p2pfl.node.consortium.budgets import verify_budget_covers
 from p2pfl.node.consortium.dataset_choice import reads_own_data, usual_dataset
 from p2pfl.node.consortium.dataset_names import remember_datasets
 from p2pfl.node.consortium.dialects import unconfirmed_dialects
@@ -29,7 +31,8 @@ from p2pfl.node.consortium.job_folder import JOBS_FOLDER, JobFolder
 from p2pfl.node.consortium.job_objects import finished_job, is_unfinished, open_job, with_own_part
 from p2pfl.node.consortium.ledger_file import LedgerFile
 from p2pfl.node.consortium.peer_state import read_peer_state
-from p2pfl.node.disk.store import KEY_MODE, make_folder, sync_folder, write_atomic
+from p2pfl.node.disk.first_release import PARAMETERS_RELEASE, is_older
+from p2pfl.node.disk.store import KEY_MODE, link, make_folder, sync_folder, write_atomic
 from p2pfl.node.jobs.kind import OwnJob, Request, kind_named
 from p2pfl.node.jobs.training.unfinished import write_unfinished
 
@@ -75,11 +78,14 @@ def propose(
 ) -> str:
     """Propose a job, and approve it for this member; return its id. After an error, nothing has changed.
 
+    Several values of a parameter make a series, and the id is that of its first job.
+
     Raises:
         InvalidConfig: a setting is wrong, this member's data does not fit, or a limit is reached.
     """
     home = file.home
     kind = kind_named(request.kind)
+    variants = combinations(request.values.get("parameters", {}))
     charter_version = file.ledger.present
     file.create()
     file.verify_not_restored()  # from a backup, which may lack this member's latest entries
@@ -92,7 +98,7 @@ def propose(
         # The request as the kind of job gets it: with defaults filled in, and names looked up.
         kind_request = Request(
             kind=request.kind,
-            values=request.values,
+            values={key: value for key, value in request.values.items() if key != "parameters"},
             beside=request.beside,
             files=folder.files,
             home=home,
@@ -105,34 +111,38 @@ def propose(
             maybe_0_2=_maybe_on_release_0_2(file, invited),
             releases=read_peer_state(file).releases,
         )
-        proposal = _draft(file, request, kind_request)
+        drafts = _drafts(file, request, kind_request, variants)
+        proposal = drafts[folder.path]
 
         # The proposer's data is checked like that of any approver, as if the job were in the ledger already.
         entries = JobEntries(id=_NO_ID_YET, version=charter_version, proposal=proposal, proposer=file.me)
         job = open_job(file, entries, folder)
-        _verify_proposal_limits(file, proposal)
+        _verify_proposal_limits(file, *drafts.values())
         job_with_data = with_own_part(file, job, dataset.name, request.options)
-        checked = check_for_approval(file, job_with_data)
+        checked = check_for_approval(file, job_with_data, jobs=len(drafts))
         confirm(job_with_data, checked)  # shows the result to the user, and raises if they decline
         for dialect in unconfirmed_dialects(job_with_data):
             dialect.confirm()
-        folder.keep_options(request.options)
-        if reads_own_data(job.charter, request.dataset):
-            folder.note_own_data()
+        for each in map(JobFolder, drafts):
+            each.keep_options(request.options)
+            if reads_own_data(job.charter, request.dataset):
+                each.note_own_data()
 
         with file.locked():
             # Again, because the ledger may have changed during the check and the confirmation.
-            _verify_proposal_limits(file, proposal)
+            _verify_proposal_limits(file, *drafts.values())
             verify_daily_entries(file)
-            proposal_entry = file.entry(proposal, signer, charter_version)
-            job_id = proposal_entry.id
-            approval = approval_of(job_id, signer, dataset, checked, policy=None)
-            approval_entry = file.entry(approval, signer, charter_version, after=proposal_entry)
-            folder.path.rename(JobFolder.of(home, job_id).path)
+            verify_budget_covers(file, dataset, kind, job.charter, is_proposer=True, jobs=len(drafts))
+            signed: list[Entry] = []
+            for path, proposal in drafts.items():
+                entry = file.entry(proposal, signer, charter_version, after=signed[-1] if signed else None)
+                approval = approval_of(entry.id, signer, dataset, checked, policy=None)
+                signed += entry, file.entry(approval, signer, charter_version, after=entry)
+                path.rename(JobFolder.of(home, entry.id).path)
             sync_folder(home.path / JOBS_FOLDER)
             remember_datasets(file)
-            file.write(proposal_entry, approval_entry)
-    return job_id
+            file.write(*signed)
+    return signed[0].id
 
 
 def _min_members(request: JobRequest, invited: tuple[str, ...]) -> int:
@@ -158,24 +168,72 @@ def _maybe_on_release_0_2(file: LedgerFile, invited: tuple[str, ...]) -> tuple[s
     return tuple(sorted({*invited} - {file.me, *with_contacts}))
 
 
-def _verify_proposal_limits(file: LedgerFile, proposal: Propose) -> None:
-    """Check that this member's open proposals, with this one, are neither too many nor too large."""
-    verify_room(open_proposals(file.ledger, file.me), proposal, file.me)
+def _verify_proposal_limits(file: LedgerFile, proposal: Propose, *further: Propose) -> None:
+    """Check that this member's open proposals, with these, are neither too many nor too large."""
+    drafted = [JobEntries(_NO_ID_YET, file.ledger.present, proposal=each) for each in further]
+    verify_room([*open_proposals(file.ledger, file.me), *drafted], proposal, file.me)
 
 
-def _draft(file: LedgerFile, request: JobRequest, kind_request: Request) -> Propose:
-    """Let the kind of job draft the terms, write them beside its other files, and return the proposal of these."""
+def _drafts(
+    file: LedgerFile, request: JobRequest, kind_request: Request, variants: list[Parameters]
+) -> dict[Path, Propose]:
+    """Draft the terms once, and return a proposal for each variant of the parameters, by its temporary folder."""
+    title, terms = _title_and_terms(file, request, kind_request)
+    inherited = terms.get("parameters", {})  # from `--like` or `--continue`
+    if inherited or any(variants):
+        _verify_releases(kind_request)
+    if inherited and any(variants) and terms["training"].get("clip_norm"):
+        kind_request.tell("WARNING: training.clip_norm may not suit other parameters; choose it anew with --set")
+    first = kind_request.files
+    if len(variants) > 1:
+        write_atomic(first / SERIES_FILE, os.urandom(16).hex().encode(), KEY_MODE)
+    files = {path.name: _described(path) for path in sorted(first.iterdir()) if path.is_file()}
+    drafts = {}
+    for number, variant in enumerate(variants, start=1):
+        folder = JobFolder(first.parent)
+        if number > 1:
+            folder = JobFolder(first.parent.with_name(str(number)))
+            folder.create()
+            for name in files:
+                link(first / name, folder.files / name)
+        if variant:
+            terms = {**terms, "parameters": inherited | variant}
+        if len(variants) > 1:
+            terms = {**terms, "series": {"number": number, "size": len(variants)}}
+        # Members that are not invited see the file's hash, and without the random part could guess the terms.
+        content = json.dumps({"terms": terms, "random": os.urandom(16).hex()}, allow_nan=False)
+        write_atomic(folder.files / TERMS_FILE, content.encode(), KEY_MODE)
+        own_files = files | {TERMS_FILE: _described(folder.files / TERMS_FILE)}
+        own_title = f"{title} ({number} of {len(variants)})" if len(variants) > 1 else title
+        drafts[folder.path] = _proposal(request, kind_request, own_title, own_files)
+    return drafts
+
+
+def _verify_releases(request: Request) -> None:
+    """Refuse parameters for older members. One whose release is unknown would refuse the terms itself."""
+    old = [name for name, release in request.releases.items() if is_older(release, PARAMETERS_RELEASE)]
+    if names := ", ".join(name for name in request.invited if name in old):
+        raise InvalidConfig(
+            f"parameters need p2pfl {PARAMETERS_RELEASE} at {names}; ask for an upgrade, or invite only the others "
+            "with --member"
+        )
+
+
+def _title_and_terms(file: LedgerFile, request: JobRequest, kind_request: Request) -> tuple[str, Mapping[str, Any]]:
+    """Let the kind of job draft the terms, and write its files."""
     kind = kind_named(request.kind)
     if request.like is None:
         title, terms = kind.draft(kind_request)
     else:
         original = file.find(request.like)
         title, terms = kind.draft_again(kind_request, open_job(file, original))
-        if not request.values:  # only the same terms keep the title; others may ask another question
+        # Only the same terms keep the title; others may ask another question.
+        if not request.values and original.series is None:
             title = proposal_of(original).title
-    # Members that are not invited see the file's hash, and without the random part could guess the terms.
-    content = json.dumps({"terms": terms, "random": os.urandom(16).hex()}, allow_nan=False)
-    write_atomic(kind_request.files / TERMS_FILE, content.encode(), KEY_MODE)
+    return title, terms
+
+
+def _proposal(request: JobRequest, kind_request: Request, title: str, files: dict[str, File]) -> Propose:
     values = {
         "kind": request.kind,
         "title": title[:200] if request.title is None else request.title,
@@ -183,7 +241,7 @@ def _draft(file: LedgerFile, request: JobRequest, kind_request: Request) -> Prop
         "invited": kind_request.invited,
         "min_members": kind_request.min_members,
         "continues": None if kind_request.continues is None else kind_request.continues.id,
-        "files": {path.name: _described(path) for path in sorted(kind_request.files.iterdir()) if path.is_file()},
+        "files": dict(sorted(files.items())),
     }
     return validate(Propose, values, "the proposal")
 

@@ -3,7 +3,7 @@
 Whenever no process runs, the runner checks these cases, and the first that holds decides:
 
 1. The result is in the folder: the job is `done`.
-2. This member has refused the job since: it has `left`.
+2. This member has refused the job since: it has `left`. In a series, a refused update means that it has `failed`.
 3. The peer is stopping: the job does not end, and goes on after the next start.
 4. All members get the same result in this kind of job, and enough others have it already: fetch it from them.
 5. Too many members have dropped out: the job has `failed`.
@@ -116,6 +116,9 @@ class Runner:
                 return self._end("done", result)
             if self._has_left:
                 return self._end("left")
+            if fault := self._folder.refused_update:
+                self._folder.note_problem(fault)
+                return failed_end(self._job.id, "failed", Cause.OTHER)
             if self.stopping:
                 return None
             if (fetchable := self._fetchable_result) is not None:
@@ -280,7 +283,7 @@ class Runner:
     async def _stop_when_needless(self, work: Work, stop: trio.Event) -> None:
         """Set `stop` when the peer stops, this member leaves, or the others have ended a while ago."""
         deadline = float("inf")
-        while not (self.stopping or self._has_left or trio.current_time() > deadline):
+        while not (self.stopping or self._has_left or self._folder.refused_update or trio.current_time() > deadline):
             if work is Work.RUN and self._is_hopeless:
                 deadline = min(deadline, trio.current_time() + SHORT_GRACE)
             elif work is Work.RUN and (self._fetchable_result is not None or self._is_deserted):

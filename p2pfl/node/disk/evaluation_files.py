@@ -23,8 +23,7 @@ from p2pfl.node.disk.shared_values import (
     read_values,
     write_values,
 )
-from p2pfl.node.disk.start_file import link
-from p2pfl.node.disk.store import make_folder, store_failed, sync_file
+from p2pfl.node.disk.store import link, make_folder, store_failed, sync_file
 
 _SUFFIX = ".evaluation"
 

@@ -10,6 +10,8 @@ from typing import Any, NamedTuple
 from p2pfl.core.charter import BaseCharter, Charter
 from p2pfl.learning.loading.built_in import BUILT_IN
 
+PARAMETERS_RELEASE = "0.6.0"
+"""The first release that knows a job's parameters, which are never left out."""
 _TOP = ""
 """Stands for the name of the charter's top level, which is in no section."""
 _KEYS = {
@@ -152,6 +154,8 @@ def oldest_release(charter: BaseCharter) -> Requirement:
 
 def _release_for_terms(charter: BaseCharter) -> Requirement:
     if isinstance(charter, Charter):
+        if charter.parameters is not None:
+            return Requirement(PARAMETERS_RELEASE, "it has parameters")
         for term in NEW_TERMS:
             if charter.is_private_script and not is_older("0.5.0", term.release):
                 return Requirement("0.5.0", "it has DP-SGD in scripts")

@@ -13,8 +13,6 @@ makes a third:
 """
 
 import json
-import os
-import shutil
 import threading
 from contextlib import suppress
 from dataclasses import dataclass
@@ -36,7 +34,7 @@ from p2pfl.node.disk.run_files import (
     OFFERED_FILE,
     START_FILE,
 )
-from p2pfl.node.disk.store import make_folder, replace_durably, sha256_of, store_failed
+from p2pfl.node.disk.store import link, make_folder, replace_durably, sha256_of
 from p2pfl.node.disk.tensor_file import file_of_tensors, open_tensors, tensors_in
 
 NO_ROUNDS = -1
@@ -187,25 +185,6 @@ def add_tied_names(result: Path) -> None:
             stored |= {name: stored[first] for name, first in tied.items()}
             in_file_order = sorted(stored, key=lambda name: stored[name].start)
             replace_durably(result, file_of_tensors({name: (file, stored[name]) for name in in_file_order}, metadata))
-
-
-def link(source: Path, target: Path) -> None:
-    """Give a file a second name, or copy it. Models are only ever replaced whole, so both names keep their content.
-
-    Raises:
-        StoreFailed: the file can be neither linked nor copied.
-    """
-    temporary = target.with_name(f".{target.name}.tmp")
-    try:
-        temporary.unlink(missing_ok=True)
-        try:
-            os.link(source, temporary)
-        except OSError:
-            shutil.copy(source, temporary)
-        temporary.replace(target)
-        temporary.unlink(missing_ok=True)  # it stays if both names were of one file already
-    except OSError as error:
-        raise store_failed(target, error) from error
 
 
 def metadata_in(path: Path) -> dict[str, str]:

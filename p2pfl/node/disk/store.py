@@ -12,6 +12,7 @@ import errno
 import fcntl
 import hashlib
 import os
+import shutil
 import time
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
@@ -269,3 +270,22 @@ def make_folder(path: Path) -> None:
             sync_folder(path.parent)
     except OSError as error:
         raise store_failed(path, error) from error
+
+
+def link(source: Path, target: Path) -> None:
+    """Give a file a second name, or copy it. Models are only ever replaced whole, so both names keep their content.
+
+    Raises:
+        StoreFailed: the file can be neither linked nor copied.
+    """
+    temporary = target.with_name(f".{target.name}.tmp")
+    try:
+        temporary.unlink(missing_ok=True)
+        try:
+            os.link(source, temporary)
+        except OSError:
+            shutil.copy(source, temporary)
+        temporary.replace(target)
+        temporary.unlink(missing_ok=True)  # it stays if both names were of one file already
+    except OSError as error:
+        raise store_failed(target, error) from error

@@ -4,9 +4,11 @@ from pathlib import Path
 
 from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.terms.series import Parameters
 from p2pfl.core.text import quoted
 from p2pfl.gossip.consortium.status import State
 from p2pfl.node.consortium.client import Consortium, JobHandle
+from p2pfl.node.consortium.series import place_of
 from p2pfl.node.consortium.views import JobView
 from p2pfl.node.disk.charter_file import load_any_charter
 from p2pfl.node.disk.home import open_home
@@ -16,13 +18,15 @@ from p2pfl.node.disk.run_owner import has_finished
 def waiting_job(folder: Path) -> str | None:
     """Return the id of the only approved job that needs a script; None for the charter's own training.
 
+    Of a series, that is the job whose turn it is.
+
     Raises:
         InvalidConfig: there is no such job, or several.
     """
     consortium = Consortium(folder)
     me = consortium.name
     jobs = _open_script_jobs(consortium)
-    approved = [view.id for view in jobs if me in view.approved]
+    approved = _one_of_each_series(consortium, [view for view in jobs if me in view.approved])
     if len(approved) > 1:
         ids = ", ".join(job[:8] for job in approved)
         raise InvalidConfig(f"the jobs {ids} all need a script; choose one with --job, or with job= in the script")
@@ -61,7 +65,7 @@ def job_to_try(folder: Path) -> str | None:
     """
     consortium = Consortium(folder)
     views = [view for view in consortium.views() if consortium.name in view.invited]
-    jobs = [view.id for view in _open_script_jobs(consortium)]
+    jobs = _one_of_each_series(consortium, _open_script_jobs(consortium))
     if len(jobs) > 1:
         raise InvalidConfig(f"the jobs {', '.join(job[:8] for job in jobs)} all need a script; choose one with --job")
     if jobs:
@@ -75,6 +79,29 @@ def job_to_try(folder: Path) -> str | None:
         f"{folder}: --alone needs a job's settings; wait for a proposal, or make one with p2pfl propose "
         f"{quoted(folder)} --like TRIAL"
     )
+
+
+def parameters_of(folder: Path, job: str | None) -> Parameters:
+    """Return the parameters of a job, or with None those of the charter's own training."""
+    if job is None:
+        charter = load_any_charter(open_home(folder).charter_path)
+    else:
+        charter = Consortium(folder).job(job).terms().charter
+    return dict(charter.parameters or {}) if isinstance(charter, Charter) else {}
+
+
+def _one_of_each_series(consortium: Consortium, views: list[JobView]) -> list[str]:
+    """Return the ids of the single jobs, and of each series the job that has got furthest, or else the first."""
+    file = consortium.file
+
+    def turn(view: JobView) -> tuple[bool, bool, int]:
+        place = place_of(file, file.find(view.id))
+        return view.state is not State.RUNNING, view.state is State.WAITING, 0 if place is None else place.number
+
+    chosen: dict[str, str] = {}
+    for view in sorted(views, key=turn):
+        chosen.setdefault(file.find(view.id).series or view.id, view.id)
+    return list(chosen.values())
 
 
 def _open_script_jobs(consortium: Consortium) -> list[JobView]:

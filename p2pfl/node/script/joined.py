@@ -16,6 +16,7 @@ from p2pfl.node.jobs.training.verdict import judge_training
 from p2pfl.node.script.code_digests import code_digests
 from p2pfl.node.script.digests import digests_of
 from p2pfl.node.script.frameworks import as_given, as_one_model, link_for, weights_of
+from p2pfl.node.script.job_parameters import from_launcher, verify_received
 from p2pfl.node.script.lifetime import Lifetime
 from p2pfl.node.script.loop import Loop
 from p2pfl.node.script.mistakes.local_weights import warn_if_local
@@ -141,6 +142,7 @@ def open_session(
         opening = link_for(weights, folder, job)
     else:
         member = role
+        verify_received(from_launcher("all"), "p2pfl.join")
         role.tell("planned", total_steps=total_steps)
         opening = open_trial_link(role, weights, partitioned_examples() if examples is None else int(examples))
     lifetime.begin(member)
@@ -256,7 +258,7 @@ class Joined:
 
     @property
     def output(self) -> Path:
-        """The folder for the script's files: the working folder, or a new one for a trial's copy or `--alone`."""
+        """The folder for the script's files: the working folder, or its own in a trial, a series or `--alone`."""
         self._session.watch.note_output()
         return own_output() or Path.cwd()
 

@@ -13,6 +13,8 @@ OUTPUT = "P2PFL_OUTPUT"
 """The environment variable with the folder for a copy's own files."""
 ALONE = "P2PFL_ALONE"
 """The environment variable with the folder of `p2pfl run --alone`, in which a script has an output but no role."""
+SERIES_OUTPUT = "P2PFL_SERIES_OUTPUT"
+"""The environment variable with the folder for the files of one job in a series."""
 EVENTS_FILE = "events.jsonl"
 POLL_SECONDS = 0.05
 
@@ -103,9 +105,11 @@ class Role:
 
 
 def own_output() -> Path | None:
-    """Return the folder that keeps the files of a trial's copy, or of `--alone`, apart from others; else None."""
+    """Return the folder that keeps the files of a trial's copy, `--alone` or a series' job apart; else None."""
     if (role := own_role()) is not None:
         return role.output
+    if SERIES_OUTPUT in os.environ:
+        return Path(os.environ[SERIES_OUTPUT])
     return Path(os.environ[OUTPUT]) if ALONE in os.environ else None
 
 

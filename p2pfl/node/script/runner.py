@@ -7,7 +7,7 @@ import sys
 import threading
 import time
 import traceback
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
@@ -19,6 +19,8 @@ from p2pfl.node.script.trial.write_watch import WriteWatch
 
 Script = Path | str
 """A file, or the name of a module."""
+LAUNCHER = "P2PFL_LAUNCHER"
+"""The environment variable with the id of the process that runs a series. The script ends with that."""
 _WATCH_SECONDS = 0.5
 
 
@@ -35,11 +37,13 @@ def _main() -> None:
     if role is not None:
         from p2pfl.node.script.trial.seeding import SeedsTorch, seed_generators  # noqa: PLC0415 - imports numpy
 
-        threading.Thread(target=_end_with, args=(role.launcher,), daemon=True).start()
+        threading.Thread(target=_end_with, args=(role.launcher, os.killpg), daemon=True).start()
         # With unequal seeds, `random_split` would put one copy's test examples into another's training data.
         seed_generators(role.seed)
         sys.meta_path.insert(0, SeedsTorch(role.seed, hides_draws=role.is_private))
         sys.addaudithook(WriteWatch(role).note)
+    elif launcher := os.environ.pop(LAUNCHER, None):
+        threading.Thread(target=_end_with, args=(int(launcher), os.kill), daemon=True).start()
     sys.excepthook = partial(_report, role)
     if Path(script).is_absolute():
         sys.path.insert(0, str(Path(script).resolve().parent))
@@ -62,11 +66,11 @@ def _verify_exists(module: str) -> None:
         raise InvalidConfig(f"-m {module}: there is no such module; start p2pfl run where python -m {module} works")
 
 
-def _end_with(launcher: int) -> None:
-    """Once the launcher is gone, kill this copy's process group, which includes the workers of its loaders."""
+def _end_with(launcher: int, kill: Callable[[int, int], None]) -> None:
+    """Once the launcher is gone, kill this process, or a copy's whole group with the workers of its loaders."""
     while os.getppid() == launcher:
         time.sleep(_WATCH_SECONDS)
-    os.killpg(os.getpid(), signal.SIGKILL)
+    kill(os.getpid(), signal.SIGKILL)
 
 
 def _report(role: Role | None, kind: type[BaseException], error: BaseException, frames: TracebackType | None) -> None:

@@ -29,6 +29,7 @@ from p2pfl.node.script.arrays.leaves import is_torch_model
 from p2pfl.node.script.batches import Batches
 from p2pfl.node.script.code_digests import script_name
 from p2pfl.node.script.frameworks import as_given
+from p2pfl.node.script.job_parameters import verify_received
 from p2pfl.node.script.matching import match
 from p2pfl.node.script.mistake_watch import MistakeWatch
 from p2pfl.node.script.mistakes.constant_watch import ConstantWatch
@@ -257,6 +258,7 @@ class Session:
 
     def _read_charter(self) -> None:
         self.terms = self._link.terms()
+        verify_received(self.terms.charter.parameters, "p2pfl.join")
         self._key_of_name, self._reshaped_personal = match(self.weights, self.terms)
         self._constant_names = frozenset(self.terms.constants)
         self.evaluation.follow(self.terms.charter)

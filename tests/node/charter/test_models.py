@@ -31,7 +31,8 @@ from p2pfl.node.disk.run_files import (
     PROOF_FILE,
     START_FILE,
 )
-from p2pfl.node.disk.start_file import Start, link, start_in
+from p2pfl.node.disk.start_file import Start, start_in
+from p2pfl.node.disk.store import link
 from p2pfl.node.jobs.training import fetch as result
 from p2pfl.node.jobs.training import start_model
 from p2pfl.node.jobs.training.best_average import OwnBest

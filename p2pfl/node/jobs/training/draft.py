@@ -231,7 +231,7 @@ def changed_terms(before: Charter, given: JobFile) -> dict[str, Any]:
             "it, or propose a new job without --continue or --like"
         )
     values = before.model_dump(exclude_none=True) if given.epsilon is None else with_epsilon(before, given.epsilon)
-    for key in ("members", "signatures", "salts", "contributions"):  # Each job has its own.
+    for key in ("members", "signatures", "salts", "contributions", "series"):  # Each job has its own.
         values.pop(key, None)
     if (given.averaging or {}).get("topology") not in (None, before.averaging.topology):
         for key in ("edges", "regroup", "combine_groups", "stars"):  # These belong to the earlier topology.

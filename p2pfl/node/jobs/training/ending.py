@@ -12,8 +12,8 @@ from p2pfl.core.text import counted, round_text
 from p2pfl.core.trace import Note, PeerFinished, RoundEnded
 from p2pfl.node.disk.home import Home
 from p2pfl.node.disk.run_files import AVERAGE_FILE, BEST_FILE, HELD_OUT_FILE, MODEL_FILE
-from p2pfl.node.disk.start_file import link, metadata_in, write_over
-from p2pfl.node.disk.store import make_folder
+from p2pfl.node.disk.start_file import metadata_in, write_over
+from p2pfl.node.disk.store import link, make_folder
 from p2pfl.node.disk.tracefile import TRACE_FILE, TraceWriter
 from p2pfl.node.disk.warnings_file import read_warnings
 

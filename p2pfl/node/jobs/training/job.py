@@ -24,7 +24,7 @@ from p2pfl.core.charter import Charter
 from p2pfl.core.config import DatasetLimits
 from p2pfl.core.errors import InvalidConfig, RoundFailed
 from p2pfl.core.example_privacy import ORDERS
-from p2pfl.core.ledger import RESERVED_FILE, TERMS_FILE
+from p2pfl.core.ledger import RESERVED_FILE, SERIES_FILE, TERMS_FILE
 from p2pfl.core.table_terms import TableTerms
 from p2pfl.core.terms import AveragingTerms
 from p2pfl.core.text import counted, quoted
@@ -82,6 +82,7 @@ from p2pfl.node.jobs.training.summary import SCRIPT, summarize, training_facts
 from p2pfl.node.jobs.training.unfinished import average_rounds
 from p2pfl.node.jobs.training.verdict import (
     has_local_bound,
+    has_several_groups,
     is_unbounded,
     judge_training,
     missing_bound,
@@ -219,6 +220,7 @@ class Training(Kind[Charter]):
 
         charter = job.charter
         _verify_files(job)
+        _verify_series(job)
         if charter.averaging.topology == "edges" and job.min_members < len(charter.members):
             raise InvalidConfig("averaging.edges names all members, so all must take part; remove min_members")
         for count in range(job.min_members, len(charter.members)):
@@ -256,6 +258,8 @@ class Training(Kind[Charter]):
         has_totals = (job.folder / RUN_FOLDER / TOTALS).exists()
         if job.charter.is_evaluation or (shared is not None and shared.sums_statistics and not has_totals):
             fewest = len(job.charter.members)  # An exact sum needs all.
+        if job.charter.sums_need_all:
+            fewest = len(job.charter.members)
         return len(remaining) >= fewest or has_finished(job.folder / RUN_FOLDER, job.charter)
 
     def run(self, job: OwnJob[Charter], runtime: Runtime) -> Result:
@@ -406,13 +410,26 @@ def _carry_best(job: OwnJob[Charter], home: Home) -> None:
         ending.carry_best(earlier_run, home.run_path)
 
 
+def _verify_series(job: Job[Charter]) -> None:
+    """Refuse a series whose sums could differ by one member."""
+    charter = job.charter
+    if charter.series is not None and job.min_members < len(charter.members):
+        raise InvalidConfig("all jobs of a series have the same members; remove min_members")
+    if charter.sums_need_all and (charter.averaging.topology != "groups" or has_several_groups(charter)):
+        raise InvalidConfig(
+            "a series without differential privacy needs all members in one sum; propose it with --topology groups "
+            f"--set averaging.group_size={charter.size}, or with --epsilon"
+        )
+
+
 def _verify_files(job: Job[Charter]) -> None:
     """Check that the proposal has the charter's files and no other: a task could import one that nobody has read."""
     task = job.charter.task
     hashes = files_of(job.charter)
     # The part of a broken transfer remains if somebody has copied that file here. No proposed file has such a name.
     names = {path.name for path in job.files.iterdir() if path.is_file() and not path.match(".*.part")} - {TERMS_FILE}
-    if differing := names ^ hashes.keys():
+    expected = {*hashes} if job.charter.series is None else {*hashes, SERIES_FILE}
+    if differing := names ^ expected:
         raise InvalidConfig(f"the proposal's files are not those that its settings name: {min(differing)}; refuse it")
     for name, sha256 in hashes.items():
         if sha256_of(job.files / name, "a file of the proposal") != sha256:

@@ -26,8 +26,8 @@ from p2pfl.node.charter.draft_server import DraftServer
 from p2pfl.node.charter.protocol import PROTOCOL, fetch_start
 from p2pfl.node.disk.home import Home
 from p2pfl.node.disk.run_files import CARRIED_FILE, OFFERED_FILE, START_FILE
-from p2pfl.node.disk.start_file import link, start_in, write_start
-from p2pfl.node.disk.store import write_quickly
+from p2pfl.node.disk.start_file import start_in, write_start
+from p2pfl.node.disk.store import link, write_quickly
 from p2pfl.node.jobs.training.average_fetcher import Answers, AverageFetcher, stream_to
 from p2pfl.node.monitoring.status_file import STATUS_FILE, Progress
 

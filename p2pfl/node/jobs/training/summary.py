@@ -4,6 +4,7 @@ from collections.abc import Iterator
 
 from p2pfl.core.charter import Charter
 from p2pfl.core.terms import AveragingTerms
+from p2pfl.core.terms.series import parameters_text
 from p2pfl.core.verdict import Judgment, Verdict
 from p2pfl.gossip.contribution import min_survivors
 from p2pfl.learning.loading.built_in import BUILT_IN
@@ -42,10 +43,23 @@ def training_facts(job: Job[Charter]) -> Iterator[Fact]:
         yield from _disclosures(job)
     yield from shared_facts(charter)
     yield from _code(job)
+    yield from _parameters(charter)
     yield Fact("members", "who takes part", job.who())
     if not charter.is_evaluation:
         yield from _course(charter)
     yield from contribution_facts(charter)
+
+
+def _parameters(charter: Charter) -> Iterator[Fact]:
+    if charter.parameters:
+        yield Fact("code", "parameters", parameters_text(charter.parameters), is_prominent=True)
+        effect = "p2pfl cannot judge what these values do in your script, or what they make it reveal"
+        yield Fact("code", "their effect", effect, is_prominent=True)
+    if charter.series is not None:
+        place = f"job {charter.series.number} of {charter.series.size}, which run one after the other"
+        yield Fact("members", "series", place, is_prominent=True)
+    if charter.sums_need_all:
+        yield Fact("members", "absence", "each round needs all members, so that no two sums differ by one member")
 
 
 def _disclosures(job: Job[Charter]) -> Iterator[Fact]:

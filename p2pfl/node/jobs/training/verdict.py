@@ -60,7 +60,7 @@ def judge_training(charter: Charter, *, has_persons: bool = False) -> Judgment:
             "Secure aggregation hides each member's update. "
             "Other members can reconstruct some rows from the averages, above all if they are malicious."
         )
-    return Judgment(Verdict.PEOPLE, reason, (*weaker, *_unusual_settings(charter)))
+    return Judgment(Verdict.PEOPLE, reason, (*weaker, *_repetition(charter), *_unusual_settings(charter)))
 
 
 def _judge_evaluation(charter: Charter) -> Judgment:
@@ -70,7 +70,13 @@ def _judge_evaluation(charter: Charter) -> Judgment:
         "Their exact totals can show whether a known record was evaluated, and its label."
     )
     weaker = [_without_noise("model.seed", "the proposer chose the model, which can be built to single out a record")]
-    return Judgment(Verdict.PEOPLE, reason, (*_weak_sharing(charter), *weaker))
+    return Judgment(Verdict.PEOPLE, reason, (*_weak_sharing(charter), *_repetition(charter), *weaker))
+
+
+def _repetition(charter: Charter) -> Iterator[Weakness]:
+    if charter.series is not None:
+        size = charter.series.size
+        yield _without_noise("series", f"{size} jobs use your data from one initial model, and together reveal more")
 
 
 def _weak_sharing(charter: Charter) -> Iterator[Weakness]:

@@ -11,6 +11,7 @@ from typing import Any
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.node.jobs.training.script.values import Values, encode_values
 from p2pfl.node.script.frameworks import has_several_ranks
+from p2pfl.node.script.job_parameters import from_launcher, verify_received
 from p2pfl.node.script.opening import folder_and_job, open_link
 from p2pfl.node.script.peer_link import Link
 from p2pfl.node.script.role import Role, own_role
@@ -94,8 +95,10 @@ def _totals(member: Member, job: str | None, own: Values) -> Values:
             f"{CALLER} is called after p2pfl.join; call it before, and return metrics of the model from evaluate="
         )
     if isinstance(member, Role):
+        verify_received(from_launcher("all"), CALLER)
         return trial_sum(member, own)
     with _link_for(member, job) as link:
+        verify_received(link.terms().charter.parameters, CALLER)
         return link.secure_sum(own)
 
 

@@ -26,6 +26,8 @@ from p2pfl.learning.trainers.trainer import Trainer
 from p2pfl.node.disk.federation import Federation
 from p2pfl.node.disk.home import Home
 from p2pfl.node.disk.mistakes_file import Mistake, add_mistake
+from p2pfl.node.disk.run_files import REFUSED_FILE
+from p2pfl.node.disk.store import KEY_MODE, write_atomic
 from p2pfl.node.disk.warnings_file import add_warning, remove_warning
 from p2pfl.node.jobs.training.script.link import ScriptLink
 from p2pfl.node.jobs.training.script.messages import Hello, Refusal, Train, Trained
@@ -124,6 +126,9 @@ class ScriptChecks:
         has_agreed_steps = answer.steps is not None and not training.window
         self._more_steps = 1 if has_agreed_steps else answer.steps or answer.most_steps  # The others make at least one.
         if fault := update_fault(request, answer, self._charter, self._summed):
+            if self._charter.series is not None:  # Nobody attends a series, and its parameters cannot be corrected.
+                fault = f"{fault.partition(';')[0]}; in a series, that ends the job"
+                write_atomic(self._peer.home.run_path / REFUSED_FILE, fault.encode(), KEY_MODE)
             trio.from_thread.run_sync(self._record, fault)
             return Refusal(f"p2pfl.join: {fault}", of_update=True)
         self._warn_of_noisy_buffers(request, answer)

@@ -1,0 +1,45 @@
+"""Puts a job's parameters into a script's arguments, and tells the script's process which of them went there."""
+
+import json
+import re
+from collections.abc import Sequence
+from pathlib import Path
+
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.terms.series import NAME, Parameters, is_value, value_from, value_text
+
+PARAMETERS = "P2PFL_PARAMETERS"
+"""The environment variable with `all` of the job's parameters, and those that are `in_arguments`, as JSON."""
+_PLACEHOLDER = re.compile(r"\{param\.([^{}]*)\}|\{job\.output\}")
+
+
+def named_in(arguments: Sequence[str], parameters: Parameters) -> Parameters:
+    """Return the parameters that the arguments name. Raises `InvalidConfig` for an unknown name."""
+    names = [match[1] for each in arguments for match in _PLACEHOLDER.finditer(each) if match[1] is not None]
+    if unknown := [name for name in names if name not in parameters]:
+        step = f"use one of {', '.join(parameters)}" if parameters else "write its value, or give the job a --param"
+        raise InvalidConfig(f"{{param.{unknown[0]}}}: the job has no such parameter; {step}")
+    return {name: parameters[name] for name in names}
+
+
+def filled(arguments: Sequence[str], parameters: Parameters, output: Path) -> tuple[list[str], dict[str, str]]:
+    """Return the arguments without placeholders, and the script's environment variables. Raises as `named_in`."""
+    named = named_in(arguments, parameters)
+
+    def text_for(match: re.Match[str]) -> str:
+        return str(output) if match[1] is None else value_text(named[match[1]])
+
+    environment = {PARAMETERS: json.dumps({"all": parameters, "in_arguments": named})}
+    return [_PLACEHOLDER.sub(text_for, each) for each in arguments], environment
+
+
+def numbers_in(arguments: Sequence[str]) -> dict[str, str]:
+    """Return the arguments that could be parameters, by name: `--lr 0.1`, `--lr=0.1` and Hydra's `lr=0.1`."""
+    numbers = {}
+    for argument, following in zip(arguments, [*arguments[1:], ""], strict=False):
+        name, equals, text = argument.lstrip("-+").partition("=")
+        if not equals and argument.startswith("-"):
+            text = following
+        if NAME.fullmatch(name) and is_value(value_from(text)):
+            numbers[name] = text
+    return numbers
