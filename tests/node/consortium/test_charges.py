@@ -48,6 +48,7 @@ def charter_of(terms):
 
 def verify(monkeypatch, charter, earlier=(), **limits):
     monkeypatch.setattr(budgets, "spent_on", lambda *_: [Spent("job", {}, charge) for charge in earlier])
+    monkeypatch.setattr(budgets, "reserved_on", lambda *_: ())
     monkeypatch.setattr(budgets, "other_budgets", lambda *_: [])
     budgets.verify_budget_covers(None, Dataset("loans", {}, DatasetLimits(**limits)), KIND, charter)
 

@@ -96,6 +96,7 @@ def _charter(local_steps=2, shared_metrics=None, topology="groups", **training):
         averaging=AveragingTerms().model_copy(update={"topology": topology}),
         task=SimpleNamespace(source="script"),
         exempts_statistics=False,
+        parameters=None,
         is_private_script=False,
         is_evaluation=not training["rounds"],
         shared_metrics=shared_metrics or {},

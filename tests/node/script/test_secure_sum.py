@@ -64,7 +64,9 @@ def test_a_value_is_summed_in_64_bits(peer, value, total):
 def test_zeros_are_refused_until_the_member_consents_or_has_sent_its_values(tmp_path, file):
     empty = {"count": np.array(0), "sum": np.zeros(2)}
     listed = describe_statistics(empty)
-    charter = mock.Mock(is_private_script=False, shared=SharedTerms(statistics=listed), shared_statistics=listed)
+    charter = mock.Mock(
+        parameters=None, is_private_script=False, shared=SharedTerms(statistics=listed), shared_statistics=listed
+    )
     link = PeerLink(mock.Mock(home=lambda: mock.Mock(run_path=tmp_path)))
     link.terms = lambda: mock.Mock(charter=charter)
     link._ask_for_totals = Totals
