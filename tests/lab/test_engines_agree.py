@@ -15,6 +15,7 @@ from p2pfl.demo.local_federation import create_federation
 from p2pfl.gossip.group.machine import GroupMachine
 from p2pfl.gossip.group.plan import GroupPlan
 from p2pfl.gossip.round.secure_sum import MaskTerms
+from p2pfl.lab.results.notes import settling_notes
 from p2pfl.lab.settings.scenario_files import load
 from p2pfl.lab.simulate import simulate
 from p2pfl.node.disk.charter_file import load_charter
@@ -368,3 +369,10 @@ def test_a_killed_process_goes_on_with_its_algorithms_state(tmp_path: Path) -> N
     assert sum(record.outcome == "full" for record in after) > 20
     losses = [record.loss for record in after if record.loss is not None]
     assert np.mean(losses[-20:]) < 0.5, "what it has of the corrections did not lead it astray"
+
+
+def test_dense_estimates_the_bytes_of_settling_that_simnet_counts():
+    terms = {"peers": 4, "averaging": {"masks": "on"}, "training": {"rounds": 2}, "evaluation": {"peers": 4}}
+    dense, simnet = (simulate(scenario(engine=engine, **terms)) for engine in ("dense", "simnet"))
+    assert dense.summary["settling_bytes"] == pytest.approx(simnet.summary["settling_bytes"], rel=0.3)
+    assert "the final averaging sends about" in settling_notes([dense])[0]

@@ -172,3 +172,12 @@ def test_each_topology_is_listed_with_a_sentence() -> None:
     listed = dict(topologies())
     assert set(listed) == set(SCHEDULES) - {"graph"}, "what the lab takes"
     assert all(what.endswith(".") for what in listed.values())
+
+
+def test_a_graph_s_report_has_the_traffic_and_the_leak_of_settling() -> None:
+    report = analyze("ring", 8)
+    text = " ".join(printed(report).split())
+    assert f"a peer sends {2 * report.settling_rounds} |x|" in text
+    assert "these are upper bounds" in text
+    assert "the final averaging has no secure aggregation" in text
+    assert "final averaging" not in printed(analyze("groups", 8))

@@ -28,7 +28,7 @@ from p2pfl.gossip.round.longest_update import SLACK
 from p2pfl.gossip.round.rules import MIN_MASKED, max_colluders, threshold, tolerates
 from p2pfl.learning.training_terms import algorithm_of
 from p2pfl.node.charter.training_deadline import pace_advice
-from p2pfl.node.jobs.training.star_price import star_price, starless_warnings, sums_of
+from p2pfl.node.jobs.training.star_price import graph_warnings, star_price, sums_of
 from p2pfl.node.jobs.training.summary import what_script_losses_show
 from p2pfl.node.jobs.training.summary_shared import monitor_facts, shared_facts
 from p2pfl.node.jobs.training.verdict import is_unbounded, missing_bound
@@ -239,8 +239,8 @@ def describe_sums(charter: Charter) -> Iterator[str]:
     elif star_sizes := _star_sizes(charter):
         yield from _smallest_and_largest("star", star_sizes)
         yield "a star skips the round if its center is absent; members that are in no star wait for the next round"
-        yield from star_price(charter)
-        yield from (f"WARNING: {warning}" for warning in starless_warnings(charter))
+        yield from star_price(charter).values()
+        yield from (f"WARNING: {warning}" for warning in graph_warnings(charter))
 
 
 def _smallest_and_largest(kind: str, sizes: Sequence[int]) -> Iterator[str]:

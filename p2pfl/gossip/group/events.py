@@ -144,7 +144,9 @@ def waits(plan: GroupPlan, session: AggregationRound, expected: frozenset[int]) 
     if session.advert_wait is not None:
         absent = [who for who in absent if not session.took_part(who) or who not in session.linked]
     # A running member may be absent only because it waits, too. So it is named only if all absent members are running.
-    not_running = [who for who in absent if who not in expected]
+    # On a graph, this peer cannot tell whether a member runs that is not its neighbor.
+    neighbors = frozenset(plan.neighbors)
+    not_running = [who for who in absent if who in neighbors and who not in expected]
     has_all_members = len(session.terms.group) == len(plan.roster)
     return waits_for(plan, session.terms.round, not_running or absent, quorum.needed if has_all_members else 0)
 

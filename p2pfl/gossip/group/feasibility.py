@@ -19,7 +19,7 @@ from p2pfl.crypto.masking.ring import Ring
 from p2pfl.gossip.contribution import min_survivors, noise_of
 from p2pfl.gossip.group.group_median import MAX_GROUPS, MIN_GROUPS, tolerated
 from p2pfl.gossip.group.grouping import combines_groups, group_count, group_sizes, is_one_sum, max_star_colluders
-from p2pfl.gossip.round.rules import MIN_MASKED, max_colluders, min_masked
+from p2pfl.gossip.round.rules import MIN_MASKED, max_colluders, min_masked, tolerates
 
 if TYPE_CHECKING:  # networkx is slow to load, and only fixed graphs need it.
     import networkx as nx
@@ -237,8 +237,9 @@ def privacy_faults(charter: Charter, graph: "nx.Graph | None" = None) -> list[st
     if graph is None:
         smallest, largest = group_sizes(len(charter.members), averaging)
     else:
-        degrees = [degree for _, degree in graph.degree]
-        smallest, largest = 1 + min(degrees), 1 + max(degrees)
+        # Smaller neighborhoods are never drawn, and a star that fills a gap always has enough members.
+        drawn = [1 + degree for _, degree in graph.degree if tolerates(1 + degree, averaging.colluders)]
+        smallest, largest = min(drawn, default=0), max(drawn, default=0)
     needed = min_survivors(charter)
     if needed > smallest:
         return [

@@ -11,6 +11,12 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.gossip.overlay.mixing import mixing_weight
+from p2pfl.gossip.overlay.topology import diameter
+
+ASSUMED_DISTANCE = 1.0
+"""The squared distance between neighbors' models after training. A guess, of which only the logarithm counts."""
+CLOSING_WINDOWS = 3
+"""Once models are close, settling takes about one window to notice that, one to pick a model and one to prove it."""
 
 
 def metropolis_hastings(graph: nx.Graph, alphas: Sequence[float] | None = None) -> NDArray[np.float64]:
@@ -63,6 +69,24 @@ def consensus_rounds(kept: float, to: float = 1e-3) -> int | None:
         return None
     # If a round averages exactly, rounding leaves eigenvalues of about 1e-16 instead of 0.
     return 1 if kept <= to else math.ceil(math.log(to) / math.log(kept))
+
+
+def settling_rounds(graph: nx.Graph, tolerance: float, limit: int, *, are_equal: bool = False) -> int:
+    """Estimate the rounds of settling among members of equal weight. In each, all send their model to all neighbors.
+
+    Args:
+        graph: a connected graph on nodes 0 to n-1.
+        tolerance: `averaging.tolerance`.
+        limit: `averaging.settle_rounds`.
+        are_equal: whether training has left all members with one model.
+    """
+    hops = diameter(graph)
+    window = hops + 1
+    if are_equal:
+        return min(limit, CLOSING_WINDOWS * window)
+    kept = (1 - spectral_gap(metropolis_hastings(graph))) ** 2
+    mixing = consensus_rounds(kept, tolerance / (ASSUMED_DISTANCE * hops**2)) or limit
+    return min(limit, (math.ceil(mixing / window) + CLOSING_WINDOWS) * window)
 
 
 def consensus_distance(vectors: NDArray[np.float32]) -> float:

@@ -18,6 +18,8 @@ from p2pfl.gossip.round.rules import tolerates
 
 MAX_SOLVED = 128
 """The most peers for which the sums of many rounds are solved as equations."""
+MAX_ALL_SOLVED = 64
+"""The most peers for which every member's equations are solved. The time grows with the fourth power."""
 SOLVED_ROUNDS = 100
 """The length of a sample run."""
 RUNS = 9
@@ -38,8 +40,9 @@ class StarSums:
         smallest: the members of the smallest sum, as numbers of peers.
         share: the mean fraction of the members that are in a sum in a round.
         shares: for each member, the fraction of the rounds in which it is in a sum.
-        solved_after: the median number of rounds after which one member can compute, from its own averages, another
-            one's update that never changes; None: not within `examined_rounds`.
+        solved_after: the median number of rounds after which the first member can compute, from its own averages,
+            another one's update that never changes; None: not within `examined_rounds`. It is an upper bound, because
+            settling and collusion give further equations.
         solved_earliest: the same in the sample's worst case.
         examined_rounds: how many rounds were solved as equations; 0 if there are too many peers.
     """
@@ -51,11 +54,17 @@ class StarSums:
     solved_earliest: int | None
     examined_rounds: int
 
+    @property
+    def is_one_sum(self) -> bool:
+        """Whether every sum has all members, as around a hub."""
+        return len(self.smallest) == len(self.shares)
 
-def star_sums(graph: nx.Graph, colluders: int, min_filled: int | None) -> StarSums | None:
+
+def star_sums(graph: nx.Graph, colluders: int, min_filled: int | None, *, solves: bool = True) -> StarSums | None:
     """Draw sample rounds on a graph with the nodes 0 to n - 1; return None if it has no star.
 
-    `colluders` and `min_filled` are those of `p2pfl.gossip.group.grouping.stars`.
+    `colluders` and `min_filled` are those of `p2pfl.gossip.group.grouping.stars`. Without `solves`, no rounds are
+    examined, which is much faster.
     """
     n = len(graph)
     around = {node: frozenset({node, *graph[node]}) for node in range(n)}
@@ -72,20 +81,19 @@ def star_sums(graph: nx.Graph, colluders: int, min_filled: int | None) -> StarSu
     shares = tuple(times_in_sum[node] / count for node in range(n))
     smallest = min([*whole, *sums], key=len)
     share = statistics.fmean(shares)
-    if n > MAX_SOLVED:
+    if n > MAX_SOLVED or not solves:
         return StarSums(smallest, share, shares, None, None, examined_rounds=0)
 
-    # Solving for all members would take too long. These have the most equations, and the fewest unknowns in one.
-    curious = sorted({shares.index(max(shares)), *smallest[:3]})
+    # In a large graph, take the members with the most equations, and with the fewest unknowns in one.
+    curious = range(n) if n <= MAX_ALL_SOLVED else sorted({shares.index(max(shares)), *smallest[:3]})
     runs = [rounds_until_solved(rounds[run::RUNS], n, curious) for run in range(RUNS)]
-    never = SOLVED_ROUNDS + 1
-    median = min(statistics.median_low(run.get(member, never) for run in runs) for member in curious)
-    earliest = min((needed for run in runs for needed in run.values()), default=None)
-    return StarSums(smallest, share, shares, None if median == never else median, earliest, SOLVED_ROUNDS)
+    needed = sorted(min(run.values()) for run in runs if run)
+    median = needed[RUNS // 2] if len(needed) > RUNS // 2 else None
+    return StarSums(smallest, share, shares, median, min(needed, default=None), SOLVED_ROUNDS)
 
 
 def rounds_until_solved(rounds: Sequence[Stars], n: int, curious: Sequence[int]) -> dict[int, int]:
-    """Return after how many rounds each curious member alone can compute another's update; it is missing if never.
+    """Return the curious members that are the first to compute another's update alone, with the rounds that it takes.
 
     Each of the n members adds the same update to its model in each round. A model is then a linear combination of the
     n updates, and each average that a member gets is one equation in them.
@@ -104,8 +112,7 @@ def rounds_until_solved(rounds: Sequence[Stars], n: int, curious: Sequence[int])
                 spans[member].add(of_others)
                 if spans[member].has_unit_vector():
                     solved[member] = count
-                    del spans[member]
-        if not spans:
+        if solved:
             break
     return solved
 

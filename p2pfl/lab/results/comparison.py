@@ -40,7 +40,7 @@ from p2pfl.lab.results.grid_table import grid_latex
 from p2pfl.lab.results.labels import labels_of, metric_words, trend_of
 from p2pfl.lab.results.markup import html_of, latex_text, tabular
 from p2pfl.lab.results.methods import Methods, methods_of
-from p2pfl.lab.results.notes import BOLD, TUNED_ON_TEST, interval_notes, models_notes, own_data_notes
+from p2pfl.lab.results.notes import BOLD, TUNED_ON_TEST, interval_notes, models_notes, own_data_notes, settling_notes
 from p2pfl.lab.results.outdated import edited_files, faults_of
 from p2pfl.lab.results.results import Results
 from p2pfl.lab.results.tidy import key_columns
@@ -178,6 +178,7 @@ class Comparison:
         if notes and has_hints:
             notes.append(f"p2pfl compare --metric {self.metric.removeprefix('peer_')} shows the mean model.")
         notes += own_data_notes(self.runs, self.metric)
+        notes += settling_notes(self.runs)
         if (self.table["worst_peer"].notna() & (self.table["seeds"] > 1)).any():
             notes.append("Worst: the median over the seeds of each seed's worst peer.")
         if not math.isnan(self.level):

@@ -77,6 +77,7 @@ class Curve:
         peers: its parts of `Run.peers`, one for each evaluated round.
         outcome: why it ended early; empty if it did not.
         model: the mean model at its last evaluation, float32 [parameters].
+        settling_bytes: what a peer has sent after the last round, on average; None if that was not counted.
     """
 
     seed: int
@@ -85,6 +86,7 @@ class Curve:
     peers: list[Columns] = field(default_factory=list)
     outcome: str = ""
     model: NDArray[np.float32] | None = None
+    settling_bytes: float | None = None
 
     def add(self, row: dict[str, float]) -> None:
         """Add a row. If models were evaluated, let the rule decide whether to stop.

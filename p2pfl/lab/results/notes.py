@@ -4,6 +4,7 @@ import math
 from collections.abc import Sequence
 
 from p2pfl.core.metrics import OWN
+from p2pfl.core.text import size_text
 from p2pfl.lab.results.ends import at_end, spread
 from p2pfl.lab.results.results import Results
 
@@ -34,6 +35,19 @@ def own_data_notes(runs: Sequence[Results], metric: str) -> list[str]:
     if left_out:
         return [f"Own data: without up to {left_out} of {peers} peers, for whose test data {name} is undefined."]
     return []
+
+
+def settling_notes(runs: Sequence[Results]) -> list[str]:
+    """Return notes on the traffic and the leak of settling, which follows the rounds on a graph with masks."""
+    settled = [run for run in runs if run.scenario.averaging.has_stars and run.scenario.averaging.settle_rounds]
+    if not settled:
+        return []
+    leak = "It is unmasked, so peers can estimate the updates of distant peers, too."
+    sent = [run.summary.get("settling_bytes") or 0.0 for run in settled]
+    if not all(sent):
+        return ["The traffic leaves out the final averaging after stars.", leak]
+    amount = " to ".join(dict.fromkeys((size_text(min(sent)), size_text(max(sent)))))
+    return [f"After stars, the final averaging sends about {amount} more per peer.", leak]
 
 
 def interval_notes(runs: Sequence[Results], metric: str, column: str) -> list[str]:

@@ -15,6 +15,9 @@ import torch
 
 from p2pfl import __version__
 from p2pfl.core.metrics import less_is_better
+from p2pfl.core.untrusted import MAX_MEMBERS
+from p2pfl.gossip.round.rules import tolerates
+from p2pfl.gossip.theory.consensus import settling_rounds
 from p2pfl.lab.results.curves import Curve, joined
 from p2pfl.lab.results.ends import diverged_seeds, with_final
 from p2pfl.lab.results.mean_model import model_files
@@ -22,6 +25,7 @@ from p2pfl.lab.results.runs import Run
 from p2pfl.lab.scenario_partition import partition_of
 from p2pfl.lab.settings.charter_terms import epsilon_spent
 from p2pfl.lab.settings.scenario import Scenario
+from p2pfl.lab.settings.scenario_graph import graph_of
 from p2pfl.lab.setup import Setup
 from p2pfl.learning.loading.class_files import short
 
@@ -73,11 +77,26 @@ def summarize(
         "lower_is_better": list(metrics_to_minimize),
         "observed": observed,
         "optimizer_note": setup.optimizer.note,
+        "settling_bytes": _settling_bytes(scenario, curves, size),
         "seeds": seeds,
     }
     diverged = diverged_seeds(summary)
     files = model_files(scenario, setup.task, [curve for curve in curves if curve.seed not in diverged])
     return Run(scenario, with_final(summary), frame, _with_owner(peers, scenario, setup), unsaved_models=files)
+
+
+def _settling_bytes(scenario: Scenario, curves: Sequence[Curve], size: int) -> float | None:
+    """Return what a peer sends in settling, on average; None without stars, or for more peers than a job can have."""
+    terms = scenario.averaging
+    if not terms.has_stars or scenario.peers > MAX_MEMBERS:
+        return None
+    if counted := [curve.settling_bytes for curve in curves if curve.settling_bytes is not None]:
+        return float(np.mean(counted))
+    graph, _ = graph_of(scenario)
+    degrees = [degree for _, degree in graph.degree]
+    is_one_sum = all(1 + degree == len(graph) for degree in degrees if tolerates(1 + degree, terms.star_colluders))
+    rounds = settling_rounds(graph, terms.tolerance, terms.settle_rounds, are_equal=is_one_sum)
+    return rounds * float(np.mean(degrees)) * 4 * size  # float32
 
 
 def _with_owner(peers: pd.DataFrame, scenario: Scenario, setup: Setup) -> pd.DataFrame:

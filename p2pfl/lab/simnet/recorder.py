@@ -221,6 +221,7 @@ class Recorder(Check):
             self._history.replay(rounds_done - 1, self.network)
             if self._settles and rounds_done == self._rounds:
                 self._history.settle(self.network)
+                self.curve.settling_bytes = float((self._sent - self._history.sent).mean())
             self._add_row(rounds_done)
 
     def _add_row(self, rounds_done: int) -> None:

@@ -22,11 +22,12 @@ import networkx as nx
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.ids import Round
+from p2pfl.core.terms import AveragingTerms
 from p2pfl.core.text import size_text
 from p2pfl.gossip.group.grouping import groups
 from p2pfl.gossip.overlay.topology import diameter
 from p2pfl.gossip.round.rules import MIN_MASKED, min_masked
-from p2pfl.gossip.theory.consensus import consensus_rounds, spectral_gap
+from p2pfl.gossip.theory.consensus import consensus_rounds, settling_rounds, spectral_gap
 from p2pfl.gossip.theory.graphs import GRAPHS, MAX_PEERS, draw, parse
 from p2pfl.gossip.theory.leakage import rounds_until_isolated
 from p2pfl.gossip.theory.star_sums import MAX_SOLVED, StarSums, star_sums
@@ -71,6 +72,8 @@ class TopologyReport:
         places: the nodes' positions in the unit square; None: the topology has none.
         filled_stars: the sums of the stars that new jobs draw; None: no star tolerates the colluders.
         whole_stars: the same with `averaging.stars = "whole"`.
+        settling_rounds: the estimated rounds of averaging with all neighbors that end a job with default settings;
+            None in groups.
     """
 
     name: str
@@ -94,6 +97,7 @@ class TopologyReport:
     places: tuple[tuple[float, float], ...] | None
     filled_stars: StarSums | None = None
     whole_stars: StarSums | None = None
+    settling_rounds: int | None = None
 
     def to_json(self) -> str:
         """Return everything as JSON, with `bytes_mean` and `bytes_most` of each mode if parameters are known."""
@@ -184,7 +188,14 @@ def analyze(
         places=tuple((float(x), float(y)) for x, y in positions.values()) or None,
         filled_stars=filled_stars,
         whole_stars=star_sums(graph, colluders, None),
+        settling_rounds=None if source == "groups" else _settling_rounds(graph, filled_stars),
     )
+
+
+def _settling_rounds(graph: nx.Graph, sums: StarSums | None) -> int:
+    defaults = AveragingTerms()
+    are_equal = sums is not None and sums.is_one_sum
+    return settling_rounds(graph, defaults.tolerance, defaults.settle_rounds, are_equal=are_equal)
 
 
 def verify_weights(source: str, weights: str) -> None:

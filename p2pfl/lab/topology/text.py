@@ -13,14 +13,15 @@ from rich.console import Group
 from rich.table import Table
 from rich.text import Text
 
+from p2pfl.core.terms import AveragingTerms
 from p2pfl.core.text import counted, size_text
-from p2pfl.gossip.theory.star_sums import MAX_SOLVED
+from p2pfl.gossip.theory.star_sums import MAX_SOLVED, StarSums
 from p2pfl.lab.theory.catalog import SCHEDULES, describe
 from p2pfl.lab.theory.matrix import Stochastic
 from p2pfl.lab.topology.modes import Mode
 from p2pfl.lab.topology.report import TopologyReport
 from p2pfl.lab.topology.schedule_report import BYTES_PER_PARAMETER, ScheduleReport
-from p2pfl.node.jobs.training.star_price import REMEDIES, price_clauses
+from p2pfl.node.jobs.training.star_price import LEAK, REMEDIES, SETTLING_LEAK, sizes_clause
 
 KINDS: Mapping[Stochastic, str] = {
     "doubly": "rows and columns sum to 1: peers agree on the exact mean",
@@ -83,9 +84,21 @@ def _facts(report: TopologyReport) -> Iterator[tuple[str, str]]:
         yield "weights", report.weights if report.kind == "doubly" else f"{report.weights}; {KINDS[report.kind]}"
     rounds = "never" if report.consensus_rounds is None else f"after {counted(report.consensus_rounds, 'round')}"
     yield "spectral gap", f"{report.spectral_gap:.4f}; the consensus distance falls to 1/1000 {rounds}"
+    if report.settling_rounds is not None:
+        yield "final averaging", _settling_text(report, report.settling_rounds)
     if report.group_consensus_rounds is not None:
         rounds = counted(report.group_consensus_rounds, "round")
         yield "in groups", f"of about {report.group_size}, drawn in each round: to 1/1000 after {rounds}"
+
+
+def _settling_text(report: TopologyReport, rounds: int) -> str:
+    """Say what a job sends after its last round of training."""
+    mean, largest = (_traffic_text(round(rounds * degree), report.parameters) for degree in report.degrees[1:])
+    sent = mean if mean == largest else f"{mean}, at most {largest}"
+    text = f"roughly {counted(rounds, 'round')} after training; in all, a peer sends {sent}"
+    if rounds == AveragingTerms().settle_rounds:
+        text += "; that is all of averaging.settle_rounds, so members may end with different models"
+    return text
 
 
 def _row(mode: Mode, report: TopologyReport) -> tuple[str, str, str, str, str]:
@@ -136,9 +149,27 @@ def _price_lines(report: TopologyReport) -> Iterator[str]:
     filled, whole = report.filled_stars, report.whole_stars
     if report.name == "groups" or filled is None or whole is None:
         return
-    yield f"many rounds in stars: {'; '.join(price_clauses(filled, REMEDIES))}"
+    yield f"many rounds in stars: {_stars_text(filled)}"
     if whole != filled:
-        yield f'with averaging.stars = "whole": {"; ".join(price_clauses(whole))}'
+        yield f'with averaging.stars = "whole": {_stars_text(whole)}'
+    if not filled.is_one_sum:
+        yield f"leak of stars: {LEAK}; {SETTLING_LEAK}; {REMEDIES}"
+
+
+def _stars_text(sums: StarSums) -> str:
+    return sizes_clause(sums) if sums.is_one_sum else f"{sizes_clause(sums)}; {_solved_clause(sums)}"
+
+
+def _solved_clause(sums: StarSums) -> str:
+    if not sums.examined_rounds:
+        return "for so many members, the rounds until a constant update is solved are not computed"
+    if sums.solved_earliest is None:
+        return f"in sample draws, no member's own averages gave a constant update within {sums.examined_rounds} rounds"
+    usual = f"more than {sums.examined_rounds}" if sums.solved_after is None else f"about {sums.solved_after}"
+    return (
+        f"from its own averages, some member can solve for another's constant update after {usual} rounds, and in the "
+        f"worst sample draw after {sums.solved_earliest}; these are upper bounds"
+    )
 
 
 def _many_rounds_text(report: TopologyReport) -> str:
@@ -196,4 +227,6 @@ def _after(rounds: int | None) -> str:
 
 def _traffic_text(vectors: float, parameters: int | None) -> str:
     """Write an amount that is given in lengths of the model: in bytes, if the number of parameters is known."""
-    return f"{vectors:.3g} |x|" if parameters is None else size_text(vectors * BYTES_PER_PARAMETER * parameters)
+    if parameters is not None:
+        return size_text(vectors * BYTES_PER_PARAMETER * parameters)
+    return f"{vectors:.3g} |x|" if vectors < 100 else f"{vectors:.0f} |x|"

@@ -42,6 +42,10 @@ def test_peers_without_neighbors_end_and_say_why(round):
     assert not any(node.finished for node in ring.nodes.values())
     ring.run(limit=ABSENT + 100)
     assert all("did not come back within 300 s" in str(node.error) for node in ring.nodes.values())
+    for place, node in enumerate(ring.nodes.values()):
+        plan = ring.plan(place)
+        blamed = str(node.error).partition(": ")[2].partition(" did not")[0].split(", ")
+        assert set(blamed) <= {plan.names[who] for who in plan.neighbors}
 
 
 @pytest.mark.long

@@ -1,5 +1,6 @@
 """The figures of stars agree with the draw of real members, and with linear algebra in floating point."""
 
+import networkx as nx
 import numpy as np
 import pytest
 
@@ -41,3 +42,12 @@ def test_filling_puts_nine_of_ten_into_a_sum_and_reveals_more(name, whole_share)
 def test_large_graphs_are_not_solved_and_small_stars_have_no_sums():
     assert star_sums(overlay("complete", MAX_SOLVED + 1, 0), 1, 3).examined_rounds == 0
     assert star_sums(overlay("ring", 8, 0), 2, 4) is None
+
+
+def test_the_figure_is_that_of_the_first_member_that_succeeds():
+    graph = nx.convert_node_labels_to_integers(nx.florentine_families_graph())
+    firsts = []
+    for seed in range(9):
+        rounds = [stars(bytes([seed]), Round(number), graph, 1, 3) for number in range(10)]
+        firsts.append(min(rounds_until_solved(rounds, len(graph), [member]).get(member, 11) for member in graph))
+    assert star_sums(graph, 1, 3).solved_after == pytest.approx(np.median(firsts), abs=1)

@@ -3,16 +3,18 @@
 import re
 from unittest.mock import Mock
 
+import networkx as nx
 import numpy as np
 import pytest
 
 import p2pfl
 from p2pfl.commands.text.charter import describe_charter
-from p2pfl.core.terms import AveragingTerms
+from p2pfl.core.terms import AveragingTerms, PrivacyTerms
+from p2pfl.gossip.group.feasibility import topology_faults
 from p2pfl.node.charter.draft_settings import with_settings
 from p2pfl.node.charter.new_charter import draft_charter
 from p2pfl.node.jobs.training.draft_releases import fitted_to_releases
-from p2pfl.node.jobs.training.star_price import star_price, starless_warnings
+from p2pfl.node.jobs.training.star_price import clipped_weights, graph_warnings, star_price, starless_warnings
 from p2pfl.web.language import reword
 from p2pfl.web.verdict import training_verdict
 from tests.living import BANKS, make_consortium
@@ -63,8 +65,9 @@ def test_the_proposer_is_warned_and_approvers_see_the_price(tmp_path):
         str([each for each in training_verdict(job.terms()).facts if each.is_prominent]),
     ):
         assert "the smallest sum has 3 members, and 75% of the members are in a sum" in shown
-        assert "constant update after about 4 rounds" in shown
-        assert "a higher averaging.colluders" in shown
+        assert "neighbors can closely estimate" in shown
+        assert "the final averaging has no secure aggregation" in shown
+        assert not re.search(r"after (about )?\d+", shown)
 
 
 @pytest.mark.parametrize(("stars", "colluders", "smallest"), [(None, 1, 5), ("filled", 1, 3), ("filled", 2, 5)])
@@ -85,5 +88,50 @@ def test_the_advised_rounds_end_the_warning():
 @pytest.mark.parametrize("members", [3, 6])
 def test_price_and_warning_have_their_chinese(members):
     charter = on_graph(members, rounds=2, topology="path")
-    for text in (*star_price(charter), *starless_warnings(charter)):
+    for text in (*star_price(charter).values(), *starless_warnings(charter)):
         assert not re.search(r"[a-z]+ [a-z]+", reword("zh", text))
+
+
+def private_on(graph, survivors=None):
+    charter = on_graph(len(graph))
+    names = charter.names()
+    terms = {
+        "averaging": AveragingTerms(topology="edges", edges=tuple((names[a], names[b]) for a, b in graph.edges)),
+        "training": charter.training.model_copy(update={"clip_norm": 1.0}),
+        "privacy": PrivacyTerms(noise=2.0, epsilon=100.0, survivors=survivors),
+    }
+    return charter.model_copy(update=terms)
+
+
+def test_only_stars_that_can_be_drawn_count_toward_a_refusal():
+    assert not topology_faults(private_on(nx.star_graph(7), survivors=8))
+    assert not topology_faults(private_on(nx.path_graph(5)))
+    assert "have only 3 members" in topology_faults(private_on(nx.lollipop_graph(4, 2), survivors=4))[0]
+
+
+def test_under_member_dp_the_weight_of_a_member_with_few_links_is_given():
+    graph = nx.complete_graph(6)
+    graph.add_edges_from([(0, 6), (1, 6)])
+    charter = private_on(graph)
+    rare = charter.names()[6]
+    weight = clipped_weights(charter)[rare]
+    assert weight == pytest.approx(3 / 7, abs=0.05)  # It is in the stars of three of the seven centers.
+    (warning,) = graph_warnings(charter)
+    assert f"weights: {rare} {weight:.0%}" in warning
+    assert "member" not in reword("zh", warning)
+    assert not list(graph_warnings(charter.model_copy(update={"privacy": None})))
+    for even in (nx.cycle_graph(8), nx.star_graph(7)):
+        assert not list(graph_warnings(private_on(even)))
+
+
+@pytest.mark.parametrize(
+    ("topology", "masks", "count"), [("path", "on", 1), ("path", "off", 1), ("complete", "on", 0), ("groups", "on", 0)]
+)
+def test_groups_are_advised_for_weights(topology, masks, count):
+    warnings = list(graph_warnings(on_graph(4, topology=topology, masks=masks, weights="samples", samples_max=100)))
+    assert sum(each.endswith("use --topology groups") for each in warnings) == count
+    assert not any("member" in reword("zh", each) for each in warnings)
+
+
+def test_a_job_that_does_not_settle_is_not_said_to_leak_by_it():
+    assert "at the end" not in star_price(on_graph(8, topology="ring", settle_rounds=0))

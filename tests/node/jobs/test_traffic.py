@@ -9,14 +9,28 @@ from p2pfl.web.language import reword
 
 @pytest.mark.parametrize(
     ("averaging", "error"),
-    [({}, 0.02), ({"parts": 4}, 0.02), ({"topology": "ring"}, 0.2), ({"topology": "path", "masks": "off"}, 0.2)],
+    [
+        ({}, 0.02),
+        ({"parts": 4}, 0.02),
+        ({"topology": "ring"}, 0.2),
+        ({"topology": "complete"}, 0.2),
+        ({"topology": "path", "masks": "off"}, 0.2),
+    ],
 )
 def test_the_estimate_is_what_the_busiest_member_sends(averaging, error):
     run = Run(Job([FAST] * 4, parameters=1e5, rounds=3, seconds=1, terms={"averaging": averaging}))
-    assert sum(traffic_of(run.charter)) == pytest.approx(max(map(run.models_sent, range(4))), rel=error)
+    traffic = traffic_of(run.charter)
+    assert traffic.training + traffic.settling == pytest.approx(max(map(run.models_sent, range(4))), rel=error)
     assert "member" not in reword("zh", traffic_text(run.charter))
 
 
 def test_the_text_gives_bytes():
     charter = Job([FAST] * 4, terms={"model": {"parameters": 25_000_000}}).charter()
     assert traffic_text(charter) == "each member sends and receives about 525 MB of model data, 175 MB per round"
+
+
+def test_with_weights_the_text_gives_the_most_that_settling_can_send():
+    averaging = {"topology": "path", "weights": "samples", "samples_max": 1000}
+    text = traffic_text(Job([FAST] * 4, terms={"model": {"parameters": 25_000}, "averaging": averaging}).charter())
+    assert text.endswith("the final averaging takes up to 100 MB")  # 500 rounds, 2 neighbors
+    assert "weights" not in reword("zh", text)

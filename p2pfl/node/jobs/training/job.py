@@ -77,7 +77,7 @@ from p2pfl.node.jobs.training.job_steps import JobSteps
 from p2pfl.node.jobs.training.participation import own_figures
 from p2pfl.node.jobs.training.round_log import begin_log
 from p2pfl.node.jobs.training.settled_model import agrees_with_result
-from p2pfl.node.jobs.training.star_price import starless_warnings
+from p2pfl.node.jobs.training.star_price import graph_warnings
 from p2pfl.node.jobs.training.summary import SCRIPT, summarize, training_facts
 from p2pfl.node.jobs.training.unfinished import average_rounds
 from p2pfl.node.jobs.training.verdict import (
@@ -232,7 +232,7 @@ class Training(Kind[Charter]):
             contributions.verify(job, charter.contributions)
         warnings = (*_small_weight_warnings(charter), *_initial_model_warnings(job), *start_without_noise(job))
         warnings += (*dropped_bound_warnings(job), *unprotected_persons(charter, job.dataset))
-        warnings += (*starless_warnings(charter), *check_sharing(job))
+        warnings += (*graph_warnings(charter), *check_sharing(job))
         # In the signed approval, the unit outlasts restarts, backups and changes of `peer.toml`.
         return Checked(warnings=warnings, conditions={} if job.person is None else {PERSON: job.person})
 

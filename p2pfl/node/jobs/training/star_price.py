@@ -1,6 +1,7 @@
-"""Tells members what secure aggregation on a graph costs them, before they approve: small sums, and rounds without."""
+"""Tells members what training on a graph costs them, before they approve: what it reveals, and who counts less."""
 
 import math
+from collections.abc import Iterator
 from functools import lru_cache
 from typing import TYPE_CHECKING
 
@@ -16,11 +17,17 @@ if TYPE_CHECKING:
 
 RARE = 0.01
 """A smaller chance that a member is in no star gives no warning. A guess."""
-REMEDIES = (
-    "against that, take a higher averaging.colluders on a graph with enough neighbors, differential privacy, "
-    "or one group"
+FAIR_WEIGHT = 0.85
+"""A member with this part of its due weight gives no warning. Smaller differences may be noise of the sample."""
+MAX_NAMED = 8
+"""The most members whose weights a warning gives."""
+LEAK = "neighbors can closely estimate a member's update, and no number of rounds is safe from that"
+SETTLING_LEAK = (
+    "the final averaging has no secure aggregation, so a member can compute the last averages of distant members too, "
+    "and estimate their updates"
 )
-WITH_NOISE = "the figures leave out this job's noise, whose epsilon holds all the same"
+REMEDIES = "against that, take one group or differential privacy"
+WITH_NOISE = "this job's noise limits these estimates, and its epsilon holds all the same"
 
 
 def sums_of(charter: Charter) -> "StarSums | None":
@@ -52,40 +59,77 @@ def _sums(averaging: AveragingTerms, names: tuple[str, ...], min_members: int) -
         graph = graph_of(averaging, names)
     except InvalidConfig:  # `topology_faults` reports that.
         return None
-    return star_sums(graph, averaging.colluders, min_members if averaging.stars == "filled" else None)
+    return star_sums(graph, averaging.colluders, min_members if averaging.stars == "filled" else None, solves=False)
 
 
-def star_price(charter: Charter) -> list[str]:
-    """Return clauses on what the stars of a charter reveal, and on the remedies; none if it has no stars."""
+def has_common_model(charter: Charter) -> bool:
+    """Return whether every star has all members, so that their models are equal before they settle."""
+    sums = sums_of(charter)
+    return sums is not None and sums.is_one_sum
+
+
+def settles_with_weights(charter: Charter) -> bool:
+    """Return whether members of unequal weight must bring different models together, which can be very slow."""
+    averaging = charter.averaging
+    return averaging.topology != "groups" and averaging.weights == "samples" and not has_common_model(charter)
+
+
+def star_price(charter: Charter) -> dict[str, str]:
+    """Return clauses by label: what the stars of a charter reveal, and the remedies; none if it has no stars."""
     sums = sums_of(charter)
     if sums is None:
-        return []
-    advice = [REMEDIES] if charter.privacy is None else [REMEDIES, WITH_NOISE]
-    return price_clauses(sums, *advice)
+        return {}
+    clauses = {"sums": sizes_clause(sums)}
+    if sums.is_one_sum:
+        return clauses
+    clauses["leak"] = LEAK
+    if charter.averaging.settle_rounds:
+        clauses["at the end"] = SETTLING_LEAK
+    return clauses | ({"remedy": REMEDIES} if charter.privacy is None else {"with noise": WITH_NOISE})
 
 
-def price_clauses(sums: "StarSums", *advice: str) -> list[str]:
-    """Put the figures of stars into words. `advice` follows, unless all members are in one sum."""
+def sizes_clause(sums: "StarSums") -> str:
+    """Say how small a sum can be, and how many members are in one."""
     members = len(sums.shares)
-    if len(sums.smallest) == members:
-        return [f"if all {members} take part, all are in one sum in each round"]
-    sizes = (
+    if sums.is_one_sum:
+        return f"if all {members} take part, all are in one sum in each round"
+    return (
         f"if all {members} take part, the smallest sum has {len(sums.smallest)} members, and {sums.share:.0%} of the "
         "members are in a sum in a round"
     )
-    return [sizes, _solved_clause(sums), *advice]
 
 
-def _solved_clause(sums: "StarSums") -> str:
-    if not sums.examined_rounds:
-        return "for so many members, the rounds until a constant update is solved are not computed"
-    if sums.solved_earliest is None:
-        return f"in sample draws, no constant update was solved within {sums.examined_rounds} rounds"
-    usual = f"more than {sums.examined_rounds}" if sums.solved_after is None else f"about {sums.solved_after}"
-    return (
-        f"from its own averages, one member can solve for another's constant update after {usual} rounds, and in the "
-        f"worst sample draw after {sums.solved_earliest}"
-    )
+def graph_warnings(charter: Charter) -> Iterator[str]:
+    """Yield a warning for each way in which a graph gives members less than their due weight in the result."""
+    yield from starless_warnings(charter)
+    if settles_with_weights(charter):
+        yield (
+            "on a graph, a member with few examples passes on little, so a weighted job can end with different models "
+            "and wrong weights; use --topology groups"
+        )
+    if light := sorted((weight, name) for name, weight in clipped_weights(charter).items() if weight < FAIR_WEIGHT):
+        named = ", ".join(f"{name} {weight:.0%}" for weight, name in light[:MAX_NAMED])
+        more = ", ..." if len(light) > MAX_NAMED else ""
+        yield (
+            "under member-level DP, a member that is in fewer sums counts less; beside the member in most sums, expect "
+            f"these weights: {named}{more}; use --topology groups"
+        )
+
+
+def clipped_weights(charter: Charter) -> dict[str, float]:
+    """Return each member's expected weight over the largest, under member-level DP on an irregular graph; else none.
+
+    All that a member has kept since its last star is clipped like one update. So if updates reach `clip_norm`, a member
+    counts once for each sum that it is in.
+    """
+    sums = sums_of(charter)
+    if sums is None or charter.budget is None:
+        return {}
+    names = member_names(charter)
+    if len({degree for _, degree in graph_of(charter.averaging, names).degree}) == 1:
+        return {}
+    largest = max(sums.shares)
+    return {name: share / largest for name, share in zip(names, sums.shares, strict=True)}
 
 
 def starless_warnings(charter: Charter) -> tuple[str, ...]:

@@ -20,8 +20,6 @@ SCRIPT = "script"
 """The built-in task under which each member trains with a script of its own."""
 _CODE_HASHES = "others learn hashes of your script and its local modules, unless it gives compare_code=False"
 _PART_OF_TOTALS = "your part of each shared total, with secure aggregation"
-_STAR_LABELS = ("sums", "leak", "remedy", "with noise")
-"""The labels of the clauses of `star_price`, in their order."""
 MAX_NAMED = 40
 """The most columns that are named. `p2pfl jobs JOB --json` has all terms."""
 
@@ -72,8 +70,9 @@ def _disclosures(job: Job[Charter]) -> Iterator[Fact]:
         yield Fact("sends", "it also sends", _PART_OF_TOTALS)
     if (most := charter.averaging.samples_max) is not None:
         yield Fact("sends", "weight", f"your update is weighted by your number of training examples, at most {most}")
-    for label, text in (*_of_updates(charter), *_beside_updates(charter, judgment)):
-        yield Fact("others_learn", label, text, is_prominent=label in _STAR_LABELS)
+    of_stars = star_price(charter)
+    for label, text in (*_of_updates(charter), *of_stars.items(), *_beside_updates(charter, judgment)):
+        yield Fact("others_learn", label, text, is_prominent=label in of_stars)
     yield Fact("noise", "" if charter.privacy is None else "noise", _noise(charter, has_persons=job.person is not None))
 
 
@@ -179,9 +178,10 @@ def _of_updates(charter: Charter) -> Iterator[tuple[str, str]]:
         return
     yield "others learn", f"the model, and each round's average over {fewest} or more members"
     # Averages over different sets of members can be compared, which isolates one member's part over time.
+    if "leak" in star_price(charter):  # That clause says so, and more.
+        return
     if is_divided or averaging.topology != "groups":
         yield "your update", "over many rounds, others get an estimate of your own update"
-        yield from zip(_STAR_LABELS, star_price(charter), strict=False)
     else:
         yield "collusion", own_update
 

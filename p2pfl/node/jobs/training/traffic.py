@@ -4,7 +4,6 @@ Amounts are counted in models of float32. A member receives about as much as it 
 left out: they take a few kilobytes in a round for each other member of a group.
 """
 
-import math
 from functools import lru_cache
 from typing import NamedTuple
 
@@ -23,21 +22,21 @@ from p2pfl.gossip.group.grouping import (
     stars_in_order,
     stops_together,
 )
-from p2pfl.node.jobs.training.star_price import graph_of, member_names
+from p2pfl.node.jobs.training.star_price import graph_of, has_common_model, member_names, settles_with_weights
 
 SAMPLE_ROUNDS = 100
 """For so many rounds, stars are drawn to find how often each member is a center."""
-ASSUMED_DISTANCE = 1.0
-"""The squared distance between neighbors' models after training. A guess, of which only the logarithm counts."""
-CLOSING_WINDOWS = 3
-"""Once models are close, settling takes about one window to notice that, one to pick a model and one to prove it."""
 
 
 class Traffic(NamedTuple):
-    """The models that the busiest member sends in all rounds of `training`, and in the `settling` after them."""
+    """The models that the busiest member sends in all rounds of `training`, and in the `settling` after them.
+
+    `max_settling` is what it sends if all of `averaging.settle_rounds` are used up.
+    """
 
     training: float
     settling: float = 0.0
+    max_settling: float = 0.0
 
 
 def traffic_text(charter: Charter) -> str:
@@ -47,14 +46,19 @@ def traffic_text(charter: Charter) -> str:
     except InvalidConfig:
         return ""
     model_bytes = 4 * charter.model.parameters
-    total = size_text(sum(traffic) * model_bytes)
+    total = size_text((traffic.training + traffic.settling) * model_bytes)
     per_round = size_text(traffic.training / max(1, charter.rounds) * model_bytes)
     if not traffic.settling:
         return f"each member sends and receives about {total} of model data, {per_round} per round"
-    return (
+    text = (
         f"the busiest member sends and receives about {total} of model data, {per_round} per round and roughly "
         f"{size_text(traffic.settling * model_bytes)} for the final averaging"
     )
+    if settles_with_weights(charter) and traffic.max_settling > traffic.settling:
+        text += (
+            f"; with unequal weights, the final averaging takes up to {size_text(traffic.max_settling * model_bytes)}"
+        )
+    return text
 
 
 def traffic_of(charter: Charter) -> Traffic:
@@ -62,8 +66,8 @@ def traffic_of(charter: Charter) -> Traffic:
     averaging = charter.averaging
     names = member_names(charter)
     if averaging.topology != "groups":
-        per_round, settling = _on_graph(averaging, names, min_survivors(charter))
-        return Traffic(per_round * _whole_rounds(charter), settling)
+        one_round = _on_graph(averaging, names, min_survivors(charter), are_equal=has_common_model(charter))
+        return one_round._replace(training=one_round.training * _whole_rounds(charter))
     size = len(names) if is_one_sum(charter) else group_sizes(len(names), averaging)[1]
     in_sum = 2 - 1 / size  # An all-reduce takes 2 - 2 / size, and a deputy gets one more chunk.
     other_groups = group_count(len(names), averaging) - 1
@@ -87,20 +91,16 @@ def _whole_rounds(charter: Charter) -> float:
 
 
 @lru_cache(maxsize=32)
-def _on_graph(averaging: AveragingTerms, names: tuple[str, ...], min_members: int) -> tuple[float, float]:
-    """Return the most models that a member sends in a mean round, and in settling."""
-    from p2pfl.gossip.overlay.topology import diameter  # noqa: PLC0415 - groups need no networkx
-    from p2pfl.gossip.theory.consensus import consensus_rounds, metropolis_hastings, spectral_gap  # noqa: PLC0415
+def _on_graph(averaging: AveragingTerms, names: tuple[str, ...], min_members: int, *, are_equal: bool) -> Traffic:
+    """Return the traffic of a job with one mean round."""
+    from p2pfl.gossip.theory.consensus import settling_rounds  # noqa: PLC0415 - groups need no networkx
 
     graph = graph_of(averaging, names)
     degree = max(len(graph[node]) for node in graph)
-    hops = diameter(graph)
-    kept = (1 - spectral_gap(metropolis_hastings(graph))) ** 2
-    mixing = consensus_rounds(kept, averaging.tolerance / (ASSUMED_DISTANCE * hops**2)) or averaging.settle_rounds
-    windows = math.ceil(mixing / (hops + 1)) + CLOSING_WINDOWS
-    settling = degree * min(averaging.settle_rounds, windows * (hops + 1))
+    settling = degree * settling_rounds(graph, averaging.tolerance, averaging.settle_rounds, are_equal=are_equal)
+    max_settling = degree * averaging.settle_rounds
     if averaging.masks == "off":
-        return degree, settling
+        return Traffic(degree, settling, max_settling)
     around = {node: frozenset({node, *graph[node]}) for node in graph}
     min_filled = min_members if averaging.stars == "filled" else None
     random = np.random.RandomState(0)
@@ -110,4 +110,4 @@ def _on_graph(averaging: AveragingTerms, names: tuple[str, ...], min_members: in
         for center, members in stars_in_order(order, around, averaging.colluders, min_filled):
             sent[list(members)] += 1
             sent[center] += len(members) - 1
-    return float(sent.max()) / SAMPLE_ROUNDS, settling
+    return Traffic(float(sent.max()) / SAMPLE_ROUNDS, settling, max_settling)
