@@ -96,7 +96,7 @@ def _settling_bytes(scenario: Scenario, curves: Sequence[Curve], size: int) -> f
     degrees = [degree for _, degree in graph.degree]
     is_one_sum = all(1 + degree == len(graph) for degree in degrees if tolerates(1 + degree, terms.star_colluders))
     rounds = settling_rounds(graph, terms.tolerance, terms.settle_rounds, are_equal=is_one_sum)
-    return rounds * float(np.mean(degrees)) * 4 * size  # float32
+    return rounds * float(np.mean(degrees)) * 4 * size * scenario.training.traits.vectors  # float32
 
 
 def _with_owner(peers: pd.DataFrame, scenario: Scenario, setup: Setup) -> pd.DataFrame:

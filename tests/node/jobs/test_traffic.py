@@ -34,3 +34,9 @@ def test_with_weights_the_text_gives_the_most_that_settling_can_send():
     text = traffic_text(Job([FAST] * 4, terms={"model": {"parameters": 25_000}, "averaging": averaging}).charter())
     assert text.endswith("the final averaging takes up to 100 MB")  # 500 rounds, 2 neighbors
     assert "weights" not in reword("zh", text)
+
+
+def test_an_algorithm_s_further_vectors_count():
+    charter = Job([FAST] * 4, terms={"model": {"parameters": 25_000_000}}).charter()
+    tracking = charter.model_copy(update={"training": charter.training.model_copy(update={"algorithm": "k-gt"})})
+    assert traffic_text(tracking).endswith("350 MB per round")

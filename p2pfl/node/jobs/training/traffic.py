@@ -45,7 +45,7 @@ def traffic_text(charter: Charter) -> str:
         traffic = traffic_of(charter)
     except InvalidConfig:
         return ""
-    model_bytes = 4 * charter.model.parameters
+    model_bytes = 4 * charter.model.parameters * charter.training.traits.vectors
     total = size_text((traffic.training + traffic.settling) * model_bytes)
     per_round = size_text(traffic.training / max(1, charter.rounds) * model_bytes)
     if not traffic.settling:
