@@ -265,7 +265,6 @@ def _run_trials(settings: "TrialSettings", grid: dict[str, Any], wanted: Path | 
     import tomlkit
 
     from p2pfl.core.terms.series import combinations, parameters_text
-    from p2pfl.demo.trial.copies import ScriptFailed
     from p2pfl.demo.trial.folder import trial_folder
     from p2pfl.demo.trial.report import series_lines
     from p2pfl.node.disk.store import link
@@ -281,16 +280,14 @@ def _run_trials(settings: "TrialSettings", grid: dict[str, Any], wanted: Path | 
                 results[name], last = _run_trial(
                     replace(settings, parameters=variant), folder / str(number), debug=debug
                 )
-            except ScriptFailed:
-                raise
-            except RoundFailed as error:
+            except RoundFailed as error:  # Divergence can crash a baseline, whose updates no peer refuses.
                 remarks.append(f"trial {name} failed: {error}")
             else:
                 remarks += [f"warning: trial {name}: {warning}" for warning in results[name].warnings]
         for line in ("", *series_lines(results), *remarks):
             say(line)
         if not results:
-            raise RoundFailed("all trials have failed; try other values")
+            raise RoundFailed("all trials have failed; mend the script, or try other values")
         link(last / START_FILE, folder / START_FILE)
         job = tomlkit.loads((last / JOB_FILE).read_text("utf-8")).unwrap() | {"parameters": grid}
         (folder / JOB_FILE).write_text(tomlkit.dumps(job), "utf-8")

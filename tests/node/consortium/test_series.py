@@ -1,16 +1,21 @@
 """A job's parameters, and series of jobs, among members without peers."""
 
 import json
+import shutil
 import time
 from pathlib import Path
 from types import SimpleNamespace
+from unittest import mock
 
 import numpy as np
 import pytest
 import trio
 
+from p2pfl.commands import run as run_command
 from p2pfl.core.errors import InvalidConfig, RoundFailed
 from p2pfl.core.ledger import End, Sign
+from p2pfl.demo.trial.copies import ScriptFailed
+from p2pfl.demo.trial.results import Result
 from p2pfl.gossip.consortium.duties import Duty, next_duty, start_of
 from p2pfl.gossip.consortium.limits import open_jobs
 from p2pfl.gossip.consortium.status import job_status
@@ -19,8 +24,10 @@ from p2pfl.node.consortium import decisions
 from p2pfl.node.consortium.client import Consortium
 from p2pfl.node.consortium.peer_state import PeerState, write_peer_state
 from p2pfl.node.consortium.runner import Runner
+from p2pfl.node.consortium.scheduler import JobScheduler
 from p2pfl.node.disk import shared_values
-from p2pfl.node.disk.run_files import REFUSED_FILE
+from p2pfl.node.jobs.training.script.checks import ScriptChecks
+from p2pfl.node.jobs.training.script.messages import Train, Trained
 from p2pfl.node.script import job_parameters, series_run
 from p2pfl.node.script.arguments import filled, numbers_in
 from tests.living import BANKS, make_consortium
@@ -192,7 +199,10 @@ def test_a_run_goes_on_after_divergence_and_stops_at_another_failure(banks, tria
         if len(started) == 1:
             own = jobs[0].in_force()
             (own.folder / "run").mkdir()
-            (own.folder / "run" / REFUSED_FILE).write_text("training diverged")
+            checks = mock.Mock(_charter=own.charter, **{"_peer.home.run_path": own.folder / "run"})
+            trio.run(
+                trio.to_thread.run_sync, ScriptChecks.after_round, checks, Train(0, {}, b""), Trained(np.nan, {}, [], 1)
+            )
             members = job_status(bank.file.ledger, entries, bank.name).participants
             end = trio.run(Runner(own, entries, members, bank.signer, None, print).run)
             for name in BANKS[:3]:
@@ -212,7 +222,8 @@ def test_a_run_goes_on_after_divergence_and_stops_at_another_failure(banks, tria
     series_run.run_series(*command)
     assert [rate for rate, _ in started] == ["1", "2", "2"]
     assert started[0][1] != started[1][1] == started[2][1]
-    assert [(job.state, job.problem) for job in jobs] == [("failed", "training diverged"), ("done", "")]
+    assert [job.state for job in jobs] == ["failed", "done"]
+    assert "training diverged" in jobs[0].problem
 
 
 def test_results_are_side_by_side(banks, tmp_path, p2pfl):
@@ -237,3 +248,32 @@ def test_the_web_ui_proposes_a_job_again_as_a_series(banks, trial):
     preview = page.ask(address, {"parameters": "lr=0.1,0.2 on=true", "members": BANKS[1:3]})
     job = page.bank.job(page.ask(address, preview.fields()).headers["location"].rpartition("/")[2])
     assert [row.parameters for row in job.series_results()] == [{"lr": 0.1, "on": True}, {"lr": 0.2, "on": True}]
+
+
+def test_the_weights_of_a_series_are_fetched_once(banks, trial):
+    jobs = proposed(banks, trial)
+    bank = banks["bank-b"]
+    first, second = (bank.job(job.id).terms().files / job.terms().charter.model.file for job in jobs)
+    first.unlink()
+    second.unlink()
+    scheduler = JobScheduler(bank.file, bank.signer, None, None, print)
+    scheduler._take_earlier_jobs()
+    assert [scheduler._take_files_of_series(bank.file.find(job.id)) for job in jobs] == [True, False]
+    first.touch()
+    assert scheduler._take_files_of_series(bank.file.find(jobs[1].id))
+    assert second.samefile(first)
+
+
+def test_trials_go_on_after_a_crash_and_can_be_proposed_as_a_series(banks, trial, tmp_path, p2pfl, monkeypatch):
+    def run_trial(settings, folder, debug):
+        rate = settings.parameters["lr"]
+        if rate == 9:
+            raise ScriptFailed("overflow")
+        result = Result(curves={"federated": {1: {"loss": rate / 8}}}, largest_update=1.0, notes=[], warnings=[])
+        return result, shutil.copytree(trial, folder)
+
+    monkeypatch.setattr(run_command, "_run_trial", run_trial)
+    said = p2pfl("run", __file__, "--param", "lr=1,9,2", "--run", tmp_path / "all", "--", "{param.lr}", "--wd", "0.1")
+    assert all(each in said for each in ("0.1250", "0.2500", "lr=9 failed: overflow", "--param wd=0.1"))
+    job = banks["bank-a"].propose(like=tmp_path / "all")
+    assert [row.parameters["lr"] for row in job.series_results()] == [1, 9, 2]
