@@ -11,7 +11,7 @@ from typing import Any
 
 @dataclass(frozen=True)
 class Traits:
-    """One algorithm. The defaults also hold for a user's own in the simulator.
+    """One algorithm.
 
     Attributes:
         name: the name in charters and scenarios.
@@ -19,7 +19,7 @@ class Traits:
         extends_fedavg: whether it is FedAvg under another name unless it has options.
         vectors: how many vectors of the model's size it averages. A second one is a tracker.
         outer_step: None if local steps begin at the average. Otherwise it takes all options, and returns the step
-            bound: how many clipped updates a member's model can be away from the last average.
+            bound: how many clipped updates a member's model can be away from the last average; 0 if unknown.
         has_global_momentum: whether it takes a momentum from how far each average has moved the model.
         steps_when_late: whether a member makes the outer step also with an average that lacks its update.
         in_own_loop: whether it leaves single steps alone, and so works in a script or a `LoopTask`.
@@ -32,6 +32,7 @@ class Traits:
         compresses: whether it applies a scenario's compressor itself.
         shares_a_part: whether personal tensors stay with each member. Most other traits are the inner algorithm's.
         personal: the names or prefixes of those tensors.
+        is_own: whether it is a class in a user's file.
     """
 
     name: str
@@ -51,12 +52,20 @@ class Traits:
     compresses: bool = False
     shares_a_part: bool = False
     personal: tuple[str, ...] = ()
+    is_own: bool = False
+
+    @property
+    def can_clip(self) -> bool:
+        """Whether `training.clip_norm` would bound how far a member's vector is from the last average."""
+        return self.vectors == 1 and self.outer_step is not _unknown_bound
 
     @property
     def against_privacy(self) -> str:
         """Why it does not work with differential privacy, to follow its name and a comma; empty if it does."""
         if self.private_since:
             return ""
+        if self.is_own:
+            return "whose code sees a member's model without noise"
         if self.vectors > 1:
             return "which also sends vectors that have no bound"
         if self.outer_step is not None:
@@ -64,6 +73,10 @@ class Traits:
         if self.shares_a_part:
             return "whose personal layers the privacy budget does not cover"
         return "whose own momentum is not supported with noise"
+
+
+def _unknown_bound(_: Mapping[str, float]) -> float:
+    return 0.0
 
 
 def _nesterov_bound(options: Mapping[str, float]) -> float:
@@ -118,6 +131,18 @@ _ROWS = (
 TRAITS: Mapping[str, Traits] = MappingProxyType({row.name: row for row in _ROWS})
 
 
+def is_own(name: str) -> bool:
+    """Return whether a setting names a class in a user's file, and not something that p2pfl has."""
+    file, colon, class_name = name.rpartition(":")
+    return bool(colon) and file.endswith(".py") and class_name.isidentifier()
+
+
+def own_traits(name: str, vectors: int = 1, *, outer: bool = True, in_own_loop: bool = False) -> Traits:
+    """Return the traits of a user's class. The defaults hold until its file has been run; see `AlgorithmFile`."""
+    bound = _unknown_bound if outer else None
+    return Traits(name, vectors=vectors, outer_step=bound, in_own_loop=in_own_loop, first_release="0.6.0", is_own=True)
+
+
 def stored_algorithm(name: object) -> object:
     """Return an algorithm's name as charters have it. FedAvg is `d-psgd`, which every release reads."""
     return "d-psgd" if isinstance(name, str) and name.lower() == "fedavg" else name
@@ -125,6 +150,8 @@ def stored_algorithm(name: object) -> object:
 
 def traits_of(name: object, options: Mapping[str, Any] | None = None) -> Traits:
     """Return the traits of an algorithm, with those of its `inner` one. The arguments need not be valid."""
+    if is_own(str(name)):
+        return own_traits(str(name))
     traits = _row(name)
     if not traits.shares_a_part:
         return traits

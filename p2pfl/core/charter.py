@@ -5,6 +5,7 @@ from typing import Self
 
 from pydantic import field_validator, model_validator
 
+from p2pfl.core.algorithm_traits import is_own
 from p2pfl.core.base_charter import AnyCharter, BaseCharter, ConsortiumCharter, Member, check_name
 from p2pfl.core.contribution_terms import ContributionTerms
 from p2pfl.core.example_privacy import ExampleBudget
@@ -25,6 +26,7 @@ from p2pfl.core.terms import (
     TrainingTerms,
 )
 from p2pfl.core.terms.series import Parameters, SeriesTerms, checked_parameters
+from p2pfl.core.terms.task import check_file_name
 from p2pfl.core.verdict import SAFE_DELTA, SAFE_EPSILON
 
 # Users' copies of the built-in tasks import ColumnTerms and TableTerms from here.
@@ -75,6 +77,21 @@ class Charter(BaseCharter):
             return False
         budgets = () if self.privacy is None else (self.budget, self.privacy.examples)
         return not any(each and each.epsilon <= SAFE_EPSILON and each.delta <= SAFE_DELTA for each in budgets)
+
+    @model_validator(mode="after")
+    def _check_algorithm_file(self) -> "Charter":
+        training = self.training
+        if is_own(training.algorithm) and training.algorithm_file is None:
+            raise ValueError("your own training.algorithm needs its hash; name it in p2pfl propose or charter from")
+        if not is_own(training.algorithm) and training.algorithm_file is not None:
+            raise ValueError("training.algorithm_file applies only to an algorithm in a file; remove it")
+        if training.files and not training.rounds:
+            raise ValueError("a job without rounds trains nothing; remove training.algorithm")
+        others = {self.model.file: self.model.sha256, self.task.source.rpartition(":")[0]: self.task.sha256}
+        for name, sha256 in training.files.items():
+            if others.get(check_file_name(name), sha256) != sha256:
+                raise ValueError(f"two different files are named {name}; rename that of training.algorithm")
+        return self
 
     @model_validator(mode="after")
     def _check_shared(self) -> "Charter":

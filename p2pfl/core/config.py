@@ -150,7 +150,7 @@ class Policy(Settings):
         min_members: the fewest members with which a job may run.
         per_day: the most jobs that this policy approves, or fails to check, in 24 hours. It also limits how often a
             proposer can have the groups drawn again.
-        tasks: the SHA-256 of each task file that may run, also without DP. Built-in tasks need none. If
+        tasks: the SHA-256 of each task or algorithm file that may run, also without DP. Built-in tasks need none. If
             the initial model carries files for `Task.pretrained`, their hash must be listed too; `p2pfl jobs` names it.
         expressions: the filters, groupings, cuts and offsets that a study may use, word for word.
         training_epsilon: the most epsilon that all training jobs which policies approve on the dataset may spend

@@ -17,7 +17,6 @@ from numpy.typing import NDArray
 from scipy.stats import chi2
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.lab.dense.plugin_checks import called
 from p2pfl.lab.dense.sampling import Indices, Shares, derived
 from p2pfl.lab.scenario_partition import partition_of
 from p2pfl.lab.settings.contracts import Partition
@@ -28,6 +27,7 @@ from p2pfl.learning.loading.demo_part import classes_of
 from p2pfl.learning.nested import tensors
 from p2pfl.learning.seeding import seeded
 from p2pfl.learning.task import Data, Examples
+from p2pfl.learning.trainers.call_checks import called
 
 logger = logging.getLogger(__name__)
 

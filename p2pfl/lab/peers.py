@@ -10,6 +10,7 @@ This file puts the parts together: the peers, `Churn`, which takes peers offline
 
 import math
 from collections.abc import Callable
+from pathlib import Path
 
 import numpy as np
 
@@ -108,6 +109,7 @@ def _make_peers(scenario: Scenario, setup: Setup, seed: int, charter: Charter, s
             may_return=scenario.faults.leave > 0,
             liar=_liar(scenario, setup, seed, number),
             measures_bound=scenario.averaging.bounds is not None,
+            folder=Path(scenario.training.algorithm).parent,
         )
         peers.append(peer)
     return peers

@@ -20,7 +20,6 @@ from numpy.typing import NDArray
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.lab.attacks import poisoned, poisoned_pool
 from p2pfl.lab.dense.kernels import LOOP, OwnOptimizer
-from p2pfl.lab.dense.plugin_checks import called
 from p2pfl.lab.dense.sampling import Shares, derived
 from p2pfl.lab.dense.suitability import tier_for
 from p2pfl.lab.exchange.compressed import Seeded
@@ -40,6 +39,7 @@ from p2pfl.learning.examples import joined
 from p2pfl.learning.loading.class_files import is_own
 from p2pfl.learning.loading.task_loader import copy_of
 from p2pfl.learning.task import Data, LoopTask, Task, make_model
+from p2pfl.learning.trainers.call_checks import called
 from p2pfl.learning.vector import layout
 
 logger = logging.getLogger(__name__)

@@ -17,6 +17,8 @@ if TYPE_CHECKING:
 def algorithm_of(training: TrainingTerms, averaging: AveragingTerms) -> Algorithm | None:
     """Return the algorithm that peers run, or None for plain `d-psgd`, which needs none.
 
+    This never runs a user's file. For such an algorithm it checks the traits, and returns None; see `agreed_algorithm`.
+
     Raises:
         InvalidConfig: the algorithm's options are invalid, or it conflicts with other terms of the charter.
     """
@@ -25,9 +27,17 @@ def algorithm_of(training: TrainingTerms, averaging: AveragingTerms) -> Algorith
         if training.options:
             raise InvalidConfig("training.options: d-psgd has no options; local-sgd is the same algorithm with options")
         return None
+    if traits.is_own:
+        _verify_traits(training, averaging)
+        return None
     from p2pfl.learning.algorithms.factory import make_algorithm  # noqa: PLC0415 - loads torch
 
-    algorithm = make_algorithm(training.algorithm, training.options or {})
+    return fitting(make_algorithm(training.algorithm, training.options or {}), training, averaging)
+
+
+def fitting(algorithm: Algorithm, training: TrainingTerms, averaging: AveragingTerms) -> Algorithm:
+    """Return a charter's algorithm. Raises `InvalidConfig` if it conflicts with the charter's other terms."""
+    traits = training.traits
     name = traits.name
     if traits.not_for_peers:
         raise InvalidConfig(f"training.options: {traits.not_for_peers}")
@@ -42,6 +52,15 @@ def algorithm_of(training: TrainingTerms, averaging: AveragingTerms) -> Algorith
             f"averaging.masks: after a failed sum, {name} sends the same vector again as part of the next one, and the "
             "difference of the two would reveal an update; choose k-gt, or set masks to off"
         )
+    if traits.is_own and algorithm.needs != "row" and averaging.weights != "equal":
+        raise InvalidConfig(f"averaging.weights: {name} needs mixing whose columns sum to 1; set equal weights")
+    _verify_traits(training, averaging)
+    return algorithm
+
+
+def _verify_traits(training: TrainingTerms, averaging: AveragingTerms) -> None:
+    traits = training.traits
+    name = traits.name
     if traits.vectors > 1 and training.clip_norm:
         raise InvalidConfig(
             f"training.clip_norm: {name} averages steps as well as models, and steps are not clipped; set 0"
@@ -51,4 +70,7 @@ def algorithm_of(training: TrainingTerms, averaging: AveragingTerms) -> Algorith
             f"averaging.bits: {name} averages steps as well as models, and {averaging.bits} bits suffice only for "
             "changes of a global model; set 32"
         )
-    return algorithm
+    if training.clip_norm and not traits.can_clip:
+        raise InvalidConfig(
+            f"training.clip_norm: {name} moves the model after the averaging, by a step that has no known bound; set 0"
+        )

@@ -16,11 +16,11 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.ledger import TERMS_FILE, Sign
 from p2pfl.gossip.consortium.ledger import Ledger
 from p2pfl.gossip.consortium.status import State
-from p2pfl.learning.loading.built_in import BUILT_IN
 from p2pfl.node.consortium.budget_report import dataset_budgets
 from p2pfl.node.consortium.client import Consortium, JobHandle
 from p2pfl.node.consortium.job_objects import open_job
 from p2pfl.node.consortium.views import JobView
+from p2pfl.node.disk.charter_file import code_files
 from p2pfl.node.jobs.kind import Job
 from p2pfl.web.families import scores_after_end
 
@@ -131,13 +131,10 @@ def terms_of(job: JobHandle, dataset: str | None = None) -> Job[Any]:
 
 
 def proposed_files(job: Job[Any]) -> dict[str, Path]:
-    """Return a proposal's files that people can read: its terms, and the file of a task that is not built in."""
-    task = job.charter.task if isinstance(job.charter, Charter) else None
-    code_file = None
-    if task is not None and task.source not in BUILT_IN:
-        code_file, _, _ = task.source.rpartition(":")  # The source is FILE:CLASS.
+    """Return a proposal's files that people can read: its terms, and the code of its own task and algorithm."""
+    code = code_files(job.charter) if isinstance(job.charter, Charter) else {}
     # The terms come from the proposer, so the name is looked up, and never opened as a path.
-    return {path.name: path for path in sorted(job.files.iterdir()) if path.name in (TERMS_FILE, code_file)}
+    return {path.name: path for path in sorted(job.files.iterdir()) if path.name in (TERMS_FILE, *code)}
 
 
 def code_of(job: Job[Any]) -> dict[str, list[str] | None]:

@@ -13,7 +13,7 @@ from typing import Any
 
 from p2pfl.core.charter import Charter
 from p2pfl.core.verdict import Judgment, Verdict
-from p2pfl.learning.loading.built_in import BUILT_IN
+from p2pfl.node.disk.charter_file import code_files
 from p2pfl.node.jobs.kind import Fact, Job, judgment_of, kind_named
 from p2pfl.node.jobs.training.verdict import has_local_bound
 
@@ -130,5 +130,5 @@ def training_verdict(job: Job[Charter]) -> PlainVerdict:
 
 
 def has_own_code(job: Job[Any]) -> bool:
-    """Return whether the job is a training with the proposer's Python code, in place of a built-in task."""
-    return isinstance(job.charter, Charter) and job.charter.task.source not in BUILT_IN
+    """Return whether the job is a training with the proposer's Python code, as its task or its algorithm."""
+    return isinstance(job.charter, Charter) and bool(code_files(job.charter))

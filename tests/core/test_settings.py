@@ -43,8 +43,8 @@ def with_change(path: str, value: object) -> dict[str, Any]:
         ("color", ", ".join(Charter.model_fields)),
         (
             "training.color",
-            "algorithm, options, rounds, local_steps, steps_max, batch_size, window, clip_norm, learning_rate, "
-            "patience, monitor, monitor_mode",
+            "algorithm, algorithm_file, options, rounds, local_steps, steps_max, batch_size, window, clip_norm, "
+            "learning_rate, patience, monitor, monitor_mode",
         ),
         ("members.1.color", "name, peer_id, addresses, sm2_public_key, salt_commitment"),
     ],

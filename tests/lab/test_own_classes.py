@@ -205,7 +205,7 @@ def test_real_peers_run_what_they_can_and_refuse_the_rest(tmp_path):
                  attackers__attack=f"{tmp_path}/attack.py:Still")
     )  # fmt: skip
     assert run.summary["seeds"][0]["outcome"] == "done"
-    refused = {key: value for key, value in EVERY.items() if key != "data.partition"}
+    refused = {key: value for key, value in EVERY.items() if key not in ("data.partition", "training.algorithm")}
     for key, (_, own, _) in refused.items():
         table, _, name = key.partition(".")
         more = {"attackers__count": 1} if table == "attackers" else {}

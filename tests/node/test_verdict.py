@@ -29,6 +29,8 @@ HARMLESS = {
     "privacy": "noise survivors",
     "privacy.examples": "noise clip rate",
     "training": "algorithm options clip_norm patience monitor monitor_mode",
+    # It excludes noise, and a policy must list its hash.
+    "training.algorithm_file": "sha256 vectors outer in_own_loop",
     # They exclude noise, and the six lines list them.
     "shared": "every totals statistics.shape statistics.type",
     "shared.metrics": "kind thresholds states.shape states.type",

@@ -256,7 +256,7 @@ def charter_next(
     draft = next_version(present.charter, without or (), rounds)
     folder.mkdir(parents=True, exist_ok=True)
     write_next_initial(home, present.charter, folder / draft.model.file)
-    save_charter(path, complete_draft(folder, draft, present.task))
+    save_charter(path, complete_draft(folder, draft, present.task, home.charter_path.parent))
     say(f"{path}: a draft of {draft.name}, version {draft.version}, which starts with this member's last average")
     say("that is a trained model: pass the folder on to members only")
     if draft.privacy is not None:

@@ -61,6 +61,7 @@ WEAKER: dict[str, tuple[Callable[[Any, Any], bool], str]] = {
     "averaging.alpha_min": (_is_lower, "a sum can be closer to one member's update"),
     "training.clip_norm": (_is_higher, "one update can move the model further"),
     "training.algorithm": (lambda before, _: traits_of(before).shares_a_part, "personal layers are shared"),
+    "training.algorithm_file.sha256": (lambda _, after: after is not None, "new code sees this member's model"),
     "training.options.personal": (_loses_items, "personal layers are shared"),
     "privacy.noise": (_is_lower, "sums have less noise, or none"),
     "privacy.epsilon": (_is_higher, "the privacy budget is larger, or has no limit"),

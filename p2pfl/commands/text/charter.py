@@ -140,6 +140,10 @@ def _describe_parts(averaging: AveragingTerms) -> Iterator[str]:
 
 def _describe_algorithm(charter: Charter) -> Iterator[str]:
     """Yield lines about an algorithm other than d-psgd: its options, and what peers send."""
+    for name, sha256 in charter.training.files.items():
+        yield f"          {name} ({sha256[:16]}…) runs with your rights, and sees your unmasked model; read it first"
+        if charter.training.options:
+            yield f"          its options: {charter.training.options}"
     try:
         algorithm = algorithm_of(charter.training, charter.averaging)
     except InvalidConfig as error:

@@ -17,7 +17,8 @@ TABULAR_3 = "0ca1d830b4a2d61d3821380812b22b56c891cb5887bcd37a81fc87454646cd5d"
 """The `task.sha256` of version 3 of the task `tabular`."""
 
 
-def _check_file(name: str) -> str:
+def check_file_name(name: str) -> str:
+    """Return the name of a file beside the charter. Raises `ValueError` for any other path."""
     if not name or name != PurePosixPath(name).name or name == ".." or not name.isprintable() or "\\" in name:
         raise ValueError(f"{name!r} must be a plain name, without a folder, of a file beside the charter")
     return name
@@ -52,7 +53,7 @@ class TaskTerms(Settings):
     def _check_source(cls, source: str) -> str:
         file, colon, _ = source.rpartition(":")
         if colon:
-            _check_file(file)
+            check_file_name(file)
         return source
 
 
@@ -77,7 +78,7 @@ class ModelTerms(Settings):
     constant: Names | None = None
     seed: Annotated[int, Field(ge=0, lt=SEEDS)] | None = None
 
-    _check_file = field_validator("file")(_check_file)
+    check_file_name = field_validator("file")(check_file_name)
 
     @model_validator(mode="after")
     def _check_combinations(self) -> "ModelTerms":

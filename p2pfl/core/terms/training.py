@@ -2,19 +2,15 @@
 
 from collections.abc import Mapping
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Annotated, Any, Literal
+from typing import Annotated, Any
 
 from pydantic import Field, field_validator, model_validator
 
-from p2pfl.core.algorithm_traits import TRAITS, Traits, stored_algorithm, traits_of
+from p2pfl.core.algorithm_traits import TRAITS, Traits, is_own, own_traits, stored_algorithm, traits_of
 from p2pfl.core.settings import Settings
 from p2pfl.core.terms.shared import MAX_NAME_LENGTH, Mode, usual_mode
-from p2pfl.core.terms.task import Names
+from p2pfl.core.terms.task import Names, Sha256
 
-if TYPE_CHECKING:
-    Algorithm = str
-else:
-    Algorithm = Literal[tuple(name for name, traits in TRAITS.items() if not traits.not_for_peers)]
 NOT_FOR_PEERS: Mapping[str, str] = MappingProxyType(
     {name: traits.not_for_peers for name, traits in TRAITS.items() if traits.not_for_peers}
 )
@@ -24,12 +20,29 @@ MAX_WITH_PATIENCE = 10_000
 rounds, which take 80 kB at this limit."""
 
 
+class AlgorithmFile(Settings):
+    """What members know of a user's algorithm without running it. p2pfl writes this table, and each peer checks it.
+
+    Attributes:
+        sha256: the hash of the algorithm's file.
+        vectors: how many vectors of the model's size it averages.
+        outer: whether it moves the model after the averaging.
+        in_own_loop: whether it leaves single steps alone, and so works in a script or a `LoopTask`.
+    """
+
+    sha256: Sha256
+    vectors: Annotated[int, Field(ge=1, le=8)]
+    outer: bool
+    in_own_loop: bool
+
+
 class TrainingTerms(Settings):
     """What each peer does in a round. The defaults are the settings with which the task `digits` was measured.
 
     Attributes:
         algorithm: `d-psgd` makes local steps with the task's optimizer, then averages. In one group that is FedAvg, and
-            `fedavg` is another name for it.
+            `fedavg` is another name for it. The table of algorithms has the others. `FILE.py:CLASS` is your own.
+        algorithm_file: the hash and the traits of your own algorithm; None for a built-in one.
         options: the algorithm's options, by name.
         rounds: how many rounds have local steps. A script's job with 0 rounds only evaluates its model.
         local_steps: the steps of a peer in a round.
@@ -50,7 +63,8 @@ class TrainingTerms(Settings):
             `val_loss` or `auc`, tells.
     """
 
-    algorithm: Algorithm = "d-psgd"
+    algorithm: str = "d-psgd"
+    algorithm_file: AlgorithmFile | None = None
     options: dict[str, bool | int | float | str | Names] | None = None
     rounds: Annotated[int, Field(ge=0, le=10_000_000)] = 60
     local_steps: Annotated[int, Field(ge=1)] = 2
@@ -66,8 +80,11 @@ class TrainingTerms(Settings):
     @field_validator("algorithm", mode="before")
     @classmethod
     def _check_algorithm(cls, name: object) -> object:
-        if name in NOT_FOR_PEERS:
+        if str(name) in NOT_FOR_PEERS:
             raise ValueError(NOT_FOR_PEERS[str(name)])
+        if str(stored_algorithm(name)) not in TRAITS and not is_own(str(name)):
+            known = ", ".join(each for each in TRAITS if each not in NOT_FOR_PEERS)
+            raise ValueError(f"must be one of {known}, or FILE.py:CLASS")
         return stored_algorithm(name)
 
     @field_validator("options")
@@ -112,7 +129,16 @@ class TrainingTerms(Settings):
     @property
     def traits(self) -> Traits:
         """What kind of algorithm this is."""
+        if (file := self.algorithm_file) is not None:
+            return own_traits(self.algorithm, file.vectors, outer=file.outer, in_own_loop=file.in_own_loop)
         return traits_of(self.algorithm, self.options)
+
+    @property
+    def files(self) -> dict[str, str]:
+        """The SHA-256 of the algorithm's file, by the file's name; empty for a built-in algorithm."""
+        if self.algorithm_file is None:
+            return {}
+        return {self.algorithm.rpartition(":")[0]: self.algorithm_file.sha256}
 
     @property
     def most_steps(self) -> int:

@@ -136,7 +136,7 @@ def is_clipping_safe(charter: Charter, federated: Sequence[Record], curve: Curve
     Updates from whole epochs or from DP-SGD depend on a member's number of rows. A model that had little to learn
     made only small updates.
     """
-    if charter.training.clip_norm or charter.is_private_script or charter.training.traits.vectors > 1:
+    if charter.training.clip_norm or charter.is_private_script or not charter.training.traits.can_clip:
         return False
     if {steps for record in federated for steps in record.drawn_steps} != {charter.training.local_steps}:
         return False

@@ -154,7 +154,7 @@ class TrialSettings:
     @property
     def leaves_clipping_open(self) -> bool:
         """Whether a `training.clip_norm` would suit the job, and the user has not chosen one."""
-        can_clip = self.training.traits.vectors == 1 and "privacy" not in self.sections()
+        can_clip = self.training.traits.can_clip and "privacy" not in self.sections()
         return can_clip and "clip_norm" not in self.terms["training"]
 
     @property

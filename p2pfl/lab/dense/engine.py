@@ -27,7 +27,7 @@ from p2pfl.lab.dense.evaluation import Evaluation, evaluator_for
 from p2pfl.lab.dense.experiment import Experiment, State, verify_experiment
 from p2pfl.lab.dense.kernels import OPTIMIZER_PREFIX, LoopKernel, dtype_of, kernel_for
 from p2pfl.lab.dense.local_training import RoundLocal
-from p2pfl.lab.dense.plugin_checks import called, verify_numbers, verify_request, verify_state
+from p2pfl.lab.dense.plugin_checks import verify_numbers
 from p2pfl.lab.dense.sampling import Shares, derived
 from p2pfl.lab.dense.statistics import Statistics
 from p2pfl.lab.dense.suitability import tier_for
@@ -36,6 +36,7 @@ from p2pfl.learning.algorithms.engine import Request
 from p2pfl.learning.seeding import seeded
 from p2pfl.learning.space import Space
 from p2pfl.learning.task import Data, Task
+from p2pfl.learning.trainers.call_checks import called, verify_request, verify_state
 from p2pfl.learning.vector import initial
 
 

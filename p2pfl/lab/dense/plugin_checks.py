@@ -6,8 +6,7 @@ dict of tensors, in which "x" has the models. In each round, its method `propose
 to average, and its method `apply` gets the averages. A *mixing matrix* has the weights of those averages.
 """
 
-from collections.abc import Iterable, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Iterable, Mapping
 
 import numpy as np
 import torch
@@ -16,33 +15,9 @@ from torch import Tensor
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.lab.dense.mix import Rows
 from p2pfl.learning.algorithms.engine import Request
-from p2pfl.learning.space import Space
-from p2pfl.learning.task import blame
 
 NEAR = 1e-6
 """By how much the sums of a mixing matrix may differ from 1: the rounding errors of float32."""
-
-
-@contextmanager
-def called(owner: object, method: str) -> Iterator[None]:
-    """Wrap a call to a method of a user's object. Shorten its errors to one line, and check that it changes nothing.
-
-    The object must not keep state in its attributes. A run that was stopped goes on with a new object, and would then
-    have other results.
-
-    Raises:
-        InvalidConfig: the method failed, or changed an attribute.
-    """
-    before = dict(getattr(owner, "__dict__", {}))
-    with blame(owner, method):
-        yield
-    changed = [name for name, value in before.items() if vars(owner).get(name) is not value]
-    if changed:
-        name = type(owner).__name__
-        raise InvalidConfig(
-            f"{name}.{method} changed self.{changed[0]}; a {name} must not remember anything, because runs that were "
-            "stopped go on with a new one. Only algorithms have a state"
-        )
 
 
 def verify_matrix(matrix: Rows, peers: int) -> None:
@@ -67,35 +42,6 @@ def verify_matrix(matrix: Rows, peers: int) -> None:
         )
 
 
-def verify_state(algorithm: object, method: str, state: object, space: Space) -> None:
-    """Check that a state has the models, and that each other tensor is flat like them, or has one number per peer.
-
-    Raises:
-        InvalidConfig: the state lacks the models, or a tensor has another shape.
-    """
-    name = f"{type(algorithm).__name__}.{method}"
-    if not isinstance(state, Mapping) or "x" not in state:
-        raise InvalidConfig(f'{name} must return a dict of tensors in which "x" has the models')
-    for key, tensor in state.items():
-        _verify_shape(f"{name} returned {key!r}", tensor, space, allows_scalars=key != "x")
-
-
-def verify_request(algorithm: object, request: object, space: Space) -> None:
-    """Check that a request has flat tensors as vectors, and one number per peer as scalars.
-
-    Raises:
-        InvalidConfig: a vector or a scalar of the request has another form.
-    """
-    name = f"{type(algorithm).__name__}.propose"
-    if not isinstance(request, Request) or not isinstance(request.vectors, tuple) or not request.vectors:
-        raise InvalidConfig(f"{name} must return the state and a Request((vector, ...)), the models first")
-    for vector in request.vectors:
-        _verify_shape(f"{name} requested a vector", vector, space, allows_scalars=False)
-    for scalar in request.scalars:
-        if not isinstance(scalar, Tensor) or scalar.shape != (space.n,):
-            raise InvalidConfig(f"{name}: a scalar must be a tensor with one number for each peer, [{space.n}]")
-
-
 def verify_numbers(algorithm: object, reply: Request, state: Mapping[str, Tensor]) -> None:
     """Check that the models have no NaN after the first round, if the averages in `reply` were finite.
 
@@ -112,14 +58,3 @@ def verify_numbers(algorithm: object, reply: Request, state: Mapping[str, Tensor
 
 def _are_finite(tensors: Iterable[Tensor]) -> bool:
     return all(bool(tensor.isfinite().all()) for tensor in tensors)
-
-
-def _verify_shape(subject: str, tensor: object, space: Space, *, allows_scalars: bool) -> None:
-    """Check that a tensor is flat or, if that is allowed, has one number per peer. `subject` begins the message."""
-    flat_size = space.n * space.stored
-    allowed_shapes = [(flat_size,), (space.n,)] if allows_scalars else [(flat_size,)]
-    if isinstance(tensor, Tensor) and tensor.shape in allowed_shapes:
-        return
-    actual = f"of shape {list(tensor.shape)}" if isinstance(tensor, Tensor) else f"of type {type(tensor).__name__}"
-    alternative = f", or one number for each peer, [{space.n}]" if allows_scalars else ""
-    raise InvalidConfig(f"{subject} {actual}; it must be flat like x, [{flat_size}]{alternative}")

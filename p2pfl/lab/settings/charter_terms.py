@@ -22,7 +22,8 @@ from p2pfl.lab.settings.scenario_graph import graph_terms, simulated_consortium
 from p2pfl.lab.settings.tables.rounds import FIXED_GRAPHS, GRAPHS_OF_PEERS
 from p2pfl.lab.theory.robust import MedianOfGroups, NormChecked
 from p2pfl.learning.loading.built_in import BUILT_IN
-from p2pfl.learning.loading.class_files import is_own, short
+from p2pfl.learning.loading.class_files import short
+from p2pfl.learning.trainers.own_algorithm import pinned
 from p2pfl.node.charter.defaults import new_draft, with_defaults
 from p2pfl.node.charter.noise_terms import with_least_noise
 
@@ -39,6 +40,7 @@ NOT_SIMULATED: Mapping[str, str] = {
     "model": "the task and the seed give the initial model",
     "contributions": "they are measured after the training, and need the consortium's ledger",
     "shared": "only scripts share statistics and metrics",
+    "training.algorithm_file": "it follows from the file that training.algorithm names",
     "training.monitor": "it needs a script's shared metrics",
     "training.monitor_mode": "it belongs to training.monitor",
     "averaging.defense": "defense.rule says it",
@@ -60,10 +62,6 @@ def _verify_terms(scenario: Scenario) -> None:
     if scenario.defense.rule not in ("none", MedianOfGroups.name, NormChecked.name):
         raise InvalidConfig("defense: real peers do not support it yet; leave it out")
     name = scenario.training.algorithm
-    if is_own(name):  # a class in a user's file
-        raise InvalidConfig(
-            "training.algorithm: real peers do not support your own yet; take one that docs/reference/settings.md lists"
-        )
     if name in NOT_FOR_PEERS:  # It maps each such algorithm to the reason.
         raise InvalidConfig(f"real peers do not support it: {NOT_FOR_PEERS[name]}")
     averaging = scenario.averaging
@@ -126,6 +124,7 @@ def charter_of(scenario: Scenario, parameters: int, steps: int, seed: int) -> Ch
         InvalidConfig: a charter cannot have these settings.
     """
     tables = _tables(scenario, steps)
+    tables["training"], _ = pinned(tables["training"])
     # Which of the model's values are averaged: all floats (None) of a built-in task, and else those that are trained.
     averaged = None if scenario.data.task in BUILT_IN else "trained"
     values = {

@@ -11,12 +11,13 @@ import networkx as nx
 import numpy as np
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.lab.dense.plugin_checks import NEAR, called
+from p2pfl.lab.dense.plugin_checks import NEAR
 from p2pfl.lab.dense.sampling import derived
 from p2pfl.lab.settings.contracts import Topology
 from p2pfl.lab.theory.matrix import MixingMatrix, Stochastic, from_dense
 from p2pfl.lab.theory.schedule import PeriodicSchedule, RandomSchedule, Schedule
 from p2pfl.lab.theory.weights import matrix_of_graph
+from p2pfl.learning.trainers.call_checks import called
 
 
 def schedule_of(topology: Topology, peers: int, seed: int) -> Schedule:

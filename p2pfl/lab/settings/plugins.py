@@ -22,7 +22,6 @@ from numpy.typing import NDArray
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.options import options_for
 from p2pfl.lab.attacks import ATTACKS, Attack, Scene
-from p2pfl.lab.dense.plugin_checks import called
 from p2pfl.lab.dense.sampling import Shares
 from p2pfl.lab.settings.contracts import Partition
 from p2pfl.lab.settings.named_files import CLASSES
@@ -32,6 +31,7 @@ from p2pfl.lab.theory.robust import Pool, Rule, Weights
 from p2pfl.learning.loading.class_files import ClassFile, is_own
 from p2pfl.learning.nested import tensors
 from p2pfl.learning.task import Data, Examples
+from p2pfl.learning.trainers.call_checks import called
 
 Floats = NDArray[np.floating[Any]]
 

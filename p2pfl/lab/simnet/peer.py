@@ -10,6 +10,9 @@ as the optimizer's momentum, into each checkpoint. The simulated disk does not h
 import random
 from collections.abc import Sequence
 from dataclasses import replace
+from pathlib import Path
+
+import numpy as np
 
 from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig
@@ -76,6 +79,7 @@ class SimulatedPeer:
         may_return: whether to keep the trainer's state, for a peer that leaves and returns.
         liar: makes what it sends in place of what it has trained; None: it is honest.
         measures_bound: whether it bounds averages by its own updates, if no `training.clip_norm` bounds them.
+        folder: has the file of a user's algorithm.
 
     Raises:
         InvalidConfig: a real peer would not start with this charter, task and data.
@@ -83,9 +87,10 @@ class SimulatedPeer:
 
     def __init__(
         self, charter: Charter, peer: PeerId, place: int, seed: int, start: Vector, task: Task, data: Data, *,
-        step_seconds: float, may_return: bool, liar: LoneLiar | None, measures_bound: bool,
+        step_seconds: float, may_return: bool, liar: LoneLiar | None, measures_bound: bool, folder: Path = Path(),
     ) -> None:  # fmt: skip
         self._charter = charter
+        self._folder = folder
         self._peer = peer
         self._place = place
         self._name = f"peer-{place}"
@@ -138,6 +143,7 @@ class SimulatedPeer:
             self._noise,
             clock=self._clock,
             sums=SumTerms.of(charter),
+            folder=self._folder,
         )
 
     def _make_machine(self, resumed: Resume | None) -> TrainingMachine:
@@ -181,9 +187,12 @@ class SimulatedPeer:
 
     def _model_after(self, vector: Vector, mixed: bool) -> Vector:
         """Return the model in a vector. `mixed` says whether the vector is an average, and not this peer's own."""
-        if not mixed and self._machine is not None and (last := self._machine.last_average) is not None:
+        last = None if mixed or self._machine is None else self._machine.last_average
+        if last is not None:
             self._trainer.note_late_average(last.rounds - 1, last.vector)
-        return self._trainer.model_after(vector, mixed)
+        if mixed or (last is not None and np.array_equal(last.vector, vector)):
+            return self._trainer.model_after(vector, mixed)
+        return self._trainer.model_after_miss(vector)
 
     def keep_state(self, round: Round) -> None:
         """Keep the trainer's state from before `round`, which belongs to the checkpoint of that round."""

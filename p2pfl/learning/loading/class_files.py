@@ -11,16 +11,11 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
+from p2pfl.core.algorithm_traits import is_own as is_own  # noqa: PLC0414 - for the users of this module
 from p2pfl.core.errors import InvalidConfig, P2pflError
 from p2pfl.core.extras import missing_extra
 from p2pfl.learning.loading.task_errors import place_of, reason_of
 from p2pfl.learning.loading.task_files import execute, new_module
-
-
-def is_own(name: str) -> bool:
-    """Return whether a setting names a class in a user's file, and not something that p2pfl has."""
-    file, colon, class_name = name.rpartition(":")
-    return bool(colon) and file.endswith(".py") and class_name.isidentifier()
 
 
 def short(name: str) -> str:

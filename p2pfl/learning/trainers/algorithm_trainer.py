@@ -15,13 +15,15 @@ import torch
 from torch import Tensor, nn
 
 from p2pfl.core.algorithm_traits import traits_of
-from p2pfl.core.errors import OutOfTurn
+from p2pfl.core.errors import InvalidConfig, OutOfTurn
 from p2pfl.core.vector_layout import Positions, VectorLayout
 from p2pfl.learning.algorithms import Algorithm, State
 from p2pfl.learning.algorithms.engine import Request, Steps
 from p2pfl.learning.algorithms.tracking import faded
+from p2pfl.learning.seeding import seeded
 from p2pfl.learning.space import Block, Space
 from p2pfl.learning.trainers.local_steps import LocalSteps, Stepped, verify_finite
+from p2pfl.learning.trainers.plugin import Plugin
 from p2pfl.learning.trainers.rounds import Rounds, RoundTerms, Trained
 from p2pfl.learning.vector import Vector, layout
 
@@ -51,6 +53,7 @@ class _Proposed:
         lr: the learning rate of the steps; nan if the optimizer has several.
         count: the number of steps; 0 if the round only wrote statistics.
         round: that of the steps; None after a restart.
+        before: the state before the proposal; None if the algorithm does not read it.
     """
 
     state: State
@@ -58,13 +61,14 @@ class _Proposed:
     lr: float
     count: int
     round: int | None = None
+    before: State | None = None
 
 
 _Trainable = list[tuple[nn.Parameter, slice]]
 """A model's trainable parameters, each with its place in a flat vector."""
 
 
-class _RoundWork:
+class RoundWork:
     """The `LocalWork` of one peer in a round.
 
     Attributes:
@@ -75,7 +79,10 @@ class _RoundWork:
 
     stepped: Stepped
 
-    def __init__(self, steps: LocalSteps, trainable: _Trainable, terms: RoundTerms, lr: float) -> None:
+    def __init__(
+        self, steps: LocalSteps, trainable: _Trainable, terms: RoundTerms, lr: float, *, fills_out: bool = True
+    ) -> None:
+        self._fills_out = fills_out  # Built-in algorithms read only the result, so they are spared the copy.
         self.lr = lr
         self.count = terms.steps
         self._steps = steps
@@ -104,7 +111,7 @@ class _RoundWork:
         nesterov: bool = False,
         out: Tensor | None = None,
     ) -> Steps:
-        """Make the round's steps from `x`. All tensors are flat, [size]. `out` is ignored.
+        """Make the round's steps from `x`. All tensors are flat, [size].
 
         Before each step of the optimizer, the gradient g is changed as follows. A line applies if its tensor is given.
 
@@ -113,7 +120,6 @@ class _RoundWork:
             momentum = beta * momentum + g   (in place)
             g = g + beta * momentum with `nesterov`, else g = momentum
         """
-        del out
         if prox and anchor is None:
             raise ValueError("prox has no anchor")
         pull = anchor if prox else None  # the model toward which the proximal term pulls
@@ -135,6 +141,8 @@ class _RoundWork:
 
         self.stepped = self._steps.run(_to_vector(x), self._terms.round, self._terms.goes_on, change_gradients)
         self.count = self.stepped.steps
+        if out is not None and self._fills_out:
+            out.copy_(torch.from_numpy(self.stepped.vector))
         return Steps(torch.from_numpy(self.stepped.vector), torch.tensor([self.stepped.loss]), momentum)
 
 
@@ -150,17 +158,26 @@ class AlgorithmRounds(Rounds):
         clip_norm: limits the distance between the model that is averaged and the one before the steps.
         has_alarm: whether a vector with a tracker ends in the alarm. Without it, corrections may fade at only some
             members, which biases the model.
+        seed: determines, with the round, what a user's algorithm draws from torch's generator.
 
     Raises:
         InvalidConfig: the algorithm does not fit the model.
     """
 
     def __init__(
-        self, algorithm: Algorithm, steps: LocalSteps, clip_norm: float, exempt: Positions, *, has_alarm: bool
+        self,
+        algorithm: Algorithm,
+        steps: LocalSteps,
+        clip_norm: float,
+        exempt: Positions,
+        *,
+        has_alarm: bool,
+        seed: int = 0,
     ) -> None:
         super().__init__(steps, clip_norm, exempt)
         verify_algorithm(algorithm, steps.model)
         self._algorithm = algorithm
+        self._seed = seed
         self._space = _space(steps.model)  # the layout of the model's tensors in a flat vector
         self._initial: Tensor | None = None
         """The common initial model, if it has personal values; known after `begin`."""
@@ -203,7 +220,13 @@ class AlgorithmRounds(Rounds):
 
     def model_after(self, vector: Vector, mixed: bool) -> Vector:
         """See `Rounds.model_after`."""
+        if not mixed and isinstance(self._algorithm, Plugin):  # Others get this model, so it must have no private step.
+            return _to_vector(self._split(vector)[0])
         return _to_vector(self._state_after(vector, mixed)["x"])
+
+    def model_after_miss(self, vector: Vector) -> Vector:
+        """See `Rounds.model_after_miss`."""
+        return _to_vector(self._state_after(vector, mixed=False)["x"])
 
     def note_late_average(self, round: int, average: Vector) -> None:
         """See `Trainer.note_late_average`."""
@@ -213,15 +236,24 @@ class AlgorithmRounds(Rounds):
     def train(self, vector: Vector, terms: RoundTerms, mixed: bool) -> Trained:
         """Apply the result of the last round, do the local work of this one, and return the vector to average.
 
-        Unless `mixed`, the peer missed that round: the model is taken from `vector`, and the algorithm says what
-        becomes of the rest of its state.
+        Unless `mixed`, the peer missed that round: `vector` stands for its request, and the algorithm says what
+        becomes of its state.
         """
+        if not isinstance(self._algorithm, Plugin):
+            return self._train(vector, terms, mixed)
+        # Peers that are forked from one process would otherwise all draw the same numbers.
+        entropy = np.random.SeedSequence([self._seed, terms.round, *b"algorithm"])
+        with seeded(int(entropy.generate_state(1)[0])):
+            return self._train(vector, terms, mixed)
+
+    def _train(self, vector: Vector, terms: RoundTerms, mixed: bool) -> Trained:
         state = self._state_after(vector, mixed, terms.round)
         for round in list(self._late):  # Another thread may add one.
             if round < terms.round:
                 del self._late[round]
         note = ""
-        if not self._fades and self._signals_false_update(vector, mixed):
+        can_fade = not isinstance(self._algorithm, Plugin)  # Only a user knows what corrects a plug-in's steps.
+        if can_fade and not self._fades and self._signals_false_update(vector, mixed):
             self._fades = True
             note = FADES
         if self._fades:
@@ -240,8 +272,14 @@ class AlgorithmRounds(Rounds):
     def _propose(self, state: State, terms: RoundTerms) -> Trained:
         """Let the algorithm do its local work, and clip the model that it wants averaged."""
         start = self._shared.masked(state["x"])
-        local = _RoundWork(self._steps, self._trainable, terms, self._steps.rate)
+        is_own = isinstance(self._algorithm, Plugin)
+        if is_own:  # It may step in place, and the update would then escape clipping.
+            start = start.clone()
+        local = RoundWork(self._steps, self._trainable, terms, self._steps.rate, fills_out=is_own)
+        before = state if isinstance(self._algorithm, Plugin) and self._algorithm.has_own_missed else None
         state, request = self._algorithm.propose(state, local, self._space)
+        if not hasattr(local, "stepped"):
+            raise InvalidConfig(f"{self._algorithm.name}.propose must call local.steps or local.gradient on real peers")
         model, *trackers = request.vectors
         # Algorithms move only parameters. Buffers are as the steps have left them.
         stepped = torch.from_numpy(local.stepped.vector)
@@ -252,7 +290,7 @@ class AlgorithmRounds(Rounds):
         for tracker in trackers:
             verify_finite(terms.round, "mean step", _norm(tracker))
         # A single assignment, because another thread may ask for the model.
-        self._proposed = _Proposed(state, tuple(trackers), local.lr, local.count, terms.round)
+        self._proposed = _Proposed(state, tuple(trackers), local.lr, local.count, terms.round, before)
         return replace(trained, vector=self._join((torch.from_numpy(trained.vector), *trackers)))
 
     def _join(self, vectors: tuple[Tensor, ...]) -> Vector:
@@ -286,7 +324,7 @@ class AlgorithmRounds(Rounds):
             return {**proposed.state, "x": self._shared.merge(proposed.state["x"], model)}
         # `apply` and `missed` make no steps. They read only the learning rate and the number of steps.
         terms = RoundTerms(round=0, steps=proposed.count, has_time=lambda: False, may_measure=False)
-        local = _RoundWork(self._steps, self._trainable, terms, proposed.lr)
+        local = RoundWork(self._steps, self._trainable, terms, proposed.lr)
         state = proposed.state
         if self._steps_when_late and proposed.round is not None:
             round = proposed.round
@@ -300,11 +338,13 @@ class AlgorithmRounds(Rounds):
         if mixed and not self._is_tracker_cleared(vector):  # the ordinary case
             return self._applied(state, averages, local)
         # Without an average, or without its tracker, the round counts as missed.
-        # No algorithm here reads the state before its proposal, so that is not kept.
-        after = self._algorithm.missed(state, state, Request((model, *proposed.trackers)), local, self._space)
+        request = Request((model, *proposed.trackers))
+        after = self._algorithm.missed(proposed.before or state, state, request, local, self._space)
+        if isinstance(self._algorithm, Plugin):  # It may make its step only after the averaging.
+            model = _with_values(after["x"], self._shared_buffers, model)
         return self._with_personal_buffers({**after, "x": self._shared.merge(after["x"], model)}, state["x"])
 
-    def _applied(self, state: State, averages: tuple[Tensor, ...], local: _RoundWork) -> State:
+    def _applied(self, state: State, averages: tuple[Tensor, ...], local: RoundWork) -> State:
         """Return the state after a round's averages. Buffers take the plain average, whatever the algorithm does."""
         after = self._algorithm.apply(state, Request(averages), local, self._space)
         x = _with_values(after["x"], self._shared_buffers, averages[0])
@@ -335,7 +375,8 @@ class AlgorithmRounds(Rounds):
             names.setdefault(id(tensor), name)
         # Releases up to 0.4.0 stored the sent model before the trackers. Nothing needs it.
         vectors = [None, *(names.get(id(tracker), tracker) for tracker in proposed.trackers)]
-        return {"proposed": [state, vectors, proposed.lr, proposed.count], "fades": self._fades}
+        before = {} if proposed.before is None else {"before": {k: v.clone() for k, v in proposed.before.items()}}
+        return {"proposed": [state, vectors, proposed.lr, proposed.count], "fades": self._fades, **before}
 
     def restore(self, values: dict[str, Any]) -> None:
         """See `Rounds.restore`."""
@@ -351,7 +392,7 @@ class AlgorithmRounds(Rounds):
                 raise ValueError(f"{name} belongs to another model")
         if any(each.shape != (self._space.size,) for each in trackers):
             raise ValueError("the vectors belong to another model")
-        self._proposed = _Proposed(state, trackers, float(lr), int(count))
+        self._proposed = _Proposed(state, trackers, float(lr), int(count), before=values.get("before"))
         self._fades = bool(values.get("fades"))  # older states lack it
 
 

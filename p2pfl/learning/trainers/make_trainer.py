@@ -7,6 +7,7 @@ A `LoopTask` runs the user's own training loop, whose single steps p2pfl cannot 
 
 import time
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
 import torch
@@ -24,6 +25,8 @@ from p2pfl.learning.tasks.tabular_3 import Tabular3
 from p2pfl.learning.tasks.tabular_guards import with_guards
 from p2pfl.learning.trainers.algorithm_trainer import verify_algorithm
 from p2pfl.learning.trainers.loop_steps import refusal
+from p2pfl.learning.trainers.own_algorithm import agreed_algorithm
+from p2pfl.learning.trainers.plugin import Plugin
 from p2pfl.learning.trainers.private_trainer import ExampleNoise
 from p2pfl.learning.trainers.ranges import SumTerms
 from p2pfl.learning.trainers.script_stopping import ScriptStoppingTrainer
@@ -42,7 +45,7 @@ def verify_task(algorithm: Algorithm | None, task: Task) -> None:
     """
     if algorithm is None:
         return
-    if isinstance(task, LoopTask):
+    if isinstance(task, LoopTask) and not isinstance(algorithm, Plugin):  # `verify_terms` knows a plug-in's traits.
         traits = traits_of(algorithm.name, algorithm.options())
         if not traits.in_own_loop or algorithm.plain:
             others = ", ".join(name for name, row in TRAITS.items() if row.in_own_loop and row.outer_step is not None)
@@ -53,8 +56,10 @@ def verify_task(algorithm: Algorithm | None, task: Task) -> None:
         learning_rate(with_plain_steps(task))  # Raises unless the optimizer is plain SGD.
 
 
-def verify_terms(task: Task, training: TrainingTerms, averaging: AveragingTerms, has_example_noise: bool) -> None:
-    """Check that a task can be trained under these terms.
+def verify_terms(
+    task: Task, training: TrainingTerms, averaging: AveragingTerms, has_example_noise: bool, folder: Path | None = None
+) -> None:
+    """Check that a task can be trained under these terms. A user's algorithm runs only if its `folder` is given.
 
     Raises:
         InvalidConfig: see `verify_task`; or a term needs steps that p2pfl makes itself, and the task has its own loop.
@@ -68,13 +73,20 @@ def verify_terms(task: Task, training: TrainingTerms, averaging: AveragingTerms,
         for is_set, key, needs in (
             (has_example_noise and not is_script, "privacy.examples", "has to clip the gradient of each example"),
             (training.patience and not is_script, "training.patience", "needs the outputs for each held-out example"),
+            (training.traits.is_own and not training.traits.in_own_loop, training.algorithm, "needs single steps"),
             (training.learning_rate, "training.learning_rate", "would replace its optimizers"),
             (chooses_steps, "training.steps_max", "would have to choose the number of its steps"),
             (training.window and not is_script, "training.window", "would have to stop it between two steps"),
         ):
             if is_set:
                 raise refusal(task, f"{key} {needs}", "remove that setting, or use a p2pfl.Task")
-    verify_task(algorithm_of(training, averaging), task)
+    verify_task(_algorithm(training, averaging, folder), task)
+
+
+def _algorithm(training: TrainingTerms, averaging: AveragingTerms, folder: Path | None) -> Algorithm | None:
+    if training.traits.is_own and folder is not None:
+        return agreed_algorithm(training, averaging, folder)
+    return algorithm_of(training, averaging)
 
 
 def verify_private_script(training: TrainingTerms) -> None:
@@ -97,6 +109,7 @@ def make_trainer(
     device: torch.device = CPU,
     clock: Callable[[], float] = time.monotonic,
     sums: SumTerms | None = None,
+    folder: Path = Path(),
 ) -> Trainer:
     """Make the trainer of one peer.
 
@@ -110,12 +123,13 @@ def make_trainer(
         device: where local steps and evaluations compute.
         clock: the seconds by which `training.window` ends the steps of a round.
         sums: what the charter's sums ask of vectors; None for nothing.
+        folder: has the file of a user's algorithm, which runs here.
 
     Raises:
         InvalidConfig: the terms conflict with each other, the task or the data.
     """
-    algorithm = algorithm_of(training, averaging)
-    verify_terms(task, training, averaging, example_noise is not None)
+    algorithm = _algorithm(training, averaging, folder)
+    verify_terms(task, training, averaging, example_noise is not None, folder)
     if algorithm is not None and algorithm.plain:
         task = with_plain_steps(task)
     # A `LoopTask` loads its own data, so it seems to have no examples unless it reports their number. With noise, a

@@ -90,6 +90,10 @@ class Rounds:
         del mixed
         return vector[self.layout.span("model")] if len(vector) > self.layout.model else vector
 
+    def model_after_miss(self, vector: Vector) -> Vector:
+        """Return the model from which a peer goes on after a round without an average."""
+        return self.model_after(vector, mixed=False)
+
     def train(self, vector: Vector, terms: RoundTerms, mixed: bool) -> Trained:
         """Do the local work of a round."""
         del mixed

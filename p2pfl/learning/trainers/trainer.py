@@ -130,7 +130,7 @@ class Trainer:
         if algorithm is None:
             self._rounds = Rounds(self.steps, clip_norm, exempt)
         else:
-            self._rounds = AlgorithmRounds(algorithm, self.steps, clip_norm, exempt, has_alarm=has_alarm)
+            self._rounds = AlgorithmRounds(algorithm, self.steps, clip_norm, exempt, has_alarm=has_alarm, seed=seed)
         self._encoding = SumEncoding(self._sums, self.model, self._rounds.layout)
 
     @property
@@ -172,6 +172,10 @@ class Trainer:
         `mixed` says whether this peer's last update went into the vector; it is false if the averaging failed.
         """
         return self._rounds.model_after(self._encoding.received(vector), mixed)
+
+    def model_after_miss(self, vector: Vector) -> Vector:
+        """Return the model after a round without an average, with any step that the algorithm then makes alone."""
+        return self._rounds.model_after_miss(self._encoding.received(vector))
 
     def note_late_average(self, round: int, average: Vector) -> None:
         """Take note of a round's average that lacks this peer's update. Another thread may be training meanwhile.

@@ -38,6 +38,7 @@ from p2pfl.learning.task import (
 )
 from p2pfl.learning.tasks.script import Script, widen_averaged
 from p2pfl.learning.trainers.make_trainer import verify_terms
+from p2pfl.learning.trainers.own_algorithm import pinned
 from p2pfl.learning.trainers.ranges import is_large
 from p2pfl.learning.trainers.trial import constant_buffers
 from p2pfl.learning.vector import flatten, layout, save_model, untrained
@@ -50,7 +51,7 @@ from p2pfl.node.charter.noise_terms import SCALES_ARE_SEEN, Epsilon, with_epsilo
 from p2pfl.node.disk.charter_check import CREATED_FOR, purpose_of
 from p2pfl.node.disk.charter_file import CHARTER_FILE
 from p2pfl.node.disk.first_release import NEW_TERMS
-from p2pfl.node.disk.store import sha256_of, write_atomic
+from p2pfl.node.disk.store import read_bytes, sha256_of, write_atomic
 from p2pfl.tables.draft import PATIENCE, training_for, with_scales
 from p2pfl.tables.read_options import options_of
 
@@ -78,7 +79,8 @@ def draft_charter(
         name: the federation's name.
         task_source: a built-in task, one of its versions as `tabular@2`, or `file.py:ClassName`.
         terms: more sections of the charter, such as `training`. With a `table`, training settings that are not given
-            get values that suit it; give a setting as None to keep the charter's default instead.
+            get values that suit it; give a setting as None to keep the charter's default instead. The file of a
+            user's algorithm is run, and copied into `folder`; its path starts at the current folder.
         seed: the seed of the initial model.
         table: the columns that every member's table has, for a task that reads tables.
         data: the `[data]` settings of a member. A trial on its data shows which buffers of the model training changes,
@@ -96,18 +98,26 @@ def draft_charter(
     task_source, version = source_and_version(task_source)
     loaded = load_task(task_source, folder, version, table)
     start_from(loaded.task, start)
+    training, algorithm = pinned(_training(terms, table))
+    if algorithm is not None:
+        copy = folder / algorithm.path.name
+        if copy.exists() and read_bytes(copy, "the algorithm's file") != algorithm.code:
+            raise InvalidConfig(f"{copy}: exists already, and differs from {algorithm.path}; rename one of them")
     values = {
         "name": name,
         "task": TaskTerms(source=task_source, sha256=loaded.sha256, table=table).model_dump(),
         # A placeholder, until the model is written.
         "model": ModelTerms(file=INITIAL_FILE, sha256="0" * 64, parameters=1).model_dump(),
         **terms,
-        "training": _training(terms, table),
+        "training": training,
     }
     draft = new_draft(values, "draft")
     task = with_learning_rate(loaded.task, draft.training.learning_rate)
-    verify_terms(task, draft.training, draft.averaging, draft.example_budget is not None)
+    origin = None if algorithm is None else algorithm.path.parent
+    verify_terms(task, draft.training, draft.averaging, draft.example_budget is not None, origin)
     draft = _with_initial_model(folder, draft, loaded, seed, data, tell, names_seed=names_seed, constant=constant)
+    if algorithm is not None and not copy.exists():
+        write_atomic(copy, algorithm.code)
     without = {"training.steps_max"}  # Only jobs fit their steps to a member's rows.
     if version is not None:  # A task's version is named for members with an older release.
         without |= {term.key for term in NEW_TERMS}
@@ -259,16 +269,18 @@ def change_epsilon(
     return changed
 
 
-def complete_draft(folder: Path, draft: Charter, task: LoadedTask) -> Charter:
+def complete_draft(folder: Path, draft: Charter, task: LoadedTask, origin: Path = Path()) -> Charter:
     """Finish the draft of a charter's next version, whose initial model the caller has already written into `folder`.
 
-    This copies the task's file there, and returns the draft with the hash of that model.
+    This copies the task's file there, and an algorithm's from `origin`. It returns the draft with that model's hash.
 
     Raises:
         InvalidConfig: a file cannot be read or written.
     """
     if draft.task.source not in BUILT_IN:
         write_atomic(folder / task.path.name, task.path.read_bytes())
+    for name in draft.training.files:
+        write_atomic(folder / name, read_bytes(origin / name, "the algorithm's file"))
     sha256 = sha256_of(folder / draft.model.file, "the initial model")
     return draft.model_copy(update={"model": draft.model.model_copy(update={"sha256": sha256, "seed": None})})
 

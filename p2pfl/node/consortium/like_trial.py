@@ -5,6 +5,7 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
+from p2pfl.core.algorithm_traits import is_own
 from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.settings import merged, parse_toml, validate
@@ -78,6 +79,7 @@ def settings_like(
             "run it again with --epsilon, or name weights that owe nothing to your data with --start FILE"
         )
     values["start"] = str(trial.absolute() / str(values.get("start", START_FILE)))
+    values = _with_tried_algorithm(values, trial)
     if isinstance(changes.get("averaging"), Mapping) and changes["averaging"].get("topology", "edges") != "edges":
         values = merged(values, {"averaging": {"edges": []}})
     tried_parameters = combinations(values.get("parameters", {}))
@@ -92,6 +94,14 @@ def settings_like(
         )
     has_other_parameters = combinations(values.get("parameters", {})) != tried_parameters
     return _with_clip_norm(values, trial, tried, tell, has_other_parameters=has_other_parameters)
+
+
+def _with_tried_algorithm(values: dict[str, Any], trial: Path) -> dict[str, Any]:
+    """Name the trial's copy of a user's algorithm, because the original may have changed or moved."""
+    algorithm = str(_table(values, "training").get("algorithm"))
+    if not is_own(algorithm):
+        return values
+    return merged(values, {"training": {"algorithm": str(trial.absolute() / Path(algorithm).name)}})
 
 
 def _has_dp_sgd(values: Mapping[str, Any]) -> bool:
@@ -113,7 +123,7 @@ def _with_clip_norm(
     if clip_norm is None or "clip_norm" in training.model_fields_set:
         return values
     if not is_safe:
-        if not _has_dp_sgd(values) and training.traits.vectors == 1:  # Other updates cannot take the trial's bound.
+        if not _has_dp_sgd(values) and training.traits.can_clip:  # Other updates cannot take the trial's bound.
             tell(clipping_advice(clip_norm))
         return values
     changed = changes_of_updates(tried.training, training)

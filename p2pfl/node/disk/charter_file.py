@@ -127,13 +127,17 @@ def render_charter(charter: BaseCharter) -> str:
 
 
 def files_of(draft: BaseCharter) -> dict[str, str]:
-    """Return the files that a draft refers to, with their SHA-256: the initial model, a task's file, and totals."""
+    """Return the files that a draft refers to, with their SHA-256: the initial model, its code, and totals."""
     if not isinstance(draft, Charter):
         return {}
-    files = {draft.model.file: draft.model.sha256}
-    if draft.task.source not in BUILT_IN:
-        task_file, _, _ = draft.task.source.rpartition(":")
-        files[task_file] = draft.task.sha256
+    files = {draft.model.file: draft.model.sha256, **code_files(draft)}
     if draft.shared is not None and draft.shared.totals is not None:
         files[TOTALS_FILE] = draft.shared.totals
     return files
+
+
+def code_files(charter: Charter) -> dict[str, str]:
+    """Return the files of a user's task and algorithm, with their SHA-256; empty if only p2pfl's own code runs."""
+    task = charter.task
+    of_task = {} if task.source in BUILT_IN else {task.source.rpartition(":")[0]: task.sha256}
+    return of_task | charter.training.files

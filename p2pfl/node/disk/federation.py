@@ -70,6 +70,10 @@ def task_faults(path: Path, charter: Charter) -> list[str]:
             verify_model(make_model(task.task), charter.privacy.examples, charter.task.source)
     except InvalidConfig as error:
         faults.append(str(error))
+    for name, sha256 in charter.training.files.items():
+        file = path.parent / name
+        if not file.is_file() or sha256_of(file, "the algorithm's file") != sha256:
+            faults.append(f"{file}: is missing, or is not the charter's training.algorithm; get the drafter's file")
     try:
         model_path = _check_model_file(path, charter)
         if task is not None:

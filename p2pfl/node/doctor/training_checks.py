@@ -17,6 +17,7 @@ from p2pfl.core.errors import InvalidConfig, P2pflError, problem_and_advice
 from p2pfl.core.ids import PeerId
 from p2pfl.core.table_terms import TableTerms
 from p2pfl.core.text import size_text
+from p2pfl.crypto.charter.signing import charter_faults
 from p2pfl.crypto.masking.sum_header import WEIGHT_ONE
 from p2pfl.learning.devices import accelerators, device_of
 from p2pfl.learning.loading.members import task_of_member
@@ -91,6 +92,9 @@ def training_findings(home: Home, charter: Charter, environment: Environment) ->
         yield failed("data", error)
         return
     yield from _data_findings(charter, task, data, weight)
+    if charter.training.traits.is_own and (charter_faults(charter) or charter.member(home.config.name) is None):
+        yield Finding("training", Level.OK, "the algorithm's file runs only once all have signed; it was not tried")
+        return
     yield from _trainer_findings(home, charter, task, data, environment)
 
 

@@ -37,6 +37,7 @@ class Training(TrainingTerms):
     Attributes:
         algorithm: one of the algorithms that `p2pfl scenario explain` lists, or your own `p2pfl.lab.Algorithm` as
             `FILE.py:CLASS`. `d-psgd`, the charter's name, and `fedavg` are `local-sgd` without options.
+        algorithm_file: only charters have it; leave it out.
         options: the algorithm's options, as listed there.
         learning_rate: the learning rate of plain SGD, which then replaces the task's own optimizer. 0: keep the task's
             optimizer.
@@ -52,6 +53,7 @@ class Training(TrainingTerms):
     """
 
     algorithm: Name = "d-psgd"
+    algorithm_file: None = None
     options: dict[str, Any] = Field(default_factory=dict)
     learning_rate: Annotated[float, Field(ge=0, allow_inf_nan=False)] = 0.0
     learning_rate_factor: Annotated[float, Field(gt=0, allow_inf_nan=False)] = 1.0

@@ -44,12 +44,12 @@ from p2pfl.node.charter.noise_terms import (
     with_script_noise,
 )
 from p2pfl.node.charter.training_deadline import pace_advice, with_start_for_scripts
-from p2pfl.node.disk.charter_file import files_of
 from p2pfl.node.disk.run_files import AVERAGE_FILE
 from p2pfl.node.disk.start_file import metadata_in, write_over
 from p2pfl.node.disk.store import read_bytes, sha256_of, write_atomic
 from p2pfl.node.disk.tensor_file import tensors_in
 from p2pfl.node.jobs.kind import Job, Request, Values
+from p2pfl.node.jobs.training.draft_algorithm import kept_files, with_algorithm
 from p2pfl.node.jobs.training.draft_releases import fitted_to_releases
 from p2pfl.node.jobs.training.draft_shared import with_earlier_totals, with_sharing
 from p2pfl.node.jobs.training.job_file import SECTIONS, JobFile, job_file_of
@@ -199,14 +199,16 @@ def continued_training(request: Request, earlier: Job[Charter], given: JobFile) 
         raise InvalidConfig(f"the job: {fixed[0]} does not apply with --continue, which keeps the task and the model")
     before = earlier.charter
     values = changed_terms(before, given)
-    for name in files_of(before):
+    draft = with_algorithm(with_earlier_totals(values, earlier, request.files), request, given, earlier)
+    for name in kept_files(before, draft):
         shutil.copyfile(earlier.files / name, request.files / name)
-    values = with_earlier_totals(values, earlier, request.files)
     path = request.files / before.model.file
     last_average = earlier.folder / "run" / AVERAGE_FILE
     # The average has only the tensors that were trained. The others stay as in the earlier initial model.
     write_over(model=path, update=last_average, target=path, metadata=metadata_in(path))
-    values = merged(values, {"model": {"sha256": sha256_of(path, "the initial model"), "seed": None}})
+    values = merged(
+        draft.model_dump(exclude_unset=True), {"model": {"sha256": sha256_of(path, "the initial model"), "seed": None}}
+    )
     draft = validate(Charter, values, "the job")
     warn_of_inherited_clip(before.training, draft.training, given.training or (), request.tell)
     if draft.averaging.bounds is None and draft.task.source not in BUILT_IN:

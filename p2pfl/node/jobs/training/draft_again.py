@@ -8,16 +8,16 @@ from pathlib import Path
 
 from p2pfl.core.charter import BaseCharter, Charter
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.core.settings import merged, validate
+from p2pfl.core.settings import merged
 from p2pfl.core.terms import ModelTerms
 from p2pfl.learning.loading.built_in import BUILT_IN
 from p2pfl.node.charter.constant_buffers import with_spared_buffers
 from p2pfl.node.charter.inherited_clip import warn_of_inherited_clip
 from p2pfl.node.charter.new_charter import draft_charter
-from p2pfl.node.disk.charter_file import files_of
 from p2pfl.node.disk.store import sha256_of
 from p2pfl.node.jobs.kind import Job, Request, Values
 from p2pfl.node.jobs.training.draft import changed_terms, continued_training, finished_draft, title_of
+from p2pfl.node.jobs.training.draft_algorithm import kept_files, with_algorithm
 from p2pfl.node.jobs.training.job_file import SECTIONS, JobFile, job_file_of
 
 
@@ -33,7 +33,7 @@ def draft_training_again(request: Request, earlier: Job[Charter]) -> tuple[str, 
     values = changed_terms(before, given)
     if given.task.table is not None:
         values = merged(values, {"task": {"table": given.task.table}})
-    draft = validate(Charter, values, "the job")
+    draft = with_algorithm(values, request, given, earlier)
     warn_of_inherited_clip(before.training, draft.training, given.training or (), request.tell)
     model = _write_files(request, earlier, draft)
     draft = with_spared_buffers(draft.model_copy(update={"model": model}), before, request.files, request.tell)
@@ -68,7 +68,7 @@ def _write_files(request: Request, earlier: Job[Charter], draft: Charter) -> Mod
     """
     before = earlier.charter
     model = request.files / before.model.file
-    for name, sha256 in files_of(before).items():
+    for name, sha256 in kept_files(before, draft).items():
         if (earlier.files / name).exists():
             shutil.copyfile(earlier.files / name, request.files / name)
         if name != model.name:

@@ -77,6 +77,8 @@ def _without(draft: Charter, term: NewTerm) -> Charter:
 
 def _upgrade_notice(request: Request, draft: Charter, release: str, names: list[str]) -> str:
     line = f"{', '.join(names)} must run p2pfl {release} or later to approve; p2pfl doctor shows who has to upgrade"
+    if draft.training.traits.is_own:  # No proposal can leave that out.
+        return line
     if any(term.is_in(draft) for term in NEW_TERMS) and not _indispensable(draft):
         line += ". Once this member's peer has reached an older one, a new proposal leaves the newer settings out"
     if request.maybe_0_2 and request.continues is None and draft.task.source in BUILT_IN and not _indispensable(draft):

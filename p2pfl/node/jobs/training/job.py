@@ -38,7 +38,7 @@ from p2pfl.learning.starting_point import carried_digest
 from p2pfl.node.charter import averages
 from p2pfl.node.charter.noise_terms import few_rows_notes
 from p2pfl.node.charter.weighting import LEAST_WEIGHT, count_fault, weight_warnings
-from p2pfl.node.disk.charter_file import files_of, render_charter
+from p2pfl.node.disk.charter_file import code_files, files_of, render_charter
 from p2pfl.node.disk.config_text import render_config
 from p2pfl.node.disk.dataset import PERSON, Dataset, with_person
 from p2pfl.node.disk.home import CONFIG_FILE, Home
@@ -143,7 +143,7 @@ class Training(Kind[Charter]):
         return [fact for fact in training_facts(job) if fact.label]
 
     def scope(self, job: Job[Charter]) -> Scope:
-        """Return its size, and the columns of its table, or the hash of another task's file, which can read all."""
+        """Return its size, and the columns of its table, or the hashes of its own code, which can read all."""
         charter = job.charter
         table = _table_of(job.charter)
         steps = charter.rounds * charter.training.most_steps
@@ -152,11 +152,10 @@ class Training(Kind[Charter]):
             return replace(scope, needs_person="it tells all members how good this member's data is")
         if charter.task.source == SCRIPT:
             return replace(scope, needs_person="somebody has to run a script for it")
-        if charter.task.source not in BUILT_IN:
+        if hashes := tuple(code_files(charter).values()):
             # The configuration in the initial model decides what the task builds from `Task.pretrained`.
             configuration = carried_digest(job.files / charter.model.file)
-            hashes = (charter.task.sha256, configuration) if configuration else (charter.task.sha256,)
-            return replace(scope, tasks=hashes)
+            return replace(scope, tasks=(*hashes, configuration) if configuration else hashes)
         return scope if table is None else replace(scope, columns=(*table.columns, table.target.column))
 
     def divergences(self, charter: Charter, orders: Sequence[int], limits: DatasetLimits) -> Mapping[int, float]:
@@ -424,7 +423,6 @@ def _verify_series(job: Job[Charter]) -> None:
 
 def _verify_files(job: Job[Charter]) -> None:
     """Check that the proposal has the charter's files and no other: a task could import one that nobody has read."""
-    task = job.charter.task
     hashes = files_of(job.charter)
     # The part of a broken transfer remains if somebody has copied that file here. No proposed file has such a name.
     names = {path.name for path in job.files.iterdir() if path.is_file() and not path.match(".*.part")} - {TERMS_FILE}
@@ -434,12 +432,12 @@ def _verify_files(job: Job[Charter]) -> None:
     for name, sha256 in hashes.items():
         if sha256_of(job.files / name, "a file of the proposal") != sha256:
             raise InvalidConfig(f"the proposal's file {name} is not the one that its settings name; refuse it")
-    task_file, _, _ = task.source.rpartition(":")  # A user's task is given as file.py:ClassName.
-    if task.source not in BUILT_IN and not _is_utf8(job.files / task_file):
-        raise InvalidConfig(
-            f"{task_file}: Python would not read it as UTF-8, so it may run other code than people see; its proposer "
-            "must save it as UTF-8, with LF or CRLF, and without a line that names another coding"
-        )
+    for name in code_files(job.charter):
+        if not _is_utf8(job.files / name):
+            raise InvalidConfig(
+                f"{name}: Python would not read it as UTF-8, so it may run other code than people see; its proposer "
+                "must save it as UTF-8, with LF or CRLF, and without a line that names another coding"
+            )
 
 
 def _is_utf8(path: Path) -> bool:

@@ -5,6 +5,7 @@ from typing import Annotated, Any
 
 from pydantic import Field, PlainValidator
 
+from p2pfl.core.algorithm_traits import is_own
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.settings import Settings, validate
 from p2pfl.core.terms import Names, SecurityTerms, Sha256
@@ -104,6 +105,8 @@ def job_file_of(request: Request) -> JobFile:
         raise InvalidConfig("the job has both epsilon = none and privacy.examples; remove one")
     if given.epsilon is not None and examples.get("epsilon", given.epsilon) != given.epsilon:
         raise InvalidConfig("the job has both epsilon and another privacy.examples.epsilon; remove one")
+    if given.training is not None and is_own(algorithm := str(given.training.get("algorithm"))):
+        given = given.model_copy(update={"training": given.training | {"algorithm": str(request.beside / algorithm)}})
     return given.model_copy(update={"averaging": _averaging_for(request, given) or None})
 
 

@@ -69,7 +69,8 @@ def trainer_of(
     verify_copies(task, data)
     noise = ExampleNoise.of(charter, os.urandom, count)
     device = CPU if isinstance(task, ScriptLoop) else device_of(home.config.device)  # A GPU is the script's.
-    return make_trainer(task, data, charter.training, charter.averaging, seed, noise, device, sums=SumTerms.of(charter))
+    sums, folder = SumTerms.of(charter), home.charter_path.parent
+    return make_trainer(task, data, charter.training, charter.averaging, seed, noise, device, sums=sums, folder=folder)
 
 
 def member_weight(charter: Charter, count: int) -> int:

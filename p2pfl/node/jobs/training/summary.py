@@ -1,5 +1,6 @@
 """Lists the facts that a member reads before it approves a training. They never depend on anybody's data."""
 
+import json
 from collections.abc import Iterator
 
 from p2pfl.core.charter import Charter
@@ -9,6 +10,7 @@ from p2pfl.core.verdict import Judgment, Verdict
 from p2pfl.gossip.contribution import min_survivors
 from p2pfl.learning.loading.built_in import BUILT_IN
 from p2pfl.learning.starting_point import carried_digest
+from p2pfl.node.disk.charter_file import code_files
 from p2pfl.node.jobs.kind import Fact, Job, Summary
 from p2pfl.node.jobs.training.contributions.terms import contribution_facts
 from p2pfl.node.jobs.training.star_price import star_price
@@ -95,9 +97,13 @@ def _course(charter: Charter) -> Iterator[Fact]:
 
 
 def _reads(charter: Charter) -> str:
-    task = charter.task
-    if task.source not in BUILT_IN:  # The source is FILE.py:CLASS, the proposer's code.
+    if code_files(charter):
         return "whatever its code reads: your dataset, and any other file that your peer may read"
+    return _task_reads(charter)
+
+
+def _task_reads(charter: Charter) -> str:
+    task = charter.task
     if task.source == SCRIPT:
         return "what a script of your own reads"
     if task.source != "tabular" or task.table is None:
@@ -115,7 +121,7 @@ def _sends(charter: Charter, judgment: Judgment) -> str:
     else:
         how = "WITHOUT SECURE AGGREGATION"
     update = f"your update of a model of {charter.model.parameters} parameters {how}, in up to {charter.rounds} rounds"
-    if charter.task.source not in BUILT_IN:
+    if code_files(charter):
         return f"{update}; its code can send anything else"
     return f"{update}; no rows" if judgment.verdict is Verdict.BOUNDED else update
 
@@ -199,10 +205,15 @@ def _noise(charter: Charter, *, has_persons: bool) -> str:
 
 def _code(job: Job[Charter]) -> Iterator[Fact]:
     task = job.charter.task
+    has_own_algorithm = job.charter.training.traits.is_own
     if task.source == SCRIPT:
-        own = f"a script of your own, which calls p2pfl.join; no code of {job.proposer}"
+        own = "a script of your own, which calls p2pfl.join"
+        if not has_own_algorithm:
+            own += f"; no code of {job.proposer}"
         yield Fact("code", "code", own, is_prominent=True)
         yield Fact("others_learn", "code check", _CODE_HASHES)
+    elif task.source in BUILT_IN and has_own_algorithm:
+        yield Fact("reads", "it trains on", _task_reads(job.charter))
     elif task.source in BUILT_IN:
         yield Fact("code", "code", f"only p2pfl's own, with the built-in task {task.source}")
     else:
@@ -212,5 +223,16 @@ def _code(job: Job[Charter]) -> Iterator[Fact]:
         # The file of a pretrained model can contain further files, such as its configuration.
         if digest := carried_digest(job.files / job.charter.model.file):
             yield Fact("code", "model files", f"the initial model brings files that configure it (SHA-256 {digest})")
+    yield from _algorithm(job)
     if job.continues is not None:
         yield Fact("code", "initial model", f"it begins with the model of job {job.continues[:8]}")
+
+
+def _algorithm(job: Job[Charter]) -> Iterator[Fact]:
+    training = job.charter.training
+    for name, sha256 in training.files.items():
+        runs = f"{job.proposer}'s file runs with your rights and your key"
+        yield Fact("code", "algorithm", f"{training.algorithm} sees your unmasked model; {runs}", is_prominent=True)
+        yield Fact("code", "its file", f"read it first: {job.files / name} (SHA-256 {sha256})")
+        if training.options:
+            yield Fact("code", "its options", json.dumps(training.options))

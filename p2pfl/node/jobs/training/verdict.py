@@ -60,6 +60,8 @@ def judge_training(charter: Charter, *, has_persons: bool = False) -> Judgment:
             "Secure aggregation hides each member's update. "
             "Other members can reconstruct some rows from the averages, above all if they are malicious."
         )
+    if charter.training.traits.is_own:
+        reason += " The algorithm's code sees your unmasked model, and can send it or your rows to anybody."
     return Judgment(Verdict.PEOPLE, reason, (*weaker, *_repetition(charter), *_unusual_settings(charter)))
 
 
