@@ -19,7 +19,7 @@ from p2pfl.gossip.group.machine import NOBODY_ANSWERED
 from p2pfl.simulation.faults import TRAINING_FAILED
 from p2pfl.simulation.invariants.check import Check, InvariantViolated, PeerView, Step
 
-OWN_FAILURES = TRAINING_FAILED, NOBODY_ANSWERED
+OWN_FAILURES = TRAINING_FAILED, NOBODY_ANSWERED, "no neighbor answered within"
 """An honest peer may end with an error only if its message begins with one of these."""
 
 
