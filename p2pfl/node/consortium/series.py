@@ -12,6 +12,7 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.ledger import TERMS_FILE, Approve
 from p2pfl.core.privacy_account import epsilon_spent
 from p2pfl.core.terms.series import MAX_SERIES, Parameters, SeriesTerms
+from p2pfl.core.terms.shared import EXAMPLES
 from p2pfl.core.text import rounded_up, time_text
 from p2pfl.gossip.consortium.ledger import JobEntries
 from p2pfl.gossip.consortium.limits import APPROVAL_SECONDS
@@ -142,6 +143,6 @@ def metric_columns(rows: Sequence[SeriesRow]) -> dict[tuple[str, str], list[str]
     """Return a cell for each job, by the metric's name and whose data it is about."""
     columns = {}
     for whose, metrics in (("all members", [row.shared for row in rows]), ("your data", [row.own for row in rows])):
-        for name in dict.fromkeys(name for each in metrics for name in each):
+        for name in dict.fromkeys(name for each in metrics for name in each if name != EXAMPLES):
             columns[name, whose] = [f"{each[name]:.5g}" if name in each else "" for each in metrics]
     return columns
