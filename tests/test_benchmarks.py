@@ -52,6 +52,8 @@ TINY = {
 }
 """The arguments of each benchmark."""
 PARTS = {
+    "link_jobs",
+    "link_soak",
     "numpy_members",
     "slow_links",
     "star_draw",
