@@ -21,7 +21,9 @@ def test_a_stopped_peer_stores_only_the_shared_part_of_its_last_average(tmp_path
     pump.start()
     pump.run(until=lambda: all(pump.round_of(place) == 2 for place in range(3)))
     pump.kill(2)  # so that the next updates enter no sum
+    # A peer that is stopped before its advert keeps no update, because it repeats the round.
     pump.run(until=lambda: all(pump.nodes[place].machine.contribution is not None for place in (0, 1)))
+    pump.run(until=lambda: all(pump.nodes[place].machine.session.took_part(place) for place in (0, 1)))
     for place in (0, 1):
         pump.feed(place, StopRequested())
     pump.run()
