@@ -92,7 +92,7 @@ def examine(
     if charter is not None:
         findings.append(own_checks.crypto_finding(charter, environment))
         findings += own_checks.charter_findings(home, charter, identity)
-    findings += _work_findings(home, charter, environment)
+    findings += _work_findings(home, charter, identity, environment)
     of_notices = standing_checks.notice_findings(home, sends_test=test_notices)
     of_members: list[Finding] = []
     if charter is not None and identity is not None and _may_visit(home, charter, identity):
@@ -103,14 +103,16 @@ def examine(
     return Report(home.config.name, tuple(findings), _next_step(home, charter, findings))
 
 
-def _work_findings(home: Home, charter: BaseCharter | None, environment: Environment) -> list[Finding]:
+def _work_findings(
+    home: Home, charter: BaseCharter | None, identity: Identity | None, environment: Environment
+) -> list[Finding]:
     """Check what the charter's own training needs, if it has one, and what jobs need."""
     of_addresses = [*port_findings(home), *monitoring_findings(home), announce_finding(home, charter)]
     if isinstance(charter, Charter) and environment.can_import("torch"):
         from p2pfl.node.doctor import training_checks  # noqa: PLC0415 - loads torch
 
         of_disk = [training_checks.disk_finding(home, charter, environment)]
-        of_data = [*training_checks.training_findings(home, charter, environment)]
+        of_data = [*training_checks.training_findings(home, charter, identity, environment)]
         further_datasets = [*home.config.datasets]  # without `[data]`, which the training reads
         of_data += dataset_findings(home, further_datasets)
     else:

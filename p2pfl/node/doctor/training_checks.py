@@ -18,6 +18,7 @@ from p2pfl.core.ids import PeerId
 from p2pfl.core.table_terms import TableTerms
 from p2pfl.core.text import size_text
 from p2pfl.crypto.charter.signing import charter_faults
+from p2pfl.crypto.identity import Identity
 from p2pfl.crypto.masking.sum_header import WEIGHT_ONE
 from p2pfl.learning.devices import accelerators, device_of
 from p2pfl.learning.loading.members import task_of_member
@@ -71,7 +72,9 @@ def disk_finding(home: Home, charter: Charter, environment: Environment) -> Find
     return Finding("disk", Level.OK, what)
 
 
-def training_findings(home: Home, charter: Charter, environment: Environment) -> Iterator[Finding]:
+def training_findings(
+    home: Home, charter: Charter, identity: Identity | None, environment: Environment
+) -> Iterator[Finding]:
     """Read the data as a peer does, and time local steps with it. The trained model is discarded."""
     try:
         task = load_agreed_task(charter, home.charter_path.parent).task
@@ -92,7 +95,9 @@ def training_findings(home: Home, charter: Charter, environment: Environment) ->
         yield failed("data", error)
         return
     yield from _data_findings(charter, task, data, weight)
-    if charter.training.traits.is_own and (charter_faults(charter) or charter.member(home.config.name) is None):
+    # Anybody can sign under this member's name, so only its key shows that it has agreed.
+    has_own_key = identity is not None and identity.peer_id in charter.roster()
+    if charter.training.traits.is_own and (charter_faults(charter) or not has_own_key):
         yield Finding("training", Level.OK, "the algorithm's file runs only once all have signed; it was not tried")
         return
     yield from _trainer_findings(home, charter, task, data, environment)

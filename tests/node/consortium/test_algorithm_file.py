@@ -14,10 +14,15 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.settings import merged, validate
 from p2pfl.node.consortium.peer_state import PeerState, write_peer_state
 from p2pfl.node.consortium.policies import against_job
+from p2pfl.node.disk.charter_file import load_charter
+from p2pfl.node.disk.home import create_home
+from p2pfl.node.doctor.findings import Environment
+from p2pfl.node.doctor.training_checks import training_findings
 from p2pfl.web.content import code_of
 from p2pfl.web.verdict import training_verdict
 from tests.living import living  # noqa: F401
 from tests.node.consortium.proposals import proposed
+from tests.node.jobs.peers import found
 
 NOLOCO = Path(__file__).parents[3] / "examples/own/noloco.py"
 
@@ -49,6 +54,17 @@ def test_members_read_and_approve_the_file_without_running_it(banks, file, p2pfl
             banks["bank-b"].propose(**{reuse: job.id}, tell=print)
     job.approve(tell=print)
     assert not file.with_suffix(".ran").exists()
+
+
+def test_doctor_runs_the_file_only_if_this_members_key_has_signed(file, tmp_path):
+    folder = tmp_path / "federation"
+    folder.mkdir()
+    home = found(folder, 3, "digits", {"training": {"algorithm": f"{file}:NoLoCo"}})[0]
+    namesake, _ = create_home(folder / "namesake", home.config)
+    file.with_suffix(".ran").unlink()
+    for each in (namesake, home):
+        list(training_findings(each, load_charter(home.charter_path), each.identity(), Environment()))
+        assert file.with_suffix(".ran").exists() == (each is home)
 
 
 def test_a_policy_must_list_the_hash(banks, file):
