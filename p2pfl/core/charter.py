@@ -1,5 +1,6 @@
 """The charter of a training. Its validators refuse settings of different sections that do not work together."""
 
+import math
 from collections.abc import Mapping
 from typing import Self
 
@@ -8,10 +9,11 @@ from pydantic import field_validator, model_validator
 from p2pfl.core.algorithm_traits import is_own
 from p2pfl.core.base_charter import AnyCharter, BaseCharter, ConsortiumCharter, Member, check_name
 from p2pfl.core.contribution_terms import ContributionTerms
-from p2pfl.core.example_privacy import ExampleBudget
+from p2pfl.core.example_privacy import ORDERS, ExampleBudget
 from p2pfl.core.fitted_noise import fitted_budget
 from p2pfl.core.guards import guards_of
 from p2pfl.core.privacy import Budget
+from p2pfl.core.privacy_account import Charge, epsilon_spent
 from p2pfl.core.table_terms import ColumnTerms, TableTerms
 from p2pfl.core.terms import (
     LARGE,
@@ -68,15 +70,25 @@ class Charter(BaseCharter):
 
     @property
     def sums_need_all(self) -> bool:
-        """Whether each sum needs all members, as in a series without a bound by differential privacy.
+        """Whether each sum needs all members, as in a series that differential privacy does not bound as a whole.
 
         Two sums from one model that differ by one member reveal its update. That is not only so in the first round: a
         round can fail, and parameters without effect give two jobs the same model in every round.
         """
-        if self.series is None or self.averaging.masks == "off":
-            return False
-        budgets = () if self.privacy is None else (self.budget, self.privacy.examples)
-        return not any(each and each.epsilon <= SAFE_EPSILON and each.delta <= SAFE_DELTA for each in budgets)
+        return self.series is not None and self.averaging.masks != "off" and self.series_epsilon > SAFE_EPSILON
+
+    @property
+    def series_epsilon(self) -> float:
+        """What all jobs of this script's series can cost one row together; infinite if no noise bounds that."""
+        bounds = []
+        # In a window, the number of steps can depend on a row.
+        if (examples := self.example_budget) and examples.delta <= SAFE_DELTA and not self.training.window:
+            bounds.append(dict(zip(ORDERS, examples.divergences(examples.max_steps), strict=True)))
+        if (budget := self.budget) and budget.delta <= SAFE_DELTA:
+            rho = 4 * budget.rho * budget.max_rounds  # One row can reverse an update, which doubles the sensitivity.
+            bounds.append({order: order * rho for order in ORDERS})
+        jobs = 1 if self.series is None else self.series.size
+        return min((epsilon_spent((Charge.of_divergences(each),) * jobs) for each in bounds), default=math.inf)
 
     @model_validator(mode="after")
     def _check_algorithm_file(self) -> "Charter":

@@ -430,7 +430,8 @@ class JobHandle:
     def _rest_of_series(self) -> list[JobEntries]:
         """Return the jobs that do not run yet, the last first, so that ending one does not start the next."""
         file, job = self._entries()
-        rest = [each for each in series_of(file, job) if file.states()[each.id] in (State.WAITING, State.SIGNING)]
+        own = [each for each in series_of(file, job) if decisions.takes_part(file, each)]
+        rest = [each for each in own if file.states()[each.id] in (State.WAITING, State.SIGNING)]
         if not rest:
             raise InvalidConfig("no job of this series waits; to leave one that runs, refuse it without --series")
         return rest[::-1]

@@ -37,8 +37,7 @@ def refuse(file: LedgerFile, signer: Signer, job: JobEntries, reason: str) -> No
     """
     with file.locked():
         status = job_status(file.ledger, job, file.me)
-        is_left_out = status.participants is not None and file.me not in status.participants.members
-        if file.me not in proposal_of(job).invited or is_left_out:
+        if not takes_part(file, job):
             raise InvalidConfig(f"job {job.id[:8]}: {file.me} takes no part in it, so there is nothing to refuse")
         if job.first(Refuse, file.me) is not None:
             return
@@ -46,6 +45,12 @@ def refuse(file: LedgerFile, signer: Signer, job: JobEntries, reason: str) -> No
         if not status.state.is_open and not answers_requests:
             raise InvalidConfig(f"job {job.id[:8]}: its state is {status.state}, so there is nothing to refuse")
         _write(file, signer, job, validate(Refuse, {"job": job.id, "reason": reason}, "the refusal"))
+
+
+def takes_part(file: LedgerFile, job: JobEntries) -> bool:
+    """Return whether this member is invited to a job, and the job has not started without it."""
+    participants = job_status(file.ledger, job, file.me).participants
+    return file.me in proposal_of(job).invited and (participants is None or file.me in participants.members)
 
 
 def withdraw(file: LedgerFile, signer: Signer, job: JobEntries, reason: str) -> None:

@@ -51,6 +51,8 @@ def series_of(file: LedgerFile, job: JobEntries) -> list[JobEntries]:
     if job.series is None:
         return [job]
     others = [each for each in file.ledger.proposals() if each.series == job.series and each.id != job.id]
+    # Surplus proposals must not push out a job that this member has approved, and may want to refuse.
+    others.sort(key=lambda each: each.first(Approve, file.me) is None)
 
     def number(each: JobEntries) -> int:
         place = place_of(file, each)

@@ -28,6 +28,7 @@ from p2pfl.node.consortium.scheduler import JobScheduler
 from p2pfl.node.disk import shared_values
 from p2pfl.node.jobs.training.script.checks import ScriptChecks
 from p2pfl.node.jobs.training.script.messages import Train, Trained
+from p2pfl.node.jobs.training.verdict import judge_training
 from p2pfl.node.script import job_parameters, series_run
 from p2pfl.node.script.arguments import filled, numbers_in
 from tests.living import BANKS, make_consortium
@@ -161,6 +162,40 @@ def test_a_budget_takes_a_whole_series_or_none_and_reserves_it(tmp_path):
 def test_without_noise_no_sum_lacks_a_member(tmp_path, trial):
     banks = Offline(make_consortium(tmp_path, BANKS[:4]))
     assert [min_survivors(proposed(banks, trial, size)[0].terms().charter) for size in (1, 2)] == [3, 4]
+
+
+def test_noise_must_bound_a_row_over_the_whole_series(banks, tmp_path):
+    charter = proposed(banks, trial_in(tmp_path, epsilon=3.0, training={"rounds": 10}))[0].terms().charter
+    values = charter.model_dump()
+    of_members = {"training": {"clip_norm": 1.0}}
+    for change, is_weaker in (
+        ({}, False),
+        ({"series": {"number": 1, "size": 20}}, True),
+        ({"training": values["training"] | {"window": 5.0}}, True),
+        (of_members | {"privacy": {"noise": 20.0, "epsilon": 1.0}}, False),
+        (of_members | {"privacy": {"noise": 20.0, "epsilon": 5.0}}, True),
+    ):
+        changed = charter.model_validate(values | change)
+        assert changed.sums_need_all == is_weaker
+        assert any(each.setting == "series" for each in judge_training(changed).weaker) == is_weaker
+
+
+@pytest.mark.parametrize("invited", [BANKS[:3], ("bank-a", "bank-c")])
+def test_surplus_proposals_do_not_keep_a_member_from_refusing_a_series(banks, trial, invited, monkeypatch):
+    jobs = proposed(banks, trial, 2, ["bank-b"])
+    proposal = banks["bank-a"].file.find(jobs[0].id).proposal
+    file = banks["bank-a"].file
+    with file.locked():
+        for number in range(19):
+            surplus = proposal.model_copy(update={"invited": tuple(invited), "min_members": 2, "title": str(number)})
+            file.write(file.entry(surplus, banks["bank-a"].signer, file.ledger.present))
+    monkeypatch.setattr(shutil, "copytree", mock.Mock())  # They have no files.
+    banks.carry()
+    bank = banks["bank-b"]
+    surplus_first = list(bank.file.ledger.proposals())[::-1]
+    monkeypatch.setattr(bank.file.ledger, "proposals", lambda: surplus_first)
+    bank.job(jobs[0].id).refuse(series=True)
+    assert not open_jobs(bank.file.ledger, "bank-b")
 
 
 def test_placeholders():

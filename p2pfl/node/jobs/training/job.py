@@ -29,7 +29,7 @@ from p2pfl.core.table_terms import TableTerms
 from p2pfl.core.terms import AveragingTerms
 from p2pfl.core.text import counted, quoted
 from p2pfl.core.upkeep_config import NoticesConfig
-from p2pfl.core.verdict import SAFE_DELTA, Judgment, Verdict
+from p2pfl.core.verdict import SAFE_DELTA, SAFE_EPSILON, Judgment, Verdict
 from p2pfl.crypto.keyring import Signer
 from p2pfl.gossip.consortium.results import AGREED
 from p2pfl.gossip.round.rules import min_masked
@@ -416,8 +416,8 @@ def _verify_series(job: Job[Charter]) -> None:
         raise InvalidConfig("all jobs of a series have the same members; remove min_members")
     if charter.sums_need_all and (charter.averaging.topology != "groups" or has_several_groups(charter)):
         raise InvalidConfig(
-            "a series without differential privacy needs all members in one sum; propose it with --topology groups "
-            f"--set averaging.group_size={charter.size}, or with --epsilon"
+            f"a series without DP, or above epsilon {SAFE_EPSILON:g} in total, needs all members in one sum; propose "
+            f"it with --topology groups --set averaging.group_size={charter.size}, or with a low --epsilon"
         )
 
 

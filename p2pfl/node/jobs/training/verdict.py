@@ -52,6 +52,9 @@ def judge_training(charter: Charter, *, has_persons: bool = False) -> Judgment:
     if claim:
         if charter.task.table is not None:
             claim += f" {DRAFTED_TERMS}"
+        if charter.series is not None and (total := charter.series_epsilon) > SAFE_EPSILON:
+            cost = f"{charter.series.size} jobs have epsilon {rounded_up(total)} together"
+            weaker += (_without_noise("series", f"{cost}, and above {SAFE_EPSILON:g} that is no bound"),)
         return Judgment(Verdict.BOUNDED, claim, weaker)
     if charter.averaging.masks == "off":
         reason = "Other members see your own updates, and can reconstruct some rows from them."
