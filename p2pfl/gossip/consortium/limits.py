@@ -55,6 +55,8 @@ def verify_room(earlier: Iterable[JobEntries], proposal: Propose, proposer: str)
     Raises:
         InvalidConfig: the proposal exceeds a limit.
     """
+    if SERIES_FILE in proposal.files and proposal.kind != "training":  # It would evade the limits of open jobs.
+        raise InvalidConfig(f"{proposer} has marked a job that is no training as part of a series; refuse it")
     proposals = [*map(proposal_of, earlier), proposal]
     series = [each.files.get(SERIES_FILE, place) for place, each in enumerate(proposals)]
     if max(Counter(series).values()) > MAX_SERIES:

@@ -6,6 +6,7 @@ import time
 from pathlib import Path
 from types import SimpleNamespace
 from unittest import mock
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -13,11 +14,11 @@ import trio
 
 from p2pfl.commands import run as run_command
 from p2pfl.core.errors import InvalidConfig, RoundFailed
-from p2pfl.core.ledger import End, Sign
+from p2pfl.core.ledger import SERIES_FILE, End, Sign
 from p2pfl.demo.trial.copies import ScriptFailed
 from p2pfl.demo.trial.results import Result
 from p2pfl.gossip.consortium.duties import Duty, next_duty, start_of
-from p2pfl.gossip.consortium.limits import open_jobs
+from p2pfl.gossip.consortium.limits import open_jobs, verify_room
 from p2pfl.gossip.consortium.status import job_status
 from p2pfl.gossip.contribution import min_survivors
 from p2pfl.node.consortium import decisions
@@ -312,3 +313,8 @@ def test_trials_go_on_after_a_crash_and_can_be_proposed_as_a_series(banks, trial
     assert all(each in said for each in ("0.1250", "0.2500", "lr=9 failed: overflow", "--param wd=0.1"))
     job = banks["bank-a"].propose(like=tmp_path / "all")
     assert [row.parameters["lr"] for row in job.series_results()] == [1, 9, 2]
+
+
+def test_a_study_cannot_pass_for_a_series():
+    with pytest.raises(InvalidConfig, match="no training"):
+        verify_room([], Mock(kind="describe", files={SERIES_FILE: Mock(size=32)}), "bank-a")
