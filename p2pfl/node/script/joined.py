@@ -22,6 +22,7 @@ from p2pfl.node.script.loop import Loop
 from p2pfl.node.script.mistakes.local_weights import warn_if_local
 from p2pfl.node.script.opening import folder_and_job
 from p2pfl.node.script.partitioning import partitioned_examples
+from p2pfl.node.script.peer_link import Link
 from p2pfl.node.script.privacy.rules import NO_BATCHES, NO_DP, ONLY_ONCE, SAME_STAYS_LOCAL
 from p2pfl.node.script.role import own_output, own_role
 from p2pfl.node.script.session import Session
@@ -29,7 +30,7 @@ from p2pfl.node.script.sharing.numbers import number_of
 from p2pfl.node.script.sharing.statistics import Member, joining
 from p2pfl.node.script.trial.link import open_trial_link
 from p2pfl.node.script.warning import warn
-from p2pfl.node.script.weights import Evaluate
+from p2pfl.node.script.weights import Evaluate, Weights
 
 if TYPE_CHECKING:
     from p2pfl.node.script.privacy.steps import Private
@@ -106,7 +107,9 @@ def join(
             same=same,
             compare_code=compare_code,
         )
-        return Joined(session, lifetime, total_steps)
+        joined = Joined.__new__(Joined)  # The released constructor makes a session of its own.
+        joined._begin(session, lifetime, total_steps)
+        return joined
 
 
 def _checked_steps(total_steps: object) -> int:
@@ -167,9 +170,24 @@ class Joined:
     call at its end. After `break`, the round's update is not sent.
     """
 
-    def __init__(self, session: Session, lifetime: Lifetime | None = None, total_steps: int | None = None) -> None:
+    def __init__(
+        self,
+        link: Link,
+        weights: Weights,
+        evaluate: Evaluate | None,
+        examples: int | None,
+        digests: Mapping[str, str],
+        code: Mapping[str, str] | None = None,
+        *,
+        has_summed: bool = False,
+    ) -> None:
+        lifetime = Lifetime()
+        session = Session(link, weights, evaluate, examples, digests, code, has_summed=has_summed)
+        self._begin(session, lifetime, None)
+
+    def _begin(self, session: Session, lifetime: Lifetime, total_steps: int | None) -> None:
         self._session = session
-        self._lifetime = lifetime or Lifetime()
+        self._lifetime = lifetime
         self._loop = Loop(session, self._lifetime, total_steps)
         if session.terms.charter.is_private_script:
             self._loop.verify_steps_are_rounds("p2pfl.join: DP-SGD")

@@ -20,7 +20,6 @@ from p2pfl.node.script.frameworks import weights_of
 from p2pfl.node.script.joined import Joined
 from p2pfl.node.script.ranks.link import RanksLink
 from p2pfl.node.script.ranks.meeting import connected_ranks
-from p2pfl.node.script.session import Session
 from tests.node.script.stand_in import StandIn
 
 pytestmark = pytest.mark.filterwarnings("error", "ignore:p2pfl.join. the model has not changed")
@@ -182,7 +181,7 @@ def test_the_clock_of_rank_0_decides(clock, capsys):
     def steps_of(rank):
         with connected_ranks(store, rank, 3) as group:
             link = RanksLink(group, peer if rank == 0 else None)
-            federation = Joined(Session(link, weights_of(nn.Linear(1, 1), []), None, None, {}))
+            federation = Joined(link, weights_of(nn.Linear(1, 1), []), None, None, {})
             return [len(list(timed(federation.batches("abc"), clock, (3, 0, 50)[rank]))) for _ in federation]
 
     with StandIn(nn.Linear(1, 1), 2).as_peer(local_steps=9, window=10) as peer, ThreadPoolExecutor(3) as pool:

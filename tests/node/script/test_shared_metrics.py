@@ -23,7 +23,6 @@ from p2pfl.node.script.joined import Joined
 from p2pfl.node.script.local_link import LocalLink
 from p2pfl.node.script.ranks.link import RanksLink
 from p2pfl.node.script.ranks.meeting import connected_ranks
-from p2pfl.node.script.session import Session
 from p2pfl.node.script.sharing.metric_kinds import CountedExamples
 from p2pfl.node.script.sharing.returned import Returned
 from p2pfl.node.script.sharing.torch_metrics import read_metric
@@ -124,7 +123,7 @@ def test_a_baseline_has_its_own_metrics_in_each_round():
     with Pooling(model, 2).as_peer(shared_metrics=LOSS) as peer:
         link = LocalLink(peer.terms(), 2)
         link.initial_model = peer.initial_model
-        federation = Joined(Session(link, weights_of(model, []), lambda _: next(results), None, {}))
+        federation = Joined(link, weights_of(model, []), lambda _: next(results), None, {})
         for _ in federation:
             seen.append(federation.metrics["loss"])
             model.bias.data += 1
@@ -379,7 +378,7 @@ def at_ranks(*results):
     def metrics_at(rank):
         with connected_ranks(store, rank, len(results)) as group:
             link = RanksLink(group, None if rank else peer)
-            federation = Joined(Session(link, weights_of(nn.Linear(1, 1), []), lambda _: results[rank], None, {}))
+            federation = Joined(link, weights_of(nn.Linear(1, 1), []), lambda _: results[rank], None, {})
             list(federation)
             return federation.metrics
 
