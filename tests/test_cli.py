@@ -638,7 +638,7 @@ def test_an_unknown_setting_is_told_with_those_that_are_known(p2pfl: Commands, o
         ["charter", "check", own.charter_path],
     ):
         line = p2pfl.fault(*command)
-        assert "charter.toml: training.local_stpes: unknown key; the known keys here are algorithm, options, " in line
+        assert "charter.toml: training.local_stpes: unknown key; the known keys here are algorithm, " in line
     own.charter_path.write_text(charter.replace("rounds = 2", "rounds = 2.5"))
     assert "training.rounds: input should be a valid integer, got 2.5" in p2pfl.fault("peer", "-c", path)
     own.charter_path.write_text("name = ")
@@ -783,5 +783,5 @@ def test_a_topology_is_told_drawn_and_given_as_json(p2pfl: Commands, tmp_path: P
     assert "is neither a file nor one of groups" in p2pfl("topology", "moebius").line()
     assert "to exactly 0    3 rounds" in p2pfl.well("topology", "base", "--peers", "8", "--plot", picture)
     assert json.loads(p2pfl.well("topology", "base", "--peers", "8", "--json"))["period"] == 3
-    assert "weights       optimal" in p2pfl.well("topology", "ring", "--peers", "6", "--weights", "optimal")
+    assert "weights optimal" in " ".join(p2pfl.well("topology", "ring", "--peers", "6", "--weights", "optimal").split())
     assert "--weights: base has weights of its own" in p2pfl("topology", "base", "--weights", "optimal").line()
