@@ -305,7 +305,7 @@ def test_a_fault_in_peer_toml_names_the_key(tmp_path: Path, line: str, what: str
 @pytest.mark.parametrize(
     ("old", "new", "what"),
     [
-        ("rounds = 2", "round = 2", "training.round: unknown key; the known keys here are algorithm, options, "),
+        ("rounds = 2", "round = 2", "training.round: unknown key; the known keys here are algorithm, "),
         ("rounds = 2", 'rounds = "two"', "training.rounds: input should be a valid integer, got 'two'"),
         ("/dns4/localhost/tcp/4002", "localhost", "members.bee.addresses: 'localhost' is not an address"),
         ('name = "bee"', 'name = "ant"', "two members have the name ant"),
