@@ -7,7 +7,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from p2pfl.commands.text.jobs import summary_lines
+from p2pfl.commands.text.jobs import fact_lines
 from p2pfl.core.errors import InvalidConfig, OutOfTurn
 from p2pfl.core.trees import forest, nodes
 from p2pfl.mpc.study import NoAnswer
@@ -53,7 +53,7 @@ def before_approval(banks, study):
     def confirm(job, checked):
         terms = job.charter.model_dump_json(exclude={"name", "members"})
         absent = policies.absent_columns(job.home, "loans", KIND.scope(job))
-        seen.extend([terms, summary_lines(KIND.summary(job)), judgment_of(job), KIND.check_terms(job), absent])
+        seen.extend([terms, fact_lines(KIND.facts(job)), judgment_of(job), KIND.check_terms(job), absent])
         seen.append(checked.conditions)
         seen.append(KIND.verify_rows(job))
         raise CalledOff
