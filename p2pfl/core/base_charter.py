@@ -63,6 +63,8 @@ class BaseCharter(Settings):
         name: the federation's name.
         version: members agree on a new version to change anything.
         relays: multiaddresses of relays that are not members, each with its peer id.
+        forwarding: whether members that cannot reach each other connect through other members, encrypted end to end.
+            New charters have it, and a job has that of its consortium.
         continues: the hash of an earlier version. Its peers change to this charter at the end of a round, as soon as
             all have signed it, and go on with the model that they have then. None to begin with the initial model.
         invited: the names of all who are to be members. The charter is not in force before they all have joined. None
@@ -74,6 +76,7 @@ class BaseCharter(Settings):
     name: str
     version: Annotated[int, Field(ge=1)] = 1
     relays: Annotated[tuple[str, ...], Field(strict=False, min_length=1, max_length=16)] | None = None
+    forwarding: bool | None = None
     security: SecurityTerms = SecurityTerms()
     continues: Sha256 | None = None
     invited: Annotated[Names, Field(min_length=2)] | None = None
@@ -82,6 +85,11 @@ class BaseCharter(Settings):
     salts: dict[str, Sha256] = Field(default_factory=dict)
 
     _check_name = field_validator("name")(check_name)
+
+    @field_validator("forwarding")
+    @classmethod
+    def _omit_if_off(cls, is_on: bool | None) -> bool | None:
+        return is_on or None  # Releases up to 0.5.0 refuse the key, whatever its value.
 
     @model_validator(mode="after")
     def _check_members(self) -> Self:

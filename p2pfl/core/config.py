@@ -211,6 +211,8 @@ class PeerConfig(Settings):
         certificate_key: the PEM file with its private key; if empty, the key is in the same file.
         relay: whether this peer forwards connections to members that cannot be reached directly. Their traffic stays
             encrypted end to end.
+        forwarding: false declines the charter's `forwarding`. This peer then forwards for nobody, and neither makes nor
+            accepts a connection through other members.
         mdns: whether this peer announces itself on the local network, and looks for other members there. Everybody on
             that network then learns the peer id and the address.
         seed: the seed for the order of the training examples; 0 for a secret one in each training job.
@@ -250,6 +252,7 @@ class PeerConfig(Settings):
     certificate: str = ""
     certificate_key: str = ""
     relay: bool = False
+    forwarding: bool = True
     mdns: bool = False
     seed: Annotated[int, Field(ge=0)] = 0
     threads: Annotated[int, Field(ge=1, le=1024)] = 1

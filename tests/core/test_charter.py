@@ -46,7 +46,17 @@ ONLY_ONE = {("training", "algorithm"), ("averaging", "regroup"), ("averaging", "
 TERMS = [path for path in leaves(charter_values()) if path[0] not in ("signatures", "salts")]
 
 
-OPTIONAL = {"privacy", "relays", "continues", "invited", "contributions", "shared", "parameters", "series"}
+OPTIONAL = {
+    "privacy",
+    "relays",
+    "forwarding",
+    "continues",
+    "invited",
+    "contributions",
+    "shared",
+    "parameters",
+    "series",
+}
 """Parts that a charter may lack."""
 
 

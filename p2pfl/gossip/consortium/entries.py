@@ -80,7 +80,7 @@ def charter_values(
     """Return a job's charter as plain values, without signatures.
 
     Args:
-        version: the consortium's charter. Keys, addresses, suite and relays come from it, never from the proposer.
+        version: the consortium's charter. Keys, addresses, suite, relays and forwarding come only from it.
         job: the job's id.
         terms: the proposal's terms.
         members: the approval of each member that takes part, by name. The approvals are None if the job has not
@@ -97,5 +97,5 @@ def charter_values(
             approval = members[member.name]
             commitment = None if approval is None else approval.commitment
             member_values.append(member.model_dump() | {"salt_commitment": commitment})
-    from_consortium = version.model_dump(include={"security", "relays"})
+    from_consortium = version.model_dump(include={"security", "relays", "forwarding"})
     return {**terms, **from_consortium, "name": charter_name(job), "members": member_values}

@@ -34,6 +34,7 @@ NOT_SIMULATED: Mapping[str, str] = {
     "members": "peers says how many there are",
     "invited": "peers says how many there are",
     "relays": "all peers reach each other directly",
+    "forwarding": "all peers reach each other",
     "salts": "the seed draws the groups",
     "signatures": "nobody has to agree",
     "task": "[data] names the task; a table's columns are drafted from data.settings.path",

@@ -35,6 +35,8 @@ def _values_to_write(config: PeerConfig) -> dict[str, Any]:
     values = config.model_dump(mode="json")
     if "page" not in config.model_fields_set:
         del values["page"]
+    if config.forwarding:
+        del values["forwarding"]
     for key in ("notices", "retention"):
         values[key] = getattr(config, key).model_dump(mode="json", exclude_defaults=True)
     values["approve"] = [policy.model_dump(mode="json", exclude_defaults=True) for policy in config.approve]

@@ -12,6 +12,8 @@ from p2pfl.learning.loading.built_in import BUILT_IN
 
 PARAMETERS_RELEASE = "0.6.0"
 """The first release that knows a job's parameters, which are never left out."""
+FORWARDING_RELEASE = "0.6.0"
+"""The first release that reads a charter with `forwarding`."""
 _TOP = ""
 """Stands for the name of the charter's top level, which is in no section."""
 _KEYS = {
@@ -153,6 +155,8 @@ def oldest_release(charter: BaseCharter) -> Requirement:
 
 
 def _release_for_terms(charter: BaseCharter) -> Requirement:
+    if charter.forwarding:
+        return Requirement(FORWARDING_RELEASE, "it has forwarding")
     if isinstance(charter, Charter):
         if charter.parameters is not None:
             return Requirement(PARAMETERS_RELEASE, "it has parameters")
