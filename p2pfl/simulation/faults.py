@@ -8,7 +8,7 @@ Files of saved cases contain the names of these classes and of their fields.
 
 import json
 from dataclasses import asdict, dataclass, fields
-from typing import Any, get_args
+from typing import Any, Literal, get_args
 
 from p2pfl.core.errors import InvalidConfig
 
@@ -122,6 +122,34 @@ class Outage:
 
 
 @dataclass(frozen=True, slots=True)
+class Throttle:
+    """The peer forwards at most `rate` bytes a second, over all connections of others together."""
+
+    at: float
+    until: float
+    peer: int
+    rate: float
+
+
+@dataclass(frozen=True, slots=True)
+class Tamper:
+    """The peer attacks the connections that it forwards. They are encrypted, so it can neither read nor forge a byte.
+
+    Attributes:
+        at: when it begins.
+        until: when it ends.
+        peer: which peer.
+        how: `refuse` closes them and takes no new ones. `swallow` lets each handshake pass, and holds up the rest.
+            `corrupt` changes a byte of each payload, which the receiver notices at its end, and closes the connection.
+    """
+
+    at: float
+    until: float
+    peer: int
+    how: Literal["refuse", "swallow", "corrupt"]
+
+
+@dataclass(frozen=True, slots=True)
 class Loss:
     """Messages are lost at random while links stay up, as when a full queue drops them.
 
@@ -223,6 +251,8 @@ Fault = (
     | Partition
     | Reset
     | Outage
+    | Throttle
+    | Tamper
     | Loss
     | Delay
     | Duplicate

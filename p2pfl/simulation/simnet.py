@@ -59,6 +59,8 @@ from p2pfl.simulation.faults import (
     Slow,
     Stall,
     Stop,
+    Tamper,
+    Throttle,
 )
 from p2pfl.simulation.invariants import Check, InvariantViolated
 from p2pfl.simulation.keyring import SimulatedKeyring
@@ -67,11 +69,12 @@ from p2pfl.simulation.log import FaultEntry, LogEntry
 from p2pfl.simulation.network.bandwidth import bandwidth_for
 from p2pfl.simulation.network.connections import Connections
 from p2pfl.simulation.network.disk import Disk
-from p2pfl.simulation.network.host import Host, links_between
+from p2pfl.simulation.network.host import Host
 from p2pfl.simulation.network.lanes import Lanes
-from p2pfl.simulation.network.link_faults import breaks, disturb
+from p2pfl.simulation.network.link_faults import breaks
 from p2pfl.simulation.network.machines import Machines
 from p2pfl.simulation.network.processes import Processes
+from p2pfl.simulation.network.routes import Routes
 from p2pfl.simulation.network.spec import Conditions, PeerSpec, Trainer
 from p2pfl.simulation.network.timers import Timers
 from p2pfl.simulation.network.work import Work
@@ -138,9 +141,11 @@ class Network:
         self.peers = [Host(place, spec, seed) for place, spec in enumerate(peers)]
         for peer in self.peers:
             peer.lying = peer.place in faults.liars
-        self._links = links_between(self.peers, conditions, seed)
+        self._routes = Routes(self.peers, conditions, seed)
         self._active: list[Fault] = []
         """Faults that last for a while and have begun."""
+        self._holding: list[Outage | Freeze] = []
+        """Faults that hold up bytes. They cannot be healed early."""
         self._halted = False
 
         self._events = EventQueue()
@@ -148,7 +153,9 @@ class Network:
         self._machines = Machines(self._events, checks, self.log, direct, self._begin)
         self._timers = Timers(self._events, self._machines)
         self._bandwidth = bandwidth_for(self._events, conditions)
-        self._connections = Connections(self._events, self._machines, self._bandwidth, charter, conditions.first_dial)
+        self._connections = Connections(
+            self._events, self._machines, self._bandwidth, self._routes, charter, conditions.first_dial
+        )
         lanes = Lanes(self._events, self._machines, self._connections, self._bandwidth, strict=strict, log=self.log)
         work = Work(self._events, self._machines, conditions)
         self._processes = Processes(
@@ -177,8 +184,8 @@ class Network:
             Emit: lambda peer, effect: peer.events.append((self.now, effect.event)),
             Adopt: _adopt,
             Finish: self._processes.finish,
-            Seek: _ignore,  # Links to the neighbors of `PeerSpec` are kept up all the time.
-            Forsake: _ignore,
+            Seek: self._connections.seek,
+            Forsake: _ignore,  # The other end may still want the link.
         }
 
     def _new_machine(self, peer: Host) -> Machine:
@@ -244,6 +251,7 @@ class Network:
                 self._processes.crash(fault)
             case Freeze():
                 self._processes.freeze(fault)
+                self._hold(fault)
             case Stall(peer=place, until=until):
                 self.peers[place].stalled_until = until
             case ClockSkew(peer=place, rate=rate, jump=jump):
@@ -256,22 +264,19 @@ class Network:
             case Reset(peer=place):
                 self._connections.reset(self.peers[place])
             case Outage():
-                self._begin_outage(fault)
-            case Slow() | Cut() | Partition() | Loss() | Delay() | Duplicate() | Reorder():
+                self._hold(fault)
+            case Slow() | Cut() | Partition() | Loss() | Delay() | Duplicate() | Reorder() | Throttle() | Tamper():
                 self._active.append(fault)
                 self._apply_active()
-                for link in self._links:
+                for link in self._routes.links:
                     if breaks(fault, link):
                         self._connections.close(link, link.epoch, "connection reset")
                 self._events.add(fault.until, self._heal, fault)
 
-    def _begin_outage(self, outage: Outage) -> None:
-        for link in self._links:
-            first, second = link.ends
-            if (first.place in outage.peers) != (second.place in outage.peers):
-                link.out_until = max(link.out_until, outage.until)
-        self._bandwidth.update()
-        self._events.add(outage.until, self._bandwidth.update)
+    def _hold(self, fault: Outage | Freeze) -> None:
+        self._holding = [each for each in (*self._holding, fault) if each.until > self.now]
+        self._apply_active()
+        self._events.add(fault.until, self._bandwidth.update)
 
     def heal(self, fault: Fault) -> None:
         """End a fault before its time, right after the current event."""
@@ -290,8 +295,10 @@ class Network:
         for peer in self.peers:
             factors = [each.factor for each in self._active if isinstance(each, Slow) and each.peer == peer.place]
             peer.slowness = math.prod(factors)
-        for link in self._links:
-            disturb(link, self._active)
+            rates = [each.rate for each in self._active if isinstance(each, Throttle) and each.peer == peer.place]
+            peer.forwarding_rate = min(rates, default=math.inf)
+        self._routes.disturb([*self._active, *self._holding])
+        self._bandwidth.update()
 
     def restart(self, place: int) -> None:
         """Start a peer again that had crashed for good, right after the current event."""

@@ -4,6 +4,7 @@ import os
 import subprocess
 import sys
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from itertools import pairwise
 
 import numpy as np
@@ -29,6 +30,7 @@ from p2pfl.core.machine import (
     Persisted,
     Received,
     RefuseBulk,
+    Seek,
     Send,
     SendBulk,
     SetTimer,
@@ -67,6 +69,8 @@ from p2pfl.simulation.faults import (
     Schedule,
     Slow,
     Stop,
+    Tamper,
+    Throttle,
 )
 from p2pfl.simulation.invariants import (
     Bounds,
@@ -121,6 +125,7 @@ def network(
     faults: Sequence[Fault] = (),
     checks: Sequence[Check] = (),
     seed: int = 1,
+    is_linked: bool = True,
     **settings: object,
 ) -> Network:
     """Return a network of scripts, each linked with all others; peer i is `pi`, named `mi`."""
@@ -131,7 +136,7 @@ def network(
             f"m{place}",
             lambda disk, answer=answers[place]: Script(answer, disk),
             train,
-            tuple(other for other in peers if other != peer),
+            tuple(other for other in peers if is_linked and other != peer),
             step_seconds=1.0,
         )
         for place, peer in enumerate(peers)
@@ -272,6 +277,51 @@ def test_an_outage_delays_messages_and_loses_them_only_with_the_connection() -> 
     broken.run(200)
     assert set(heard(broken)).isdisjoint(range(11, 29))
     assert 90 in heard(broken)
+
+
+LINE = Conditions(latency=1e-4, start=0.0, first_dial=0.01, edges=((0, 1), (1, 2), (2, 3)))
+THIN_FORWARDER = ((9.0, 9.0), (1.0, 9.0), (9.0, 9.0), (9.0, 9.0))
+
+
+@pytest.mark.parametrize(
+    ("speed", "faults", "seconds"),
+    [
+        ({"bandwidth": 1.0}, [], 16),
+        ({"rates": THIN_FORWARDER}, [], 16),
+        ({"rates": THIN_FORWARDER}, [Throttle(0.0, 90.0, 2, 0.25)], 32),
+        ({"rates": THIN_FORWARDER}, [Outage(5.0, 25.0, (1,))], 36),
+        ({"rates": THIN_FORWARDER}, [Freeze(5.0, 25.0, 1)], 36),
+    ],
+)
+def test_a_forwarded_payload_takes_up_each_hop(speed: dict, faults: list[Fault], seconds: float) -> None:
+    net = network([quiet, quiet, once_to_p0, once_to_p0], faults, conditions=replace(LINE, **speed), log=True)
+    assert arrivals(net)[1] == pytest.approx(seconds, abs=0.1)
+    assert [(peer.sent_bytes, peer.forwarded_bytes) for peer in net.peers] == [(0, 0), (0, 16), (8, 8), (8, 0)]
+
+
+@pytest.mark.parametrize(
+    "fault",
+    [
+        Crash(4.0, 1, 5.0),
+        Reset(4.0, 2),
+        Cut(4.0, 9.0, 1, 2, one_way=False),
+        Tamper(4.0, 9.0, 1, "refuse"),
+        Tamper(4.0, 9.0, 1, "corrupt"),
+    ],
+)
+def test_a_forwarded_connection_breaks_with_any_hop_and_returns(fault: Fault) -> None:
+    net = network([quiet, quiet, quiet, once_to_p0], [fault], conditions=replace(LINE, bandwidth=1.0), log=True)
+    assert not arrivals(net)
+    assert script(net, 0).kinds(LinkUp).count(LinkUp(PeerId("p3"))) == 2
+
+
+def test_a_link_begins_when_a_machine_seeks_it() -> None:
+    def seeking(script: Script, input: Input, now: Seconds) -> list[Effect]:
+        return [Seek(PeerId("p0"))] if isinstance(input, Started) else []
+
+    net = network([quiet, quiet, quiet, seeking], is_linked=False, conditions=LINE)
+    net.run(200)
+    assert script(net, 0).kinds(LinkUp) == [LinkUp(PeerId("p3"))]
 
 
 def test_a_banned_peer_is_gone_for_a_minute_and_a_dropped_link_comes_back_at_once() -> None:

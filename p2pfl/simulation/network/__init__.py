@@ -11,7 +11,7 @@ What acts on it:
     timers.py        timers
     work.py          training, computing, and writing to the disk
     lanes.py         messages; `bandwidth.py` says how long their bytes take
-    connections.py   dialing and closing
+    connections.py   dialing and closing; `routes.py` says through which forwarders
     processes.py     a peer starts, finishes, crashes or freezes
     link_faults.py   what faults do to a link
 """

@@ -1,6 +1,10 @@
-"""How long the bytes of a message take in a simulated network, beside its latency."""
+"""How long the bytes of a message take in a simulated network, beside its latency.
 
-from collections import Counter, defaultdict
+Forwarders copy bytes as they come, so a payload takes up all its hops at once, and is as slow as the slowest.
+"""
+
+import math
+from collections import defaultdict
 from collections.abc import Callable
 from dataclasses import dataclass
 
@@ -9,21 +13,24 @@ from p2pfl.simulation.events import EventQueue
 from p2pfl.simulation.network.host import Direction
 from p2pfl.simulation.network.spec import Conditions
 
-_UP, _DOWN = 0, 1
+_UP, _DOWN, _THROUGH = -3, -2, -1
 _Port = tuple[int, int]
-"""A peer's place, and `_UP` for what it sends or `_DOWN` for what it receives."""
+"""What payloads compete for: the two places of a hop; or a peer's place, with `_UP` for what it sends, `_DOWN` for what
+it receives, or `_THROUGH` for what it forwards."""
 
 
-def _ports(direction: Direction) -> tuple[_Port, _Port]:
-    return (direction.sender.place, _UP), (direction.receiver.place, _DOWN)
+def _throttles(direction: Direction) -> dict[_Port, float]:
+    throttled = (peer for peer in direction.link.forwarders if peer.forwarding_rate < math.inf)
+    return {(peer.place, _THROUGH): peer.forwarding_rate for peer in throttled}
 
 
 class LinkBandwidth:
-    """Each direction of each link carries so many bytes a second. Only payloads take time."""
+    """Each direction of each hop carries so many bytes a second. Only payloads take time."""
 
     def __init__(self, events: EventQueue, conditions: Conditions) -> None:
         self._events = events
         self._conditions = conditions
+        self._payloads_until: dict[_Port, float] = defaultdict(float)
 
     def message_done(self, direction: Direction, message: Message) -> float:
         """Return when a message without a payload has passed that is sent now."""
@@ -32,11 +39,24 @@ class LinkBandwidth:
 
     def carry(self, direction: Direction, size: int, done: Callable[[], None]) -> None:
         """Begin a payload of `size` bytes, and call `done` when it has passed."""
-        del direction
-        self._events.add(self._events.now + size / self._conditions.bandwidth, done)
+        if self._conditions.edges is None:  # No other payload can be on the hop.
+            self._events.add(self._events.now + size / self._conditions.bandwidth, done)
+        else:
+            self._events.add(self._occupy(self._payloads_until, direction, size), done)
 
     def update(self) -> None:
-        """Take note that a connection has closed, or that an outage has begun or ended."""
+        """Take note that a connection has closed, or that an outage or a throttle has begun or ended."""
+
+    def _ports(self, direction: Direction) -> dict[_Port, float]:
+        """Return the ports that a direction's bytes pass, each with its bytes a second."""
+        return dict.fromkeys(direction.hops, self._conditions.bandwidth) | _throttles(direction)
+
+    def _occupy(self, busy_until: dict[_Port, float], direction: Direction, size: int) -> float:
+        """Queue bytes at each port of a direction; return when they have passed all."""
+        ports = self._ports(direction)
+        for port, rate in ports.items():
+            busy_until[port] = max(busy_until[port], self._events.now) + size / rate
+        return max(busy_until[port] for port in ports)
 
 
 class PeerBandwidth(LinkBandwidth):
@@ -49,7 +69,6 @@ class PeerBandwidth(LinkBandwidth):
     def __init__(self, events: EventQueue, conditions: Conditions) -> None:
         super().__init__(events, conditions)
         self._messages_until: dict[_Port, float] = defaultdict(float)
-        self._payloads_until: dict[_Port, float] = defaultdict(float)
 
     def message_done(self, direction: Direction, message: Message) -> float:
         """See `LinkBandwidth`."""
@@ -61,16 +80,13 @@ class PeerBandwidth(LinkBandwidth):
         """See `LinkBandwidth`."""
         self._events.add(self._occupy(self._payloads_until, direction, size), done)
 
-    def _occupy(self, busy_until: dict[_Port, float], direction: Direction, size: int) -> float:
-        """Queue bytes at the sender and at the receiver; return when they have passed both."""
-        ports = _ports(direction)
-        for port in ports:
-            busy_until[port] = max(busy_until[port], self._events.now) + size / self._rate(port)
-        return max(busy_until[port] for port in ports)
-
-    def _rate(self, port: _Port) -> float:
-        place, way = port
-        return self._conditions.rates[place][way] if self._conditions.rates else self._conditions.bandwidth
+    def _ports(self, direction: Direction) -> dict[_Port, float]:
+        rates = self._conditions.rates
+        ports = _throttles(direction)
+        for sender, receiver in direction.hops:
+            ports[sender, _UP] = rates[sender][0] if rates else self._conditions.bandwidth
+            ports[receiver, _DOWN] = rates[receiver][1] if rates else self._conditions.bandwidth
+        return ports
 
 
 @dataclass
@@ -122,16 +138,20 @@ class FairBandwidth(PeerBandwidth):
 
     def _share(self, flows: list[_Flow]) -> None:
         """Divide the narrowest port equally among its flows, then the narrowest of what is left, and so on."""
-        free = {port: self._rate(port) for flow in flows for port in _ports(flow.direction)}
-        while flows:
-            users = Counter(port for flow in flows for port in _ports(flow.direction))
-            share, narrowest = min((free[port] / count, port) for port, count in users.items())
-            for flow in flows:
-                if narrowest in _ports(flow.direction):
-                    flow.rate = share
-                    for port in _ports(flow.direction):
-                        free[port] -= share
-            flows = [flow for flow in flows if not flow.rate]
+        ports = [self._ports(flow.direction) for flow in flows]
+        free: dict[_Port, float] = {}
+        users: dict[_Port, set[int]] = defaultdict(set)
+        for index, rates in enumerate(ports):
+            free |= rates
+            for port in rates:
+                users[port].add(index)
+        while any(users.values()):
+            share, narrowest = min((free[port] / len(indices), port) for port, indices in users.items() if indices)
+            for index in list(users[narrowest]):
+                flows[index].rate = share
+                for port in ports[index]:
+                    free[port] -= share
+                    users[port].remove(index)
 
     def _end(self, flow: _Flow, number: int) -> None:
         if number == self._next_end:

@@ -14,12 +14,14 @@ from p2pfl.core.machine import (
     LinkDown,
     LinkUp,
     Received,
+    Seek,
 )
 from p2pfl.core.wire import Hello
 from p2pfl.simulation.events import EventQueue
 from p2pfl.simulation.network.bandwidth import LinkBandwidth
 from p2pfl.simulation.network.host import FIRST_PAUSE, Direction, Host, Link
 from p2pfl.simulation.network.machines import Machines
+from p2pfl.simulation.network.routes import Routes
 
 # Copies of constants in `p2pfl.node.network`, which opens sockets and is not imported here. A test compares them.
 LONGEST_PAUSE = 30.0
@@ -41,11 +43,18 @@ class Connections:
     """Opens and closes the connections of all links. `charter` is the hash that each Hello carries."""
 
     def __init__(
-        self, events: EventQueue, machines: Machines, bandwidth: LinkBandwidth, charter: bytes, first_dial: float | None
+        self,
+        events: EventQueue,
+        machines: Machines,
+        bandwidth: LinkBandwidth,
+        routes: Routes,
+        charter: bytes,
+        first_dial: float | None,
     ) -> None:
         self._events = events
         self._machines = machines
         self._bandwidth = bandwidth
+        self._routes = routes
         self._charter = charter
         self._first_dial = FIRST_PAUSE if first_dial is None else first_dial
 
@@ -56,6 +65,11 @@ class Connections:
         for direction in peer.outgoing.values():
             direction.link.pause = FIRST_PAUSE
             self._dial_after(direction.link, self._first_dial)
+
+    def seek(self, peer: Host, effect: Seek) -> None:
+        """Dial a further peer, and keep that link from now on."""
+        if effect.peer not in peer.outgoing:
+            self._dial_after(self._routes.add_link(peer, effect.peer), FIRST_PAUSE)
 
     def resume(self, peer: Host) -> None:
         """Dial the links that a frozen peer has lost. Only its neighbors' dials have backed off meanwhile."""
@@ -73,8 +87,7 @@ class Connections:
         first, second = link.ends
         if number != link.dial or link.connected or not (first.running and second.running):
             return  # A peer that starts later dials then.
-        is_cut = link.directions[0].blocked or link.directions[1].blocked or link.out_until > self._events.now
-        if first.frozen or second.frozen or is_cut:
+        if first.frozen or second.frozen or not self._routes.find(link, self._events.now):
             link.pause = min(2 * link.pause, LONGEST_PAUSE)
             self._dial_after(link, link.pause)
         elif max(link.banned_until) > self._events.now:
@@ -126,9 +139,9 @@ class Connections:
             self._dial_after(link, link.pause)
 
     def reset(self, peer: Host) -> None:
-        """Close all connections of a peer."""
-        for direction in peer.outgoing.values():
-            self.close(direction.link, direction.link.epoch, "connection reset")
+        """Close all connections of a peer, and those that it forwards."""
+        for link in (*(direction.link for direction in peer.outgoing.values()), *self._routes.through(peer)):
+            self.close(link, link.epoch, "connection reset")
 
     def disconnect(self, peer: Host, effect: Disconnect) -> None:
         """Close the link to a peer that misbehaved, and refuse that peer for a while."""
@@ -170,9 +183,17 @@ class Connections:
             self._events.add(self._events.now + _FLUSH_INTERVAL, self._flush, direction, epoch, latest)
 
     def crash(self, peer: Host, *, silent: bool) -> None:
-        """Break the links of a peer that has crashed; if `silent`, its neighbors are not told."""
+        """Break the links of a peer that has crashed, and those that it forwards. If `silent`, nobody is told."""
         for direction in peer.outgoing.values():
             self._close_from(direction, "connection reset", tell=not silent)
+        for link in self._routes.through(peer):
+            if silent:  # Each end finds out by its heartbeats, and dials then.
+                link.connected = False
+                self._bandwidth.update()
+                if not any(link.up):
+                    self._dial_after(link, NO_ANSWER)
+            else:
+                self.close(link, link.epoch, "connection reset")
 
     def _close_from(self, direction: Direction, reason: str, *, tell: bool) -> None:
         """Close the connection from the sender's side. The receiver learns it if `tell`, and if it is reachable."""

@@ -5,7 +5,8 @@ machine, and a restart builds a new one from the peer's `Disk`. *Virtual* time i
 only the peer's own `Clock`.
 
 A link lasts for the whole run, and has one *connection* after the other. Each of its two directions has two *lanes*:
-the control lane for small messages, and the bulk lane for messages with a payload, such as a model.
+the control lane for small messages, and the bulk lane for messages with a payload, such as a model. If its
+ends cannot dial each other, a connection takes several *hops*, and the peers between them are its *forwarders*.
 """
 
 import math
@@ -13,6 +14,7 @@ import random
 from collections import deque
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field
+from itertools import pairwise
 from typing import Any, NamedTuple
 
 from p2pfl.core.errors import P2pflError
@@ -93,6 +95,8 @@ class Host:
         """By neighbor, the direction of their link in which this peer sends."""
         self.round = Round(0)
         """The round of the latest payload that it sent, which it announces on each new connection."""
+        self.forwarding_rate = math.inf
+        """The most bytes a second that it copies for others."""
 
         # What the network's caller reads
         self.adopted: list[tuple[Round, Vector]] = []
@@ -101,6 +105,8 @@ class Host:
         """What it reported, each with its virtual time."""
         self.sent_bytes = 0
         """The size of all payloads that it has begun to send, refused and broken ones included."""
+        self.forwarded_bytes = 0
+        """The same for the payloads that it has copied for others."""
 
     @property
     def running(self) -> bool:
@@ -175,6 +181,7 @@ class Direction:
         sender: the peer at one end.
         receiver: the peer at the other end.
         draw: the source of randomness for this direction.
+        hops: the places of the sender and the receiver of each hop, in order.
         loss: the rate at which messages are lost. This and the next four values follow from the current faults.
         delay: seconds that each message takes longer.
         duplicate: the rate at which messages arrive twice.
@@ -191,6 +198,7 @@ class Direction:
     sender: Host
     receiver: Host
     draw: random.Random
+    hops: tuple[tuple[int, int], ...] = ()
     loss: float = 0.0
     delay: float = 0.0
     duplicate: float = 0.0
@@ -208,7 +216,9 @@ class Direction:
 
     def draw_latency(self) -> float:
         """Draw the seconds that a message takes under the current faults."""
-        seconds = self.draw.lognormvariate(self.link.log_latency, self.link.latency_spread) + self.delay
+        seconds = (
+            len(self.hops) * self.draw.lognormvariate(self.link.log_latency, self.link.latency_spread) + self.delay
+        )
         return seconds + self.draw.uniform(0.0, self.reorder) if self.reorder else seconds
 
     def draw_loss(self) -> bool:
@@ -240,6 +250,7 @@ class Link:
 
     Attributes:
         ends: the two peers.
+        forwarders: the peers between them on the path that was last dialed, from the first end to the second.
         directions: the direction from the first peer to the second, and back.
         log_latency: the mean of the logarithm of the seconds that a message takes.
         latency_spread: its standard deviation.
@@ -247,7 +258,8 @@ class Link:
         connected: whether there is a connection.
         up: for each side, whether its machine was told that the link is up.
         banned_until: for each side, the time until which it refuses the other.
-        out_until: the time until which an `Outage` holds up all bytes.
+        out_until: the time until which an `Outage` or a frozen forwarder holds up all bytes.
+        tampering: what its forwarders do to it, and until when; see `Tamper`.
         pause: seconds before the next dial.
         dial: the number of the event that dials next.
     """
@@ -267,10 +279,19 @@ class Link:
         self.up = [False, False]
         self.banned_until = [-math.inf, -math.inf]
         self.out_until = 0.0
+        self.tampering: dict[str, float] = {}
         self.pause = FIRST_PAUSE
         self.dial = 0
         for direction in self.directions:
             direction.sender.outgoing[direction.receiver.peer] = direction
+        self.lead_through(())
+
+    def lead_through(self, forwarders: Sequence[Host]) -> None:
+        """Let the next connection pass these peers."""
+        self.forwarders = tuple(forwarders)
+        places = [peer.place for peer in (self.ends[0], *forwarders, self.ends[1])]
+        self.directions[0].hops = tuple(pairwise(places))
+        self.directions[1].hops = tuple(pairwise(reversed(places)))
 
 
 def links_between(peers: Sequence[Host], conditions: Conditions, seed: int) -> list[Link]:

@@ -105,15 +105,16 @@ class Lanes:
             self._machines.feed(receiver, Received(direction.sender.peer, message))
 
     def _is_held(self, arrive: Callable[..., None], direction: Direction, epoch: int, *carried: object) -> bool:
-        """Return whether an outage holds up an arrival. That follows afterwards, if the connection has survived."""
-        if direction.link.out_until <= self._events.now:
+        """Return whether a fault holds up an arrival. That follows afterwards, if the connection has survived."""
+        until = max(direction.link.out_until, direction.link.tampering.get("swallow", 0.0))
+        if until <= self._events.now:
             return False
 
         def retransmit() -> None:
             if direction.is_open(epoch, self._events.now):
                 arrive(direction, epoch, *carried)
 
-        self._events.add(direction.link.out_until, retransmit)
+        self._events.add(until, retransmit)
         return True
 
     def _arrive_again(self, direction: Direction, message: Message) -> None:
@@ -176,6 +177,8 @@ class Lanes:
             accepted = any(type(answer) is AcceptBulk for answer in answers)
         # A refused payload takes the same time: it is under way before the sender learns that nobody wants it.
         direction.sender.sent_bytes += payload.nbytes
+        for forwarder in direction.link.forwarders:
+            forwarder.forwarded_bytes += payload.nbytes
         end = partial(self._end_payload, direction, epoch, message, payload if accepted else None)
         self._bandwidth.carry(direction, payload.nbytes, end)
 
@@ -188,6 +191,9 @@ class Lanes:
         if not direction.is_open(epoch, self._events.now):
             return
         if self._is_held(self._end_payload, direction, epoch, message, payload):
+            return
+        if "corrupt" in direction.link.tampering:
+            self._connections.close(direction.link, epoch, "decryption failed")
             return
         if payload is not None and direction.blocked:
             self._log_lost(direction, message)

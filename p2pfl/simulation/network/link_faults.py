@@ -1,17 +1,19 @@
 """What the faults of `p2pfl.simulation.faults` do to the links of a simulated network.
 
 The network calls `disturb` whenever a fault begins or ends, and closes the connections that a new fault `breaks`.
-Faults name peers by their *place*, their index in the network.
+Faults name peers by their *place*, their index in the network. A fault of any hop is one of the whole link.
 """
 
 from collections.abc import Sequence
 
-from p2pfl.simulation.faults import Cut, Delay, Duplicate, Fault, Loss, Partition, Reorder
+from p2pfl.simulation.faults import Cut, Delay, Duplicate, Fault, Freeze, Loss, Outage, Partition, Reorder, Tamper
 from p2pfl.simulation.network.host import Direction, Link
 
 
 def disturb(link: Link, faults: Sequence[Fault]) -> None:
     """Let a link behave as these faults say, and as no others do."""
+    link.out_until = max((_holds_until(fault, link) for fault in faults), default=0.0)
+    link.tampering = {each.how: each.until for each in faults if isinstance(each, Tamper) and _passes(link, each.peer)}
     for direction in link.directions:
         direction.loss = 0.0
         direction.delay = 0.0
@@ -24,9 +26,29 @@ def disturb(link: Link, faults: Sequence[Fault]) -> None:
 
 def breaks(fault: Fault, link: Link) -> bool:
     """Return whether a fault closes a link's connection when it begins. Most faults leave it standing."""
+    if isinstance(fault, Tamper):
+        return fault.how == "refuse" and _passes(link, fault.peer)
     is_two_way_cut = isinstance(fault, Cut) and not fault.one_way
     is_noticed_partition = isinstance(fault, Partition) and not fault.silent
     return (is_two_way_cut or is_noticed_partition) and any(_blocks(fault, each) for each in link.directions)
+
+
+def _passes(link: Link, place: int) -> bool:
+    return any(peer.place == place for peer in link.forwarders)
+
+
+def _holds_until(fault: Fault, link: Link) -> float:
+    """Return until when a fault holds up all bytes of a link; 0 if it does not."""
+    match fault:
+        case Outage(peers=peers) if _crosses(link.directions[0], peers):
+            return fault.until
+        case Freeze() if _passes(link, fault.peer):
+            return fault.until
+    return 0.0
+
+
+def _crosses(direction: Direction, side: Sequence[int]) -> bool:
+    return any((sender in side) != (receiver in side) for sender, receiver in direction.hops)
 
 
 def _add(fault: Fault, direction: Direction) -> None:
@@ -45,17 +67,15 @@ def _add(fault: Fault, direction: Direction) -> None:
 
 def _concerns(peer: int | None, direction: Direction) -> bool:
     """Return whether a fault of this peer's links applies to a direction. None stands for all peers."""
-    return peer is None or peer in (direction.sender.place, direction.receiver.place)
+    return peer is None or any(peer in hop for hop in direction.hops)
 
 
 def _blocks(fault: Fault, direction: Direction) -> bool:
-    sender = direction.sender.place
-    receiver = direction.receiver.place
     match fault:
         case Cut(one_way=True):
-            return (sender, receiver) == (fault.sender, fault.receiver)
+            return (fault.sender, fault.receiver) in direction.hops
         case Cut():
-            return {sender, receiver} == {fault.sender, fault.receiver}
+            return (fault.sender, fault.receiver) in direction.hops or (fault.receiver, fault.sender) in direction.hops
         case Partition(groups=groups):
-            return any((sender in group) != (receiver in group) for group in groups)
+            return any(_crosses(direction, group) for group in groups)
     return False

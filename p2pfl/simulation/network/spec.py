@@ -28,7 +28,7 @@ class PeerSpec:
         name: its name in traces and errors.
         build: makes its machine from what the disk holds, at the start and after each crash.
         train: its local training.
-        neighbors: the peers to which it keeps a link.
+        neighbors: the peers to which it keeps a link from the start. Its machine can `Seek` further ones.
         step_seconds: the virtual seconds of a local step.
         sign: signs a statement's body as this peer does; needed if the peer is to lie.
         model: returns its model, given the vector that it adopted.
@@ -61,6 +61,7 @@ class Conditions:
             Only then do messages without a payload take time beyond their latency.
         first_dial: the most seconds after its start until a peer dials; None for as many as a real peer waits.
         rates: by place, the bytes a second that a peer sends and receives over all its links, in place of `bandwidth`.
+        edges: the pairs of places that can dial each other; None for all. Other pairs connect through forwarders.
     """
 
     latency: float = 0.03
@@ -72,3 +73,4 @@ class Conditions:
     shares_bandwidth: bool = False
     first_dial: float | None = None
     rates: tuple[tuple[float, float], ...] = ()
+    edges: tuple[tuple[int, int], ...] | None = None
