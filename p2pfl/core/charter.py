@@ -201,6 +201,22 @@ class Charter(BaseCharter):
         return self
 
     @model_validator(mode="after")
+    def _check_last_sum(self) -> "Charter":
+        if self.averaging.last_sum and not self.allows_last_sum:
+            raise ValueError(
+                "averaging.last_sum needs a graph with secure aggregation, averaging.protection = 4 and "
+                "deadlines.training; set them, or set last_sum to false"
+            )
+        return self
+
+    @property
+    def allows_last_sum(self) -> bool:
+        """Whether the other settings allow `averaging.last_sum`."""
+        averaging = self.averaging
+        has_stars = averaging.topology != "groups" and averaging.masks == "on"
+        return has_stars and averaging.protection == PROTECTION and self.deadlines.training is not None
+
+    @model_validator(mode="after")
     def _check_defense(self) -> "Charter":
         # Up to 0.4.0, members could sign this with a wrapped algorithm. Such a charter still opens, and
         # `terms_faults` keeps anybody from agreeing to a new one.

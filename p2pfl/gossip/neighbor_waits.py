@@ -116,8 +116,20 @@ class NeighborWaits:
             self._limit = max(limit, now + self._deadlines.round + self._exchange)
 
     def begin_settling(self, diameter: int, now: float) -> None:
-        """Start one clock for all settling rounds, unless it runs. A member d hops away can be d rounds behind."""
-        self._settling_limit = min(self._settling_limit, now + (TURNS + diameter) * self._turn)
+        """Start one clock for all settling rounds, unless it runs."""
+        self._settling_limit = min(self._settling_limit, now + self.longest_lag(diameter))
+
+    def begin_last_wait(self, round: Round, diameter: int, now: float) -> None:
+        """Start the clock of the last sum, unless it runs. It is as long as that of settling."""
+        if round != self._round:
+            self.begin_wait(round, now)
+            self._limit = now + self.longest_lag(diameter)
+            for neighbor in self._neighbors.values():  # Distant members have had no occasion to deliver anything.
+                neighbor.has_stalled = False
+
+    def longest_lag(self, diameter: int) -> float:
+        """Return the seconds by which an honest member can end later. One d hops away can be d rounds behind."""
+        return (TURNS + diameter) * self._turn
 
     @property
     def _turn(self) -> float:
@@ -196,6 +208,10 @@ class NeighborWaits:
         if neighbor.has_stalled:
             deadline = min(deadline, self._waits_since + self._turn)
         return min(deadline, self._limit, neighbor.lost_at + self._reconnect)
+
+    def first_link_due(self, peer: PeerId, since: float) -> float:
+        """Return until when a member that is needed `since` then may open its first link; in the past if it had one."""
+        return since + self._reconnect if self._neighbors[peer].lost_at == -math.inf else -math.inf
 
     def update_due(self, peer: PeerId, round: Round) -> float:
         """Return until when to wait for a neighbor's update or advert. Once it has trained, that is only a message."""

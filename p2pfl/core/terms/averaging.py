@@ -6,7 +6,7 @@ Keys of later releases default to None. New drafts set them explicitly, for exam
 
 from typing import Annotated, Literal
 
-from pydantic import Field, model_validator
+from pydantic import Field, field_validator, model_validator
 
 from p2pfl.core.settings import Settings
 
@@ -45,6 +45,9 @@ class AveragingTerms(Settings):
             without a sum in a round. With `filled`, each member that is left then takes its free neighbors, if
             they are enough for `colluders` and `privacy.survivors`. That learns faster, and its smaller sums reveal
             more. New jobs get `filled`. None for `whole`.
+        last_sum: whether the last round on a graph with secure aggregation is one sum of all members, up to 64. They
+            must reach each other, directly or by `forwarding`, under which new jobs get it. Otherwise, and if that sum
+            fails, members settle: they average with their neighbors without secure aggregation until models agree.
         regroup: `each-round` draws new groups in each round. `never` divides the members once into small cohorts, and
             makes each group of whole cohorts, so that comparing the sums of several rounds singles out no member.
         group_size: the intended number of members in a group. A group has at most twice as many, less one. With the
@@ -93,6 +96,7 @@ class AveragingTerms(Settings):
     topology: Topology = "groups"
     edges: Annotated[tuple[Edge, ...], Field(strict=False)] = ()
     stars: Literal["filled", "whole"] | None = None
+    last_sum: bool | None = None
     regroup: Literal["each-round", "never"] = "each-round"
     group_size: Annotated[int, Field(ge=3, le=32)] = 8
     colluders: Annotated[int, Field(ge=0, le=30)] = 1
@@ -114,6 +118,11 @@ class AveragingTerms(Settings):
     combine_groups: Literal[True] | None = None
     tolerance: Annotated[float, Field(gt=0, allow_inf_nan=False)] = 1e-6
     settle_rounds: Annotated[int, Field(ge=0, le=100_000)] = 500
+
+    @field_validator("last_sum")
+    @classmethod
+    def _omit_if_off(cls, is_on: bool | None) -> bool | None:
+        return is_on or None  # Releases up to 0.5.0 refuse the key, whatever its value.
 
     @model_validator(mode="after")
     def _check_combinations(self) -> "AveragingTerms":

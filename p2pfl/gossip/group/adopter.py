@@ -51,6 +51,8 @@ class Adopter:
         # may stop early (`stops_together`), it may have ended by then.
         if is_statistics_round or self._plan.stops_together:
             state.carried = replace(state.carried, update=None)
+        if self._plan.is_last_sum(state.round):  # An outer step would use a state that differs between members.
+            state.carried = replace(state.carried, update=None, mixed=False)
         if is_statistics_round:  # Decide now whether the next round may have statistics, so that a restart keeps that.
             effects += self._statistics.guard(Round(state.round + 1))
         return effects, suspicious_average

@@ -8,6 +8,8 @@ An average beyond one of these limits is moved back, except as `NormBound.only_w
 4. The total bound, a radius around the initial model (`gossip/total_bound.py`).
 
 Gradient tracking would never forget a false tracker, so that of an average beyond the norm bound is set to zero.
+
+A graph's last sum must have the same bits at all members. So it is refused beyond limits 1 and 2, and never moved.
 """
 
 import math
@@ -108,7 +110,34 @@ class Bounds:
         adopted, radii_away = self._limited(average, round, before, at_most)
         if adopted is not average:
             self._reached = [Bounded(round, Bounding.AVERAGE)]
+        elif self._plan.is_last_sum(round) and self._is_last_sum_far(average, before):
+            self._reached = [Bounded(round, Bounding.EXCEEDED)]
         return self._without_negative_variances(adopted, round, before.base), radii_away
+
+    def refuses_last_sum(self, average: Vector, before: ModelState) -> bool:
+        """Return whether a graph's last sum, float32 [parameters], is beyond a bound that does more than warn."""
+        bound = self.steps.bound
+        return bound is not None and not bound.only_warns and self._is_last_sum_far(average, before)
+
+    def _is_last_sum_far(self, average: Vector, before: ModelState) -> bool:
+        """Apply the radius of settling, since honest bases lie many rounds apart."""
+        from p2pfl.gossip.overlay.mixing import mixing_time  # noqa: PLC0415 - groups need no networkx
+
+        plan = self._plan
+        bound = self.steps.bound
+        if bound is None or plan.graph is None:
+            return False
+        # Light members pass little on, so with weights, bases can drift apart in all rounds.
+        apart = mixing_time(plan.graph)
+        apart = max(apart, min(plan.rounds, apart * WEIGHT_ONE / plan.min_weight))
+        rounds = apart + plan.rounds - 1 - before.released
+        radius = bound.radius(rounds)
+        base = before.base
+        _, radii_away = clipped(average, base, radius, bound.values, _positions(bound.exempt, ModelPart(len(base))))
+        if radii_away > 1 or bound.statistics is None:
+            return radii_away > 1
+        allowed = bound.statistics.allowed(base, bound.statistics.of(base), rounds, floor=radius)
+        return bool((bound.statistics.distances(average, base) > allowed).any())
 
     @property
     def has_moved_back(self) -> bool:
@@ -120,10 +149,13 @@ class Bounds:
         reached, self._reached = self._reached, []
         return [Emit(event) for event in reached]
 
+    def _is_final(self, round: Round) -> bool:
+        return round >= self._plan.rounds or self._plan.is_last_sum(round)
+
     def _limited(self, average: Vector, round: Round, before: ModelState, at_most: float) -> tuple[Vector, float]:
         plan = self._plan
         bound = self.steps.bound
-        is_training = round < plan.rounds
+        is_training = not self._is_final(round)
         radii_away = 0.0
         if is_training and bound is not None:
             part = plan.part(round)
@@ -163,7 +195,7 @@ class Bounds:
 
     def _fallback(self, round: Round, base: Vector) -> Vector:
         """Return what replaces false buffers and variances: the base, but after training with their initial values."""
-        if round < self._plan.rounds:
+        if not self._is_final(round):
             return base
         common = base.copy()
         for positions, values in self._initial_values:
@@ -268,9 +300,7 @@ def _running_bound_of(plan: GroupPlan, initial: Vector) -> RunningBound | None:
     if plan.graph is None:
         hops = len(plan.groups(first))
     else:
-        import networkx as nx  # noqa: PLC0415 - slow to load, and only fixed graphs need it
-
-        hops = 2 * nx.diameter(plan.graph)  # Two neighbors are not in one star in every round.
+        hops = 2 * plan.diameter  # Two neighbors are not in one star in every round.
     longest_wait = 2 * plan.parts - 1  # for a value's turn
     return RunningBound(plan.norm_bound.rewritten, initial, range(first + hops * longest_wait, plan.rounds))
 

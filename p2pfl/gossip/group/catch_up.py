@@ -42,6 +42,7 @@ class CatchUp:
         self._transfers = transfers or Transfers(plan.deadlines)
         self._cut_off: dict[int, float] = {}
         """The members that have lost their link since anybody was last asked, and until when they may dial again."""
+        self._among = frozenset[int]()
         self._queued_until = 0.0
         """Until when an average is awaited that may be queued behind other payloads."""
         self._proofs: dict[int, Released | None] = {}
@@ -71,7 +72,7 @@ class CatchUp:
         """Return whether this member was asked for a proof."""
         return place in self._proofs
 
-    def begin(self, wanted: Round, now: Seconds, step_timeout: float, *, is_final: bool) -> list[Effect]:
+    def begin(self, wanted: Round, now: Seconds, step_timeout: float, *, is_final: bool, among: Collection[int] = ()) -> list[Effect]:
         """Begin to catch up: ask some members for the proof of their newest average.
 
         Args:
@@ -79,7 +80,9 @@ class CatchUp:
             now: the time.
             step_timeout: the seconds that a member has for an answer.
             is_final: whether the others have left with their last average.
+            among: the members that may be asked; by default, the adjacent ones.
         """
+        self._among = frozenset(among or self._plan.adjacent)
         # The time limit allows a stage for the proofs, a stage for each member that is asked, and two transfers.
         stages = 1 + self._members_to_ask
         transfer = 4 * self._plan.parameters / MIN_RATE  # seconds for a model of float32 on the slowest link
@@ -108,7 +111,7 @@ class CatchUp:
             places_after_first = (place - first) % len(self._plan.roster)
             return has_had_its_turn, -reported_round, places_after_first
 
-        asked = sorted(self._members.linked(), key=rank)[: self._members_to_ask]
+        asked = sorted(self._among.intersection(self._members.linked()), key=rank)[: self._members_to_ask]
         self._proofs = dict.fromkeys(asked)
         if asked:
             self._cut_off = {}

@@ -27,6 +27,7 @@ class Ending:
         signed_adoption: this peer's signed statement that it adopted `common`, which it sends with its goodbye. None
             with committees, where a goodbye needs the signatures of the committee instead.
         holders: tracks which other members have proved that they have the common average.
+        has_refused: whether this peer has found a graph's last sum beyond its norm bound.
     """
 
     def __init__(self, plan: GroupPlan, members: Members) -> None:
@@ -34,16 +35,17 @@ class Ending:
         self._members = members
         self._rounds_after_training = 0
         self.common: Released | None = None
+        self.has_refused = False
         self.holders = Holders(plan, members)
         self.signed_adoption: Statement | None = None
 
     def is_common(self, round: Round) -> bool:
-        """Return whether a round gives all members one average, after training."""
+        """Return whether a round gives all members their final average: after training, or as a graph's last sum."""
         plan = self._plan
         has_groups = plan.graph is None  # On a fixed graph, members average only with their neighbors.
         is_after_training = round >= plan.rounds
         can_include_all = len(plan.roster) <= MAX_GROUP or plan.combines  # in one group, or by a committee
-        return has_groups and is_after_training and can_include_all
+        return (has_groups and is_after_training and can_include_all) or plan.is_last_sum(round)
 
     def end_round(self, round: Round, session: AggregationRound) -> None:
         """Note how a round after training ended; `common` is set if this peer adopted the average of all."""
@@ -51,6 +53,8 @@ class Ending:
         # In both cases the peer has the whole average; with LATE, its own update is not in it.
         is_adopted = session.outcome in (Outcome.FULL, Outcome.LATE)
         self.common = session.output.release() if is_adopted and self.is_common(round) else None
+        if self._plan.has_last_sum and self.common is not None and (self.has_refused or not self.common.proof):
+            self.common = None  # Without a proof, the others may lack the average, and could not fetch it.
         if self.common is None or self._plan.combines:
             self.signed_adoption = None
         else:
@@ -183,6 +187,11 @@ class Holders:
         earlier = self._adopted.get(place)
         if earlier is None or adopted.round >= earlier.round:
             self._adopted[place] = adopted
+
+    def left_after(self, round: Round) -> frozenset[int]:
+        """Return the members that have said goodbye after a round, with any evidence of its average."""
+        with_evidence = {*self._adopted, *(place for place, proved in self._proofs.items() if proved)}
+        return frozenset(place for place in with_evidence if self._members[place].left_after == round)
 
     def has_left_with(self, place: int, common: Released) -> bool:
         """Return whether a member has said goodbye, and there is evidence that it holds the average `common`."""

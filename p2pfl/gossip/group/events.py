@@ -273,3 +273,13 @@ def caught_up(round: Round, name: str | None = None, *, is_mean: bool = False) -
             f"caught up with the {'mean' if is_mean else 'median'} over the groups' averages of {round_text(round)}"
         )
     return Note(f"caught up with the average that {round_text(round)} released, from {name}")
+
+
+LAST_SUM_REFUSED = Note(
+    f"the last sum was farther away than the norm bound allows, so this peer has refused it; {UNKNOWN_MEMBER} "
+    "contributed a false model, or the members' models are far apart"
+)
+LAST_SUM_FAILED = Note(
+    "the last sum gave no common result, so members average their last averages with their neighbors, without secure "
+    "aggregation; local steps since a member's last star are in no model"
+)

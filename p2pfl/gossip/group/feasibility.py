@@ -85,13 +85,25 @@ def averaging_faults(members: int, averaging: AveragingTerms, graph: "nx.Graph |
             f"find {MIN_MASKED - members} more, or set masks to off"
         ]
     if graph is not None:
-        return _star_faults(averaging, graph)
+        return _star_faults(averaging, graph) or (last_sum_faults(members, averaging) if averaging.last_sum else [])
     smallest, largest = group_sizes(members, averaging)
     most_colluders = min(max_colluders(size) for size in range(smallest, largest + 1))
     if averaging.colluders > most_colluders:
         return [
             f"averaging.colluders is {averaging.colluders}, but groups of {smallest} to {largest} tolerate at most"
             f" {most_colluders}; lower it, or make the groups larger"
+        ]
+    return []
+
+
+def last_sum_faults(members: int, averaging: AveragingTerms) -> list[str]:
+    """Return why so many members cannot be in one last sum."""
+    if members > MAX_GROUP:
+        return [f"{members} members with averaging.last_sum: a sum can have at most {MAX_GROUP}; set it to false"]
+    if averaging.colluders > max_colluders(members):
+        return [
+            f"averaging.colluders is {averaging.colluders}, but a last sum of {members} members tolerates at most "
+            f"{max_colluders(members)}; lower it, or set averaging.last_sum to false"
         ]
     return []
 
@@ -247,12 +259,12 @@ def privacy_faults(charter: Charter, graph: "nx.Graph | None" = None) -> list[st
             "lower it, or make them larger"
         ]
     # Values are summed as integers, which must have room for the noise. Whole models take 32 bits, and changes 16.
-    bits_and_clips = [(32, averaging.clip)]
+    rings = [(32, len(charter.members) if averaging.last_sum else largest, averaging.clip)]
     if averaging.max_change is not None:
-        bits_and_clips.append((16, averaging.max_change))
+        rings.append((16, largest, averaging.max_change))
     try:
-        for bits, clip in bits_and_clips:
-            verify_room(Ring(bits, largest, clip, noise.deviation), noise, charter.model.parameters)
+        for bits, members, clip in rings:
+            verify_room(Ring(bits, members, clip, noise.deviation), noise, charter.model.parameters)
     except InvalidConfig as error:
         return [f"privacy: {error}; change privacy.noise or training.clip_norm, or set averaging.bits to 32"]
     return []

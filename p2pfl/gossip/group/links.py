@@ -86,7 +86,8 @@ class Links:
         # A timer that fires late means that this peer was suspended. What its neighbors sent is still to be read.
         was_suspended = now - self._heartbeat_due > self._plan.deadlines.heartbeat
         effects = [self.set_heartbeat(now)]
-        self._report = self._transfers.report(() if self._plan.graph is None else self._plan.roster)
+        adjacent = () if self._plan.graph is None else self._plan.adjacent
+        self._report = self._transfers.report(self._plan.roster[who] for who in adjacent)
         for place in self._members.linked():
             member = self._members[place]
             if was_suspended:

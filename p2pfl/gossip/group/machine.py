@@ -8,7 +8,7 @@ After an input, `_advance` does whatever has become possible. The peer goes thro
     SYNCING                between any two rounds, if it is behind: fetches the others' average (`syncing.py`)
     LEAVING                has said goodbye, and still answers members that lack the final average
 
-On an overlay, `star_machine.py` takes over after the training.
+On an overlay, `star_machine.py` takes over after the training, unless a last sum has given the result.
 """
 
 from p2pfl.core.errors import NotAMember, OutOfTurn, RemoteError, RoundFailed
@@ -52,6 +52,7 @@ from p2pfl.gossip.group import events
 from p2pfl.gossip.group.bounds import Bounds
 from p2pfl.gossip.group.group_median import COMBINED
 from p2pfl.gossip.group.inbox import Inbox
+from p2pfl.gossip.group.last_sum import MissedLastSum
 from p2pfl.gossip.group.links import HEARTBEAT
 from p2pfl.gossip.group.median_fetcher import OPENED
 from p2pfl.gossip.group.model_state import ModelState, read_only
@@ -113,6 +114,8 @@ class GroupMachine:
         self._sessions = Sessions(state, weight)  # opens the session of each round
         self._syncing = Syncing(state, self._bounds, self._inbox.past)  # fetches an average that this peer missed
         self._rounds = Rounds(state, self._inbox, self._sessions, self._syncing, self._bounds, resume)
+        self._missed: MissedLastSum | None = None
+        """Replaces `_syncing` once this peer is past a graph's last sum without its result."""
         self._started_at = 0.0
         self._is_budget_noted = False
         self._will_return = False
@@ -344,7 +347,7 @@ class GroupMachine:
     def _next_deadline(self, now: Seconds) -> float | None:
         """Return when to call `_advance` if no input comes before; None for never."""
         if self._state.phase is State.SYNCING:
-            return self._syncing.wakes_at
+            return (self._missed or self._syncing).wakes_at
         if self._state.phase is State.LEAVING:
             return self._linger_ends_at(now)
         return min(self._rounds.deadlines(now), default=None)
@@ -397,6 +400,11 @@ class GroupMachine:
         if (requests := self._syncing.prepare(now)) is not None:  # It first has to fetch an average.
             return requests
         effects = self._note_spent_budget()
+        if self._plan.has_last_sum and state.round >= self._plan.rounds - 1 and self._missed is None:
+            state.widen_to_all()
+            if state.round >= self._plan.rounds and state.waits is not None:
+                self._missed = MissedLastSum(state, state.waits, now)
+                return effects + state.enter(State.SYNCING) + state.links.announce(state.round)
         if self._plan.graph is not None and state.round >= self._plan.rounds:
             # From now on, this machine only answers peers that are in earlier rounds.
             return [*effects, *state.enter(State.SETTLING), CancelTimer(HEARTBEAT)]
@@ -413,8 +421,8 @@ class GroupMachine:
 
     def _go_on_syncing(self, now: Seconds) -> list[Effect]:
         state = self._state
-        effects, next_phase = self._syncing.go_on(now)
-        if next_phase is State.SYNCING:
+        effects, next_phase = (self._missed or self._syncing).go_on(now)
+        if next_phase in (State.SYNCING, State.FAILED):
             return effects
         # `state.round` is the round that this peer would enter next, so its model counts as that of the round before.
         if next_phase is State.LEAVING:
@@ -438,6 +446,10 @@ class GroupMachine:
         state.round = Round(round + 1)
         if round >= self._plan.rounds:
             return effects + self._go_on_after_training(round, session, now)
+        if self._plan.is_last_sum(round):
+            state.ending.end_round(round, session)
+            if state.ending.common is not None:
+                return effects + self._note_spent_budget() + self._leave(now)
         return effects + (self._leave(now) if state.stop_asked else self._begin_round_or_sync(now))
 
     def _go_on_after_training(self, round: Round, session: AggregationRound, now: Seconds) -> list[Effect]:
@@ -582,7 +594,7 @@ class GroupMachine:
             # Neighbors that have begun wait for this peer, and know nothing of its other ones. They enter round 2 only
             # if they have given it up.
             have_all_reported = all(
-                members[who].linked and waits.round_of(plan.roster[who]) != NO_ROUND for who in plan.neighbors
+                members[who].linked and waits.round_of(plan.roster[who]) != NO_ROUND for who in plan.adjacent
             )
             return have_all_reported or members.front(plan.colluders) >= max(2, self._state.round)
         # If more members than may collude are under way, in this round or a later one, the consortium runs.
@@ -594,7 +606,7 @@ class GroupMachine:
         deferring = sum(self.transfers.has_trained(peer, self._state.round) for peer in plan.roster)
         if (plan.combines or self._training_timeout) and max(begun, deferring) > plan.colluders:
             return True
-        return all(members[place].linked for place in plan.neighbors)
+        return all(members[place].linked for place in plan.adjacent)
 
     def _on_start_deadline(self, now: Seconds) -> list[Effect] | None:
         """Wait longer, or end because nobody answers; None to begin with those who are there."""
@@ -610,7 +622,7 @@ class GroupMachine:
         has_anybody_answered = any(member.claim > NO_ROUND for _, member in self._state.members.items())
         if has_anybody_answered and now < self._started_at + 2 * seconds:  # All links fell, perhaps only for a moment.
             return [SetTimer(START, Seconds(soon))]
-        names = ", ".join(plan.names[place] for place in plan.neighbors)
+        names = ", ".join(plan.names[place] for place in plan.adjacent)
         waited = f"{NOBODY_ANSWERED} {seconds:g} s"
         return self._state.finish(RoundFailed(f"{waited}: {names}; check their addresses, and that they run"))
 

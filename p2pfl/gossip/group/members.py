@@ -1,7 +1,7 @@
 """What a peer knows of all other members: who is linked, in which round each is, and how much each may send."""
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 
@@ -84,6 +84,10 @@ class Members:
     The machine needs totals, such as the number of linked members, after every message. To save a loop over all members
     each time, the totals are updated whenever an attribute of a `Member` is set.
 
+    Args:
+        distant: the members that are linked only for a graph's last sum. They can be many rounds ahead while nothing
+            is wrong, so `front` counts them only once they are past all `rounds`.
+
     Attributes:
         present_count: how many members are linked and have not left.
         left_count: how many have said goodbye.
@@ -91,7 +95,9 @@ class Members:
         recently_changed: the places of those members, as a queue of work. `GroupMedian` takes them out.
     """
 
-    def __init__(self, places: Iterable[int]) -> None:
+    def __init__(self, places: Iterable[int], distant: Collection[int] = (), rounds: int = 0) -> None:
+        self._distant = distant
+        self._rounds = rounds
         self._members = {place: Member(update_totals=partial(self._update_totals, place)) for place in places}
         self._claim_counts = Counter({(NO_ROUND, False): len(self._members)})
         """How many members there are with each pair (claim, linked)."""
@@ -172,6 +178,11 @@ class Members:
 
         At least one of them is honest, so the training has really come this far.
         """
+        if self._distant:
+            claims = sorted(
+                each.claim for who, each in self.items() if who not in self._distant or each.claim >= self._rounds
+            )
+            return claims[-1 - colluders] if len(claims) > colluders else NO_ROUND
         ahead = 0
         for (claim, _), count in sorted(self._claim_counts.items(), reverse=True):
             ahead += count

@@ -1,6 +1,7 @@
 """The pace of stars under `deadlines.training`: each neighbor has a deadline of its own, from `NeighborWaits`.
 
 A star waits for its members' adverts, and a peer that has ended a round waits until its neighbors have entered it.
+The last sum waits for all members, also for those that are still in earlier rounds.
 """
 
 import math
@@ -27,6 +28,8 @@ class PatientPace(StarPace):
         """The neighbors that were last found worth waiting for, with their deadlines."""
         self._excused_at: dict[int, float] = {}
         """By partner, when it last had a reason not to advert."""
+        self._trained_at = -math.inf
+        """When the last sum last waited for a member's local steps."""
 
     def deadlines(self) -> Iterable[float]:
         """See `StarPace`."""
@@ -41,7 +44,10 @@ class PatientPace(StarPace):
     def expected(self, session: AggregationRound, status: GroupStatus, now: Seconds) -> frozenset[int]:  # noqa: ARG002
         """Return a center's leaves, or a leaf's center, as far as they have adverted or may still do so."""
         terms = session.terms
-        if session.is_trained:
+        is_last_sum = self._plan.is_last_sum(terms.round)
+        if session.is_trained and is_last_sum:
+            self._waits.begin_last_wait(terms.round, self._plan.diameter, now)
+        elif session.is_trained:
             self._waits.begin_wait(terms.round, now)
         partners = terms.group if terms.center is None or terms.center == terms.me else (terms.center,)
         deadlines = {}
@@ -49,8 +55,19 @@ class PatientPace(StarPace):
             if who == terms.me or self._members[who].claim > terms.round:
                 continue
             deadlines[who] = self._due(session, who, now)
+        if is_last_sum:
+            self._await_first_links(session, deadlines, now)
         self._await(deadlines, now)
         return frozenset(self._awaited)
+
+    def _await_first_links(self, session: AggregationRound, deadlines: dict[int, float], now: Seconds) -> None:
+        """Give members that were never linked time to connect. Only their neighbors have waited for their start."""
+        terms = session.terms
+        awaited = (terms.roster[who] for who, at in deadlines.items() if now < at)
+        if not session.is_trained or not all(self._waits.has_trained(peer, terms.round) for peer in awaited):
+            self._trained_at = now
+        for who in deadlines.keys() - terms.quorum.gone:
+            deadlines[who] = max(deadlines[who], self._waits.first_link_due(terms.roster[who], self._trained_at))
 
     def _due(self, session: AggregationRound, who: int, now: Seconds) -> float:
         """Return until when a partner is awaited."""
@@ -81,7 +98,7 @@ class PatientPace(StarPace):
 
     def _waits_for_neighbors(self, round: Round, now: Seconds) -> bool:
         self._waits.begin_wait(round, now)
-        behind = (who for who in self._plan.neighbors if self._members[who].claim < round and who not in self.unready)
+        behind = (who for who in self._plan.adjacent if self._members[who].claim < round and who not in self.unready)
         self._await({who: self._waits.until(self._plan.roster[who]) for who in behind}, now)
         return bool(self._awaited)
 

@@ -5,6 +5,8 @@ Most rules depend on which of three periods a round is in:
     first       below `all_member_rounds`, often none: all members agree on table statistics
     ordinary    from there up to `rounds`: members train, and average in their groups
     settling    from `rounds` on
+
+On a graph with `has_last_sum`, the last ordinary round has no stars: all members form one group.
 """
 
 from collections.abc import Callable
@@ -83,6 +85,7 @@ class GroupPlan:
             round, because they read in it whether to stop.
         combines: whether members are too many for one sum, and take the mean of their groups' averages instead.
         fills_stars: whether members that are in no whole star form smaller ones; see `grouping.stars`.
+        has_last_sum: whether the last round on a graph is one masked sum of all members.
     """
 
     me: int
@@ -117,6 +120,7 @@ class GroupPlan:
     combines: bool = False
     start_timeout: float | None = None
     fills_stars: bool = False
+    has_last_sum: bool = False
 
     @classmethod
     def for_peer(cls, charter: Charter, me: PeerId) -> "GroupPlan":
@@ -168,6 +172,7 @@ class GroupPlan:
             stops_together=stops_together(charter),
             combines=combines_groups(charter),
             fills_stars=averaging.stars == "filled",
+            has_last_sum=bool(averaging.last_sum) and charter.rounds > 0,
         )
 
     @property
@@ -182,11 +187,33 @@ class GroupPlan:
 
     @cached_property
     def neighbors(self) -> tuple[int, ...]:
-        """The members that this peer has links with: all others, or its neighbors in the overlay."""
+        """The members that this peer has links with: all others if any sum needs them, and else `adjacent`."""
+        if self.has_last_sum:
+            return tuple(other for other in range(len(self.roster)) if other != self.me)
+        return self.adjacent
+
+    @cached_property
+    def adjacent(self) -> tuple[int, ...]:
+        """The members that this peer keeps step with: all others, or its neighbors in the overlay."""
         return self.neighbors_of(self.me)
 
+    @cached_property
+    def diameter(self) -> int:
+        """The most hops between two members."""
+        import networkx as nx  # noqa: PLC0415 - groups need no networkx
+
+        return 1 if self.graph is None else int(nx.diameter(self.graph))
+
+    def is_last_sum(self, round: Round) -> bool:
+        """Return whether a round is the sum of all members with which a graph's job ends."""
+        return self.has_last_sum and self._is_last_with_training(round)
+
+    def has_stars(self, round: Round) -> bool:
+        """Return whether members average in stars in a round, and not in groups."""
+        return self.graph is not None and not self.is_last_sum(round)
+
     def neighbors_of(self, place: int) -> tuple[int, ...]:
-        """Return the members that the member at this place has links with."""
+        """Return the members that are `adjacent` to the member at this place."""
         if self.graph is None:
             return tuple(other for other in range(len(self.roster)) if other != place)
         return tuple(sorted(self.graph[place]))
@@ -203,10 +230,9 @@ class GroupPlan:
         return (self.deadlines.training or 0.0) if round < self.rounds else 0.0
 
     def new_quorum(self) -> Quorum:
-        """Return the quorum at this peer's start. Graphs, and charters without `deadlines.reconnect`, ask for none."""
-        if self.graph is not None or not self.deadlines.reconnect:
-            return Quorum()
-        return Quorum(len(self.roster), self.colluders, linked={self.me})
+        """Return the quorum at this peer's start. Stars, and charters without `deadlines.reconnect`, ask for none."""
+        has_quorum = self.graph is None and bool(self.deadlines.reconnect)
+        return Quorum(len(self.roster) if has_quorum else 0, self.colluders, linked={self.me})
 
     @property
     def awaits_neighbors(self) -> bool:
@@ -215,12 +241,12 @@ class GroupPlan:
 
     @cached_property
     def rounds_with_steps(self) -> int:
-        """In how many rounds this peer trains. Steps after its last star would be in no model.
+        """In how many rounds this peer trains. Steps after its last sum would be in no model.
 
         Without `awaits_neighbors` it makes them all the same, or it would settle before its neighbors have trained.
         """
         rounds = self.rounds
-        while self.awaits_neighbors and rounds and self.terms(Round(rounds - 1)).center is None:
+        while self.awaits_neighbors and rounds and len(self.terms(Round(rounds - 1)).group) == 1:
             rounds -= 1
         return rounds
 
@@ -264,7 +290,7 @@ class GroupPlan:
 
     def stars(self, round: Round) -> tuple[tuple[int, tuple[int, ...]], ...]:
         """Return the center and the members of each star of a round; none if members average in groups."""
-        if self.graph is None:
+        if self.graph is None or self.is_last_sum(round):
             return ()
         return stars(self.beacon, round, self.graph, self.colluders, self.min_survivors if self.fills_stars else None)
 
@@ -274,7 +300,7 @@ class GroupPlan:
         return lru_cache(maxsize=4)(self._draw_groups)
 
     def _draw_groups(self, round: Round) -> tuple[tuple[int, ...], ...]:
-        if self.graph is not None:
+        if self.has_stars(round):
             return tuple(star for _, star in self.stars(round))
         places = range(len(self.roster))
         if self.has_committee(round):
@@ -322,6 +348,8 @@ class GroupPlan:
 
     def _needs_whole_models(self, round: Round, masks: MaskTerms) -> bool:
         """Return whether a round sums whole models, even if the charter sums changes from the base."""
+        if self.is_last_sum(round):  # Bases differ, and adverts must not show which are equal.
+            return True
         if self.takes_mean(round):  # Other groups can decode an average only if it is of whole models.
             return True
         # With `ranges`, changes are rounded to 8 bits within a range that earlier rounds have measured. The first
@@ -334,7 +362,7 @@ class GroupPlan:
 
     def terms(self, round: Round) -> RoundConfig:
         """Return the terms of this peer's group in a round; if it is in none, terms for a group of itself alone."""
-        if self.graph is None:
+        if not self.has_stars(round):
             for group in self.groups(round):
                 if self.me in group:
                     return self._terms(round, group, center=None)
@@ -346,7 +374,7 @@ class GroupPlan:
 
     def all_terms(self, round: Round) -> tuple[RoundConfig, ...]:
         """Return the terms of all groups or stars of a round."""
-        if self.graph is None:
+        if not self.has_stars(round):
             return tuple(self._terms(round, group, center=None) for group in self.groups(round))
         return tuple(self._terms(round, star, center) for center, star in self.stars(round))
 

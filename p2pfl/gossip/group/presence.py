@@ -57,7 +57,10 @@ class Presence:
     def heard_in_round_at(self, place: int, round: Round) -> float:
         """Return when a member last gave a sign of life; minus infinity if it is in a later round."""
         member = self._members[place]
-        return -math.inf if member.claim > round else member.heard_at
+        if member.claim > round:
+            return -math.inf
+        # The last sum also waits for a distant member that was never heard.
+        return max(member.heard_at, 0.0) if self._plan.is_last_sum(round) else member.heard_at
 
     def status(self, terms: RoundConfig, round: Round) -> tuple[GroupStatus, bool]:
         """Return how the group's members seem, and whether anything changed since the last call.
@@ -89,7 +92,7 @@ class Presence:
             may_skip=self.are_enough_here(round),
             is_behind=self._is_behind(terms, round, ahead, in_this_round),
             is_forgotten=far_ahead > colluders,
-            is_together=self._plan.graph is None and in_this_round > 0 and ahead <= colluders,
+            is_together=not self._plan.has_stars(round) and in_this_round > 0 and ahead <= colluders,
             is_overtaken=not is_star and members.front(colluders) >= max(round + 2, self._plan.rounds),
         )
 
@@ -198,10 +201,10 @@ class Presence:
     def are_enough_here(self, round: Round) -> bool:
         """Return whether so many others have reached this round that this peer may pass it without a sum."""
         others_in_a_sum = self._plan.min_survivors - 1
-        if self._plan.graph is None:
+        if not self._plan.has_stars(round):
             return self._members.reached(round) >= others_in_a_sum
         # On an overlay, a peer may have fewer neighbors than a sum needs. So half of them are enough.
-        neighbors = self._plan.neighbors
+        neighbors = self._plan.adjacent
         enough = min(others_in_a_sum, (len(neighbors) + 1) // 2)
         # Neighbors that have done this round and then left for good count too, although they have no link.
         last_rounds = {who: self._members[who].left_after for who in neighbors}

@@ -51,7 +51,7 @@ CHECKPOINT = "checkpoint/"
 """The key of the record that ends a round."""
 
 
-class _MemberWait:
+class MemberWait:
     """Reports that too few members are there, and ends the run after `deadlines.absent` in one round or pause.
 
     Attributes:
@@ -102,7 +102,7 @@ class _Pause:
 
     session: AggregationRound
     record: RoundEnded
-    member_wait: _MemberWait
+    member_wait: MemberWait
     is_checkpoint_written: bool = False
 
 
@@ -139,7 +139,7 @@ class _RunningRound:
         self._syncing = syncing
         self._announcements = announcements
         self._falling_behind = _FallingBehind()
-        self._member_wait = _MemberWait(state)
+        self._member_wait = MemberWait(state)
         self._committee_deadline: float | None = None
         """Until when this peer waits for the committee; None if it waits for none."""
         self._collects_since: float | None = None
@@ -198,7 +198,7 @@ class _RunningRound:
         """Give the session up if it cannot succeed, let it take its next steps, and exclude proven liars."""
         session = self.session
         expected = self._pace.expected(session, status, now)
-        if session.terms.reconnect and self._plan.graph is None:
+        if session.terms.reconnect and not self._plan.has_stars(self._state.round):
             unlinked = [who for who in session.terms.group if who not in status.linked]
             expected = expected.union(
                 filter(self._is_dialing, unlinked), filter(self._catches_up, status.linked - expected)
@@ -545,7 +545,8 @@ class Rounds:
         if not isinstance(running, _RunningRound) or not running.session.is_trained:
             return False
         terms = running.session.terms
-        return bool(terms.reconnect and terms.training_timeout) and now >= running.began + MIN_WAIT
+        may_wait_long = now >= running.began + MIN_WAIT or self._state.plan.is_last_sum(terms.round)
+        return bool(terms.reconnect and terms.training_timeout) and may_wait_long
 
     def advance(self, now: Seconds) -> list[Effect]:
         """Do whatever the round allows now. In a pause that lasts too long, report who is missing."""
@@ -571,7 +572,7 @@ class Rounds:
         effects, record = self._apply_outcome(
             session, outcome, self._contributor.contributed, now - running.began, has_sat_out=has_sat_out
         )
-        self._current = _Pause(session, record, _MemberWait(state))
+        self._current = _Pause(session, record, MemberWait(state))
         self._pace.enter_at = now + state.plan.deadlines.round  # the deadline for the neighbors to catch up
         checkpoint = state.carried.checkpoint(Round(state.round + 1), session.output.results())
         return [*effects, Persist(CHECKPOINT, checkpoint)]
@@ -669,6 +670,8 @@ class Rounds:
         """
         state = self._state
         choice = _Choice(session.output.average(), outcome, [])
+        if state.plan.is_last_sum(state.round):
+            return self._whole_or_nothing(choice)
         takes_median_or_mean = state.median.round is not None
         if takes_median_or_mean:
             has_sent_update = session.spent
@@ -681,6 +684,13 @@ class Rounds:
         # If this peer had begun a session, the committee's decision has overtaken that.
         has_begun_session = bool(session.enrolled)
         return _Choice(base, Outcome.LATE if has_begun_session else Outcome.FULL, choice.notes)
+
+    def _whole_or_nothing(self, choice: _Choice) -> _Choice:
+        """Drop a last sum that lacks chunks or is too far away. Patched or clipped, it would differ between members."""
+        if choice.average is None:
+            return _Choice(None, Outcome.VOID, []) if choice.outcome is Outcome.PARTIAL else choice
+        refusal = self._syncing.refusal_of_last_sum(choice.average)
+        return _Choice(None, Outcome.VOID, refusal) if refusal else choice
 
     def _confirmation_of_base(self, session: AggregationRound) -> Released | None:
         """Return the committee's proven decision if it has confirmed the base that this peer has; else None."""

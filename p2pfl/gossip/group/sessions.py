@@ -14,6 +14,7 @@ from p2pfl.gossip.group.suspension import Suspensions
 from p2pfl.gossip.round.blame.accusations import convict
 from p2pfl.gossip.round.blame.elimination import Elimination
 from p2pfl.gossip.round.session import AggregationRound
+from p2pfl.gossip.round.suspended import NOBODY
 
 
 class Sessions:
@@ -51,6 +52,9 @@ class Sessions:
             self.elimination.exclude(conviction.who)
         suspects_of_norm_check = self.elimination.suspended(state.round)
         suspended = self._suspensions.suspended(terms, suspects_of_norm_check)
+        if plan.is_last_sum(state.round) and state.waits is not None:
+            terms = replace(terms, training_timeout=state.waits.longest_lag(plan.diameter))
+            suspended = NOBODY  # Only a member's neighbors know of its suspension, and all must propose the same.
         session = self.session_type(terms, state.keyring, state.patience, now, masks, self._weight, base, suspended)
         if terms.reconnect:
             session.wait_for_busy(state.transfers)

@@ -1,7 +1,9 @@
 """Training with secure aggregation on an overlay: `GroupMachine` trains in stars, and then `PeerMachine` settles.
 
-Settling needs no masks: it starts from the bases, which are known already. A peer that settles still answers neighbors
-that are in their rounds. One that is still in its rounds records what settling neighbors send, and replays it later.
+With `averaging.last_sum`, the first machine ends the job, and settling follows only if that sum fails (`last_sum.py`).
+
+Settling has no masks, so it starts from the bases. A peer that settles still answers neighbors that are in their
+rounds. One that is still in its rounds records what settling neighbors send, and replays it later.
 """
 
 from dataclasses import dataclass, field, replace

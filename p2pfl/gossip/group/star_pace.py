@@ -74,7 +74,7 @@ class StarPace:
         terms = session.terms
         has_joined_sum = session.is_member or session.spent  # `spent`: its update may have been sent
         is_over = session.outcome is not None
-        if self._plan.graph is None or has_joined_sum or is_over:
+        if not self._plan.has_stars(round) or has_joined_sum or is_over:
             return False
         if terms.center is None:  # This peer is in no star.
             return True
@@ -133,7 +133,7 @@ class StarPace:
             now: the time.
             had_sum: whether its star produced an average. If not, enough neighbors must have reached this round.
         """
-        if self._plan.graph is None:
+        if not self._plan.has_stars(round):
             return True
         others_round = self._members.front(self._plan.colluders)  # reported by more members than may lie
         is_far_behind = others_round >= round + 2
@@ -144,7 +144,7 @@ class StarPace:
     def waiting(self, round: Round, now: Seconds) -> Waiting:  # noqa: ARG002
         """Return the event that tells the operator which neighbors have not reached `round` yet."""
         plan = self._plan
-        missing = tuple(plan.names[who] for who in plan.neighbors if not self._has_reached(who, round))
+        missing = tuple(plan.names[who] for who in plan.adjacent if not self._has_reached(who, round))
         return Waiting(round, missing, plan.min_survivors, plan.deadlines.absent or 0.0)
 
     def _has_reached(self, place: int, round: Round) -> bool:
@@ -153,7 +153,7 @@ class StarPace:
 
     def _waits_for_neighbors(self, round: Round, now: Seconds) -> bool:
         """Return whether this peer still waits for neighbors to enter a round; at `enter_at`, note them as late."""
-        present = self._members.present(self._plan.neighbors) - self.unready
+        present = self._members.present(self._plan.adjacent) - self.unready
         awaited = [who for who in present if self._is_awaited(who, round)]
         if now < self.enter_at:
             return bool(awaited)

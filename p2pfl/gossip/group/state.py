@@ -73,7 +73,8 @@ class GroupState:
         self.session: AggregationRound | None = None
         longest_wait = max(MIN_WAIT, plan.deadlines.round / LONGEST_WAITS_IN_A_ROUND)
         self.patience = RttEstimator(shortest=MIN_WAIT, longest=longest_wait)
-        members = Members(place for place in range(len(plan.roster)) if place != plan.me)
+        others = (place for place in range(len(plan.roster)) if place != plan.me)
+        members = Members(others, frozenset(plan.neighbors).difference(plan.adjacent), plan.rounds)
         self.members = members
         self.transfers = Transfers(plan.deadlines)
         self.waits: NeighborWaits | None = None
@@ -122,6 +123,11 @@ class GroupState:
         if has_common_values and not has_common_proof:
             return Round(released)
         return Round(released + 1)
+
+    def widen_to_all(self) -> None:
+        """Prepare a graph's last sum. It needs the quorum, and distant members answer more slowly than neighbors."""
+        self.quorum.members = len(self.plan.roster)
+        self.patience = RttEstimator(shortest=MIN_WAIT, longest=self.patience.longest)
 
     def is_far_behind(self, round: int) -> bool:
         """Return whether the others are so far beyond a round that fetching their average beats running it."""

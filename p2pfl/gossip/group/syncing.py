@@ -9,7 +9,7 @@ from dataclasses import replace
 
 from p2pfl.core.errors import RemoteError
 from p2pfl.core.ids import Round, Seconds
-from p2pfl.core.machine import Effect, Emit
+from p2pfl.core.machine import Effect, Emit, Vector
 from p2pfl.core.trace import State
 from p2pfl.gossip.group import events
 from p2pfl.gossip.group.answers import PastRounds, SettledAverage
@@ -154,15 +154,28 @@ class Syncing:
         # A true but old average would undo later rounds (a rollback attack).
         if state.phase is not State.SYNCING or proof.round < state.wanted:
             return []
+        if self._plan.is_last_sum(proof.round):
+            if refusal := self.refusal_of_last_sum(average):
+                state.catch_up.end()
+                return refusal
+            state.carried = replace(state.carried, update=None)
         adopted, _ = self._bounds.step(average, proof.round, state.carried)
         # A round may average only a part of the model. The other parameters stay as they are.
         base = self._plan.part(proof.round).put(state.carried.base, adopted)
         state.carried = ModelState(read_only(base), state.carried.update, proof.round)
         is_final_average = state.ending.is_common(proof.round)
         state.ending.common = proof if is_final_average else None
-        # Keep a committee's average, to pass it on to members that ask for it.
-        self._past.last = SettledAverage(proof, payload) if self._plan.has_committee(proof.round) else None
+        # Keep a committee's average or a last sum, to pass it on to members that ask for it.
+        is_passed_on = self._plan.has_committee(proof.round) or self._plan.is_last_sum(proof.round)
+        self._past.last = SettledAverage(proof, payload) if is_passed_on else None
         return [*self._bounds.take_events(), Emit(events.caught_up(proof.round, self._plan.names[place]))]
+
+    def refusal_of_last_sum(self, average: Vector) -> list[Effect]:
+        """Refuse a graph's last sum for good if it is beyond the norm bound. Return the note of that; else nothing."""
+        if not self._bounds.refuses_last_sum(average, self._state.carried):
+            return []
+        self._state.ending.has_refused = True
+        return [Emit(events.LAST_SUM_REFUSED)]
 
     # An outdated member of a committee
 

@@ -43,3 +43,17 @@ def bypasses(graph: nx.Graph, me: int, dead: Collection[int]) -> dict[int, float
             if other != me:
                 links[other] = links.get(other, 0.0) + min(lost[me], lost[other]) / 2
     return links
+
+
+def mixing_time(graph: nx.Graph) -> float:
+    """Return by how many rounds of training honest models can differ: 1 / the spectral gap of the mixing matrix.
+
+    Each round adds a step to their differences, and averaging takes the share `gap` off them.
+    """
+    weights = np.zeros((len(graph), len(graph)))
+    for one, other in graph.edges:
+        weights[one, other] = weights[other, one] = mixing_weight(graph, one, other)
+    laplacian = np.diag(weights.sum(axis=1)) - weights
+    # The smallest eigenvalue of a Laplacian is 0, and the next one is the gap.
+    gap = np.linalg.eigvalsh(laplacian)[1:].min(initial=1.0)
+    return 1.0 / float(gap)

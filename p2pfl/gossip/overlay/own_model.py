@@ -10,7 +10,6 @@ from dataclasses import replace
 from functools import cached_property, partial
 
 import networkx as nx
-import numpy as np
 
 from p2pfl.core.errors import (
     OutOfTurn,
@@ -30,7 +29,7 @@ from p2pfl.core.upload_log import Checkpoint, Resume
 from p2pfl.gossip.last_average import LastAverage
 from p2pfl.gossip.norm_bound import FAR, NormBound, clipped, step_toward
 from p2pfl.gossip.overlay.average import Average, average
-from p2pfl.gossip.overlay.mixing import mixing_weight
+from p2pfl.gossip.overlay.mixing import mixing_time
 from p2pfl.gossip.overlay.plan import Plan
 from p2pfl.gossip.overlay.state import PeerState
 from p2pfl.gossip.own_steps import OwnSteps
@@ -309,15 +308,4 @@ class Bounds:
 
     @cached_property
     def _mixing_time(self) -> float:
-        """By how many rounds of training honest models can differ: 1 / the spectral gap of the mixing matrix.
-
-        Each round adds a step to their differences, and averaging takes the share `gap` off them.
-        """
-        graph = self._plan.graph
-        weights = np.zeros((len(graph), len(graph)))
-        for one, other in graph.edges:
-            weights[one, other] = weights[other, one] = mixing_weight(graph, one, other)
-        laplacian = np.diag(weights.sum(axis=1)) - weights
-        # The smallest eigenvalue of a Laplacian is 0, and the next one is the gap.
-        gap = np.linalg.eigvalsh(laplacian)[1:].min(initial=1.0)
-        return 1.0 / float(gap)
+        return mixing_time(self._plan.graph)

@@ -301,7 +301,7 @@ def _plan_of(charter: Charter, me: PeerId, layout: VectorLayout, max_step: float
 
 
 def _neighbor_names(plan: Plan | GroupPlan) -> tuple[str, ...]:
-    """Return the names of the members that a peer connects to."""
+    """Return the names of the members that a peer waits for at its start."""
     if isinstance(plan, GroupPlan):
-        return tuple(plan.names[place] for place in plan.neighbors)
+        return tuple(plan.names[place] for place in plan.adjacent)
     return tuple(plan.names[peer] for peer in plan.weights)
