@@ -17,6 +17,7 @@ from p2pfl.core.privacy_account import Charge, epsilon_spent
 from p2pfl.core.table_terms import ColumnTerms, TableTerms
 from p2pfl.core.terms import (
     LARGE,
+    PROTECTION,
     AveragingTerms,
     Deadlines,
     ModelTerms,
@@ -200,21 +201,17 @@ class Charter(BaseCharter):
             )
         return self
 
-    @model_validator(mode="after")
-    def _check_last_sum(self) -> "Charter":
-        if self.averaging.last_sum and not self.allows_last_sum:
-            raise ValueError(
-                "averaging.last_sum needs a graph with secure aggregation, averaging.protection = 4 and "
-                "deadlines.training; set them, or set last_sum to false"
-            )
-        return self
-
     @property
     def allows_last_sum(self) -> bool:
         """Whether the other settings allow `averaging.last_sum`."""
         averaging = self.averaging
         has_stars = averaging.topology != "groups" and averaging.masks == "on"
         return has_stars and averaging.protection == PROTECTION and self.deadlines.training is not None
+
+    @property
+    def has_last_sum(self) -> bool:
+        """Whether the job trains on a graph, and ends with one masked sum of all members."""
+        return bool(self.averaging.last_sum) and self.allows_last_sum and self.rounds > 0
 
     @model_validator(mode="after")
     def _check_defense(self) -> "Charter":

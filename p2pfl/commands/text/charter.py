@@ -97,6 +97,8 @@ def _describe_training(charter: Charter) -> Iterator[str]:
     yield from (f"defense   {line}" for line in describe_defense(charter))
     if averaging.topology == "groups":
         yield "end       all members average once more, and then have the same model"
+    elif charter.has_last_sum:
+        yield "end       the last round is one secure sum of all members; if it fails, neighbors average in the clear"
     else:
         yield (
             f"end       members average without training until the consensus distance is at most "

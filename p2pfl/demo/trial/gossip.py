@@ -53,9 +53,10 @@ class Gossip:
         distances = list(self.distances["federated"].values())
         if len(distances) < 2:
             return self.title
+        end = f"{counted(self.settling, 'further round')} of averaging" if self.settling else "the last sum of all"
         return (
             f"{self.title}; the models' distance from their mean was up to {max(distances):.3g}, and "
-            f"{distances[-1]:.2g} after {counted(self.settling, 'further round')} of averaging"
+            f"{distances[-1]:.2g} after {end}"
         )
 
 

@@ -32,6 +32,10 @@ MIN_ROOM = 16
 MAX_COSINE = 0.25
 """The most that the proofs of length may reveal of an update, as the cosine that `revealed_cosine` returns. A guess:
 for comparison, the plain sum of eight updates already has a cosine of 0.35 to each of them."""
+NO_LAST_SUM = (
+    "averaging.last_sum needs a graph with secure aggregation, averaging.protection = 4 and deadlines.training; set "
+    "them, or set last_sum to false"
+)
 
 
 def topology_faults(charter: Charter) -> list[str]:
@@ -40,6 +44,8 @@ def topology_faults(charter: Charter) -> list[str]:
     most = MAX_IN_GROUPS if charter.averaging.combine_groups else MAX_MEMBERS
     if members > most:
         return [f"{members} members, and a training job can have at most {most}; divide them into several federations"]
+    if charter.averaging.last_sum and not charter.allows_last_sum:
+        return [NO_LAST_SUM]
     try:
         graph = _overlay(charter)
     except InvalidConfig as error:

@@ -172,7 +172,7 @@ class GroupPlan:
             stops_together=stops_together(charter),
             combines=combines_groups(charter),
             fills_stars=averaging.stars == "filled",
-            has_last_sum=bool(averaging.last_sum) and charter.rounds > 0,
+            has_last_sum=charter.has_last_sum,
         )
 
     @property

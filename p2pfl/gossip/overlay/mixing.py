@@ -3,6 +3,7 @@
 from collections.abc import Collection
 
 import networkx as nx
+import numpy as np
 
 from p2pfl.gossip.overlay.topology import gaps
 

@@ -1,6 +1,7 @@
-"""The default of `averaging.stars`, which drafts get. In the charter the key is optional, so stored hashes stay."""
+"""The defaults of `averaging.stars` and `last_sum` in drafts. The keys are optional, so stored hashes stay."""
 
 from p2pfl.core.charter import Charter
+from p2pfl.gossip.group.feasibility import last_sum_faults
 
 
 def with_filled_stars(draft: Charter) -> Charter:
@@ -11,3 +12,12 @@ def with_filled_stars(draft: Charter) -> Charter:
     averaging = draft.averaging
     stars = (averaging.stars or "filled") if averaging.can_fill_stars else None
     return draft.model_copy(update={"averaging": averaging.model_copy(update={"stars": stars})})
+
+
+def with_last_sum(draft: Charter) -> Charter:
+    """Return a draft that ends with one sum if all members reach each other. Where it cannot, the key is removed."""
+    averaging = draft.averaging
+    is_wanted = averaging.last_sum or draft.forwarding
+    is_possible = draft.allows_last_sum and not (draft.size and last_sum_faults(draft.size, averaging))
+    last_sum = True if is_wanted and is_possible else None
+    return draft.model_copy(update={"averaging": averaging.model_copy(update={"last_sum": last_sum})})

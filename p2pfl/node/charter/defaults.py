@@ -12,7 +12,7 @@ from p2pfl.core.terms import ABSENT, PROTECTION, WEIGHT_CLASSES
 from p2pfl.learning.task import Task
 from p2pfl.node.charter.cohorts import with_cohorts
 from p2pfl.node.charter.default_bounds import with_bounds
-from p2pfl.node.charter.default_stars import with_filled_stars
+from p2pfl.node.charter.default_stars import with_filled_stars, with_last_sum
 from p2pfl.node.charter.default_steps import with_steps_max
 from p2pfl.node.charter.training_deadline import with_training_deadline
 
@@ -50,11 +50,14 @@ def with_defaults(
         without: the dotted names of further keys that get no default.
     """
     sizes = range(min_members or draft.size, draft.size + 1) if draft.size else ()
+    left_out = {name.removeprefix("deadlines.") for name in without}
+    draft = with_training_deadline(draft, {*chosen.get("deadlines", {}), *left_out})
     # Each default may depend on those above it.
     defaults: dict[str, Callable[[Charter], Charter]] = {
         "averaging.combine_groups": Charter.grown,
         "averaging.regroup": lambda so_far: with_cohorts(so_far, sizes),
         "averaging.stars": with_filled_stars,
+        "averaging.last_sum": with_last_sum,
         "averaging.bounds": lambda so_far: with_bounds(so_far, task),
         "training.steps_max": lambda so_far: with_steps_max(so_far, chosen.get("training", {})),
     }
@@ -62,5 +65,4 @@ def with_defaults(
         section, key = name.split(".")
         if key not in chosen.get(section, {}) and name not in without:
             draft = with_default(draft)
-    left_out = {name.removeprefix("deadlines.") for name in without}
-    return with_training_deadline(draft, {*chosen.get("deadlines", {}), *left_out})
+    return draft

@@ -8,7 +8,7 @@ from p2pfl.core.charter import AnyCharter, Charter
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.settings import validate
 from p2pfl.core.terms import can_stop
-from p2pfl.node.charter.default_stars import with_filled_stars
+from p2pfl.node.charter.default_stars import with_filled_stars, with_last_sum
 from p2pfl.node.charter.noise_terms import has_least_noise, with_least_noise
 
 
@@ -21,6 +21,7 @@ def with_settings(
 
     * `training.patience`, for stopping early, is removed if the new settings do not allow stopping early.
     * `averaging.stars` gets its default on a change to a graph under masks, and is removed on a change from one.
+    * `averaging.last_sum` likewise, and it follows a change of `forwarding`.
     * `privacy.examples.noise` is computed again, if it was the least noise that the privacy budget allows.
     * `averaging.combine_groups` is turned on if the draft has just become a large federation (`Charter.grown`).
 
@@ -50,7 +51,16 @@ def with_settings(
         # The members of an existing charter may run an older release, so its next version gets no new key unasked.
         if has_other_draw and (result.continues is None or result.averaging.stars is not None):
             result = result.model_copy(update={"averaging": with_filled_stars(result).averaging})
+    if isinstance(draft, Charter) and isinstance(result, Charter) and not is_set("averaging.last_sum"):
+        result = result.model_copy(update={"averaging": _with_fitting_end(draft, result).averaging})
     return result if is_set("averaging.combine_groups") else result.grown(draft.size)
+
+
+def _with_fitting_end(before: Charter, after: Charter) -> Charter:
+    if before.forwarding and not after.forwarding:
+        return after.model_copy(update={"averaging": after.averaging.model_copy(update={"last_sum": None})})
+    has_declined = before.forwarding and before.allows_last_sum and not before.averaging.last_sum
+    return after if has_declined else with_last_sum(after)
 
 
 def _set(values: dict[str, Any], change: str, *, has_task: bool) -> None:

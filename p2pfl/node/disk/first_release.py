@@ -14,6 +14,8 @@ PARAMETERS_RELEASE = "0.6.0"
 """The first release that knows a job's parameters, which are never left out."""
 FORWARDING_RELEASE = "0.6.0"
 """The first release that reads a charter with `forwarding`."""
+LAST_SUM_RELEASE = "0.6.0"
+"""The first release that knows `averaging.last_sum`. It is never left out, because settling reveals more."""
 _TOP = ""
 """Stands for the name of the charter's top level, which is in no section."""
 _KEYS = {
@@ -160,6 +162,8 @@ def _release_for_terms(charter: BaseCharter) -> Requirement:
     if isinstance(charter, Charter):
         if charter.parameters is not None:
             return Requirement(PARAMETERS_RELEASE, "it has parameters")
+        if charter.averaging.last_sum:
+            return Requirement(LAST_SUM_RELEASE, "it has averaging.last_sum")
         for term in NEW_TERMS:
             if charter.is_private_script and not is_older("0.5.0", term.release):
                 return Requirement("0.5.0", "it has DP-SGD in scripts")

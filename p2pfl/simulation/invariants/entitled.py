@@ -51,7 +51,7 @@ class OnlyEntitled(Check):
 
     def _to_chunk(self, sender: int, chunk: Chunk) -> set[int]:
         plan = self._plan
-        if plan.graph is None and chunk.part in (Part.AVERAGE, Part.ANNOUNCED):
+        if not plan.has_stars(chunk.round) and chunk.part in (Part.AVERAGE, Part.ANNOUNCED):
             return set(self._places.values())
         return {who for group in plan.groups(chunk.round) if sender in group for who in group}
 

@@ -4,7 +4,7 @@ from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.settings import validate
 from p2pfl.learning.loading.built_in import BUILT_IN
-from p2pfl.node.disk.first_release import NEW_TERMS, NewTerm, algorithm_release, is_older, oldest_release
+from p2pfl.node.disk.first_release import LAST_SUM_RELEASE, NEW_TERMS, NewTerm, algorithm_release, is_older, oldest_release
 from p2pfl.node.jobs.kind import Request
 from p2pfl.node.jobs.training.verdict import has_several_groups
 
@@ -30,6 +30,11 @@ def fitted_to_releases(draft: Charter, request: Request, *, expects_old: bool = 
         raise InvalidConfig(
             f"{feature} need p2pfl 0.5.0 at {', '.join(old)}; ask for an upgrade, or invite only "
             "the others with --member"
+        )
+    if draft.averaging.last_sum and (old := older_than(LAST_SUM_RELEASE, or_unknown=expects_old)):
+        raise InvalidConfig(
+            f"averaging.last_sum needs p2pfl {LAST_SUM_RELEASE} at {', '.join(old)}; ask for an upgrade, or end "
+            "without secure aggregation: --set averaging.last_sum=false"
         )
     has_exempt_buffers = draft.exempts_statistics and draft.model.averaged is not None
     for term in NEW_TERMS:
@@ -77,7 +82,7 @@ def _without(draft: Charter, term: NewTerm) -> Charter:
 
 def _upgrade_notice(request: Request, draft: Charter, release: str, names: list[str]) -> str:
     line = f"{', '.join(names)} must run p2pfl {release} or later to approve; p2pfl doctor shows who has to upgrade"
-    if draft.training.traits.is_own:  # No proposal can leave that out.
+    if draft.training.traits.is_own or draft.averaging.last_sum:  # No proposal can leave that out.
         return line
     if any(term.is_in(draft) for term in NEW_TERMS) and not _indispensable(draft):
         line += ". Once this member's peer has reached an older one, a new proposal leaves the newer settings out"
