@@ -1,7 +1,7 @@
 """How many members the stars of a graph put into a sum, and how well they learn beside gossip without masks.
 
 Logistic regression on the digits, with 16 members of two classes each, for 10 rounds of 5 steps, on the engine dense.
-The accuracy is that of the model on which the members settle. `sites.py` includes these figures.
+The accuracy is that of the final model. `sites.py` includes these figures.
 """
 
 import argparse

@@ -18,6 +18,7 @@ TINY = {
     "engines": "--only 'ring of 8'",
     "gpu": "--device cpu --peers 10 --repeats 1 --steps 1",
     "jobs": "--parameters 100000 --rounds 3 --only training",
+    "last_sum": "--graphs path --rounds 2",
     "leaks": "--only credits --seeds 1 --rows 600 --rounds 3",
     "lost_averages": "--rounds 3",
     "masks": "--parameters 100000 --repeats 1",

@@ -100,7 +100,7 @@ class DenseRun:
         """The parts of the exchange that keep vectors between rounds, each in its list `kept`."""
         self._ending: StarEnding | None = None
         if isinstance(schedule.schedule, StarSchedule):
-            self._ending = StarEnding(scenario, schedule.schedule, self._presence, start, setup.is_personal)
+            self._ending = StarEnding(scenario, schedule.schedule, self._presence, start, setup, builder.last_sum_bound)
         self._cost = builder.bill()
         """The bytes and seconds that the rounds so far would have taken on a real network."""
 
@@ -130,7 +130,7 @@ class DenseRun:
             pool=setup.pool,
             test=setup.data.test,
             sampler=sampler,
-            exchange=self._exchange,
+            exchange=self._exchange if self._ending is None else self._ending.watching(self._exchange),
             statistics_exchange=self._statistics_exchange,
             algorithm=setup.algorithm,
             initial=start,
@@ -164,6 +164,8 @@ class DenseRun:
             RoundFailed: too many values exceeded secure aggregation's range, or the task failed.
         """
         self._record(self.engine.step())
+        if self._ending is not None and self._ending.has_result:
+            self.curve.settling_bytes = 0.0
 
     def state(self) -> dict[str, object]:
         """Return all that the next rounds and the curve depend on."""

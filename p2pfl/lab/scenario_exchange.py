@@ -21,6 +21,7 @@ from numpy.typing import NDArray
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.crypto.masking.ring import Ring
 from p2pfl.crypto.masking.sum_header import WEIGHT_ONE
+from p2pfl.gossip.overlay.mixing import mixing_time
 from p2pfl.gossip.round.longest_update import SLACK
 from p2pfl.lab.attacks import Lie
 from p2pfl.lab.dense.mixing import Exchange, Mixing
@@ -31,10 +32,11 @@ from p2pfl.lab.exchange.defended import Robust
 from p2pfl.lab.exchange.exchanges import Counted, Masked
 from p2pfl.lab.exchange.gossip_steps import Global, Repeated
 from p2pfl.lab.exchange.matrices import dense_weights, groups_of
-from p2pfl.lab.exchange.norm_bound import Bounded, total_bound_of
+from p2pfl.lab.exchange.norm_bound import Bounded, LastSumBound, total_bound_of
 from p2pfl.lab.exchange.presence import Present
 from p2pfl.lab.settings.plugins import OwnPool, OwnRule, load_own
 from p2pfl.lab.settings.scenario import Scenario
+from p2pfl.lab.settings.scenario_graph import graph_of
 from p2pfl.lab.settings.simnet_limits import refusal_of_simnet
 from p2pfl.lab.setup import Setup
 from p2pfl.lab.theory.robust import Mean, MedianOfGroups, NormChecked, Pool, Rule, rule
@@ -75,6 +77,7 @@ class ScenarioExchange:
         self._seed = seed
         self._schedule = schedule
         self.stateful_parts: list[Bounded | Compressed | Attacked] = []
+        self.last_sum_bound: LastSumBound | None = None
         self._rule = _rule_of(scenario)
         self._verify(schedule)
 
@@ -141,7 +144,11 @@ class ScenarioExchange:
         total_bound = total_bound_of(scenario, start, grouped=self._grouped, median=is_median)
         # In groups or under masks a peer gets only the finished average. On a plain graph it sees each single vector.
         sees_neighbors = isinstance(exchange, Mixing) and not self._grouped and scenario.averaging.masks == "off"
-        return Bounded(exchange, total_bound, graph=self._schedule if sees_neighbors else None)
+        if scenario.has_last_sum:
+            terms = scenario.averaging
+            last = scenario.training.rounds * terms.gossip_steps - 1
+            self.last_sum_bound = LastSumBound(last, mixing_time(graph_of(scenario)[0]), terms.star_colluders)
+        return Bounded(exchange, total_bound, self._schedule if sees_neighbors else None, self.last_sum_bound)
 
     def _compressed(self, exchange: Exchange, start: NDArray[np.float32]) -> Compressed:
         """Wrap an exchange so that peers send compressed vectors."""

@@ -297,10 +297,8 @@ def _running_bound_of(plan: GroupPlan, initial: Vector) -> RunningBound | None:
     if plan.norm_bound is None or plan.norm_bound.rewritten is None:
         return None
     first = Round(plan.all_member_rounds)
-    if plan.graph is None:
-        hops = len(plan.groups(first))
-    else:
-        hops = 2 * plan.diameter  # Two neighbors are not in one star in every round.
+    # On a graph, two neighbors are not in one star in every round.
+    hops = len(plan.groups(first)) if plan.graph is None else 2 * plan.diameter
     longest_wait = 2 * plan.parts - 1  # for a value's turn
     return RunningBound(plan.norm_bound.rewritten, initial, range(first + hops * longest_wait, plan.rounds))
 

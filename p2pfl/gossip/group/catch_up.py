@@ -72,7 +72,9 @@ class CatchUp:
         """Return whether this member was asked for a proof."""
         return place in self._proofs
 
-    def begin(self, wanted: Round, now: Seconds, step_timeout: float, *, is_final: bool, among: Collection[int] = ()) -> list[Effect]:
+    def begin(
+        self, wanted: Round, now: Seconds, step_timeout: float, *, is_final: bool, among: Collection[int] = ()
+    ) -> list[Effect]:
         """Begin to catch up: ask some members for the proof of their newest average.
 
         Args:

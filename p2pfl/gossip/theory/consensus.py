@@ -89,6 +89,18 @@ def settling_rounds(graph: nx.Graph, tolerance: float, limit: int, *, are_equal:
     return min(limit, (math.ceil(mixing / window) + CLOSING_WINDOWS) * window)
 
 
+def last_sum_traffic(graph: nx.Graph) -> tuple[float, NDArray[np.float64]]:
+    """Return the models that a member sends in one sum of all, and those that each forwards, [n].
+
+    Members are taken to reach only their neighbors, and to use all shortest paths equally often.
+    """
+    members = len(graph)
+    own = 2 - 1 / members  # An all-reduce takes 2 - 2 / n, and a deputy gets one more chunk.
+    pairs_through = nx.betweenness_centrality(graph, normalized=False)
+    of_pair = 2 * own / (members - 1)
+    return own, of_pair * np.array([pairs_through[node] for node in range(members)])
+
+
 def consensus_distance(vectors: NDArray[np.float32]) -> float:
     """Return the mean squared distance of the rows of `vectors` [peers, parameters] to their mean."""
     centered = vectors - vectors.mean(axis=0, dtype=np.float64)

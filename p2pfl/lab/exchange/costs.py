@@ -25,6 +25,7 @@ from p2pfl.lab.exchange.group_protocol import (
     CENTER_VECTORS,
     CONGESTED_SECONDS,
     PING,
+    RELAYING_LATENCIES,
     Floats,
     GroupProtocol,
 )
@@ -132,6 +133,7 @@ class Bill:
         self._is_consortium = averaging.topology == "groups" and peers <= MAX_IN_GROUPS
         """Whether real peers could run this. All of them then have links with each other, and end with one average."""
         self._has_stars = averaging.has_stars
+        self._has_last_sum = scenario.has_last_sum
         self._last_round = scenario.training.rounds - 1
         self._combines = peers >= max(LARGE, 2 * averaging.group_size)
         if scenario.window_cuts_slow_peers:
@@ -176,7 +178,7 @@ class Bill:
             for exchange in range(first, first + self._schedule.steps):
                 links = self._links_of(exchange)
                 self._add_exchange(round, links, size)
-            link_counts = len(began) - 1 if self._is_consortium else links.sent
+            link_counts = len(began) - 1 if self._is_consortium or self._has_last_sum else links.sent
             self.bytes += PING * float((link_counts * ((self._clocks - began) // _HEARTBEAT)).mean())
         self._clocks[~is_working] = self.seconds  # A peer that is away begins its next round with the others.
 
@@ -230,7 +232,8 @@ class Bill:
         statement_bytes = protocol.statement_bytes(sizes)
         self._warn_if_congested(float(statement_bytes.max()), int(sizes.max()))
         sent = vectors * size + statement_bytes
-        latencies = protocol.latencies
+        is_last_sum = self._has_last_sum and round == self._last_round
+        latencies = protocol.latencies - (RELAYING_LATENCIES if is_last_sum else 0)
         if is_announced:
             sent += _other_groups(sizes) * (size + ANNOUNCING_BYTES * sizes)
             others_ready = is_in_group * self.seconds
@@ -240,7 +243,9 @@ class Bill:
         waited = np.maximum(others_ready - self._clocks, 0.0)
         self.bytes += float(protocol.waiting_bytes(sizes, waited).mean())
         self._add_in_step(others_ready, is_in_group * float(latencies), sent)
-        if self._has_stars:  # All wait for the center, which carries more than the mean.
+        if self._has_last_sum:  # All are linked, and announce the start and the end of their steps.
+            self.bytes += 2 * PING * float((len(sizes) - sizes).mean())
+        if self._has_stars and not is_last_sum:  # All wait for the center, which carries more than the mean.
             self._clocks += np.maximum(is_in_group * CENTER_VECTORS * sizes * size - sent, 0.0) / self._cost.bandwidth
 
     def _warn_if_congested(self, statement_bytes: float, members: int) -> None:

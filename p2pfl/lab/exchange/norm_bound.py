@@ -32,6 +32,23 @@ from p2pfl.learning.algorithms.engine import Request
 from p2pfl.learning.space import Space
 
 
+@dataclasses.dataclass
+class LastSumBound:
+    """The bound of a graph's last sum, which is adopted whole or not at all.
+
+    Attributes:
+        exchange: the number of that sum's exchange.
+        apart: by how many rounds honest models can differ.
+        colluders: the sum is the result if more peers than these find it within their bounds.
+        is_refused: whether too few have.
+    """
+
+    exchange: int
+    apart: float
+    colluders: int
+    is_refused: bool = False
+
+
 class Bounded:
     """Wraps an `Exchange`, the step in which peers average their models, and applies both bounds to its averages.
 
@@ -42,13 +59,21 @@ class Bounded:
         total_bound: the bound for the whole run.
         graph: each round's neighbors and their weights, if peers take the plain mean of their neighbors' vectors.
             None if a peer gets only the finished average, as in groups or with masks.
+        last_sum: None if the run has none.
 
     Attributes:
         kept: the state that the engine saves in a checkpoint. It is empty at first, and then has two arrays: the last
             averages, float32 [n, P], and their ages, [n].
     """
 
-    def __init__(self, exchange: Exchange, total_bound: TotalBound, graph: Schedule | None = None) -> None:
+    def __init__(
+        self,
+        exchange: Exchange,
+        total_bound: TotalBound,
+        graph: Schedule | None = None,
+        last_sum: LastSumBound | None = None,
+    ) -> None:
+        self._last_sum = last_sum
         self._exchange = exchange
         self._total_bound = total_bound
         self._graph = graph
@@ -64,13 +89,17 @@ class Bounded:
         # Apply the bound for a round, and then the bound for the run.
         radii = ages * _radius_per_round(self._total_bound, averages.shape[1])
         distances = np.linalg.norm(averages - last, axis=1)
+        is_alone = (averages == sent).all(axis=1)
+        if (last_sum := self._last_sum) is not None and round == last_sum.exchange:
+            is_near = distances <= radii * (1 + last_sum.apart / ages)
+            last_sum.is_refused = not is_near.all() and (is_near & ~is_alone).sum() <= last_sum.colluders
+            radii = np.full_like(radii, np.inf)
         limited = averages.copy()
         for peer in np.flatnonzero(distances > radii).tolist():
             limited[peer] = self._pulled_back(peer, averages[peer], last[peer], float(radii[peer]), sent, round)
         _limit_for_run(limited, self._total_bound, Round(round))
 
         # A peer that got back what it sent has averaged with nobody, so its last average grows older.
-        is_alone = (averages == sent).all(axis=1)
         new_ages = np.where(is_alone, ages, np.float32(0)) + np.float32(1)
         self.kept = [limited.copy(), new_ages]
         if np.array_equal(limited, averages):

@@ -38,16 +38,29 @@ def own_data_notes(runs: Sequence[Results], metric: str) -> list[str]:
 
 
 def settling_notes(runs: Sequence[Results]) -> list[str]:
-    """Return notes on the traffic and the leak of settling, which follows the rounds on a graph with masks."""
-    settled = [run for run in runs if run.scenario.averaging.has_stars and run.scenario.averaging.settle_rounds]
+    """Return notes on the traffic and the leak with which the rounds on a graph with masks end."""
+    summed = [run for run in runs if run.summary.get("forwarded_bytes") is not None]
+    notes = []
+    if any(forwarded := [run.summary["forwarded_bytes"] for run in summed]):
+        notes.append(f"If only neighbors connect, the last sum forwards about {_amount(forwarded)} more per peer.")
+    if any(run.summary["settling_bytes"] for run in summed):
+        notes.append("A last sum has failed.")
+    in_stars = [run for run in runs if run.scenario.averaging.has_stars and run.scenario.averaging.settle_rounds]
+    return notes + _notes_on_settled([run for run in in_stars if run.summary.get("settling_bytes") != 0])
+
+
+def _amount(sizes: Sequence[float]) -> str:
+    return " to ".join(dict.fromkeys((size_text(min(sizes)), size_text(max(sizes)))))
+
+
+def _notes_on_settled(settled: Sequence[Results]) -> list[str]:
     if not settled:
         return []
     leak = "It is unmasked, so peers can estimate the updates of distant peers, too."
     sent = [run.summary.get("settling_bytes") or 0.0 for run in settled]
     if not all(sent):
         return ["The traffic leaves out the final averaging after stars.", leak]
-    amount = " to ".join(dict.fromkeys((size_text(min(sent)), size_text(max(sent)))))
-    return [f"After stars, the final averaging sends about {amount} more per peer.", leak]
+    return [f"After stars, the final averaging sends about {_amount(sent)} more per peer.", leak]
 
 
 def interval_notes(runs: Sequence[Results], metric: str, column: str) -> list[str]:

@@ -17,7 +17,7 @@ from p2pfl import __version__
 from p2pfl.core.metrics import less_is_better
 from p2pfl.core.untrusted import MAX_MEMBERS
 from p2pfl.gossip.round.rules import tolerates
-from p2pfl.gossip.theory.consensus import settling_rounds
+from p2pfl.gossip.theory.consensus import last_sum_traffic, settling_rounds
 from p2pfl.lab.results.curves import Curve, joined
 from p2pfl.lab.results.ends import diverged_seeds, with_final
 from p2pfl.lab.results.mean_model import model_files
@@ -78,6 +78,7 @@ def summarize(
         "observed": observed,
         "optimizer_note": setup.optimizer.note,
         "settling_bytes": _settling_bytes(scenario, curves, size),
+        "forwarded_bytes": _forwarded_bytes(scenario, size),
         "seeds": seeds,
     }
     diverged = diverged_seeds(summary)
@@ -85,13 +86,24 @@ def summarize(
     return Run(scenario, with_final(summary), frame, _with_owner(peers, scenario, setup), unsaved_models=files)
 
 
+def _forwarded_bytes(scenario: Scenario, size: int) -> float | None:
+    """Return what a peer would forward in the last sum if only neighbors reached each other, on average."""
+    if not scenario.has_last_sum:
+        return None
+    _, forwarded = last_sum_traffic(graph_of(scenario)[0])
+    return float(forwarded.mean()) * 4 * size * scenario.training.traits.vectors  # float32
+
+
 def _settling_bytes(scenario: Scenario, curves: Sequence[Curve], size: int) -> float | None:
     """Return what a peer sends in settling, on average; None without stars, or for more peers than a job can have."""
     terms = scenario.averaging
     if not terms.has_stars or scenario.peers > MAX_MEMBERS:
         return None
-    if counted := [curve.settling_bytes for curve in curves if curve.settling_bytes is not None]:
+    counted = [curve.settling_bytes for curve in curves if curve.settling_bytes is not None]
+    if any(counted):
         return float(np.mean(counted))
+    if scenario.has_last_sum and all(curve.outcome or curve.settling_bytes == 0 for curve in curves):
+        return 0.0
     graph, _ = graph_of(scenario)
     degrees = [degree for _, degree in graph.degree]
     is_one_sum = all(1 + degree == len(graph) for degree in degrees if tolerates(1 + degree, terms.star_colluders))

@@ -122,6 +122,7 @@ def packed(curves: Sequence[Curve]) -> list[dict[str, object]]:
             {
                 "rows": json.dumps(curve.rows),  # the metrics of each round
                 "peers": peer_columns,
+                "settling_bytes": curve.settling_bytes,
                 "outcome": curve.outcome,  # why this seed has ended early, if it has
                 "rule": curve.rule.state(),  # the state of early stopping
                 "model": None if curve.model is None else torch.from_numpy(curve.model),
@@ -134,6 +135,7 @@ def unpack(state: Sequence[Mapping[str, Any]], curves: Sequence[Curve]) -> None:
     """Fill `curves` in place from what `packed` has returned."""
     for curve, saved in zip(curves, state, strict=True):
         curve.rows[:] = json.loads(saved["rows"])
+        curve.settling_bytes = saved.get("settling_bytes")
         curve.outcome = saved["outcome"]
         curve.peers[:] = [{name: column.numpy() for name, column in saved["peers"].items()}]
         curve.rule.restore(saved["rule"])

@@ -159,6 +159,8 @@ def _tables(scenario: Scenario, steps: int, *, keeps_names: bool = False) -> dic
     averaging = scenario.averaging.model_dump(include=set(AveragingTerms.model_fields), exclude_none=True)
     if scenario.averaging.topology in FIXED_GRAPHS:
         averaging |= graph_terms(scenario, keeps_names=keeps_names)
+    if scenario.averaging.has_stars and not scenario.has_last_sum and not scenario.averaging.last_sum:
+        averaging["last_sum"] = False  # A draft that does not know its size yet would get it.
     if scenario.defense.rule != "none":
         averaging["defense"] = scenario.defense.rule
     tables = {

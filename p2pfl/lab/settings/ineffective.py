@@ -114,6 +114,13 @@ NEEDS: Mapping[str, tuple[Need, ...]] = {
     "averaging.stars": (
         Need("masks on a graph with gaps between its stars", lambda run: run.averaging.can_fill_stars),
     ),
+    "averaging.last_sum": (
+        _STARS,
+        Need(
+            "averaging.protection = 4 and deadlines.training",
+            lambda run: run.has_last_sum or not run.averaging.last_sum,
+        ),
+    ),
     "averaging.tolerance": (_STARS, _PROTOCOL),
     "averaging.settle_rounds": (_STARS,),
     "security.suite": (_NOTHING,),

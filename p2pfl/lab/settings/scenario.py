@@ -20,8 +20,9 @@ from pydantic import Field, field_validator, model_validator
 from p2pfl.core.charter import check_name
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.settings import Settings
-from p2pfl.core.terms import MAX_IN_GROUPS, SecurityTerms
-from p2pfl.gossip.round.rules import MIN_MASKED
+from p2pfl.core.statements import MAX_GROUP
+from p2pfl.core.terms import MAX_IN_GROUPS, PROTECTION, SecurityTerms
+from p2pfl.gossip.round.rules import MIN_MASKED, tolerates
 from p2pfl.lab.settings.former_names import with_current_names
 from p2pfl.lab.settings.named_files import identified
 from p2pfl.lab.settings.tables.data import DataTerms
@@ -258,6 +259,15 @@ class Scenario(Settings):
         if self.averaging.topology != "groups" or self.defense.rule != "none" or not isinstance(size, int):
             return False
         return size >= MIN_MASKED and 2 * size <= self.peers <= MAX_IN_GROUPS
+
+    @property
+    def has_last_sum(self) -> bool:
+        """Whether peers average in stars, and in the last round all in one sum, as under a new charter."""
+        terms = self.averaging
+        waits = self.deadlines is None or self.deadlines.training != 0
+        is_possible = waits and terms.protection in (None, PROTECTION) and self.peers <= MAX_GROUP
+        is_wanted = terms.has_stars and terms.last_sum is not False
+        return is_wanted and is_possible and tolerates(self.peers, terms.star_colluders)
 
     @property
     def window_cuts_slow_peers(self) -> bool:

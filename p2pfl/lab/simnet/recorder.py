@@ -221,6 +221,8 @@ class Recorder(Check):
             self._history.replay(rounds_done - 1, self.network)
             if self._settles and rounds_done == self._rounds:
                 self._history.settle(self.network)
+                if self._last_round.max() < self._rounds:  # Nobody has settled; what is left belongs to the last sum.
+                    self._history.sent = self._sent
                 self.curve.settling_bytes = float((self._sent - self._history.sent).mean())
             self._add_row(rounds_done)
 

@@ -22,12 +22,13 @@ import networkx as nx
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.ids import Round
+from p2pfl.core.statements import MAX_GROUP
 from p2pfl.core.terms import AveragingTerms
 from p2pfl.core.text import size_text
 from p2pfl.gossip.group.grouping import groups
 from p2pfl.gossip.overlay.topology import diameter
-from p2pfl.gossip.round.rules import MIN_MASKED, min_masked
-from p2pfl.gossip.theory.consensus import consensus_rounds, settling_rounds, spectral_gap
+from p2pfl.gossip.round.rules import MIN_MASKED, min_masked, tolerates
+from p2pfl.gossip.theory.consensus import consensus_rounds, last_sum_traffic, settling_rounds, spectral_gap
 from p2pfl.gossip.theory.graphs import GRAPHS, MAX_PEERS, draw, parse
 from p2pfl.gossip.theory.leakage import rounds_until_isolated
 from p2pfl.gossip.theory.star_sums import MAX_SOLVED, StarSums, star_sums
@@ -72,8 +73,10 @@ class TopologyReport:
         places: the nodes' positions in the unit square; None: the topology has none.
         filled_stars: the sums of the stars that new jobs draw; None: no star tolerates the colluders.
         whole_stars: the same with `averaging.stars = "whole"`.
-        settling_rounds: the estimated rounds of averaging with all neighbors that end a job with default settings;
+        settling_rounds: the estimated rounds of averaging with all neighbors that end a job without a last sum;
             None in groups.
+        last_sum: the models that a peer sends and forwards in the last sum, if only neighbors reach each other: the
+            mean and the most. None if a job on this graph can have no such sum.
     """
 
     name: str
@@ -98,6 +101,7 @@ class TopologyReport:
     filled_stars: StarSums | None = None
     whole_stars: StarSums | None = None
     settling_rounds: int | None = None
+    last_sum: tuple[float, float] | None = None
 
     def to_json(self) -> str:
         """Return everything as JSON, with `bytes_mean` and `bytes_most` of each mode if parameters are known."""
@@ -189,7 +193,15 @@ def analyze(
         filled_stars=filled_stars,
         whole_stars=star_sums(graph, colluders, None),
         settling_rounds=None if source == "groups" else _settling_rounds(graph, filled_stars),
+        last_sum=None if source == "groups" or filled_stars is None else _last_sum(graph, colluders),
     )
+
+
+def _last_sum(graph: nx.Graph, colluders: int) -> tuple[float, float] | None:
+    if len(graph) > MAX_GROUP or not tolerates(len(graph), colluders):
+        return None
+    own, forwarded = last_sum_traffic(graph)
+    return own + float(forwarded.mean()), own + float(forwarded.max())
 
 
 def _settling_rounds(graph: nx.Graph, sums: StarSums | None) -> int:

@@ -21,7 +21,7 @@ from p2pfl.lab.theory.matrix import Stochastic
 from p2pfl.lab.topology.modes import Mode
 from p2pfl.lab.topology.report import TopologyReport
 from p2pfl.lab.topology.schedule_report import BYTES_PER_PARAMETER, ScheduleReport
-from p2pfl.node.jobs.training.star_price import LEAK, REMEDIES, SETTLING_LEAK, sizes_clause
+from p2pfl.node.jobs.training.star_price import LAST_SUM, LEAK, REMEDIES, SETTLING_LEAK, sizes_clause
 
 KINDS: Mapping[Stochastic, str] = {
     "doubly": "rows and columns sum to 1: peers agree on the exact mean",
@@ -84,6 +84,9 @@ def _facts(report: TopologyReport) -> Iterator[tuple[str, str]]:
         yield "weights", report.weights if report.kind == "doubly" else f"{report.weights}; {KINDS[report.kind]}"
     rounds = "never" if report.consensus_rounds is None else f"after {counted(report.consensus_rounds, 'round')}"
     yield "spectral gap", f"{report.spectral_gap:.4f}; the consensus distance falls to 1/1000 {rounds}"
+    if report.last_sum is not None:
+        sent = ", at most ".join(dict.fromkeys(_traffic_text(each, report.parameters) for each in report.last_sum))
+        yield "last sum", f"ends a job with secure aggregation and forwarding; a peer sends and forwards {sent}"
     if report.settling_rounds is not None:
         yield "final averaging", _settling_text(report, report.settling_rounds)
     if report.group_consensus_rounds is not None:
@@ -98,7 +101,7 @@ def _settling_text(report: TopologyReport, rounds: int) -> str:
     text = f"roughly {counted(rounds, 'round')} after training; in all, a peer sends {sent}"
     if rounds == AveragingTerms().settle_rounds:
         text += "; that is all of averaging.settle_rounds, so members may end with different models"
-    return text
+    return text if report.last_sum is None else f"without a last sum, {text}"
 
 
 def _row(mode: Mode, report: TopologyReport) -> tuple[str, str, str, str, str]:
@@ -153,7 +156,8 @@ def _price_lines(report: TopologyReport) -> Iterator[str]:
     if whole != filled:
         yield f'with averaging.stars = "whole": {_stars_text(whole)}'
     if not filled.is_one_sum:
-        yield f"leak of stars: {LEAK}; {SETTLING_LEAK}; {REMEDIES}"
+        at_end = SETTLING_LEAK if report.last_sum is None else f"{LAST_SUM}; {SETTLING_LEAK}"
+        yield f"leak of stars: {LEAK}; {at_end}; {REMEDIES}"
 
 
 def _stars_text(sums: StarSums) -> str:

@@ -98,6 +98,8 @@ class Averaging(AveragingTerms):
         masks: whether masks hide single updates, which `groups` and all fixed graphs allow. Off by default, unlike in a
             charter. If on, a graph averages in stars, and values are rounded to the fixed point of masked sums.
         stars: how the stars of a graph with masks are drawn. Leave it out for `filled`, which new charters have.
+        last_sum: whether the last round on a graph with masks is one sum of all peers. Leave it out to have it where
+            a new charter would. With false, peers settle.
         protection: the level of protection against dishonest members, on the engine simnet. Leave it out for the
             highest, which new charters have.
         bounds: which norm bounds may change an average. `agreed`: only that of `training.clip_norm`. `measured`:
@@ -109,6 +111,11 @@ class Averaging(AveragingTerms):
     gossip_steps: Annotated[int, Field(ge=1, le=1000)] = 1
     global_every: Annotated[int, Field(ge=0)] = 0
     masks: Literal["on", "off"] = "off"
+
+    @field_validator("last_sum")
+    @classmethod
+    def _omit_if_off(cls, is_on: bool | None) -> bool | None:
+        return is_on  # This replaces the base class's validator: here, false differs from the default.
 
     @field_validator("defense")
     @classmethod

@@ -4,7 +4,14 @@ from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.settings import validate
 from p2pfl.learning.loading.built_in import BUILT_IN
-from p2pfl.node.disk.first_release import LAST_SUM_RELEASE, NEW_TERMS, NewTerm, algorithm_release, is_older, oldest_release
+from p2pfl.node.disk.first_release import (
+    LAST_SUM_RELEASE,
+    NEW_TERMS,
+    NewTerm,
+    algorithm_release,
+    is_older,
+    oldest_release,
+)
 from p2pfl.node.jobs.kind import Request
 from p2pfl.node.jobs.training.verdict import has_several_groups
 

@@ -26,6 +26,10 @@ SETTLING_LEAK = (
     "the final averaging has no secure aggregation, so a member can compute the last averages of distant members too, "
     "and estimate their updates"
 )
+LAST_SUM = (
+    "the last round is one secure sum of all members, which shows only the final model; any one member can make it "
+    "fail, and a final averaging then follows"
+)
 REMEDIES = "against that, take one group or differential privacy"
 WITH_NOISE = "this job's noise limits these estimates, and its epsilon holds all the same"
 
@@ -83,7 +87,9 @@ def star_price(charter: Charter) -> dict[str, str]:
     if sums.is_one_sum:
         return clauses
     clauses["leak"] = LEAK
-    if charter.averaging.settle_rounds:
+    if charter.has_last_sum:
+        clauses["at the end"] = f"{LAST_SUM}; {SETTLING_LEAK}"
+    elif charter.averaging.settle_rounds:
         clauses["at the end"] = SETTLING_LEAK
     return clauses | ({"remedy": REMEDIES} if charter.privacy is None else {"with noise": WITH_NOISE})
 
@@ -102,7 +108,9 @@ def sizes_clause(sums: "StarSums") -> str:
 def graph_warnings(charter: Charter) -> Iterator[str]:
     """Yield a warning for each way in which a graph gives members less than their due weight in the result."""
     yield from starless_warnings(charter)
-    if settles_with_weights(charter):
+    if charter.has_last_sum and not charter.forwarding:
+        yield "the last sum needs all members to reach each other directly, because the charter has no forwarding"
+    if settles_with_weights(charter) and not charter.has_last_sum:
         yield (
             "on a graph, a member with few examples passes on little, so a weighted job can end with different models "
             "and wrong weights; use --topology groups"
@@ -128,14 +136,15 @@ def clipped_weights(charter: Charter) -> dict[str, float]:
     names = member_names(charter)
     if len({degree for _, degree in graph_of(charter.averaging, names).degree}) == 1:
         return {}
-    largest = max(sums.shares)
-    return {name: share / largest for name, share in zip(names, sums.shares, strict=True)}
+    shares = [share * (charter.rounds - 1) + 1 for share in sums.shares] if charter.has_last_sum else sums.shares
+    largest = max(shares)
+    return {name: share / largest for name, share in zip(names, shares, strict=True)}
 
 
 def starless_warnings(charter: Charter) -> tuple[str, ...]:
     """Warn if a member may be in no star in any round. Who that is shows only when all have signed."""
     sums = sums_of(charter)
-    if sums is None:
+    if sums is None or charter.has_last_sum:
         return ()
     names = member_names(charter)
     # A member has a sum at least if a center beside it is drawn first, also if that never happened in the sample.

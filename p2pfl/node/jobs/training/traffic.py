@@ -31,12 +31,14 @@ SAMPLE_ROUNDS = 100
 class Traffic(NamedTuple):
     """The models that the busiest member sends in all rounds of `training`, and in the `settling` after them.
 
-    `max_settling` is what it sends if all of `averaging.settle_rounds` are used up.
+    `max_settling` is what it sends if all of `averaging.settle_rounds` are used up. A job with a `last_sum`, which
+    includes what the member forwards, settles only if that fails.
     """
 
     training: float
     settling: float = 0.0
     max_settling: float = 0.0
+    last_sum: float = 0.0
 
 
 def traffic_text(charter: Charter) -> str:
@@ -46,14 +48,19 @@ def traffic_text(charter: Charter) -> str:
     except InvalidConfig:
         return ""
     model_bytes = 4 * charter.model.parameters * charter.training.traits.vectors
-    total = size_text((traffic.training + traffic.settling) * model_bytes)
-    per_round = size_text(traffic.training / max(1, charter.rounds) * model_bytes)
-    if not traffic.settling:
+    total = size_text((traffic.training + (traffic.last_sum or traffic.settling)) * model_bytes)
+    per_round = size_text(traffic.training / max(1, charter.rounds - charter.has_last_sum) * model_bytes)
+    settling = size_text(traffic.settling * model_bytes)
+    if not (traffic.settling or traffic.last_sum):
         return f"each member sends and receives about {total} of model data, {per_round} per round"
-    text = (
-        f"the busiest member sends and receives about {total} of model data, {per_round} per round and roughly "
-        f"{size_text(traffic.settling * model_bytes)} for the final averaging"
-    )
+    text = f"the busiest member sends and receives about {total} of model data, {per_round} per round and "
+    if traffic.last_sum:
+        text += (
+            f"{size_text(traffic.last_sum * model_bytes)} for the last sum, with what it forwards if only neighbors "
+            f"reach each other; if that sum fails, the final averaging takes roughly {settling} more"
+        )
+    else:
+        text += f"roughly {settling} for the final averaging"
     if settles_with_weights(charter) and traffic.max_settling > traffic.settling:
         text += (
             f"; with unequal weights, the final averaging takes up to {size_text(traffic.max_settling * model_bytes)}"
@@ -67,7 +74,9 @@ def traffic_of(charter: Charter) -> Traffic:
     names = member_names(charter)
     if averaging.topology != "groups":
         one_round = _on_graph(averaging, names, min_survivors(charter), are_equal=has_common_model(charter))
-        return one_round._replace(training=one_round.training * _whole_rounds(charter))
+        if charter.has_last_sum:
+            return one_round._replace(training=one_round.training * (charter.rounds - 1) * averaging.bits / 32)
+        return one_round._replace(training=one_round.training * _whole_rounds(charter), last_sum=0.0)
     size = len(names) if is_one_sum(charter) else group_sizes(len(names), averaging)[1]
     in_sum = 2 - 1 / size  # An all-reduce takes 2 - 2 / size, and a deputy gets one more chunk.
     other_groups = group_count(len(names), averaging) - 1
@@ -93,7 +102,7 @@ def _whole_rounds(charter: Charter) -> float:
 @lru_cache(maxsize=32)
 def _on_graph(averaging: AveragingTerms, names: tuple[str, ...], min_members: int, *, are_equal: bool) -> Traffic:
     """Return the traffic of a job with one mean round."""
-    from p2pfl.gossip.theory.consensus import settling_rounds  # noqa: PLC0415 - groups need no networkx
+    from p2pfl.gossip.theory.consensus import last_sum_traffic, settling_rounds  # noqa: PLC0415 - loads networkx
 
     graph = graph_of(averaging, names)
     degree = max(len(graph[node]) for node in graph)
@@ -110,4 +119,5 @@ def _on_graph(averaging: AveragingTerms, names: tuple[str, ...], min_members: in
         for center, members in stars_in_order(order, around, averaging.colluders, min_filled):
             sent[list(members)] += 1
             sent[center] += len(members) - 1
-    return Traffic(float(sent.max()) / SAMPLE_ROUNDS, settling, max_settling)
+    own, forwarded = last_sum_traffic(graph) if averaging.last_sum and len(graph) > 1 else (0.0, np.zeros(1))
+    return Traffic(float(sent.max()) / SAMPLE_ROUNDS, settling, max_settling, own + float(forwarded.max()))

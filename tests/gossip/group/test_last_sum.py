@@ -1,0 +1,139 @@
+"""A graph's job ends with one masked sum. Members reach only their neighbors, and all others through forwarders."""
+
+from collections.abc import Sequence
+from dataclasses import replace
+from functools import cache
+from typing import Any
+
+import link_jobs
+import numpy as np
+import pytest
+from link_jobs import FAST, WORDS, Job, Run
+
+from p2pfl.core.machine import Adopt, Persist, SendBulk
+from p2pfl.core.settings import merged
+from p2pfl.core.upload_log import Uploading
+from p2pfl.core.wire import Update
+from p2pfl.gossip.group import events
+from p2pfl.gossip.group.plan import GroupPlan
+from p2pfl.gossip.norm_bound import NormBound
+from p2pfl.node.charter.weighting import weighting_terms
+from p2pfl.simulation.faults import Crash, Fault, Outage, Tamper
+from p2pfl.simulation.invariants import Check, OnlyEntitled, SpentOnce, Step
+
+RING = {"averaging": {"topology": "ring", "last_sum": True}, "deadlines": {"absent": 300.0}}
+
+
+class Watched(Check):
+    """Runs a job, and notes who sends a model in the clear, and when each uploads in the last round."""
+
+    def __init__(self, members: int = 5, terms: Any = (), faults: Sequence[Fault] = (), **more: Any) -> None:
+        settings = {"rounds": 2, "seconds": 2.0, "step": 0.01, **more}
+        self.job = Job([FAST] * members, 1e6, terms=merged(RING, dict(terms)), faults=faults, **settings)
+        self.in_clear: set[int] = set()
+        self.is_mixed: dict[int, bool] = {}
+        self.uploads: list[int] = []
+        charter = self.job.charter()
+        entitled = OnlyEntitled(GroupPlan.for_peer(charter, charter.roster()[0]), is_masked=True)
+        self.run = Run(self.job, 2000.0, [self, SpentOnce(), entitled])
+        assert not self.run.failure, self.run
+        self.done = {who for who, end in self.run.ends.items() if end.outcome == "done"}
+        self.models = {self.run.network.peers[who].last_model.tobytes() for who in self.done}
+
+    def step(self, step: Step) -> None:
+        for effect in step.effects:
+            match effect:
+                case SendBulk(message=Update()):
+                    self.in_clear.add(step.peer.place)
+                case Adopt(mixed=mixed):
+                    self.is_mixed[step.peer.place] = mixed
+                case Persist(_, Uploading(round)) if round >= self.job.rounds - 1:
+                    self.uploads.append(step.peer.place)
+
+    def verify_one_masked_result(self, members: int) -> None:
+        assert (len(self.done), len(self.models), self.in_clear) == (members, 1, set()), self.run
+
+    def noted(self, note: object) -> int:
+        return sum(event == note for host in self.run.network.peers for _, event in host.events)
+
+
+@cache
+def after_uploads() -> float:
+    """Return a time at which all have uploaded in the last round, and nobody has its result."""
+    return min(at for (_, round), (at, _) in Watched().run.rounds.items() if round == 1) - 0.9
+
+
+@pytest.mark.parametrize("rounds", [1, 4])
+def test_all_end_with_one_model_in_which_each_local_round_has_its_due_weight(rounds: int) -> None:
+    samples = [20_000, 100, 100, 20_000]
+    terms = {"averaging": {"topology": "path", **weighting_terms(20_000)}}
+    job = Watched(4, terms, rounds=rounds, samples=samples, step=1.0)
+    job.verify_one_masked_result(4)
+    assert job.run.weights() * np.mean(samples) / samples == pytest.approx(1, abs=0.01)
+    assert all(end.agreed and not end.reason for end in job.run.ends.values())
+    assert not any(job.is_mixed.values())  # So no outer step follows.
+
+
+def test_the_sum_waits_for_a_distant_member_that_is_several_rounds_behind() -> None:
+    terms = {"averaging": {"topology": "path"}, "deadlines": {"training": 50.0, "round": 8.0}}
+    job = Watched(7, terms, rounds=4, seconds=[45.0, *[0.1] * 6], step=1.0)
+    job.verify_one_masked_result(7)
+    assert job.run.weights() == pytest.approx(1, abs=0.01)
+
+
+def test_the_sum_waits_for_first_links_through_a_forwarder() -> None:
+    job = Watched(terms={"averaging": {"topology": "path"}}, faults=[Tamper(0, 40, 1, "refuse")], step=1.0)
+    job.verify_one_masked_result(5)
+    assert job.run.weights() == pytest.approx(1, abs=0.01)
+
+
+def test_a_dead_member_is_left_out() -> None:
+    Watched(faults=[Crash(1.0, 2, None)]).verify_one_masked_result(4)
+
+
+def test_a_member_that_restarts_after_its_upload_fetches_the_result() -> None:
+    job = Watched(faults=[Crash(after_uploads(), 2, 1.0)])
+    job.verify_one_masked_result(5)
+    assert sorted(job.uploads) == [0, 1, 2, 3, 4]
+    assert (2, 1) not in job.run.rounds
+
+
+def test_a_member_that_is_cut_off_in_the_sum_does_not_settle() -> None:
+    job = Watched(faults=[Outage(after_uploads(), 1000.0, (2,))])
+    job.verify_one_masked_result(4)
+    assert job.run.ends[2].outcome == "failed"
+
+
+def test_neither_half_of_a_split_network_gets_a_result() -> None:
+    job = Watched(6, {"deadlines": {"absent": 30.0, "reconnect": 0}}, [Outage(1.5, 600.0, (0, 1, 2))], rounds=1)
+    assert (job.done, job.uploads, job.in_clear) == (set(), [], set())
+
+
+def test_a_lost_sum_is_not_repeated_and_members_settle() -> None:
+    job = Watched(faults=[Crash(after_uploads(), who, 1.0) for who in (1, 2, 3)])
+    assert sorted(job.uploads) == [0, 1, 2, 3, 4]
+    assert (len(job.done), len(job.models), job.noted(events.LAST_SUM_FAILED)) == (5, 1, 5), job.run
+
+
+@pytest.mark.parametrize(("length", "is_refused"), [(0.4, False), (50.0, True)])
+def test_the_bound_is_that_of_settling(length: float, is_refused: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    plan_of, peer_of = GroupPlan.for_peer, link_jobs._peer
+
+    def with_false_model(*arguments: Any) -> Any:
+        spec = peer_of(*arguments)
+
+        def train(*asked: Any) -> Any:
+            vector, *rest = spec.train(*asked)
+            if spec.name == "a" and asked[1] == 1:
+                vector[-1] = length
+            return vector, *rest
+
+        return replace(spec, train=train)
+
+    bound = NormBound(0.012, WORDS)
+    assert length / 5 > bound.radius(1)
+    monkeypatch.setattr(GroupPlan, "for_peer", lambda *given: replace(plan_of(*given), norm_bound=bound))
+    monkeypatch.setattr(link_jobs, "_peer", with_false_model)
+    job = Watched()
+    assert (len(job.done), len(job.models), bool(job.noted(events.LAST_SUM_REFUSED))) == (5, 1, is_refused)
+    assert job.run.network.peers[1].last_model[-1] == pytest.approx(0 if is_refused else length / 5, abs=0.001)
