@@ -22,6 +22,7 @@ NAMES = (
     "compression",
     "deaths",
     "sites",
+    "last_sum",
     "trial",
     "dense",
     "plain_loop",

@@ -49,6 +49,7 @@ class Case:
             `unequal` and `pauses` imply it. `pauses` also has the default timeouts; all others have shorter ones.
         noise: `privacy.noise`, the noise multiplier of member-level DP; 0 for none. It needs masks and `clip_norm`.
         reconnect: whether the charter also has `deadlines.reconnect`, with its waits and quorum. It implies `waits`.
+        last_sum: whether a graph ends with one sum of all. It implies `waits`.
         says: a note for people on what went wrong when the case was saved. It has no effect on the run.
     """
 
@@ -73,11 +74,12 @@ class Case:
     waits: bool = False
     noise: float = 0.0
     reconnect: bool = False
+    last_sum: bool = False
 
     @property
     def has_training_timeout(self) -> bool:
         """Whether the charter has `deadlines.training`."""
-        return self.waits or self.reconnect or self.mix in ("unequal", "pauses")
+        return self.waits or self.reconnect or self.last_sum or self.mix in ("unequal", "pauses")
 
     @property
     def only_pauses(self) -> bool:
@@ -92,7 +94,7 @@ class Case:
 def encode_case(case: Case) -> str:
     """Return the text of a case's file."""
     values = asdict(case) | {"faults": None if case.faults is None else encode_schedule(case.faults)}
-    for newer in ("noise", "reconnect"):
+    for newer in ("noise", "reconnect", "last_sum"):
         if not values[newer]:  # Earlier releases can then read the file.
             del values[newer]
     return json.dumps({"case": 1} | values, indent=1) + "\n"

@@ -102,6 +102,7 @@ def charter_of(case: Case) -> Charter:
             weights="samples" if case.weighted else "equal",
             samples_max=case.peers if case.weighted else None,
             protection=protection,
+            last_sum=case.last_sum,
         ),
         deadlines=_deadlines(case),
         privacy=PrivacyTerms(noise=case.noise, epsilon=_EPSILON) if case.noise else None,

@@ -1,5 +1,7 @@
 """A graph with masks means the same stars on both engines and in a charter, and runs end as those of real peers."""
 
+from pathlib import Path
+
 import numpy as np
 import pytest
 
@@ -10,6 +12,7 @@ from p2pfl.gossip.theory.edge_list import read_links
 from p2pfl.lab.exchange.matrices import dense_weights
 from p2pfl.lab.exchange.presence import Presence
 from p2pfl.lab.exchange.stars import StarSchedule
+from p2pfl.lab.results.notes import settling_notes
 from p2pfl.lab.results.outdated import MENDED, faults_of
 from p2pfl.lab.scenario_draft import draft_from
 from p2pfl.lab.scenario_topology import topology_of
@@ -17,6 +20,7 @@ from p2pfl.lab.settings.charter_terms import charter_of
 from p2pfl.lab.simulate import simulate
 from tests.lab.compared import scenario
 
+NOLOCO = Path(__file__).parents[2] / "examples/own/noloco.py"
 NAMES = ["yak", "wolf", "seal", "rat", "pig", "owl", "hen", "fox", "elk", "cat", "bee", "ant"]
 GRAPHS = {
     "named": {"topology": "torus"},
@@ -57,8 +61,10 @@ def test_dense_draws_the_stars_of_real_peers(graph):
 
 @pytest.mark.long_except("ring")
 @pytest.mark.parametrize("name", ["ring", "named", "degree", "file"])
-def test_both_engines_have_the_same_curves_and_end_with_one_model(name):
+@pytest.mark.parametrize("last_sum", [None, False])
+def test_both_engines_have_the_same_curves_and_end_with_one_model(name, last_sum):
     graph, peers = (GRAPHS[name], 12) if name in GRAPHS else ({"topology": name}, 4)
+    graph = graph | {"last_sum": last_sum}
     terms = {"training": {"rounds": 3}, "evaluation": {"peers": peers}, "cost": {"bandwidth": 2e6}}
     dense, real = (simulate(masked(graph, peers, engine=each, **terms)).frame for each in ("dense", "simnet"))
     for column in ("working", "train_loss", "consensus", "loss", "peer_loss"):
@@ -68,9 +74,30 @@ def test_both_engines_have_the_same_curves_and_end_with_one_model(name):
     assert dense["consensus"].iloc[-1] < 1e-9 < dense["consensus"].iloc[-2]
 
 
+@pytest.mark.parametrize("training", [{"algorithm": "diloco"}, {"algorithm": f"{NOLOCO}:NoLoCo"}, {"clip_norm": 0.05}])
+def test_on_both_engines_the_last_sum_itself_is_the_result(training):
+    terms = {"training": {"rounds": 1, **training}}
+    runs = [simulate(masked({}, 4, engine=each, **terms)) for each in ("dense", "simnet")]
+    plain = {key: value for key, value in terms["training"].items() if key != "algorithm"}
+    fedavg = simulate(masked({"topology": "groups"}, 4, training=plain))
+    for run in runs:
+        assert run.frame["loss"].iloc[-1] == pytest.approx(fedavg.frame["loss"].iloc[-1], rel=1e-4)
+        (note,) = settling_notes([run])
+        assert "the last sum forwards" in note
+
+
+def test_on_dense_a_far_last_sum_is_refused():
+    attackers = {"fraction": 0.2, "attack": "sign-flip", "strength": 1e4}
+    run = simulate(masked({}, 5, engine="dense", training={"rounds": 1, "clip_norm": 0.01}, attackers=attackers))
+    assert run.frame["loss"].iloc[-1] == pytest.approx(run.frame["loss"].iloc[0])
+    assert "A last sum has failed." in settling_notes([run])
+
+
 def test_a_star_of_three_needs_all_its_members():
     presence = Presence(12, 0, missed=0.2)
-    faulty, whole = (StarSchedule(masked({}), 0, np.arange(12), each) for each in (presence, Presence(12, 0)))
+    faulty, whole = (
+        StarSchedule(masked({"last_sum": False}), 0, np.arange(12), each) for each in (presence, Presence(12, 0))
+    )
     for round in range(10):
         complete = {star for star in sums_in(whole.at(round)) if presence.reached(round)[list(star)].all()}
         assert sums_in(faulty.at(round)) == complete

@@ -9,6 +9,7 @@ import pytest
 
 import p2pfl
 from p2pfl.commands.text.charter import describe_charter
+from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.terms import AveragingTerms, PrivacyTerms
 from p2pfl.gossip.group.feasibility import topology_faults
 from p2pfl.node.charter.draft_settings import with_settings
@@ -42,7 +43,7 @@ def test_new_and_edited_drafts_fill_stars_where_that_changes_the_draw(tmp_path, 
 
 @pytest.mark.parametrize(("release", "stars"), [("0.4.0", None), ("0.5.0", "filled")])
 def test_an_older_member_gets_whole_stars(tmp_path, release, stars):
-    draft = draft_charter(tmp_path, "x", "quadratics", {"averaging": {"topology": "torus"}})
+    draft = draft_charter(tmp_path, "x", "quadratics", {"averaging": {"topology": "torus", "last_sum": False}})
     told = []
     fitted = fitted_to_releases(draft, Mock(invited=("bank",), releases={"bank": release}, tell=told.append))
     assert fitted.averaging.stars == stars
@@ -56,7 +57,7 @@ def on_graph(members, rounds=50, **averaging):
 def test_the_proposer_is_warned_and_approvers_see_the_price(tmp_path):
     banks = Offline(make_consortium(tmp_path, BANKS[:4]))
     told = []
-    terms = {"averaging": {"topology": "ring"}, "training": {"rounds": 1}}
+    terms = {"averaging": {"topology": "ring", "last_sum": False}, "training": {"rounds": 1}}
     p2pfl.save_model({"w": np.ones(4, np.float32)}, tmp_path / "start.safetensors")
     job = banks["bank-a"].propose(task="script", start=str(tmp_path / "start.safetensors"), tell=told.append, **terms)
     assert "up to 100%, a member is in no star in any round" in "\n".join(told)
@@ -135,3 +136,49 @@ def test_groups_are_advised_for_weights(topology, masks, count):
 
 def test_a_job_that_does_not_settle_is_not_said_to_leak_by_it():
     assert "at the end" not in star_price(on_graph(8, topology="ring", settle_rounds=0))
+
+
+def ring_draft(folder, *, forwarding=True, **averaging):
+    terms = {"forwarding": forwarding, "averaging": {"topology": "ring", **averaging}}
+    return draft_charter(folder, "x", "quadratics", terms)
+
+
+def test_a_draft_has_the_last_sum_under_forwarding_or_on_request(tmp_path):
+    assert ring_draft(tmp_path).has_last_sum
+    assert ring_draft(tmp_path, forwarding=False, last_sum=True).has_last_sum
+    for chosen in ({"forwarding": False}, {"last_sum": False}, {"masks": "off"}, {"protection": 3}):
+        edited = with_settings(ring_draft(tmp_path, **chosen), {}, ["training.rounds=3"])
+        assert "last_sum" not in edited.terms()["averaging"]
+
+
+def test_the_last_sum_follows_edits(tmp_path):
+    assert with_settings(ring_draft(tmp_path, topology="groups"), {}, ["averaging.topology=ring"]).has_last_sum
+    assert with_settings(ring_draft(tmp_path, forwarding=False), {}, ["forwarding=true"]).has_last_sum
+    for change in ("forwarding=false", "averaging.topology=groups", "deadlines.training=0"):
+        assert with_settings(ring_draft(tmp_path), {}, [change]).averaging.last_sum is None
+    assert not with_settings(ring_draft(tmp_path), {"invited": [f"m{each}" for each in range(65)]}, []).has_last_sum
+
+
+def test_an_older_member_stops_the_proposal_of_a_last_sum(tmp_path):
+    with pytest.raises(InvalidConfig, match=r"0\.6\.0 at bank.*--set averaging.last_sum=false"):
+        fitted_to_releases(ring_draft(tmp_path), Mock(invited=("bank",), releases={"bank": "0.5.0"}))
+
+
+def with_last_sum(members, **averaging):
+    charter = on_graph(members, rounds=2, topology="path", last_sum=True, protection=4, **averaging)
+    return charter.model_copy(update={"deadlines": charter.deadlines.model_copy(update={"training": 60.0})})
+
+
+def test_a_last_sum_that_cannot_be_made_is_refused():
+    assert not topology_faults(with_last_sum(64))
+    assert "at most 64" in topology_faults(with_last_sum(65))[0]
+    assert "last_sum needs" in topology_faults(with_last_sum(4, masks="off"))[0]
+
+
+def test_the_approval_says_that_one_member_can_force_settling():
+    charter = with_last_sum(6, weights="samples", samples_max=100)
+    at_end = star_price(charter)["at the end"]
+    assert re.search("one member can make it fail.*no secure aggregation", at_end)
+    (warning,) = graph_warnings(charter)
+    assert "has no forwarding" in warning
+    assert "sum" not in reword("zh", f"{at_end}; {warning}")

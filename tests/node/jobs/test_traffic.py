@@ -1,7 +1,7 @@
 """The traffic that an approval states is what the protocol sends."""
 
 import pytest
-from link_jobs import FAST, Job, Run
+from link_jobs import FAST, WORDS, Job, Run
 
 from p2pfl.node.jobs.training.traffic import traffic_of, traffic_text
 from p2pfl.web.language import reword
@@ -12,15 +12,17 @@ from p2pfl.web.language import reword
     [
         ({}, 0.02),
         ({"parts": 4}, 0.02),
-        ({"topology": "ring"}, 0.2),
-        ({"topology": "complete"}, 0.2),
+        ({"topology": "ring", "last_sum": False}, 0.2),
+        ({"topology": "complete", "last_sum": False}, 0.2),
+        ({"topology": "path", "last_sum": True}, 0.3),
         ({"topology": "path", "masks": "off"}, 0.2),
     ],
 )
 def test_the_estimate_is_what_the_busiest_member_sends(averaging, error):
     run = Run(Job([FAST] * 4, parameters=1e5, rounds=3, seconds=1, terms={"averaging": averaging}))
     traffic = traffic_of(run.charter)
-    assert traffic.training + traffic.settling == pytest.approx(max(map(run.models_sent, range(4))), rel=error)
+    sent = max(host.sent_bytes + host.forwarded_bytes for host in run.network.peers) / (4 * WORDS)
+    assert traffic.training + (traffic.last_sum or traffic.settling) == pytest.approx(sent, rel=error)
     assert "member" not in reword("zh", traffic_text(run.charter))
 
 
