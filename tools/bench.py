@@ -18,6 +18,7 @@ NAMES = (
     "round",
     "channel",
     "paths",
+    "forwarders",
     "masks",
     "compression",
     "deaths",

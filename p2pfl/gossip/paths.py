@@ -71,10 +71,15 @@ class Paths:
         """Record that a path was refused, has broken, or has not carried a transfer in time."""
         if not self.reaches(target):
             return
-        if target not in self._failures or now - self._failed_at[target] > REMEMBERED_SECONDS:
-            self._failures[target] = Counter()
-        self._failures[target].update(path)
+        self.forget(now)
+        self._failures.setdefault(target, Counter()).update(path)
         self._failed_at[target] = now
+
+    def forget(self, now: float) -> None:
+        """Drop the failures of each target that has had none for `REMEMBERED_SECONDS`."""
+        for target in list(self._failures):
+            if now - self._failed_at[target] > REMEMBERED_SECONDS:
+                del self._failures[target]
 
     def _linked_to(self, member: PeerId) -> set[PeerId]:
         return {other for other in self._listed.get(member, ()) if member in self._listed.get(other, ())}

@@ -51,7 +51,7 @@ from p2pfl.node.network.discovery import Directory
 from p2pfl.node.network.links import Links
 from p2pfl.node.network.refusals import Refusals
 from p2pfl.node.network.transfers import Meter
-from p2pfl.node.network.transport import Transport
+from p2pfl.node.network.transport import Forwarder, Transport
 from p2pfl.node.worker_threads import Worker, WorkerThreads, WriteRecord, computed
 
 THREAD_BYTES = 1 << 20
@@ -127,6 +127,7 @@ class Driver:
         self._timers = _Timers()
         self._threads = WorkerThreads(self.feed, self._finish, threads)
         self._finished = trio.Event()
+        self._staying = trio.CancelScope()
         self._error: BaseException | None = None
         self._nursery: trio.Nursery
         """Set by `run`."""
@@ -152,6 +153,10 @@ class Driver:
                 await self._finished.wait()
                 await self._links.leave()
                 nursery.cancel_scope.cancel()
+            if isinstance(self._transport, Forwarder) and self._error is None:
+                self._links.stop_reading()
+                with self._staying:  # The members behind this one may not have finished.
+                    await self._transport.finish_forwarding()
         if self._error is not None:
             raise self._error
 
@@ -167,6 +172,7 @@ class Driver:
 
     def stop(self, *, will_return: bool = False) -> None:
         """Ask the machine to leave the federation's rounds; see `StopRequested`."""
+        self._staying.cancel()
         self.feed(StopRequested(will_return))
 
     def pause_links(self, reason: str) -> None:
@@ -250,6 +256,7 @@ class Driver:
                 self._inputs = deque(each for each in self._inputs if not _is_from(each, peer))
                 self._links.ban(peer, error.reason)
             case DropLink(peer, reason):
+                self._links.reroute(peer)
                 self._links.drop(peer, reason)
             case Seek(peer):
                 self._links.seek(peer)

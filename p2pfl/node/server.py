@@ -35,6 +35,7 @@ from p2pfl.node.disk.run_owner import has_finished
 from p2pfl.node.disk.store import exclusive
 from p2pfl.node.disk.training_starts import Starts
 from p2pfl.node.libp2p.circuits import Needs
+from p2pfl.node.libp2p.forwarding import ForwardingTerms
 from p2pfl.node.libp2p.host import Libp2pTransport
 from p2pfl.node.monitoring.health import Endpoint, listen
 from p2pfl.node.monitoring.logs import logger, logging_to
@@ -202,7 +203,10 @@ class _StandingPeer:
             needs = Needs(data=4 * charter.model.parameters, seconds=charter.deadlines.round)
         site = Site.of(home.config, home.path)
         key = self._signer.identity.seed()
-        return Libp2pTransport.under(charter, key, site, relay=home.config.relay, needs=needs, is_shared=True)
+        forwarding = ForwardingTerms.of(charter, home.config)
+        return Libp2pTransport.under(
+            charter, key, site, relay=home.config.relay, needs=needs, is_shared=True, forwarding=forwarding
+        )
 
     async def _until_version_ends(self, charter: BaseCharter, services: PeerServices) -> bool:
         """Wait for the end of the version, and meanwhile run the charter's own training, if it has one.

@@ -26,6 +26,7 @@ from p2pfl.node.charter.drafts import Drafts
 from p2pfl.node.charter.protocol import PROTOCOL, fetch_draft
 from p2pfl.node.disk.charter_file import parse_any_charter
 from p2pfl.node.disk.home import Home
+from p2pfl.node.libp2p.forwarding import ForwardingTerms
 from p2pfl.node.libp2p.host import Libp2pTransport
 from p2pfl.node.libp2p.host_factory import ChannelTerms
 from p2pfl.node.network.addresses import relay_ids
@@ -112,8 +113,13 @@ async def _ask_once(invitation: Invitation, use: Callable[[DuplexStream], Awaita
             await stream.reset()
 
 
-def transport_under(home: Home, charter: BaseCharter, identity: Identity) -> Libp2pTransport:
-    """Return the connections of a member to the others under a charter in force."""
+def transport_under(
+    home: Home, charter: BaseCharter, identity: Identity, *, is_visit: bool = True, is_direct: bool = False
+) -> Libp2pTransport:
+    """Return the connections of a member to the others under a charter in force.
+
+    See `ForwardingTerms` for `is_visit`. With `is_direct`, no forwarder is sought.
+    """
     own_channel = charter.security.channel == "suite"
     return Libp2pTransport(
         identity.seed(),
@@ -122,6 +128,7 @@ def transport_under(home: Home, charter: BaseCharter, identity: Identity) -> Lib
         relay=home.config.relay,
         relays=relay_ids(charter.relays or ()),
         site=Site.of(home.config, home.path),
+        forwarding=None if is_direct else ForwardingTerms.of(charter, home.config, is_visit=is_visit),
     )
 
 
@@ -151,7 +158,7 @@ async def _ask_under(
     home: Home, charter: BaseCharter, identity: Identity, peers: Collection[PeerId], charter_hash: bytes
 ) -> dict[PeerId, str]:
     """Ask `peers` for their copies of a charter, connecting under it. Return the text of each peer that sent one."""
-    transport = transport_under(home, charter, identity)
+    transport = transport_under(home, charter, identity, is_direct=True)  # Others would report a refusal.
     copies: dict[PeerId, str] = {}
 
     async def ask(member: Member) -> None:

@@ -9,6 +9,7 @@ A socket begins with a request and its answer, each a length in four bytes and J
     {"do": "open", "job", "name", "peer"}        opens a lane to a member
     {"do": "accept", "job", "name"}              waits for a member's lane; a second answer names that member
     {"do": "dial", "job", "peer", "addresses"}   has the standing peer connect to a member
+    {"do": "await_path" or "reroute", "job", "peer"}   see `p2pfl.node.network.transport.Routes`
 
 `job` is the hash of the job's charter, and `name` says what the lane is for. An answer is empty if all is well. Else it
 has `error`, and `is_lost` says whether the standing peer has no connection to that member.
@@ -154,6 +155,22 @@ class JobTransport:
         lane = await self._request("dial", peer=peer, addresses=list(addresses))
         await lane.close()
         self._lost.discard(peer)
+
+    async def await_path(self, peer: PeerId) -> None:
+        """Return when the standing peer is connected to a member again, or has found a path to it."""
+        if not await self._ask_routes("await_path", peer):
+            await trio.sleep_forever()
+
+    async def reroute(self, peer: PeerId) -> None:
+        """Have the standing peer take another path to a member, if there is one."""
+        await self._ask_routes("reroute", peer)
+
+    async def _ask_routes(self, what: str, peer: PeerId) -> bool:
+        try:
+            await (await self._request(what, peer=peer)).close()
+        except TransportError:
+            return False
+        return True
 
     def is_connected(self, peer: PeerId) -> bool:
         """Return False if the last lane to a member found no connection."""

@@ -69,6 +69,8 @@ class _LedgerLanes:
         self.identity = transport.identity
         self.connect = transport.connect
         self.is_connected = transport.is_connected
+        self.await_path = transport.await_path
+        self.reroute = transport.reroute
 
     @property
     def bytes_in(self) -> int:
@@ -339,6 +341,7 @@ class Neighbors:
             peer = PeerId(member.peer_id)
             with trio.move_on_after(_turn_seconds(max_bytes)):
                 return await files.fetch_file(transport, peer, request, part, max_bytes=max_bytes, meters=self.meters)
+            await transport.reroute(peer)
             raise StreamReset(f"{holder} sends too slowly")
 
 

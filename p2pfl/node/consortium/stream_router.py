@@ -169,6 +169,8 @@ class StreamRouter:
                         is_queued = True
                 elif request["do"] == "dial":
                     await self._dial(route, lane, request["peer"], request.get("addresses") or ())
+                elif request["do"] in ("await_path", "reroute"):
+                    await self._route(route, lane, request["peer"], request["do"])
                 else:
                     await self._call(job, route, lane, request["peer"], request["name"])
         finally:
@@ -193,6 +195,23 @@ class StreamRouter:
             await lane.say()
         except TransportError as error:
             await lane.say(error=str(error), is_lost=not transport.is_connected(peer))
+
+    async def _route(self, route: _Route, lane: SocketLane, peer: PeerId, what: str) -> None:
+        """Pass on a call of `Routes`, and answer when it returns, unless the process has hung up before."""
+        transport = self._transport_to(route, peer)
+        if transport is None:
+            return
+
+        async def call() -> None:
+            await (transport.reroute(peer) if what == "reroute" else transport.await_path(peer))
+            with suppress(StreamReset):
+                await lane.say()
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(call)
+            with suppress(StreamReset):
+                await lane.read_into(memoryview(bytearray(1)))
+            nursery.cancel_scope.cancel()
 
     async def _call(self, job: str, route: _Route, lane: SocketLane, peer: PeerId, name: str) -> None:
         """Open the lane `name` to a member, and copy it until it ends."""

@@ -10,4 +10,5 @@ or WebSocket, the channel, and the multiplexer yamux. docs/design/networking.md 
     stranger      an accepted connection that is not authenticated yet; after that it is admitted
     circuit       a connection that a relay forwards to a peer that cannot be dialed (circuit relay v2)
     reservation   that peer's registration at the relay
+    forwarder     a member that passes a circuit on, without a reservation, and perhaps to a further forwarder
 """

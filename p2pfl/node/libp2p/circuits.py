@@ -33,6 +33,9 @@ STOP = TProtocol("/libp2p/circuit/relay/0.2.0/stop")
 ANSWER_DEADLINE = 10.0
 """Longest time for a message and its answer, in seconds; libp2p's default for a stream."""
 
+BULK_BYTES = 8 * 1024
+"""A read or write of so many bytes on a circuit is taken for part of a transfer. A guess."""
+
 LONGEST_LIMIT = 100_000
 """Above this number, a relay's limit on a connection's time is taken as milliseconds. The specification says seconds,
 but js-libp2p's relay writes its 2 minutes as 120000. Limits of more than a day are not expected (a guess)."""
@@ -79,22 +82,28 @@ class Needs:
         )
 
 
-class _CircuitStream(ReadWriteCloser):
-    """A stream through a relay, used like a socket."""
+class CircuitStream(ReadWriteCloser):
+    """A stream through a relay, used like a socket. `bulk_at` is when it began, or last carried a transfer."""
 
     def __init__(self, stream: NetStream) -> None:
         self._stream = stream
+        self.bulk_at = trio.current_time()
+
+    def _noted(self, data: bytes) -> bytes:
+        if len(data) >= BULK_BYTES:
+            self.bulk_at = trio.current_time()
+        return data
 
     async def read(self, n: int | None = None) -> bytes:
         """Return at most `n` received bytes; none at the end."""
         try:
-            return bytes(await self._stream.read(n))
+            return self._noted(bytes(await self._stream.read(n)))
         except StreamEOF:
             return b""
 
     async def write(self, data: bytes) -> None:
         """Send all of `data`."""
-        await self._stream.write(data)
+        await self._stream.write(self._noted(data))
 
     async def close(self) -> None:
         """Close the stream. Written data still arrives."""
@@ -111,7 +120,7 @@ def widen(stream: NetStream) -> None:
         connection.widen(stream.muxed_stream)
 
 
-def _relayed_connection(
+def relayed_connection(
     stream: NetStream, relay: ID, other: ID, *, is_initiator: bool
 ) -> tuple[RawConnection, Multiaddr]:
     """Return a stream through `relay` as a connection to `other`, and that connection's address."""
@@ -126,7 +135,7 @@ def _relayed_connection(
     address = Multiaddr(f"{prefix}/p2p/{relay}/p2p-circuit/p2p/{other}")
     kind = ConnectionType.RELAYED
     widen(stream)
-    return RawConnection(_CircuitStream(stream), is_initiator, connection_type=kind, addresses=[address]), address
+    return RawConnection(CircuitStream(stream), is_initiator, connection_type=kind, addresses=[address]), address
 
 
 async def open_circuit(host: BasicHost, relay: PeerId, peer: PeerId, needs: Needs = Needs()) -> RawConnection:
@@ -146,7 +155,7 @@ async def open_circuit(host: BasicHost, relay: PeerId, peer: PeerId, needs: Need
     except Unreachable:
         await stream.reset()
         raise
-    connection, _ = _relayed_connection(stream, via, target, is_initiator=True)
+    connection, _ = relayed_connection(stream, via, target, is_initiator=True)
     return connection
 
 
@@ -205,7 +214,7 @@ def expect_circuits(host: BasicHost, is_relay: Callable[[PeerId], bool]) -> None
             await stream.close()
             return
         # The relay's claim about who is there is not trusted; the handshake checks it.
-        raw, address = _relayed_connection(stream, relay, ID(message.peer.id), is_initiator=False)
+        raw, address = relayed_connection(stream, relay, ID(message.peer.id), is_initiator=False)
         await host.get_network().upgrade_inbound_raw_conn(raw, address)
 
     host.set_stream_handler(STOP, handle)

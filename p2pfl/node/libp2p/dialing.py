@@ -5,16 +5,19 @@ This replaces libp2p's dialer, which remembers failed addresses and backs off be
 
 import errno
 import logging
+from collections import Counter
 from collections.abc import Callable, Collection, Sequence
+from functools import lru_cache
 
 import trio
-from libp2p.abc import INetConn, IRawConnection
+from libp2p.abc import INetConn, INetwork, IRawConnection
 from libp2p.host.basic_host import BasicHost
 from libp2p.peer.id import ID
 from libp2p.transport.exceptions import MuxerUpgradeFailure
 
 from p2pfl.core.errors import InvalidConfig, NotAMember, RemoteError, TurnedAway, Unreachable, WrongCharter
 from p2pfl.core.ids import PeerId, Seconds
+from p2pfl.core.untrusted import MAX_MEMBERS
 from p2pfl.node.libp2p.circuits import Needs, expect_circuits, open_circuit, reserve
 from p2pfl.node.libp2p.reasons import errno_in, explain, objection_in
 from p2pfl.node.libp2p.tcp import TcpTransport
@@ -72,6 +75,8 @@ class Dialer:
         self._is_connected = is_connected
         self._attempts: dict[PeerId, trio.Lock] = {}
         """For each peer, a lock that is held while `connect` dials it."""
+        self.handshakes: Counter[PeerId] = Counter()
+        """How many handshakes run with each peer."""
 
     async def connect(self, peer: PeerId, addresses: Sequence[str], timeout: Seconds) -> None:
         """Connect to a member, unless there is a connection; see `p2pfl.node.network.transport.Transport.connect`.
@@ -166,11 +171,14 @@ class Dialer:
             RemoteError: one side refused the other.
             Unreachable: the handshake failed for another reason.
         """
+        self.handshakes[peer] += 1
         try:
             return await self._host.get_network().upgrade_outbound_raw_conn(opened, ID.from_base58(peer))
         except Exception as error:
             failure = TurnedAway if isinstance(error, MuxerUpgradeFailure) else Unreachable
             raise objection_in(error) or failure(explain(error)) from error
+        finally:
+            self.handshakes[peer] -= 1
 
     async def keep_reachable(self, addresses: Sequence[str]) -> None:
         """Keep reservations at the relays among this peer's own addresses; see `PeerTransport.keep_reachable`."""
@@ -222,6 +230,15 @@ def _no_route(version: int) -> Unreachable:
 
 def _reason(error: Exception) -> str:
     return error.reason if isinstance(error, RemoteError) else str(error)
+
+
+def open_connections(network: INetwork, peer: PeerId) -> list[INetConn]:
+    """Return the authenticated connections to a peer, whichever side dialed."""
+    connections = network.connections.get(_libp2p_id(peer), [])
+    return [each for each in connections if each.muxed_conn.is_established and not each.is_closed]
+
+
+_libp2p_id = lru_cache(maxsize=MAX_MEMBERS)(ID.from_base58)
 
 
 async def close_quietly(connection: IRawConnection | INetConn) -> None:

@@ -116,31 +116,32 @@ def _contained(handler: Any) -> Any:
     """Wrap the handler of all incoming streams: an error in it must reset the stream, and not stop the host."""
 
     async def contained(stream: NetStream) -> None:
-        incoming = len(stream.swarm_conn.streams) - _outgoing(stream)
-        if incoming > MAX_INCOMING_STREAMS:
-            await _reset(stream)
+        if _incoming(stream) > MAX_INCOMING_STREAMS:
+            await reset(stream)
             return
         try:
             await handler(stream)
         except BaseExceptionGroup as group:
-            await _reset(stream)
+            await reset(stream)
             _, fatal = group.split(Exception)
             if fatal is not None:
                 raise fatal from None
         except Exception as error:  # noqa: BLE001 - see above; trio.Cancelled is not caught
             logger.debug("a stream of %s failed: %r", stream.muxed_conn.peer_id, error)
-            await _reset(stream)
+            await reset(stream)
 
     return contained
 
 
-def _outgoing(stream: NetStream) -> int:
-    """Return how many streams of this stream's connection we opened. The end that dialed has the odd numbers."""
-    our_parity = 1 if stream.muxed_conn.is_initiator else 0
-    return sum(each.muxed_stream.stream_id % 2 == our_parity for each in stream.swarm_conn.streams)
+def _incoming(stream: NetStream) -> int:
+    """Return how many streams the peer has opened on this stream's connection. Circuits have limits of their own."""
+    our_parity = 1 if stream.muxed_conn.is_initiator else 0  # The end that dialed has the odd numbers.
+    streams = (each.muxed_stream for each in stream.swarm_conn.streams)
+    return sum(each.stream_id % 2 != our_parity and not getattr(each, "is_carried", False) for each in streams)
 
 
-async def _reset(stream: NetStream) -> None:
+async def reset(stream: NetStream) -> None:
+    """Reset a stream, even if cancelled."""
     with trio.CancelScope(shield=True), trio.move_on_after(1):
         await stream.reset()  # ignores errors
 

@@ -17,9 +17,12 @@ from multiaddr import Multiaddr
 from p2pfl.core.charter import BaseCharter
 from p2pfl.core.errors import AddressInUse, InvalidConfig, OutOfTurn, RemoteError, TransportError, Unreachable
 from p2pfl.core.ids import PeerId, Seconds
+from p2pfl.crypto.identity import Identity
+from p2pfl.gossip.paths import Path
 from p2pfl.node.libp2p import guard
 from p2pfl.node.libp2p.circuits import Needs
-from p2pfl.node.libp2p.dialing import Dialer, close_quietly
+from p2pfl.node.libp2p.dialing import Dialer, close_quietly, open_connections
+from p2pfl.node.libp2p.forwarding import Forwarding, ForwardingTerms
 from p2pfl.node.libp2p.gate import Admitted
 from p2pfl.node.libp2p.host_factory import OPEN_DEADLINE, ChannelTerms, HostFactory
 from p2pfl.node.libp2p.lanes import MuxedDuplexStream, StreamIncomingLane, StreamOutgoingLane
@@ -63,6 +66,7 @@ class Libp2pTransport:
             but those of relayed connections.
         needs: what a connection through a relay must carry; relays with lower limits are not used.
         site: the proxy and the certificate of this peer's site.
+        forwarding: the terms under which members forward each other's connections; None if this one takes no part.
 
     Attributes:
         guests: peers that may connect beside the roster, for streams that are open to guests, and for nothing else.
@@ -82,10 +86,17 @@ class Libp2pTransport:
         relays: Collection[PeerId] = (),
         needs: Needs = Needs(),  # noqa: B008 - frozen
         site: Site = Site(),  # noqa: B008 - frozen
+        forwarding: ForwardingTerms | None = None,
     ) -> None:
         guard.verify_version()
         guard.silence()
+        if forwarding is not None:
+            muxer = partial(_deferring_windows, muxer)
         self._factory = HostFactory(private_key, channel, muxer, relays)
+        self._key = Identity(private_key)
+        is_member = forwarding is not None and self.identity in forwarding.addresses
+        self._forwarding_terms = forwarding if is_member else None
+        self._forwarding: Forwarding | None = None
         self._roster = roster
         self.guests: set[PeerId] = set()
         self._site = site
@@ -106,13 +117,22 @@ class Libp2pTransport:
 
     @classmethod
     def under(
-        cls, charter: BaseCharter, private_key: bytes, site: Site, *, relay: bool, needs: Needs, is_shared: bool = False
+        cls,
+        charter: BaseCharter,
+        private_key: bytes,
+        site: Site,
+        *,
+        relay: bool,
+        needs: Needs,
+        is_shared: bool = False,
+        forwarding: ForwardingTerms | None = None,
     ) -> "Libp2pTransport":
         """Return a member's connections under a charter in force; with `is_shared`, for several jobs at once."""
         own_channel = charter.security.channel == "suite"
         channel = ChannelTerms(charter.security.suite, charter.hash()) if own_channel else None
         muxer = partial(YamuxConnection, limits=Limits(is_shared=True)) if is_shared else YamuxConnection
-        return cls(private_key, charter.roster(), channel, muxer, relay, relay_ids(charter.relays or ()), needs, site)
+        relays = relay_ids(charter.relays or ())
+        return cls(private_key, charter.roster(), channel, muxer, relay, relays, needs, site, forwarding)
 
     @property
     def identity(self) -> PeerId:
@@ -154,16 +174,18 @@ class Libp2pTransport:
         host = self._factory.build(self._tcp, Admitted(self._roster, self.guests), on_refused)
         self._host = host
         self._dialer = Dialer(
-            host, self._tcp, self._site, self.identity, self._roster, self._relays, self._needs, self.is_connected
+            host, self._tcp, self._site, self.identity, self._roster, self._relays, self._needs, self._is_direct
         )
         for kind, protocol in PROTOCOLS.items():
             host.set_stream_handler(protocol, partial(self._serve, kind, on_lane, on_refused))
         if self._offers_relay:
-            self._relay = Relay(host, self._roster, self.is_connected, self._relay_addresses)
+            self._relay = Relay(host, self._roster, self._is_direct, self._relay_addresses)
         # An exception of the caller's body is kept, and raised at the end: libp2p's nurseries would wrap it in groups.
         body_error: BaseException | None = None
         try:
-            async with host.run(listen_addrs=[]):
+            async with host.run(listen_addrs=[]), trio.open_nursery() as nursery:
+                if self._forwarding_terms is not None:
+                    self._forwarding = Forwarding(host, self._dialer, self._key, self._forwarding_terms, nursery)
                 try:
                     yield await self._listen(host, listen)
                 except trio.Cancelled:
@@ -171,13 +193,13 @@ class Libp2pTransport:
                 except BaseException as error:  # noqa: BLE001 - raised below
                     body_error = error
                 finally:
-                    await self._shut_down(host)
+                    await self._shut_down(host, nursery.cancel_scope)
         except Exception as error:
             if body_error is None:
                 raise TransportError(f"libp2p failed: {explain(error)}") from error
         finally:
             self._tcp.abort_all()
-            self._host = self._dialer = None
+            self._host = self._dialer = self._forwarding = None
             self._incoming.clear()
         if body_error is not None:
             raise body_error
@@ -208,9 +230,12 @@ class Libp2pTransport:
         """Return the addresses at which the host listens."""
         return [str(address) for listener in self._tcp.listeners for address in listener.get_addrs()]
 
-    async def _shut_down(self, host: BasicHost) -> None:
+    async def _shut_down(self, host: BasicHost, tasks: trio.CancelScope) -> None:
         """Close all connections cleanly, then the sockets of those that did not react."""
         with trio.CancelScope(shield=True):
+            if self._forwarding is not None:  # before the connections that carry the circuits
+                await self._forwarding.close()
+            tasks.cancel()
             with trio.move_on_after(GOODBYE_DEADLINE):
                 await _close_all(host.get_network().get_connections())
             self._tcp.abort_all()
@@ -227,7 +252,12 @@ class Libp2pTransport:
             on_refused(peer, f"opened a {kind} lane but is no longer on the roster")
             await self.disconnect(peer)
             return
+        self._open_window(stream)
         await self._incoming.serve_lane(kind, StreamIncomingLane(peer, stream), on_lane)
+
+    def _open_window(self, stream: NetStream) -> None:
+        if getattr(stream.muxed_conn, "defers_windows", False):
+            stream.muxed_conn.open_window(stream.muxed_stream)
 
     def set_stream_handler(
         self,
@@ -256,6 +286,7 @@ class Libp2pTransport:
             if peer not in self._roster and not is_welcome_guest:
                 await stream.reset()
                 return
+            self._open_window(raw)
             await self._incoming.serve_stream(protocol, stream, handler, at_once)
 
         self._running().set_stream_handler(TProtocol(protocol), handle)
@@ -293,13 +324,38 @@ class Libp2pTransport:
         await self._dialing().probe(peer, address, timeout, keep=keep)
 
     async def connect(self, peer: PeerId, addresses: Sequence[str], timeout: Seconds) -> None:
-        """Connect to a member, unless there is a connection; see `Dialer.connect`.
+        """Connect to a member, unless there is a connection; see `Dialer.connect` and `Forwarding.connect`.
 
         Raises:
             OutOfTurn: the transport does not run.
             Unreachable: no address led to the member in time; the message gives the reason for each.
         """
-        await self._dialing().connect(peer, addresses, timeout)
+        await (self._forwarding or self._dialing()).connect(peer, addresses, timeout)
+
+    async def await_path(self, peer: PeerId) -> None:
+        """See `p2pfl.node.network.transport.Routes`."""
+        if self._forwarding is None:
+            await trio.sleep_forever()
+        else:
+            await self._forwarding.await_path(peer)
+
+    async def reroute(self, peer: PeerId) -> None:
+        """See `p2pfl.node.network.transport.Routes`."""
+        if self._forwarding is not None:
+            self._forwarding.reroute(peer)
+
+    async def finish_forwarding(self) -> None:
+        """See `p2pfl.node.network.transport.Forwarder`."""
+        if self._forwarding is not None:
+            await self._forwarding.stay()
+
+    def path_to(self, peer: PeerId) -> Path:
+        """Return the members that forward the connection to a peer, or the last one; none if it is direct."""
+        return () if self._forwarding is None else self._forwarding.path_to(peer)
+
+    def member_links(self) -> set[tuple[PeerId, PeerId]]:
+        """Return the direct links that both their ends have signed. None is known until some member's dial fails."""
+        return set() if self._forwarding is None else self._forwarding.paths.links()
 
     async def keep_reachable(self, addresses: Sequence[str]) -> None:
         """Keep reservations at the relays among this peer's own addresses, until cancelled.
@@ -318,10 +374,15 @@ class Libp2pTransport:
 
     def is_connected(self, peer: PeerId) -> bool:
         """Return whether there is an authenticated connection to a peer, whichever side dialed."""
+        return bool(self._muxers(peer))
+
+    def _is_direct(self, peer: PeerId) -> bool:
+        return any(self._forwarding is None or not muxer.is_forwarded for muxer in self._muxers(peer))
+
+    def _muxers(self, peer: PeerId) -> list[IMuxedConn]:
         if self._host is None:
-            return False
-        connections = self._host.get_network().connections.get(ID.from_base58(peer), [])
-        return any(c.muxed_conn.is_established and not c.is_closed for c in connections)
+            return []
+        return [each.muxed_conn for each in open_connections(self._host.get_network(), peer)]
 
     async def open(self, peer: PeerId, kind: LaneKind) -> OutgoingLane:
         """Open a lane on an existing connection.
@@ -341,8 +402,15 @@ class Libp2pTransport:
             raise Unreachable(f"{peer} does not accept a stream of {protocol}: {explain(error)}") from error
 
     async def disconnect(self, peer: PeerId) -> None:
-        """Close every connection to a peer, within `GOODBYE_DEADLINE` seconds. Never raises."""
+        """Close every connection to a peer, within `GOODBYE_DEADLINE` seconds. Never raises.
+
+        If a live one carries circuits, which are other members' business, only the peer's lanes are reset.
+        """
         if self._host is None:
+            return
+        if self._forwarding is not None and self.admits(peer) and any(each.is_carrying for each in self._muxers(peer)):
+            await self._incoming.reset_lanes(peer)
+            await _close_all([each for each in self._muxers(peer) if not each.is_carrying])
             return
         with trio.CancelScope(shield=True), trio.move_on_after(GOODBYE_DEADLINE):
             await _close_all(self._host.get_network().get_connections(ID.from_base58(peer)))
@@ -356,6 +424,12 @@ class Libp2pTransport:
     def _dialing(self) -> Dialer:
         self._running()
         return cast("Dialer", self._dialer)
+
+
+def _deferring_windows(muxer: Callable[[ISecureConn, ID], IMuxedConn], secured: ISecureConn, peer: ID) -> IMuxedConn:
+    connection = muxer(secured, peer)
+    connection.defers_windows = True
+    return connection
 
 
 async def _close_all(connections: Sequence[object]) -> None:
@@ -421,6 +495,11 @@ class _IncomingStreams:
             if not streams and self._streams.get((peer, protocol)) is streams:
                 del self._streams[peer, protocol]
             await stream.reset()
+
+    async def reset_lanes(self, peer: PeerId) -> None:
+        """Reset the lanes that a peer has opened."""
+        for lane in [lane for lane in self._lanes.values() if lane.peer == peer]:
+            await lane.reset()
 
     def clear(self) -> None:
         """Forget all lanes and streams, after the host has stopped."""

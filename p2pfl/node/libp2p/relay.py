@@ -12,6 +12,7 @@ from collections.abc import Callable, Collection, Iterable
 
 import trio
 from libp2p.host.basic_host import BasicHost
+from libp2p.io.abc import ReadWriteCloser
 from libp2p.network.stream.net_stream import NetStream
 from libp2p.peer.id import ID
 from libp2p.relay.circuit_v2.pb.circuit_pb2 import HopMessage, Reservation, Status, StopMessage
@@ -131,8 +132,8 @@ class Relay:
                 widen(target_stream)
             await self._answer(stream, Status.OK)
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(_copy, stream, target_stream)
-                nursery.start_soon(_copy, target_stream, stream)
+                nursery.start_soon(copy_stream, stream, target_stream)
+                nursery.start_soon(copy_stream, target_stream, stream)
         finally:
             with trio.CancelScope(shield=True), trio.move_on_after(1):
                 await target_stream.reset()
@@ -140,9 +141,13 @@ class Relay:
         return Status.OK
 
 
-async def _copy(source: NetStream, sink: NetStream) -> None:
+async def copy_stream(
+    source: ReadWriteCloser, sink: ReadWriteCloser, on_piece: Callable[[int], None] = lambda _: None
+) -> None:
+    """Copy one direction of a circuit, and close it at its end. `on_piece` gets the size of each piece."""
     with contextlib.suppress(Exception):  # the ends notice that the circuit is broken
         while data := await source.read(PIECE):
+            on_piece(len(data))
             await sink.write(data)
     with contextlib.suppress(Exception):
         await sink.close()

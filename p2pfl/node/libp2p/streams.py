@@ -115,6 +115,8 @@ class YamuxStream(IMuxedStream):
         self.window = window
         self.widened = 0
         """The bytes that the connection has added to the window, if this stream carries a relayed connection."""
+        self.is_carried = False
+        """Whether this stream is a hop of a circuit through members."""
         self.taker: Taker | None = None
         """A callback that gets arriving data while a read waits for its first byte. It returns how many bytes it used.
 

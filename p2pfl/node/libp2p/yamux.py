@@ -26,6 +26,7 @@ from multiaddr import Multiaddr
 from p2pfl.node.libp2p import frames
 from p2pfl.node.libp2p.frames import DATA, Deframer, Frame, ReceiveWindow, StreamNumbers, Violation, encode
 from p2pfl.node.libp2p.limits import Limits
+from p2pfl.node.libp2p.pacing import UNPACED, Pacing
 from p2pfl.node.libp2p.pulse import Pulse
 from p2pfl.node.libp2p.streams import YamuxStream
 from p2pfl.node.libp2p.write_lock import Turn
@@ -46,6 +47,13 @@ SMALLEST_FRAME = 16 * 1024
 OWN_RECORD = 192 * 1024
 """Size from which a frame's data is a record of its own, in bytes. Measured: with 256 KiB that saves 8 % of the CPU
 time of both ends, with 128 KiB nothing."""
+
+_CONFIRM = 1
+"""The number in the pings of `pacing`. Those of the keep-alive have 0."""
+_FRAMES_PER_CIRCUIT = 4
+"""The control frames that may wait for each circuit: two windows, its end and its reset."""
+_LIVELY_SECONDS = 8.0
+"""A connection that was heard so recently is not dead: more than a heartbeat, less than the wait for a stream."""
 
 _NOTHING = memoryview(b"")
 
@@ -131,6 +139,7 @@ class FrameWriter:
         self._on_broken = on_broken
         self._outbox: list[bytes] = []
         """The control frames that wait to be written."""
+        self.max_waiting = limits.control
         self._posted = trio.Event()
         """Set when `run` has something to write."""
         self._write_lock = Turn()
@@ -149,7 +158,7 @@ class FrameWriter:
             return
         self._outbox.append(frame)
         self._posted.set()
-        is_overflowing = len(self._outbox) > self._limits.control
+        is_overflowing = len(self._outbox) > self.max_waiting
         if is_overflowing:
             self._on_broken("the peer does not read our answers")
 
@@ -302,6 +311,11 @@ class YamuxConnection(IMuxedConn):
         self._is_ending = False
         """Whether the connection has begun to end; `_end_reason` says why."""
         self._end_reason = "the connection was closed"
+        self.defers_windows = False
+        """Whether the peer's streams get their large window only by `open_window`, so that circuits take none."""
+        self._pacing: Pacing | None = None
+        self._pacing_turn = trio.Lock()
+        self._confirmation = trio.lowlevel.ParkingLot()
 
     # The interface for libp2p
 
@@ -421,6 +435,8 @@ class YamuxConnection(IMuxedConn):
 
     def write_data(self, stream: YamuxStream, data: memoryview) -> Coroutine[Any, Any, int]:
         """Write a data frame of a stream; return how many bytes of `data` it took."""
+        if self._pacing is not None and len(data) > UNPACED:
+            return self._write_paced(self._pacing, stream, data)
         return self._writer.write_data(stream, data)
 
     def write_now(self, number: int, data: bytes) -> bool:
@@ -433,13 +449,16 @@ class YamuxConnection(IMuxedConn):
             extra = stream.window.size - frames.INITIAL_WINDOW
             extra_as_circuit = stream.widened
             self._spare += extra - extra_as_circuit
-            self._spare_for_circuits += extra_as_circuit
+            self._spare_for_circuits += 0 if stream.is_carried else extra_as_circuit
 
     def widen(self, stream: YamuxStream) -> None:
-        """Enlarge the window of a circuit to `Limits.circuit` bytes, as far as the budget for circuits allows."""
-        extra = min(self._limits.circuit - stream.window.size, self._spare_for_circuits)
+        """Enlarge a circuit's window to `Limits.forwarded`, or at a relay to `Limits.circuit` within its budget."""
+        if stream.is_carried:
+            extra = self._limits.forwarded - stream.window.size
+        else:
+            extra = min(self._limits.circuit - stream.window.size, self._spare_for_circuits)
         if extra > 0 and stream.stream_id in self._streams:
-            self._spare_for_circuits -= extra
+            self._spare_for_circuits -= 0 if stream.is_carried else extra
             stream.widened += extra
             self._enlarge_window(stream, extra)
 
@@ -457,6 +476,50 @@ class YamuxConnection(IMuxedConn):
         """Add `extra` bytes to a stream's window, and tell the peer that it may send them."""
         stream.window.enlarge(extra)
         self.post(encode(frames.WINDOW, flags=0, stream=stream.stream_id, length=extra))
+
+    # Forwarding by members
+
+    @property
+    def is_forwarded(self) -> bool:
+        """Whether this connection runs through members."""
+        return self._pacing is not None
+
+    @property
+    def is_carrying(self) -> bool:
+        """Whether this connection carries circuits, and is evidently alive."""
+        is_lively = trio.current_time() < self._pulse.heard + _LIVELY_SECONDS
+        return is_lively and any(stream.is_carried for stream in self._streams.values())
+
+    def carry(self, stream: YamuxStream) -> None:
+        """Exempt a hop of a circuit from the limits on the number of streams. `hops` limits those."""
+        stream.is_carried = True
+        # When a link breaks, all its circuits end at once on the next one.
+        needed = self._limits.control + _FRAMES_PER_CIRCUIT * len(self._streams)
+        self._writer.max_waiting = max(self._writer.max_waiting, needed)
+
+    def open_window(self, stream: YamuxStream) -> None:
+        """Give a stream of the peer the window that it would have had without `defers_windows`."""
+        extra = min(self._limits.window - stream.window.size, self._spare)
+        if extra > 0 and not self._limits.is_shared and stream.stream_id in self._streams:
+            self._spare -= extra
+            self._enlarge_window(stream, extra)
+
+    def pace(self) -> None:
+        """Treat this connection as one that runs through members; see `pacing`."""
+        self._pacing = Pacing()
+        self._ask_confirmation(self._pacing, 0)  # This measures the round trip before any queue has formed.
+
+    async def _write_paced(self, pacing: Pacing, stream: YamuxStream, data: memoryview) -> int:
+        async with self._pacing_turn:
+            while not (room := pacing.room(trio.current_time())) and not stream.is_over:
+                await self._confirmation.park()
+            size = await self._writer.write_data(stream, data[:room])
+            self._ask_confirmation(pacing, size)
+            return size
+
+    def _ask_confirmation(self, pacing: Pacing, size: int) -> None:
+        pacing.sent(size, trio.current_time())
+        self.post(encode(frames.PING, frames.SYN, stream=0, length=_CONFIRM))
 
     # Keep-alive
 
@@ -585,6 +648,9 @@ class YamuxConnection(IMuxedConn):
             self._on_stream_frame(frame)
         elif frame.flags == frames.SYN:  # a ping that asks; its length is a number to send back
             self.post(encode(frames.PING, frames.ACK, 0, frame.length))
+        elif self._pacing is not None and frame.length == _CONFIRM:
+            self._pacing.confirm(trio.current_time())
+            self._confirmation.unpark_all()
 
     def _on_stream_frame(self, frame: Frame) -> None:
         """Handle the header of a frame with data or with a larger window, and choose `_destination` for the data."""
@@ -638,7 +704,7 @@ class YamuxConnection(IMuxedConn):
         """Create a stream, and announce its window. All windows together stay within `Limits.buffered`."""
         # Data mostly flows away from the end that opens a stream, so only the other end needs a large window. On a
         # connection that several jobs use, only the streams that ask for it with `share` get one.
-        keeps_initial_window = self._numbers.is_ours(number) or self._limits.is_shared
+        keeps_initial_window = self._numbers.is_ours(number) or self._limits.is_shared or self.defers_windows
         extra = 0 if keeps_initial_window else min(self._limits.window - frames.INITIAL_WINDOW, self._spare)
         self._spare -= extra
         stream = YamuxStream(self, number, ReceiveWindow(frames.INITIAL_WINDOW + extra))
@@ -647,7 +713,8 @@ class YamuxConnection(IMuxedConn):
         return stream
 
     def _count_streams(self, ours: bool) -> int:
-        return sum(self._numbers.is_ours(number) == ours for number in self._streams)
+        numbers = (number for number, stream in self._streams.items() if not stream.is_carried)
+        return sum(self._numbers.is_ours(number) == ours for number in numbers)
 
     # Ending
 
@@ -673,6 +740,7 @@ class YamuxConnection(IMuxedConn):
         for stream in list(self._streams.values()):
             stream.break_off(reason)
         self._streams.clear()
+        self._confirmation.unpark_all()
 
     async def _close_socket(self) -> None:
         """Close the socket, which also ends a blocked write."""

@@ -10,7 +10,7 @@ it: outgoing between `hold` and `flush`, incoming through `_take_small_messages`
 import random
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
 from typing import NamedTuple
 
@@ -47,7 +47,7 @@ from p2pfl.node.network.framing import (
 )
 from p2pfl.node.network.link import Link, LinkEvents, Queued
 from p2pfl.node.network.transfers import Direction, Meter
-from p2pfl.node.network.transport import IncomingLane, LaneKind, OutgoingLane, Transport
+from p2pfl.node.network.transport import IncomingLane, LaneKind, OutgoingLane, Routes, Transport
 
 MAX_JOINED = 16
 """Most messages without a payload in one write. They have a few hundred bytes each, and at most 40 KiB."""
@@ -110,6 +110,7 @@ class Links:
         versions: Versions = SPOKEN,
     ) -> None:
         self._transport = transport
+        self._routes = transport if isinstance(transport, Routes) else None
         self._directory = directory
         self._hello = hello
         self._events = events
@@ -179,6 +180,13 @@ class Links:
                 while link.incoming:
                     await link.changed.wait()
 
+    def stop_reading(self) -> None:
+        """End the incoming lanes after `leave`, and accept no more, because the transport goes on."""
+        self._is_paused = True
+        for link in self._links.values():
+            for reading in link.incoming.values():
+                reading.cancel()
+
     def ban(self, peer: PeerId, reason: str) -> None:
         """Close the link to a neighbor that broke the protocol, and ignore it for `PENALTY` seconds."""
         link = self._links.get(peer)
@@ -208,6 +216,11 @@ class Links:
             link.take_down(reason)
             if self._nursery is not None:
                 self._nursery.start_soon(self._transport.disconnect, peer)
+
+    def reroute(self, peer: PeerId) -> None:
+        """Ask for another path to a neighbor that is silent or too slow, since a forwarder may be the cause."""
+        if self._routes is not None and self._nursery is not None and not self._leaving:
+            self._nursery.start_soon(self._routes.reroute, peer)
 
     async def _disconnect_later(self, peer: PeerId) -> None:
         # Our Hello may tell the neighbor what is wrong, for example its version, so it gets the time to arrive.
@@ -243,8 +256,20 @@ class Links:
             pause = FIRST_PAUSE if link.came_up else Seconds(min(2 * pause, LONGEST_PAUSE))
             await trio.sleep(MIN_PAUSE)
             with trio.move_on_after(max(0.0, pause * self._jitter.uniform(0.5, 1.0) - MIN_PAUSE)):
-                # A neighbor that restarts connects to us long before our next attempt.
-                await link.retry.wait()
+                await self._await_retry(link)
+
+    async def _await_retry(self, link: Link) -> None:
+        """Wait until a neighbor that has restarted connects to us, or until a forwarder has come."""
+
+        async def retry_on_path(routes: Routes) -> None:
+            await routes.await_path(link.peer)
+            link.retry_now()
+
+        async with trio.open_nursery() as nursery:
+            if self._routes is not None and not self._transport.is_connected(link.peer):
+                nursery.start_soon(retry_on_path, self._routes)
+            await link.retry.wait()
+            nursery.cancel_scope.cancel()
 
     async def _run_outgoing(self, link: Link) -> None:
         """Connect, open the outgoing lanes, and write to them until the link is taken down."""
@@ -417,6 +442,7 @@ class Links:
             is_stuck = False
             while not is_stuck:
                 is_stuck = await self._write_until_deadline(link, kind, lane)
+            self.reroute(link.peer)
             link.take_down("reads nothing")
         except StreamReset as error:
             # Not raised: both writers of a broken connection fail, and the first failure cancels the other writer.
@@ -507,6 +533,8 @@ class Links:
                 return _Ending(str(error))
             return _Ending("closed by the neighbor", is_clean=True)
         # `reading` was cancelled, as by the deadline for a payload.
+        if trio.current_time() >= reading.deadline:
+            self.reroute(link.peer)
         return _Ending("sent an announced payload too slowly")
 
     async def _read(self, link: Link, kind: LaneKind, lane: IncomingLane, reading: trio.CancelScope) -> None:
@@ -630,6 +658,13 @@ class Links:
         moved = self._links.get(PeerId(news.member))
         if moved is not None and not moved.up:
             moved.retry_now()
+        elif moved is not None and self._routes is not None and self._nursery is not None and not self._leaving:
+            self._nursery.start_soon(self._tell_addresses, moved)
+
+    async def _tell_addresses(self, link: Link) -> None:
+        """Give the transport a connected member's new addresses, at which it may find a way without forwarders."""
+        with suppress(TransportError):
+            await self._dial(link)
 
 
 def _is_wanted(link: Link) -> bool:

@@ -6,7 +6,7 @@ If two peers dial each other at the same time, both connections can stay.
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractAsyncContextManager
 from enum import StrEnum
-from typing import Protocol
+from typing import Protocol, runtime_checkable
 
 from p2pfl.core.ids import PeerId, Seconds
 
@@ -161,6 +161,25 @@ class Transport(Protocol):
 
     async def disconnect(self, peer: PeerId) -> None:
         """Close every connection to a peer. Never raises."""
+
+
+@runtime_checkable
+class Routes(Protocol):
+    """What a transport has besides, if its connections may lead through other members."""
+
+    async def await_path(self, peer: PeerId) -> None:
+        """Return when a way has appeared to a member that `connect` has not reached. That may be never."""
+
+    async def reroute(self, peer: PeerId) -> None:
+        """Report a silent member or a missed transfer. If other members can forward its connection, this closes it."""
+
+
+@runtime_checkable
+class Forwarder(Protocol):
+    """What a transport has besides, if other members' connections end with it."""
+
+    async def finish_forwarding(self) -> None:
+        """Take no new connections to forward, and wait a limited time for the present ones to end."""
 
 
 class PeerTransport(Transport, Protocol):

@@ -32,7 +32,7 @@ async def offer_result(
     home: Home, charter: Charter, identity: Identity, wait: float, tell: Callable[[str], None]
 ) -> None:
     """Answer members who ask for the result, for `wait` seconds. `tell` gets a line for each download."""
-    transport = transport_under(home, charter, identity)
+    transport = transport_under(home, charter, identity, is_visit=False)
     server = DraftServer(None, Averages(home, charter), charter)
     reported: set[PeerId] = set()
     async with transport.run(home.config.listen, ignore_lane, ignore_refusal), trio.open_nursery() as nursery:

@@ -257,11 +257,15 @@ def _initial_vector(home: Home, federation: Federation, trainer: Trainer) -> Ini
 
 def _own_transport(home: Home, charter: Charter, signer: Signer, model_bytes: int) -> PeerTransport:
     from p2pfl.node.libp2p.circuits import Needs  # noqa: PLC0415 - a job's process needs no libp2p
+    from p2pfl.node.libp2p.forwarding import ForwardingTerms  # noqa: PLC0415
     from p2pfl.node.libp2p.host import Libp2pTransport  # noqa: PLC0415
 
     site = Site.of(home.config, home.path)
     needs = Needs(model_bytes, charter.deadlines.round)
-    return Libp2pTransport.under(charter, signer.identity.seed(), site, relay=home.config.relay, needs=needs)
+    forwarding = ForwardingTerms.of(charter, home.config)
+    return Libp2pTransport.under(
+        charter, signer.identity.seed(), site, relay=home.config.relay, needs=needs, forwarding=forwarding
+    )
 
 
 def plan_for(charter: Charter, me: PeerId, task: Task, layout: VectorLayout) -> Plan | GroupPlan:

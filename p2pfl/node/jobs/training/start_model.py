@@ -102,7 +102,7 @@ class _Handover:
         awaited = {peer for peer, member in self._others.items() if not veterans or member.name in veterans}
         absent_peers = {peer for peer, member in self._others.items() if member.name in absent}
         self._answers = Answers(charter, awaited, absent_peers)
-        self._transport = transport_under(home, charter, identity)
+        self._transport = transport_under(home, charter, identity, is_visit=False)
         self._fetcher = AverageFetcher(home, charter, self._transport, self._others, tell)
 
     async def agree(self) -> None:
