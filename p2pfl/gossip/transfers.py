@@ -74,12 +74,14 @@ class Transfers:
         self._links: dict[PeerId, _Link] = {}
         self._given_up: set[PeerId] = set()
         self._now = 0.0
+        self._started_at = math.inf
 
     def record(self, input: Input, now: float) -> None:
         """Take note of an input and its time, to which all answers refer. It does no harm to record one twice."""
         self._now = now
         if not self._reconnect:
             return
+        self._started_at = min(self._started_at, now)
         if not isinstance(input, (Received, BulkOffered, BulkReceived, BulkSkipped, LinkUp, LinkDown)):
             return
         link = self._links.get(input.peer)
@@ -143,6 +145,16 @@ class Transfers:
     def is_dialing(self, peer: PeerId) -> bool:
         """Return whether a member has lost its link, and still has time to connect again."""
         return self.may_return(peer) and self.is_busy(peer)
+
+    def is_heard(self, peer: PeerId) -> bool:
+        """Return whether a member is linked, and has missed no heartbeat."""
+        link = self._links.get(peer)
+        return link is not None and link.lost_at is None and not self._is_silent(link)
+
+    def may_be_dialing(self, peer: PeerId) -> bool:
+        """Return whether this peer has started too recently to know if a member without a link is gone."""
+        is_unknown = peer not in self._links and peer not in self._given_up
+        return is_unknown and self._started_at <= self._now < self._started_at + self._reconnect
 
     def has_trained(self, peer: PeerId, round: Round) -> bool:
         """Return whether a member's last ping says that it has its update of a round. A restart undoes that."""

@@ -11,7 +11,10 @@ from p2pfl.core.machine import BulkOffered, BulkSkipped, LinkDown, LinkUp, Recei
 from p2pfl.core.terms import Deadlines
 from p2pfl.core.trace import Waiting
 from p2pfl.core.wire import LENGTH_BYTES, Activity, Bye, LinkReport, Ping, Update, decode_header, encode_header
+from p2pfl.gossip.group.catch_up import CatchUp
 from p2pfl.gossip.group.machine import GroupMachine
+from p2pfl.gossip.group.members import Members
+from p2pfl.gossip.group.plan import GroupPlan
 from p2pfl.gossip.neighbor_waits import NeighborWaits
 from p2pfl.gossip.overlay.machine import PeerMachine
 from p2pfl.gossip.round.deadlines import RttEstimator, Timeouts, Wait
@@ -119,6 +122,34 @@ def test_a_job_ends_although_a_member_only_reports_transfers(monkeypatch, machin
     assert list(event.absent) == ["d"]
     assert 200 < ended_at < 450
     assert [run.ends[who].outcome for who in range(3)] == ["done"] * 3
+
+
+def test_a_member_that_pretends_to_catch_up_is_awaited_ever_more_rarely(monkeypatch):
+    honest = GroupMachine.handle
+
+    def handle(self, input, now):
+        if self._plan.me != 3:
+            return honest(self, input, now)
+        if isinstance(input, Received) and isinstance(input.message, Ping):
+            return [Send(input.peer, Ping(self._plan.charter, 0, None, LinkReport.RECEIVING))]
+        return []
+
+    monkeypatch.setattr(GroupMachine, "handle", handle)
+    run = Run(Job([FAST] * 4, 1e5, rounds=6, seconds=1, terms={"deadlines": {"training": 100}}), patience=600)
+    assert [round for round in range(6) if run.rounds[0, round][1].seconds > 100] == [0, 2]
+
+
+def test_a_flapping_member_without_an_average_prolongs_catching_up_once():
+    plan = replace(GroupPlan.for_peer(Job([FAST] * 4).charter(), "peer-a"), parameters=25_000_000)
+    members = Members([1, 2, 3])
+    members[1].linked = members[2].linked = True
+    catch_up = CatchUp(plan, members)
+    catch_up.begin(0, 0.0, 1.0, is_final=False)
+    for now in range(0, 100, 10):
+        catch_up.link_down(3, now)
+        assert not catch_up.is_over(0, now)
+        catch_up.go_on(0, now)
+    assert catch_up.is_over(0, 100.0)
 
 
 @pytest.mark.parametrize(

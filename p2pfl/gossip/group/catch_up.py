@@ -43,6 +43,8 @@ class CatchUp:
         self._cut_off: dict[int, float] = {}
         """The members that have lost their link since anybody was last asked, and until when they may dial again."""
         self._among = frozenset[int]()
+        self._broken: set[int] = set()
+        """The members that have lost their link since catching up began."""
         self._queued_until = 0.0
         """Until when an average is awaited that may be queued behind other payloads."""
         self._proofs: dict[int, Released | None] = {}
@@ -93,6 +95,7 @@ class CatchUp:
         self._queued_until = now + transfer / 2  # Stalling: a liar that sends junk must leave time to ask another.
         self.is_final = is_final
         self._answered = set()
+        self._broken = set()
         self._requests = _AverageRequests(self._step_timeout)
         self._may_ask_again = True
         return self._ask_for_proofs(wanted, now)
@@ -191,7 +194,10 @@ class CatchUp:
 
     def link_down(self, place: int, now: Seconds) -> None:
         """Forget a member whose link has closed. If it may dial again, that does not use up a try."""
-        if self._plan.deadlines.reconnect:  # It stays for this peer even after its goodbye.
+        # Flapping: a member with nothing to give must not keep this peer out of its rounds.
+        is_worth_waiting = place not in self._broken or self._proofs.get(place) or not self._members.linked()
+        self._broken.add(place)
+        if self._plan.deadlines.reconnect and is_worth_waiting:  # It stays for this peer even after its goodbye.
             self._cut_off[place] = now + self._plan.deadlines.reconnect
             self._may_ask_again = True
         self.forget(place)

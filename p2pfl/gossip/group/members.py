@@ -32,6 +32,7 @@ class Member(MemberView):
         misses: in how many rounds in a row it did not take part, though the others waited for it.
         passes: how many rounds it has claimed to be past, since it last took part in one.
         wait_from: after a miss, the first round in which its claim is believed again; see `note_round`.
+        held_up: the last round that waited long for it to catch up.
         budget_used: how much of its budget of messages was used up at `counted_at`; see `Members.may_send`.
         counted_at: when a message was last counted.
         update_totals: subtracts the member from the totals of `Members` if called with -1, and adds it with 1.
@@ -40,6 +41,7 @@ class Member(MemberView):
     misses: int = 0
     passes: int = 0
     wait_from: Round = NO_ROUND
+    held_up: Round = NO_ROUND
     budget_used: float = 0.0
     counted_at: float = 0.0
     update_totals: Callable[[int], None] | None = field(default=None, repr=False, compare=False)
@@ -72,7 +74,7 @@ class Member(MemberView):
         if took_part:
             self.misses = 0
             self.passes = 0
-        elif self.standing(round) is Standing.HERE:
+        elif self.standing(round) is Standing.HERE or self.held_up == round:
             self.misses = min(self.misses + 1, _MAX_MISSES)
             self.wait_from = Round(round + 2**self.misses)
         self.in_step = took_part

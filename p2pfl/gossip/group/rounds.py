@@ -200,9 +200,9 @@ class _RunningRound:
         expected = self._pace.expected(session, status, now)
         if session.terms.reconnect and not self._plan.has_stars(self._state.round):
             unlinked = [who for who in session.terms.group if who not in status.linked]
-            expected = expected.union(
-                filter(self._is_dialing, unlinked), filter(self._catches_up, status.linked - expected)
-            )
+            catching_up = set(filter(self._catches_up, status.linked - expected))
+            self._note_who_holds_up(catching_up, now)
+            expected = expected.union(filter(self._is_dialing, unlinked), catching_up)
             self._held_for = self._needed(unlinked, now)
             session.hold(now, is_held=bool(self._held_for))
         self._give_up_if_in_vain(session, now)
@@ -221,17 +221,28 @@ class _RunningRound:
         return effects
 
     def _still_training(self, expected: frozenset[int]) -> frozenset[int]:
-        """Return the expected members that have not said that they have trained."""
+        """Return the expected members that have not said that they have trained, or may have restarted since."""
         terms = self.session.terms
-        others = (who for who in terms.group if who != terms.me and self._is_in_round(who))
+        transfers = self._state.transfers
+        others = {who: terms.roster[who] for who in terms.group if who != terms.me and self._is_in_round(who)}
         training = frozenset(
-            who for who in others if not self._state.transfers.has_trained(terms.roster[who], terms.round)
+            who
+            for who, peer in others.items()
+            if not (transfers.has_trained(peer, terms.round) and transfers.is_heard(peer))
         )
-        if (
-            terms.center in expected
-        ):  # A leaf may have no link to the other leaves, so it waits for its center's advert.
+        # A leaf may have no link to the other leaves, so it waits for its center's advert.
+        if terms.center in expected:
             return training
+        if terms.center is None:  # After a restart, the others know better. Their first advert ends this wait.
+            expected = expected.union(who for who, peer in others.items() if transfers.may_be_dialing(peer))
         return training & expected
+
+    def _note_who_holds_up(self, catching_up: set[int], now: Seconds) -> None:
+        """Stalling: a member that only pretends to catch up must meet the same back-off as one that hangs."""
+        wait = self.session.advert_wait
+        if wait is not None and wait.training <= catching_up and now >= wait.since + self._plan.deadlines.round:
+            for who in wait.training:
+                self._state.members[who].held_up = self._state.round
 
     def _catches_up(self, who: int) -> bool:
         """Return whether a member that has missed rounds downloads an average. That can outlast a round."""

@@ -39,6 +39,8 @@ ROUNDS = 3
 """Rounds with local training. Further rounds follow, which bring all members to one model."""
 WAITING_SEEDS = 100_000
 """From this seed on, a case has `deadlines.training`. Lower seeds stay the runs that they were in earlier releases."""
+RECONNECTING_SEEDS = 1_000_000
+"""From this seed on, it also has `deadlines.reconnect`."""
 
 
 @dataclass(frozen=True)
@@ -85,7 +87,7 @@ def _case(plan: Plan) -> Case:
     case = Case(
         plan.seed, "none", Schedule(), peers=plan.members, group=plan.members, rounds=ROUNDS, protection=plan.protection
     )
-    case = replace(case, waits=plan.seed >= WAITING_SEEDS)
+    case = replace(case, waits=plan.seed >= WAITING_SEEDS, reconnect=plan.seed >= RECONNECTING_SEEDS)
     if plan.lie in NEED_LENGTHS:  # A lie about the length of an update needs members that check these lengths.
         return replace(case, measured=True, clip_norm=1.0, protection=PROTECTION)
     return case
