@@ -47,7 +47,7 @@ from p2pfl.core.upload_log import Checkpoint, Uploading, Voted
 from p2pfl.core.wire import Chunk, Hello, Part, Ping, StatementMessage, Update
 from p2pfl.gossip.overlay.machine import PeerMachine
 from p2pfl.gossip.overlay.plan import Plan
-from p2pfl.node.network import links
+from p2pfl.node.network import budget, links
 from p2pfl.node.network.link import MAX_BULK
 from p2pfl.simulation import simnet
 from p2pfl.simulation.averages import AveragesComputed
@@ -79,7 +79,7 @@ from p2pfl.simulation.invariants import (
     OffersAnswered,
     SpentOnce,
 )
-from p2pfl.simulation.network import connections
+from p2pfl.simulation.network import connections, lanes
 from p2pfl.simulation.network import host as simulated_host
 from p2pfl.simulation.results import weighted_average
 from p2pfl.simulation.simnet import Conditions, Disk, Network, PeerSpec, SimulatedKeyring
@@ -280,17 +280,17 @@ def test_an_outage_delays_messages_and_loses_them_only_with_the_connection() -> 
 
 
 LINE = Conditions(latency=1e-4, start=0.0, first_dial=0.01, edges=((0, 1), (1, 2), (2, 3)))
-THIN_FORWARDER = ((9.0, 9.0), (1.0, 9.0), (9.0, 9.0), (9.0, 9.0))
+THIN_FORWARDER = ((9.0, 9.0), (4.0, 9.0), (9.0, 9.0), (9.0, 9.0))
 
 
 @pytest.mark.parametrize(
     ("speed", "faults", "seconds"),
     [
-        ({"bandwidth": 1.0}, [], 16),
-        ({"rates": THIN_FORWARDER}, [], 16),
-        ({"rates": THIN_FORWARDER}, [Throttle(0.0, 90.0, 2, 0.25)], 32),
-        ({"rates": THIN_FORWARDER}, [Outage(5.0, 25.0, (1,))], 36),
-        ({"rates": THIN_FORWARDER}, [Freeze(5.0, 25.0, 1)], 36),
+        ({"bandwidth": 4.0}, [], 4),
+        ({"rates": THIN_FORWARDER}, [], 4),
+        ({"rates": THIN_FORWARDER}, [Throttle(0.0, 90.0, 2, 1.0)], 8),
+        ({"rates": THIN_FORWARDER}, [Outage(1.0, 4.0, (1,))], 7),
+        ({"rates": THIN_FORWARDER}, [Freeze(1.0, 4.0, 1)], 7),
     ],
 )
 def test_a_forwarded_payload_takes_up_each_hop(speed: dict, faults: list[Fault], seconds: float) -> None:
@@ -313,6 +313,24 @@ def test_a_forwarded_connection_breaks_with_any_hop_and_returns(fault: Fault) ->
     net = network([quiet, quiet, quiet, once_to_p0], [fault], conditions=replace(LINE, bandwidth=1.0), log=True)
     assert not arrivals(net)
     assert script(net, 0).kinds(LinkUp).count(LinkUp(PeerId("p3"))) == 2
+
+
+@pytest.mark.parametrize(
+    "fault",
+    [Crash(1.0, 1, None), Throttle(0.0, END, 1, 1e-3), Tamper(0.0, END, 1, "refuse"), Tamper(0.0, END, 1, "corrupt")],
+)
+def test_a_longer_path_replaces_a_bad_one(fault: Fault) -> None:
+    def resending(script: Script, input: Input, now: Seconds) -> list[Effect]:
+        return bulk(1)(script, input, now) if input == LinkUp(PeerId("p0")) else []
+
+    ring = replace(LINE, bandwidth=4.0, edges=(*LINE.edges, (3, 4), (4, 0)))
+    net = network([quiet, quiet, resending, quiet, quiet], [fault], conditions=ring, log=True)
+    assert len(arrivals(net)) == 1
+    assert net.peers[3].forwarded_bytes == net.peers[4].forwarded_bytes == 8
+
+
+def test_a_forwarded_payload_has_the_time_of_a_real_one() -> None:
+    assert (lanes.RECEIVE_SECONDS, lanes.MAX_SHARING) == (budget.RECEIVE_SECONDS, budget.MAX_SHARING)
 
 
 def test_a_link_begins_when_a_machine_seeks_it() -> None:

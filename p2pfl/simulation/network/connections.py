@@ -64,6 +64,7 @@ class Connections:
         """Dial all neighbors of a peer that has just started."""
         for direction in peer.outgoing.values():
             direction.link.pause = FIRST_PAUSE
+            direction.link.lead_through(())  # Its last path was not at fault.
             self._dial_after(direction.link, self._first_dial)
 
     def seek(self, peer: Host, effect: Seek) -> None:

@@ -35,6 +35,8 @@ FIRST_PAUSE = 0.1
 MAX_BULK = 4
 """How many payloads may wait on a link."""
 
+Hops = tuple[tuple[int, int], ...]
+
 
 class Timer(NamedTuple):
     """A timer of a peer: when it is due on the peer's clock, and the number of the event that will fire it."""
@@ -191,6 +193,7 @@ class Direction:
         control: the number of messages on the control lane.
         queue: messages with payloads that wait for the bulk lane.
         busy: whether a message is on the bulk lane.
+        carried: how many messages have left it.
     """
 
     link: "Link"
@@ -198,7 +201,7 @@ class Direction:
     sender: Host
     receiver: Host
     draw: random.Random
-    hops: tuple[tuple[int, int], ...] = ()
+    hops: Hops = ()
     loss: float = 0.0
     delay: float = 0.0
     duplicate: float = 0.0
@@ -208,6 +211,7 @@ class Direction:
     control: int = 0
     queue: deque[tuple[Message, Payload]] = field(default_factory=lambda: deque(maxlen=MAX_BULK))
     busy: bool = False
+    carried: int = 0
 
     @property
     def receiver_side(self) -> int:

@@ -24,6 +24,7 @@ from p2pfl.core.machine import (
     Vector,
 )
 from p2pfl.core.wire import LENGTH_BYTES, Message, decode_header, encode_header, header_length, payload_length
+from p2pfl.gossip.transfers import longest_transfer
 from p2pfl.simulation.events import EventQueue
 from p2pfl.simulation.invariants import InvariantViolated
 from p2pfl.simulation.log import LogEntry, LostEntry
@@ -36,6 +37,9 @@ MAX_BACKLOG = 512
 """Messages under way on a control lane. Further ones are lost, as when the receiver does not read. A guess."""
 DUPLICATE_DELAY = 5.0
 """A duplicate arrives at most so many seconds after the original."""
+# Copies of constants in `p2pfl.node.network.budget`. A test compares them.
+RECEIVE_SECONDS = 20.0
+MAX_SHARING = 20
 
 
 class Lanes:
@@ -181,6 +185,15 @@ class Lanes:
             forwarder.forwarded_bytes += payload.nbytes
         end = partial(self._end_payload, direction, epoch, message, payload if accepted else None)
         self._bandwidth.carry(direction, payload.nbytes, end)
+        if direction.link.forwarders:
+            sharing = min(len(receiver.outgoing), MAX_SHARING)
+            seconds = RECEIVE_SECONDS + longest_transfer(payload.nbytes // 4, sharing)
+            self._events.add(self._events.now + seconds, self._time_out, direction, epoch, direction.carried)
+
+    def _time_out(self, direction: Direction, epoch: int, carried: int) -> None:
+        """Close a connection whose payload is still under way, so that it takes another path."""
+        if direction.carried == carried:
+            self._connections.close(direction.link, epoch, "too slow")
 
     def _end_payload(self, direction: Direction, epoch: int, message: Message, payload: Vector | None) -> None:
         """Let a payload arrive, and free the lane for the next one. `payload` is None if it was not accepted."""
@@ -203,6 +216,7 @@ class Lanes:
             self._machines.feed(receiver, BulkSkipped(direction.sender.peer))
         if direction.is_open(epoch, self._events.now):
             direction.busy = False
+            direction.carried += 1
             self._send_next(direction)
 
     # The wire format
