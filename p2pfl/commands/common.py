@@ -74,7 +74,7 @@ TopologyOption = Annotated[
     typer.Option(
         metavar="GRAPH|FILE",
         help="Gossip with neighbors on a graph: ring, torus, exponential, another of p2pfl topology, or a file with "
-        "two names in each line. Default: groups, in which all members reach each other.",
+        "two names in each line. Default: groups.",
     ),
 ]
 SUITES_HELP = "The cipher suite of all connections: aes, sm4 or gm."

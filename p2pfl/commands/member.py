@@ -164,7 +164,7 @@ def _end_process(*, begin_again: bool) -> None:
     """
     sys.stdout.flush()
     if begin_again:
-        os.execv(sys.executable, [sys.executable, "-m", "p2pfl", *sys.argv[1:]])  # noqa: S606 - the same program
+        os.execv(sys.executable, [sys.executable, "-P", "-m", "p2pfl", *sys.argv[1:]])  # noqa: S606 - the same program
     os._exit(0)
 
 
@@ -196,9 +196,12 @@ def status(folder: MemberFolder = Path(), as_json: AsJson = False) -> None:
     from p2pfl.commands.text.overview import describe_overview
     from p2pfl.commands.text.status import describe_status
     from p2pfl.node.disk.home import open_home
+    from p2pfl.node.monitoring.paths import present_paths
     from p2pfl.node.monitoring.status import status_of
 
-    state = status_of(open_home(folder))
+    home = open_home(folder)
+    state = status_of(home)
+    paths = present_paths(home)
     try:
         overview = _overview(folder, state)
     except P2pflError as error:  # the rest of the status is still of use
@@ -207,9 +210,10 @@ def status(folder: MemberFolder = Path(), as_json: AsJson = False) -> None:
     if overview is not None:
         state = _with_jobs(state, overview, folder)
     if as_json:
-        emit(state.to_json() | {"standing": None if overview is None else asdict(overview)})
+        standing = None if overview is None else asdict(overview)
+        emit(state.to_json() | {"standing": standing, "paths": paths.through, "splits": paths.splits})
         return
-    for line in describe_status(state, time.time()):
+    for line in describe_status(state, time.time(), paths):
         say(line)
     if overview is not None:
         for line in describe_overview(overview):

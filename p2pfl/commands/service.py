@@ -271,7 +271,7 @@ def _program() -> tuple[Path | str, ...]:
     if script.exists():
         return (script,)
     installed = shutil.which("p2pfl")
-    return (Path(installed),) if installed else (sys.executable, "-m", "p2pfl")
+    return (Path(installed),) if installed else (sys.executable, "-P", "-m", "p2pfl")
 
 
 def _escaped(path: Path | str) -> str:

@@ -259,6 +259,16 @@ class Note:
     text: str
 
 
+class SuspensionNote(Note):
+    """Reports that one of `members` is suspended. The trace shows a plain note, to which a peer adds their paths."""
+
+    members: tuple[str, ...] = ()
+
+    def __init__(self, text: str, members: tuple[str, ...] = ()) -> None:
+        super().__init__(text)
+        vars(self)["members"] = members  # It is no field, so that the trace keeps its format.
+
+
 class ScriptLost(Note):
     """The peer needs its script, and none is connected. The trace shows a plain note."""
 

@@ -42,7 +42,7 @@ def found_consortium(path: Path, suite: str, tables: Mapping[str, tuple[str, Tab
 @contextmanager
 def serving(folder: Path, *options: str) -> Iterator["subprocess.Popen[bytes]"]:
     """Keep a member's peer up, and yield its process."""
-    command = [sys.executable, "-m", "p2pfl", "serve", str(folder), *options]
+    command = [sys.executable, "-P", "-m", "p2pfl", "serve", str(folder), *options]
     with folder.with_suffix(".log").open("wb") as log:
         process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log)  # noqa: S603 - ourselves
     try:

@@ -1,6 +1,7 @@
 """The overview, and the lists of jobs and of the ledger's entries. `app.py` has their addresses."""
 
 from functools import partial
+from typing import Any
 
 from starlette.responses import Response
 
@@ -8,6 +9,7 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.crypto.charter.comparison_code import comparison_code
 from p2pfl.node.consortium.audit_file import ledger_text
 from p2pfl.node.consortium.views import JobView, first_job_views
+from p2pfl.node.monitoring.paths import present_paths
 from p2pfl.web import content, forms, outcomes
 from p2pfl.web.language import translate
 from p2pfl.web.rendering import download
@@ -26,7 +28,8 @@ def overview(visit: Visit) -> Response:
     running = [(view, outcomes.progress_of(consortium, view.id)) for view in views if view.step]
     budgets = [*content.datasets(consortium)]
     latest = views[:LATEST_JOBS]
-    return visit.show("overview", is_live=True, latest=latest, running=running, peer=consortium.peer, budgets=budgets)
+    network: dict[str, Any] = {"peer": consortium.peer, "paths": present_paths(consortium.file.home)}
+    return visit.show("overview", is_live=True, latest=latest, running=running, budgets=budgets, **network)
 
 
 def inbox(visit: Visit) -> Response:

@@ -39,7 +39,7 @@ def test_it_begins_with_the_members_model_and_all_join_again(run, tmp_path):
     assert draft.names() == before.names()
     assert (draft.training, draft.averaging, draft.task) == (before.training, before.averaging, before.task)
     assert draft.signatures == draft.salts == {}
-    assert terms_faults(tmp_path / "next/charter.toml", draft) == []
+    assert terms_faults(tmp_path / "next/charter.toml", draft, may_run_code=True) == []
     model, trained = (make_model(load_task("digits", run.path).task) for _ in range(2))
     load_model(tmp_path / "next" / draft.model.file, model)
     load_model(run.home(1).run_path / "model.safetensors", trained)
@@ -78,7 +78,7 @@ def test_a_task_in_a_file_goes_along(tmp_path):
     complete = complete_draft(folder, draft, known.task)
     save_charter(folder / "charter.toml", complete)
     assert complete.model.sha256 != draft.model.sha256
-    assert terms_faults(folder / "charter.toml", complete) == []
+    assert terms_faults(folder / "charter.toml", complete, may_run_code=True) == []
 
 
 def test_a_member_that_has_not_ended_has_no_model_to_begin_with(run, tmp_path):

@@ -52,7 +52,7 @@ def test_inviting_again_changes_the_draft_only_if_the_options_differ(store: Draf
     draft = store.read()
     assert draft.awaited() == ("bee", "cat", "dog")
     assert draft.terms()["task"]["table"]["columns"]["age"]["high"] == 150
-    assert terms_faults(store.path, draft) == []
+    assert terms_faults(store.path, draft, may_run_code=True) == []
     assert store.invitation == invitation
 
 
@@ -62,7 +62,7 @@ def test_a_signed_draft_keeps_its_settings(store: DraftStore, capsys: Capture) -
     signed = sign_draft(open_home(Path("bee")), store.path, store.read())
     run(*INVITE, *WIDER, code=2)
     assert "bee has signed it" in capsys.readouterr().err
-    assert (store.read(), terms_faults(store.path, signed)) == (signed, [])
+    assert (store.read(), terms_faults(store.path, signed, may_run_code=True)) == (signed, [])
 
 
 def test_a_corrected_address_is_in_the_invitation(store: DraftStore) -> None:

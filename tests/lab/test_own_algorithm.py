@@ -115,4 +115,4 @@ def test_a_charter_from_a_scenario_has_the_file(tmp_path):
     draft, _ = draft_from(scenario(training={"algorithm": NOLOCO}), tmp_path, 0, print)
     assert agreed_algorithm(draft.training, draft.averaging, tmp_path).name == "NoLoCo"
     (tmp_path / "noloco.py").write_text("")
-    assert "noloco.py" in terms_faults(tmp_path / "charter.toml", draft)[-1]
+    assert "noloco.py" in terms_faults(tmp_path / "charter.toml", draft, may_run_code=True)[-1]

@@ -43,13 +43,13 @@ def test_the_weights_of_a_seed_never_change():
 @pytest.mark.parametrize("change", [1e-3, np.nan])
 def test_a_model_that_differs_from_its_seed_is_refused(tmp_path, change):
     draft = draft_charter(tmp_path, "x", "digits", {}, 5, names_seed=True)
-    assert (draft.model.seed, terms_faults(tmp_path / "charter.toml", draft)) == (5, [])
+    assert (draft.model.seed, terms_faults(tmp_path / "charter.toml", draft, may_run_code=True)) == (5, [])
     path = tmp_path / draft.model.file
     tensors = load_file(path)
     tensors["2.bias"][3] += change
     save_file(tensors, path, metadata_in(path))
     model = draft.model.model_copy(update={"sha256": sha256_of(path, "the model")})
-    (fault,) = terms_faults(tmp_path / "charter.toml", draft.model_copy(update={"model": model}))
+    (fault,) = terms_faults(tmp_path / "charter.toml", draft.model_copy(update={"model": model}), may_run_code=True)
     assert "not the one that model.seed = 5 gives" in fault
 
 

@@ -40,7 +40,7 @@ def test_a_defense_is_refused_with_a_wrapped_tracker_but_a_stored_charter_opens(
     with pytest.raises(InvalidConfig, match=refusal):
         charter_with(around(inner), averaging=averaging, members=())
     stored = charter_with(around(inner), averaging=averaging)
-    assert any(refusal in fault for fault in terms_faults(tmp_path / "charter.toml", stored))
+    assert any(refusal in fault for fault in terms_faults(tmp_path / "charter.toml", stored, may_run_code=True))
 
 
 @pytest.mark.parametrize("name", [name for name, traits in TRAITS.items() if traits.outer_step])

@@ -20,7 +20,7 @@ from p2pfl.commands.membership.new_member import (
 )
 from p2pfl.commands.membership.open_changes import change_named, open_changes
 from p2pfl.commands.membership.own_charter import is_in_force, under_present_charter, verify_key
-from p2pfl.commands.membership.proposing_changes import close_change, propose
+from p2pfl.commands.membership.proposing_changes import close_change
 from p2pfl.core.errors import InvalidConfig
 
 if TYPE_CHECKING:
@@ -72,7 +72,7 @@ def change(
 
     All peers go on. They change to the new charter at the end of a round, once all members have signed it. Each member
     has one open change: a new one takes the place of its earlier one. To add a member, or to replace a lost key, use
-    p2pfl invite.
+    p2pfl invite. With --set forwarding=true, members that cannot reach each other connect through the others.
     """
     from p2pfl.node.charter.drafts import Drafts
     from p2pfl.node.disk.home import change_settings, open_home
@@ -119,13 +119,14 @@ def _resume_or_propose(
     Without new terms, the user has run the command again, or corrects an address. Then the open draft is resumed, if it
     can still take the new `addresses`.
     """
+    from p2pfl.node.consortium.changing import propose_change
     from p2pfl.node.disk.home import with_multiaddresses
 
     new_config = with_multiaddresses(home.config.model_copy(update=addresses), "--announce")
     new_home = replace(home, config=new_config)  # with the new addresses, but only in memory
     if own_draft and not new_terms.are_given and (not addresses or _can_take_addresses(own_draft, new_home)):
         return own_draft.store
-    return propose(new_home, new_terms.settings, new_terms.rounds, without=new_terms.leaving)
+    return propose_change(new_home, new_terms.settings, new_terms.rounds, without=new_terms.leaving, tell=say).store
 
 
 def _can_take_addresses(draft: "Change", home: "Home") -> bool:

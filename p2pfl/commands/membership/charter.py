@@ -104,7 +104,7 @@ def charter_check(charter: CharterFile = Path("charter.toml"), as_json: AsJson =
     from p2pfl.node.disk.charter_file import load_any_charter
 
     loaded = load_any_charter(charter)
-    faults = [*terms_faults(charter, loaded), *charter_faults(loaded)]
+    faults = [*terms_faults(charter, loaded, may_run_code=False), *charter_faults(loaded)]
     if faults:
         next_step = "the members named above run p2pfl charter join or p2pfl charter sign"
     else:

@@ -64,7 +64,7 @@ def first_draft(home: "Home", options: DraftOptions, free: str | None) -> "tuple
         folder = Path(temporary)
         base = _base_draft(folder, home, options, store, earlier)
         base = _with_epsilon(folder, home, base, options.epsilon)
-        draft = change_draft(folder, base, _name_and_invited(home, options, earlier), options.changes)
+        draft = change_draft(folder, base, _top_settings(home, options, earlier), options.changes)
         _save(store, folder, draft)
     if _patience_of(base) and not _patience_of(draft):
         say("these settings do not allow training.patience: every round trains, also if the model overfits")
@@ -114,7 +114,7 @@ def _base_draft(
     if earlier is not None:
         return _copied_draft(store.path, folder)
     say("without --target, this consortium has no task of its own: its members propose jobs")
-    return ConsortiumCharter(name="federation")
+    return ConsortiumCharter(name="federation", forwarding=True)
 
 
 def _copied_draft(path: Path, folder: Path) -> "BaseCharter":
@@ -144,11 +144,13 @@ def _with_epsilon(folder: Path, home: "Home", draft: "BaseCharter", epsilon: "Ep
     return draft
 
 
-def _name_and_invited(home: "Home", options: DraftOptions, earlier: "BaseCharter | None") -> dict[str, Any]:
-    """Return the settings `name` and `invited`: as the options give them, or else as the earlier draft has them."""
+def _top_settings(home: "Home", options: DraftOptions, earlier: "BaseCharter | None") -> dict[str, Any]:
+    """Return the settings `name`, `invited` and `forwarding`: as the options give them, or as the earlier draft has."""
     settings: dict[str, Any] = {}
     if earlier is not None:
         settings["invited"] = earlier.invited
+        if not earlier.forwarding:  # It may have been left out for a member that has joined.
+            settings["forwarding"] = None
         if not options.charter:  # a draft from --charter brings its own name
             settings["name"] = earlier.name
     if options.name:

@@ -20,7 +20,6 @@ from p2pfl.commands.membership.agreeing import DAY, Code, Wait, agree, join_draf
 from p2pfl.commands.membership.first_draft import JOIN_AGAIN, DraftOptions, first_draft
 from p2pfl.commands.membership.new_member import MemberOptions, open_member, with_member_options
 from p2pfl.commands.membership.own_charter import is_in_force, under_present_charter, verify_key
-from p2pfl.commands.membership.proposing_changes import propose
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.text import quoted
 
@@ -110,6 +109,7 @@ def _next_draft(home: "Home", options: DraftOptions, free: str | None) -> "Draft
     under which somebody has joined the earlier one by mistake.
     """
     from p2pfl.node.charter.drafts import Drafts
+    from p2pfl.node.consortium.changing import propose_change
 
     drafts = Drafts(home)
     earlier = _own_inviting_draft(drafts)
@@ -121,7 +121,7 @@ def _next_draft(home: "Home", options: DraftOptions, free: str | None) -> "Draft
     asks_for_other_draft = bool(options.members or options.changes or free)
     if earlier and not asks_for_other_draft:
         return earlier.store
-    store = propose(home, options.changes, invite=invited)
+    store = propose_change(home, options.changes, invite=invited, tell=say).store
     if earlier is not None and store.invitation is None:
         sent_invitation = earlier.store.invitation
         if sent_invitation is not None:

@@ -11,6 +11,7 @@ from p2pfl.crypto.charter.differences import CharterDiff, Difference, compare
 from p2pfl.node.charter.change_record import Change
 from p2pfl.node.charter.drafts import SHORT_ID
 from p2pfl.node.jobs.training.verdict import has_several_groups, judge_training
+from p2pfl.node.monitoring.paths import FORWARDER_CAN
 
 _SMALL_FEDERATION = 8
 """Up to so many members, a charter is shown with all that one dishonest member can do."""
@@ -71,6 +72,7 @@ WEAKER: dict[str, tuple[Callable[[Any, Any], bool], str]] = {
     "privacy.examples.epsilon": (_is_higher, "the privacy budget of an example is larger, or has no limit"),
     "privacy.examples.delta": (_is_higher, "the privacy guarantee of an example fails more often"),
     "security.channel": (lambda _, after: after == "noise", "connections do not use the cipher suite"),
+    "forwarding": (lambda _, after: bool(after), FORWARDER_CAN),
     "relays": (_gains_items, "a new relay sees who sends how much"),
 }
 """For each setting: a test of its old and its new value that is true if it then protects less, and what follows."""
@@ -108,6 +110,8 @@ def _differences(present: BaseCharter, draft: BaseCharter, settings: list[Differ
     """Return a line for each member and each setting that a draft changes."""
     only_settings = CharterDiff(("", ""), tuple(settings), ())  # without hashes and members
     lines = [*_members(present, draft), *only_settings.lines()]
+    if present.forwarding and not draft.forwarding:
+        lines.append("members that reach each other only through others lose that connection, also in running jobs")
     # Each version counts its rounds anew. So the same number means more training, although it is no difference.
     if isinstance(draft, Charter) and draft.rounds and draft.rounds == getattr(present, "rounds", None):
         lines.append(f"training.rounds: {draft.rounds} more, whatever was trained so far")

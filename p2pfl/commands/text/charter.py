@@ -32,6 +32,7 @@ from p2pfl.node.jobs.training.star_price import graph_warnings, star_price, sums
 from p2pfl.node.jobs.training.summary import what_script_losses_show
 from p2pfl.node.jobs.training.summary_shared import monitor_facts, shared_facts
 from p2pfl.node.jobs.training.verdict import is_unbounded, missing_bound
+from p2pfl.node.monitoring.paths import FORWARDER_CAN
 from p2pfl.node.monitoring.status import what_others_see
 
 _BYTES_PER_VALUE = 4
@@ -50,6 +51,12 @@ def describe_charter(charter: BaseCharter) -> Iterator[str]:
     yield f"suite     {charter.security.suite} (p2pfl suites explains it){sm2}"
     for relay in charter.relays or ():
         yield f"relay     {relay}"
+    if charter.forwarding:
+        yield "network   forwarding: members that cannot reach each other connect through others, encrypted end to end"
+        yield f"          {FORWARDER_CAN}"
+        yield "          if your firewall is meant to keep members apart, write forwarding = false into peer.toml"
+    else:
+        yield "network   no forwarding: members that work together must reach each other, directly or through a relay"
     yield from charter_verdict_lines(charter)
     yield "risk      one dishonest member"
     yield from (f"{'':10}{line}" for line in describe_one_liar(charter))

@@ -26,6 +26,7 @@ from p2pfl.node.disk.data_digests import notes_on_change, warnings_on_starts
 from p2pfl.node.disk.model_comparison import read_comparison
 from p2pfl.node.disk.run_files import RUN_FOLDER
 from p2pfl.node.disk.warnings_file import read_warnings
+from p2pfl.node.jobs.forwarders import forwarder_facts
 from p2pfl.node.jobs.kind import Fact, Family, family_of, judgment_of
 from p2pfl.node.jobs.training.unfinished import may_have_average
 from p2pfl.node.monitoring.advice import script_step
@@ -43,7 +44,8 @@ def fact_lines(facts: list[Fact]) -> list[str]:
 def terms_lines(job: JobHandle, dataset: str | None = None) -> list[str]:
     """Return a job's summary and its verdict. Their unit is that of `dataset`, if this member has yet to approve."""
     terms = job.terms(dataset)
-    return [*fact_lines(job.implementation.facts(terms)), *verdict_lines(judgment_of(terms))]
+    facts = [*job.implementation.facts(terms), *forwarder_facts(terms)]
+    return [*fact_lines(facts), *verdict_lines(judgment_of(terms))]
 
 
 def series_approval_lines(job: JobHandle, listed: list[JobHandle]) -> list[str]:
@@ -151,7 +153,8 @@ def _peer_warnings(consortium: Consortium) -> list[str]:
         return [*lines, f"this member's peer is not up, so this may be out of date; run: p2pfl serve {folder}"]
     connected = {file.me, *peer.linked, *peer.without_jobs}  # The last are connected, but cannot take part in jobs.
     if away := sorted(set(consortium.members) - connected):
-        lines.append(f"not connected directly now: {', '.join(away)}")
+        how = "" if file.charter.forwarding else " directly"
+        lines.append(f"not connected{how} now: {', '.join(away)}")
         contacts = consortium.contacts
         lines += [f"  the contact of {name}: {in_quotes(contacts[name])}" for name in away if name in contacts]
     if warning := peer.removal_warning():

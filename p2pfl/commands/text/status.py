@@ -12,6 +12,7 @@ from p2pfl.commands.text.change import change_line
 from p2pfl.core.text import counted, elapsed_text, printable, round_text, size_text
 from p2pfl.node.disk.spending import Spendings
 from p2pfl.node.monitoring.member_status import Status
+from p2pfl.node.monitoring.paths import Paths
 from p2pfl.node.monitoring.status_file import LastRound, Progress
 
 PROTECTIONS = {
@@ -22,12 +23,13 @@ PROTECTIONS = {
 """For each level of `averaging.protection` below the highest, 4, a note on the cheating that it does not catch."""
 
 
-def describe_status(status: Status, now: float) -> Iterator[str]:
+def describe_status(status: Status, now: float, paths: Paths | None = None) -> Iterator[str]:
     """Yield a member's status line by line.
 
     Args:
         status: of a member.
         now: seconds since 1970.
+        paths: those of its running peer.
     """
     progress = status.peer
     activity = "not running"
@@ -38,6 +40,9 @@ def describe_status(status: Status, now: float) -> Iterator[str]:
     yield f"member    {status.member} in {status.folder}: {activity}"
     yield from _describe_charters(status)
     yield from _describe_members(status)
+    if paths is not None:
+        yield from (f"path      to {name} through {', '.join(hops)}" for name, hops in paths.through.items())
+        yield from (f"warning   {line}" for line in paths.split_lines())
     if progress is not None:
         for name, offense in progress.excluded.items():
             yield f"excluded  {name}: {_offense_text(offense)}, which its own signatures prove"

@@ -6,7 +6,7 @@ from dataclasses import replace
 from p2pfl.core.errors import RoundFailed
 from p2pfl.core.ids import Round
 from p2pfl.core.text import round_text
-from p2pfl.core.trace import Note, RoundEnded, Waiting
+from p2pfl.core.trace import Note, RoundEnded, SuspensionNote, Waiting
 from p2pfl.crypto.masking.sum_header import WEIGHT_ONE
 from p2pfl.gossip.group.plan import GroupPlan
 from p2pfl.gossip.group.training import LocalTraining
@@ -115,9 +115,10 @@ def why(conviction: Conviction) -> str:
 
 def suspended_for_losses(round: Round, name: str, sums: int) -> Note:
     """Return a note that a member is suspended, because several sums that depended on it were lost."""
-    return Note(
+    return SuspensionNote(
         f"{round_text(round)}: again a sum was lost that depended on {name}, so this peer suspends it for the next "
-        f"{sums} sums; if this goes on, ask its operator to run p2pfl doctor"
+        f"{sums} sums; if this goes on, ask its operator to run p2pfl doctor",
+        (name,),
     )
 
 
@@ -174,18 +175,20 @@ def given_up(waiting: Waiting) -> RoundFailed:
 
 def suspended_for_standstill(round: Round, name: str, rounds: int) -> Note:
     """Return a note that a member is suspended, because rounds kept failing until a sum was made without it."""
-    return Note(
+    return SuspensionNote(
         f"{round_text(round)}: after several failed rounds there was a sum without {name}, so it is suspended for "
-        f"{rounds} more; that may be chance, but if it happens again, check that member's links and program"
+        f"{rounds} more; that may be chance, but if it happens again, check that member's links and program",
+        (name,),
     )
 
 
 def unready(round: Round, name: str, rounds: int, *, is_star: bool) -> Note:
     """Return a note that a member, or its star, is suspended, because it kept several sessions from beginning."""
     whom = f"the star of {name}" if is_star else name
-    return Note(
+    return SuspensionNote(
         f"{round_text(round)}: {whom} did not get ready for several sessions, so this peer suspends it the next "
-        f"{rounds} times; that may be chance, but if it happens again, check the links and the program there"
+        f"{rounds} times; that may be chance, but if it happens again, check the links and the program there",
+        (name,),
     )
 
 
@@ -208,9 +211,10 @@ def unmeasured(round: Round) -> Note:
 def common_cause(round: Round, names: Sequence[str], sums: int) -> Note:
     """Return a note that a member is suspended, because only the one or two `names` were in all faulty sums."""
     were, whose = ("was", "it") if len(names) == 1 else ("were", "one of them")
-    return Note(
+    return SuspensionNote(
         f"{round_text(round)}: only {' and '.join(names)} {were} in all sums with an outlier or wrong checksums, so "
-        f"this peer suspends {whose} for the next {sums} sums; if this goes on, tell the other operators"
+        f"this peer suspends {whose} for the next {sums} sums; if this goes on, tell the other operators",
+        tuple(names),
     )
 
 

@@ -24,6 +24,7 @@ def new_draft(values: Mapping[str, Any], where: str) -> Charter:
         InvalidConfig: a setting is wrong. The message begins with `where`.
     """
     completed = {
+        "forwarding": True,
         **values,
         "deadlines": {"absent": ABSENT, **values.get("deadlines", {})},
         # `weight_classes` has no effect on equal weights. It is set in case `weights = "samples"` is chosen later.

@@ -17,6 +17,7 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.settings import validate
 from p2pfl.core.text import quoted
 from p2pfl.crypto.charter.beacon import drawn_from, has_revealed
+from p2pfl.crypto.charter.signing import member_faults
 from p2pfl.crypto.identity import Identity
 from p2pfl.node.disk.home import Home
 from p2pfl.node.disk.next_charter import REVEALED_FILE, has_run, revealed
@@ -140,3 +141,9 @@ def own_membership(home: Home, charter: BaseCharter, identity: Identity) -> Memb
             f"{home.charter_path}: {member.name} has peer id {member.peer_id}, but the key here is {identity.peer_id}"
         )
     return member
+
+
+def has_signed(charter: BaseCharter, identity: Identity | None) -> bool:
+    """Return whether a charter has this key's valid signature. A name shows nothing: anybody can sign under it."""
+    own_names = {each.name for each in charter.members if identity is not None and each.peer_id == identity.peer_id}
+    return bool(own_names - member_faults(charter).keys())

@@ -108,6 +108,7 @@ def draft_charter(
         "task": TaskTerms(source=task_source, sha256=loaded.sha256, table=table).model_dump(),
         # A placeholder, until the model is written.
         "model": ModelTerms(file=INITIAL_FILE, sha256="0" * 64, parameters=1).model_dump(),
+        "forwarding": version is None,  # as for `NEW_TERMS` below
         **terms,
         "training": training,
     }

@@ -18,7 +18,7 @@ def verify_terms(path: Path, draft: BaseCharter) -> None:
     Raises:
         InvalidConfig: the task's file or the initial model is not the draft's, or the settings do not fit together.
     """
-    if faults := terms_faults(path, draft):
+    if faults := terms_faults(path, draft, may_run_code=True):
         raise InvalidConfig(f"not signed: {faults[0]}")
 
 

@@ -201,6 +201,18 @@ class Consortium:
             return None
         return Drafts(self.file.home, self.file.charter).find(prefix)
 
+    def propose_change(self, setting: str, *more: str, tell: Tell = silently) -> Change:
+        """Propose the charter's next version with other settings, such as `"forwarding=true"`, and return the draft.
+
+        It replaces this member's open draft. All members, this one too, then sign it with `p2pfl sign`.
+
+        Raises:
+            InvalidConfig: a setting is wrong, or a member's release is too old for it.
+        """
+        from p2pfl.node.consortium.changing import propose_change  # noqa: PLC0415 - most callers draft no charter
+
+        return propose_change(self.file.home, (setting, *more), tell=tell, identity=self.signer.identity)
+
     def export_ledger(self, path: str | os.PathLike[str]) -> Path:
         """Write the whole ledger to a file for `p2pfl verify`, and return its path."""
         return _write_audit_file(Path(path), ledger_text(self.file, self.signer))

@@ -19,7 +19,7 @@ class PeerState(Settings):
     Attributes:
         is_serving: whether `p2pfl serve` runs. If not, only `received`, `contacts` and `releases` are known.
         linked: the members to which this peer is connected.
-        indirect: the members to which it is connected only through others, as these say.
+        indirect: the members to which only others are connected, as these say. Forwarded ones are in `linked`.
         without_jobs: connected members whose programs keep no ledger, and so cannot take part in jobs.
         compared: the members whose ledger entries this peer has fetched since it started, or awaited long enough.
         fetched: those of them whose entries have all arrived.

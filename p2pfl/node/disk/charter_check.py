@@ -14,6 +14,7 @@ from p2pfl.core.charter import BaseCharter, Charter
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.terms import ModelTerms, TaskTerms
 from p2pfl.learning.loading.built_in import BUILT_IN
+from p2pfl.node.disk.charter_file import files_of
 from p2pfl.node.disk.first_release import without_unused_keys
 from p2pfl.node.disk.store import sha256_of
 
@@ -27,12 +28,13 @@ def purpose_of(task: TaskTerms, parameters: int) -> str:
     return hashlib.sha256(json.dumps(values, sort_keys=True).encode()).hexdigest()
 
 
-def terms_faults(path: Path, charter: BaseCharter) -> list[str]:
+def terms_faults(path: Path, charter: BaseCharter, *, may_run_code: bool) -> list[str]:
     """Return what is wrong with a charter's terms and with the files it names, one line each; signatures aside.
 
     Args:
         path: the charter's file.
         charter: its content.
+        may_run_code: whether the member has agreed to a task's file. If not, only the files' hashes are compared.
     """
     if not isinstance(charter, Charter):  # A charter without a training has neither task nor model.
         return []
@@ -41,11 +43,22 @@ def terms_faults(path: Path, charter: BaseCharter) -> list[str]:
     faults = [*topology_faults(charter), *_seed_faults(path, charter)]
     if charter.defense_fault:
         faults.append(charter.defense_fault)
+    if charter.task.source not in BUILT_IN and not may_run_code:
+        return [*faults, *_hash_faults(path, charter)]
     if not _has_conditions_on_model(charter) and _is_model_made_for_task(path, charter.task, charter.model):
         return faults  # the shortcut
     from p2pfl.node.disk.federation import task_faults  # noqa: PLC0415 - loads torch
 
     return [*faults, *task_faults(path, charter)]
+
+
+def _hash_faults(path: Path, charter: Charter) -> list[str]:
+    faults = []
+    for name, sha256 in files_of(charter).items():
+        file = path.parent / name
+        if not file.is_file() or sha256_of(file, "the charter's file") != sha256:
+            faults.append(f"{file}: is missing, or has another SHA-256 than the charter says; get the drafter's file")
+    return faults
 
 
 def _seed_faults(path: Path, charter: Charter) -> list[str]:

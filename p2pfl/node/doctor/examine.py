@@ -22,11 +22,12 @@ from p2pfl.node.doctor import own_checks, standing_checks
 from p2pfl.node.doctor.address_checks import announce_finding, bind_fault, port_findings
 from p2pfl.node.doctor.dataset_checks import dataset_findings
 from p2pfl.node.doctor.findings import Environment, Finding, Level, failed
-from p2pfl.node.doctor.member_checks import member_findings, reached_through_others
+from p2pfl.node.doctor.member_checks import member_findings, reached_through_others, split_findings
 from p2pfl.node.doctor.policy_checks import policy_findings
 from p2pfl.node.doctor.probes import Visits
 from p2pfl.node.doctor.start_checks import monitoring_findings
 from p2pfl.node.monitoring.advice import result_step, start_step
+from p2pfl.node.monitoring.paths import present_paths
 from p2pfl.node.monitoring.status import is_finished
 
 
@@ -99,7 +100,7 @@ def examine(
         of_members += _visit_members(home, charter, identity, environment, wait, tell)
     if _takes_jobs(home, charter):
         findings += standing_checks.standing_findings(home, reached_through_others(of_members))
-    findings += [*of_notices, *of_members]
+    findings += [*of_notices, *of_members, *split_findings(present_paths(home))]
     return Report(home.config.name, tuple(findings), _next_step(home, charter, findings))
 
 

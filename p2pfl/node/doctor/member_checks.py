@@ -12,6 +12,7 @@ from p2pfl.node.doctor.findings import Environment, Finding, Level
 from p2pfl.node.doctor.probes import Visit
 from p2pfl.node.monitoring.doctor_messages import DialResult, MemberInfo
 from p2pfl.node.monitoring.doctor_protocol import Answers
+from p2pfl.node.monitoring.paths import ADD_A_LINK, Paths, advice_to_connect
 from p2pfl.node.network.addresses import parse
 from p2pfl.node.network.proxies import ProxyRefused
 from p2pfl.node.network.racing import NO_ANSWER, NO_WAY, NoRoute
@@ -46,7 +47,7 @@ def member_findings(
         listened: whether this member could be dialed back during the visits.
     """
     findings: list[Finding] = []
-    silent = [name for name, visit in visits.items() if _is_silent(visit)]
+    silent = [name for name, visit in visits.items() if _is_silent(visit) and not visit.path]
     unroutable = [name for name, visit in visits.items() if _all_are(NoRoute, visit)]
     is_nobody_heard = len(silent) + len(unroutable) == len(visits)
     if is_nobody_heard and len(silent) > 1:  # Then the cause is probably at this site.
@@ -60,8 +61,13 @@ def member_findings(
             findings.append(link_finding(charter, name, visit.answers))
             findings += _version_findings(charter, name, visit.answers.info, environment)
             if listened:
-                findings.append(_firewall_finding(name, visit.answers, environment))
+                findings.append(_firewall_finding(name, visit.answers, environment, charter))
     return [*findings, *_clock_findings(visits)]
+
+
+def split_findings(paths: Paths) -> list[Finding]:
+    """Warn of each member whose loss would split the network."""
+    return [Finding("reach", Level.WARN, line, ADD_A_LINK) for line in paths.split_lines()]
 
 
 def reached_through_others(findings: Sequence[Finding]) -> set[str]:
@@ -91,13 +97,17 @@ def _unneeded_link_finding(charter: BaseCharter, name: str, visit: Visit, *, is_
     has_refused = any(isinstance(error, RemoteError) for error in visit.failures.values())
     if _has_connected(visit) or has_refused:
         return None
+    if visit.path or visit.may_be_forwarded:
+        forwarders = ", ".join(visit.path) or "other members, unless they decline to forward"
+        return Finding("reach", Level.OK, f"cannot be dialed, and is reached through {forwarders}", member=name)
     if is_no_neighbor and visit.is_reached_by_others:
         return Finding("reach", Level.OK, _NO_NEIGHBOR, member=name)
     if is_no_neighbor:
         what = "is no neighbor, and no member that answers knows a connection to it"
         return Finding("reach", Level.WARN, what, "ask that member to start its peer", name)
     if visit.is_reached_by_others and not isinstance(charter, Charter):
-        return Finding("reach", Level.OK, _INDIRECT, "for other jobs with it, open its port or use a relay", name)
+        level = Level.WARN if charter.forwarding else Level.OK
+        return Finding("reach", level, _INDIRECT, f"for other jobs with it, {advice_to_connect(charter)}", name)
     return None
 
 
@@ -214,7 +224,7 @@ def _advice_to_update(is_theirs_older: bool, name: str) -> str:
     return f"update p2pfl on {name if is_theirs_older else 'this member'}"
 
 
-def _firewall_finding(name: str, answers: Answers, environment: Environment) -> Finding:
+def _firewall_finding(name: str, answers: Answers, environment: Environment, charter: BaseCharter) -> Finding:
     failures = [each for each in answers.dialed_back if each.reason]
     if not failures:
         return Finding("firewall", Level.OK, "can dial this member back", member=name)
@@ -223,6 +233,8 @@ def _firewall_finding(name: str, answers: Answers, environment: Environment) -> 
         return Finding("firewall", Level.WARN, f"cannot dial back {reasons}", "another of our addresses works", name)
     advice = _advice_to_open(failures, environment)
     todo = f"{advice}, or announce an address through a relay: two members that cannot be dialed never connect"
+    if charter.forwarding:
+        todo = f"{advice}; until then, this member depends on forwarders for those that it cannot dial"
     return Finding("firewall", Level.WARN, f"cannot dial this member back: {reasons}", todo, name)
 
 

@@ -16,7 +16,7 @@ from p2pfl.crypto.charter.signing import charter_faults, member_faults
 from p2pfl.crypto.identity import Identity
 from p2pfl.crypto.suite import SUITES, suite
 from p2pfl.node.charter.draft_store import invited_step
-from p2pfl.node.charter.membership import own_membership
+from p2pfl.node.charter.membership import has_signed, own_membership
 from p2pfl.node.disk.charter_check import terms_faults
 from p2pfl.node.disk.home import Home
 from p2pfl.node.doctor.findings import Environment, Finding, Level, failed
@@ -126,7 +126,7 @@ def charter_findings(home: Home, charter: BaseCharter, identity: Identity | None
             todo = invitation_again(home.config.name) if has_left else join
             yield Finding("charter", Level.FAIL, str(error), todo)
             return
-    faults = terms_faults(path, charter)
+    faults = terms_faults(path, charter, may_run_code=has_signed(charter, identity))
     for fault in faults:
         what, todo = problem_and_advice(fault)
         yield Finding("charter", Level.FAIL, what, todo)

@@ -4,6 +4,7 @@ If this member's peer is not running, the doctor also listens at its addresses, 
 doctors get answers.
 """
 
+import math
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 
@@ -15,7 +16,7 @@ from p2pfl.core.ids import PeerId, Seconds
 from p2pfl.core.wire import MAX_ADDRESSES
 from p2pfl.crypto.identity import Identity
 from p2pfl.node.disk.home import Home
-from p2pfl.node.disk.port_lock import LOOK, has_peer
+from p2pfl.node.disk.port_lock import LOOK, has_peer, has_served
 from p2pfl.node.doctor.findings import Environment
 from p2pfl.node.libp2p.circuits import Needs
 from p2pfl.node.libp2p.host import Libp2pTransport
@@ -23,6 +24,7 @@ from p2pfl.node.libp2p.host_factory import ChannelTerms
 from p2pfl.node.monitoring import reach
 from p2pfl.node.monitoring.doctor_messages import MemberInfo
 from p2pfl.node.monitoring.doctor_protocol import PROTOCOL, Answers, DoctorServer, ask_member
+from p2pfl.node.monitoring.paths import present_paths
 from p2pfl.node.network.addresses import relay_ids
 from p2pfl.node.network.site import Site
 from p2pfl.node.network.transport import IncomingLane, LaneKind
@@ -33,6 +35,8 @@ MAX_AT_ONCE = 8
 """Members visited at the same time. With more, they would slow each other's speed measurement. A guess."""
 RETRY = 2.0
 """Seconds between two visits to a member that does not answer yet. A guess."""
+LINGER = 3 * (DIAL_TIMEOUT + RETRY)
+"""Seconds that a doctor stays once it has found some members only through others. Their searches pass through it."""
 
 
 @dataclass(frozen=True)
@@ -44,12 +48,16 @@ class Visit:
         answers: the member's answers; None if it gave none.
         fault: why it gave none, if it could be dialed.
         is_reached_by_others: whether a chain of other members' connections has led to it.
+        path: the forwarders through which this member's running peer is connected to it.
+        may_be_forwarded: whether a chain has led to it, and this member's peer would use that, but has not tried.
     """
 
     failures: Mapping[str, Exception]
     answers: Answers | None = None
     fault: Exception | None = None
     is_reached_by_others: bool = False
+    path: tuple[str, ...] = ()
+    may_be_forwarded: bool = False
 
 
 class Visits:
@@ -79,6 +87,7 @@ class Visits:
         self._environment = environment
         self._listens = listens
         self._peer_runs = peer_runs
+        self._uses_forwarding = bool(charter.forwarding) and home.config.forwarding
         self._others = [member for member in charter.members if member.peer_id != identity.peer_id]
         # The doctor connects just as the peer will: with the charter's cipher suite, if that is to encrypt the channel.
         has_suite_channel = charter.security.channel == "suite"
@@ -103,7 +112,18 @@ class Visits:
     def results(self) -> Mapping[str, Visit]:
         """The last visit to each member, by name."""
         reached = {member.name for member in self._others if member.peer_id in self._reached}
-        return {name: replace(visit, is_reached_by_others=name in reached) for name, visit in self._visits.items()}
+        paths = present_paths(self._home).through
+        # A standing peer dials all members, so it has a path wherever one works. `p2pfl peer` dials only some.
+        has_tried = self._peer_runs and has_served(self._home)
+        return {
+            name: replace(
+                visit,
+                is_reached_by_others=name in reached,
+                path=paths.get(name, ()),
+                may_be_forwarded=name in reached and self._uses_forwarding and not has_tried,
+            )
+            for name, visit in self._visits.items()
+        }
 
     async def make(self, wait: float, tell: Callable[[str], None]) -> None:
         """Visit every member once; then wait for the missing ones.
@@ -140,7 +160,15 @@ class Visits:
 
     async def _wait_for_missing(self, tell: Callable[[str], None]) -> None:
         reported: list[str] = []
+        leaves_at = math.inf
         while missing := [member.name for member in self._others if not self._is_done(member)]:
+            visits = self.results
+            if all(visits[name].path for name in missing):
+                return
+            if all(visits[name].may_be_forwarded and visits[name].answers is None for name in missing):
+                leaves_at = min(leaves_at, trio.current_time() + LINGER)
+                if trio.current_time() >= leaves_at:
+                    return
             if missing != reported:
                 tell(f"waiting for {', '.join(missing)}")
                 reported = missing

@@ -16,6 +16,7 @@ from p2pfl.node.disk.shared_values import TOTALS
 from p2pfl.node.doctor.findings import Environment, Finding, Level, failed
 from p2pfl.node.doctor.member_checks import non_neighbors_in
 from p2pfl.node.doctor.start_checks import folder_fault
+from p2pfl.node.monitoring.paths import advice_to_connect
 from p2pfl.node.upkeep import notices
 from p2pfl.node.upkeep.privileges import ADVICE, privilege_problem
 from p2pfl.node.upkeep.sending import NotSent, send, verify_command, verify_url
@@ -81,8 +82,8 @@ def _needed_link_findings(file: LedgerFile, unlinked: set[str]) -> Iterator[Find
         others = set(charter.names()) - {file.me}
         has_totals = (opened.folder / RUN_FOLDER / TOTALS).exists()
         if needed := unlinked & (others - non_neighbors_in(charter, others, has_totals=has_totals)):
-            what = f"job {job.id[:8]} needs a direct connection to {', '.join(sorted(needed))}"
-            yield Finding("peer", Level.WARN, what, "have a port opened at one end, or use a relay")
+            what = f"job {job.id[:8]} needs a direct or forwarded connection to {', '.join(sorted(needed))}"
+            yield Finding("peer", Level.WARN, what, advice_to_connect(file.charter))
 
 
 def notice_findings(home: Home, *, sends_test: bool) -> list[Finding]:

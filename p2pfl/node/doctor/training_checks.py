@@ -17,7 +17,6 @@ from p2pfl.core.errors import InvalidConfig, P2pflError, problem_and_advice
 from p2pfl.core.ids import PeerId
 from p2pfl.core.table_terms import TableTerms
 from p2pfl.core.text import size_text
-from p2pfl.crypto.charter.signing import charter_faults
 from p2pfl.crypto.identity import Identity
 from p2pfl.crypto.masking.sum_header import WEIGHT_ONE
 from p2pfl.learning.devices import accelerators, device_of
@@ -27,6 +26,8 @@ from p2pfl.learning.tasks.script import Script
 from p2pfl.learning.trainers.private_trainer import ExampleNoise
 from p2pfl.learning.trainers.trainer import Trainer
 from p2pfl.learning.vector import flatten, load_model
+from p2pfl.node.charter.membership import has_signed
+from p2pfl.node.disk.charter_file import code_files
 from p2pfl.node.disk.checkpoints import KEEP, verify_state
 from p2pfl.node.disk.home import Home
 from p2pfl.node.disk.kept_answers import with_kept_answers
@@ -76,6 +77,12 @@ def training_findings(
     home: Home, charter: Charter, identity: Identity | None, environment: Environment
 ) -> Iterator[Finding]:
     """Read the data as a peer does, and time local steps with it. The trained model is discarded."""
+    if code_files(charter) and not has_signed(charter, identity):
+        yield from _table_findings(home, charter)
+        yield Finding(
+            "training", Level.OK, "the charter's code runs only once this member has signed; it was not tried"
+        )
+        return
     try:
         task = load_agreed_task(charter, home.charter_path.parent).task
     except InvalidConfig:
@@ -95,11 +102,6 @@ def training_findings(
         yield failed("data", error)
         return
     yield from _data_findings(charter, task, data, weight)
-    # Anybody can sign under this member's name, so only its key shows that it has agreed.
-    has_own_key = identity is not None and identity.peer_id in charter.roster()
-    if charter.training.traits.is_own and (charter_faults(charter) or not has_own_key):
-        yield Finding("training", Level.OK, "the algorithm's file runs only once all have signed; it was not tried")
-        return
     yield from _trainer_findings(home, charter, task, data, environment)
 
 

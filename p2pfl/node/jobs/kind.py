@@ -192,7 +192,7 @@ class OwnJob(Job[AnyCharter]):
         has_refused: reads the ledger, and returns whether a member has refused this job. Any thread may call it.
         approved: returns the other jobs that this member has approved, and that may start but have no signature yet.
             Their `datasets` have all who are invited, with empty names.
-        indirect: returns the members that the standing peer reaches only through others.
+        indirect: returns the members to which only others are connected, without forwarding for the standing peer.
     """
 
     home: Home

@@ -17,6 +17,7 @@ from p2pfl.node.consortium.policies import against_job
 from p2pfl.node.disk.charter_file import load_charter
 from p2pfl.node.disk.home import create_home
 from p2pfl.node.doctor.findings import Environment
+from p2pfl.node.doctor.own_checks import charter_findings
 from p2pfl.node.doctor.training_checks import training_findings
 from p2pfl.web.content import code_of
 from p2pfl.web.verdict import training_verdict
@@ -65,6 +66,21 @@ def test_doctor_runs_the_file_only_if_this_members_key_has_signed(file, tmp_path
     for each in (namesake, home):
         list(training_findings(each, load_charter(home.charter_path), each.identity(), Environment()))
         assert file.with_suffix(".ran").exists() == (each is home)
+
+
+def test_neither_doctor_nor_check_runs_a_task_that_this_key_has_not_signed(tmp_path, p2pfl):
+    ran = tmp_path / "ran"
+    code = "from p2pfl.learning.tasks.digits import Digits\nclass Mine(Digits): ...\n"
+    (tmp_path / "task.py").write_text(f"{code}open({str(ran)!r}, 'w').close()\n")
+    home = found(tmp_path, 3, "task.py:Mine", {})[0]
+    charter = load_charter(home.charter_path)
+    ran.unlink()
+    p2pfl("charter", "check", home.charter_path)
+    forged = charter.model_copy(update={"version": 2})
+    for each in (forged, charter.model_copy(update={"signatures": {}}), charter):
+        list(charter_findings(home, each, home.identity()))
+        list(training_findings(home, each, home.identity(), Environment()))
+        assert ran.exists() == (each is charter)
 
 
 def test_a_policy_must_list_the_hash(banks, file):

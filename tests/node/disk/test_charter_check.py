@@ -24,7 +24,7 @@ def test_a_model_that_was_created_for_the_task_needs_no_task(
     draft: Charter, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(federation, "task_faults", refuse)
-    assert terms_faults(tmp_path / "charter.toml", draft) == []
+    assert terms_faults(tmp_path / "charter.toml", draft, may_run_code=True) == []
 
 
 @pytest.mark.parametrize(
@@ -41,5 +41,5 @@ def test_whatever_differs_is_found(
 ) -> None:
     values = draft.model_dump(exclude_none=True)
     values[table] |= change
-    (found,) = terms_faults(tmp_path / "charter.toml", Charter.model_validate(values))
+    (found,) = terms_faults(tmp_path / "charter.toml", Charter.model_validate(values), may_run_code=True)
     assert fault in found

@@ -78,7 +78,7 @@ def changed(charter: Charter, **tables: dict[str, Any]) -> Charter:
 def test_three_members_come_to_a_charter_in_force(digits: Folders) -> None:
     federation = open_federation(digits.charter_path)
     charter = federation.charter
-    assert charter_faults(charter) == terms_faults(digits.charter_path, charter) == []
+    assert charter_faults(charter) == terms_faults(digits.charter_path, charter, may_run_code=True) == []
     assert [member.name for member in charter.members] == list(NAMES)
     assert charter.training.rounds == 2
     assert charter.model.parameters == 4810
@@ -146,7 +146,7 @@ def test_drawing_the_model_again_voids_signatures_only_if_it_is_another(own: Fol
     other = redraw_model(own.charter_path, charter, seed=1)
     assert other.signatures == {}
     save_charter(own.charter_path, other)
-    assert not [fault for fault in terms_faults(own.charter_path, other) if "initial" in fault]
+    assert not [fault for fault in terms_faults(own.charter_path, other, may_run_code=True) if "initial" in fault]
 
 
 def test_data_files_lie_where_the_settings_are(tmp_path: Path) -> None:
@@ -187,7 +187,7 @@ def test_whose_signature_is_void_is_named(own: Folders) -> None:
 def terms_fault(own: Folders) -> str:
     """Return what opening says, which is what checking and signing say too."""
     opening = fault(lambda: open_federation(own.charter_path))
-    assert terms_faults(own.charter_path, own.charter()) == [opening]
+    assert terms_faults(own.charter_path, own.charter(), may_run_code=True) == [opening]
     return opening
 
 
@@ -247,7 +247,7 @@ def test_a_signed_count_of_parameters_that_is_not_the_models_is_refused(own: Fol
 def test_faults_of_the_task_and_the_model_are_both_told(own: Folders) -> None:
     own.task_path.unlink()
     (own.path / INITIAL_FILE).unlink()
-    assert len(terms_faults(own.charter_path, own.charter())) == 2
+    assert len(terms_faults(own.charter_path, own.charter(), may_run_code=True)) == 2
 
 
 def test_a_task_whose_code_changed_its_model_is_refused(own: Folders) -> None:

@@ -82,7 +82,7 @@ def test_a_connection_through_others_is_a_warning_once_a_job_needs_more(banks): 
     assert warnings() == []
     banks.propose()
     (warning,) = warnings()
-    assert warning.endswith("needs a direct connection to bank-c")
+    assert warning.endswith("needs a direct or forwarded connection to bank-c")
 
 
 def test_a_job_on_a_graph_needs_only_the_neighbors(monkeypatch, tmp_path):
@@ -91,7 +91,7 @@ def test_a_job_on_a_graph_needs_only_the_neighbors(monkeypatch, tmp_path):
     monkeypatch.setattr(standing_checks, "open_job", lambda *_: SimpleNamespace(charter=charter, folder=tmp_path))
     file = SimpleNamespace(me=me, open_jobs=lambda: [SimpleNamespace(id="1234")])
     (finding,) = standing_checks._needed_link_findings(file, {neighbor, opposite})
-    assert finding.what == f"job 1234 needs a direct connection to {neighbor}"
+    assert finding.what == f"job 1234 needs a direct or forwarded connection to {neighbor}"
 
     charter = charter.model_copy(update={"shared": SharedTerms(statistics={"rows": {"type": "int64"}})})
     (finding,) = standing_checks._needed_link_findings(file, {opposite})

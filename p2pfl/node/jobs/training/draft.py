@@ -44,6 +44,7 @@ from p2pfl.node.charter.noise_terms import (
     with_script_noise,
 )
 from p2pfl.node.charter.training_deadline import pace_advice, with_start_for_scripts
+from p2pfl.node.disk.charter_file import load_any_charter
 from p2pfl.node.disk.run_files import AVERAGE_FILE
 from p2pfl.node.disk.start_file import metadata_in, write_over
 from p2pfl.node.disk.store import read_bytes, sha256_of, write_atomic
@@ -100,7 +101,7 @@ def finished_draft(draft: Charter, request: Request, given: JobFile, kept: Colle
 
     `kept` has the dotted names of keys that stay as an earlier job had them, and so get no default.
     """
-    draft = draft.model_copy(update={"invited": tuple(request.invited)})
+    draft = draft.model_copy(update={"invited": tuple(request.invited), "forwarding": _has_forwarding(request)})
     draft = with_defaults(draft, given.sections(), min_members=request.min_members, without=kept)
     if draft.is_private_script:
         verify_private_script(draft.training)
@@ -116,6 +117,11 @@ def finished_draft(draft: Charter, request: Request, given: JobFile, kept: Colle
     return draft if "start" in (given.deadlines or {}) else with_start_for_scripts(draft)
 
 
+def _has_forwarding(request: Request) -> bool | None:
+    """Return the consortium's term, which the job's charter will have, and on which its defaults depend."""
+    return load_any_charter(request.home.charter_path).forwarding
+
+
 def _new_training(request: Request, given: JobFile) -> Charter:
     """Return the draft of a training that starts anew, and write its initial model."""
     task = _task_source(request, given)
@@ -128,7 +134,7 @@ def _new_training(request: Request, given: JobFile) -> Charter:
         folder=request.files,
         name="job",
         task_source=task,
-        terms=sections,
+        terms={**sections, "forwarding": _has_forwarding(request)},
         seed=given.seed,
         table=table_terms,
         data=request.dataset.data,

@@ -1,10 +1,13 @@
 """Fits a drafted training to the releases of the invited members, so that a consortium can upgrade one by one."""
 
+from dataclasses import replace
+
 from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.settings import validate
 from p2pfl.learning.loading.built_in import BUILT_IN
 from p2pfl.node.disk.first_release import (
+    FORWARDING_RELEASE,
     LAST_SUM_RELEASE,
     NEW_TERMS,
     NewTerm,
@@ -21,6 +24,8 @@ def fitted_to_releases(draft: Charter, request: Request, *, expects_old: bool = 
 
     With `expects_old`, members whose release is unknown count as too old.
     """
+    if draft.forwarding:  # All have signed the consortium's term, and so can read whatever is as old.
+        request = replace(request, releases=dict.fromkeys(request.invited, FORWARDING_RELEASE) | {**request.releases})
     others = [name for name in request.invited if name != request.home.config.name]
 
     def older_than(release: str, *, or_unknown: bool) -> list[str]:

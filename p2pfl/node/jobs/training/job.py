@@ -225,7 +225,7 @@ class Training(Kind[Charter]):
         for count in range(job.min_members, len(charter.members)):
             if faults := topology_faults(charter.model_copy(update={"members": charter.members[:count]})):
                 raise InvalidConfig(f"with {count} members, which min_members allows: {faults[0]}")
-        if faults := terms_faults(job.files / RESERVED_FILE, charter):
+        if faults := terms_faults(job.files / RESERVED_FILE, charter, may_run_code=True):
             raise InvalidConfig(faults[0])
         if charter.contributions is not None:
             contributions.verify(job, charter.contributions)

@@ -41,7 +41,7 @@ class JobFile(Settings):
         start: a checkpoint to start from: a safetensors file, or a folder from `save_pretrained`.
         constant: for scripts, the buffers that training does not change, as a trial has found them.
         model: `file` names the initial model. Other keys, such as `sha256`, must match that file.
-        security, version: accepted so that a charter can serve as a job's file. A job cannot change them.
+        security, forwarding, version: accepted so that a charter can serve as a job's file. A job cannot change them.
     """
 
     target: str | None = None
@@ -63,6 +63,7 @@ class JobFile(Settings):
     deadlines: dict[str, Any] | None = None
     shared: dict[str, Any] | None = None
     security: SecurityTerms | None = None
+    forwarding: bool | None = None
     version: int = 1
 
     def sections(self) -> dict[str, Any]:
@@ -94,6 +95,8 @@ def job_file_of(request: Request) -> JobFile:
         raise InvalidConfig(f"the job has both weighted and averaging.{min(twice)}; remove one")
     if given.version != 1 or given.security not in (None, load_any_charter(request.home.charter_path).security):
         raise InvalidConfig("the job: version and security belong to the consortium's charter; remove them")
+    if given.forwarding is not None and "version" not in given.model_fields_set:  # A charter's file brings it along.
+        raise InvalidConfig("the job: forwarding belongs to the consortium's charter; set it with p2pfl change --set")
     if given.start is not None and given.model is not None:
         raise InvalidConfig("the job has both start and model; remove one")
     if given.contributions is not False and (given.start is not None or given.model is not None):

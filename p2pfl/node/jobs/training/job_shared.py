@@ -16,6 +16,7 @@ from p2pfl.node.disk.shared_values import stored_totals
 from p2pfl.node.disk.totals_file import carried_totals
 from p2pfl.node.jobs.isolation import isolated_members
 from p2pfl.node.jobs.kind import EarlierJob, Family, OwnJob, family_of
+from p2pfl.node.monitoring.paths import advice_to_connect
 
 
 def check_sharing(job: OwnJob[Charter]) -> tuple[str, ...]:
@@ -36,13 +37,13 @@ def check_sharing(job: OwnJob[Charter]) -> tuple[str, ...]:
 
 
 def link_warning(charter: Charter, indirect: Collection[str]) -> str:
-    """Warn if the job's exact sums need a member that is reached only through others; else return an empty text."""
+    """Warn if the job's exact sums need a member to which only others are connected; else return an empty text."""
     names = ", ".join(name for name in charter.names() if name in indirect)
     if not names or charter.shared is None or not charter.shared.opens_totals:
         return ""
     return (
-        f"shared totals need a direct connection to each member, but this peer reaches {names} only through others; "
-        "have a port opened at one end, or use a relay"
+        f"shared totals need a connection to each member, but nobody forwards this peer's connection to {names}; "
+        f"{advice_to_connect(charter)}"
     )
 
 

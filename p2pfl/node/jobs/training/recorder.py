@@ -5,11 +5,12 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 
 from p2pfl.core.ids import Round
-from p2pfl.core.trace import Bounded, Bounding, Event, Note, PeerFinished, RoundEnded
+from p2pfl.core.trace import Bounded, Bounding, Event, Note, PeerFinished, RoundEnded, SuspensionNote
 from p2pfl.learning.vector import notes
 from p2pfl.node.charter.weighting import weight_warnings
 from p2pfl.node.disk.tracefile import TraceWriter
 from p2pfl.node.disk.warnings_file import add_warning
+from p2pfl.node.jobs.forwarders import with_paths
 from p2pfl.node.jobs.training.contributors import Contributors
 from p2pfl.node.jobs.training.round_log import RoundLog
 from p2pfl.node.jobs.training.script.steps import note_round
@@ -62,6 +63,8 @@ class Recorder:
         Raises:
             StoreFailed: the trace cannot be written.
         """
+        if isinstance(event, SuspensionNote):
+            event = with_paths(event, self.peer.home.path, self.peer.federation.charter)
         self.trace.write(event)
         self.status.note(event)
         self.metrics.note(event, time.time())

@@ -1,0 +1,34 @@
+"""What a job says of the forwarders on which this member depends."""
+
+from pathlib import Path
+from typing import Any
+
+from p2pfl.core.charter import BaseCharter
+from p2pfl.core.trace import Note, SuspensionNote
+from p2pfl.node.jobs.kind import Fact, Job
+from p2pfl.node.monitoring.paths import FORWARDER_CAN, last_paths
+
+
+def forwarder_facts(job: Job[Any]) -> list[Fact]:
+    """Return a line for the approver if it reaches a member of the job through others, who need not be in the job."""
+    paths = last_paths(_member_folder(job.folder))
+    known = paths.broken | paths.through
+    distant = [name for name in job.charter.names() if name in known]
+    if not distant:
+        return []
+    forwarders = sorted({hop for name in distant for hop in known[name]})
+    text = f"you reach {', '.join(distant)} through {', '.join(forwarders)}; {FORWARDER_CAN}"
+    return [Fact("members", "forwarders", text, is_prominent=True)]
+
+
+def with_paths(note: SuspensionNote, folder: Path, charter: BaseCharter) -> Note:
+    """Add the paths to the suspected members. `folder` is the job's, or the member's in a charter's own training."""
+    is_job = charter.name.startswith("job-")
+    lines = last_paths(_member_folder(folder) if is_job else folder).lines_for(note.members)
+    if not lines:
+        return note
+    return Note(f"{note.text}. A forwarder can be the cause, too: {'; '.join(lines)}")
+
+
+def _member_folder(job_folder: Path) -> Path:
+    return job_folder.parent.parent

@@ -1,0 +1,125 @@
+"""Through whom a peer reaches the other members. It writes that to a file, for commands, jobs and the web UI.
+
+Links between others are their own claims. So this changes reports and warnings, and nothing else.
+"""
+
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from contextlib import suppress
+from pathlib import Path
+
+import trio
+from pydantic import Field, ValidationError
+
+from p2pfl.core.charter import BaseCharter
+from p2pfl.core.errors import P2pflError
+from p2pfl.core.ids import PeerId
+from p2pfl.core.settings import Settings
+from p2pfl.node.disk.home import Home
+from p2pfl.node.disk.port_lock import has_peer
+from p2pfl.node.disk.store import write_quickly
+from p2pfl.node.network.transport import PeerTransport
+
+PATHS_FILE = "paths.json"
+POLL_SECONDS = 1.0
+FORWARDER_CAN = (
+    "a forwarder sees sizes and times, and can make the members behind it absent or suspended, which lets it estimate "
+    "their updates"
+)
+ADD_A_LINK = "for a second path, have a port opened between the two sides, or use a relay"
+
+
+class Paths(Settings):
+    """A peer's view of the network, by members' names.
+
+    Attributes:
+        through: for each member that is connected through others, the forwarders, from this peer outward.
+        broken: the same for members whose connection has ended.
+        splits: for each member whose loss would split the network, those that would be cut off from this peer; for
+            this peer itself, from the largest part.
+    """
+
+    through: dict[str, tuple[str, ...]] = Field(default_factory=dict)
+    broken: dict[str, tuple[str, ...]] = Field(default_factory=dict)
+    splits: dict[str, tuple[str, ...]] = Field(default_factory=dict)
+
+    def lines_for(self, members: Iterable[str]) -> list[str]:
+        """Return the present or last path to each of these members that has one."""
+        known = self.broken | self.through
+        return [f"the path to {name} leads through {', '.join(known[name])}" for name in members if name in known]
+
+    def split_lines(self) -> list[str]:
+        """Return a line for each member whose loss would split the network."""
+        return [f"the loss of {name} would cut off {', '.join(cut)}" for name, cut in self.splits.items()]
+
+
+def advice_to_connect(charter: BaseCharter) -> str:
+    """Return what to do about a member that others are connected to, while this peer is not."""
+    step = "turn forwarding on with `p2pfl change --set forwarding=true`"
+    if charter.forwarding:
+        step = "check that no member on the way has forwarding = false in peer.toml"
+    return f"{step}; or have a port opened at one end"
+
+
+def last_paths(folder: Path) -> Paths:
+    """Return what the peer of a member's folder last knew, even if it has ended since."""
+    with suppress(OSError, ValidationError):  # The file is not synced, so a crash can lose or damage it.
+        return Paths.model_validate_json((folder / PATHS_FILE).read_bytes())
+    return Paths()
+
+
+def present_paths(home: Home) -> Paths:
+    """Return the paths of a member's running peer; none if it does not run."""
+    return last_paths(home.path) if has_peer(home) else Paths()
+
+
+async def keep_paths(folder: Path, charter: BaseCharter, transport: PeerTransport) -> None:
+    """Keep the file in a member's folder up to date, until cancelled."""
+    names = {PeerId(member.peer_id): member.name for member in sorted(charter.members, key=lambda each: each.name)}
+    written = last_paths(folder)
+    known_links: set[tuple[str, str]] = set()
+    splits: dict[str, tuple[str, ...]] = {}
+    while True:
+        links = {(names[one], names[other]) for one, other in transport.member_links()}
+        if links != known_links:
+            known_links, splits = links, splits_of(links, names[transport.identity])
+        paths = Paths(splits=splits)
+        for peer, name in names.items():
+            if hops := transport.path_to(peer):
+                kept = paths.through if transport.is_connected(peer) else paths.broken
+                kept[name] = tuple(names[hop] for hop in hops)
+        if paths != written:
+            with suppress(OSError, P2pflError):  # A report must not end the peer.
+                write_quickly(folder / PATHS_FILE, paths.model_dump_json().encode())
+                written = paths
+        if not charter.forwarding:  # The paths of an earlier version are cleared now.
+            return
+        await trio.sleep(POLL_SECONDS)
+
+
+def splits_of(links: Collection[tuple[str, str]], me: str) -> dict[str, tuple[str, ...]]:
+    """Return `Paths.splits`: the articulation points of this member's component. A standing peer has no networkx."""
+    neighbors: dict[str, set[str]] = defaultdict(set)
+    for one, other in links:
+        neighbors[one].add(other)
+        neighbors[other].add(one)
+    connected = next(part for part in _components(neighbors, {me, *neighbors}) if me in part)
+    splits = {}
+    for lost in sorted(connected):
+        parts = list(_components(neighbors, connected - {lost}))
+        if len(parts) > 1:
+            kept = max(parts, key=lambda part: (me in part, len(part)))
+            splits[lost] = tuple(sorted(connected - kept - {lost}))
+    return splits
+
+
+def _components(neighbors: Mapping[str, set[str]], members: set[str]) -> Iterator[set[str]]:
+    unseen = set(members)
+    while unseen:
+        part = [min(unseen)]
+        unseen.remove(part[0])
+        for member in part:  # The list grows meanwhile.
+            reached = neighbors[member] & unseen
+            unseen -= reached
+            part.extend(reached)
+        yield set(part)

@@ -1,0 +1,85 @@
+"""Forwarding is a default of new charters, is left out for older members, and changes only by agreement."""
+
+from types import SimpleNamespace
+
+import pytest
+
+from p2pfl import Consortium
+from p2pfl.commands.text.change import describe_change
+from p2pfl.commands.text.charter import describe_charter
+from p2pfl.core.charter import ConsortiumCharter
+from p2pfl.core.config import PeerConfig
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.invitation import Invitation
+from p2pfl.node.charter.draft_server import DraftServer
+from p2pfl.node.charter.draft_store import DraftStore
+from p2pfl.node.charter.membership import join_charter
+from p2pfl.node.charter.new_charter import draft_charter
+from p2pfl.node.charter.protocol import NOTHING, NOTHING_SINCE_0_6
+from p2pfl.node.consortium.peer_state import SERVE_LOCK, PeerState, write_peer_state
+from p2pfl.node.disk.charter_file import render_charter, save_charter
+from p2pfl.node.disk.config_text import render_config
+from p2pfl.node.monitoring.paths import FORWARDER_CAN
+from tests.living import make_consortium
+from tests.node.charter.versions import new_home
+
+
+def test_what_is_not_in_use_is_not_written():
+    declined = ConsortiumCharter(name="c", forwarding=False)
+    assert declined.hash() == ConsortiumCharter(name="c").hash() != ConsortiumCharter(name="c", forwarding=True).hash()
+    assert "forwarding" not in render_charter(declined) + render_config(PeerConfig(name="a"))
+    assert "forwarding = false" in render_config(PeerConfig(name="a", forwarding=False))
+
+
+@pytest.mark.parametrize(("task", "has_it"), [("quadratics", True), ("quadratics@1", False)])
+def test_a_new_draft_has_it_and_says_so_unless_it_is_for_older_members(tmp_path, task, has_it):
+    draft = draft_charter(tmp_path, "c", task, {})
+    assert bool(draft.forwarding) == (FORWARDER_CAN in "".join(describe_charter(draft))) == has_it
+
+
+@pytest.fixture
+def founding(tmp_path):
+    """The copies of ant, who invites, and of bee. Both have joined, and cat is awaited."""
+    homes = [new_home(tmp_path, name) for name in ("ant", "bee")]
+    draft = ConsortiumCharter(name="c", forwarding=True, invited=("ant", "bee", "cat"))
+    for home in homes:
+        draft = join_charter(draft, home.member(draft))
+    ant, bee = (DraftStore(home.charter_path, home.config.name) for home in homes)
+    for store in (ant, bee):
+        save_charter(store.path, draft)
+        store.keep(Invitation("c", draft.roster()[0], homes[0].config.announce, "aes", bytes(32), bytes(16)))
+    return SimpleNamespace(draft=draft, ant=ant, bee=bee, keys=draft.roster())
+
+
+def test_an_older_guest_gets_a_draft_without_it_and_earlier_guests_follow(founding):
+    server = DraftServer(founding.ant)
+    assert "forwarding" in server._text_for("guest", NOTHING_SINCE_0_6)
+    assert "forwarding" not in server._text_for("guest", NOTHING)
+    of_inviter = founding.ant.take(founding.bee.read(), founding.keys[1])
+    assert founding.bee.take(of_inviter, founding.keys[0]) == of_inviter == founding.draft.without_forwarding()
+
+
+@pytest.mark.parametrize("state", [{"invited": ("ant", "bee")}, {"continues": "0" * 64}, {"signatures": {"ant": "x"}}])
+def test_no_guest_changes_a_complete_a_later_or_a_signed_draft(founding, state):
+    save_charter(founding.ant.path, founding.draft.model_copy(update=state))
+    founding.ant.fit_to_older_guest()
+    assert founding.ant.read().forwarding
+
+
+def test_a_stale_copy_does_not_undo_the_inviters_choice(founding):
+    with pytest.raises(InvalidConfig, match="different settings: forwarding"):
+        founding.ant.take(founding.draft.without_forwarding(), founding.keys[1])
+
+
+def test_a_change_turns_it_on_once_all_have_upgraded(tmp_path):
+    bank = Consortium(make_consortium(tmp_path, charter=ConsortiumCharter(name="c"))["bank-a"])
+    bank.file.create()
+    (bank.file.folder / SERVE_LOCK).touch()
+    write_peer_state(bank.file, PeerState(releases={"bank-b": "0.5.0"}))
+    with pytest.raises(InvalidConfig, match=r"needs p2pfl 0\.6\.0 at bank-b"):
+        bank.propose_change("forwarding=true")
+    assert not bank.changes()
+    write_peer_state(bank.file, PeerState(releases={"bank-b": "0.6.0"}))
+    change = bank.propose_change("forwarding=true")
+    assert f"WEAKER    {FORWARDER_CAN}" in describe_change(bank.file.charter, change)
+    assert "lose that connection" in "".join(describe_change(change.charter, bank.file.charter))

@@ -1,0 +1,87 @@
+"""What people read of forwarded connections."""
+
+from types import SimpleNamespace
+
+import networkx as nx
+import pytest
+import trio
+from trio.testing import MockClock
+
+from p2pfl.core.errors import Unreachable
+from p2pfl.core.trace import Entry, Note, decode_entry, encode_entry
+from p2pfl.gossip.group import events
+from p2pfl.node.doctor.findings import Environment, Level
+from p2pfl.node.doctor.member_checks import member_findings
+from p2pfl.node.doctor.probes import Visit
+from p2pfl.node.jobs.forwarders import forwarder_facts, with_paths
+from p2pfl.node.monitoring.paths import Paths, keep_paths, last_paths, splits_of
+from p2pfl.web.language import reword
+from tests.pump import charter_for
+
+CHARTER = charter_for(4, 1, topology="groups").model_copy(update={"forwarding": True, "name": "job-1"})
+A, B, C, D = CHARTER.names()
+
+
+@pytest.mark.parametrize("graph", [nx.florentine_families_graph(), nx.barbell_graph(4, 2), nx.cycle_graph(6)])
+def test_the_splitting_members_are_the_articulation_points(graph):
+    for me in graph:
+        splits = splits_of(graph.edges, me)
+        assert splits.keys() == set(nx.articulation_points(graph))
+        for lost in splits.keys() - {me}:
+            rest = graph.subgraph(set(graph) - {lost})
+            assert set(splits[lost]) == set(rest) - nx.node_connected_component(rest, me)
+
+
+@pytest.fixture
+def folder(tmp_path):
+    """The folder of the first member on a path, whose connection to the last has broken."""
+    a, b, c, d = CHARTER.roster()
+    transport = SimpleNamespace(
+        identity=a,
+        member_links=lambda: {(a, b), (b, c)},
+        path_to={a: (), b: (), c: (b,), d: (b, c)}.get,
+        is_connected=lambda peer: peer != d,
+    )
+
+    async def keep():
+        with trio.move_on_after(5):
+            await keep_paths(tmp_path, CHARTER, transport)
+
+    trio.run(keep, clock=MockClock(autojump_threshold=0))
+    return tmp_path
+
+
+def test_a_version_without_forwarding_clears_the_paths(folder):
+    assert last_paths(folder) == Paths(through={C: (B,)}, broken={D: (B, C)}, splits={B: (C,)})
+    trio.run(keep_paths, folder, CHARTER.without_forwarding(), SimpleNamespace(member_links=set, path_to=lambda _: ()))
+    assert last_paths(folder) == Paths()
+
+
+def test_only_an_approver_that_depends_on_forwarders_is_told(folder):
+    (fact,) = forwarder_facts(SimpleNamespace(folder=folder / "jobs/1", charter=CHARTER))
+    assert fact.text.startswith(f"you reach {C}, {D} through {B}, {C}; a forwarder")
+    assert not {"reach", "forwarder"} & {*reword("zh", fact.text).split()}
+    neighbors = CHARTER.model_copy(update={"members": (CHARTER.member(A), CHARTER.member(B))})
+    assert not forwarder_facts(SimpleNamespace(folder=folder / "jobs/1", charter=neighbors))
+
+
+@pytest.mark.parametrize(
+    "note",
+    [
+        events.suspended_for_losses(1, D, 4),
+        events.suspended_for_standstill(1, D, 4),
+        events.unready(1, D, 4, is_star=True),
+        events.common_cause(1, [B, D], 4),
+    ],
+)
+def test_a_suspension_names_the_path_even_if_it_has_broken(folder, note):
+    assert with_paths(note, folder / "jobs/1", CHARTER).text.endswith(f"too: the path to {D} leads through {B}, {C}")
+    assert decode_entry(encode_entry(Entry(0, 0, 0, note))).event == Note(note.text)
+
+
+def test_a_forwarded_member_is_no_failure():
+    failures = {"address": Unreachable("no")}
+    visits = {B: Visit(failures), C: Visit(failures, path=(B,)), D: Visit(failures, may_be_forwarded=True)}
+    findings = member_findings(CHARTER, visits, Environment(), in_force=True)
+    assert [each.level for each in findings] == [Level.FAIL, Level.OK, Level.OK]
+    assert findings[1].what.endswith(f"through {B}")
