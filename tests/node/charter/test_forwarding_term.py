@@ -44,7 +44,7 @@ def founding(tmp_path):
     draft = ConsortiumCharter(name="c", forwarding=True, invited=("ant", "bee", "cat"))
     for home in homes:
         draft = join_charter(draft, home.member(draft))
-    ant, bee = (DraftStore(home.charter_path, home.config.name) for home in homes)
+    ant, bee = (DraftStore(home.path / "charter.toml", home.config.name) for home in homes)
     for store in (ant, bee):
         save_charter(store.path, draft)
         store.keep(Invitation("c", draft.roster()[0], homes[0].config.announce, "aes", bytes(32), bytes(16)))

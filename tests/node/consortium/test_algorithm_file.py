@@ -19,6 +19,7 @@ from p2pfl.node.disk.home import create_home
 from p2pfl.node.doctor.findings import Environment
 from p2pfl.node.doctor.own_checks import charter_findings
 from p2pfl.node.doctor.training_checks import training_findings
+from p2pfl.node.jobs.training.setup import Peer
 from p2pfl.web.content import code_of
 from p2pfl.web.verdict import training_verdict
 from tests.living import living  # noqa: F401
@@ -68,7 +69,7 @@ def test_doctor_runs_the_file_only_if_this_members_key_has_signed(file, tmp_path
         assert file.with_suffix(".ran").exists() == (each is home)
 
 
-def test_neither_doctor_nor_check_runs_a_task_that_this_key_has_not_signed(tmp_path, p2pfl):
+def test_nothing_runs_a_task_that_this_key_has_not_signed(tmp_path, p2pfl):
     ran = tmp_path / "ran"
     code = "from p2pfl.learning.tasks.digits import Digits\nclass Mine(Digits): ...\n"
     (tmp_path / "task.py").write_text(f"{code}open({str(ran)!r}, 'w').close()\n")
@@ -76,6 +77,9 @@ def test_neither_doctor_nor_check_runs_a_task_that_this_key_has_not_signed(tmp_p
     charter = load_charter(home.charter_path)
     ran.unlink()
     p2pfl("charter", "check", home.charter_path)
+    namesake, _ = create_home(tmp_path / "namesake", home.config)
+    with pytest.raises(InvalidConfig, match="the key here is"):
+        Peer.prepare(namesake)
     forged = charter.model_copy(update={"version": 2})
     for each in (forged, charter.model_copy(update={"signatures": {}}), charter):
         list(charter_findings(home, each, home.identity()))

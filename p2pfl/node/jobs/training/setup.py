@@ -17,6 +17,7 @@ from p2pfl.core.terms import ABSENT
 from p2pfl.core.trace import Event, PeerStarted
 from p2pfl.core.upload_log import Resume
 from p2pfl.core.vector_layout import VectorLayout
+from p2pfl.crypto.charter.signing import charter_faults
 from p2pfl.crypto.keyring import Keyring, Signer
 from p2pfl.crypto.suite import suite
 from p2pfl.gossip.contribution import noise_of
@@ -34,6 +35,7 @@ from p2pfl.learning.trainers.step_size import honest_step
 from p2pfl.learning.trainers.trainer import Trainer
 from p2pfl.learning.vector import flatten, load_model
 from p2pfl.node.charter.membership import own_membership
+from p2pfl.node.disk.charter_file import code_files, load_charter
 from p2pfl.node.disk.federation import Federation, open_federation
 from p2pfl.node.disk.home import Home
 from p2pfl.node.disk.person_file import required_unit
@@ -144,6 +146,10 @@ class Peer:
         Raises:
             InvalidConfig: something in the folder is missing or wrong.
         """
+        charter = load_charter(home.charter_path)
+        if code_files(charter) and not charter_faults(charter):  # Opening runs code, so this key must have signed.
+            signer = signer or home.signer(charter.security.suite)
+            own_membership(home, charter, signer.identity)
         federation = open_federation(home.charter_path)
         charter = federation.charter
         # Pin the run's folder, so that it stays the same even if the charter's file is replaced.
