@@ -552,7 +552,7 @@ def test_a_model_that_noise_cannot_train_is_refused_by_check_and_peer(p2pfl: Com
     terms = {"privacy": {"examples": {"noise": 3.0, "clip": 1.0, "epsilon": 60.0, "samples_min": 8}}}
     made = create_federation(tmp_path, "normed.py:Normed", terms, [{}, {}, {}, {}], seed=0)
     told = "privacy.examples cannot train 0: batch norm mixes the examples of a batch"
-    assert told in p2pfl("charter", "check", made.path / "charter.toml").out
+    assert told in p2pfl("charter", "check", "--run-code", made.path / "charter.toml").out
     assert told in p2pfl.fault("peer", "--config", made.homes[0].path)
     assert told in p2pfl("doctor", made.homes[0].path).out
 
@@ -589,7 +589,7 @@ def test_a_charter_whose_groups_are_too_small_for_its_noise_is_not_in_force(p2pf
 def peer_fault(p2pfl: Commands, own: Folders) -> str:
     """Return what keeps the peer from running, which keeps the charter from being checked and signed again too."""
     line = p2pfl.fault("peer", "--config", own.homes["ant"].path).replace("/ant/..", "")
-    ended = p2pfl("charter", "check", own.charter_path)
+    ended = p2pfl("charter", "check", "--run-code", own.charter_path)
     assert ended.code == 2
     assert f"- {line}\n" in ended.out
     assert p2pfl.fault("charter", "sign", own.charter_path, "-c", own.homes["ant"].path) == f"not signed: {line}"
@@ -599,6 +599,7 @@ def peer_fault(p2pfl: Commands, own: Folders) -> str:
 def test_a_task_that_was_edited_is_told(p2pfl: Commands, own: Folders) -> None:
     own.task_path.write_text("print('executed')")
     assert peer_fault(p2pfl, own).startswith("größe.py has SHA-256 ")
+    assert "größe.py: is missing, or has another SHA-256" in p2pfl("charter", "check", own.charter_path).out
 
 
 def test_a_missing_task_and_a_missing_model_are_told(p2pfl: Commands, own: Folders) -> None:

@@ -13,6 +13,7 @@ from p2pfl.node.disk.home import Home
 from p2pfl.node.monitoring import reach
 from p2pfl.node.monitoring.doctor_messages import RELEASE, MemberInfo
 from p2pfl.node.monitoring.doctor_protocol import PROTOCOL, DoctorServer
+from p2pfl.node.monitoring.paths import keep_paths
 from p2pfl.node.network.transport import PeerTransport
 
 
@@ -45,6 +46,7 @@ class PeerServices:
         from p2pfl.node.charter.change_watcher import NextCharterWatcher  # noqa: PLC0415 - a job's process needs no libp2p
 
         self._home = home
+        self._charter = charter
         self._charter_hash = charter.hash()
         self._transport = transport
         self._reach = reach.Reach(transport, charter.roster())
@@ -63,6 +65,7 @@ class PeerServices:
         self._transport.set_stream_handler(reach.PROTOCOL, self._reach.serve)
         nursery.start_soon(self._transport.keep_reachable, self._home.config.announce)
         nursery.start_soon(self.watcher.keep)
+        nursery.start_soon(keep_paths, self._home.path, self._charter, self._transport)
         if self._home.config.mdns:
             nursery.start_soon(self._meet_on_lan, bound, hint)
 

@@ -97,14 +97,20 @@ def charter_diff(
 
 
 @charter_app.command("check", epilog="Next, when nothing is missing: every member runs p2pfl doctor and p2pfl peer.")
-def charter_check(charter: CharterFile = Path("charter.toml"), as_json: AsJson = False) -> None:
+def charter_check(
+    charter: CharterFile = Path("charter.toml"),
+    as_json: AsJson = False,
+    run_code: Annotated[
+        bool, typer.Option("--run-code", help="Run the task's file, to check its model. Default: compare its hash.")
+    ] = False,
+) -> None:
     """Check a charter's signatures, task file and initial model. The exit code is 2 if anything is missing or wrong."""
     from p2pfl.crypto.charter.signing import charter_faults
     from p2pfl.node.disk.charter_check import terms_faults
     from p2pfl.node.disk.charter_file import load_any_charter
 
     loaded = load_any_charter(charter)
-    faults = [*terms_faults(charter, loaded, may_run_code=False), *charter_faults(loaded)]
+    faults = [*terms_faults(charter, loaded, may_run_code=run_code), *charter_faults(loaded)]
     if faults:
         next_step = "the members named above run p2pfl charter join or p2pfl charter sign"
     else:

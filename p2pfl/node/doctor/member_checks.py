@@ -60,7 +60,7 @@ def member_findings(
         if visit.answers is not None:
             findings.append(link_finding(charter, name, visit.answers))
             findings += _version_findings(charter, name, visit.answers.info, environment)
-            if listened:
+            if listened and not visit.path:
                 findings.append(_firewall_finding(name, visit.answers, environment, charter))
     return [*findings, *_clock_findings(visits)]
 
@@ -95,7 +95,7 @@ def non_neighbors_in(charter: BaseCharter, others: Collection[str], *, has_total
 def _unneeded_link_finding(charter: BaseCharter, name: str, visit: Visit, *, is_no_neighbor: bool) -> Finding | None:
     """Return a note on a member that cannot be dialed, if this member can take part all the same; else None."""
     has_refused = any(isinstance(error, RemoteError) for error in visit.failures.values())
-    if _has_connected(visit) or has_refused:
+    if (_has_connected(visit) and not visit.path) or has_refused:
         return None
     if visit.path or visit.may_be_forwarded:
         forwarders = ", ".join(visit.path) or "other members, unless they decline to forward"
@@ -232,9 +232,8 @@ def _firewall_finding(name: str, answers: Answers, environment: Environment, cha
     if len(failures) < len(answers.dialed_back):
         return Finding("firewall", Level.WARN, f"cannot dial back {reasons}", "another of our addresses works", name)
     advice = _advice_to_open(failures, environment)
-    todo = f"{advice}, or announce an address through a relay: two members that cannot be dialed never connect"
-    if charter.forwarding:
-        todo = f"{advice}; until then, this member depends on forwarders for those that it cannot dial"
+    outcome = "depend on forwarders" if charter.forwarding else "never connect"
+    todo = f"{advice}, or announce an address through a relay: two members that cannot be dialed {outcome}"
     return Finding("firewall", Level.WARN, f"cannot dial this member back: {reasons}", todo, name)
 
 

@@ -6,6 +6,7 @@ doctors get answers.
 
 import math
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, replace
 
 import trio
@@ -19,6 +20,7 @@ from p2pfl.node.disk.home import Home
 from p2pfl.node.disk.port_lock import LOOK, has_peer, has_served
 from p2pfl.node.doctor.findings import Environment
 from p2pfl.node.libp2p.circuits import Needs
+from p2pfl.node.libp2p.forwarding import ForwardingTerms
 from p2pfl.node.libp2p.host import Libp2pTransport
 from p2pfl.node.libp2p.host_factory import ChannelTerms
 from p2pfl.node.monitoring import reach
@@ -48,7 +50,7 @@ class Visit:
         answers: the member's answers; None if it gave none.
         fault: why it gave none, if it could be dialed.
         is_reached_by_others: whether a chain of other members' connections has led to it.
-        path: the forwarders through which this member's running peer is connected to it.
+        path: the forwarders through which this member's running peer, or else the doctor, is connected to it.
         may_be_forwarded: whether a chain has led to it, and this member's peer would use that, but has not tried.
     """
 
@@ -100,6 +102,7 @@ class Visits:
             relays=relay_ids(charter.relays or ()),
             needs=_relay_needs(charter),
             site=Site.of(home.config, home.path),
+            forwarding=ForwardingTerms.of(charter, home.config, is_visit=True),
         )
         addresses = {PeerId(member.peer_id): member.addresses for member in self._others}
         self._server = DoctorServer(self._info, addresses, self._transport.probe)
@@ -119,7 +122,7 @@ class Visits:
             name: replace(
                 visit,
                 is_reached_by_others=name in reached,
-                path=paths.get(name, ()),
+                path=() if visit.answers and not visit.path else paths.get(name, visit.path),
                 may_be_forwarded=name in reached and self._uses_forwarding and not has_tried,
             )
             for name, visit in self._visits.items()
@@ -191,6 +194,20 @@ class Visits:
             for member in members:
                 nursery.start_soon(self._visit, member)
         self._reached |= await self._reach.connected()  # It asks nobody if all are connected to this member.
+        # Only peers forward, and doctors do not.
+        has_forwarder = any(each.answers and each.answers.info.serves == "peer" for each in self._visits.values())
+        if self._uses_forwarding and has_forwarder:
+            async with trio.open_nursery() as nursery:
+                for member in members:
+                    if member.peer_id in self._reached and not self._transport.is_connected(PeerId(member.peer_id)):
+                        nursery.start_soon(self._visit_through_others, member)
+
+    async def _visit_through_others(self, member: Member) -> None:
+        peer = PeerId(member.peer_id)
+        async with self._limit:
+            with suppress(RemoteError, TransportError):
+                await self._transport.connect(peer, member.addresses, DIAL_TIMEOUT)
+                self._visits[member.name] = await self._ask(peer, failures={})
 
     async def _visit(self, member: Member) -> None:
         async with self._limit:
@@ -211,14 +228,19 @@ class Visits:
                 failures[address] = error
         if not connected and not self._transport.is_connected(peer):  # The member may have dialed us instead.
             return Visit(failures)
+        return await self._ask(peer, failures)
+
+    async def _ask(self, peer: PeerId, failures: Mapping[str, Exception]) -> Visit:
+        names = {member.peer_id: member.name for member in self._others}
+        path = tuple(names[hop] for hop in self._transport.path_to(peer))
         try:
             stream = await self._transport.open_stream(peer, PROTOCOL)
             try:
-                return Visit(failures, await ask_member(stream, self._environment.now))
+                return Visit(failures, await ask_member(stream, self._environment.now), path=path)
             finally:
                 await stream.reset()
         except (RemoteError, TransportError) as error:
-            return Visit(failures, fault=error)
+            return Visit(failures, fault=error, path=path)
 
     def _info(self) -> MemberInfo:
         """Return what this doctor says about itself when another member's doctor asks."""

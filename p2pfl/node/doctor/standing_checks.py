@@ -83,7 +83,7 @@ def _needed_link_findings(file: LedgerFile, unlinked: set[str]) -> Iterator[Find
         has_totals = (opened.folder / RUN_FOLDER / TOTALS).exists()
         if needed := unlinked & (others - non_neighbors_in(charter, others, has_totals=has_totals)):
             what = f"job {job.id[:8]} needs a direct or forwarded connection to {', '.join(sorted(needed))}"
-            yield Finding("peer", Level.WARN, what, advice_to_connect(file.charter))
+            yield Finding("peer", Level.WARN, what, advice_to_connect(charter))
 
 
 def notice_findings(home: Home, *, sends_test: bool) -> list[Finding]:

@@ -4,9 +4,10 @@ Links between others are their own claims. So this changes reports and warnings,
 """
 
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
+from typing import Protocol, runtime_checkable
 
 import trio
 from pydantic import Field, ValidationError
@@ -18,7 +19,6 @@ from p2pfl.core.settings import Settings
 from p2pfl.node.disk.home import Home
 from p2pfl.node.disk.port_lock import has_peer
 from p2pfl.node.disk.store import write_quickly
-from p2pfl.node.network.transport import PeerTransport
 
 PATHS_FILE = "paths.json"
 POLL_SECONDS = 1.0
@@ -27,6 +27,16 @@ FORWARDER_CAN = (
     "their updates"
 )
 ADD_A_LINK = "for a second path, have a port opened between the two sides, or use a relay"
+
+
+@runtime_checkable
+class KnowsPaths(Protocol):
+    """A transport that owns its connections, unlike that of a job's process."""
+
+    identity: PeerId
+    is_connected: Callable[[PeerId], bool]
+    path_to: Callable[[PeerId], tuple[PeerId, ...]]
+    member_links: Callable[[], set[tuple[PeerId, PeerId]]]
 
 
 class Paths(Settings):
@@ -73,8 +83,12 @@ def present_paths(home: Home) -> Paths:
     return last_paths(home.path) if has_peer(home) else Paths()
 
 
-async def keep_paths(folder: Path, charter: BaseCharter, transport: PeerTransport) -> None:
-    """Keep the file in a member's folder up to date, until cancelled."""
+async def keep_paths(folder: Path, charter: BaseCharter, transport: object) -> None:
+    """Keep the file in a member's folder up to date, until cancelled. Without forwarding, remove an earlier one."""
+    if not (charter.forwarding and isinstance(transport, KnowsPaths)):
+        with suppress(OSError):
+            (folder / PATHS_FILE).unlink()
+        return
     names = {PeerId(member.peer_id): member.name for member in sorted(charter.members, key=lambda each: each.name)}
     written = last_paths(folder)
     known_links: set[tuple[str, str]] = set()
@@ -92,8 +106,6 @@ async def keep_paths(folder: Path, charter: BaseCharter, transport: PeerTranspor
             with suppress(OSError, P2pflError):  # A report must not end the peer.
                 write_quickly(folder / PATHS_FILE, paths.model_dump_json().encode())
                 written = paths
-        if not charter.forwarding:  # The paths of an earlier version are cleared now.
-            return
         await trio.sleep(POLL_SECONDS)
 
 

@@ -120,7 +120,7 @@ def test_only_scripts_lose_window_and_patience_for_an_old_member(banks, script, 
     assert f"WARNING: training.{key} is left out" in told
     assert oldest_release(with_settings(charter, {}, [f"training.{key}=5"])) == ("0.4.0", f"it has training.{key}")
     of_task = draft_charter(tmp_path, "x", "quadratics", {"training": {key: 5}, "deadlines": {"training": 0}})
-    assert is_older(oldest_release(of_task).release, "0.4.0")
+    assert is_older(oldest_release(of_task.without_forwarding()).release, "0.4.0")
 
 
 @pytest.mark.parametrize(("masks", "own"), [("on", "colluders can subtract"), ("off", "your own validation loss")])

@@ -53,7 +53,7 @@ def folder(tmp_path):
 
 def test_a_version_without_forwarding_clears_the_paths(folder):
     assert last_paths(folder) == Paths(through={C: (B,)}, broken={D: (B, C)}, splits={B: (C,)})
-    trio.run(keep_paths, folder, CHARTER.without_forwarding(), SimpleNamespace(member_links=set, path_to=lambda _: ()))
+    trio.run(keep_paths, folder, CHARTER.without_forwarding(), None)
     assert last_paths(folder) == Paths()
 
 
