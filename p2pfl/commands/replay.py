@@ -67,6 +67,7 @@ def replay(
         bool, typer.Option("--waits", help="With --seed: deadlines.training and filled stars, as in new jobs.")
     ] = False,
     noise: Annotated[float, typer.Option(min=0, help="With --seed: privacy.noise, for updates of norm 1.")] = 0.0,
+    last_sum: Annotated[bool, typer.Option("--last-sum", help="With --seed: --waits and averaging.last_sum.")] = False,
     reconnect: Annotated[
         bool, typer.Option("--reconnect", help="With --seed: --waits and deadlines.reconnect.")
     ] = False,
@@ -83,7 +84,19 @@ def replay(
 
     if (trace is None) == (seed is None):
         raise InvalidConfig("give either a trace's file or --seed; see p2pfl replay --help")
-    mix_options = ("mix", "peers", "topology", "group", "masks", "bits", "weighted", "waits", "noise", "reconnect")
+    mix_options = (
+        "mix",
+        "peers",
+        "topology",
+        "group",
+        "masks",
+        "bits",
+        "weighted",
+        "waits",
+        "noise",
+        "reconnect",
+        "last_sum",
+    )
     if trace is not None:
         refuse_options(context, (*mix_options, "matrix", "protection"), "applies to --seed, not to a trace's file")
     if matrix:
@@ -99,7 +112,7 @@ def replay(
         lines, violation = run_matrix(replace(plan_of(seed or 0, matrix, kill, lie, role), protection=protection))
     else:
         network = {"peers": peers, "topology": topology, "group": group, "masked": masks, "waits": waits}
-        network |= {"noise": noise, "clip_norm": 1.0 if noise else 0.0, "reconnect": reconnect}
+        network |= {"noise": noise, "clip_norm": 1.0 if noise else 0.0, "reconnect": reconnect, "last_sum": last_sum}
         lines, violation = run_mix(seed or 0, mix, **network, bits=bits, weighted=weighted, protection=protection)
     if save is not None:
         save.write_text("".join(f"{line}\n" for line in lines), encoding="utf-8")

@@ -51,7 +51,7 @@ BATCH = 8
 """Runs that a process makes before it reports."""
 NETWORKS: tuple[dict[str, Any], ...] = (
     *({"reconnect": True, "group": 4}, {"reconnect": True, "group": 8}, {"reconnect": True, "peers": 3}),
-    {"reconnect": True, "topology": "ring"},
+    *({"reconnect": True, "topology": "ring"}, {"reconnect": True, "topology": "ring", "last_sum": True}),
     *({"waits": True, "group": 4}, {"waits": True, "group": 8}, {"waits": True, "peers": 3}),
     {"waits": True, "peers": 4, "noise": 1.0, "clip_norm": 1.0},
     {"waits": True, "topology": "ring"},
@@ -119,6 +119,8 @@ class Failure:
             options.append(" --waits")
         if self.case.reconnect:
             options.append(" --reconnect")
+        if self.case.last_sum:
+            options.append(" --last-sum")
         return f"p2pfl replay --seed {self.case.seed} --mix {self.case.mix}{''.join(options)}"
 
 

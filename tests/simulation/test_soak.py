@@ -83,6 +83,7 @@ DRAWN = {
     "new job, noise": Drawn(0, 1, 15, network=NEW_JOB | NOISE | {"peers": 4}),
     "new job, liars": Drawn(0, 1, 20, "hostile", NEW_JOB | {"peers": 5, "group": 5}),
     "new job, ring": Drawn(0, 0, 15, network=NEW_JOB | {"topology": "ring", "peers": 6}),
+    "new job, last sum": Drawn(0, 1, 30, "hostile", NEW_JOB | {"topology": "ring", "peers": 5, "last_sum": True}),
     "without reconnect, torus": Drawn(0, 0, 6, network={"waits": True, "topology": "torus", "peers": 12}),
     "unequal speeds, ring": Drawn(0, 0, 10, "unequal", {"topology": "ring", "peers": 6}),
     "pauses, three members with noise": Drawn(0, 1, 20, "pauses", NOISE | {"peers": 3}),
