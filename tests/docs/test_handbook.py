@@ -56,7 +56,7 @@ def follow(folder: Path, *texts: str) -> dict[str, str]:
 @pytest.mark.long
 @pytest.mark.timeout(900)
 def test_four_organizations_deploy_a_consortium_and_operate_it(tmp_path: Path) -> None:
-    follow(tmp_path, text_of("deploy.md"), text_of("operations.md"))
+    follow(tmp_path, text_of("deploy.md"), text_of("tables.md#Train in a consortium"), text_of("operations.md"))
     for name in MEMBERS:
         assert [view.state for view in Consortium(tmp_path / name / name).views()] == ["done", "done"], name
 
@@ -94,7 +94,7 @@ def test_only_commands_that_need_a_container_engine_are_left_out_of_the_deployme
     assert {line.split()[0] for line in "".join(left_out).splitlines()} == {"podman"}
 
 
-@pytest.mark.parametrize("page", ["deploy.md", "operations.md", "web-ui.md"])
+@pytest.mark.parametrize("page", ["operations.md", "web-ui.md"])
 def test_the_settings_shown_are_valid_in_a_peers_file(page: str) -> None:
     shown = [block.text for block in blocks_of(text_of(page)) if block.language == "toml"]
     assert shown

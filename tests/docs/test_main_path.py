@@ -16,7 +16,7 @@ from p2pfl.node.disk.shared_values import final_evaluation
 from tests.docs.handbook import blocks_of
 from tests.docs.session import ROOT, follow_page, text_of
 
-PATH = ("index.md", "install.md", "quickstart.md", "how-it-works.md", "train.md", "deploy.md", "evaluate.md")
+PATH = ("index.md", "install.md", "quickstart.md", "how-it-works.md", "train.md", "deploy.md")
 RUN_BY = {
     "../README.md": "docs/test_main_path.py",
     "index.md": None,
@@ -24,7 +24,7 @@ RUN_BY = {
     "quickstart.md": "docs/test_quickstart.py",
     "how-it-works.md": None,
     "train.md": "docs/test_main_path.py",
-    "evaluate.md": "docs/test_main_path.py",
+    "hospitals.md": "docs/test_main_path.py",
 }
 """The test that runs a page's blocks. test_handbook.py accounts for deploy.md, which needs several members."""
 SYSTEM_PACKAGES = ("sudo apt-get install ", "xcode-select --install; brew install ", "export CFLAGS=")
@@ -76,9 +76,13 @@ def test_no_block_has_commands_that_nothing_runs(page):
     assert indented <= {"make demo", "make test"}, "the first is in test_install_page.py, and the second runs this test"
 
 
-def test_the_manual_shows_the_script_of_the_study():
+def test_the_guide_to_training_begins_with_the_script_of_the_readme():
+    assert next(blocks_of(text_of("train.md"))).text == next(blocks_of(text_of("../README.md"))).text
+
+
+def test_the_manual_shows_the_script_of_the_hospitals():
     _, script = (ROOT / "examples/study/train.py").read_text().split("\n\n", 1)
-    assert f"# train.py\n{script}```" in text_of("train.md")
+    assert f"# train.py\n{script}```" in text_of("hospitals.md")
 
 
 def test_the_lines_for_dp_sgd_are_those_of_the_example():
@@ -88,9 +92,6 @@ def test_the_lines_for_dp_sgd_are_those_of_the_example():
 
 
 def test_the_lines_for_fedprox_pull_toward_the_start_of_each_round():
-    class TwoRounds(list):
-        batches = staticmethod(iter)
-
     class PlainSteps:  # torch.optim takes seconds to load
         def zero_grad(self):
             model.zero_grad()
@@ -101,16 +102,15 @@ def test_the_lines_for_fedprox_pull_toward_the_start_of_each_round():
     (diff,) = (block.text for block in blocks_of(text_of("train.md#Non-IID data")) if block.language == "diff")
     lines = diff.splitlines()
     assert "\n".join(line[1:] for line in lines if line[0] == " ") in text_of("train.md")
-    inputs, targets = torch.eye(2), torch.tensor([0.0, 1.0])
-    model, expected = torch.nn.Linear(2, 1, bias=False), torch.zeros(1, 2)
+    inputs, targets = torch.eye(2), torch.tensor([0, 1])
+    model, expected = torch.nn.Linear(2, 2, bias=False), torch.zeros(2, 2)
     torch.nn.init.zeros_(model.weight)
-    bce = torch.nn.BCEWithLogitsLoss()
-    names = {"bce": bce, "model": model, "optimizer": PlainSteps(), "loader": [(inputs, targets)] * 3}
-    exec(dedent("\n".join(line[1:] for line in lines)), names | {"federation": TwoRounds([0, 1])})  # noqa: S102
+    names = {"torch": torch, "model": model, "optimizer": PlainSteps(), "loader": [(inputs, targets)] * 3}
+    exec(dedent("\n".join(line[1:] for line in lines)), names | {"federation": range(2)})  # noqa: S102
     for _ in range(2):
         start = expected
         for _ in range(3):
-            gradient = (expected.sigmoid() - targets) / 2
+            gradient = (expected.softmax(0) - torch.eye(2)) / 2
             expected = expected - gradient - 0.01 * (expected - start)
     assert torch.allclose(model.weight, expected, atol=1e-6)
 
@@ -129,7 +129,7 @@ def test_the_script_of_the_readme_gains_from_federating(tmp_path):
 @pytest.mark.long
 @pytest.mark.timeout(1800)
 def test_four_hospitals_run_the_study_of_the_manual(tmp_path):
-    follow_page("train.md", tmp_path)
+    follow_page("hospitals.md", tmp_path)
     study = tmp_path / "runs/study"
     files = [dict(np.load(study / f"{site}.npz")) for site in ("north", "south", "east", "west")]
     rows = np.concatenate([each["x"] for each in files])
@@ -154,9 +154,6 @@ def test_four_hospitals_run_the_study_of_the_manual(tmp_path):
     (run,) = study.glob("west/**/jobs/*/run")
     assert final_evaluation(run).results["auc"] == pooled_auc(saved["model"], files)
 
-    private = accuracies_of(study / "private")
-    assert private["local-only"] < private["federated"]
-
     for folder, local in (("trial", set()), ("personal", {"2.weight", "2.bias"})):
         first, second = (
             torch.load(study / folder / f"federated-{site}/output/model.pt", weights_only=True)["model"]
@@ -166,9 +163,9 @@ def test_four_hospitals_run_the_study_of_the_manual(tmp_path):
 
 
 @pytest.mark.long
-@pytest.mark.timeout(900)
-def test_a_model_is_evaluated_and_exported(tmp_path):
-    assert {block.language for block in blocks_of(text_of("evaluate.md"))} <= {"sh", "text"}
-    follow_page("evaluate.md", tmp_path)
-    for name in ("model.safetensors", "mine.csv", "mine.onnx", "scores.xlsx", "model.onnx"):
-        assert (tmp_path / name).exists()
+@pytest.mark.timeout(1800)
+def test_the_guide_to_training_runs_in_a_group_on_a_ring_and_with_dp(tmp_path):
+    follow_with_script("train.md", tmp_path)
+    for trial in ("trial", "ring", "private"):
+        accuracy = accuracies_of(tmp_path / trial)
+        assert accuracy["local-only"] < accuracy["federated"], trial
