@@ -113,7 +113,7 @@ def test_status_says_unmasked_and_invite_what_needs_the_new_release(tmp_path, ca
     run("status", folders.homes["ant"].path)
     assert "NO SECURE AGGREGATION" in capsys.readouterr().out
     run("privacy", folders.homes["ant"].path)
-    charter = folders.charter()
+    charter = folders.charter().without_forwarding()
     assert needs_new_release(charter) == "it has deadlines.training"
     charter = charter.model_copy(update={"deadlines": Deadlines()})
     assert needs_new_release(charter) == ""

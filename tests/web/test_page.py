@@ -10,6 +10,7 @@ from p2pfl.core.ledger import End
 from p2pfl.node.consortium import decisions
 from p2pfl.node.consortium.client import Consortium
 from p2pfl.node.consortium.peer_state import PeerState, write_peer_state
+from p2pfl.node.monitoring.paths import Paths
 from p2pfl.studies.plots import Plot, Series
 from p2pfl.web import advice, charts, forms, guard, verdict
 from p2pfl.web.language import chinese, reword
@@ -128,6 +129,14 @@ def test_a_propensity_model_gives_a_form_its_weights():
     assert forms.job_of("balance", filled)[0]["weights"] == "ATO"
     with pytest.raises(InvalidConfig, match="gives the weights"):
         forms.job_of("balance", filled | {"weights": ["age"]})
+
+
+def test_the_overview_shows_paths_and_who_would_split_the_network(page, monkeypatch):
+    paths = Paths(through={"bank-d": ("bank-b", "bank-c")}, splits={"bank-c": ("bank-d",)})
+    monkeypatch.setattr("p2pfl.web.screens.present_paths", lambda _: paths)
+    shown = page.ask("zh/").text
+    assert "经 bank-b → bank-c 转发" in shown
+    assert "bank-c 一旦离线" in shown
 
 
 def test_the_overview_says_what_policies_have_used(page):

@@ -9,7 +9,6 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Protocol, runtime_checkable
 
-import trio
 from pydantic import Field, ValidationError
 
 from p2pfl.core.charter import BaseCharter
@@ -65,7 +64,7 @@ class Paths(Settings):
 
 def advice_to_connect(charter: BaseCharter) -> str:
     """Return what to do about a member that others are connected to, while this peer is not."""
-    step = "turn forwarding on with `p2pfl change --set forwarding=true`"
+    step = "set forwarding=true with `p2pfl change`"
     if charter.forwarding:
         step = "check that no member on the way has forwarding = false in peer.toml"
     return f"{step}; or have a port opened at one end"
@@ -85,6 +84,8 @@ def present_paths(home: Home) -> Paths:
 
 async def keep_paths(folder: Path, charter: BaseCharter, transport: object) -> None:
     """Keep the file in a member's folder up to date, until cancelled. Without forwarding, remove an earlier one."""
+    import trio  # noqa: PLC0415 - commands that only read the file start faster without it
+
     if not (charter.forwarding and isinstance(transport, KnowsPaths)):
         with suppress(OSError):
             (folder / PATHS_FILE).unlink()

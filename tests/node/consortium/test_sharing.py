@@ -209,9 +209,9 @@ def test_statistics_on_a_graph_name_a_member_that_is_reached_only_through_others
         bank.propose(like=trial_in(tmp_path, averaging=ring), tell=told.append)
         trial = trial_in(tmp_path, averaging=ring, shared={"statistics": STATISTICS})
         bank.propose(like=trial, members=BANKS[:3], tell=told.append)
-        assert "direct" not in str(told)
+        assert "nobody forwards" not in str(told)
         job = bank.propose(like=trial, tell=told.append)
-        (warning,) = re.findall("shared totals need.*reaches bank-d only.*", "\n".join(told))
+        (warning,) = re.findall("shared totals need.*connection to bank-d;.*", "\n".join(told))
         assert not re.search(r"[a-z]+ [a-z]+", reword("zh", warning))
         run = finish(banks, job).finished().folder / "run"
         assert told_while_summing() == ""

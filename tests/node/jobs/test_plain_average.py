@@ -170,7 +170,7 @@ def test_members_are_told_what_has_no_bound(tmp_path, p2pfl, clip_norm, said):
     charter = Peer.prepare(home).federation.charter
     assert p2pfl("charter", "check", home.charter_path).out.count(said) == 1
     assert sum(said in line for line in describe_charter(charter)) == 1
-    without_waits = charter.model_copy(update={"deadlines": Deadlines()})
+    without_waits = charter.without_forwarding().model_copy(update={"deadlines": Deadlines()})
     assert oldest_release(without_waits) == ("0.4.0", "it has averaging.bounds")
 
 
