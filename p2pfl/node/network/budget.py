@@ -43,8 +43,8 @@ SEND_SECONDS = 60.0
 RECEIVE_SECONDS = 20.0
 """The same for receiving an accepted payload. A guess: the charter's default for a silent member."""
 
-MAX_SHARING = 20
-"""At most so many links share `MIN_RATE`. A group of 64 members then still fits through 2 Mbit/s."""
+MAX_SHARING = 63
+"""At most so many links share `MIN_RATE`. All pairs of 64 members then fit through a forwarder with 33 Mbit/s."""
 MAX_RECEIVING = 1 << 30
 """Most bytes of accepted payloads that are received at the same time, from all neighbors together. A guess."""
 MIN_PAYLOADS = 4

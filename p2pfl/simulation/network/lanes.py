@@ -39,7 +39,7 @@ DUPLICATE_DELAY = 5.0
 """A duplicate arrives at most so many seconds after the original."""
 # Copies of constants in `p2pfl.node.network.budget`. A test compares them.
 RECEIVE_SECONDS = 20.0
-MAX_SHARING = 20
+MAX_SHARING = 63
 
 
 class Lanes:
