@@ -4,29 +4,31 @@
 2. A member that is slow, or away for under a minute between sums, is in every sum that it was drawn for.
 3. Without faults, nobody sends over 1.1 times the design's traffic.
 
-Every member must also end `done`, unless an absence of over a minute was in the way.
+Every member must also end `done`, unless an absence of over a minute was in the way. A forwarder that
+throttles or tampers counts as an absence only if no path avoids it.
 """
 
 import argparse
 import math
 import random
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from functools import partial
 from itertools import combinations
 from string import ascii_lowercase
 from typing import Any, NamedTuple
 
+import networkx as nx
 import numpy as np
-from link_jobs import MBIT, Job, Run
+from link_jobs import MBIT, WORDS, Job, Run
 
 from p2pfl.core.ids import Round
 from p2pfl.core.machine import SendBulk
 from p2pfl.core.wire import Chunk, Part, Update
 from p2pfl.gossip.group.feasibility import topology_faults
 from p2pfl.node.charter.weighting import weighting_terms
-from p2pfl.simulation.faults import Crash, Fault, Outage, Partition, Reset
+from p2pfl.simulation.faults import Crash, Fault, Outage, Partition, Reset, Tamper, Throttle
 from p2pfl.simulation.invariants import HonestUnharmed, SpentOnce
 from p2pfl.simulation.log import StepEntry
 from p2pfl.simulation.network.connections import LONGEST_PAUSE
@@ -38,6 +40,8 @@ BUDGET = 1500.0
 """A job's cost is its links times its virtual seconds. This much takes about a second of CPU time."""
 STEP = 0.02
 """Local rounds are small, so that a graph settles soon, but 20 times the distance at which it counts as settled."""
+KINDS = {"group": 3, "sparse group": 5, "last sum": 5, "settling": 2, "unmasked": 2}
+"""The kinds of job, and how often each is drawn. Only the second and third have forwarders."""
 _SETTLING_ROUNDS = 12
 _COST_OF_EDGE = 0.4
 """A graph's link takes less CPU time than a group's. Measured."""
@@ -51,14 +55,16 @@ _SUM_SECONDS = 30.0
 def draw_job(seed: int, budget: float = BUDGET) -> Job:
     """Draw a job. Any can be drawn, but one that costs k times the `budget` is k^3 times as rare."""
     draw = random.Random(f"links/{seed}")  # noqa: S311 - a simulation must be repeatable
-    members = draw.choice((3, 3, 3, 4, 4, 4, 4, 5, 5, 6, 7))
-    masks, is_graph = draw.choice((("on", False), ("on", False), ("on", True), ("off", True)))
+    (kind,) = draw.choices(list(KINDS), list(KINDS.values()))
+    members = draw.choice((3, 3, 4, 4, 4, 4, 5, 5, 5, 6, 7))
+    forwards = kind in ("sparse group", "last sum")
     # Without this, the budget would leave few transfers that outlast a timeout.
     least_transfer = draw.choice((0.0, MINUTE)) if members < 6 else 0.0
     while True:
-        averaging: dict[str, Any] = {"masks": masks}
-        if is_graph:
-            averaging |= {"topology": "edges", "edges": _connected_graph(draw, members)}
+        averaging: dict[str, Any] = {"masks": "off" if kind == "unmasked" else "on"}
+        edges = [] if kind == "group" else _connected_graph(draw, members)
+        if kind not in ("group", "sparse group"):
+            averaging |= {"topology": "edges", "edges": edges}
         samples = [round(_between(draw, 1000, 30_000)) for _ in range(members)]
         if draw.random() < 0.3:
             averaging |= weighting_terms(max(samples))
@@ -70,18 +76,41 @@ def draw_job(seed: int, budget: float = BUDGET) -> Job:
             parameters=round(_between(draw, 1e6, 250e6)),
             rounds=draw.choice((2, 3, 6)),
             seconds=[round(pace * each, 1) for each in samples],
-            terms={"averaging": averaging},
+            terms={"averaging": averaging, "forwarding": forwards},
             samples=samples,
             step=STEP,
             seed=seed,
+            edges=edges,
         )
-        if _transfer_seconds(job) < least_transfer:
+        if _transfer_seconds(job) < least_transfer or (forwards and len(edges) == math.comb(members, 2)):
             continue
-        links = _COST_OF_EDGE * len(averaging["edges"]) if is_graph else math.comb(members, 2)
+        links = _COST_OF_EDGE * len(edges) if _settles(job) else math.comb(members, 2)
         cost = links * (_duration(job) + job.rounds * _SUM_SECONDS)
         if draw.random() < (budget / cost) ** 3 and not topology_faults(job.charter()):
-            kinds = draw.choices(("resets", "outage", "partition", "restart"), k=draw.choice((0, 0, 1, 1, 1, 2, 3)))
-            return replace(job, faults=[fault for kind in kinds for fault in _draw_faults(draw, job, kind)])
+            troubles = draw.choices(("resets", "outage", "partition", "restart"), k=draw.choice((0, 0, 1, 1, 1, 2, 3)))
+            faults = [fault for trouble in troubles for fault in _draw_faults(draw, job, trouble)]
+            if forwards and draw.random() < 0.7:
+                faults.append(_draw_bad_forwarder(draw, job))
+            return replace(job, faults=faults)
+
+
+def _settles(job: Job) -> bool:
+    return "edges" in job.terms["averaging"] and not job.terms.get("forwarding")
+
+
+def _network(job: Job) -> nx.Graph:
+    """Return who can dial whom, by place."""
+    if not job.edges:
+        return nx.complete_graph(len(job.mbits))
+    return nx.relabel_nodes(nx.from_edgelist(job.edges), ascii_lowercase.index)
+
+
+def _behind(job: Job, absent: Iterable[int]) -> frozenset[int]:
+    """Return the members that depend on these forwarders: all that are not in a connected majority without them."""
+    if not job.terms.get("forwarding"):
+        return frozenset()
+    parts = list(nx.connected_components(nx.restricted_view(_network(job), absent, ())))
+    return frozenset(who for part in parts for who in part if len(parts) > 1 and 2 * len(part) <= len(job.mbits))
 
 
 def _between(draw: random.Random, low: float, high: float) -> float:
@@ -105,7 +134,7 @@ def _transfer_seconds(job: Job) -> float:
 
 def _duration(job: Job) -> float:
     """Return roughly how long a job takes without faults."""
-    exchanges = job.rounds + (_SETTLING_ROUNDS if "edges" in job.terms["averaging"] else 0)
+    exchanges = job.rounds + (_SETTLING_ROUNDS if _settles(job) else 0)
     return job.rounds * np.max(job.seconds).item() + 2 * exchanges * _transfer_seconds(job)
 
 
@@ -124,6 +153,21 @@ def _draw_faults(draw: random.Random, job: Job, kind: str) -> list[Fault]:
         return [Crash(at, who, seconds, silent=draw.random() < 0.3)]
     side = tuple(sorted(draw.sample(range(members), members // 2)))
     return [draw.choice((Outage(at, at + seconds, side), Partition(at, at + seconds, (side,), silent=False)))]
+
+
+def _draw_bad_forwarder(draw: random.Random, job: Job) -> Fault:
+    """Let a member on a shortest path die, throttle or tamper; often for good, if the others can do without it."""
+    who = draw.choice([who for who, share in nx.betweenness_centrality(_network(job)).items() if share])
+    at = round(draw.uniform(1, _duration(job)), 1)
+    is_for_good = not _behind(job, [who]) and draw.random() < 0.7
+    seconds = math.inf if is_for_good else _between(draw, 10, 5 * MINUTE)
+    rate = _between(draw, 0.1, 10) * MBIT * WORDS / job.parameters
+    faults: list[Fault] = [
+        Crash(at, who, None if is_for_good else seconds, silent=draw.random() < 0.5),
+        Throttle(at, at + seconds, who, rate),
+        Tamper(at, at + seconds, who, draw.choice(("refuse", "swallow", "corrupt"))),
+    ]
+    return draw.choices(faults, (2, 1, 3))[0]
 
 
 # Checking
@@ -148,22 +192,24 @@ class _Absence(NamedTuple):
         return self.until - self.at >= MINUTE + LONGEST_PAUSE
 
 
-def _absences(faults: Sequence[Fault]) -> list[_Absence]:
+def _absences(job: Job) -> list[_Absence]:
     """Return the absences. Those that overlap are one, and a reset is none."""
     absences: list[_Absence] = []
-    for fault in sorted(faults, key=lambda fault: fault.at):
+    for fault in sorted(job.faults, key=lambda fault: fault.at):
         match fault:
             case Outage(at, until, members) | Partition(at, until, (members,)):
                 absence = _Absence(frozenset(members), at, until + LONGEST_PAUSE)
             case Crash(at, who, seconds):
                 absence = _Absence(frozenset([who]), at, at + (seconds or math.inf) + LONGEST_PAUSE)
+            case Throttle(at, until, who) | Tamper(at, until, who) if _behind(job, [who]):
+                absence = _Absence(frozenset([who]), at, until + LONGEST_PAUSE)
             case _:
                 continue
         if absences and absence.at < absences[-1].until:
             last = absences.pop()
             absence = _Absence(last.members | absence.members, last.at, max(last.until, absence.until))
         absences.append(absence)
-    return absences
+    return [each._replace(members=each.members | _behind(job, each.members)) for each in absences]
 
 
 def _sums(run: Run) -> Iterator[tuple[int, Sequence[int], list[int]]]:
@@ -196,7 +242,7 @@ def _first_uploads(run: Run) -> dict[tuple[int, int], float]:
 
 def missed_sums(run: Run) -> Iterator[str]:
     """Check 2. An absence excuses a sum of the absent member that it interrupts, and a long one the whole round."""
-    absences = _absences(run.job.faults)
+    absences = _absences(run.job)
     uploads = _first_uploads(run)
     for round, members, lacking in _sums(run):
         if not lacking:
@@ -231,7 +277,7 @@ def design_traffic(run: Run, who: int) -> float:
             models += 2 - 1 / len(terms.group)
         else:
             models += len(terms.group) if who == terms.center else 1
-    if plan.graph is not None:
+    if _settles(run.job):
         models += plan.graph.degree[who] * sum(member == who and round >= masked_rounds for member, round in run.rounds)
     return models
 
@@ -248,7 +294,7 @@ def unfinished(run: Run) -> Iterator[str]:
     hosts = run.network.peers
     done = {who for who, end in run.ends.items() if end.outcome == "done"}
     first_end = min((hosts[who].events[-1][0] for who in done), default=math.inf)
-    away = [each.members for each in _absences(run.job.faults) if each.is_long and each.until >= first_end]
+    away = [each.members for each in _absences(run.job) if each.is_long and each.until >= first_end]
     if run.failure and "after the last fault" not in run.failure:
         yield run.failure
     for who in sorted(set(range(len(hosts))).difference(done, *away)):

@@ -7,6 +7,7 @@ Files of saved cases contain the names of these classes and of their fields.
 """
 
 import json
+import math
 from dataclasses import asdict, dataclass, fields
 from typing import Any, Literal, get_args
 
@@ -273,7 +274,7 @@ class Schedule:
 
     @property
     def healed_at(self) -> float:
-        """When the last fault ends. Lies, and crashes for good, do not count, since they do not end."""
+        """When the last fault ends. Lies do not count, nor do crashes and bad forwarders that are for good."""
         return max(map(_end, self.faults), default=0.0)
 
     @property
@@ -286,7 +287,7 @@ def _end(fault: Fault) -> float:
     if isinstance(fault, Crash):
         return fault.at + (fault.restart_after or 0.0)
     end: float = getattr(fault, "until", fault.at)
-    return end
+    return fault.at if isinstance(fault, Throttle | Tamper) and end == math.inf else end
 
 
 # Files

@@ -1,5 +1,6 @@
 """The soak over thin and unsteady links: its draws, its checks, and the faults that it has found."""
 
+import math
 from dataclasses import replace
 
 import numpy as np
@@ -10,7 +11,7 @@ from link_soak import broken_promises, check_seed, different_models, draw_job, e
 from p2pfl.core.machine import BulkOffered, Received
 from p2pfl.core.trace import Waiting
 from p2pfl.core.wire import Have
-from p2pfl.simulation.faults import Crash, Outage, Partition, Reset, Slow
+from p2pfl.simulation.faults import Crash, Outage, Partition, Reset, Slow, Tamper, Throttle
 from p2pfl.simulation.log import StepEntry
 
 PATH = {"topology": "edges", "edges": [("a", "b"), ("a", "c")]}
@@ -33,7 +34,7 @@ def inputs(run, kind):
     return [step for step in run.network.log if isinstance(step, StepEntry) and isinstance(step.input, kind)]
 
 
-@pytest.mark.parametrize("seeds", [range(5), pytest.param(range(5, 30), marks=pytest.mark.long)])
+@pytest.mark.parametrize("seeds", [range(3), pytest.param(range(3, 30), marks=pytest.mark.long)])
 def test_drawn_jobs_keep_the_promises(seeds):
     assert {seed: findings for seed in seeds if (findings := check_seed(seed))} == {}
 
@@ -44,7 +45,14 @@ def test_the_draws_span_their_ranges():
     assert 2 <= rates.min() < 3
     assert rates.max() == 1000
     assert 150e6 < max(each.parameters for each in jobs) <= 250e6
-    assert {type(fault) for each in jobs for fault in each.faults} == {Reset, Outage, Partition, Crash}
+    assert {type(fault) for each in jobs for fault in each.faults} == {
+        Reset,
+        Outage,
+        Partition,
+        Crash,
+        Throttle,
+        Tamper,
+    }
     assert jobs[7] == draw_job(7)
 
 
@@ -61,6 +69,30 @@ def test_the_checks_notice_a_second_model_and_a_second_copy():
 def test_a_short_absence_between_sums_is_no_excuse(fault):
     impatient = job([FAST] * 4, deadlines={"reconnect": None}, parameters=1e5, seconds=[5, 5, 5, 55], faults=[fault])
     assert list(missed_sums(run_job(impatient))) == ["round 0 of abcd lacks d"]
+
+
+def with_forwarders(edges, fault, averaging=None):
+    terms = {"averaging": averaging or {}, "forwarding": True}
+    return replace(job([FAST] * 4, parameters=1e6, faults=[fault], edges=edges), terms=terms)
+
+
+@pytest.mark.parametrize(
+    ("fault", "averaging"),
+    [(Tamper(3, math.inf, 1, "swallow"), {}), (Throttle(0, math.inf, 1, 1.0), {"topology": "ring"})],
+)
+def test_a_bad_forwarder_costs_no_update_if_a_path_avoids_it(fault, averaging):
+    run = flawless(with_forwarders(["ab", "bc", "cd", "ad"], fault, averaging))
+    assert run.weights() == pytest.approx(1, abs=1e-3)
+    assert run.network.peers[3].forwarded_bytes > 0
+
+
+def test_a_bad_forwarder_is_an_excuse_only_if_no_path_avoids_it():
+    edges = ["ab", "bc", "ac", "cd"]
+    run = Run(with_forwarders(edges, Crash(1, 3, None)), log=True)
+    run.job = with_forwarders(edges, Tamper(1, 900, 2, "refuse"))
+    assert not list(missed_sums(run))
+    run.job = replace(run.job, edges=[*edges, "ad"])
+    assert list(missed_sums(run)) == ["round 0 of abcd lacks d"]
 
 
 # What it has found
