@@ -28,7 +28,7 @@ answering_app = typer.Typer()
 
 Reason = Annotated[str, typer.Option(help="Why. All members see it, and it stays in the ledger.")]
 Rest = Annotated[bool, typer.Option("--series", help="All jobs of its series that do not run yet.")]
-Yes = Annotated[bool, typer.Option("--yes", "-y", help="Do not ask.")]
+Yes = Annotated[bool, typer.Option("--yes", "-y", help="Answer all questions with yes.")]
 
 
 @answering_app.command(epilog="Next: p2pfl jobs. The job runs when all its members have approved.")
@@ -37,25 +37,34 @@ def approve(
     folder: Folder,
     job: JobId,
     *,
-    dataset: Annotated[
-        str | None,
-        typer.Option(help="A dataset in peer.toml. Default: that of the proposer's name, or the usual one."),
-    ] = None,
-    id_columns: Annotated[
-        list[str] | None, typer.Option("--id", help="For vertical FL: the column that names people. Repeatable.")
-    ] = None,
-    consent: Annotated[
-        list[str] | None, typer.Option(help="Agree to what the job asks explicit consent for. Repeatable.")
-    ] = None,
-    min_rows: Annotated[int | None, typer.Option(help="For a study: the fewest rows in a cell that is shown.")] = None,
-    option: Options = None,
     series: Annotated[bool, typer.Option("--series", help="Approve all jobs of its series that wait for you.")] = False,
     yes: Yes = False,
+    dataset: Annotated[
+        str | None,
+        typer.Option(
+            help="A dataset's name in peer.toml. Default: the name that the proposer uses, if you have it; "
+            "else the dataset of the data section, or your only one."
+        ),
+    ] = None,
+    id_columns: Annotated[
+        list[str] | None, typer.Option("--id", help="For vertical FL: a column that identifies a person. Repeatable.")
+    ] = None,
+    consent: Annotated[
+        list[str] | None,
+        typer.Option(help="The name of a further disclosure that you accept, such as trees. Repeatable."),
+    ] = None,
+    min_rows: Annotated[
+        int | None, typer.Option(help="For federated analytics: the fewest rows that a cell of the result may have.")
+    ] = None,
+    option: Options = None,
 ) -> None:
-    """Show what a job does, check this member's data against it, and approve it.
+    """Show what a job reads, sends and reveals, and ask for your approval.
 
-    It asks first, and also reads the answer from a pipe. Without a terminal and without any answer, it approves.
-    The check runs the job's own task file, if it has one.
+    A script's job then waits until you start the script with p2pfl run. For other jobs, your dataset is checked before
+    the approval is signed. If the job brings code, that runs with your permissions from the check on, so read it first.
+
+    In a program, write --yes. Without a terminal, the answer is read from standard input, and empty input or 20 seconds
+    of silence approve the job.
     """
     from p2pfl.commands.text.jobs import heading, series_approval_lines, terms_lines
     from p2pfl.core.settings import settings_from

@@ -77,39 +77,35 @@ def serve(
 @consortium_app.command(epilog="Next: the invited members run p2pfl jobs, then p2pfl approve or p2pfl refuse.")
 def propose(
     folder: Folder,
-    file: Annotated[Path | None, typer.Argument(metavar="[FILE]", help="The job's settings, as TOML.")] = None,
+    file: Annotated[Path | None, typer.Argument(metavar="[FILE]", help="A TOML file of job settings.")] = None,
     *,
-    dataset: DatasetName = None,
-    target: Annotated[
-        str | None, typer.Option(help="The column to predict. Then a training job needs no file.")
-    ] = None,
-    columns: Annotated[
-        list[str] | None, typer.Option("--columns", "--column", help="Predict from these: a,b,c. Default: from all.")
-    ] = None,
-    task: Annotated[
-        str | None, typer.Option(help="A built-in task, a version of it such as tabular@2, or file.py:ClassName.")
+    like: Annotated[
+        str | None,
+        typer.Option(
+            metavar="JOB|TRIAL",
+            help="The folder of a trial of p2pfl run, or an earlier job's id. The new job gets its settings, except "
+            "those that other options change.",
+        ),
     ] = None,
     rounds: Annotated[
         int | None,
         typer.Option(
-            min=0, help="How many rounds to train. With 0, scripts only evaluate the model of --continue or --start."
+            min=0, help="The number of rounds. With 0, scripts only evaluate the model of --continue or --start."
         ),
     ] = None,
-    start: Annotated[
-        Path | None,
-        typer.Option(help="The initial weights, as from p2pfl.save_model. Without a task, members train in scripts."),
-    ] = None,
+    topology: TopologyOption = None,
+    epsilon: EpsilonOption = None,
+    parameters: ParameterOptions = None,
     weighted: Annotated[
         int | None,
         typer.Option(
             min=0,
             metavar="MAX",
-            help="Weight members by their training examples, of which none has more than MAX. This reveals their "
-            "numbers, and hides a large member's update poorly. 0, the default of a new job: equal weights.",
+            help="Weight members by their numbers of training examples. MAX is the most that any member has. This "
+            "reveals the numbers, and hides a large member's update poorly. Default for a new job: 0, equal "
+            "weights.",
         ),
     ] = None,
-    topology: TopologyOption = None,
-    epsilon: EpsilonOption = None,
     share_metrics: Annotated[
         bool | None,
         typer.Option(
@@ -117,13 +113,14 @@ def propose(
             help="Let all members learn a script's metrics over all their examples. Default: as in the trial or job.",
         ),
     ] = None,
-    contributions: Annotated[
-        bool, typer.Option("--contributions", help="End with each member's share. Fees: --set contributions.fee=100.")
-    ] = False,
-    parameters: ParameterOptions = None,
     changes: Changes = None,
-    member: Invited = None,
-    min_members: MinMembers = None,
+    start: Annotated[
+        Path | None,
+        typer.Option(
+            help="A file of initial weights, as p2pfl.save_model writes it. Without a task, each member trains with "
+            "its own script."
+        ),
+    ] = None,
     continues: Annotated[
         str | None,
         typer.Option("--continue", metavar="JOB", help="Begin with the model of this finished training job."),
@@ -131,20 +128,39 @@ def propose(
     unfinished: Annotated[
         bool, typer.Option("--unfinished", help="With --continue: take the last average of a job that failed.")
     ] = False,
-    like: Annotated[
-        str | None,
-        typer.Option(
-            metavar="JOB|TRIAL",
-            help="Propose this job again, or this trial of p2pfl run. Other options say what is to differ.",
-        ),
-    ] = None,
+    member: Invited = None,
+    min_members: MinMembers = None,
     title: Annotated[str | None, typer.Option(help="The job's name in lists.")] = None,
     note: JobNote = None,
+    dataset: DatasetName = None,
+    target: Annotated[
+        str | None,
+        typer.Option(help="The column to predict in a table. p2pfl builds the model, so nobody needs a script."),
+    ] = None,
+    columns: Annotated[
+        list[str] | None,
+        typer.Option("--columns", "--column", help="The table's input columns, such as age,income. Default: all."),
+    ] = None,
+    task: Annotated[
+        str | None, typer.Option(help="A built-in task, a version of it such as tabular@2, or file.py:ClassName.")
+    ] = None,
+    contributions: Annotated[
+        bool,
+        typer.Option(
+            "--contributions",
+            help="Estimate how much each member's table has contributed. To divide a fee by that, add --set "
+            "contributions.fee=100.",
+        ),
+    ] = False,
     option: Options = None,
     wait: Annotated[bool, typer.Option("--wait", help="Wait for the job's end, and print its result.")] = False,
     as_json: AsJson = False,
 ) -> None:
-    """Propose a job to the other members, and approve it for this member."""
+    """Propose a job to the other members. That also counts as your approval.
+
+    For a script, run a trial with p2pfl run, and give its folder to --like. The job has the trial's settings and
+    initial weights, but not the script, so send that to the members yourself. For a table, give --target.
+    """
     from p2pfl.commands.text.jobs import comparison_json, result_lines, series_json
     from p2pfl.commands.text.series import series_table
     from p2pfl.core.settings import merged, settings_from

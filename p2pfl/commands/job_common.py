@@ -21,15 +21,21 @@ PATIENCE = 3.0
 Folder = Annotated[Path, typer.Argument(metavar="FOLDER", help="This member's folder, or the peer.toml in it.")]
 JobId = Annotated[str, typer.Argument(metavar="JOB", help="The job's id, or its beginning, from p2pfl jobs.")]
 DatasetName = Annotated[
-    str | None, typer.Option("--dataset", help="A dataset in peer.toml. Default: the table data, or the only one.")
+    str | None,
+    typer.Option(
+        "--dataset", help="A dataset's name in peer.toml. Default: that of its data section, or your only one."
+    ),
 ]
-Invited = Annotated[list[str] | None, typer.Option("--member", help="Invite this member. Repeatable. Default: all.")]
+Invited = Annotated[list[str] | None, typer.Option("--member", help="A member to invite. Repeatable. Default: all.")]
 MinMembers = Annotated[
     int | None, typer.Option(help="The fewest members with which the job may start. Default: all who are invited.")
 ]
-JobNote = Annotated[str | None, typer.Option(help="Your words for the others. All members see them.")]
+JobNote = Annotated[str | None, typer.Option(help="A note that all members see, such as the job's purpose.")]
 Options = Annotated[
-    list[str] | None, typer.Option("--option", metavar="KEY=VALUE", help="What else the kind of job asks. Repeatable.")
+    list[str] | None,
+    typer.Option(
+        "--option", metavar="KEY=VALUE", help="An option for this member only, such as min_rows=10. Repeatable."
+    ),
 ]
 
 
