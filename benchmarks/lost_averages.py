@@ -5,6 +5,14 @@
 Three members train in numpy on tables of scikit-learn, without peers. Each setting runs twice: with honest members,
 and with a first member that trains on from its own weights. Their data are *alike*, or sorted so that they *differ*.
 Only the rule for all frameworks is measured, not the look at a torch model's first step.
+
+Jobs have 15 rounds, and several optimizers, steps and batch sizes. Of 24 jobs, that member is warned in:
+
+    model                 parameters   data differ   data are alike
+    one hidden layer      1,776        22            8
+    softmax regression    640          17            3
+    logistic regression   30           7             3
+    linear regression     10           3             1
 """
 
 import argparse

@@ -6,6 +6,16 @@ Members train in numpy and average exactly, without peers. The detectors are tho
 the `clip_norm` of a trial on their first member's rows, where `--like` would take it. Mistaken jobs have none.
 A member knows its own steps, as with torch and Keras.
 All members have the same code; tests/node/jobs/test_script_checks.py covers its comparison.
+
+The 144 honest jobs of 6 rounds combine IID data, label skew and feature shift; 100 to 30,000 rows; equal steps and
+epochs; new and pretrained models; SGD and Adam; with and without batch norm.
+
+7 of their 480 members are warned of a mistake. All read that their held-out loss has risen, which is true; five are in
+jobs of whole epochs with 30,000, 100 and 100 rows. The count leaves out 12 members with an average beyond their norm
+bound, which peers also report, and 67 notes that the model gained little or nothing.
+
+Without batch norm, large inputs often leave an update's norm ordinary, and with Adam always did. In the missed jobs,
+another member's loss after two rounds was at most 1.31 times that without the mistake.
 """
 
 import argparse

@@ -1,23 +1,4 @@
-"""Peer-to-peer, decentralized federated learning.
-
-The layers, each importing only those below it:
-
-    cli          puts the groups of commands together
-    commands     the commands, and what only they print
-    demo         a consortium of real peers on this machine   (optional)
-    lab          the simulator: thousands of simulated peers  (optional)
-    models       using a trained model: predict, evaluate, export
-    web          the page for browsers
-    report       the folder of a run: read, summed up and drawn
-    simulation   a simulated network in virtual time          (optional; beside node: neither imports the other)
-    node         a running peer: sockets, files, processes
-    learning     tasks, local training and evaluation, with torch
-    studies      statistics and trees over masked sums        (beside learning)
-    gossip       the protocols as state machines without I/O  (beside learning)
-    tables       a member's table, read and checked, without torch
-    crypto       pure functions of cryptography               (beside tables)
-    core         the types and contracts that all layers share
-"""
+"""Peer-to-peer, decentralized federated learning. docs/design/architecture.md has the layers of the package."""
 
 from importlib import import_module
 from importlib.metadata import version

@@ -94,7 +94,7 @@ def read_invitation(text: str, where: str = "the invitation") -> Invitation:
             have_right_lengths = len(channel) == CHANNEL_BYTES and len(secret) == SECRET_BYTES
             if have_right_lengths and all(isinstance(address, str) for address in addresses):
                 return Invitation(name, peer, tuple(addresses), suite, channel, secret)
-    raise InvalidConfig(f"{where}: was made by another version of p2pfl; all members need the same version")
+    raise InvalidConfig(f"{where}: was made by another version of p2pfl; install the release of the inviter")
 
 
 def _first_intact(candidates: list[str]) -> list[Any]:

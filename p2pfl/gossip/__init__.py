@@ -23,5 +23,5 @@ out. Words of all these packages:
 * The *norm bound* limits the L2 distance by which an average moves a model. A *far* average is several bounds away.
 * *Statistics* are values of a model that are measured, not trained. *Running statistics* are buffers such as those of
   batch norm. *Table statistics* scale a table's columns; they are summed once, and lie between -1 and 1.
-* The *tracker* is gradient tracking's estimate of the mean gradient, in the second half of a vector.
+* The *tracker* is gradient tracking's estimate of the mean gradient. `VectorLayout` says where a vector has it.
 """

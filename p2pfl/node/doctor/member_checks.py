@@ -23,7 +23,7 @@ CLOCK_WARN = 2.0
 CLOCK_FAIL = 60.0
 """Seconds that a clock may be off before address records of a member that moves are ignored for too long. A guess."""
 ROUND_BYTES = 9.634
-"""Bytes that a peer sends per averaged value and round in groups of four; measured, see docs/benchmarks.md."""
+"""Bytes that a peer sends per averaged value and round, as measured in groups of four."""
 _NO_NEIGHBOR = "is no neighbor, and is connected through other members"
 _INDIRECT = "is connected only through other members, which suffices on a graph on which it is no neighbor"
 _COMPARE_CHARTERS = "compare it with that member's copy: p2pfl charter diff"
