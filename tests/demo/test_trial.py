@@ -23,6 +23,7 @@ from p2pfl.demo.trial.results import (
     weighting_notes,
     why_no_comparison,
 )
+from p2pfl.demo.trial.starter import Starter
 from p2pfl.node.consortium.like_trial import names_trial, settings_like
 from p2pfl.node.script.role import Role
 from p2pfl.node.script.runner import command_for
@@ -86,12 +87,12 @@ def test_only_a_failed_trial_makes_room_for_the_next(tmp_path):
     ("code", "gates", "message"), [(0, (), "without joining"), (0, ("join",), "in round 1"), (2, (), "exit code 2")]
 )
 def test_a_copy_that_ends_too_soon_fails_with_its_last_lines(tmp_path, code, gates, message):
-    role = Role(str(tmp_path), "centralized", 0, peers=3, alpha=None, seed=0, launcher=0)
-    copy = Copy(role, [sys.executable, "-S", "-c", f"print('usage'); raise SystemExit({code})"], {})
+    role = Role(str(tmp_path), "local-only", 0, peers=3, alpha=None, seed=0, launcher=0)
+    copy = Copy(role, [sys.executable, "-S", "-c", f"print('usage'); raise SystemExit({code})"], {}, Starter())
     copy.record.gates.update(gates)
     copy._process.wait()
     with pytest.raises(ScriptFailed, match=message) as raised:
-        copy.look()
+        copy.poll()
     assert raised.value.output == "usage\n"
 
 
@@ -154,7 +155,7 @@ def test_a_proposal_like_a_trial_takes_its_start_and_needs_a_new_bound(tmp_path)
 
 def ended_copy(folder, script):
     role = Role(str(folder / "trial"), "local-only", 0, peers=3, alpha=None, seed=0, launcher=os.getpid())
-    copy = Copy(role, command_for(script, ["out.txt"]), os.environ)
+    copy = Copy(role, command_for(script, ["out.txt"]), os.environ, Starter())
     copy._process.wait()
     return copy
 
@@ -181,7 +182,7 @@ def test_a_module_reports_its_mistakes_and_files_despite_a_filter(tmp_path, monk
     Path("project/train.py").write_text(MODULE)
     copy = ended_copy(tmp_path, "project.train")
     with pytest.raises(ScriptFailed) as raised:
-        copy.look()
+        copy.poll()
     assert raised.value.output.count("  File ") == raised.value.output.count("KeyError: '__main__'") == 1
     assert [each.kind for each in mistakes_of(copy.record)] == ["sequence-scrambled", "odd"]
     assert [path for path in copy.record.written if "__pycache__" not in path.parts] == [Path("out.txt")]
@@ -189,7 +190,7 @@ def test_a_module_reports_its_mistakes_and_files_despite_a_filter(tmp_path, monk
 
 def test_a_missing_module_is_refused(tmp_path):
     with pytest.raises(InvalidConfig, match="no such module"):
-        ended_copy(tmp_path, "no_project.train").look()
+        ended_copy(tmp_path, "no_project.train").poll()
 
 
 @pytest.mark.parametrize(("centralized", "each", "text"), [(32, 30, "32 of 90 steps"), (90, 30, ""), (12, 6, "")])

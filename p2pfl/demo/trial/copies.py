@@ -4,7 +4,6 @@ import json
 import math
 import os
 import signal
-import subprocess
 from collections import deque
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -18,6 +17,7 @@ from numpy.typing import NDArray
 from p2pfl.core.errors import InvalidConfig, RoundFailed
 from p2pfl.core.text import round_text
 from p2pfl.core.trace import Evaluated, Event, PeerFinished
+from p2pfl.demo.trial.starter import Starter
 from p2pfl.node.disk.mistakes_file import Mistake, has_room
 from p2pfl.node.script.comparison import Curve
 from p2pfl.node.script.role import EVENTS_FILE, Gate, Role
@@ -102,8 +102,9 @@ class Record:
 class Copy:
     """Starts a copy in a process group of its own, so that `stop` also reaches its children."""
 
-    def __init__(self, role: Role, command: Sequence[str], environment: Mapping[str, str]) -> None:
+    def __init__(self, role: Role, command: Sequence[str], environment: Mapping[str, str], starter: Starter) -> None:
         self.role = role
+        self._starter = starter
         self.record = Record()
         self.has_ended = False
         self._log = role.folder / LOG_FILE
@@ -111,17 +112,9 @@ class Copy:
         role.output.mkdir(parents=True)
         (role.folder / EVENTS_FILE).touch()
         self.started_at = role.output.stat().st_mtime_ns  # by the clock that also dates the script's files
-        with self._log.open("wb") as log:
-            self._process = subprocess.Popen(  # noqa: S603 - the user's own script
-                command,
-                stdin=subprocess.DEVNULL,
-                stdout=log,
-                stderr=log,
-                env={**environment, **role.environment()},
-                start_new_session=True,
-            )
+        self._process = starter.start(role, command, environment, self._log)
 
-    def look(self) -> None:
+    def poll(self) -> None:
         """Read the copy's news.
 
         Raises:
@@ -147,6 +140,7 @@ class Copy:
         if not self.has_ended:
             with suppress(ProcessLookupError, PermissionError):  # The group has no live process.
                 os.killpg(self._process.pid, signal.SIGKILL)
+            self._process.kill()  # A new fork may not have its group yet.
             self._process.wait()
             self.has_ended = True
 
@@ -154,11 +148,15 @@ class Copy:
         with self._log.open(errors="replace") as file:
             yield from file
 
-    def _note(self, event: Mapping[str, Any]) -> None:  # noqa: PLR0912 - one case for each event
+    def _note(self, event: Mapping[str, Any]) -> None:  # noqa: PLR0912, PLR0915 - one case for each event
         record = self.record
         match event["event"]:
             case "arrived":
                 record.gates.add(event["gate"])
+            case "imported":
+                self._starter.preload(event["module"])
+            case "changed_variable":
+                self._starter.variables.append(event["name"])
             case "initialized":
                 record.checksums = event["checksums"]
             case "planned":

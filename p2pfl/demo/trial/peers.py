@@ -5,7 +5,8 @@ import os
 import shutil
 import sys
 import threading
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any
@@ -58,11 +59,29 @@ def create_peers(
     return federation
 
 
+def preload_peers() -> None:
+    """Let the process from which the peers are forked import its libraries. Returns at once."""
+    with _restoring_environment():
+        os.environ["PYTHONSAFEPATH"] = "1"  # No file of the user's project may take the place of a module there.
+        preload(PRELOADED)
+
+
 def launcher_of(federation: LocalFederation, *, debug: bool) -> Launcher:
-    """Return the launcher of the peers, which are forked from one process, and so import libraries once."""
-    os.environ["PYTHONSAFEPATH"] = "1"  # No file of the user's project may take the place of a module there.
-    preload(PRELOADED)
-    return Launcher(federation, debug, target=_run_peer)
+    """Return the launcher of the peers. Call `preload_peers` first."""
+    with _restoring_environment():
+        return Launcher(federation, debug, target=_run_peer)
+
+
+@contextmanager
+def _restoring_environment() -> Iterator[None]:
+    """Keep the peers' environment variables from the scripts of a series' next trial."""
+    before = dict(os.environ)
+    try:
+        yield
+    finally:
+        for name in os.environ.keys() - before.keys():
+            del os.environ[name]
+        os.environ.update(before)
 
 
 def _run_peer(home: str, debug: bool, tell: Connection, lie: str) -> None:

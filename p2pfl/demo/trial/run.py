@@ -8,7 +8,7 @@ import os
 import shutil
 import time
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -28,7 +28,7 @@ from p2pfl.demo.trial.attendance import attendance_in
 from p2pfl.demo.trial.copies import Copy, Record
 from p2pfl.demo.trial.gossip import Gossip, distances_of
 from p2pfl.demo.trial.gpus import visible_gpus, with_gpu
-from p2pfl.demo.trial.peers import create_peers, launcher_of
+from p2pfl.demo.trial.peers import create_peers, launcher_of, preload_peers
 from p2pfl.demo.trial.privacy import WITHOUT_NOISE, WITHOUT_NOISE_FOLDER, privacy_notes
 from p2pfl.demo.trial.results import (
     Result,
@@ -54,6 +54,7 @@ from p2pfl.demo.trial.results import (
 from p2pfl.demo.trial.settings import TrialSettings
 from p2pfl.demo.trial.shared_files import Phases, SharedFiles, shared_files
 from p2pfl.demo.trial.sharing import job_terms, sharing_hints, trial_terms
+from p2pfl.demo.trial.starter import Starter
 from p2pfl.gossip.overlay.topology import overlay_of
 from p2pfl.learning.loading.weights import some
 from p2pfl.node.charter.new_charter import INITIAL_FILE
@@ -73,7 +74,7 @@ from p2pfl.node.script.role import Mode, Role
 from p2pfl.node.script.runner import command_for
 from p2pfl.node.script.warning import OF_PEER
 
-POLL_SECONDS = 0.1
+POLL_SECONDS = 0.05
 QUIET_SECONDS = 15
 MODES: tuple[Mode, ...] = ("local-only", "federated", "centralized")
 BASELINES: tuple[Mode, ...] = ("local-only", "centralized")
@@ -97,9 +98,10 @@ class Trial:
         self._debug = debug
         self._is_private = "examples" in settings.sections().get("privacy", {})
         self._omits_noise = False
-        self._environment = dict(os.environ)  # before the peers' launcher changes it
+        self._environment = dict(os.environ)
         self._cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
         self._gpus = visible_gpus(self._environment)
+        self._starter = Starter()
         self._cleanup = ExitStack()
         self._copies: list[Copy] = []
         self._started: list[Copy] = []
@@ -117,9 +119,10 @@ class Trial:
         """
         if renamed := [f"{peer} is {label}" for peer, label in self._settings.labels.items() if peer != label]:
             self._tell(f"the graph has {self._settings.peers} nodes: {', '.join(renamed)}")
-        with interrupted_by_signals(), self._cleanup:
+        with interrupted_by_signals(), closing(self._starter), self._cleanup:
             first = self._start("local-only" if self._settings.sites else "centralized", 0)
             first_join = time.time_ns()  # What the script has downloaded until here is no output.
+            preload_peers()
             self._settings = self._settings.for_steps(first.record.total_steps)
             self._rounds = self._settings.rounds
             federation = self._look_at_script(first)
@@ -234,6 +237,7 @@ class Trial:
         link(self._folder / START_FILE, folder / START_FILE)
         other = Trial(folder, self._settings, self._tell, debug=self._debug)
         other._omits_noise = True
+        other._starter = self._starter
         other._started = self._started
         with other._cleanup:
             other._run_federation(other._found_federation(baselines, constant))
@@ -258,7 +262,7 @@ class Trial:
         for copy in copies:
             copy.role.open("join")
         self._wait_until(lambda: not self._running())
-        self._look_at_peers()  # for their last events
+        self._poll_peers()  # for their last events
 
     def _start(self, mode: Mode, index: int) -> Copy:
         """Start a copy, and return it when it has reached `p2pfl.join`, or waits for the others in `secure_sum`."""
@@ -285,7 +289,7 @@ class Trial:
         }
         environment = with_gpu(defaults | self._environment, self._gpus, len(self._copies))
         arguments, of_parameters = filled(settings.arguments_of(site), settings.parameters, role.output)
-        copy = Copy(role, command_for(settings.script, arguments), environment | of_parameters)
+        copy = Copy(role, command_for(settings.script, arguments), environment | of_parameters, self._starter)
         self._cleanup.callback(copy.stop)
         self._copies.append(copy)
         self._started.append(copy)
@@ -295,14 +299,14 @@ class Trial:
     def _wait_until(self, is_reached: Callable[[], bool]) -> None:
         while not is_reached():
             time.sleep(POLL_SECONDS)
-            self._look_at_peers()  # first, because a peer's failure also ends its script, with less to say
+            self._poll_peers()  # first, because a peer's failure also ends its script, with less to say
             for copy in self._copies:
-                copy.look()
+                copy.poll()
                 verify_same_data(self._copies[0].record, copy.record)
             self._show_progress()
             self._let_one_leave()
 
-    def _look_at_peers(self) -> None:
+    def _poll_peers(self) -> None:
         if self._launcher is None:
             return
         if failures := self._launcher.failures():

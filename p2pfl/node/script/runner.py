@@ -15,12 +15,15 @@ from types import TracebackType
 
 from p2pfl.core.errors import InvalidConfig, P2pflError
 from p2pfl.node.script.role import Role, own_role
+from p2pfl.node.script.trial.import_watch import ImportWatch
 from p2pfl.node.script.trial.write_watch import WriteWatch
 
 Script = Path | str
 """A file, or the name of a module."""
 LAUNCHER = "P2PFL_LAUNCHER"
 """The environment variable with the id of the process that runs a series. The script ends with that."""
+FORK_SERVER = "P2PFL_FORK_SERVER"
+"""The environment variable that makes this process a trial's fork server, with the descriptor of its socket."""
 _WATCH_SECONDS = 0.5
 
 
@@ -33,25 +36,39 @@ def command_for(script: Script, arguments: Sequence[str]) -> list[str]:
 def _main() -> None:
     del sys.argv[0]
     script = sys.argv[0]
+    is_file = Path(script).is_absolute()
+    folder = str(Path(script).resolve().parent if is_file else Path.cwd())
     role = own_role()
     if role is not None:
-        from p2pfl.node.script.trial.seeding import SeedsTorch, seed_generators  # noqa: PLC0415 - imports numpy
-
-        threading.Thread(target=_end_with, args=(role.launcher, os.killpg), daemon=True).start()
-        # With unequal seeds, `random_split` would put one copy's test examples into another's training data.
-        seed_generators(role.seed)
-        sys.meta_path.insert(0, SeedsTorch(role.seed, hides_draws=role.is_private))
-        sys.addaudithook(WriteWatch(role).note)
-    elif launcher := os.environ.pop(LAUNCHER, None):
-        threading.Thread(target=_end_with, args=(int(launcher), os.kill), daemon=True).start()
+        role = _prepare_copy(role, folder)
+    else:
+        sys.path.insert(0, folder)
+        if launcher := os.environ.pop(LAUNCHER, None):
+            threading.Thread(target=_end_with, args=(int(launcher), os.kill), daemon=True).start()
     sys.excepthook = partial(_report, role)
-    if Path(script).is_absolute():
-        sys.path.insert(0, str(Path(script).resolve().parent))
+    if is_file:
         runpy.run_path(script, run_name="__main__")
     else:
-        sys.path.insert(0, str(Path.cwd()))
         _verify_exists(script)
         runpy.run_module(script, run_name="__main__", alter_sys=True)
+
+
+def _prepare_copy(role: Role, folder: str) -> Role:
+    """Make this process a trial's copy, and return its role. In the fork server, this returns once in each fork."""
+    from p2pfl.node.script.trial.fork_server import serve  # noqa: PLC0415 - imports numpy
+    from p2pfl.node.script.trial.seeding import SeedsTorch, seed_generators  # noqa: PLC0415
+
+    # With unequal seeds, `random_split` would put one copy's test examples into another's training data.
+    seed_generators(role.seed)
+    sys.meta_path.insert(0, SeedsTorch(role.seed, hides_draws=role.is_private))
+    sys.path.insert(0, folder)
+    if descriptor := os.environ.pop(FORK_SERVER, None):
+        role = serve(int(descriptor), role.seed)
+    elif role.is_first:
+        ImportWatch(role)
+    threading.Thread(target=_end_with, args=(role.launcher, os.killpg), daemon=True).start()
+    sys.addaudithook(WriteWatch(role).note)
+    return role
 
 
 def _verify_exists(module: str) -> None:

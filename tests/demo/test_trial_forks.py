@@ -1,0 +1,194 @@
+"""A forked copy behaves like the first, which is a fresh process. A tiny `timm` stands in for a slow library."""
+
+import json
+import os
+import select
+import signal
+import sys
+from contextlib import ExitStack, closing, suppress
+from pathlib import Path
+
+import pytest
+
+from p2pfl.demo.trial.copies import Copy, ScriptFailed
+from p2pfl.demo.trial.starter import Starter
+from p2pfl.node.script.role import Role
+from p2pfl.node.script.runner import command_for
+
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="only Linux forks copies")
+
+LIBRARY = "import os\nPID = os.getpid()\nMODE = os.environ.get('MODE')\n"
+HEAD = """
+import json, os, sys
+def show(**values):
+    import timm
+    print(json.dumps({"is_fork": timm.PID != os.getpid(), "mode": timm.MODE, **values}))
+"""
+
+
+class Copies:
+    def __init__(self, cleanup):
+        self.starter = cleanup.enter_context(closing(Starter()))
+        self.cleanup = cleanup
+        self.count = 0
+
+    def write(self, script, library=""):
+        Path("train.py").write_text(HEAD + script)
+        Path("site/timm.py").write_text(LIBRARY + library)
+
+    def start(self, *arguments, script=Path("train.py"), **variables):
+        mode = "local-only" if self.count else "centralized"
+        role = Role(str(Path.cwd() / "trial"), mode, self.count, peers=3, alpha=None, seed=5, launcher=os.getpid())
+        self.count += 1
+        copy = Copy(role, command_for(script, arguments), os.environ | variables, self.starter)
+        self.cleanup.callback(copy.stop)
+        return copy
+
+    def run(self, *arguments, **options):
+        """Return what the next copy has shown, and its exit code."""
+        copy = self.start(*arguments, **options)
+        code = copy._process.wait()
+        with suppress(ScriptFailed):  # It has not joined.
+            copy.poll()
+        log = (copy.role.folder / "log.txt").read_text()
+        assert log.startswith("{"), log
+        return json.loads(log.splitlines()[0]) | {"code": code}
+
+
+@pytest.fixture
+def copies(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    Path("site").mkdir()
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path / "site"), prepend=os.pathsep)
+    monkeypatch.setenv("PYTHONUNBUFFERED", "1")
+    with ExitStack() as cleanup:
+        yield Copies(cleanup)
+
+
+PROCESS = """
+import gc, random, signal, threading, numpy, timm
+show(
+    arguments=[__name__, sys.argv, sys.orig_argv, sys.path, os.getcwd()],
+    environment={name: value for name, value in os.environ.items() if name not in ("P2PFL_TRIAL", "P2PFL_OUTPUT")},
+    signals=[str(signal.getsignal(each)) for each in signal.Signals],
+    threads=[each.name for each in threading.enumerate()],
+    files=[os.listdir("/proc/self/fd"), sys.stdin.read()],
+    flags=[gc.isenabled(), os.getsid(0) == os.getpid()],
+    draws=[random.random(), numpy.random.rand()],
+)
+"""
+
+
+@pytest.mark.parametrize("script", [Path("train.py"), "train"])
+def test_a_fork_has_the_state_of_a_fresh_process(copies, script):
+    copies.write(PROCESS, library="os.environ['OF_LIBRARY'] = '1'")
+    first = copies.run("north", script=script)
+    assert not first["is_fork"]
+    assert copies.run("north", script=script) == first | {"is_fork": True}
+    assert copies.run("south", "-x", script=script)["arguments"][1][1:] == ["south", "-x"]
+
+
+ENDING = """
+import atexit, threading, timm
+timm.log = log = open("ending", "w")
+atexit.register(log.write, "atexit")
+threading.Thread(target=lambda: (threading.main_thread().join(), log.write("thread, "))).start()
+show()
+exec(sys.argv[1])
+"""
+
+
+def test_a_fork_ends_like_a_fresh_process(copies):
+    copies.write(ENDING)
+    copies.run("pass")
+    for ending, code in {"pass": 0, "sys.exit(7)": 7, "1 / 0": 1, "os.kill(os.getpid(), 2)": -signal.SIGINT}.items():
+        assert copies.run(ending) == {"is_fork": True, "mode": None, "code": code}
+        assert Path("ending").read_text() == "thread, atexit"
+    assert copies.run("os.kill(os.getpid(), 15)")["code"] == -signal.SIGTERM
+
+
+@pytest.mark.parametrize(
+    ("script", "library"),
+    [
+        pytest.param("os.environ['MODE'] = 'own'", "", id="a variable before the import"),
+        pytest.param("sys.path.insert(0, 'vendor')", "", id="another search path"),
+        pytest.param("os.chdir('site')", "", id="another working folder"),
+        pytest.param("open('timm.py', 'w').write(open('site/timm.py').read())", "", id="a local library"),
+        pytest.param("open('colorsys.py', 'w').close()", "import colorsys", id="a local module that it imports"),
+        pytest.param("", "driver = open('/dev/zero')", id="an open device, as after CUDA's start"),
+        pytest.param("", "from threading import *\nThread(target=Event().wait, daemon=True).start()", id="a thread"),
+        pytest.param("", "import sys\nsys.modules['jax'] = os", id="a framework with native threads"),
+        pytest.param("", "import random\nrandom.random()", id="a draw"),
+    ],
+)
+def test_each_copy_imports_what_cannot_be_shared(copies, script, library):
+    copies.write(f"{script}\nshow()", library)
+    assert copies.run() == copies.run()
+
+
+def test_a_variable_that_only_one_site_sets_reaches_its_library(copies):
+    copies.write("if sys.argv[1:]: os.environ['MODE'] = sys.argv[1]\nimport timm\nos.environ['LATER'] = ''\nshow()")
+    copies.run()
+    assert copies.run("south") == {"is_fork": False, "mode": "south", "code": 0}
+    assert copies.run() == {"is_fork": True, "mode": None, "code": 0}
+
+
+def test_a_copy_on_another_gpu_is_a_fresh_process(copies):
+    copies.write("show()")
+    forks = [copies.run(CUDA_VISIBLE_DEVICES=gpus)["is_fork"] for gpus in ("0,1", "1,0", "0,1")]
+    assert forks == [False, False, True]
+
+
+def test_a_mac_never_forks(copies, monkeypatch):
+    monkeypatch.setattr(sys, "platform", "darwin")
+    copies.write("show()")
+    assert copies.run() == copies.run()
+
+
+def test_a_fork_ends_with_its_server(copies):
+    copies.write("show()\nif sys.argv[1:]: import signal; signal.pause()")
+    copies.run()
+    copy = copies.start("hang")
+    descriptor = os.pidfd_open(copy._process.pid)
+    copies.cleanup.callback(os.close, descriptor)
+    copies.starter.close()
+    assert select.select([descriptor], [], [], 60)[0]
+    with pytest.raises(ScriptFailed, match="was killed"):
+        copy.poll()
+
+
+SECRETS = """
+import timm, multiprocessing, secrets, ssl, numpy, own
+keys = [own.KEY, secrets.token_bytes(), ssl.RAND_bytes(16), numpy.random.default_rng().bytes(16)]
+show(secrets=[each.hex() for each in (*keys, multiprocessing.current_process().authkey)])
+"""
+
+
+def test_forks_share_no_secret(copies):
+    Path("site/own.py").write_text("import os\nKEY = os.urandom(16)")
+    copies.write(SECRETS, library="import multiprocessing, secrets, ssl\nssl.RAND_bytes(1)")
+    _, one, other = (copies.run() for _ in range(3))
+    assert one["is_fork"]
+    assert set(one["secrets"]).isdisjoint(other["secrets"])
+
+
+TORCH = """
+import torch
+
+class Batch:
+    def __init__(self, rows):
+        self.values = [rows, torch.rand(1).item()]
+
+if __name__ == "__main__":
+    loader = torch.utils.data.DataLoader(
+        range(4), 2, shuffle=True, collate_fn=Batch, num_workers=1, multiprocessing_context=sys.argv[1]
+    )
+    total = (torch.rand(300, 300) @ torch.rand(300, 300)).sum().item()
+    show(batches=[batch.values for batch in loader], total=total, threads=torch.get_num_threads())
+"""
+
+
+def test_torch_draws_the_same_in_a_fork_with_threads_and_spawned_workers(copies):
+    copies.write(TORCH)
+    first = copies.run("fork", OMP_NUM_THREADS="2")
+    assert copies.run("spawn", OMP_NUM_THREADS="2") == first | {"is_fork": True}
