@@ -1,14 +1,21 @@
-"""Compares the processor time of the federated part of `p2pfl run` with that of a plain FedAvg loop in one process.
+"""Measures `p2pfl run`, beside an earlier release or beside a plain FedAvg loop in one process.
 
+With `--beside SOURCE`, both releases run the README's two trials in turn, and are timed from the command to the table.
+Both get the script in the earlier README, and 20 rounds. Use an idle machine.
+
+Otherwise, it compares the processor time of a trial's federated part with that of the loop.
 Both train the same CNN for epochs of a given processor time. The trial counts all its processes from their starts,
 also the copy that provides the initial weights. Each of its peers evaluates each average; the loop does so once.
 """
 
 import argparse
+import compileall
 import copy
 import json
 import os
+import re
 import resource
+import statistics
 import subprocess
 import sys
 import tempfile
@@ -24,6 +31,8 @@ import p2pfl
 
 TARGET_SECONDS = 5.0
 TARGET_RATIO = 1.25
+TARGET_BESIDE = 0.5
+README_TRIALS = {"together": ("--peers", "4"), "ring": ("--peers", "6", "--topology", "ring")}
 BATCH = 32
 TEST_BATCHES = 16
 
@@ -107,15 +116,51 @@ def seconds_of(part: str) -> float:
     return after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime
 
 
+def seconds_to_table(source: Path, script: str, options: tuple[str, ...]) -> float:
+    """Return how long the release in `source` takes to print a trial's table."""
+    command = [sys.executable, "-m", "p2pfl", "run", "train.py", "--rounds", "20", *options]
+    environment = os.environ | {"PYTHONPATH": str(source), "PYTHONUNBUFFERED": "1"}
+    with tempfile.TemporaryDirectory() as folder:
+        Path(folder, "train.py").write_text(script)
+        start = time.monotonic()
+        with subprocess.Popen(command, cwd=folder, env=environment, stdout=subprocess.PIPE, text=True) as process:
+            seconds = [time.monotonic() - start for line in process.stdout or () if line.startswith("last (best)")]
+    if process.returncode or not seconds:
+        sys.exit(f"the trial of {source} has failed")
+    print(f"{seconds[0]:6.1f} s  {' '.join(options)}  {source}", flush=True)
+    return seconds[0]
+
+
+def compare_releases(earlier: Path, repeats: int) -> None:
+    """Print the median times of the README's trials, here and in the earlier release."""
+    script = re.findall(r"```python\n(.*?)```", (earlier / "README.md").read_text("utf-8"), re.DOTALL)[0]
+    sources = (Path(__file__).resolve().parents[1], earlier.resolve())
+    for source in sources:
+        compileall.compile_dir(source / "p2pfl", quiet=1)  # as an installation does
+    figures = {}
+    targets = {}
+    for name, options in README_TRIALS.items():
+        pairs = [[seconds_to_table(source, script, options) for source in sources] for _ in range(repeats)]
+        now, before = map(statistics.median, zip(*pairs, strict=True))
+        figures[name] = {"seconds": now, "earlier_seconds": before}
+        targets[name] = {"value": now / before, "target": TARGET_BESIDE, "met": now / before <= TARGET_BESIDE}
+    print(json.dumps({"benchmark": "trial", "figures": figures, "targets": targets}))
+
+
 def main() -> None:
     """Measure both, and print one line of JSON."""
     parts = {"plain": plain, "script": script, "trial": trial}
     parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--beside", type=Path, metavar="SOURCE", help="the source folder of an earlier release")
+    parser.add_argument("--repeats", type=int, default=1, help="with --beside: how often each trial runs")
     parser.add_argument("--peers", type=int, default=4)
     parser.add_argument("--rounds", type=int, default=10)
     parser.add_argument("--seconds", type=float, default=TARGET_SECONDS, help="the processor time of an epoch")
     parser.add_argument("--part", choices=parts, help=argparse.SUPPRESS)
     options = parser.parse_args()
+    if options.beside:
+        compare_releases(options.beside, options.repeats)
+        return
     if options.part:
         parts[options.part](options)
         return

@@ -81,7 +81,7 @@ show(
 
 @pytest.mark.parametrize("script", [Path("train.py"), "train"])
 def test_a_fork_has_the_state_of_a_fresh_process(copies, script):
-    copies.write(PROCESS, library="os.environ['OF_LIBRARY'] = '1'")
+    copies.write(PROCESS, library="import rich.style; os.environ['OF_LIBRARY'] = '1'")
     first = copies.run("north", script=script)
     assert not first["is_fork"]
     assert copies.run("north", script=script) == first | {"is_fork": True}
@@ -90,6 +90,7 @@ def test_a_fork_has_the_state_of_a_fresh_process(copies, script):
 
 ENDING = """
 import atexit, threading, timm
+timm.cycle = vars(timm)
 timm.log = log = open("ending", "w")
 atexit.register(log.write, "atexit")
 threading.Thread(target=lambda: (threading.main_thread().join(), log.write("thread, "))).start()
@@ -107,6 +108,25 @@ def test_a_fork_ends_like_a_fresh_process(copies):
     assert copies.run("os.kill(os.getpid(), 15)")["code"] == -signal.SIGTERM
 
 
+FINALIZED = """
+import timm
+
+class Logger:
+    def __del__(self, mkdir=os.mkdir, name=sys.argv[1]):
+        mkdir(name)
+
+timm.cycle = [vars(timm), Logger()]
+show()
+"""
+
+
+def test_the_scripts_objects_are_finalized_at_exit(copies):
+    copies.write(FINALIZED)
+    for name in ("first", "fork"):
+        copies.run(name)
+        assert Path(name).exists()
+
+
 @pytest.mark.parametrize(
     ("script", "library"),
     [
@@ -114,7 +134,7 @@ def test_a_fork_ends_like_a_fresh_process(copies):
         pytest.param("sys.path.insert(0, 'vendor')", "", id="another search path"),
         pytest.param("os.chdir('site')", "", id="another working folder"),
         pytest.param("open('timm.py', 'w').write(open('site/timm.py').read())", "", id="a local library"),
-        pytest.param("open('colorsys.py', 'w').close()", "import colorsys", id="a local module that it imports"),
+        pytest.param("open('sched.py', 'w').close()", "import sched", id="a local module that it imports"),
         pytest.param("", "driver = open('/dev/zero')", id="an open device, as after CUDA's start"),
         pytest.param("", "from threading import *\nThread(target=Event().wait, daemon=True).start()", id="a thread"),
         pytest.param("", "import sys\nsys.modules['jax'] = os", id="a framework with native threads"),

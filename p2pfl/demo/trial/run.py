@@ -74,7 +74,7 @@ from p2pfl.node.script.role import Mode, Role
 from p2pfl.node.script.runner import command_for
 from p2pfl.node.script.warning import OF_PEER
 
-POLL_SECONDS = 0.05
+POLL_SECONDS = 0.1
 QUIET_SECONDS = 15
 MODES: tuple[Mode, ...] = ("local-only", "federated", "centralized")
 BASELINES: tuple[Mode, ...] = ("local-only", "centralized")

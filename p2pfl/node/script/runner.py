@@ -1,5 +1,6 @@
 """Runs a script for `p2pfl run`, as `python SCRIPT` or `python -m MODULE` would, in an interpreter of its own."""
 
+import atexit
 import os
 import runpy
 import signal
@@ -15,6 +16,7 @@ from types import TracebackType
 
 from p2pfl.core.errors import InvalidConfig, P2pflError
 from p2pfl.node.script.role import Role, own_role
+from p2pfl.node.script.trial.exiting import skip_needless_collection
 from p2pfl.node.script.trial.import_watch import ImportWatch
 from p2pfl.node.script.trial.write_watch import WriteWatch
 
@@ -58,6 +60,7 @@ def _prepare_copy(role: Role, folder: str) -> Role:
     from p2pfl.node.script.trial.fork_server import serve  # noqa: PLC0415 - imports numpy
     from p2pfl.node.script.trial.seeding import SeedsTorch, seed_generators  # noqa: PLC0415
 
+    atexit.register(skip_needless_collection)  # first, so that it runs last
     # With unequal seeds, `random_split` would put one copy's test examples into another's training data.
     seed_generators(role.seed)
     sys.meta_path.insert(0, SeedsTorch(role.seed, hides_draws=role.is_private))

@@ -6,7 +6,6 @@ a child of `multiprocessing` would not. If the imports leave something that fork
 the trial starts fresh processes.
 """
 
-import atexit
 import gc
 import json
 import os
@@ -92,7 +91,6 @@ def _become_copy(request: Mapping[str, Any], environment: dict[str, str]) -> Rol
     sys.orig_argv[:] = request["command"]
     seed_generators(role.seed)  # `random` reseeds itself in a fork.
     gc.enable()
-    atexit.register(gc.unfreeze)  # so that the script's objects are finalized even if a library refers to them
 
     # On import, `multiprocessing` has drawn a key, and noted the main module for the objects of spawned workers.
     if "multiprocessing" in sys.modules:

@@ -34,7 +34,7 @@ class ImportWatch:
 
     def find_spec(self, name: str, *_: object, **__: object) -> None:
         """Report a library's module, and leave the search to the other entries of `sys.meta_path`."""
-        if not self._is_reporting or not _is_library(name) or _is_importing_library():
+        if not self._is_reporting or not is_library(name) or _is_importing_library():
             return
         if self._variables or self._state() != self._initial_state:
             self._is_reporting = False
@@ -60,12 +60,12 @@ def changed_variable(event: str, arguments: tuple[Any, ...]) -> str | None:
     return None
 
 
-def _is_library(module: str) -> bool:
+def is_library(module: str) -> bool:
     return module.partition(".")[0] in LIBRARIES
 
 
 def _is_importing_library() -> bool:
     return any(
-        frame.f_code.co_name == "<module>" and _is_library(str(frame.f_globals.get("__name__")))
+        frame.f_code.co_name == "<module>" and is_library(str(frame.f_globals.get("__name__")))
         for frame, _ in traceback.walk_stack(sys._getframe())
     )

@@ -8,6 +8,7 @@ from importlib.util import find_spec
 from types import ModuleType
 
 import numpy as np
+import rich.style  # noqa: F401 - many libraries import it, and it then draws a number, which must precede the seeding
 
 
 def seed_generators(seed: int) -> None:
