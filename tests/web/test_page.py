@@ -132,11 +132,11 @@ def test_a_propensity_model_gives_a_form_its_weights():
 
 
 def test_the_overview_shows_paths_and_who_would_split_the_network(page, monkeypatch):
-    paths = Paths(through={"bank-d": ("bank-b", "bank-c")}, splits={"bank-c": ("bank-d",)})
+    paths = Paths(through={"bank-c": ("bank-b",)}, splits={"bank-b": ("bank-c",)})
     monkeypatch.setattr("p2pfl.web.screens.present_paths", lambda _: paths)
     shown = page.ask("zh/").text
-    assert "经 bank-b → bank-c 转发" in shown
-    assert "bank-c 一旦离线" in shown
+    assert "经 bank-b 转发" in shown
+    assert "bank-b 一旦离线" in shown
 
 
 def test_the_overview_says_what_policies_have_used(page):
