@@ -9,23 +9,22 @@ of each counts. Then the last link gets half the rate, so that data piles up, an
 
 import argparse
 import re
+import socket
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from multiprocessing.connection import Connection
 from pathlib import Path
+from queue import SimpleQueue
+from threading import Thread
 
 import trio
 from calibration import report
 from paths import CHARTER, HOST, ignore_refusal, process, wait
-from slow_links import proxies_in_process
 
 from p2pfl.core.errors import Unreachable
 from p2pfl.core.ids import Seconds
 from p2pfl.crypto.identity import Identity
-from p2pfl.demo.wire.capture import Endpoint
-from p2pfl.demo.wire.link import Link
-from p2pfl.demo.wire.proxy import Route
 from p2pfl.node.libp2p.forwarding import ForwardingTerms
 from p2pfl.node.libp2p.host import Libp2pTransport
 from p2pfl.node.libp2p.host_factory import ChannelTerms
@@ -34,6 +33,8 @@ from p2pfl.node.network.transport import IncomingLane, LaneKind
 KEYS = [Identity(bytes([number + 1]) * 32) for number in range(4)]
 ROSTER = [key.peer_id for key in KEYS]
 MB = 1_000_000
+QUEUE_SECONDS = 0.05
+"""What waits before a link, as in a router."""
 TIME_TARGET = 1.3
 GROWTH_TARGET = 4.0
 """The MB by which a forwarder's peak may grow with the larger model: one window."""
@@ -71,6 +72,32 @@ async def member(place: int, pipe: Connection) -> None:
                     return
 
 
+def link(listener: socket.socket, port: int, rate: float, delay: float) -> None:
+    """Pass one connection on to a port, at `rate` bytes a second. Unlike in `slow_links`, late timers cost no rate."""
+
+    def read(source: socket.socket, pieces: SimpleQueue[tuple[float, bytes]]) -> None:
+        free_at = 0.0
+        with suppress(OSError):
+            while data := source.recv(1 << 16):
+                free_at = max(free_at, time.monotonic()) + len(data) / rate
+                pieces.put((free_at + delay, data))
+                time.sleep(max(0.0, free_at - QUEUE_SECONDS - time.monotonic()))
+
+    def write(sink: socket.socket, pieces: SimpleQueue[tuple[float, bytes]]) -> None:
+        sink.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        with suppress(OSError):
+            while True:
+                arrival, data = pieces.get()
+                time.sleep(max(0.0, arrival - time.monotonic()))
+                sink.sendall(data)
+
+    near, far = listener.accept()[0], socket.create_connection((HOST, port))
+    for source, sink in ((near, far), (far, near)):
+        pieces = SimpleQueue[tuple[float, bytes]]()
+        Thread(target=read, args=(source, pieces), daemon=True).start()
+        Thread(target=write, args=(sink, pieces), daemon=True).start()
+
+
 def ask(pipe: Connection, request: object) -> float:
     """Send a request to a member, and return its answer."""
     pipe.send(request)
@@ -84,9 +111,9 @@ def chain(rates: Sequence[float], delay: float) -> Iterator[list[Connection]]:
         members = [stack.enter_context(process(member, place)) for place in range(len(KEYS))]
         ports = [wait(each) for each in members]
         for place, rate in enumerate(rates):
-            route = Route(Endpoint(HOST, 0), Endpoint(HOST, ports[place + 1]))
-            (proxy,) = stack.enter_context(proxies_in_process([route], Link(Seconds(delay), rate * MB / 8)))
-            ask(members[place], ("connect", place + 1, [f"/ip4/{HOST}/tcp/{proxy.port}"]))
+            listener = stack.enter_context(socket.create_server((HOST, 0)))
+            Thread(target=link, args=(listener, ports[place + 1], rate * MB / 8, delay), daemon=True).start()
+            ask(members[place], ("connect", place + 1, [f"/ip4/{HOST}/tcp/{listener.getsockname()[1]}"]))
         ask(members[0], ("connect", 3, []))
         yield members
         for each in members:

@@ -139,11 +139,12 @@ class SendWindow:
 class ReceiveWindow:
     """How much the peer may still send on a stream.
 
-    Read bytes are credited once they are half of the window, to save frames.
+    Read bytes are credited once they are one of the window's `parts`, to save frames.
     """
 
     def __init__(self, size: int) -> None:
         self.size = size
+        self.parts = 2
         self._left = size
         self._read = 0
 
@@ -165,7 +166,7 @@ class ReceiveWindow:
     def release(self, size: int) -> int:
         """Count bytes that were read; return by how much to enlarge the peer's window now, which may be 0."""
         self._read += size
-        if 2 * self._read < self.size:
+        if self.parts * self._read < self.size:
             return 0
         credit = self._read
         self._read = 0

@@ -35,7 +35,7 @@ class Limits:
     """The windows of all circuits together, in addition to `buffered`; further circuits keep the initial window. This
     costs no memory at a circuit's ends, and the relay has a limit of its own (`relay.MAX_WIDE`)."""
     forwarded: int = 4 * 1024 * 1024
-    """Window of one hop of a circuit through members: at least 160 Mbit/s with a round trip of 100 ms. These windows
+    """Window of one hop of a circuit through members: about 290 Mbit/s with a round trip of 100 ms. These windows
     are in no budget of the connection; `hops.MAX_WIDE` limits them."""
 
     # Frames

@@ -50,8 +50,10 @@ time of both ends, with 128 KiB nothing."""
 
 _CONFIRM = 1
 """The number in the pings of `pacing`. Those of the keep-alive have 0."""
-_FRAMES_PER_CIRCUIT = 4
-"""The control frames that may wait for each circuit: two windows, its end and its reset."""
+_HOP_PARTS = 8
+"""A hop's small window is credited in so many parts, so that nearly all of it is on its way."""
+_FRAMES_PER_CIRCUIT = _HOP_PARTS + 2
+"""The control frames that may wait for each circuit: its credits, its end and its reset."""
 _LIVELY_SECONDS = 8.0
 """A connection that was heard so recently is not dead: more than a heartbeat, less than the wait for a stream."""
 
@@ -493,6 +495,7 @@ class YamuxConnection(IMuxedConn):
     def carry(self, stream: YamuxStream) -> None:
         """Exempt a hop of a circuit from the limits on the number of streams. `hops` limits those."""
         stream.is_carried = True
+        stream.window.parts = _HOP_PARTS
         # When a link breaks, all its circuits end at once on the next one.
         needed = self._limits.control + _FRAMES_PER_CIRCUIT * len(self._streams)
         self._writer.max_waiting = max(self._writer.max_waiting, needed)

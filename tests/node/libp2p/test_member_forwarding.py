@@ -13,6 +13,7 @@ from p2pfl.core.errors import StreamReset, Unreachable
 from p2pfl.crypto.identity import Identity
 from p2pfl.node.libp2p import forwarding, hops
 from p2pfl.node.libp2p.forwarding import ForwardingTerms
+from p2pfl.node.libp2p.frames import INITIAL_WINDOW
 from p2pfl.node.libp2p.host import Libp2pTransport
 from p2pfl.node.libp2p.host_factory import ChannelTerms
 from p2pfl.node.libp2p.limits import Limits
@@ -316,3 +317,14 @@ async def test_circuits_are_not_nested() -> None:
         a.inside._hops.neighbors[c.identity] = [hops.Neighbor(*a.inside._connections(c.identity))]
         with pytest.raises(Unreachable):
             await a.inside._hops.open(ids(c), d.identity, is_visit=False)
+
+
+@trio_test
+async def test_only_so_many_circuits_get_a_large_window_at_a_forwarder(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(hops, "MAX_WIDE", 1)
+    async with members_on(nx.path_graph(3)) as (a, b, c):
+        await a.reach(c)
+        await a.send(c)
+        await c.send(a)
+        streams = [each for end in (a, c) for each in b.transport._muxers(end.identity)[0]._streams.values()]
+        assert [each.window.size for each in streams if each.is_carried] == [Limits().forwarded, INITIAL_WINDOW]
