@@ -89,3 +89,31 @@ async def test_a_member_outside_a_job_gets_no_lane_of_it(banks):
                 stream = await outsider.open_stream(other.peer_id, f"/p2pfl/job/{job.hash().hex()}/control")
                 await stream.read_into(memoryview(bytearray(1)))
     assert not opened
+
+
+@trio_test
+async def test_a_job_asks_the_standing_peer_for_paths_and_may_stop_waiting(banks):
+    job = job_of(banks, "one", "bank-a", "bank-b")
+    other, rerouted = job.member("bank-b").peer_id, []
+    waiting, ended = trio.CancelScope(), trio.Event()
+
+    async def reroute(peer):
+        rerouted.append(peer)
+
+    async def await_path(_):
+        try:
+            waiting.cancel()
+            await trio.sleep_forever()
+        finally:
+            ended.set()
+
+    async with standing(banks, "bank-a") as (router, connections):
+        router.add(job)
+        connections.reroute, connections.await_path = reroute, await_path
+        transport = JobTransport(banks["bank-a"].file.home, job)
+        for peer in (other, "not in this job"):
+            await transport.reroute(peer)
+        assert rerouted == [other]
+        with waiting:
+            await transport.await_path(other)
+        await ended.wait()
