@@ -6,7 +6,7 @@ import trio
 from libp2p.peer.id import ID
 from libp2p.stream_muxer.exceptions import MuxedStreamEOF
 
-from p2pfl.node.libp2p.relay import _copy
+from p2pfl.node.libp2p.relay import copy_stream
 from p2pfl.node.libp2p.streams import YamuxStream
 from p2pfl.node.libp2p.yamux import YamuxConnection
 from tests.node.libp2p.yamux_pairs import receive, started, streams, virtual
@@ -102,8 +102,8 @@ async def test_a_relay_takes_little_of_the_speed_of_a_long_link() -> None:
         (first, entry), (leaving, last) = await streams(seeker, here), await streams(there, hidden)
         for stream in (entry, leaving):
             stream.muxed_conn.widen(stream)
-        nursery.start_soon(_copy, entry, leaving)
-        nursery.start_soon(_copy, leaving, entry)
+        nursery.start_soon(copy_stream, entry, leaving)
+        nursery.start_soon(copy_stream, leaving, entry)
         ends = Through(first, True), Through(last, False)
         inside = [YamuxConnection(end, ID(b"x")) for end in ends]  # type: ignore[arg-type]
         async with started(*inside):
