@@ -59,7 +59,7 @@ def test_dense_draws_the_stars_of_real_peers(graph):
         assert sums_in(schedule.at(round)) == set(plan.groups(Round(round)))
 
 
-@pytest.mark.long_except("ring")
+@pytest.mark.long_except("None-ring", "False-ring")
 @pytest.mark.parametrize("name", ["ring", "named", "degree", "file"])
 @pytest.mark.parametrize("last_sum", [None, False])
 def test_both_engines_have_the_same_curves_and_end_with_one_model(name, last_sum):

@@ -133,6 +133,8 @@ class Bounds:
         rounds = apart + plan.rounds - 1 - before.released
         radius = bound.radius(rounds)
         base = before.base
+        if self._within_running_bound(average, Round(plan.rounds - 1), base, math.ceil(rounds)) is not average:
+            return True
         _, radii_away = clipped(average, base, radius, bound.values, _positions(bound.exempt, ModelPart(len(base))))
         if radii_away > 1 or bound.statistics is None:
             return radii_away > 1

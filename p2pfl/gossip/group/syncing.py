@@ -10,7 +10,7 @@ from dataclasses import replace
 from p2pfl.core.errors import RemoteError
 from p2pfl.core.ids import Round, Seconds
 from p2pfl.core.machine import Effect, Emit, Vector
-from p2pfl.core.trace import State
+from p2pfl.core.trace import Bounded, Bounding, State
 from p2pfl.gossip.group import events
 from p2pfl.gossip.group.answers import PastRounds, SettledAverage
 from p2pfl.gossip.group.bounds import Bounds
@@ -175,7 +175,7 @@ class Syncing:
         if not self._bounds.refuses_last_sum(average, self._state.carried):
             return []
         self._state.ending.has_refused = True
-        return [Emit(events.LAST_SUM_REFUSED)]
+        return [Emit(events.LAST_SUM_REFUSED), Emit(Bounded(Round(self._plan.rounds - 1), Bounding.AVERAGE))]
 
     # An outdated member of a committee
 
