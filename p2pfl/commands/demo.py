@@ -32,7 +32,7 @@ EACH = "each"
 
 
 @demo_app.command(
-    epilog=f"Next: p2pfl evaluate or p2pfl export with the run's folder; {page('tasks.md')} for your own task.",
+    epilog=f"Next: p2pfl run train.py federates your own script; see {page('quickstart.md')}.",
     context_settings={"allow_extra_args": True},  # to tell those who give a script where it belongs
 )
 def demo(
@@ -242,7 +242,8 @@ def _run(path: Path, may_number: bool, *, debug: bool, **settings: Any) -> None:
         say(f"{describe(killed, chosen.peers)}; the other peers continued")
     say(f"plots, traces and models are in {path}")
     run = quoted(path)
-    say(f"next: p2pfl evaluate {run}, p2pfl export {run} model.safetensors, or your own task: {page('tasks.md')}")
+    say(f"to use the model: p2pfl evaluate {run}, or p2pfl export {run} model.safetensors")
+    say(f"next, with your own training script: p2pfl run train.py; see {page('quickstart.md')}")
     failed = {name: failure for name, failure in failures.items() if not failure.killed}
     if failed:
         raise RoundFailed(describe(failed, chosen.peers))

@@ -2,7 +2,7 @@
 
 import os
 import sys
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from importlib.util import find_spec
 from pathlib import Path
@@ -40,7 +40,7 @@ _OF_TRIALS = (
 )
 
 
-@run_app.command(epilog="Next: p2pfl propose FOLDER --like TRIAL; at a real member, p2pfl export.")
+@run_app.command(epilog="Next: after a trial, p2pfl propose FOLDER --like TRIAL. After a job, p2pfl export.")
 def run(
     context: typer.Context,
     target: Annotated[str, typer.Argument(metavar="SCRIPT", help="A Python file that calls p2pfl.join.")],
@@ -53,26 +53,36 @@ def run(
     ] = False,
     peers: Annotated[
         int | None,
-        typer.Option(min=3, max=MAX_PEERS, help="The number of peers on this machine. Default: 4, or a file's nodes."),
+        typer.Option(
+            min=3,
+            max=MAX_PEERS,
+            help="The number of peers on this machine. Default: 4, or the number of nodes in the topology file.",
+        ),
     ] = None,
     sites: Annotated[
         str | None,
         typer.Option(
             metavar="NAME,NAME,...",
-            help="Start a peer for each name, on its own data: the name replaces {site} in the script's arguments.",
+            help="The names of sites with their own data, such as north,south,east. Each gets a peer, and its name "
+            "replaces {site} in the script's arguments.",
         ),
     ] = None,
     rounds: Annotated[
         int | None,
         typer.Option(
-            min=1, help="Default: one round for each of the script's total_steps, or 10; with --alone, the job's."
+            min=1,
+            help="The number of rounds. Default: the total_steps of p2pfl.join, or else 10. With --alone, the "
+            "default is the job's number.",
         ),
     ] = None,
     topology: TopologyOption = None,
     suite: Annotated[str | None, typer.Option(help=f"{SUITES_HELP} Default: aes.")] = None,
     alpha: Annotated[
         float | None,
-        typer.Option(help="The Dirichlet label skew; smaller is more non-IID. Default: 0.5, or IID without labels."),
+        typer.Option(
+            help="The Dirichlet concentration of the partitions' labels: 0.1 is very non-IID, and 100 nearly IID. "
+            "Default: 0.5. Data without labels is split at random."
+        ),
     ] = None,
     weighted: Annotated[bool, typer.Option("--weighted", help="Weight peers by their numbers of examples.")] = False,
     share_metrics: Annotated[
@@ -82,31 +92,39 @@ def run(
         str | None,
         typer.Option(
             metavar="NUMBER|none",
-            help="Train with DP-SGD at this privacy budget, and show its cost. The script uses federation.private.",
+            help="The privacy budget of DP-SGD, such as 3. The script must use federation.private. Default: none.",
         ),
     ] = None,
-    seed: Annotated[int, typer.Option(min=0, max=2**31, help="Seeds the partition and the script.")] = 0,
+    seed: Annotated[
+        int, typer.Option(min=0, max=2**31, help="The seed of the partitions, and of random, numpy and torch.")
+    ] = 0,
     parameters: ParameterOptions = None,
     changes: Changes = None,
     folder: Annotated[
-        Path | None, typer.Option("--run", help="The folder of a trial, or of --alone. Default: a new one in runs.")
+        Path | None,
+        typer.Option("--run", help="The folder for the results of a trial or of --alone. Default: a new one in runs/."),
     ] = None,
     config: Annotated[
-        Path | None, typer.Option("--config", "-c", help="Train as the real member with this folder, and run no trial.")
+        Path | None, typer.Option("--config", "-c", help="Your member's folder. The script then trains in a real job.")
     ] = None,
-    job: Annotated[str | None, typer.Option(help="With --config: the job's id. Default: the one that waits.")] = None,
+    job: Annotated[
+        str | None, typer.Option(help="With --config: the job's id. Default: the only job that waits for your script.")
+    ] = None,
     alone: Annotated[
         bool,
         typer.Option(
             "--alone",
-            help="With --config: send nothing. Checks the script on your data, and gives your local-only baseline.",
+            help="With --config: train without sending anything, to check the script and get your local-only baseline.",
         ),
     ] = False,
 ) -> None:
     """Federate your training script: in a local trial, or as a real member.
 
-    A trial starts real peers with secure aggregation, and compares local-only, federated and centralized training. The
-    script trains on p2pfl.partition(dataset), after p2pfl.join(model=model, evaluate=test).
+    Without --config, this is a trial. It starts peers on this machine, with secure aggregation, and compares
+    local-only, federated and centralized training. For that comparison, the script must train on
+    p2pfl.partition(dataset), and pass evaluate= to p2pfl.join.
+
+    With --config, the script trains on your own data, in a job that you have approved.
     """
     script = _module_named(target) if module else _file_named(target)
     if config is not None:
@@ -301,7 +319,7 @@ def _run_trial(settings: "TrialSettings", wanted: Path | None, *, debug: bool) -
     from p2pfl.demo.trial.run import Trial
 
     with trial_folder(wanted) as folder:
-        say(f"trial of {quoted(settings.script)}; what its copies print goes to {quoted(folder)}/*/{LOG_FILE}")
+        say(f"trial of {quoted(settings.script)}; the script's output goes to {quoted(folder)}/*/{LOG_FILE}")
         try:
             result = Trial(folder, settings, say, debug=debug).run()
         except ScriptFailed as failure:
@@ -313,7 +331,6 @@ def _run_trial(settings: "TrialSettings", wanted: Path | None, *, debug: bool) -
 
 def _show(result: "Result", folder: Path, settings: "TrialSettings") -> None:
     from p2pfl.demo.trial.report import PLOT_FILE, table_lines
-    from p2pfl.node.consortium.like_trial import clipping_advice
     from p2pfl.node.disk.run_files import MODEL_FILE
 
     say("")
@@ -322,27 +339,45 @@ def _show(result: "Result", folder: Path, settings: "TrialSettings") -> None:
             say(line)
     for warning in result.warnings:
         say(f"warning: {warning}")
-    for note in filter(None, (result.stagnation(), *result.notes)):
-        say(note)
-    if result.clip_norm is not None:
-        say(f"the largest update had norm {result.largest_update:.3g}")
-        if result.is_clipping_safe and "clip_norm" not in settings.terms["training"]:
-            say(f"A job from this trial will clip updates at training.clip_norm={result.clip_norm:g}.")
-        elif settings.leaves_clipping_open:
-            say("A job from this trial will not clip updates, so one member's mistake can ruin the model.")
-            say(clipping_advice(result.clip_norm))
-    if result.metrics or result.gossip:
-        say(f"plot: {folder / PLOT_FILE}")
-    say(f"model: {folder / MODEL_FILE}")
+    _show_facts(
+        {
+            "progress": [result.stagnation()],
+            **result.notes,
+            "clipping": _clipping_notes(result, settings),
+            "plot": [str(folder / PLOT_FILE)] if result.metrics or result.gossip else [],
+            "model": [str(folder / MODEL_FILE)],
+        }
+    )
     _show_next(folder, settings)
+
+
+def _clipping_notes(result: "Result", settings: "TrialSettings") -> list[str]:
+    from p2pfl.node.consortium.like_trial import clipping_advice
+
+    if result.clip_norm is None:
+        return []
+    notes = [f"The largest update had norm {result.largest_update:.3g}."]
+    if result.is_clipping_safe and "clip_norm" not in settings.terms["training"]:
+        notes.append(f"A job from this trial will clip updates at training.clip_norm={result.clip_norm:g}.")
+    elif settings.leaves_clipping_open:
+        notes.append("A job from this trial will not clip updates, so one member's mistake can ruin the model.")
+        notes.append(clipping_advice(result.clip_norm))
+    return notes
+
+
+def _show_facts(facts: Mapping[str, Sequence[str]]) -> None:
+    for label, lines in facts.items():
+        for place, line in enumerate(filter(None, lines)):
+            say(f"{'' if place else label:<12}{line}")
 
 
 def _show_next(folder: Path, settings: "TrialSettings") -> None:
     from p2pfl.node.script.arguments import numbers_in
 
     weighted = " --weighted MAX" if settings.weighted else ""
+    say("")
     say(f"next, among real members: p2pfl propose FOLDER --like {quoted(folder)}{weighted}")
     if numbers := numbers_in(settings.arguments):
         options = " ".join(f"--param {name}={text}" for name, text in numbers.items())
-        say(f"  to give all members the same values, add any of: {options}")
-        say(f"  each member then writes {{param.{next(iter(numbers))}}} in place of the value")
+        say(f"  To give all members the same values, add any of: {options}")
+        say(f"  Each member then writes {{param.{next(iter(numbers))}}} in place of the value.")

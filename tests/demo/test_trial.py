@@ -106,7 +106,7 @@ def test_the_table_has_the_last_and_the_best_mean():
         "local-only": mean_curve([record(0, 1, 5, 2), record(0, 3, 7, 4)]),
         "federated": record(0, 1, math.nan).curve,
     }
-    assert [line.split() for line in table_lines(Result(curves, 0, (), ()))[1:-1]] == [
+    assert [line.split() for line in table_lines(Result(curves, 0, {}, ()))[1:-1]] == [
         ["local-only", "3.000", "(2.000)", "3.000", "(6.000)", "3.000"],
         ["federated", "nan", "(1.000)", "nan", "(1.000)", "nan"],
     ]
@@ -196,7 +196,7 @@ def test_a_missing_module_is_refused(tmp_path):
 @pytest.mark.parametrize(("centralized", "each", "text"), [(32, 30, "32 of 90 steps"), (90, 30, ""), (12, 6, "")])
 def test_the_row_of_a_short_centralized_baseline_says_so(centralized, each, text):
     assert missing_steps(Record(steps=centralized, rounds=3), [Record(steps=each)] * 3) == text
-    result = Result({"centralized": {1: {"x": 1}}}, 0, (), (), remarks={"centralized": text})
+    result = Result({"centralized": {1: {"x": 1}}}, 0, {}, (), remarks={"centralized": text})
     assert table_lines(result)[1].split() == ["centralized", "1.000", *text.split()]
 
 

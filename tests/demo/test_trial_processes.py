@@ -87,7 +87,7 @@ def test_a_script_goes_from_a_trial_to_real_members(p2pfl, tmp_path):
     assert losses["local-only"][-1] == pytest.approx(7 + 6 * 0.75**2)
     assert "--set training.clip_norm=14; " in output, "the largest update is 3.5 in each of four weights"
     assert Path("last.txt").read_text() == "federated-0 ['--debug']"
-    assert "last written by federated-0, after its training: last.txt" in output
+    assert "Last written by federated-0, after its training: last.txt" in output
     assert not result["warnings"]
 
     with Living(make_consortium(tmp_path, BANKS[:3])) as living:
@@ -107,7 +107,7 @@ def test_a_script_goes_from_a_trial_to_real_members(p2pfl, tmp_path):
 def test_a_trial_gossips_on_the_graph_in_a_file_under_sm4():
     Path("links.csv").write_text("source,target\na,b\nb,c\nc,d\nd,e\ne,a")
     output = output_of(start("--topology", "links.csv", "--suite", "sm4", "--rounds", "4", "--run", "trial"))
-    assert "starting 5 peers with secure aggregation, under sm4" in output
+    assert "starting 5 peers with secure aggregation, cipher suite sm4" in output
     result = json.loads(Path("trial/comparison.json").read_text())
     assert ["a", "e"] in result["graph"]["edges"]
     distances = result["graph"]["distances"]["federated"]["values"]

@@ -41,7 +41,7 @@ def test_the_result_is_the_last_model_whoever_is_late():
 
 @pytest.mark.parametrize(("metric", "last", "is_told"), [("acc", 0.4, True), ("acc", 0.6, False), ("mse", 0.6, True)])
 def test_no_progress_is_told_also_without_a_loss(metric, last, is_told):
-    result = Result({"federated": {0: {metric: 0.5}, 1: {metric: last}}}, 1, (), ())
+    result = Result({"federated": {0: {metric: 0.5}, 1: {metric: last}}}, 1, {}, ())
     assert bool(result.stagnation()) == is_told
 
 
@@ -58,7 +58,7 @@ def test_absences_give_one_warning_with_the_deadline(tmp_path):
         run.mkdir()
         (run / ROUNDS_FILE).write_text("\n".join(map(json.dumps, lines)))
     attendance = attendance_in(runs, {"a": 1, "d": 50}, Deadlines(training=10))
-    assert attendance.notes[0] == "took part: a, b, c in 1 of 1 round; d, e in 0 of 1 round"
+    assert attendance.took_part[0] == "a, b, c in 1 of 1 round; d, e in 0 of 1 round"
     (warning,) = attendance.warnings
     assert "updates of d in 1 of 1 round; a local round of d" in warning
     assert warning.endswith("deadlines.training=100")
@@ -79,7 +79,7 @@ def test_sketches_keep_the_distance_of_models(shapes, error):
 
 def test_a_graph_is_reported_also_without_metrics(tmp_path):
     gossip = Gossip("path", nx.path_graph(3), ["a", "$b^$", "银行"], {"federated": {0: 0, 1: 0.5, 9: 0}}, settling=7)
-    write_report(tmp_path, Result({"federated": {2: {}}}, 1, (), (), gossip=gossip))
+    write_report(tmp_path, Result({"federated": {2: {}}}, 1, {}, (), gossip=gossip))
     assert json.loads((tmp_path / RESULT_FILE).read_text())["graph"]["edges"] == [["a", "$b^$"], ["$b^$", "银行"]]
     assert (tmp_path / PLOT_FILE).read_bytes().startswith(b"\x89PNG")
 
@@ -90,7 +90,7 @@ def trial(tmp_path_factory):
     p2pfl.save_model({"w": np.ones(4, np.float32)}, folder / START_FILE)
     create_peers(folder, 3, {"training": {"rounds": 5, "local_steps": 20}, "security": {"suite": "sm4"}}, seed=0)
     (folder / JOB_FILE).write_text('task = "script"\n[training]\nrounds = 5\nlocal_steps = 20')
-    write_report(folder, Result({"federated": {5: {}}}, 0.75, (), ()))
+    write_report(folder, Result({"federated": {5: {}}}, 0.75, {}, ()))
     return folder
 
 

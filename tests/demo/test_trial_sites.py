@@ -65,7 +65,7 @@ def test_the_report_has_each_site_and_the_shared_metrics(tmp_path):
     curve = {rounds: {"auc": auc, "examples": 9} for rounds, auc in enumerate((0.5, 0.8, 0.7))}
     site = local_only(curve, best_round=1).beside(Comparison({"federated": curve}))
     shared = Comparison({"federated": {1: {"auc": 0.9}}}, means=["auc"])
-    result = Result(site.curves, 1, (), (), sites={"north": site}, shared=shared, best_round=1)
+    result = Result(site.curves, 1, {}, (), sites={"north": site}, shared=shared, best_round=1)
     assert [" ".join(line.split()) for line in table_lines(result)] == [
         "kept (best) auc",
         "north local-only 0.8000 (0.8000)",
@@ -80,6 +80,6 @@ def test_the_report_has_each_site_and_the_shared_metrics(tmp_path):
 
 def test_each_site_is_told_its_own_epochs():
     lengths = {"north": "1 epoch", "south": "", "east": "10 epochs"}
-    advice = "; change it with --set training.local_steps=N"
-    assert length_notes(lengths, by_site=True) == ["at north, 1 epoch", f"at east, 10 epochs{advice}"]
-    assert length_notes(lengths, by_site=False) == [f"1 epoch{advice}"]
+    advice = "To change that, add --set training.local_steps=N."
+    assert length_notes(lengths, by_site=True) == ["At north, 1 epoch.", "At east, 10 epochs.", advice]
+    assert length_notes(lengths, by_site=False) == ["At north, 1 epoch.", advice]

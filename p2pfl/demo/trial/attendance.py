@@ -16,6 +16,7 @@ from p2pfl.node.jobs.training.round_log import Facts, read_log
 class Attendance:
     """The lines of a trial's report. They take the place of the single peers' warnings in `replaced`."""
 
+    took_part: list[str] = field(default_factory=list)
     notes: list[str] = field(default_factory=list)
     warnings: list[str] = field(default_factory=list)
     replaced: set[str] = field(default_factory=set)
@@ -54,9 +55,9 @@ def attendance_in(runs: Mapping[str, Path], seconds: Mapping[str, float], deadli
         counts[name] = Count(len(present), len(present), rounds)
         if lost := sum(round not in present or bool(unheard[round] & bits[name]) for round in drawn):
             missing[name] = Count(lost, lost, len(drawn))
-    attendance.notes.append(f"took part: {counts_text(counts)}")
+    attendance.took_part.append(counts_text(counts))
     if any(facts.resting for facts in merged.values()):
-        attendance.notes.append("with secure aggregation on a graph, not every peer is drawn for a sum in each round")
+        attendance.took_part.append("On a graph, secure aggregation draws only some of the peers for each round.")
     if missing:
         attendance.warnings.append(
             f"averages lack the updates of {counts_text(missing)}; {_advice(seconds, deadlines)}"

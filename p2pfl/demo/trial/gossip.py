@@ -48,16 +48,17 @@ class Gossip:
             },
         }
 
-    def line(self) -> str:
+    def notes(self) -> list[str]:
         """Return the figures in words."""
         distances = list(self.distances["federated"].values())
         if len(distances) < 2:
-            return self.title
+            return [self.title]
         end = f"{counted(self.settling, 'further round')} of averaging" if self.settling else "the last sum of all"
-        return (
-            f"{self.title}; the models' distance from their mean was up to {max(distances):.3g}, and "
-            f"{distances[-1]:.2g} after {end}"
-        )
+        return [
+            self.title,
+            f"The models' distance from their mean was up to {max(distances):.3g}.",
+            f"After {end}, it was {distances[-1]:.2g}.",
+        ]
 
 
 def distances_of(records: Sequence[Record], last_round: int) -> dict[int, float]:

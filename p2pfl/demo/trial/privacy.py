@@ -16,20 +16,20 @@ def privacy_notes(charter: Charter, result: Comparison) -> list[str]:
     budget = charter.example_budget
     if budget is None:
         return []
-    terms = (
-        f"DP-SGD at epsilon {budget.epsilon:g} (delta {budget.delta:g}), in the baselines too: "
-        f"{counted(budget.steps, 'step')} a round, each on {budget.rate:.1%} of a member's data, or on about "
-        f"{charter.training.batch_size} rows if that is less"
-    )
+    terms = [
+        f"DP-SGD at epsilon {budget.epsilon:g} and delta {budget.delta:g}, also in the baselines.",
+        f"A round has {counted(budget.steps, 'step')}. Each samples {budget.rate:.1%} of a member's data, or about "
+        f"{charter.training.batch_size} rows if that is less.",
+    ]
     if WITHOUT_NOISE not in result.curves:
-        return [terms]
+        return terms
     changes = [
         f"{printable(metric)} by {change:+.3g}"
         for metric in result.metrics
         if math.isfinite(change := result.last("federated", metric) - result.last(WITHOUT_NOISE, metric))
     ]
-    cost = (
-        f"the noise has changed {', '.join(changes)}, beside the same federation with clipping only; that varies "
-        "between runs, and shrinks with more rows at each member"
-    )
-    return [terms, cost] if changes else [terms]
+    cost = [
+        f"The noise has changed {', '.join(changes)}, compared with clipping only.",
+        "That varies between runs, and shrinks if members have more rows.",
+    ]
+    return terms + cost if changes else terms

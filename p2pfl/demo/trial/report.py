@@ -21,7 +21,7 @@ from p2pfl.report.drawing import BLACK, BLUE, GREY, ORANGE, VERMILION, can_draw,
 
 PLOT_FILE = "comparison.png"
 MAX_PLOTTED = 4
-MEAN_OVER_PEERS = "a row of several peers shows the mean of their metrics"
+MEAN_OVER_PEERS = "A row with several peers shows the mean of their metrics."
 _STYLES = {
     "local-only": (ORANGE, ":"),
     "federated": (BLUE, "-"),
@@ -63,7 +63,7 @@ def write_report(folder: Path, result: Result) -> None:
         "clip_norm": result.clip_norm,
         "clip_norm_is_safe": result.clip_norm is not None and result.is_clipping_safe,
         "graph": None if result.gossip is None else result.gossip.to_json(),
-        "notes": result.notes,
+        "notes": [f"{label}: {line}" for label, lines in result.notes.items() for line in lines],
         "warnings": result.warnings,
         "mistakes": [asdict(each) for each in result.mistakes],
     }

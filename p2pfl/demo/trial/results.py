@@ -41,6 +41,7 @@ class Result(Comparison):
     Attributes:
         curves: by mode, the mean over its copies. Without a comparison there is only `federated`.
         largest_update: the largest L2 norm of a peer's update in a round, before any clipping.
+        notes: sentences for the user, by the label under which they are printed.
         is_clipping_safe: whether `clip_norm` goes into the job. Otherwise it might clip honest real members.
         gossip: None if the peers averaged in groups.
         sites: with `--sites`, each site's own metrics.
@@ -50,7 +51,7 @@ class Result(Comparison):
     """
 
     largest_update: float
-    notes: Sequence[str]
+    notes: Mapping[str, Sequence[str]]
     warnings: Sequence[str]
     is_clipping_safe: bool = True
     gossip: Gossip | None = None
@@ -75,7 +76,7 @@ class Result(Comparison):
             gain = -change if is_best_when_low(name) else change
             if gain > LEAST_GAIN * abs(initial[name]):
                 return ""
-        return f"the model is little or no better than the initial one, which had {judged[0]} {initial[judged[0]]:.4g}"
+        return f"The model is little or no better than the initial one, with {judged[0]} {initial[judged[0]]:.4g}."
 
 
 def mean_curve(records: Sequence[Record]) -> Curve:
@@ -124,9 +125,11 @@ def site_rows(local: Record, run: Path, training: TrainingTerms) -> Comparison:
 def length_notes(lengths: Mapping[str, str], *, by_site: bool) -> list[str]:
     """Return how long the peers' rounds were. Sites differ in size, so equal steps make unequal epochs."""
     known = {name: length for name, length in lengths.items() if length}
-    notes = [f"at {name}, {length}" for name, length in known.items()] if by_site else list(known.values())[:1]
+    notes = [f"At {name}, {length}." for name, length in known.items()]
+    if not by_site:
+        del notes[1:]
     if notes:
-        notes[-1] += "; change it with --set training.local_steps=N"
+        notes.append("To change that, add --set training.local_steps=N.")
     return notes
 
 
@@ -245,8 +248,8 @@ def weighting_notes(federated: Sequence[Record]) -> list[str]:
     if max(counts) - min(counts) > 1:
         return []
     return [
-        f"--weighted made no difference here: a trial's peers have equally many examples, about {max(counts)} each",
-        "a larger member may do better alone than local-only shows; give each peer its own data with --sites",
+        f"--weighted made no difference here, because each peer has about {max(counts)} examples.",
+        "A larger member may do better alone than local-only shows. To see that, use --sites.",
     ]
 
 

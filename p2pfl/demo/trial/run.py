@@ -68,7 +68,7 @@ from p2pfl.node.jobs.training.ending import result_warnings
 from p2pfl.node.monitoring.shared_metrics import means_of
 from p2pfl.node.script.arguments import filled
 from p2pfl.node.script.comparison import ALL_SITES, Comparison, Curve, until
-from p2pfl.node.script.federated_metrics import best_round_in, best_round_note, shared_metrics_in
+from p2pfl.node.script.federated_metrics import best_round_in, best_round_notes, shared_metrics_in
 from p2pfl.node.script.peer_link import read_terms
 from p2pfl.node.script.role import Mode, Role
 from p2pfl.node.script.runner import command_for
@@ -144,7 +144,7 @@ class Trial:
         add_tied_names(self._folder / MODEL_FILE)
         files = self._shared_files(first_join)
         hints = sharing_hints(load_charter(self._folder / CHARTER_FILE), first.record)
-        result = self._result(federation, [*files.notes, *hints], [*warnings, *files.warnings])
+        result = self._result(federation, {"metrics": hints, "files": files.notes}, [*warnings, *files.warnings])
         return self._with_shared(self._with_privacy(result, without_noise), self._result_run(federation))
 
     def _shared_files(self, first_join: int) -> SharedFiles:
@@ -202,7 +202,7 @@ class Trial:
         self._wait_until(lambda: bool(record.curve and (record.splits or record.rounds)))
         if record.splits:
             split = max(record.splits, key=lambda each: each.examples)
-            self._tell(f"{split.examples} examples in {self._settings.peers} parts, {split.method}")
+            self._tell(f"partitioned {split.examples} examples into {self._settings.peers} parts, {split.method}")
         elif record.partition_id_by == "trial":
             self._tell(
                 f"the app splits its data into {self._settings.peers} parts by partition-id, whatever --alpha is"
@@ -248,8 +248,9 @@ class Trial:
 
     def _run_federation(self, federation: LocalFederation) -> None:
         charter = load_charter(self._folder / CHARTER_FILE)
+        suite = charter.security.suite
         masks = "with" if charter.averaging.masks == "on" else "WITHOUT"
-        self._tell(f"starting {self._settings.peers} peers {masks} secure aggregation, under {charter.security.suite}")
+        self._tell(f"starting {self._settings.peers} peers {masks} secure aggregation, cipher suite {suite}")
         launcher = launcher_of(federation, debug=self._debug)
         copies = [self._start("federated", index) for index in range(self._settings.peers)]
         self._launcher = launcher
@@ -371,7 +372,7 @@ class Trial:
         """Return the run folder of the peer whose model the trial saves."""
         return federation.homes[finishers(self._records("federated"))[0]].run_path
 
-    def _result(self, federation: LocalFederation, notes: list[str], warnings: list[str]) -> Result:
+    def _result(self, federation: LocalFederation, last_notes: Mapping[str, list[str]], warnings: list[str]) -> Result:
         charter = load_charter(self._folder / CHARTER_FILE)
         federated = [copy for copy in self._copies if copy.role.mode == "federated"]
         records = self._records("federated")
@@ -382,13 +383,15 @@ class Trial:
         curves["federated"] = federated_curve(records, self._rounds)
 
         gossip = None if charter.averaging.topology == "groups" else self._gossip(charter)
-        if gossip is not None:
-            notes.append(gossip.line())
-        notes += attendance.notes
         lengths = {name: copy.record.round_length for name, copy in zip(runs, federated, strict=True)}
-        notes += length_notes(lengths, by_site=bool(self._settings.sites))
-        if self._settings.weighted and not self._settings.sites:
-            notes += weighting_notes(records)
+        notes = {
+            "graph": [] if gossip is None else gossip.notes(),
+            "took part": attendance.took_part,
+            "training": attendance.notes,
+            "steps": length_notes(lengths, by_site=bool(self._settings.sites)),
+            "weighting": weighting_notes(records) if self._settings.weighted and not self._settings.sites else [],
+            **last_notes,
+        }
 
         of_peers = {
             name: [
@@ -440,7 +443,8 @@ class Trial:
             }
             curves = {**result.curves, WITHOUT_NOISE: federated_curve(without_noise, self._rounds)}
             result = replace(result, curves=curves, sites=sites)
-        return replace(result, notes=[*privacy_notes(load_charter(self._folder / CHARTER_FILE), result), *result.notes])
+        privacy = privacy_notes(load_charter(self._folder / CHARTER_FILE), result)
+        return replace(result, notes={"privacy": privacy, **result.notes})
 
     def _with_shared(self, result: Result, run: Path) -> Result:
         """Add the metrics over all sites, and let the rows show the models that `training.monitor` has chosen."""
@@ -460,7 +464,7 @@ class Trial:
             kept=kept,
             shared=shared,
             best_round=best_round,
-            notes=[best_round_note(training, best_round), *result.notes],
+            notes={"best round": best_round_notes(training, best_round), **result.notes},
         )
 
     def _gossip(self, charter: Charter) -> Gossip:

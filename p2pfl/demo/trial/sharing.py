@@ -48,8 +48,8 @@ def sharing_hints(charter: Charter, first: Record) -> list[str]:
     if charter.averaging.topology == "groups" and charter.privacy is None:
         how = "add --share-metrics"
     else:
-        how = "follow the job with an evaluation: propose --continue JOB --rounds 0 --like TRIAL"
-    hints = [f"each member will see only its own metrics; for exact ones over all sites, {how}"]
+        how = "follow it with propose --continue JOB --rounds 0 --like TRIAL"
+    hints = ["In a job, each member will see only its own metrics.", f"For metrics over all sites, {how}."]
     if first.withheld:
-        hints.append(f"before that, change the script: {first.withheld.removeprefix('p2pfl.join: ')}")
+        hints.append(f"Before that, change the script: {first.withheld.removeprefix('p2pfl.join: ')}.")
     return hints

@@ -61,8 +61,9 @@ def best_round_in(run: Path, training: TrainingTerms) -> int | None:
     return None if final is None or training.monitor is None else final.rounds
 
 
-def best_round_note(training: TrainingTerms, best_round: int) -> str:
-    return (
-        f"federated kept the model after {counted(best_round, 'round')}, the best by {training.monitor} over all "
-        "sites; a baseline keeps the best by its own"
-    )
+def best_round_notes(training: TrainingTerms, best_round: int) -> list[str]:
+    rounds = counted(best_round, "round")
+    return [
+        f"The federation kept its model after {rounds}, the best by {training.monitor} over all sites.",
+        "Each baseline kept the best on its own data.",
+    ]

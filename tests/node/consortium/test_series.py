@@ -305,7 +305,7 @@ def test_trials_go_on_after_a_crash_and_can_be_proposed_as_a_series(banks, trial
         rate = settings.parameters["lr"]
         if rate == 9:
             raise ScriptFailed("overflow")
-        result = Result(curves={"federated": {1: {"loss": rate / 8}}}, largest_update=1.0, notes=[], warnings=[])
+        result = Result(curves={"federated": {1: {"loss": rate / 8}}}, largest_update=1.0, notes={}, warnings=[])
         return result, shutil.copytree(trial, folder)
 
     monkeypatch.setattr(run_command, "_run_trial", run_trial)

@@ -12,7 +12,7 @@ from p2pfl.node.disk.trial_files import RESULT_FILE
 from p2pfl.node.jobs.training.script.messages import Evaluated
 from p2pfl.node.script.alone.plan import Plan
 from p2pfl.node.script.comparison import ALL_SITES, Comparison, Curve, local_only, monitor_doubts, table_of
-from p2pfl.node.script.federated_metrics import best_round_in, best_round_note, own_metrics_in, shared_metrics_in
+from p2pfl.node.script.federated_metrics import best_round_in, best_round_notes, own_metrics_in, shared_metrics_in
 
 
 @dataclass
@@ -48,7 +48,7 @@ def report(folder: Path, plan: Plan, measured: Measured) -> list[str]:
         own = own.beside(federated)
         shared = shared_metrics_in(run, plan.terms.charter)
         if (best_round := best_round_in(run, training)) is not None:
-            notes.append(best_round_note(training, best_round))
+            notes.extend(best_round_notes(training, best_round))
     parts = {plan.member: own} if shared is None else {plan.member: own, ALL_SITES: shared}
     warnings = [*sorted(measured.warnings), *_time_warnings(plan, measured)]
     warnings += monitor_doubts(measured.curve, training.monitor)
