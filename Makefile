@@ -1,7 +1,9 @@
 # make demo   eight peers train together on this machine
 # make install  p2pfl and its requirements, in .venv; `make venv` adds the tools for development
-# make test   everything that is checked before a change lands, in about ten minutes on two cores
-# make check  the fast part of that: format, lint, types, imports
+# make test   the linter, the quick tests of training, a real trial and a real job
+# make test-rest  all other quick tests, and the type checker
+# make test-smoke  the quickstart's commands, a job beside a member on the last release, and a short soak
+# make check  format, lint, imports and types, without tests
 # make test-protocol  all cases of the simulated protocols; run it after a change in gossip/ or crypto/
 # make test-addons  the long tests of studies and vertical learning; run it if they or what they import change
 # make test-accountants  compare the privacy code with dp-accounting and OpenDP, in an environment of their own
@@ -31,7 +33,7 @@ EITHER_STAMP := $(or $(wildcard $(STAMP)),$(PLAIN_STAMP))
 INSTALLED_FROM := pyproject.toml constraints.txt setup.py p2pfl/crypto/_loops.c p2pfl/studies/boosting/_histogram.c
 export PIP_DISABLE_PIP_VERSION_CHECK = 1
 
-.PHONY: demo install docs docs-packages rehearsal test test-quick test-protocol test-addons test-accountants test-long test-gpu coverage guards check fingerprint fuzz soak soak-links matrix bench venv clean interop-packages table-packages
+.PHONY: demo install docs docs-packages rehearsal test test-rest test-smoke quick-main quick-rest lint types test-protocol test-addons test-accountants test-long test-gpu coverage guards check fingerprint fuzz soak soak-links matrix bench venv clean interop-packages table-packages
 .DEFAULT_GOAL := demo
 
 define install_editable
@@ -81,22 +83,48 @@ docs-packages:
 	@$(BIN)/python -m pip install --quiet --constraint constraints.txt $$($(BIN)/python -c \
 	    'import tomllib; print(*tomllib.load(open("pyproject.toml", "rb"))["project"]["optional-dependencies"]["docs"])')
 
-check: venv
+check: lint types
+
+lint: venv
 	$(BIN)/ruff format --check .
 	$(BIN)/ruff check .
-	$(NICE) $(BIN)/mypy
 	$(BIN)/lint-imports
 
-# tests/README.md says which tests run where.
-# Tests start dozens of processes. Without stored bytecode, each of them compiles the package again.
-test test-protocol test-addons test-accountants test-long: export PYTHONDONTWRITEBYTECODE =
-# With a low priority, the checks take the time in which tests wait or use one core.
-test: venv
-	@$(MAKE) --no-print-directory -j 2 check test-quick NICE=nice
+# With a low priority, it takes the time in which tests wait or use one core.
+types: venv
+	nice $(BIN)/mypy
 
-test-quick: venv
-	$(BIN)/python -m pytest -m "alone and not long" $$(grep -rl --include='test_*.py' mark.alone tests)
-	$(BIN)/python -m pytest -m "not alone and not long" -n 2 --dist worksteal
+# tests/README.md says which tests run where. `test` takes these paths, and `test-rest` ignores them.
+MAIN := tests/core tests/crypto tests/gossip tests/learning tests/node/script tests/test_main_job.py
+# Naming these files saves collecting all others.
+ALONE = $(sort $(shell grep -rl --include='test_*.py' 'mark\.alone' tests))
+MAIN_ALONE = $(filter $(MAIN) $(MAIN:=/%),$(ALONE))
+KEEP_GOING := --no-print-directory --keep-going
+
+# Runs the quick tests that are `alone` in the files $(1). Then, also after a failure, it runs the others of $(2).
+define quick_tests
+$(BIN)/python -m pytest -m "alone and not long" $(1); alone=$$?; \
+    $(BIN)/python -m pytest -m "not alone and not long" -n 2 --dist worksteal $(2) && exit $$alone
+endef
+
+# Tests start dozens of processes. Without stored bytecode, each of them compiles the package again.
+test test-rest test-smoke test-protocol test-addons test-accountants test-long: export PYTHONDONTWRITEBYTECODE =
+test: venv
+	@$(MAKE) $(KEEP_GOING) -j 2 lint quick-main
+
+test-rest: venv
+	@$(MAKE) $(KEEP_GOING) -j 2 types quick-rest
+
+quick-main: venv
+	$(call quick_tests,$(MAIN_ALONE),$(MAIN))
+
+quick-rest: venv
+	$(call quick_tests,$(filter-out $(MAIN_ALONE),$(ALONE)),$(addprefix --ignore=,$(MAIN)))
+
+test-smoke: venv
+	$(BIN)/python -m pytest -m long --timeout 900 tests/docs/test_quickstart.py \
+	    'tests/released/test_upgrading.py::test_scripts_train_beside_a_member_on_release_0_5[approves]' \
+	    tests/simulation/test_link_soak.py::test_drawn_jobs_keep_the_promises
 
 PROTOCOL := tests/gossip tests/crypto tests/simulation tests/mpc tests/studies/protocol tests/vertical/crypto
 ADDONS := tests/studies tests/vertical tests/mpc

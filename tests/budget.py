@@ -1,4 +1,4 @@
-"""Keeps `make test` short: carries out the marker `long_except`, and prints the processor time by folder.
+"""Keeps the quick tests quick: carries out the marker `long_except`, and prints the processor time by folder.
 
 No test fails for its time, because machines differ.
 """

@@ -22,6 +22,12 @@ def test_every_listed_test_exists():
     assert [f"{file}::{test}" for file, test in listed if test not in defined(file)] == []
 
 
+def test_only_test_files_mark_tests_as_alone():
+    """The Makefile searches test files for the marker. A test that got it from another file would never run."""
+    helpers = [path for path in HERE.rglob("*.py") if not path.name.startswith("test_")]
+    assert [path for path in helpers if re.search(r"mark\.alone", path.read_text("utf-8"))] == []
+
+
 TESTS = """
 import pytest
 

@@ -1,9 +1,10 @@
-"""A consortium upgrades from release 0.3.0 one member at a time, and trains with default terms throughout."""
+"""A consortium upgrades one member at a time, and trains with default terms throughout."""
 
 import pytest
 
 from tests.living import Living, make_consortium
 from tests.released.checkouts import checkout, python
+from tests.script_job import verify_script_job
 
 BANKS = ("bank-a", "bank-b", "bank-c")
 
@@ -31,3 +32,10 @@ def test_propose_leaves_the_new_terms_out_until_the_last_member_has_upgraded(tmp
         living.start("bank-c")
         living.until(lambda: bank.peer.releases["bank-c"] != "0.3.0", "the upgrade is known")
         assert bank.propose(like=job.id).terms().charter.deadlines.training == 600
+
+
+@pytest.mark.long
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("old", ["bank-a", "bank-c"], ids=["proposes", "approves"])
+def test_scripts_train_beside_a_member_on_release_0_5(old, tmp_path, tmp_path_factory):
+    verify_script_job(tmp_path, {old: checkout("282977f9", tmp_path_factory.mktemp("release"))})

@@ -59,7 +59,7 @@ class Drawn:
 
     Attributes:
         first: seed.
-        usual: seeds in `make test`.
+        usual: seeds in `make test-rest`.
         many: seeds in `make test-protocol`, the usual ones among them.
         mix: where the faults are drawn from.
         network: other fields of `Case`.

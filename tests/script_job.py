@@ -1,0 +1,72 @@
+"""Takes a script's job from proposal to export, with real peers and the commands that members type."""
+
+import subprocess
+import sys
+from contextlib import ExitStack
+
+import numpy as np
+from safetensors.numpy import load_file
+
+from p2pfl import save_model
+from tests.living import Living, make_consortium
+from tests.released.answers import output
+from tests.released.checkouts import python
+
+TARGETS = {"bank-a": 1.0, "bank-b": 2.0, "bank-c": 6.0}
+"""Each member's only example. No member alone, and no two, have the mean of all three."""
+START = np.array([[0.5, -1.0]], np.float32)
+ROUNDS = 3
+SCRIPT = """
+import sys, torch, p2pfl
+from safetensors.torch import save_file
+model = torch.nn.Linear(2, 1, bias=False)
+with p2pfl.join(model=model) as federation, torch.no_grad():  # Release 0.5.0 needs `with`.
+    for round in federation:
+        model.weight += 0.1 * (float(sys.argv[1]) - model.weight)
+save_file(model.state_dict(), "trained.safetensors")
+"""
+
+
+def verify_script_job(folder, environments):
+    """Check that all three scripts, and the export of the proposer bank-a, end with the weights of FedAvg.
+
+    `environments` has, by member, the variables of a `checkout` under which its peer, commands and script run.
+    """
+    homes = make_consortium(folder, tuple(TARGETS))
+    script, start, exported = folder / "train.py", folder / "start.safetensors", folder / "model.safetensors"
+    script.write_text(SCRIPT)
+    save_model({"weight": START}, start)
+
+    def command(name, verb, *words):
+        if name in environments:
+            python(environments[name], "-m", "p2pfl", verb, homes[name], *words)
+        else:  # In this process, because imports take most of a command's time.
+            output(verb, *map(str, (homes[name], *words)))
+
+    with Living(homes, environments) as living, ExitStack() as cleanup:
+        proposer = living.start()["bank-a"]
+        living.until(lambda: len(proposer.peer.releases) == 2, "the releases are known")
+        command("bank-a", "propose", "--start", start, "--rounds", str(ROUNDS))
+        (job,) = proposer.jobs()
+        for name in ("bank-b", "bank-c"):
+            command(name, "approve", living.job(name, job).id, "--yes")
+        scripts = []
+        for name, target in TARGETS.items():
+            words = [sys.executable, "-m", "p2pfl", "run", script, "--config", ".", "--", str(target)]
+            scripts.append(cleanup.enter_context(subprocess.Popen(words, cwd=homes[name], env=environments.get(name))))
+            cleanup.callback(scripts[-1].terminate)
+
+        def have_ended():
+            codes = [each.poll() for each in scripts]
+            assert not any(codes), "a script has failed, and the others would wait for it"
+            return None not in codes
+
+        living.until(have_ended, "the scripts have ended")
+        assert living.finish(job).state == "done"
+        command("bank-a", "export", exported)
+
+    mean = np.mean(list(TARGETS.values()))
+    weights = load_file(exported)["weight"]
+    np.testing.assert_allclose(weights, mean + 0.9**ROUNDS * (START - mean), atol=1e-3)
+    for home in homes.values():
+        np.testing.assert_array_equal(load_file(home / "trained.safetensors")["weight"], weights)

@@ -1,0 +1,28 @@
+"""The two real runs of `make test`: a trial, and a job in a consortium."""
+
+import json
+
+import pytest
+
+from tests.docs.handbook import blocks_of
+from tests.docs.session import run_in_one_shell, text_of
+from tests.script_job import verify_script_job
+
+pytestmark = [pytest.mark.alone, pytest.mark.timeout(900)]
+
+
+def test_the_script_of_the_readme_gains_from_gossip_on_a_ring(tmp_path):
+    blocks = list(blocks_of(text_of("../README.md")))
+    (script,) = (block.text for block in blocks if block.language == "python")
+    (command,) = (line for block in blocks for line in block.text.splitlines() if "--topology ring" in line)
+    (tmp_path / "train.py").write_text(script)
+    (printed,) = run_in_one_shell([command], tmp_path)
+    result = json.loads((tmp_path / "ring/comparison.json").read_text())
+    accuracy = {mode: metrics["accuracy"]["last"] for mode, metrics in result["metrics"].items()}
+    assert min(accuracy["federated"], accuracy["centralized"]) > accuracy["local-only"] + 0.15, printed
+    assert len(result["graph"]["edges"]) == 6
+    assert not result["warnings"]
+
+
+def test_a_job_of_scripts_exports_the_weights_of_fedavg(tmp_path):
+    verify_script_job(tmp_path, {})
