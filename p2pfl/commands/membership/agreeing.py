@@ -158,6 +158,7 @@ def differences(home: "Home", path: Path, draft: "BaseCharter") -> list[str]:
     """Return lines on what signing a draft would change for a member; none if it has no other charter in force."""
     from p2pfl.commands.text.change import describe_change
     from p2pfl.node.disk.charter_file import load_any_charter
+    from p2pfl.node.monitoring.paths import ADD_A_LINK, last_paths
 
     if not is_in_force(home):
         return []
@@ -166,9 +167,11 @@ def differences(home: "Home", path: Path, draft: "BaseCharter") -> list[str]:
         return []
     change = change_at(home, path)
     # The record was just read from the file, which may have changed. Use it only if it has the draft to be signed.
-    if change is not None and change.charter.hash() == draft.hash():
-        return list(describe_change(present, change))
-    return list(describe_change(present, draft))
+    shown = change if change is not None and change.charter.hash() == draft.hash() else draft
+    lines = list(describe_change(present, shown))
+    if lost := last_paths(home.path).cut_off(home.config.name, {*draft.names(), *draft.awaited()}):
+        lines.append(f"WARNING   without those who leave, you no longer reach {', '.join(lost)}; {ADD_A_LINK}")
+    return lines
 
 
 def compare_and_sign(home: "Home", store: "DraftStore", code: str | None, wait: float) -> None:

@@ -62,7 +62,7 @@ class DraftStore:
         with self.changing():
             stored = self.read()
             ours, theirs = self._without_freed_entries(stored, theirs, sender)
-            ours, theirs = self._with_same_forwarding(ours, theirs)
+            ours, theirs = self._with_same_forwarding(ours, theirs, sender)
             merged = merge_charters({str(self.path): ours, f"the copy of {sender}": theirs}, sender).charter
             # Once we have signed a change, its content must stay. Otherwise a member could alter its entry in our copy
             # alone, while all others complete the copy that we signed, and we would be left with another charter.
@@ -80,16 +80,16 @@ class DraftStore:
             if _may_lose_forwarding(draft) and is_older(oldest_release(fitted).release, FORWARDING_RELEASE):
                 save_charter(self.path, fitted)
 
-    def _with_same_forwarding(self, ours: BaseCharter, theirs: BaseCharter) -> tuple[BaseCharter, BaseCharter]:
+    def _with_same_forwarding(
+        self, ours: BaseCharter, theirs: BaseCharter, sender: PeerId
+    ) -> tuple[BaseCharter, BaseCharter]:
         """Return both copies without `forwarding` if the inviter has left it out since one of them was fetched."""
         invitation = self.invitation
         if invitation is None or ours.forwarding == theirs.forwarding:
             return ours, theirs
         if _may_lose_forwarding(theirs):
             return ours, theirs.without_forwarding()
-        own_entry = ours.member(self.owner)
-        is_inviter = own_entry is not None and own_entry.peer_id == invitation.peer
-        if _may_lose_forwarding(ours) and not is_inviter:
+        if _may_lose_forwarding(ours) and sender == invitation.peer:
             return ours.without_forwarding(), theirs
         return ours, theirs
 

@@ -43,19 +43,31 @@ class Paths(Settings):
 
     Attributes:
         through: for each member that is connected through others, the forwarders, from this peer outward.
-        broken: the same for members whose connection has ended.
+        broken: the last path to a member that has ended or was replaced, until that member connects directly.
+        links: the direct links among all members.
         splits: for each member whose loss would split the network, those that would be cut off from this peer; for
             this peer itself, from the largest part.
     """
 
     through: dict[str, tuple[str, ...]] = Field(default_factory=dict)
     broken: dict[str, tuple[str, ...]] = Field(default_factory=dict)
+    links: frozenset[tuple[str, str]] = frozenset()
     splits: dict[str, tuple[str, ...]] = Field(default_factory=dict)
 
     def lines_for(self, members: Iterable[str]) -> list[str]:
-        """Return the present or last path to each of these members that has one."""
-        known = self.broken | self.through
-        return [f"the path to {name} leads through {', '.join(known[name])}" for name in members if name in known]
+        """Return the last and the present path to each of these members. The last one has often caused a fault."""
+        return [
+            f"the path to {name} {verb} through {', '.join(paths[name])}"
+            for name in members
+            for verb, paths in (("led", self.broken), ("leads", self.through))
+            if name in paths
+        ]
+
+    def cut_off(self, me: str, staying: Collection[str]) -> list[str]:
+        """Return those of the staying members that this one is connected to only through members that leave."""
+        kept = [link for link in self.links if all(end in staying for end in link)]
+        lost = _part_of(_neighbors(self.links), me) - _part_of(_neighbors(kept), me)
+        return sorted(lost.intersection(staying)) if me in staying else []
 
     def split_lines(self) -> list[str]:
         """Return a line for each member whose loss would split the network."""
@@ -98,11 +110,16 @@ async def keep_paths(folder: Path, charter: BaseCharter, transport: object) -> N
         links = {(names[one], names[other]) for one, other in transport.member_links()}
         if links != known_links:
             known_links, splits = links, splits_of(links, names[transport.identity])
-        paths = Paths(splits=splits)
+        paths = Paths(splits=splits, links=frozenset(links))
         for peer, name in names.items():
-            if hops := transport.path_to(peer):
-                kept = paths.through if transport.is_connected(peer) else paths.broken
-                kept[name] = tuple(names[hop] for hop in hops)
+            hops = tuple(names[hop] for hop in transport.path_to(peer))
+            if transport.is_connected(peer):
+                if not hops:
+                    continue
+                paths.through[name] = hops
+            newest_first = (hops, written.through.get(name), written.broken.get(name))
+            if ended := [path for path in newest_first if path and path != paths.through.get(name)]:
+                paths.broken[name] = ended[0]
         if paths != written:
             with suppress(OSError, P2pflError):  # A report must not end the peer.
                 write_quickly(folder / PATHS_FILE, paths.model_dump_json().encode())
@@ -112,11 +129,8 @@ async def keep_paths(folder: Path, charter: BaseCharter, transport: object) -> N
 
 def splits_of(links: Collection[tuple[str, str]], me: str) -> dict[str, tuple[str, ...]]:
     """Return `Paths.splits`: the articulation points of this member's component. A standing peer has no networkx."""
-    neighbors: dict[str, set[str]] = defaultdict(set)
-    for one, other in links:
-        neighbors[one].add(other)
-        neighbors[other].add(one)
-    connected = next(part for part in _components(neighbors, {me, *neighbors}) if me in part)
+    neighbors = _neighbors(links)
+    connected = _part_of(neighbors, me)
     splits = {}
     for lost in sorted(connected):
         parts = list(_components(neighbors, connected - {lost}))
@@ -124,6 +138,18 @@ def splits_of(links: Collection[tuple[str, str]], me: str) -> dict[str, tuple[st
             kept = max(parts, key=lambda part: (me in part, len(part)))
             splits[lost] = tuple(sorted(connected - kept - {lost}))
     return splits
+
+
+def _neighbors(links: Iterable[tuple[str, str]]) -> dict[str, set[str]]:
+    neighbors: dict[str, set[str]] = defaultdict(set)
+    for one, other in links:
+        neighbors[one].add(other)
+        neighbors[other].add(one)
+    return neighbors
+
+
+def _part_of(neighbors: Mapping[str, set[str]], member: str) -> set[str]:
+    return next(part for part in _components(neighbors, {member, *neighbors}) if member in part)
 
 
 def _components(neighbors: Mapping[str, set[str]], members: set[str]) -> Iterator[set[str]]:

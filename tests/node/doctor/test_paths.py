@@ -8,12 +8,14 @@ import trio
 from trio.testing import MockClock
 
 from p2pfl.core.errors import Unreachable
+from p2pfl.core.terms import Deadlines
 from p2pfl.core.trace import Entry, Note, decode_entry, encode_entry
 from p2pfl.gossip.group import events
 from p2pfl.node.doctor.findings import Environment, Level
 from p2pfl.node.doctor.member_checks import member_findings
 from p2pfl.node.doctor.probes import Visit
 from p2pfl.node.jobs.forwarders import forwarder_facts, with_paths
+from p2pfl.node.jobs.training.job_shared import link_warning
 from p2pfl.node.monitoring.paths import Paths, keep_paths, last_paths, splits_of
 from p2pfl.web.language import reword
 from tests.pump import charter_for
@@ -52,7 +54,9 @@ def folder(tmp_path):
 
 
 def test_a_version_without_forwarding_clears_the_paths(folder):
-    assert last_paths(folder) == Paths(through={C: (B,)}, broken={D: (B, C)}, splits={B: (C,)})
+    assert last_paths(folder) == Paths(
+        through={C: (B,)}, broken={D: (B, C)}, splits={B: (C,)}, links=frozenset({(A, B), (B, C)})
+    )
     trio.run(keep_paths, folder, CHARTER.without_forwarding(), None)
     assert last_paths(folder) == Paths()
 
@@ -75,7 +79,7 @@ def test_only_an_approver_that_depends_on_forwarders_is_told(folder):
     ],
 )
 def test_a_suspension_names_the_path_even_if_it_has_broken(folder, note):
-    assert with_paths(note, folder / "jobs/1", CHARTER).text.endswith(f"too: the path to {D} leads through {B}, {C}")
+    assert with_paths(note, folder / "jobs/1", CHARTER).text.endswith(f"too: the path to {D} led through {B}, {C}")
     assert decode_entry(encode_entry(Entry(0, 0, 0, note))).event == Note(note.text)
 
 
@@ -85,3 +89,30 @@ def test_a_forwarded_member_is_no_failure():
     findings = member_findings(CHARTER, visits, Environment(), in_force=True)
     assert [each.level for each in findings] == [Level.FAIL, Level.OK, Level.OK]
     assert findings[1].what.endswith(f"through {B}")
+
+
+def test_earlier_paths_outlast_a_restart_and_a_new_path(folder):
+    a, _, c, d = CHARTER.roster()
+    transport = SimpleNamespace(identity=a, member_links=set, is_connected=lambda peer: peer == c)
+    transport.path_to = lambda peer: (d,) if peer == c else ()
+
+    async def keep():
+        with trio.move_on_after(5):
+            await keep_paths(folder, CHARTER, transport)
+
+    trio.run(keep, clock=MockClock(autojump_threshold=0))
+    assert last_paths(folder) == Paths(through={C: (D,)}, broken={C: (B,), D: (B, C)})
+
+
+def test_a_ring_splits_only_if_two_members_leave():
+    ring = Paths(links=frozenset(zip("abcd", "bcda", strict=True)))
+    assert (ring.cut_off("a", "acd"), ring.cut_off("a", "ac"), ring.cut_off("b", "ac")) == ([], ["c"], [])
+
+
+def test_the_last_sum_warns_of_a_member_that_nobody_forwards_to():
+    ring = charter_for(4, 3).model_copy(update={"deadlines": Deadlines(training=60, reconnect=90)})
+    assert not link_warning(ring, [C])
+    ring = ring.model_copy(
+        update={"averaging": ring.averaging.model_copy(update={"last_sum": True, "masks": "on", "protection": 4})}
+    )
+    assert link_warning(ring, [C]).startswith("the last sum needs")

@@ -26,23 +26,26 @@ def check_sharing(job: OwnJob[Charter]) -> tuple[str, ...]:
         InvalidConfig: the totals that come with the proposal do not fit it.
     """
     shared = job.charter.shared
+    unlinked = link_warning(job.charter, job.indirect())
     if shared is None:
-        return ()
+        return (unlinked,) if unlinked else ()
     comparable = [each for each in (*job.earlier(), *job.approved()) if _may_have_same_sums(each, shared)]
     exposures = _exposure_warnings(job, comparable, job.charter.averaging.colluders)
     warnings = (*exposures, *_repetition_warnings(shared, comparable))
-    if unlinked := link_warning(job.charter, job.indirect()):
+    if unlinked:
         warnings += (unlinked,)
     return (*warnings, *_check_totals(job))
 
 
 def link_warning(charter: Charter, indirect: Collection[str]) -> str:
-    """Warn if the job's exact sums need a member to which only others are connected; else return an empty text."""
+    """Warn if the job's sums of all need a member to which only others are connected; else return an empty text."""
     names = ", ".join(name for name in charter.names() if name in indirect)
-    if not names or charter.shared is None or not charter.shared.opens_totals:
+    opens_totals = charter.shared is not None and charter.shared.opens_totals
+    if not names or not (opens_totals or charter.has_last_sum):
         return ""
+    needs = "shared totals need" if opens_totals else "the last sum needs"
     return (
-        f"shared totals need a connection to each member, but nobody forwards this peer's connection to {names}; "
+        f"{needs} a connection to each member, but nobody forwards this peer's connection to {names}; "
         f"{advice_to_connect(charter)}"
     )
 

@@ -43,7 +43,7 @@ from p2pfl.node.network.discovery import address_signer
 from p2pfl.node.network.transport import PeerTransport
 
 POLL_SECONDS = 0.2
-ALL_PAIRS = "for this sum all members must reach each other, not only neighbors: see p2pfl doctor on forwarding"
+ALL_PAIRS = "for this sum all members must reach each other, directly or by forwarding: check that with p2pfl doctor"
 _AGREED = "agreed"
 """In the metadata of the totals, once they are final: the id of their sum; empty if they are an earlier job's."""
 
@@ -131,7 +131,7 @@ class SharedStatistics:
             trio.run(self._drive, machine, is_gone)
         except RoundFailed as error:
             may_lack_links = self.charter.averaging.topology != "groups" and not machine.has_all_keys
-            on_graph = f"; {ALL_PAIRS}" if may_lack_links and not self.charter.forwarding else ""
+            on_graph = f"; {ALL_PAIRS}" if may_lack_links else ""
             raise RoundFailed(f"p2pfl.secure_sum: {error}{on_graph}") from error
         finally:
             (run / STATUS_FILE).unlink(missing_ok=True)
