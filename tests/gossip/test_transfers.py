@@ -139,17 +139,18 @@ def test_a_member_that_pretends_to_catch_up_is_awaited_ever_more_rarely(monkeypa
     assert [round for round in range(6) if run.rounds[0, round][1].seconds > 100] == [0, 2]
 
 
-def test_a_flapping_member_without_an_average_prolongs_catching_up_once():
+@pytest.mark.parametrize(("among", "is_over"), [((1, 2, 3), True), ((3,), False)])
+def test_a_flapping_member_prolongs_catching_up_once_unless_nobody_else_can_be_asked(among, is_over):
     plan = replace(GroupPlan.for_peer(Job([FAST] * 4).charter(), "peer-a"), parameters=25_000_000)
     members = Members([1, 2, 3])
     members[1].linked = members[2].linked = True
     catch_up = CatchUp(plan, members)
-    catch_up.begin(0, 0.0, 1.0, is_final=False)
+    catch_up.begin(0, 0.0, 1.0, is_final=False, among=among)
     for now in range(0, 100, 10):
         catch_up.link_down(3, now)
         assert not catch_up.is_over(0, now)
         catch_up.go_on(0, now)
-    assert catch_up.is_over(0, 100.0)
+    assert catch_up.is_over(0, 100.0) == is_over
 
 
 @pytest.mark.parametrize(

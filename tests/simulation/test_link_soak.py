@@ -112,7 +112,8 @@ def test_a_member_that_restarts_while_it_waits_for_the_slowest_is_in_the_sum(ave
 
 @pytest.mark.parametrize("absences", [[Crash(25, 1, 30)], [Crash(10, 1, 18), Outage(15, 70, (2,))]])
 def test_a_member_that_restarts_while_another_is_away_is_in_the_sum(absences):
-    flawless(job([FAST] * 5, parameters=1e5, seconds=[5, 5, 5, 5, 30], faults=[*absences, Crash(45, 0, 5)]))
+    run = flawless(job([FAST] * 5, parameters=1e5, seconds=[5, 5, 5, 5, 30], faults=[*absences, Crash(45, 0, 5)]))
+    assert run.weights() == pytest.approx(1, abs=1e-3)
 
 
 def test_a_deferred_advert_waits_for_a_hung_member_only_once_and_names_it():

@@ -195,7 +195,8 @@ class CatchUp:
     def link_down(self, place: int, now: Seconds) -> None:
         """Forget a member whose link has closed. If it may dial again, that does not use up a try."""
         # Flapping: a member with nothing to give must not keep this peer out of its rounds.
-        is_worth_waiting = place not in self._broken or self._proofs.get(place) or not self._members.linked()
+        is_nobody_left = self._among.isdisjoint(self._members.linked())
+        is_worth_waiting = place not in self._broken or self._proofs.get(place) or is_nobody_left
         self._broken.add(place)
         if self._plan.deadlines.reconnect and is_worth_waiting:  # It stays for this peer even after its goodbye.
             self._cut_off[place] = now + self._plan.deadlines.reconnect
