@@ -75,6 +75,10 @@ def test_a_warning_must_be_read_before_the_approval(page):
     assert "bank-a" in job.approved
 
 
+def test_training_is_the_first_job_on_offer(page):
+    assert re.findall(r'/propose/(\w+)"', page.ask("en/propose").text)[0] == "training"
+
+
 def test_a_form_shows_what_it_would_propose_and_proposes_once(page):
     address = "en/propose/regression"
     assert 'value="income"' in page.ask(address).text
