@@ -100,7 +100,15 @@ class DenseRun:
         """The parts of the exchange that keep vectors between rounds, each in its list `kept`."""
         self._ending: StarEnding | None = None
         if isinstance(schedule.schedule, StarSchedule):
-            self._ending = StarEnding(scenario, schedule.schedule, self._presence, start, setup, builder.last_sum_bound)
+            self._ending = StarEnding(
+                scenario,
+                schedule.schedule,
+                self._presence,
+                start,
+                setup.is_personal,
+                setup.is_statistic,
+                builder.last_sum_bound,
+            )
         self._cost = builder.bill()
         """The bytes and seconds that the rounds so far would have taken on a real network."""
 

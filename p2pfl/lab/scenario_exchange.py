@@ -147,7 +147,8 @@ class ScenarioExchange:
         if scenario.has_last_sum:
             terms = scenario.averaging
             last = scenario.training.rounds * terms.gossip_steps - 1
-            self.last_sum_bound = LastSumBound(last, mixing_time(graph_of(scenario)[0]), terms.star_colluders)
+            apart = min(scenario.training.rounds, mixing_time(graph_of(scenario)[0]))
+            self.last_sum_bound = LastSumBound(last, apart, terms.star_colluders)
         return Bounded(exchange, total_bound, self._schedule if sees_neighbors else None, self.last_sum_bound)
 
     def _compressed(self, exchange: Exchange, start: NDArray[np.float32]) -> Compressed:

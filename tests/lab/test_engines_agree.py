@@ -372,7 +372,8 @@ def test_a_killed_process_goes_on_with_its_algorithms_state(tmp_path: Path) -> N
 
 
 def test_dense_estimates_the_bytes_of_settling_that_simnet_counts():
-    terms = {"peers": 4, "averaging": {"masks": "on"}, "training": {"rounds": 2}, "evaluation": {"peers": 4}}
+    averaging = {"masks": "on", "last_sum": False}
+    terms = {"peers": 4, "averaging": averaging, "training": {"rounds": 2}, "evaluation": {"peers": 4}}
     dense, simnet = (simulate(scenario(engine=engine, **terms)) for engine in ("dense", "simnet"))
     assert dense.summary["settling_bytes"] == pytest.approx(simnet.summary["settling_bytes"], rel=0.3)
     assert "the final averaging sends about" in settling_notes([dense])[0]

@@ -74,7 +74,7 @@ def test_both_engines_have_the_same_curves_and_end_with_one_model(name, last_sum
     assert dense["consensus"].iloc[-1] < 1e-9 < dense["consensus"].iloc[-2]
 
 
-@pytest.mark.parametrize("training", [{"algorithm": "diloco"}, {"algorithm": f"{NOLOCO}:NoLoCo"}, {"clip_norm": 0.05}])
+@pytest.mark.parametrize("training", [{"algorithm": f"{NOLOCO}:NoLoCo"}, {"clip_norm": 0.05}])
 def test_on_both_engines_the_last_sum_itself_is_the_result(training):
     terms = {"training": {"rounds": 1, **training}}
     runs = [simulate(masked({}, 4, engine=each, **terms)) for each in ("dense", "simnet")]

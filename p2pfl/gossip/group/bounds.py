@@ -9,7 +9,7 @@ An average beyond one of these limits is moved back, except as `NormBound.only_w
 
 Gradient tracking would never forget a false tracker, so that of an average beyond the norm bound is set to zero.
 
-A graph's last sum must have the same bits at all members. So it is refused beyond limits 1 and 2, and never moved.
+A graph's last sum must have the same bits at all members. So limits 1 and 2 only decide who signs its proof.
 """
 
 import math
@@ -128,14 +128,13 @@ class Bounds:
         if bound is None or plan.graph is None:
             return False
         # Light members pass little on, so with weights, bases can drift apart in all rounds.
-        apart = mixing_time(plan.graph)
-        apart = max(apart, min(plan.rounds, apart * WEIGHT_ONE / plan.min_weight))
+        apart = min(plan.rounds, mixing_time(plan.graph) * WEIGHT_ONE / plan.min_weight)
         rounds = apart + plan.rounds - 1 - before.released
         radius = bound.radius(rounds)
         base = before.base
         if self._within_running_bound(average, Round(plan.rounds - 1), base, math.ceil(rounds)) is not average:
             return True
-        _, radii_away = clipped(average, base, radius, bound.values, _positions(bound.exempt, ModelPart(len(base))))
+        _, radii_away = clipped(average, base, radius, bound.values, _positions(bound.running, ModelPart(len(base))))
         if radii_away > 1 or bound.statistics is None:
             return radii_away > 1
         allowed = bound.statistics.allowed(base, bound.statistics.of(base), rounds, floor=radius)
@@ -178,7 +177,8 @@ class Bounds:
                 radii_away = 0.0
             else:
                 average = limited
-        elif bound is not None and bound.buffers is not None:  # The total bound does not see them.
+        elif bound is not None and bound.buffers is not None and (bound is plan.norm_bound or not plan.has_last_sum):
+            # The total bound does not see them. On a graph, measured bounds differ too much to give equal models.
             radius = bound.radius(plan.rounds)
             average = _without_far(bound.buffers, average, self._fallback(round, before.base), radius)
         if is_training and self._range_count:

@@ -27,7 +27,6 @@ class Ending:
         signed_adoption: this peer's signed statement that it adopted `common`, which it sends with its goodbye. None
             with committees, where a goodbye needs the signatures of the committee instead.
         holders: tracks which other members have proved that they have the common average.
-        has_refused: whether this peer has found a graph's last sum beyond its norm bound.
     """
 
     def __init__(self, plan: GroupPlan, members: Members) -> None:
@@ -35,7 +34,6 @@ class Ending:
         self._members = members
         self._rounds_after_training = 0
         self.common: Released | None = None
-        self.has_refused = False
         self.holders = Holders(plan, members)
         self.signed_adoption: Statement | None = None
 
@@ -53,12 +51,16 @@ class Ending:
         # In both cases the peer has the whole average; with LATE, its own update is not in it.
         is_adopted = session.outcome in (Outcome.FULL, Outcome.LATE)
         self.common = session.output.release() if is_adopted and self.is_common(round) else None
-        if self._plan.has_last_sum and self.common is not None and (self.has_refused or not self.common.proof):
+        if self._plan.has_last_sum and self.common is not None and not self.common.proof:
             self.common = None  # Without a proof, the others may lack the average, and could not fetch it.
         if self.common is None or self._plan.combines:
             self.signed_adoption = None
         else:
             self.signed_adoption = session.output.adopted_by_me(self.common)
+
+    def left_with_last_sum(self) -> frozenset[int]:
+        """Return the members that have said goodbye after a graph's last sum, which only its holders do."""
+        return frozenset(who for who, each in self._members.items() if each.left_after == self._plan.rounds - 1)
 
     def is_over(self, now: Seconds, gone_at: float | None) -> bool:
         """Return whether the rounds after training are used up, or this peer `is_deserted`."""
@@ -187,11 +189,6 @@ class Holders:
         earlier = self._adopted.get(place)
         if earlier is None or adopted.round >= earlier.round:
             self._adopted[place] = adopted
-
-    def left_after(self, round: Round) -> frozenset[int]:
-        """Return the members that have said goodbye after a round, with any evidence of its average."""
-        with_evidence = {*self._adopted, *(place for place, proved in self._proofs.items() if proved)}
-        return frozenset(place for place in with_evidence if self._members[place].left_after == round)
 
     def has_left_with(self, place: int, common: Released) -> bool:
         """Return whether a member has said goodbye, and there is evidence that it holds the average `common`."""

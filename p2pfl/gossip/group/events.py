@@ -164,12 +164,13 @@ def waits_for(plan: GroupPlan, round: Round, absent: Sequence[int], quorum: int 
     return Waiting(round, tuple(plan.names[who] for who in absent), needed, plan.deadlines.absent or 0.0)
 
 
-def given_up(waiting: Waiting) -> RoundFailed:
+def given_up(waiting: Waiting, *, is_last_sum: bool = False) -> RoundFailed:
     """Return why this peer ends after it waited for members in vain."""
     missing = ", ".join(waiting.missing)
+    advice = "; if they do, check forwarding with p2pfl doctor, or propose with --set averaging.last_sum=false"
     return RoundFailed(
         f"{round_text(waiting.round)}: {missing} did not come back within {waiting.seconds:g} s, and a sum needs "
-        f"{waiting.needed} members; start this peer again when they run"
+        f"{waiting.needed} members; start this peer again when they run{advice if is_last_sum else ''}"
     )
 
 

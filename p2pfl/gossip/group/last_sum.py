@@ -45,7 +45,7 @@ class MissedLastSum:
         if state.ending.common is not None:
             state.catch_up.end()
             return self._member_wait.end(), State.LEAVING
-        holders = state.ending.holders.left_after(Round(self._plan.rounds - 1))
+        holders = state.ending.left_with_last_sum()
         requests = self._fetch(holders, now)
         if self._is_fetching:
             self.wakes_at = state.catch_up.wakes_at
@@ -55,7 +55,8 @@ class MissedLastSum:
         past |= {self._plan.me, *holders}
         everybody = range(len(self._plan.roster))
         missing = [who for who in everybody if who not in past and who not in state.quorum.gone]
-        if any(self._is_awaited(who, now) for who in missing):
+        staying = [who for who in missing if state.members[who].left_after is None]
+        if any(self._is_awaited(who, now) for who in (*staying, *holders.difference(state.members.linked()))):
             self._ends_at = math.inf
             return [], State.SYNCING
         if not state.quorum.is_met(past, everybody):
@@ -71,15 +72,17 @@ class MissedLastSum:
         return [*self._member_wait.end(), Emit(events.LAST_SUM_FAILED)], State.SETTLING
 
     def _fetch(self, holders: frozenset[int], now: Seconds) -> list[Effect]:
-        """Go on fetching the result, and begin anew for each further holder."""
+        """Go on fetching the result, and begin anew for each holder that is new or has a new link."""
         state = self._state
         catch_up = state.catch_up
         wanted = Round(self._plan.rounds - 1)
-        if self._is_fetching and not state.ending.has_refused and not catch_up.is_over(wanted, now):
+        if now < self._began + self._waits.longest_lag(self._plan.diameter):  # Flapping gains no time beyond this.
+            self._asked &= holders.intersection(state.members.linked())
+        if self._is_fetching and not catch_up.is_over(wanted, now):
             return catch_up.go_on(wanted, now)
         catch_up.end()
         unasked = holders.intersection(state.members.linked()) - self._asked
-        self._is_fetching = bool(unasked) and not state.ending.has_refused
+        self._is_fetching = bool(unasked)
         if not self._is_fetching:
             return []
         self._asked |= unasked
@@ -89,4 +92,4 @@ class MissedLastSum:
         """Return whether a member may still bring a result."""
         peer = self._plan.roster[who]
         until = max(self._waits.until(peer), self._waits.first_link_due(peer, self._began))
-        return self._state.members[who].left_after is None and now < until
+        return now < until

@@ -402,6 +402,8 @@ class GroupMachine:
         effects = self._note_spent_budget()
         if self._plan.has_last_sum and state.round >= self._plan.rounds - 1 and self._missed is None:
             state.widen_to_all()
+            if state.holds_last_sum:
+                return [*effects, self._adopt(state.carried.released), *self._leave(now)]
             if state.round >= self._plan.rounds and state.waits is not None:
                 self._missed = MissedLastSum(state, state.waits, now)
                 return effects + state.enter(State.SYNCING) + state.links.announce(state.round)
@@ -511,6 +513,8 @@ class GroupMachine:
         state = self._state
         if self._will_return and state.ending.common is None:
             return state.finish(None)
+        if self._plan.has_last_sum and state.round >= self._plan.rounds and not state.holds_last_sum:
+            return state.finish(None)  # Its goodbye would say that it has the result.
         byes = [effect for place in state.members.linked() for effect in self._say_goodbye(place)]
         self._leaves_by = now + self._linger + longest_transfer(self._plan.parameters, models=2)
         return [*state.enter(State.LEAVING), *byes, SetTimer(LEAVE, Seconds(now + self._linger))]
@@ -612,7 +616,7 @@ class GroupMachine:
         """Wait longer, or end because nobody answers; None to begin with those who are there."""
         plan = self._plan
         seconds = self._start_timeout
-        if self._state.members.linked() or len(plan.roster) == 1:
+        if self._state.members.linked() or len(plan.roster) == 1 or self._state.holds_last_sum:
             return None
         soon = now + plan.deadlines.heartbeat
         if now < self._started_at + seconds:

@@ -23,7 +23,7 @@ from p2pfl.core.machine import (
     Trained,
     Vector,
 )
-from p2pfl.core.trace import Event, MemberChanged, RoundEnded, State, Waiting
+from p2pfl.core.trace import Bounded, Bounding, Event, MemberChanged, RoundEnded, State, Waiting
 from p2pfl.core.upload_log import Resume
 from p2pfl.gossip.group import events
 from p2pfl.gossip.group.adopter import Adopter
@@ -71,7 +71,9 @@ class MemberWait:
             self.fails_at = now + waiting.seconds if waiting.seconds else None
             return self.report(waiting)
         if self.fails_at is not None and now >= self.fails_at:
-            return self._state.finish(events.given_up(waiting))
+            return self._state.finish(
+                events.given_up(waiting, is_last_sum=self._state.plan.is_last_sum(Round(waiting.round)))
+            )
         if not self._state.plan.training_timeout(self._state.round):
             return []
         return self.report(replace(waiting, seconds=0.0 if self.fails_at is None else self.fails_at - now))
@@ -487,6 +489,7 @@ class Rounds:
         self._state = state
         self._inbox = inbox
         self._sessions = sessions
+        self._bounds = bounds
         self._training = LocalTraining(state.plan)
         statistics = FirstStatistics(state, resume)
         self._contributor = Contributor(state, bounds, self._training, statistics)
@@ -513,6 +516,8 @@ class Rounds:
         state = self._state
         effects = self._contributor.enter_round(now)
         session = self._sessions.open(now)
+        if state.plan.is_last_sum(state.round):
+            session.objects_to = lambda average: self._bounds.refuses_last_sum(average, state.carried)
         state.session = session
         self._current = _RunningRound(
             state, session, self._training, self._pace, self._syncing, self._inbox.announced, now
@@ -682,7 +687,7 @@ class Rounds:
         state = self._state
         choice = _Choice(session.output.average(), outcome, [])
         if state.plan.is_last_sum(state.round):
-            return self._whole_or_nothing(choice)
+            return self._proven_or_nothing(session, choice)
         takes_median_or_mean = state.median.round is not None
         if takes_median_or_mean:
             has_sent_update = session.spent
@@ -696,12 +701,16 @@ class Rounds:
         has_begun_session = bool(session.enrolled)
         return _Choice(base, Outcome.LATE if has_begun_session else Outcome.FULL, choice.notes)
 
-    def _whole_or_nothing(self, choice: _Choice) -> _Choice:
-        """Drop a last sum that lacks chunks or is too far away. Patched or clipped, it would differ between members."""
+    def _proven_or_nothing(self, session: AggregationRound, choice: _Choice) -> _Choice:
+        """Take a last sum only whole and with its proof, which shows that it is within an honest member's bound."""
         if choice.average is None:
             return _Choice(None, Outcome.VOID, []) if choice.outcome is Outcome.PARTIAL else choice
-        refusal = self._syncing.refusal_of_last_sum(choice.average)
-        return _Choice(None, Outcome.VOID, refusal) if refusal else choice
+        if session.output.proof():
+            return choice
+        notes: list[Effect] = []
+        if self._bounds.refuses_last_sum(choice.average, self._state.carried):
+            notes = [Emit(events.LAST_SUM_REFUSED), Emit(Bounded(self._state.round, Bounding.AVERAGE))]
+        return _Choice(None, Outcome.VOID, notes)
 
     def _confirmation_of_base(self, session: AggregationRound) -> Released | None:
         """Return the committee's proven decision if it has confirmed the base that this peer has; else None."""

@@ -124,6 +124,11 @@ class GroupState:
             return Round(released)
         return Round(released + 1)
 
+    @property
+    def holds_last_sum(self) -> bool:
+        """Whether this peer has adopted a graph's last sum. After a restart it has the values, but not the proof."""
+        return self.plan.is_last_sum(self.carried.released)
+
     def widen_to_all(self) -> None:
         """Prepare a graph's last sum. It needs the quorum, and distant members answer more slowly than neighbors."""
         self.quorum.members = len(self.plan.roster)
@@ -136,6 +141,8 @@ class GroupState:
     @property
     def _lacks_confirmation(self) -> bool:
         """Whether the job's result needs a quorum, and none has settled on this peer's model."""
+        if self.holds_last_sum:  # The others may have failed to get it, and settled.
+            return not self.quorum.is_met({self.plan.me, *self.ending.left_with_last_sum()}, self.places.values())
         has_one_result = self.quorum.needed > 0 and self.ending.is_common(Round(self.plan.rounds))
         return has_one_result and self.plan.rounds > 0 and self.carried.released < self.plan.rounds
 

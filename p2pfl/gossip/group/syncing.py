@@ -9,8 +9,8 @@ from dataclasses import replace
 
 from p2pfl.core.errors import RemoteError
 from p2pfl.core.ids import Round, Seconds
-from p2pfl.core.machine import Effect, Emit, Vector
-from p2pfl.core.trace import Bounded, Bounding, State
+from p2pfl.core.machine import Effect, Emit
+from p2pfl.core.trace import State
 from p2pfl.gossip.group import events
 from p2pfl.gossip.group.answers import PastRounds, SettledAverage
 from p2pfl.gossip.group.bounds import Bounds
@@ -155,9 +155,6 @@ class Syncing:
         if state.phase is not State.SYNCING or proof.round < state.wanted:
             return []
         if self._plan.is_last_sum(proof.round):
-            if refusal := self.refusal_of_last_sum(average):
-                state.catch_up.end()
-                return refusal
             state.carried = replace(state.carried, update=None)
         adopted, _ = self._bounds.step(average, proof.round, state.carried)
         # A round may average only a part of the model. The other parameters stay as they are.
@@ -169,13 +166,6 @@ class Syncing:
         is_passed_on = self._plan.has_committee(proof.round) or self._plan.is_last_sum(proof.round)
         self._past.last = SettledAverage(proof, payload) if is_passed_on else None
         return [*self._bounds.take_events(), Emit(events.caught_up(proof.round, self._plan.names[place]))]
-
-    def refusal_of_last_sum(self, average: Vector) -> list[Effect]:
-        """Refuse a graph's last sum for good if it is beyond the norm bound. Return the note of that; else nothing."""
-        if not self._bounds.refuses_last_sum(average, self._state.carried):
-            return []
-        self._state.ending.has_refused = True
-        return [Emit(events.LAST_SUM_REFUSED), Emit(Bounded(Round(self._plan.rounds - 1), Bounding.AVERAGE))]
 
     # An outdated member of a committee
 

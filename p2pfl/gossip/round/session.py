@@ -66,6 +66,7 @@ class AggregationRound:
         is_deserted: whether the others have left after training, and too few are here for a sum.
         linked: the members of the group that have a link to this peer, and this peer.
         heard_at: returns when a member last gave a sign of life in this round; minus infinity if it is in a later one.
+        objects_to: returns whether this peer withholds its signature from the proof of an average, or is None.
     """
 
     def __init__(
@@ -94,6 +95,7 @@ class AggregationRound:
         self.terms = terms
         self.linked = frozenset(terms.group)
         self.heard_at: Callable[[int], float] = lambda _: math.inf  # Until the caller sets it, all count as present.
+        self.objects_to: Callable[[Vector], bool] | None = None
         self._context = Context(terms, keyring, patience, now, masks, base, suspended)
         self._enroll = Enroll(self._context)
         self._upload = Upload(self._context, weight, None if self._context.noise is None else base)
@@ -327,10 +329,16 @@ class AggregationRound:
         self.outcome = self._conclusion()
         # Before it ends, this peer signs what it has adopted, and waits for the others to do so.
         if self.outcome is not None and self._adoption is not None:
-            effects += self._adoption.sign()
+            effects += self._adoption.sign(objects=not self._adoption.is_signed and self._objects())
             if not self._adoption.may_end():
                 self.outcome = None
         return effects
+
+    def _objects(self) -> bool:
+        if self.objects_to is None:
+            return False
+        average = self.output.average()
+        return average is not None and self.objects_to(average)
 
     def _is_left_alone(self) -> bool:
         """Return whether the others have been gone for a stage, and this peer has no part in their last average."""

@@ -233,7 +233,8 @@ class Bill:
         self._warn_if_congested(float(statement_bytes.max()), int(sizes.max()))
         sent = vectors * size + statement_bytes
         is_last_sum = self._has_last_sum and round == self._last_round
-        latencies = protocol.latencies - (RELAYING_LATENCIES if is_last_sum else 0)
+        # With a last sum, the leaves of a star are linked, too.
+        latencies = protocol.latencies - (RELAYING_LATENCIES if self._has_last_sum else 0)
         if is_announced:
             sent += _other_groups(sizes) * (size + ANNOUNCING_BYTES * sizes)
             others_ready = is_in_group * self.seconds

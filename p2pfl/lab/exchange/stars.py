@@ -22,7 +22,6 @@ from p2pfl.lab.exchange.norm_bound import LastSumBound
 from p2pfl.lab.exchange.presence import Bools, Presence
 from p2pfl.lab.settings.scenario import Scenario
 from p2pfl.lab.settings.scenario_graph import beacon_for, graph_of
-from p2pfl.lab.setup import Setup
 from p2pfl.lab.theory.matrix import MixingMatrix, from_groups
 from p2pfl.learning.algorithms.engine import Request
 from p2pfl.learning.space import Space
@@ -125,7 +124,7 @@ class StarEnding:
         schedule: its stars.
         presence: who is there. Each side of a split network settles by itself.
         start: the initial model, float32 [P].
-        setup: says which values are personal, and which are statistics.
+        is_personal, is_statistic: which values are never averaged, and which are running statistics, bool [P].
         bound: says whether the last sum was refused; None if nothing bounds it.
 
     Attributes:
@@ -136,14 +135,14 @@ class StarEnding:
 
     def __init__(
         self, scenario: Scenario, schedule: StarSchedule, presence: Presence, start: NDArray[np.float32],
-        setup: Setup, bound: LastSumBound | None,
+        is_personal: Bools, is_statistic: Bools, bound: LastSumBound | None,
     ) -> None:  # fmt: skip
         self.schedule = schedule
         self._presence = presence
         self._final_round = scenario.training.rounds - 1
         self._settles = scenario.averaging.settle_rounds > 0
-        self._is_personal = setup.is_personal
-        self._is_statistic = setup.is_statistic
+        self._is_personal = is_personal
+        self._is_statistic = is_statistic
         self._bound = bound
         traits = scenario.training.traits
         self._has_outer_step = traits.outer_step is not None or traits.is_own

@@ -115,8 +115,19 @@ def test_a_lost_sum_is_not_repeated_and_members_settle() -> None:
     assert (len(job.done), len(job.models), job.noted(events.LAST_SUM_FAILED)) == (5, 1, 5), job.run
 
 
-@pytest.mark.parametrize(("length", "is_refused"), [(0.4, False), (50.0, True)])
-def test_the_bound_is_that_of_settling(length: float, is_refused: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_member_that_restarts_with_the_result_keeps_it_and_says_that_it_is_unconfirmed() -> None:
+    at, first = min((at, who) for (who, round), (at, _) in Watched().run.rounds.items() if round == 1)
+    job = Watched(faults=[Crash(at + 0.002, first, 200.0)])
+    job.verify_one_masked_result(5)
+    assert job.run.ends[first].reason == events.UNCONFIRMED
+
+
+@pytest.mark.parametrize(
+    ("length", "lenient", "is_refused"), [(0.4, (), False), (50.0, (), True), (1.6, (2,), True), (1.6, (0, 2), False)]
+)
+def test_all_take_a_sum_that_is_within_the_bounds_of_two_members_or_none_does(
+    length: float, lenient: tuple[int, ...], is_refused: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
     plan_of, peer_of = GroupPlan.for_peer, link_jobs._peer
 
     def with_false_model(*arguments: Any) -> Any:
@@ -132,7 +143,12 @@ def test_the_bound_is_that_of_settling(length: float, is_refused: bool, monkeypa
 
     bound = NormBound(0.012, WORDS)
     assert length / 5 > bound.radius(1)
-    monkeypatch.setattr(GroupPlan, "for_peer", lambda *given: replace(plan_of(*given), norm_bound=bound))
+
+    def with_bound(*arguments: Any) -> GroupPlan:
+        plan = plan_of(*arguments)
+        return replace(plan, norm_bound=NormBound(0.048, WORDS) if plan.me in lenient else bound)
+
+    monkeypatch.setattr(GroupPlan, "for_peer", with_bound)
     monkeypatch.setattr(link_jobs, "_peer", with_false_model)
     job = Watched()
     assert (len(job.done), len(job.models), bool(job.noted(events.LAST_SUM_REFUSED))) == (5, 1, is_refused)

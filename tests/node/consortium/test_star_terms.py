@@ -43,7 +43,7 @@ def test_new_and_edited_drafts_fill_stars_where_that_changes_the_draw(tmp_path, 
 
 @pytest.mark.parametrize(("release", "stars"), [("0.4.0", None), ("0.5.0", "filled")])
 def test_an_older_member_gets_whole_stars(tmp_path, release, stars):
-    draft = draft_charter(tmp_path, "x", "quadratics", {"averaging": {"topology": "torus", "last_sum": False}})
+    draft = draft_charter(tmp_path, "x", "quadratics", {"forwarding": False, "averaging": {"topology": "torus"}})
     told = []
     fitted = fitted_to_releases(draft, Mock(invited=("bank",), releases={"bank": release}, tell=told.append))
     assert fitted.averaging.stars == stars
@@ -161,7 +161,9 @@ def test_the_last_sum_follows_edits(tmp_path):
 
 def test_an_older_member_stops_the_proposal_of_a_last_sum(tmp_path):
     with pytest.raises(InvalidConfig, match=r"0\.6\.0 at bank.*--set averaging.last_sum=false"):
-        fitted_to_releases(ring_draft(tmp_path), Mock(invited=("bank",), releases={"bank": "0.5.0"}))
+        fitted_to_releases(
+            ring_draft(tmp_path, forwarding=False, last_sum=True), Mock(invited=("bank",), releases={"bank": "0.5.0"})
+        )
 
 
 def with_last_sum(members, **averaging):

@@ -147,8 +147,8 @@ class Adoption:
         digests = enumerate(self.holdings.results.digests())
         return tuple(each if chunk in self.holdings.results.decoded else bytes(DIGEST_BYTES) for chunk, each in digests)
 
-    def sign(self) -> list[Effect]:
-        """Sign what this peer has adopted, once it cannot find out more by itself."""
+    def sign(self, *, objects: bool = False) -> list[Effect]:
+        """Sign what this peer has adopted, once it cannot find out more by itself; nothing if it `objects`."""
         context = self.context
         holdings = self.holdings
         if self.is_signed:
@@ -161,9 +161,8 @@ class Adoption:
         unchecked = sum(
             1 << chunk for chunk, verdict in holdings.results.verdicts.items() if verdict is CheckResult.INCOMPLETE
         )
-        return context.publish(
-            Adopted(context.terms.round, self.enrolled.id, results_digest(self._adopted_digests), unchecked)
-        )
+        digests = (bytes(DIGEST_BYTES),) * len(holdings.chunks) if objects else self._adopted_digests
+        return context.publish(Adopted(context.terms.round, self.enrolled.id, results_digest(digests), unchecked))
 
     def may_end(self) -> bool:
         """Return whether the round may end: enough others have adopted the same, or nobody will say more."""

@@ -27,8 +27,8 @@ SETTLING_LEAK = (
     "and estimate their updates"
 )
 LAST_SUM = (
-    "the last round is one secure sum of all members, which shows only the final model; any one member can make it "
-    "fail, and a final averaging then follows"
+    "the last round is one secure sum of all members, and there is no result unless a majority can reach each other; "
+    "any one member can make it fail, and a final averaging then follows"
 )
 REMEDIES = "against that, take one group or differential privacy"
 WITH_NOISE = "this job's noise limits these estimates, and its epsilon holds all the same"
