@@ -146,6 +146,13 @@ def test_each_copy_imports_what_cannot_be_shared(copies, script, library):
     assert copies.run() == copies.run()
 
 
+def test_imports_before_a_local_library_are_shared(copies):
+    Path("pandas.py").write_text(LIBRARY)
+    copies.write("import timm, pandas\nshow(is_own=pandas.PID == os.getpid())")
+    copies.run()
+    assert copies.run() == {"is_fork": True, "is_own": True, "mode": None, "code": 0}
+
+
 def test_a_variable_that_only_one_site_sets_reaches_its_library(copies):
     copies.write("if sys.argv[1:]: os.environ['MODE'] = sys.argv[1]\nimport timm\nos.environ['LATER'] = ''\nshow()")
     copies.run()

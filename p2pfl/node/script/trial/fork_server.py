@@ -16,7 +16,6 @@ import threading
 from collections.abc import Mapping
 from contextlib import suppress
 from importlib import import_module
-from importlib.machinery import PathFinder
 from pathlib import Path
 from types import ModuleType
 from typing import Any
@@ -24,7 +23,7 @@ from typing import Any
 import numpy as np
 
 from p2pfl.node.script.role import Role
-from p2pfl.node.script.trial.import_watch import changed_variable
+from p2pfl.node.script.trial.import_watch import changed_variable, is_beside_script
 from p2pfl.node.script.trial.seeding import seed_generators
 
 _NOT_FORK_SAFE = frozenset({"grpc", "jax", "mpi4py", "tensorflow"})
@@ -64,10 +63,7 @@ def _open_files() -> set[Path]:
 
 
 def _can_fork(imported: set[str], seed: int) -> bool:
-    if threading.active_count() > 1 or imported & _NOT_FORK_SAFE:
-        return False
-    beside_script = (PathFinder.find_spec(name, sys.path[:1]) for name in imported if "." not in name)
-    if any(spec is not None and spec.has_location for spec in beside_script):
+    if threading.active_count() > 1 or imported & _NOT_FORK_SAFE or any(map(is_beside_script, imported)):
         return False
     # If an import has drawn numbers, the script would get other ones here than in the first copy.
     states = _generator_states()

@@ -8,6 +8,7 @@ import builtins
 import os
 import sys
 import traceback
+from importlib.machinery import PathFinder
 from pathlib import Path
 from typing import Any
 
@@ -36,7 +37,7 @@ class ImportWatch:
         """Report a library's module, and leave the search to the other entries of `sys.meta_path`."""
         if not self._is_reporting or not is_library(name) or _is_importing_library():
             return
-        if self._variables or self._state() != self._initial_state:
+        if self._variables or self._state() != self._initial_state or is_beside_script(name):
             self._is_reporting = False
         elif sys._getframe(2).f_globals.get("__name__") == "importlib._bootstrap":  # not `importlib.util.find_spec`
             self._role.tell("imported", module=name)
@@ -58,6 +59,12 @@ def changed_variable(event: str, arguments: tuple[Any, ...]) -> str | None:
     if event in ("os.putenv", "os.unsetenv") and not _is_importing_library():
         return os.fsdecode(arguments[0])
     return None
+
+
+def is_beside_script(module: str) -> bool:
+    """Return whether the script's folder has a top-level module of this name."""
+    spec = None if "." in module else PathFinder.find_spec(module, sys.path[:1])
+    return spec is not None and spec.has_location
 
 
 def is_library(module: str) -> bool:
