@@ -170,6 +170,8 @@ class NextCharterWatcher:
         if has_signed:
             # A member that seems away may already run under the draft, and so refuse this peer's usual connection.
             missed = self._missed_signatures.setdefault(change.id, MissedSignatures(home, identity))
+            if away and self._charter.forwarding:  # Perhaps only a forwarder can be dialed, which is not sought.
+                away = [peer for peer in self._charter.roster() if not self._transport.is_connected(peer)]
             await missed.fetch(change.store, away)
         elif change.state == "open" and is_listed_with_own_key:
             self._add_commitment(home, change)

@@ -5,6 +5,7 @@ path (`p2pfl.gossip.paths`), and `hops` builds a circuit along it. This file mak
 circuit, after which it is a connection like any other, and closes it when a better way has appeared.
 """
 
+import hashlib
 import logging
 import math
 import time
@@ -15,13 +16,14 @@ from dataclasses import dataclass, field
 from functools import partial
 
 import trio
-from libp2p.abc import INetConn
+from libp2p.abc import INetConn, ISecureConn
 from libp2p.custom_types import TProtocol
 from libp2p.host.basic_host import BasicHost
 from libp2p.network.stream.net_stream import NetStream
 from libp2p.peer.id import ID
 
-from p2pfl.core.charter import BaseCharter
+from p2pfl.core.canonical import canonical
+from p2pfl.core.charter import BaseCharter, Charter
 from p2pfl.core.config import PeerConfig
 from p2pfl.core.errors import RemoteError, TransportError, Unreachable
 from p2pfl.core.ids import PeerId, Seconds
@@ -52,10 +54,10 @@ DIAL_SECONDS, DIAL_GAP = Seconds(5.0), 0.1
 """The time for the dial of such a search, and between those of two members."""
 MAX_HANDSHAKES = 2
 """The search rests while so many handshakes run: on a busy machine, many at once all time out."""
-QUIET_SECONDS = 3.0
-"""A circuit gives way to a better one only after this long without a transfer."""
+QUIET_SECONDS, DETOUR_SECONDS = 3.0, 300.0
+"""A circuit gives way to a better path after the first time without a transfer, or else after the second."""
 STAY_QUIET, STAY_LONGEST = 60.0, 3600.0
-"""A peer that has finished forwards until no transfer has passed for the first time, and for the second at most."""
+"""A finished peer forwards until a round plus the first time has had no transfer, and for the second at most."""
 MAX_PATHS = 3
 """The most paths that one call of `connect` tries."""
 
@@ -71,11 +73,13 @@ class ForwardingTerms:
         addresses: those of all its members, in the order of its roster.
         is_visit: whether this is a command, which may run beside the member's peer and has the same key. It opens
             circuits, but neither accepts nor forwards any, and publishes no neighbors.
+        round_seconds: how long the charter's own training may go without a transfer.
     """
 
     charter: bytes
     addresses: dict[PeerId, Sequence[str]]
     is_visit: bool = False
+    round_seconds: float = 0.0
 
     @classmethod
     def of(cls, charter: BaseCharter, config: PeerConfig, *, is_visit: bool = False) -> "ForwardingTerms | None":
@@ -83,7 +87,8 @@ class ForwardingTerms:
         if not (charter.forwarding and config.forwarding):
             return None
         addresses = {member.peer_id: member.addresses for member in charter.members}
-        return cls(charter.hash(), {peer: addresses[peer] for peer in charter.roster()}, is_visit)
+        round_seconds = charter.deadlines.round if isinstance(charter, Charter) else 0.0
+        return cls(charter.hash(), {peer: addresses[peer] for peer in charter.roster()}, is_visit, round_seconds)
 
 
 @dataclass(eq=False)
@@ -95,6 +100,8 @@ class _Circuit:
     stream: CircuitStream
     muxer: YamuxConnection
     is_retired: bool = False
+    best_at: float = field(default_factory=trio.current_time)
+    """When it was last seen to be the best way."""
 
 
 @dataclass
@@ -138,6 +145,7 @@ class Forwarding:
         self._dialer = dialer
         self._me = identity.peer_id
         self._is_visit = terms.is_visit
+        self._stay_quiet = STAY_QUIET + terms.round_seconds
         self._nursery = nursery
         roster = tuple(terms.addresses)
         self._members = {peer: _Member(terms.addresses[peer]) for peer in roster if peer != self._me}
@@ -196,7 +204,11 @@ class Forwarding:
     def path_to(self, peer: PeerId) -> Path:
         """Return the forwarders of the present circuit to a member, or else of the last connection."""
         member = self._members.get(peer)
-        return () if member is None or (self._connections(peer) and not member.circuits) else member.path
+        return () if member is None or self._is_only_direct(peer) else member.path
+
+    def _is_only_direct(self, peer: PeerId) -> bool:
+        connections = self._connections(peer)
+        return bool(connections) and not any(each.muxed_conn.is_forwarded for each in connections)
 
     async def close(self) -> None:
         """Close this member's own circuits, and take no new ones. Those that it forwards go on."""
@@ -213,7 +225,7 @@ class Forwarding:
         await self.close()
         began = trio.current_time()
         with trio.move_on_after(STAY_LONGEST):
-            while self._hops.forwarded and trio.current_time() < max(began, self._hops.bulk_at) + STAY_QUIET:
+            while self._hops.forwarded and trio.current_time() < max(began, self._hops.bulk_at) + self._stay_quiet:
                 await self._await_change()
 
     def _connections(self, peer: PeerId) -> list[INetConn]:
@@ -284,7 +296,7 @@ class Forwarding:
         neighbors.setdefault(peer, []).append(neighbor)
         try:
             self._list_neighbors()
-            await self._map.follow(hops.duplex(stream))
+            await self._map.follow(hops.duplex(stream), wants_all=self._is_visit)
         finally:
             neighbors[peer].remove(neighbor)
             if not neighbors[peer]:
@@ -355,7 +367,8 @@ class Forwarding:
             circuit = await self._shake_hands(stream, peer, path, is_initiator=True, is_visit=self._is_visit)
         except Unreachable as error:
             member.failure = f"through other members: {error}"
-            self.paths.failed(peer, path, trio.current_time())
+            if not self._connections(peer):  # Otherwise the member has dialed instead.
+                self.paths.failed(peer, path, trio.current_time())
             logger.debug("no circuit to %s through %s: %s", peer, path, error)
             return
         finally:
@@ -373,11 +386,23 @@ class Forwarding:
     async def _arrive(self, stream: NetStream, peer: PeerId, path: Path, is_visit: bool) -> None:
         self._arriving[peer] += 1
         try:
+            if not is_visit and not self._connections(peer) and await self._dials_back(peer):
+                return
             circuit = await self._shake_hands(stream, peer, path, is_initiator=False, is_visit=is_visit)
         finally:
             self._arriving[peer] -= 1
             self._notify()
         await self._keep(stream, peer, circuit)
+
+    async def _dials_back(self, peer: PeerId) -> bool:
+        """Return whether a circuit's source can be dialed. If only this member is behind NAT, it needs no circuit."""
+        dial = _Dial()
+        self._nursery.start_soon(self._dial, peer, DIAL_SECONDS, dial)
+        with trio.move_on_after(HEAD_START):
+            await dial.ended.wait()
+        if self._dialer.handshakes[peer]:
+            await dial.ended.wait()
+        return dial.ended.is_set() and dial.error is None
 
     async def _shake_hands(
         self, stream: NetStream, peer: PeerId, path: Path, *, is_initiator: bool, is_visit: bool
@@ -394,10 +419,11 @@ class Forwarding:
             raw, _ = relayed_connection(stream, stream.muxed_conn.peer_id, other, is_initiator=is_initiator)
             with trio.fail_after(ANSWER_DEADLINE + hops.SECONDS_PER_HOP * len(path)):
                 secured = await self._network.upgrader.upgrade_security(raw, is_initiator, other)
-                if secured.get_remote_peer() != other:  # Smuggling: a member hands its circuit to a guest.
-                    raise Unreachable("another peer than its source uses the circuit")  # noqa: TRY301
+                await _confirm_request(secured, other, path, is_visit)
                 muxer = await self._network.upgrader.upgrade_connection(secured, other)
             muxer.pace()
+            if is_initiator or not is_visit:
+                member.path = path
             await self._network.add_conn(muxer, direction="outbound" if is_initiator else "inbound")
         except Exception as error:  # libp2p raises many types
             await reset(stream)
@@ -409,8 +435,6 @@ class Forwarding:
                 self._retire(each)
         circuit = _Circuit(path, is_visit, raw.stream, muxer)
         member.circuits.append(circuit)
-        if is_initiator or not is_visit:
-            member.path = path
         if self._is_leaving:
             self._retire(circuit)
         return circuit
@@ -421,7 +445,7 @@ class Forwarding:
             await circuit.muxer.event_closed.wait()
         finally:
             self._members[peer].circuits.remove(circuit)
-        if not circuit.is_retired and not circuit.is_visit:
+        if not circuit.is_retired and not circuit.is_visit and not self._connections(peer):
             self.paths.failed(peer, circuit.path, trio.current_time())
         with trio.move_on_after(hops.DRAIN_SECONDS), suppress(Exception):  # libp2p raises at the stream's end
             while await stream.muxed_stream.read():
@@ -434,17 +458,35 @@ class Forwarding:
             self._nursery.start_soon(close_quietly, circuit.muxer)
 
     def _retire_detours(self, peer: PeerId) -> None:
-        """Close a quiet circuit for a direct link. A shorter path is not worth breaking the lanes of a job."""
+        """Close a circuit for a direct link. A shorter path is not worth breaking the lanes of a job."""
         member = self._members[peer]
-        if not member.circuits and peer in self._hops.neighbors:
+        if self._is_only_direct(peer) and not member.is_opening and not self._arriving[peer]:
             member.path = ()
+        now = trio.current_time()
         for circuit in member.circuits:
-            is_quiet = trio.current_time() >= circuit.stream.bulk_at + QUIET_SECONDS
-            if is_quiet and circuit.muxer.is_initiator and not circuit.is_visit:
+            if circuit.muxer.is_initiator and not circuit.is_visit:
                 best = self.paths.choose(peer)
-                if best is not None and len(best) < len(circuit.path) and not (best and self._carries_job(peer)):
+                if best is None or len(best) >= len(circuit.path) or (best and self._carries_job(peer)):
+                    circuit.best_at = now
+                elif now >= min(circuit.stream.bulk_at + QUIET_SECONDS, circuit.best_at + DETOUR_SECONDS):
                     self._retire(circuit)
 
     def _carries_job(self, peer: PeerId) -> bool:
         streams = (stream for connection in self._connections(peer) for stream in connection.get_streams())
         return any(str(stream.get_protocol()).startswith(_JOB_PROTOCOLS) for stream in streams)
+
+
+async def _confirm_request(secured: ISecureConn, other: ID, path: Path, is_visit: bool) -> None:
+    """Check inside the channel that both ends mean the same circuit.
+
+    Raises:
+        Unreachable: the request that has arrived is not the one that the other end has sent.
+    """
+    if secured.get_remote_peer() != other:  # Smuggling: a member hands its circuit to a guest.
+        raise Unreachable("another peer than its source uses the circuit")
+    from_source = path if secured.is_initiator else path[::-1]
+    digest = hashlib.sha256(canonical([list(from_source), is_visit])).digest()
+    if secured.is_initiator:
+        await secured.write(digest)
+    elif await secured.read(len(digest)) != digest:  # Replay: a forwarder hides behind an earlier request.
+        raise Unreachable("a forwarder has exchanged the request")

@@ -38,8 +38,8 @@ PROTOCOL = "/p2pfl/forward/1"
 DOMAIN = "p2pfl/forward/1"
 LENGTH_BYTES, MAX_BYTES = 2, 512
 
-MAX_CIRCUITS = 2048
-"""The most circuits through and to a member. The center of a star of 64 members has 1,953."""
+MAX_CIRCUITS = 4096
+"""The most circuits through and to a member. The center of a star of 64 members has 1,953, or up to twice that."""
 MAX_OF_SOURCE, MAX_ON_PATH = 256, 3
 """The most of them from one source, and on one path. So a forwarder that replays a source's requests to 63 targets does
 not use up that source's share."""
@@ -49,6 +49,8 @@ OPENING = 6
 """The most circuits that are being opened on a connection. Until its request is read, each is an ordinary stream."""
 SECONDS_PER_HOP = 1.0
 """What each forwarder adds to the time for an answer: three round trips. A guess."""
+STUCK_SECONDS = 60.0
+"""A circuit ends if its next hop takes no piece for so long, as a connection does (`Limits.stuck`)."""
 DRAIN_SECONDS = 10.0
 """How long the last bytes of a circuit may take once one direction has ended. A guess."""
 
@@ -216,7 +218,7 @@ class Hops:
                     self._wide.add(source)
                     widen(source)
 
-        await copy_stream(source.muxed_stream, sink.muxed_stream, on_piece)
+        await copy_stream(source.muxed_stream, sink.muxed_stream, on_piece, STUCK_SECONDS)
         circuit.deadline = trio.current_time() + DRAIN_SECONDS
 
 

@@ -6,6 +6,7 @@ reader pauses for 15 s.
 
 import contextlib
 import logging
+import math
 import time
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable
@@ -142,12 +143,19 @@ class Relay:
 
 
 async def copy_stream(
-    source: ReadWriteCloser, sink: ReadWriteCloser, on_piece: Callable[[int], None] = lambda _: None
+    source: ReadWriteCloser,
+    sink: ReadWriteCloser,
+    on_piece: Callable[[int], None] = lambda _: None,
+    patience: float = math.inf,
 ) -> None:
-    """Copy one direction of a circuit, and close it at its end. `on_piece` gets the size of each piece."""
+    """Copy one direction of a circuit, and close it at its end, or if a write takes over `patience` seconds.
+
+    `on_piece` gets the size of each piece.
+    """
     with contextlib.suppress(Exception):  # the ends notice that the circuit is broken
         while data := await source.read(PIECE):
             on_piece(len(data))
-            await sink.write(data)
+            with trio.fail_after(patience):
+                await sink.write(data)
     with contextlib.suppress(Exception):
         await sink.close()

@@ -122,13 +122,14 @@ class LinkMap:
         self._changed = trio.Event()
         self._on_change()
 
-    async def follow(self, stream: DuplexStream) -> None:
-        """Read a neighbor's lists until the stream ends.
+    async def follow(self, stream: DuplexStream, *, wants_all: bool) -> None:
+        """Read a neighbor's lists until the stream ends; with `wants_all`, also those of this member's neighbors.
 
         Raises:
             RemoteError: the neighbor sent something invalid.
             StreamReset: the stream broke.
         """
+        await stream.write(bytes([wants_all]))
         while (body := await read_frame(stream, MAX_BYTES, LENGTH_BYTES)) is not None:
             for listed in decode(body, stream.peer, Lists).lists:
                 await self._allowances[stream.peer].spend(1.0)
@@ -136,19 +137,22 @@ class LinkMap:
 
     async def serve(self, stream: DuplexStream) -> None:
         """Send a subscriber all lists, and then each new one, until the stream ends."""
+        wants_all = bytearray(1)
+        await stream.read_into(memoryview(wants_all))
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._publish, stream)
+            nursery.start_soon(self._publish, stream, bool(wants_all[0]))
             with suppress(StreamReset):
                 await stream.read_into(memoryview(bytearray(1)))
             nursery.cancel_scope.cancel()
 
-    async def _publish(self, stream: DuplexStream) -> None:
+    async def _publish(self, stream: DuplexStream, wants_all: bool) -> None:
         subscriber, me = self._places[stream.peer], self._places[self._identity.peer_id]
         sent: dict[int, NeighborList] = {}
         with suppress(StreamReset):
             while True:
                 # The subscriber gets its neighbors' lists from them. So a clique sends n² lists, and not n³.
-                due = (each for each in self._lists.values() if each.member == me or not each.has(subscriber))
+                held = self._lists.values()
+                due = (each for each in held if wants_all or each.member == me or not each.has(subscriber))
                 news = tuple(each for each in due if sent.get(each.member) is not each)[:MAX_LISTS]
                 if not news:
                     await self._changed.wait()

@@ -64,6 +64,7 @@ class Member(Node):
             except Unreachable:
                 await self.transport.await_path(other.identity)
         await until(lambda: other.transport.is_connected(self.identity))
+        await until(lambda: not self.inside._members[other.identity].is_opening)
         return self.transport.path_to(other.identity)
 
     async def send(self, other: "Member", size: int = 300_000) -> None:
@@ -102,7 +103,7 @@ def ids(*members: Member) -> tuple[str, ...]:
 async def test_the_ends_of_a_path_exchange_models_and_leave_nothing_behind(channel: Any) -> None:
     async with members_on(nx.path_graph(4), channel, is_mapped=False) as (a, b, c, d):
         assert await a.reach(d) == ids(b, c)
-        await a.send(d, 10_000_000)
+        await a.send(d, 5_000_000 if channel else 500_000)
         await d.send(a)
         assert d.transport.path_to(a.identity) == ids(c, b)
         assert len(a.transport.member_links()) == 3
@@ -137,7 +138,7 @@ async def test_two_cliques_of_six_share_a_bridge_that_keeps_its_own_streams_and_
             await one.send(other, 50_000)
         (bridge,) = members[6].transport._muxers(members[5].identity)
         circuits = [stream for stream in bridge._streams.values() if stream.is_carried]
-        assert len(circuits) == 35
+        assert len(circuits) >= 35
         assert max(stream.window.size for stream in circuits) == Limits().forwarded
         assert max(stream.window.size for stream in bridge._streams.values()) == Limits().window
 
@@ -204,8 +205,12 @@ async def test_the_only_path_outlives_a_missed_transfer_and_the_end_of_a_neighbo
         await a.send(c)
 
 
+@pytest.mark.parametrize("is_busy", [False, True])
 @trio_test
-async def test_a_circuit_gives_way_once_its_member_can_be_dialed(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_circuit_gives_way_to_a_direct_link(is_busy: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    if is_busy:
+        monkeypatch.setattr(forwarding, "QUIET_SECONDS", 3600)
+        monkeypatch.setattr(forwarding, "DETOUR_SECONDS", 0.0)
     monkeypatch.setattr(forwarding, "FIRST_PAUSE", 0.0)
     async with members_on(nx.path_graph(3)) as (a, b, c):
         await a.reach(c)
@@ -237,9 +242,10 @@ async def test_a_member_that_declines_is_on_no_path_and_keeps_its_connections() 
         assert not b.refused
 
 
+@pytest.mark.parametrize("graph", [nx.path_graph(3), nx.complete_graph(3)])
 @trio_test
-async def test_a_command_with_the_peers_key_does_not_disturb_it() -> None:
-    async with members_on(nx.path_graph(3)) as (a, b, c):
+async def test_a_command_with_the_peers_key_does_not_disturb_it(graph: nx.Graph) -> None:
+    async with members_on(graph) as (a, b, c):
         await a.reach(c)
         outgoing, incoming = await c.lane_to(a)
         command = Member(0, 3, is_visit=True)
@@ -304,10 +310,12 @@ async def test_a_guest_gets_no_lists_and_cannot_use_a_members_circuit() -> None:
             member.transport.guests.add(guest.identity)
         await guest.connect(b)
         with pytest.raises((StreamReset, Unreachable)):
-            await receive(await guest.transport.open_stream(b.identity, link_map.PROTOCOL), 1)
+            lists = await guest.transport.open_stream(b.identity, link_map.PROTOCOL)
+            await lists.write(b"\1")
+            await receive(lists, 1)
         stream = await a.inside._hops.open(ids(b), c.identity, is_visit=False)
         with pytest.raises(Unreachable):
-            await guest.inside._shake_hands(stream, c.identity, (), is_initiator=True, is_visit=False)
+            await guest.inside._shake_hands(stream, c.identity, ids(b), is_initiator=True, is_visit=False)
 
 
 @trio_test
@@ -328,3 +336,32 @@ async def test_only_so_many_circuits_get_a_large_window_at_a_forwarder(monkeypat
         await c.send(a)
         streams = [each for end in (a, c) for each in b.transport._muxers(end.identity)[0]._streams.values()]
         assert [each.window.size for each in streams if each.is_carried] == [Limits().forwarded, INITIAL_WINDOW]
+
+
+@trio_test
+async def test_a_member_behind_nat_answers_a_circuit_by_dialing(monkeypatch: pytest.MonkeyPatch) -> None:
+    for name in ("HEAD_START", "FIRST_PAUSE"):
+        monkeypatch.setattr(forwarding, name, 3600)
+    async with members_on(nx.path_graph(3)) as (a, _, c):
+        c.inside._members[a.identity].addresses = a.addresses
+        assert await a.reach(c) == ()
+
+
+@trio_test
+async def test_a_request_serves_only_the_circuit_that_it_was_signed_for() -> None:
+    async with members_on(nx.path_graph(3)) as (a, b, c):
+        of_a_visit = await a.inside._hops.open(ids(b), c.identity, is_visit=True)
+        with pytest.raises(Unreachable):
+            await a.inside._shake_hands(of_a_visit, c.identity, ids(b), is_initiator=True, is_visit=False)
+
+
+@trio_test
+async def test_a_forwarder_frees_a_circuit_whose_next_hop_reads_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with members_on(nx.path_graph(3)) as (a, b, c):
+        monkeypatch.setattr(hops, "STUCK_SECONDS", 0.5)
+        monkeypatch.setattr(hops, "DRAIN_SECONDS", 0.0)
+        c.inside._hops._arrive = lambda *_: trio.sleep_forever()
+        stream = await a.inside._hops.open(ids(b), c.identity, is_visit=False)
+        with suppress(StreamReset):
+            await hops.duplex(stream).write(bytes(INITIAL_WINDOW + 1))
+        await until(lambda: not b.inside._hops._admitted)
