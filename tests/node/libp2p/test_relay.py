@@ -115,7 +115,7 @@ async def test_a_connection_through_a_relay_has_windows_for_long_distances_besid
 @trio_test
 async def test_the_relay_sees_ciphertext(monkeypatch: pytest.MonkeyPatch) -> None:
     passed = bytearray()
-    copy = relay_module._copy
+    copy = relay_module.copy_stream
 
     class Tapped:
         def __init__(self, stream: Any) -> None:
@@ -126,7 +126,7 @@ async def test_the_relay_sees_ciphertext(monkeypatch: pytest.MonkeyPatch) -> Non
             passed.extend(data)
             return bytes(data)
 
-    monkeypatch.setattr(relay_module, "_copy", lambda source, sink: copy(Tapped(source), sink))  # type: ignore[arg-type]
+    monkeypatch.setattr(relay_module, "copy_stream", lambda source, sink: copy(Tapped(source), sink))  # type: ignore[arg-type]
     marker = b"a model's value " * 4000
     async with three() as (hidden, relay, seeker):
         await reserved(relay, hidden)
