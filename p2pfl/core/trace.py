@@ -269,6 +269,10 @@ class SuspensionNote(Note):
         vars(self)["members"] = members  # It is no field, so that the trace keeps its format.
 
 
+class WarningNote(Note):
+    """The job will fail unless the operator acts. The trace shows a plain note."""
+
+
 class ScriptLost(Note):
     """The peer needs its script, and none is connected. The trace shows a plain note."""
 

@@ -134,6 +134,10 @@ class Bounds:
         base = before.base
         if self._within_running_bound(average, Round(plan.rounds - 1), base, math.ceil(rounds)) is not average:
             return True
+        # `_limited` applies only the charter's bound to buffers, and they count in no norm.
+        buffers = bound.buffers if bound is not plan.norm_bound and bound.statistics is None else None
+        if buffers is not None and not buffers.are_within(average, buffers.of(base), radius):
+            return True
         _, radii_away = clipped(average, base, radius, bound.values, _positions(bound.running, ModelPart(len(base))))
         if radii_away > 1 or bound.statistics is None:
             return radii_away > 1

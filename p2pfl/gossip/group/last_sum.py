@@ -9,14 +9,42 @@ still in it is worth waiting for. A peer that is cut off waits, and sends nothin
 """
 
 import math
+from dataclasses import replace
 
 from p2pfl.core.ids import Round, Seconds
 from p2pfl.core.machine import Effect, Emit
-from p2pfl.core.trace import State
+from p2pfl.core.trace import State, WarningNote
 from p2pfl.gossip.group import events
 from p2pfl.gossip.group.rounds import MemberWait
 from p2pfl.gossip.group.state import GroupState
 from p2pfl.gossip.neighbor_waits import NeighborWaits
+
+
+class QuorumWatch:
+    """Warns once if too few members are linked for the last sum. Stars need only neighbors, and would not show that."""
+
+    def __init__(self, state: GroupState) -> None:
+        self._state = state
+        self._short_since = math.inf
+        self._has_warned = False
+
+    def on_heartbeat(self, now: Seconds) -> list[Effect]:
+        """Return the warning once the links have been too few for `deadlines.round`."""
+        state = self._state
+        plan = state.plan
+        if not plan.has_last_sum or self._has_warned or state.phase is State.LINKING or state.round >= plan.rounds:
+            return []
+        quorum = replace(state.quorum, members=len(plan.roster))
+        self._short_since = math.inf if quorum.has_enough_links else min(self._short_since, now)
+        if now < self._short_since + plan.deadlines.round:
+            return []
+        self._has_warned = True
+        missing = ", ".join(plan.names[who] for who in quorum.unlinked)
+        text = (
+            f"the last sum needs {quorum.needed} members, and will fail here while this peer cannot reach {missing}; "
+            "if they run, check forwarding with p2pfl doctor, or propose with --set averaging.last_sum=false"
+        )
+        return [Emit(WarningNote(text))]
 
 
 class MissedLastSum:

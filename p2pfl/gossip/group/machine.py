@@ -52,7 +52,7 @@ from p2pfl.gossip.group import events
 from p2pfl.gossip.group.bounds import Bounds
 from p2pfl.gossip.group.group_median import COMBINED
 from p2pfl.gossip.group.inbox import Inbox
-from p2pfl.gossip.group.last_sum import MissedLastSum
+from p2pfl.gossip.group.last_sum import MissedLastSum, QuorumWatch
 from p2pfl.gossip.group.links import HEARTBEAT
 from p2pfl.gossip.group.median_fetcher import OPENED
 from p2pfl.gossip.group.model_state import ModelState, read_only
@@ -114,6 +114,7 @@ class GroupMachine:
         self._sessions = Sessions(state, weight)  # opens the session of each round
         self._syncing = Syncing(state, self._bounds, self._inbox.past)  # fetches an average that this peer missed
         self._rounds = Rounds(state, self._inbox, self._sessions, self._syncing, self._bounds, resume)
+        self._quorum_watch = QuorumWatch(state)
         self._missed: MissedLastSum | None = None
         """Replaces `_syncing` once this peer is past a graph's last sum without its result."""
         self._started_at = 0.0
@@ -233,7 +234,8 @@ class GroupMachine:
 
     def _on_timer(self, key: str, now: Seconds) -> list[Effect]:
         if key == HEARTBEAT:
-            return self._state.links.on_heartbeat(self.round, now) + self._remind_of_final_average()
+            pings = self._state.links.on_heartbeat(self.round, now)
+            return pings + self._remind_of_final_average() + self._quorum_watch.on_heartbeat(now)
         if key == WAKE:
             self._wakes_at = None
             return []

@@ -21,3 +21,8 @@ def with_last_sum(draft: Charter) -> Charter:
     is_possible = draft.allows_last_sum and not (draft.size and last_sum_faults(draft.size, averaging))
     last_sum = True if is_wanted and is_possible else None
     return draft.model_copy(update={"averaging": averaging.model_copy(update={"last_sum": last_sum})})
+
+
+def declines_last_sum(charter: Charter) -> bool:
+    """Return whether the last sum was turned off. That is stored as absent, where the default would be on."""
+    return not charter.averaging.last_sum and bool(with_last_sum(charter).averaging.last_sum)

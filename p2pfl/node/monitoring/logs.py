@@ -90,7 +90,7 @@ def describe(event: Event) -> tuple[int, str, dict[str, Any]] | None:
             level = logging.INFO if training or not missing else logging.WARNING
             return level, waiting_text(event), fields
         case Note(text):
-            return logging.WARNING if isinstance(event, ScriptLost) else logging.INFO, text, {}
+            return logging.WARNING if isinstance(event, ScriptLost | trace.WarningNote) else logging.INFO, text, {}
         case PeerFinished(outcome, round, agreed, reason):
             return _describe_end(outcome, round, reason, agreed=agreed)
     return None

@@ -8,13 +8,14 @@ from pathlib import Path
 import pandas as pd
 import pytest
 
+from p2pfl.core.charter import ConsortiumCharter
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.learning.loading.built_in import BUILT_IN
 from p2pfl.node.charter.noise_terms import few_rows_notes, plain_training
 from p2pfl.node.disk.first_release import oldest_release
 from p2pfl.node.disk.run_files import AVERAGE_FILE
 from p2pfl.web.forms import job_of
-from tests.living import make_consortium
+from tests.living import BANKS, make_consortium
 from tests.node.consortium.offline import Offline
 from tests.node.homes import TASK
 
@@ -163,6 +164,15 @@ def test_a_continued_training_keeps_its_noise_which_follows_the_new_terms(banks)
     assert terms(banks, continues=earlier, epsilon=8).example_budget.spent(120) == pytest.approx(8, rel=0.01)
     plain = terms(banks, continues=earlier, epsilon="none")
     assert (plain.privacy, plain.training.local_steps, plain.training.patience) == (None, 4, 30)
+
+
+@pytest.mark.parametrize(("averaging", "has_last_sum"), [({"topology": "ring", "last_sum": False}, False), ({}, True)])
+def test_a_further_job_lacks_the_last_sum_only_if_the_earlier_one_declined_it(tmp_path, averaging, has_last_sum):
+    banks = Offline(make_consortium(tmp_path, BANKS[:3], ConsortiumCharter(name="banks", forwarding=True)))
+    earlier = finished(banks, averaging=averaging)
+    for way in ({"like": earlier}, {"continues": earlier}):
+        assert terms(banks, averaging={"topology": "path"}, **way).has_last_sum == has_last_sum
+    assert terms(banks, like=earlier, averaging={"topology": "ring", "last_sum": True}).has_last_sum
 
 
 def test_a_continued_training_keeps_its_lack_of_noise(banks):

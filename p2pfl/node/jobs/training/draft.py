@@ -26,6 +26,7 @@ from p2pfl.learning.trainers.make_trainer import verify_private_script
 from p2pfl.learning.vector import load_model
 from p2pfl.node.charter.constant_buffers import with_spared_buffers
 from p2pfl.node.charter.default_bounds import with_bounds
+from p2pfl.node.charter.default_stars import declines_last_sum
 from p2pfl.node.charter.defaults import with_defaults
 from p2pfl.node.charter.inherited_clip import warn_of_inherited_clip
 from p2pfl.node.charter.new_charter import draft_charter, source_and_version
@@ -74,11 +75,13 @@ def draft_training(request: Request) -> tuple[str, Values]:
         InvalidConfig: a setting is wrong.
     """
     given = job_file_of(request)
+    kept: tuple[str, ...] = ()
     if request.continues is None:
         draft = _new_training(request, given)
     else:
         draft = continued_training(request, request.continues, given)
-    draft = finished_draft(draft, request, given)
+        kept = declined_keys(request.continues.charter)
+    draft = finished_draft(draft, request, given, kept)
     # The fields of `BaseCharter`, such as name and members, describe the consortium, so the job's terms leave them out.
     terms = draft.model_dump(mode="json", exclude=set(BaseCharter.model_fields), exclude_none=True)
     # The job can measure what each member contributes. That setting is false, true for the defaults, or a table.
@@ -94,6 +97,11 @@ def title_of(draft: Charter) -> str:
         return "evaluate a model"
     table = draft.task.table
     return f"train {draft.task.source}" if table is None else f"predict {table.target.column}"
+
+
+def declined_keys(before: Charter) -> tuple[str, ...]:
+    """Return the dotted names of the defaults that an earlier job has turned off, and that its terms thus lack."""
+    return ("averaging.last_sum",) if declines_last_sum(before) else ()
 
 
 def finished_draft(draft: Charter, request: Request, given: JobFile, kept: Collection[str] = ()) -> Charter:

@@ -44,9 +44,10 @@ def link_warning(charter: Charter, indirect: Collection[str]) -> str:
     if not names or not (opens_totals or charter.has_last_sum):
         return ""
     needs = "shared totals need" if opens_totals else "the last sum needs"
+    other_end = "" if opens_totals else "; or end without secure aggregation: --set averaging.last_sum=false"
     return (
         f"{needs} a connection to each member, but nobody forwards this peer's connection to {names}; "
-        f"{advice_to_connect(charter)}"
+        f"{advice_to_connect(charter)}{other_end}"
     )
 
 

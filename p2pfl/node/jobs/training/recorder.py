@@ -5,7 +5,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 
 from p2pfl.core.ids import Round
-from p2pfl.core.trace import Bounded, Bounding, Event, Note, PeerFinished, RoundEnded, SuspensionNote
+from p2pfl.core.trace import Bounded, Bounding, Event, Note, PeerFinished, RoundEnded, SuspensionNote, WarningNote
 from p2pfl.learning.vector import notes
 from p2pfl.node.charter.weighting import weight_warnings
 from p2pfl.node.disk.tracefile import TraceWriter
@@ -75,6 +75,8 @@ class Recorder:
             note_round(event, self.peer.trainer)
         if isinstance(event, Bounded) and event.how in SCRIPT_WARNINGS:
             warn_script(self.peer.federation.task.task, SCRIPT_WARNINGS[event.how])
+        if isinstance(event, WarningNote):
+            warn_script(self.peer.federation.task.task, event.text)
         self.watch(event)
         if isinstance(event, PeerFinished):
             self.status.write()
