@@ -72,7 +72,9 @@ def _deadlines(case: Case) -> Deadlines:
     if case.only_pauses:
         return Deadlines(training=7200.0, reconnect=90.0 if case.reconnect else None)
     training = 24.0 if case.has_training_timeout else None
-    reconnect = 12.0 if case.reconnect else None
+    reconnect = None
+    if case.reconnect:  # As in drafts, ten rounds: members can end a void round several outages apart.
+        training, reconnect = 80.0, 12.0
     return Deadlines(start=10.0, round=8.0, heartbeat=2.0, silence=6.0, training=training, reconnect=reconnect)
 
 

@@ -25,10 +25,7 @@ def test_a_lie_beside_a_death_harms_nobody(lie):
 
 @pytest.mark.long_except("3-0", "4-0", "4-8", "4-40")
 @pytest.mark.parametrize(("members", "seed"), [(members, seed) for members in SEEDS for seed in SEEDS[members][::4]])
-def test_members_are_lost_while_the_others_wait_for_them_to_reconnect(members, seed, request):
-    if (members, seed) == (8, 128):
-        reason = "after two losses void a round, one other member is in none of the remaining sums"
-        request.applymarker(pytest.mark.xfail(reason=reason, strict=True))
+def test_members_are_lost_while_the_others_wait_for_them_to_reconnect(members, seed):
     verdict = run_plan(draw_plan(RECONNECTING_SEEDS + seed, members))
     assert not verdict.reason, verdict
 
