@@ -41,6 +41,7 @@ def newest_training(folder: Path, states: Collection[str] = ("done",)) -> str | 
     """Return the id of a member's newest training job in one of these states, and name it on stderr.
 
     None if `folder` is no member's, or its charter has a training of its own, which is then what a command means.
+    An evaluation is taken only if there is no training, as at a member that has only tested the model.
 
     Raises:
         InvalidConfig: the member has no such job.
@@ -60,6 +61,9 @@ def newest_training(folder: Path, states: Collection[str] = ("done",)) -> str | 
     # By arrival in the ledger, because proposers' clocks differ.
     ledger = consortium.file.ledger
     own.sort(key=lambda view: ledger.place(view.id) or 0, reverse=True)
+    trainings = [view for view in own if kind_text(consortium, view) != "evaluation"]
+    if any(view.state in states for view in trainings):
+        own = trainings
     chosen = next((view for view in own if view.state in states), None)
     if chosen is None:
         raise InvalidConfig(

@@ -247,6 +247,10 @@ class Waiting:
     training: bool = False
 
 
+class WaitingForReturn(Waiting):
+    """The members for whose local steps a round waits have lost their links, and have `seconds` to connect again."""
+
+
 class WaitingForMetrics(Waiting):
     """The shared evaluation before `round` waits, and is canceled after `seconds`. The trace shows a plain wait."""
 
@@ -400,6 +404,8 @@ def waiting_text(waiting: Waiting) -> str:
         return f"{round_text(waiting.round)} goes on"
     if isinstance(waiting, WaitingForMetrics):
         return f"the shared evaluation waits for {missing}, for up to {elapsed_text(waiting.seconds)}"
+    if isinstance(waiting, WaitingForReturn):
+        return f"{round_text(waiting.round)} waits for {missing} to connect, for up to {elapsed_text(waiting.seconds)}"
     if waiting.training:
         return (
             f"{round_text(waiting.round)} waits for the local steps of {missing}, for up to "

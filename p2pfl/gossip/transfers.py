@@ -19,6 +19,7 @@ from dataclasses import dataclass
 from p2pfl.core.ids import PeerId, Round
 from p2pfl.core.machine import BulkOffered, BulkReceived, BulkSkipped, Input, LinkDown, LinkUp, Received
 from p2pfl.core.terms import Deadlines
+from p2pfl.core.trace import Waiting, WaitingForReturn
 from p2pfl.core.wire import Activity, Bye, LinkReport, Ping
 from p2pfl.gossip.membership import NO_ROUND
 
@@ -145,6 +146,18 @@ class Transfers:
     def is_dialing(self, peer: PeerId) -> bool:
         """Return whether a member has lost its link, and still has time to connect again."""
         return self.may_return(peer) and self.is_busy(peer)
+
+    def narrow_wait(self, waiting: Waiting, members: Iterable[tuple[str, PeerId]]) -> Waiting:
+        """Return the wait to report. Members that dial again are named alone, because their time is much shorter."""
+        if not waiting.training or not waiting.missing:
+            return waiting
+        due = {
+            name: self.busy_until(peer) for name, peer in members if self.is_dialing(peer) and name in waiting.missing
+        }
+        if not due:
+            return waiting
+        seconds = min(waiting.seconds, max(due.values()) - self._now)
+        return WaitingForReturn(waiting.round, tuple(due), waiting.needed, seconds, training=True)
 
     def is_heard(self, peer: PeerId) -> bool:
         """Return whether a member is linked, and has missed no heartbeat."""

@@ -11,7 +11,7 @@ from sites import count_updates, models_apart, rounds_in_model, run, starts_at
 from p2pfl.core.errors import Malformed
 from p2pfl.core.machine import BulkOffered, LinkDown, LinkUp, Received, RefuseBulk, Send, Train
 from p2pfl.core.terms import Deadlines
-from p2pfl.core.trace import PeerFinished, RoundEnded, Waiting
+from p2pfl.core.trace import Entry, PeerFinished, RoundEnded, Waiting, decode_entry, encode_entry
 from p2pfl.core.wire import Activity, Ping, Update, Withheld
 from p2pfl.core.wire.decoding import _message
 from p2pfl.core.wire.frames import _fields
@@ -19,6 +19,7 @@ from p2pfl.gossip.neighbor_waits import NeighborWaits
 from p2pfl.gossip.overlay.machine import PeerMachine
 from p2pfl.gossip.overlay.settle import MAY_DIFFER, why_unproven, why_unsettled
 from p2pfl.gossip.transfers import Transfers
+from p2pfl.node.monitoring.status_file import Progress, fold
 from p2pfl.simulation.faults import Crash, Freeze
 from p2pfl.simulation.log import StepEntry
 from p2pfl.web.language import reword
@@ -87,6 +88,19 @@ def test_a_member_that_returns_joins_its_neighbors_round(masks):
 def test_a_pause_that_breaks_the_links_costs_no_update(masks):
     network = ring([[5] * 3], [Freeze(2, 57, 1)], Deadlines(training=100.0), masks=masks)
     assert count_updates(network)[1:] == (0, 0)
+
+
+@pytest.mark.parametrize(("topology", "masks"), [("ring", "on"), ("ring", "off"), ("groups", "on")])
+def test_the_reported_wait_follows_a_member_that_is_killed_and_returns(topology, masks):
+    deadlines = Deadlines(training=7200.0, reconnect=90.0)
+    network = run([[1, 50, 1]], [Crash(20, 1, 40, silent=False)], deadlines, topology=topology, masks=masks)
+    for place in (0, 2):
+        waits = [(at, wait) for at, wait in events(network, Waiting, place) if wait.missing]
+        before, away, back, *_ = (fold(Progress(written_at=0.0, started_at=0.0), wait, at) for at, wait in waits)
+        assert away.wait_text().startswith("waits for m1 to connect in round 1")
+        assert away.waits_until == pytest.approx(20 + 90, abs=1)
+        assert all("to train" in each.wait_text() and each.waits_until > 7000 for each in (before, back))
+        assert all(decode_entry(encode_entry(Entry(0, 0, 0, wait))).event.missing == ("m1",) for _, wait in waits)
 
 
 def test_steps_may_outlast_the_timeout_if_those_of_all_members_do():

@@ -80,8 +80,11 @@ class MemberWait:
 
     def report(self, waiting: Waiting) -> list[Effect]:
         """Write a wait into the trace, unless the last one was for the same members and reason."""
+        plan = self._state.plan
+        waiting = self._state.transfers.narrow_wait(waiting, zip(plan.names, plan.roster, strict=True))
         last = self._reported
-        if last is not None and (last.missing, last.training) == (waiting.missing, waiting.training):
+        is_same_kind = type(last) is type(waiting)
+        if last is not None and is_same_kind and (last.missing, last.training) == (waiting.missing, waiting.training):
             return []
         self._reported = waiting
         return [Emit(waiting)]

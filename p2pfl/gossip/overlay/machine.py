@@ -124,7 +124,7 @@ class PeerMachine:
         self._waits = waits
         self._pick: Pick | None = None
         """None while this peer averages."""
-        self._reported_wait: tuple[str, ...] = ()
+        self._reported_wait: tuple[type[Waiting], tuple[str, ...]] = (Waiting, ())
         self._plan = plan
         self._state = PeerState(plan, Round(0) if resume is None else resume.checkpoint.round)
         self._model = OwnModel(self._state, initial, resume, weight)
@@ -528,7 +528,7 @@ class PeerMachine:
         awaited = state.neighborhood.awaited(state.round, waits, now)
         if not awaited or state.is_behind:
             state.neighborhood.note_withheld(state.round, waits)
-            self._reported_wait = ()
+            self._reported_wait = (Waiting, ())
             return self._end_wait()
         effects: list[Effect] = []
         deadline = Seconds(max(awaited.values()))
@@ -536,9 +536,12 @@ class PeerMachine:
             self._wakes_at = deadline
             effects.append(SetTimer(ROUND, deadline))
         names = tuple(state.name(peer) for peer in awaited if not waits.has_trained(peer, state.round))
-        if names != self._reported_wait and now >= self._sent_at + self._plan.deadlines.heartbeat:
-            self._reported_wait = names
-            effects.append(Emit(Waiting(state.round, names, needed=1, seconds=deadline - now, training=True)))
+        waiting = Waiting(state.round, names, needed=1, seconds=deadline - now, training=True)
+        waiting = waits.transfers.narrow_wait(waiting, ((state.name(peer), peer) for peer in awaited))
+        wait = (type(waiting), waiting.missing)
+        if wait != self._reported_wait and now >= self._sent_at + self._plan.deadlines.heartbeat:
+            self._reported_wait = wait
+            effects.append(Emit(waiting))
         return effects
 
     def _repeat_update(self, waits: NeighborWaits, input: Input) -> list[Effect]:

@@ -180,9 +180,12 @@ def _visit_members(
 
 
 def _next_step(home: Home, charter: BaseCharter | None, findings: list[Finding]) -> str:
-    failures = sum(finding.level is Level.FAIL for finding in findings)
+    failures = [finding for finding in findings if finding.level is Level.FAIL]
+    if failures and all(finding.check == "reach" and finding.member for finding in failures):
+        names = ", ".join(dict.fromkeys(finding.member for finding in failures))
+        return f"only the connection to {names} fails; follow the advice marked FAIL, and run this again"
     if failures:
-        checks = f"{failures} checks" if failures > 1 else "check"
+        checks = f"{len(failures)} checks" if len(failures) > 1 else "check"
         return f"correct the {checks} marked FAIL, and run this again"
     folder = quoted(home.path)
     if charter is None or not _is_in_force(charter):

@@ -17,7 +17,7 @@ from p2pfl.node.network.interfaces import own_addresses
 
 
 class Level(StrEnum):
-    """How serious a finding is. With `warn` the federation can still run; with `FAIL` this member cannot take part."""
+    """How serious a finding is. With `FAIL` this member cannot take part, or not with the member that is named."""
 
     OK = "ok"
     WARN = "warn"

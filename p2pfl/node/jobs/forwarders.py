@@ -3,10 +3,10 @@
 from pathlib import Path
 from typing import Any
 
-from p2pfl.core.charter import BaseCharter
+from p2pfl.core.charter import BaseCharter, Charter
 from p2pfl.core.trace import Note, SuspensionNote
 from p2pfl.node.jobs.kind import Fact, Job
-from p2pfl.node.monitoring.paths import FORWARDER_CAN, last_paths
+from p2pfl.node.monitoring.paths import FORWARDER_CAN, FORWARDER_CAN_ALWAYS, last_paths
 
 
 def forwarder_facts(job: Job[Any]) -> list[Fact]:
@@ -16,8 +16,12 @@ def forwarder_facts(job: Job[Any]) -> list[Fact]:
     distant = [name for name in job.charter.names() if name in known]
     if not distant:
         return []
-    forwarders = sorted({hop for name in distant for hop in known[name]})
-    text = f"you reach {', '.join(distant)} through {', '.join(forwarders)}; {FORWARDER_CAN}"
+    behind: dict[tuple[str, ...], list[str]] = {}
+    for name in sorted(distant, key=lambda name: len(known[name])):
+        behind.setdefault(known[name], []).append(name)
+    routes = [f"you reach {', '.join(names)} through {', '.join(path)}" for path, names in behind.items()]
+    has_updates = isinstance(job.charter, Charter) and not job.charter.is_evaluation
+    text = "; ".join([*routes, FORWARDER_CAN if has_updates else FORWARDER_CAN_ALWAYS])
     return [Fact("members", "forwarders", text, is_prominent=True)]
 
 

@@ -21,10 +21,8 @@ from p2pfl.node.disk.store import write_quickly
 
 PATHS_FILE = "paths.json"
 POLL_SECONDS = 1.0
-FORWARDER_CAN = (
-    "a forwarder sees sizes and times, and can make the members behind it absent or suspended, which lets it estimate "
-    "their updates"
-)
+FORWARDER_CAN_ALWAYS = "a forwarder sees sizes and times, and can make the members behind it absent"
+FORWARDER_CAN = f"{FORWARDER_CAN_ALWAYS} or suspended, which lets it estimate their updates"
 ADD_A_LINK = "for a second path, have a port opened between the two sides, or use a relay"
 
 

@@ -27,6 +27,7 @@ from p2pfl.core.trace import (
     State,
     StateChanged,
     Waiting,
+    WaitingForReturn,
 )
 from p2pfl.node.disk.store import read_bytes, write_quickly
 from p2pfl.node.network.transfers import Transfer
@@ -86,7 +87,8 @@ class Progress(Settings):
         waiting: the members that the peer waits for: at its start, while they train, or because too few are there.
         waits_until: when the peer goes on without them or ends, in seconds since 1970; None for no limit.
         waits_since: when that wait was first reported, in seconds since 1970.
-        waits_for_training: whether these members are connected, and still train.
+        waits_for_training: whether the peer waits for the local steps of these members.
+        waits_for_return: whether they have lost their links meanwhile, and must first connect again.
         is_ahead: whether the peer waits for them after its round, or after training.
         lacks_script: whether the peer needs this member's script, which has ended.
         agreed: whether the peer has ended with a model that is known to agree with those of all other members.
@@ -109,6 +111,7 @@ class Progress(Settings):
     waits_until: float | None = None
     waits_since: float | None = None
     waits_for_training: bool = False
+    waits_for_return: bool = False
     is_ahead: bool = False
     lacks_script: bool = False
     agreed: bool = False
@@ -134,7 +137,7 @@ class Progress(Settings):
             return f"waits for {names} to evaluate{until}"
         if self.waits_for_training and self.is_ahead:
             return f"waits for {names} to catch up{until}"
-        verb = "train" if self.waits_for_training else "connect"
+        verb = "train" if self.waits_for_training and not self.waits_for_return else "connect"
         return f"waits for {names} to {verb} in round {self.rounds + 1}{until}"  # as in "after round 1 of 3"
 
 
@@ -144,10 +147,12 @@ def fold(progress: Progress, event: Event, now: float = 0.0) -> Progress:
         case PeerStarted(charter=charter, resumed_at=round):
             # A sum of statistics before this start has ended with a wait for the script, which has now joined.
             return progress.model_copy(update={"charter": charter, "rounds": round, "lacks_script": False})
-        case StateChanged(state=state):
+        case StateChanged(state=state, round=round):
             # In the state `LINKING`, a new peer waits for its neighbors. That wait is over when it leaves the state.
             waiting = () if progress.state == State.LINKING and state != State.FAILED else progress.waiting
-            return progress.model_copy(update={"state": str(state), "waiting": waiting})
+            # A peer that restarts or catches up skips rounds without ending them.
+            rounds = max(progress.rounds, round) if state == State.TRAINING else progress.rounds
+            return progress.model_copy(update={"state": str(state), "waiting": waiting, "rounds": rounds})
         case MemberChanged(member, presence):
             return _with_member(progress, member, PRESENCES.get(presence, presence))
         # A member that has left stays "left" when its link goes down.
@@ -172,6 +177,7 @@ def fold(progress: Progress, event: Event, now: float = 0.0) -> Progress:
                 "waits_until": now + seconds if seconds else None,
                 "waits_since": progress.waits_since if progress.waiting else now,
                 "waits_for_training": training,
+                "waits_for_return": isinstance(event, WaitingForReturn),
                 "is_ahead": event.round < progress.rounds or progress.state == State.SETTLING,
             }
             return progress.model_copy(update=wait)

@@ -7,6 +7,7 @@ import numpy as np
 import pytest
 from safetensors.numpy import load_file
 
+from p2pfl.commands.job_models import newest_training
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.terms.shared import TOTALS_FILE
 from p2pfl.node.consortium.peer_state import SERVE_LOCK, PeerState, write_peer_state
@@ -115,6 +116,15 @@ def test_a_site_that_only_tests_gets_the_totals_and_a_warning(tmp_path, p2pfl):
         bank.propose(like=evaluation, training={"rounds": 3})
     with pytest.raises(InvalidConfig, match="use --continue"):
         bank.propose(like=training, training=NO_ROUNDS)
+
+
+def test_an_evaluation_is_the_default_job_only_without_a_training(tmp_path):
+    banks = Offline(make_consortium(tmp_path, BANKS[:4]))
+    bank = banks["bank-a"]
+    training = finish(banks, bank.propose(like=trial_in(tmp_path, shared=BOTH, training=STOPPING), members=BANKS[:3]))
+    evaluation = finish(banks, bank.propose(continues=training, training=NO_ROUNDS, tell=print))
+    assert newest_training(banks.folders["bank-a"]) == training.id
+    assert newest_training(banks.folders["bank-d"]) == evaluation.id
 
 
 def test_a_continued_job_keeps_the_totals(banks, tmp_path):

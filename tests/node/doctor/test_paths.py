@@ -11,7 +11,8 @@ from p2pfl.core.errors import Unreachable
 from p2pfl.core.terms import Deadlines
 from p2pfl.core.trace import Entry, Note, decode_entry, encode_entry
 from p2pfl.gossip.group import events
-from p2pfl.node.doctor.findings import Environment, Level
+from p2pfl.node.doctor.examine import _next_step
+from p2pfl.node.doctor.findings import Environment, Finding, Level
 from p2pfl.node.doctor.member_checks import member_findings
 from p2pfl.node.doctor.probes import Visit
 from p2pfl.node.jobs.forwarders import forwarder_facts, with_paths
@@ -63,7 +64,8 @@ def test_a_version_without_forwarding_clears_the_paths(folder):
 
 def test_only_an_approver_that_depends_on_forwarders_is_told(folder):
     (fact,) = forwarder_facts(SimpleNamespace(folder=folder / "jobs/1", charter=CHARTER))
-    assert fact.text.startswith(f"you reach {C}, {D} through {B}, {C}; a forwarder")
+    assert fact.text.startswith(f"you reach {C} through {B}; you reach {D} through {B}, {C}; a forwarder")
+    assert fact.text.endswith("their updates")
     assert not {"reach", "forwarder"} & {*reword("zh", fact.text).split()}
     neighbors = CHARTER.model_copy(update={"members": (CHARTER.member(A), CHARTER.member(B))})
     assert not forwarder_facts(SimpleNamespace(folder=folder / "jobs/1", charter=neighbors))
@@ -117,3 +119,16 @@ def test_the_last_sum_warns_of_a_member_that_nobody_forwards_to():
     )
     assert link_warning(ring, [C]).startswith("the last sum needs")
     assert link_warning(ring, [C]).endswith("--set averaging.last_sum=false")
+
+
+def test_an_evaluation_has_no_updates_to_warn_of(folder, monkeypatch):
+    monkeypatch.setattr(type(CHARTER), "is_evaluation", True)
+    (fact,) = forwarder_facts(SimpleNamespace(folder=folder / "jobs/1", charter=CHARTER))
+    assert fact.text.endswith("behind it absent")
+    assert "forwarder" not in reword("zh", fact.text)
+
+
+def test_the_next_step_tells_an_absent_member_from_a_fault_here():
+    absent = Finding("reach", Level.FAIL, "does not answer", "ask it", B)
+    assert _next_step(None, CHARTER, [absent]).startswith(f"only the connection to {B} fails")
+    assert _next_step(None, CHARTER, [absent, Finding("disk", Level.FAIL, "full", "")]).startswith("correct the 2")

@@ -88,7 +88,7 @@ def test_a_member_that_was_away_learns_the_same_counts_as_the_others(tmp_path):
     [
         {"group_size": 3, "regroup": "never"},
         {"group_size": 3, "masks": "off"},
-        {"topology": "ring", "masks": "on"},
+        {"topology": "ring", "masks": "on", "last_sum": False},  # Only neighbors are linked here.
         {"topology": "ring", "masks": "off"},
     ],
     ids=["cohorts", "groups", "stars", "gossip"],
@@ -118,6 +118,7 @@ def test_only_a_round_that_cannot_have_had_a_sum_is_one_without_average(counted_
     counts = counted_from([*rounds(0, 1, 2, 3), *rounds(4, outcome="skip"), *rounds(5, outcome="void")])
     assert (counts.without_average, counts.missed, str(counts.members["m1"])) == (1, 1, "in 4 to 5 of 6 rounds")
     assert "1 of 6 rounds had no average" in counts.warnings[0]
+    assert "lacked this or another member" in counts.warnings[1]
 
 
 @pytest.mark.parametrize("claim", [(6, 6, 6), (0, 0, 6), (2, 2, 9), (2, 1, 6)])
@@ -134,7 +135,8 @@ def test_a_self_reported_count_is_marked_and_excuses_only_one_miss(counted_from,
     claim = 6 - misses
     counts = counted_from(events, {"m2": {"rounds.least": claim, "rounds.most": claim, "rounds.of": 6}})
     assert f"m2 in {claim} of 6 rounds (self-reported)" in counts.lines()[0]
-    assert f"this member can confirm only: m2 in 0 to {claim} of 6 rounds" in counts.notes
+    assert counts.self_reported == {"m2": Count(0, claim, 6)}
+    assert not any("m2" in note for note in counts.notes)
     assert any(f"m2 was missing in {misses} of {misses}" in line for line in counts.warnings) == (misses > 1)
 
 

@@ -287,6 +287,11 @@ def test_a_wait_after_a_round_or_after_training_names_no_round(before: Event) ->
     assert fold(progress, Waiting(4, ("bee",), 3, 0.0, training=True)).wait_text() == "waits for bee to catch up"
 
 
+def test_a_wait_after_skipped_rounds_names_the_present_one() -> None:
+    progress = fold(Progress(written_at=0.0, started_at=0.0, rounds=1), StateChanged(State.TRAINING, 2))
+    assert fold(progress, Waiting(2, ("bee",), 3, 0.0, training=True)).wait_text().endswith("train in round 3")
+
+
 def test_what_a_peer_said_under_another_charter_does_not_count(own: Folders) -> None:
     written(own, ENDED)
     charter = own.charter()

@@ -144,13 +144,11 @@ def participation_in(
     if without_average:
         warnings.append(f"{without_average} {of_all} had no average, so the model is trained less than planned")
     if missed:
-        warnings.append(f"this member missed {missed} {of_all}: it was away or late, or their sum failed")
+        warnings.append(f"this member missed {missed} {of_all}: their sums lacked this or another member, or failed")
     if not has_seen_end and until is None:
         warnings.append(f"this member did not see when training stopped, so it counts only {counted(rounds, 'round')}")
 
     notes = []
-    if self_reported:
-        notes.append(f"this member can confirm only: {counts_text(self_reported)}")
     if any(count.least < count.most for count in members.values()):
         notes.append("a range means that this member did not see all sums of that member")
     marks = Counter(mark for round, each in log.items() if until is None or round < until for mark in set(each.marks))
