@@ -2,7 +2,7 @@
 
 import threading
 from contextlib import nullcontext
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 import trio
@@ -26,7 +26,7 @@ class OneComputation:
 @pytest.mark.parametrize("is_slow", [False, True])
 def test_small_work_gets_a_thread_only_if_it_is_slow(is_slow):
     machine = OneComputation(is_slow)
-    transport = Mock(identity="peer", run=lambda *_: nullcontext([]))
+    transport = Mock(identity="peer", run=lambda *_: nullcontext([]), finish_forwarding=AsyncMock())
 
     async def run():
         await Driver(machine, transport, {}, bytes(32), Mock(), Mock()).run([])

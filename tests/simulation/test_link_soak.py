@@ -129,7 +129,7 @@ def test_a_last_update_that_breaks_after_the_goodbye_is_sent_again():
 
 
 def test_a_restarted_neighbor_sends_its_update_once():
-    run = run_job(job([FAST] * 3, PATH, rounds=2, faults=[Crash(100, 0, 5)]))
+    run = run_job(job([FAST] * 3, PATH | {"last_sum": False}, rounds=2, faults=[Crash(100, 0, 5)]))
     offers = [
         (step.place, step.input.peer, step.input.message.round) for step in inputs(run, BulkOffered) if step.at > 105
     ]

@@ -79,7 +79,7 @@ class Network:
         self.wires[peer] = Wire(self, peer, roster)
         return self.wires[peer]
 
-    def transport_under(self, home, charter, identity):
+    def transport_under(self, home, charter, identity, is_visit=True):
         return self.wire(identity.peer_id, charter.roster())
 
     async def watch(self, *homes):

@@ -7,6 +7,7 @@ import time
 from contextlib import suppress
 from functools import partial
 from types import SimpleNamespace
+from unittest.mock import AsyncMock
 
 import numpy as np
 import pytest
@@ -77,7 +78,8 @@ class Download:
             return near
 
         self.neighbors._links = SimpleNamespace(
-            transport=SimpleNamespace(open_stream=open_stream), exchange=SimpleNamespace(linked=set(linked))
+            transport=SimpleNamespace(open_stream=open_stream, reroute=AsyncMock()),
+            exchange=SimpleNamespace(linked=set(linked)),
         )
         async with trio.open_nursery() as nursery:
             await self.fetch()
@@ -133,6 +135,7 @@ def test_a_stream_that_trickles_is_ended(download, monkeypatch):
     trio.run(download.attempt, clock=clock)
     assert asked == ["bank-a", "bank-c"]
     assert clock.current_time() < 200
+    assert download.neighbors._links.transport.reroute.await_count == 2, "a forwarder may be the cause"
 
 
 @trio_test
