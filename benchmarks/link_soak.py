@@ -106,9 +106,7 @@ def _network(job: Job) -> nx.Graph:
 
 
 def _behind(job: Job, absent: Iterable[int]) -> frozenset[int]:
-    """Return the members that depend on these forwarders: all that are not in a connected majority without them."""
-    if not job.terms.get("forwarding"):
-        return frozenset()
+    """Return the members that depend on these: all that are not in a connected majority without them."""
     parts = list(nx.connected_components(nx.restricted_view(_network(job), absent, ())))
     return frozenset(who for part in parts for who in part if len(parts) > 1 and 2 * len(part) <= len(job.mbits))
 
@@ -181,15 +179,15 @@ def different_models(run: Run) -> Iterator[str]:
 
 
 class _Absence(NamedTuple):
-    """Who was away, from when, and until when it may have taken to dial again."""
+    """Who was away, when each of the faults began, and until when it may have taken to dial again."""
 
     members: frozenset[int]
-    at: float
+    starts: tuple[float, ...]
     until: float
 
     @property
     def is_long(self) -> bool:
-        return self.until - self.at >= MINUTE + LONGEST_PAUSE
+        return self.until - self.starts[0] >= MINUTE + LONGEST_PAUSE
 
 
 def _absences(job: Job) -> list[_Absence]:
@@ -198,17 +196,19 @@ def _absences(job: Job) -> list[_Absence]:
     for fault in sorted(job.faults, key=lambda fault: fault.at):
         match fault:
             case Outage(at, until, members) | Partition(at, until, (members,)):
-                absence = _Absence(frozenset(members), at, until + LONGEST_PAUSE)
+                absence = _Absence(frozenset(members), (at,), until + LONGEST_PAUSE)
             case Crash(at, who, seconds):
-                absence = _Absence(frozenset([who]), at, at + (seconds or math.inf) + LONGEST_PAUSE)
+                absence = _Absence(frozenset([who]), (at,), at + (seconds or math.inf) + LONGEST_PAUSE)
             case Throttle(at, until, who) | Tamper(at, until, who) if _behind(job, [who]):
-                absence = _Absence(frozenset([who]), at, until + LONGEST_PAUSE)
+                absence = _Absence(frozenset([who]), (at,), until + LONGEST_PAUSE)
             case _:
                 continue
-        if absences and absence.at < absences[-1].until:
+        if absences and fault.at < absences[-1].until:
             last = absences.pop()
-            absence = _Absence(last.members | absence.members, last.at, max(last.until, absence.until))
+            absence = _Absence(last.members | absence.members, (*last.starts, fault.at), max(last.until, absence.until))
         absences.append(absence)
+    if not job.terms.get("forwarding"):
+        return absences
     return [each._replace(members=each.members | _behind(job, each.members)) for each in absences]
 
 
@@ -256,9 +256,10 @@ def missed_sums(run: Run) -> Iterator[str]:
             for who in members
         )
         is_excused = any(
-            each.at <= ended and (round_began <= each.until if each.is_long else sum_began <= each.at)
+            at <= ended and (round_began <= each.until if each.is_long else sum_began <= at)
             for each in absences
             if not each.members.isdisjoint(members)
+            for at in each.starts
         )
         if not is_excused:
             names = run.plan.names
@@ -290,14 +291,19 @@ def excess_traffic(run: Run) -> Iterator[str]:
 
 
 def unfinished(run: Run) -> Iterator[str]:
-    """Check the invariants, and that all end. One that was away while the others ended learns that from the ledger."""
+    """Check the invariants, and that all end.
+
+    A member that was away or cut off while others ended waits in vain here. A real one learns the end from the ledger.
+    """
     hosts = run.network.peers
     done = {who for who, end in run.ends.items() if end.outcome == "done"}
     first_end = min((hosts[who].events[-1][0] for who in done), default=math.inf)
     away = [each.members for each in _absences(run.job) if each.is_long and each.until >= first_end]
-    if run.failure and "after the last fault" not in run.failure:
+    missed_end = {who for members in away for who in members | _behind(run.job, members)}
+    gave_up = tuple(f"{hosts[who].name} ends, " for who in missed_end if "did not come back" in run.failure)
+    if run.failure and "after the last fault" not in run.failure and not run.failure.startswith(gave_up):
         yield run.failure
-    for who in sorted(set(range(len(hosts))).difference(done, *away)):
+    for who in sorted(set(range(len(hosts))) - done - missed_end):
         yield f"{hosts[who].name} does not end done: {run.ends.get(who) or run.failure}"
 
 

@@ -6,7 +6,16 @@ from dataclasses import replace
 import numpy as np
 import pytest
 from link_jobs import FAST, Job, Run
-from link_soak import broken_promises, check_seed, different_models, draw_job, excess_traffic, missed_sums, run_job
+from link_soak import (
+    broken_promises,
+    check_seed,
+    different_models,
+    draw_job,
+    excess_traffic,
+    missed_sums,
+    run_job,
+    unfinished,
+)
 
 from p2pfl.core.machine import BulkOffered, Received
 from p2pfl.core.trace import Waiting
@@ -69,6 +78,26 @@ def test_the_checks_notice_a_second_model_and_a_second_copy():
 def test_a_short_absence_between_sums_is_no_excuse(fault):
     impatient = job([FAST] * 4, deadlines={"reconnect": None}, parameters=1e5, seconds=[5, 5, 5, 55], faults=[fault])
     assert list(missed_sums(run_job(impatient))) == ["round 0 of abcd lacks d"]
+
+
+def test_overlapping_absences_are_an_excuse_only_if_one_begins_in_the_sum():
+    run = run_job(job([(10, 10), FAST, FAST], rounds=2, faults=[Outage(2, 15, (1,)), Crash(35, 0, 10)]))
+    assert not list(missed_sums(run))
+    run.job = replace(run.job, faults=[Outage(2, 15, (1,)), Crash(4, 0, 10)])
+    assert list(missed_sums(run)) == ["round 0 of abc lacks a"]
+
+
+def test_only_a_member_that_was_away_or_cut_off_may_miss_the_end():
+    edges = [("a", "b"), ("b", "c"), ("c", "d")]
+    path = job([FAST] * 4, PATH | {"edges": edges, "last_sum": False}, parameters=1e5, edges=edges)
+    run = Run(replace(path, faults=[Crash(2, 1, 300)]), patience=10)
+    assert set(run.ends) == {2, 3}
+    assert not list(unfinished(run))
+    run.job = replace(run.job, edges=[*edges, ("a", "d")])
+    assert [each.partition(":")[0] for each in unfinished(run)] == ["a does not end done"]
+    for name, is_reported in (("b", False), ("c", True)):
+        run.failure = f"{name} ends, though it is honest: d did not come back"
+        assert (run.failure in unfinished(run)) == is_reported
 
 
 def with_forwarders(edges, fault, averaging=None):
