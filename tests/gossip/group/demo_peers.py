@@ -30,9 +30,10 @@ class Demo(GroupPump):
         return Round(0)
 
     def first_links(self):
-        return [
-            (a, b) for a, b in super().first_links() if self.real[a].started.member in self.real[b].started.neighbors
-        ]
+        pairs = super().first_links()
+        if self.charter.has_last_sum:  # Forwarders link all members.
+            return pairs
+        return [(a, b) for a, b in pairs if self.real[a].started.member in self.real[b].started.neighbors]
 
     def report(self, place):
         return 0.5, self.charter.training.local_steps
