@@ -6,6 +6,7 @@ The launcher is not part of the protocol. It starts peers and reads their traces
 import multiprocessing
 import os
 import signal
+import threading
 import time
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
@@ -118,7 +119,8 @@ class Launcher:
     def start(self) -> None:
         """Start all peers."""
         # Wait here for the preloading, while Ctrl-C still works. After it, each peer's process id is known at once.
-        first = multiprocessing.get_context("forkserver").Process(target=bool)  # a process that does nothing
+        # A thread asks, because the server prints a traceback for a request that Ctrl-C cuts off.
+        first = threading.Thread(target=_fork_once, daemon=True)
         first.start()
         first.join()
         self._start(self.processes)
@@ -208,6 +210,12 @@ class Launcher:
             if process.is_alive():
                 process.kill()
                 process.join()
+
+
+def _fork_once() -> None:
+    process = multiprocessing.get_context("forkserver").Process(target=bool)  # It does nothing.
+    process.start()
+    process.join()
 
 
 def _wait_for_ends(processes: list[ForkServerProcess], until: float) -> None:

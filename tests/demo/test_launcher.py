@@ -1,6 +1,8 @@
 """The processes of a federation: how they end, and what the launcher learns of it."""
 
 import base64
+import subprocess
+import sys
 import time
 from pathlib import Path
 
@@ -100,3 +102,29 @@ def test_peers_that_have_only_just_been_started_are_stopped_too(tmp_path: Path) 
     peers.stop()
     assert not peers.is_running()
     assert "SIGKILL" not in describe(peers.failures(), 2)
+
+
+INTERRUPTED = """
+import signal, threading, types
+from multiprocessing import forkserver
+from p2pfl.demo import launcher
+
+def connect_and_interrupt(fds, connect=forkserver.connect_to_new_process):
+    ends = connect(fds)
+    signal.pthread_kill(threading.main_thread().ident, signal.SIGINT)
+    return ends
+
+signal.signal(signal.SIGINT, signal.default_int_handler)
+forkserver.connect_to_new_process = connect_and_interrupt
+launcher.preload(())
+try:
+    launcher.Launcher.start(types.SimpleNamespace())
+except KeyboardInterrupt:
+    print("stopped")
+"""
+
+
+@pytest.mark.long
+def test_ctrl_c_within_the_first_request_to_fork_leaves_no_traceback() -> None:
+    ended = subprocess.run([sys.executable, "-c", INTERRUPTED], capture_output=True, text=True, check=False)
+    assert (ended.stdout, ended.stderr) == ("stopped\n", "")
