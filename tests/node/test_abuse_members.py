@@ -446,7 +446,7 @@ async def test_streams_lanes_and_connections_of_a_member_are_bounded(
                 for connection in transport._host.get_network().connections.get(ID.from_base58(siege.hostile), []):  # type: ignore[union-attr]
                     theirs = connection.muxed_conn._count_streams(ours=False)
                     assert theirs <= Limits().incoming
-            # A stream's handler, and both ends of three connections with six tasks each: a generous sum.
+            # A stream's handler, and both ends of four connections with six tasks each: a generous sum.
             assert trio.lowlevel.current_statistics().tasks_living - tasks < 4 * (Limits().incoming + 60)
             assert resident() - memory < 32 << 20
         logger.info("a round: %.3f s, %.3f s under attack", quiet, loud)

@@ -40,9 +40,9 @@ logger = logging.getLogger(__name__)
 BACKLOG = 128
 """Connections that the kernel may queue before we accept them; libp2p's number."""
 
-CONNECTIONS_PER_PEER = 3
+CONNECTIONS_PER_PEER = 4
 """Most connections to one peer; with more, the oldest is closed. Two peers that dial each other at the same time have
-two, and a restart adds one."""
+two. A restart adds one, and two doctors that dial each other back add two."""
 
 WRAP_DEADLINE = 10.0
 """Longest time for TLS and the beginning of a WebSocket, in seconds; libp2p's default for a handshake."""

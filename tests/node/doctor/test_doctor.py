@@ -33,7 +33,7 @@ from p2pfl.node.doctor import training_checks
 from p2pfl.node.doctor.examine import Report, examine
 from p2pfl.node.doctor.findings import Environment, Finding, Level
 from p2pfl.node.doctor.member_checks import ROUND_BYTES, link_finding, member_findings
-from p2pfl.node.doctor.probes import Visit
+from p2pfl.node.doctor.probes import Visit, Visits
 from p2pfl.node.libp2p.host import Libp2pTransport
 from p2pfl.node.libp2p.host_factory import ChannelTerms
 from p2pfl.node.monitoring.doctor_messages import DialResult, MemberInfo
@@ -384,6 +384,31 @@ def test_an_old_version_of_ones_own(banks: Banks) -> None:
 def test_a_member_whose_version_knows_no_doctor(banks: Banks) -> None:
     found = only_fault(banks.findings(bee=Stand(answers=False)), "reach", Level.WARN, "bee")
     assert "does not answer the doctor" in found.what
+
+
+def test_doctors_that_visit_each_other_at_once_all_get_answers(banks: Banks) -> None:
+    all_listen, all_have_asked = threading.Barrier(3, timeout=60), threading.Barrier(3, timeout=60)
+
+    class AtOnce(Visits):
+        async def _visit_all(self, members):
+            await trio.to_thread.run_sync(all_listen.wait)
+            await super()._visit_all(members)
+            await trio.to_thread.run_sync(all_have_asked.wait)
+
+    doctors = [
+        AtOnce(home, banks.charter(), home.identity(), Environment(), listens=True, peer_runs=False)
+        for home in banks.homes.values()
+    ]
+
+    async def visit() -> None:
+        async with trio.open_nursery() as nursery:
+            for doctor in doctors:
+                nursery.start_soon(doctor.make, 0, print)
+
+    trio.run(visit)
+    visits = [each for doctor in doctors for each in doctor.results.values()]
+    assert [each.fault for each in visits] == [None] * 6
+    assert all(each.answers for each in visits)
 
 
 def test_members_that_cannot_dial_back(banks: Banks) -> None:

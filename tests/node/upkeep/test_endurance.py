@@ -48,7 +48,7 @@ PER_JOB = {
 }
 """What must stay of a job: blocks that Python has allocated, resident bytes, and bytes of files."""
 NOISE = {
-    # The ledger's 256 buckets fill, as do the caches of `isinstance`. A member may have up to three connections, of
+    # The ledger's 256 buckets fill, as do the caches of `isinstance`. A member may have up to four connections, of
     # 350 blocks each, and trio keeps a cancel scope until its deadline has passed.
     "blocks": 3000,
     # Stores that fill up to a limit: Python's free tuples, its cache of attribute names, untouched pages of glibc's
