@@ -120,5 +120,5 @@ def test_the_script_of_release_0_4_runs_as_a_trial(tmp_path):
 def test_the_scripts_of_release_0_5_run_as_trials(example, options, tmp_path):
     script = Path(__file__).parent / "282977f9" / "examples" / example
     run_together(tmp_path, [[sys.executable, "-m", "p2pfl", "run", script, "--peers", "3", "--run", "trial", *options]])
-    first, *others = map(torch.load, tmp_path.glob("trial/**/federated*/**/digits.pt"))
+    first, *others = map(torch.load, tmp_path.glob("trial/federated-*/output/digits.pt"))
     torch.testing.assert_close(others, [first, first], rtol=0, atol=0)
