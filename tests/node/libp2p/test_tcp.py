@@ -123,10 +123,10 @@ async def test_whoever_proved_to_be_a_member_is_no_stranger_any_more(monkeypatch
 @trio_test
 async def test_a_peer_holds_few_connections_and_the_newest() -> None:
     transport = TcpTransport(ByteCount())
-    async with accepted(transport, 5) as (_, connections):
+    async with accepted(transport, 6) as (_, connections):
         for connection in connections:
             connection.admit(PEER)
-        assert [c.closed.is_set() for c in connections] == [True, True, False, False, False]
+        assert [c.closed.is_set() for c in connections] == [True, True, False, False, False, False]
         assert transport.of(PEER) == connections[2:]
         async with accepted(transport, 1) as (_, (other,)):
             other.admit(PeerId("12D3KooWother"))
