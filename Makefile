@@ -123,7 +123,7 @@ quick-rest: venv
 
 test-smoke: venv
 	$(BIN)/python -m pytest -m long --timeout 900 tests/docs/test_quickstart.py \
-	    'tests/released/test_upgrading.py::test_scripts_train_beside_a_member_on_release_0_5[approves]' \
+	    'tests/released/test_upgrading.py::test_scripts_train_beside_a_member_on_an_older_release[cda3dfa4-approves]' \
 	    tests/simulation/test_link_soak.py::test_drawn_jobs_keep_the_promises
 
 PROTOCOL := tests/gossip tests/crypto tests/simulation tests/mpc tests/studies/protocol tests/vertical/crypto

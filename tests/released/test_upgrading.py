@@ -37,5 +37,6 @@ def test_propose_leaves_the_new_terms_out_until_the_last_member_has_upgraded(tmp
 @pytest.mark.long
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("old", ["bank-a", "bank-c"], ids=["proposes", "approves"])
-def test_scripts_train_beside_a_member_on_release_0_5(old, tmp_path, tmp_path_factory):
-    verify_script_job(tmp_path, {old: checkout("282977f9", tmp_path_factory.mktemp("release"))})
+@pytest.mark.parametrize("commit", ["282977f9", "cda3dfa4"])
+def test_scripts_train_beside_a_member_on_an_older_release(commit, old, tmp_path, tmp_path_factory):
+    verify_script_job(tmp_path, {old: checkout(commit, tmp_path_factory.mktemp("release"))})
