@@ -95,7 +95,7 @@ types: venv
 	nice $(BIN)/mypy
 
 # tests/README.md says which tests run where. `test` takes these paths, and `test-rest` ignores them.
-MAIN := tests/core tests/crypto tests/gossip tests/learning tests/node/script tests/test_main_job.py
+MAIN := tests/core tests/crypto tests/gossip tests/learning tests/script tests/test_main_job.py
 # Naming these files saves collecting all others.
 ALONE = $(sort $(shell grep -rl --include='test_*.py' 'mark\.alone' tests))
 MAIN_ALONE = $(filter $(MAIN) $(MAIN:=/%),$(ALONE))

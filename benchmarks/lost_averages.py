@@ -26,7 +26,7 @@ from sklearn.datasets import load_breast_cancer, load_diabetes, load_digits
 from sklearn.preprocessing import scale
 
 from p2pfl.learning.raw_tensor import RawTensor
-from p2pfl.node.script.mistakes.progress_watch import ProgressWatch
+from p2pfl.script.mistakes.progress_watch import ProgressWatch
 
 MODELS = ("network", "softmax", "logistic", "linear")
 OPTIMIZERS = ("sgd", "warm-up", "momentum", "adam")

@@ -48,8 +48,8 @@ from p2pfl.node.jobs.training.improvement import no_improvement, note_loss
 from p2pfl.node.jobs.training.script.messages import Train, Trained
 from p2pfl.node.jobs.training.script.update_fault import update_fault
 from p2pfl.node.jobs.training.update_watch import UpdateWatch
-from p2pfl.node.script.arrays.weights import ArrayWeights
-from p2pfl.node.script.mistake_watch import MistakeWatch
+from p2pfl.script.arrays.weights import ArrayWeights
+from p2pfl.script.mistake_watch import MistakeWatch
 
 SIZES = ((100, 100, 100), (1000, 300, 3000, 1000), (30_000, 100, 100))
 PARAMETERS = ["first", "bias", "second"]

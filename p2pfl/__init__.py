@@ -19,16 +19,16 @@ if TYPE_CHECKING:
     from p2pfl.learning.task import Task as Task
     from p2pfl.learning.tasks.images import ImageFolder as ImageFolder
     from p2pfl.node.consortium.client import Consortium as Consortium
-    from p2pfl.node.script.callbacks.hugging_face import HuggingFaceCallback as HuggingFaceCallback
-    from p2pfl.node.script.callbacks.lightning import LightningCallback as LightningCallback
-    from p2pfl.node.script.flower import join_flower as join_flower
-    from p2pfl.node.script.job_parameters import parameters as parameters
-    from p2pfl.node.script.joined import Joined as Joined
-    from p2pfl.node.script.joined import join as join
-    from p2pfl.node.script.partitioning import partition as partition
-    from p2pfl.node.script.saving import save_model as save_model
-    from p2pfl.node.script.sharing.statistics import secure_sum as secure_sum
-    from p2pfl.node.script.warning import ScriptWarning as ScriptWarning
+    from p2pfl.script.callbacks.hugging_face import HuggingFaceCallback as HuggingFaceCallback
+    from p2pfl.script.callbacks.lightning import LightningCallback as LightningCallback
+    from p2pfl.script.flower import join_flower as join_flower
+    from p2pfl.script.job_parameters import parameters as parameters
+    from p2pfl.script.joined import Joined as Joined
+    from p2pfl.script.joined import join as join
+    from p2pfl.script.partitioning import partition as partition
+    from p2pfl.script.saving import save_model as save_model
+    from p2pfl.script.sharing.statistics import secure_sum as secure_sum
+    from p2pfl.script.warning import ScriptWarning as ScriptWarning
 
 __version__ = version("p2pfl-mesh")
 __all__ = [
@@ -62,16 +62,16 @@ _HOMES = {
     "LoopTask": "p2pfl.learning.task",
     "FlowerTask": "p2pfl.learning.flower",
     # These two are not in `__all__`, so that `import *` works without their libraries.
-    "HuggingFaceCallback": "p2pfl.node.script.callbacks.hugging_face",
-    "LightningCallback": "p2pfl.node.script.callbacks.lightning",
-    "Joined": "p2pfl.node.script.joined",
-    "join": "p2pfl.node.script.joined",
-    "join_flower": "p2pfl.node.script.flower",
-    "parameters": "p2pfl.node.script.job_parameters",
-    "partition": "p2pfl.node.script.partitioning",
-    "save_model": "p2pfl.node.script.saving",
-    "secure_sum": "p2pfl.node.script.sharing.statistics",
-    "ScriptWarning": "p2pfl.node.script.warning",
+    "HuggingFaceCallback": "p2pfl.script.callbacks.hugging_face",
+    "LightningCallback": "p2pfl.script.callbacks.lightning",
+    "Joined": "p2pfl.script.joined",
+    "join": "p2pfl.script.joined",
+    "join_flower": "p2pfl.script.flower",
+    "parameters": "p2pfl.script.job_parameters",
+    "partition": "p2pfl.script.partitioning",
+    "save_model": "p2pfl.script.saving",
+    "secure_sum": "p2pfl.script.sharing.statistics",
+    "ScriptWarning": "p2pfl.script.warning",
     "ImageFolder": "p2pfl.learning.tasks.images",
     "Run": "p2pfl.lab.results.runs",
     "Scenario": "p2pfl.lab.settings.scenario",

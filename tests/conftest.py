@@ -59,7 +59,7 @@ def pytest_collection():
 
 def pytest_runtest_teardown():
     """End the watch for local weights, which lasts as long as a script's process."""
-    if module := sys.modules.get("p2pfl.node.script.mistakes.local_weights"):
+    if module := sys.modules.get("p2pfl.script.mistakes.local_weights"):
         module.LocalWeights.watching = None
 
 

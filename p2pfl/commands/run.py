@@ -17,7 +17,7 @@ from p2pfl.core.text import counted, quoted
 if TYPE_CHECKING:
     from p2pfl.demo.trial.results import Result
     from p2pfl.demo.trial.settings import TrialSettings
-    from p2pfl.node.script.runner import Script
+    from p2pfl.script.runner import Script
 
 run_app = typer.Typer()
 
@@ -213,8 +213,8 @@ def _site_names(context: typer.Context, sites: str) -> tuple[str, ...]:
 def _environment_of_member(script: "Script", config: Path, job: str | None) -> dict[str, str]:
     from p2pfl.commands.job_common import arrived_job
     from p2pfl.node.consortium.client import Consortium
-    from p2pfl.node.script.job_choice import waiting_job
-    from p2pfl.node.script.opening import FOLDER, JOB
+    from p2pfl.script.job_choice import waiting_job
+    from p2pfl.script.opening import FOLDER, JOB
 
     consortium = Consortium(config)
     job_id = waiting_job(config) if job is None else arrived_job(consortium, job).id
@@ -229,9 +229,9 @@ def _environment_alone(
     from p2pfl.commands.job_common import arrived_job
     from p2pfl.node.consortium.client import Consortium
     from p2pfl.node.disk.new_folder import empty_folder
-    from p2pfl.node.script.alone.plan import plan_for
-    from p2pfl.node.script.job_choice import job_to_try
-    from p2pfl.node.script.opening import FOLDER, JOB
+    from p2pfl.script.alone.plan import plan_for
+    from p2pfl.script.job_choice import job_to_try
+    from p2pfl.script.opening import FOLDER, JOB
 
     consortium = Consortium(config)
     job_id = job_to_try(config) if job is None else arrived_job(consortium, job).id
@@ -247,11 +247,11 @@ def _run_as_member(script: "Script", arguments: Sequence[str], config: Path, env
     from p2pfl.commands.job_common import say_all
     from p2pfl.commands.text.series import series_table
     from p2pfl.node.consortium.client import Consortium
-    from p2pfl.node.script.arguments import filled
-    from p2pfl.node.script.job_choice import parameters_of
-    from p2pfl.node.script.opening import JOB
-    from p2pfl.node.script.role import ALONE, OUTPUT, SERIES_OUTPUT
-    from p2pfl.node.script.series_run import output_of, remaining, run_series
+    from p2pfl.script.arguments import filled
+    from p2pfl.script.job_choice import parameters_of
+    from p2pfl.script.opening import JOB
+    from p2pfl.script.role import ALONE, OUTPUT, SERIES_OUTPUT
+    from p2pfl.script.series_run import output_of, remaining, run_series
 
     output = Path(environment.get(OUTPUT, Path.cwd()))
     if environment[JOB] and ALONE not in environment:
@@ -272,7 +272,7 @@ def _run_as_member(script: "Script", arguments: Sequence[str], config: Path, env
 
 def _become_script(script: "Script", arguments: Sequence[str], environment: dict[str, str]) -> None:
     """Replace this process by the script, which so gets the terminal and all signals."""
-    from p2pfl.node.script.runner import command_for
+    from p2pfl.script.runner import command_for
 
     command = command_for(script, arguments)
     os.execve(command[0], command, os.environ | environment)  # noqa: S606 - the user's own script
@@ -372,7 +372,7 @@ def _show_facts(facts: Mapping[str, Sequence[str]]) -> None:
 
 
 def _show_next(folder: Path, settings: "TrialSettings") -> None:
-    from p2pfl.node.script.arguments import numbers_in
+    from p2pfl.script.arguments import numbers_in
 
     weighted = " --weighted MAX" if settings.weighted else ""
     say("")

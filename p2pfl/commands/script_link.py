@@ -1,4 +1,4 @@
-"""`p2pfl script-link`: the peer's end of `P2PFL_VIA`. See `p2pfl.node.script.remote`."""
+"""`p2pfl script-link`: the peer's end of `P2PFL_VIA`. See `p2pfl.script.remote`."""
 
 import os
 import sys
@@ -23,8 +23,8 @@ def script_link(
 
     The script starts this command itself, if its environment has P2PFL_VIA="ssh HOST p2pfl script-link FOLDER JOB".
     """
-    from p2pfl.node.script.remote.server import open_job, serve
-    from p2pfl.node.script.remote.wire import Wire
+    from p2pfl.script.remote.server import open_job, serve
+    from p2pfl.script.remote.wire import Wire
 
     if sys.stdin.isatty():
         raise InvalidConfig(

@@ -25,8 +25,8 @@ from p2pfl.demo.trial.results import (
 )
 from p2pfl.demo.trial.starter import Starter
 from p2pfl.node.consortium.like_trial import names_trial, settings_like
-from p2pfl.node.script.role import Role
-from p2pfl.node.script.runner import command_for
+from p2pfl.script.role import Role
+from p2pfl.script.runner import command_for
 from tests.living import BANKS, make_consortium
 
 
@@ -162,7 +162,7 @@ def ended_copy(folder, script):
 
 MODULE = """
 import sys, warnings, numpy, p2pfl
-from p2pfl.node.script.warning import Mistake, warn
+from p2pfl.script.warning import Mistake, warn
 from . import TOKENS
 
 warnings.filterwarnings("ignore")

@@ -12,8 +12,8 @@ import pytest
 
 from p2pfl.demo.trial.copies import Copy, ScriptFailed
 from p2pfl.demo.trial.starter import Starter
-from p2pfl.node.script.role import Role
-from p2pfl.node.script.runner import command_for
+from p2pfl.script.role import Role
+from p2pfl.script.runner import command_for
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="only Linux forks copies")
 

@@ -20,7 +20,7 @@ from p2pfl.node.consortium.like_trial import settings_like
 from p2pfl.node.disk.charter_file import CHARTER_FILE, load_charter
 from p2pfl.node.disk.trial_files import JOB_FILE, RESULT_FILE, START_FILE
 from p2pfl.node.jobs.training.round_log import ROUNDS_FILE, Header
-from p2pfl.node.script.trial.sketch import sketch_of
+from p2pfl.script.trial.sketch import sketch_of
 from tests.living import BANKS, make_consortium
 
 

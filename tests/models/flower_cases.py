@@ -12,7 +12,7 @@ from p2pfl.learning.flower_app import FlowerApp
 from p2pfl.learning.task import load_task
 from tests.models.joining import banks, rounds_that_add
 from tests.models.members import EXAMPLES
-from tests.node.script.linear_members import SIZE, Member, model_of_zeros, peer_with_others
+from tests.script.linear_members import SIZE, Member, model_of_zeros, peer_with_others
 
 APP_AS_TASK = f"""
 import runpy, p2pfl

@@ -12,11 +12,11 @@ from flax.core import freeze
 import p2pfl
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.learning.raw_tensor import RawTensor
-from p2pfl.node.script.arrays.holders import holder_of
-from p2pfl.node.script.arrays.leaves import new_array
-from p2pfl.node.script.frameworks import weights_of
+from p2pfl.script.arrays.holders import holder_of
+from p2pfl.script.arrays.leaves import new_array
+from p2pfl.script.frameworks import weights_of
 from tests.models.joining import banks, rounds_that_add
-from tests.node.script.stand_in import StandIn
+from tests.script.stand_in import StandIn
 
 
 def variables(value):

@@ -8,10 +8,10 @@ import torch
 import p2pfl
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.node.disk.charter_file import load_charter
-from p2pfl.node.script.arrays.holders import holder_of
-from p2pfl.node.script.frameworks import weights_of
+from p2pfl.script.arrays.holders import holder_of
+from p2pfl.script.frameworks import weights_of
 from tests.models.joining import banks, rounds_that_add
-from tests.node.script.stand_in import StandIn
+from tests.script.stand_in import StandIn
 
 INPUTS = np.arange(16, dtype=np.float32).reshape(8, 2)
 

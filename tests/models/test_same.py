@@ -14,7 +14,7 @@ from p2pfl.node.charter.new_charter import draft_charter
 from p2pfl.node.disk.charter_file import load_charter
 from p2pfl.node.jobs.training.script.same_values import SameValues
 from p2pfl.node.jobs.training.script.task import warn_script
-from p2pfl.node.script.digests import digests_of
+from p2pfl.script.digests import digests_of
 from tests.living import make_consortium
 from tests.models.joining import BANKS, banks, rounds_that_add
 from tests.node.charter.wires import in_memory

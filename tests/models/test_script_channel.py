@@ -19,7 +19,7 @@ from p2pfl.node.jobs.training.script.messages import (
     unpacked,
 )
 from p2pfl.node.jobs.training.script.steps import ScriptSteps
-from p2pfl.node.script.frameworks import weights_of
+from p2pfl.script.frameworks import weights_of
 
 
 def test_models_that_grow_and_shrink_pass_both_ways():

@@ -14,8 +14,8 @@ from p2pfl.learning import pieces, vector
 from p2pfl.learning.raw_tensor import DTYPES, item_size, read_raw_tensors
 from p2pfl.learning.tasks.script import kinds_of
 from p2pfl.node.charter.new_charter import change_draft, draft_charter
-from p2pfl.node.script import torch_weights
-from tests.node.script.stand_in import StandIn
+from p2pfl.script import torch_weights
+from tests.script.stand_in import StandIn
 
 NOISE = {"training": {"clip_norm": 0.5, "rounds": 3}, "privacy": {"noise": 1.0, "epsilon": 70.0}}
 

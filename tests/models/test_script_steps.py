@@ -19,8 +19,8 @@ from p2pfl.node.jobs.training.member_data import trainer_of
 from p2pfl.node.jobs.training.script.link import ScriptLink
 from p2pfl.node.jobs.training.script.messages import Hello, Trained
 from p2pfl.node.jobs.training.script.task import JoinedScript, saved_names
-from p2pfl.node.script.peer_link import PeerLink
 from p2pfl.report.peer_run import task_of
+from p2pfl.script.peer_link import PeerLink
 from tests.models.joining import banks
 
 CONSTANTS = ["base", "packed"]

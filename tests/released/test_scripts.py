@@ -15,7 +15,7 @@ from safetensors.torch import load_file
 from p2pfl.demo.local_federation import free_ports
 from tests.environments import python_with
 from tests.models.joining import BANKS, banks, banks_from_file
-from tests.node.script.stand_in import StandIn
+from tests.script.stand_in import StandIn
 
 EXAMPLES = Path(__file__).parent / "c95508f" / "examples"
 
@@ -31,6 +31,17 @@ def test_a_loop_trains_with_a_stand_in_for_its_peer(capsys):
         example["main"](0)
     assert len(peer.answers) == 3
     assert last_accuracy(capsys.readouterr().out) > 0.7
+
+
+def test_the_library_can_be_imported_from_its_former_place():
+    from p2pfl.node.script.sharing.statistics import secure_sum
+
+    import p2pfl
+    from p2pfl.node.script import joined
+
+    assert (joined.Joined, secure_sum) == (p2pfl.Joined, p2pfl.secure_sum)
+    with pytest.raises(ModuleNotFoundError):
+        import p2pfl.node.script.nothing
 
 
 def run_together(folder, commands):

@@ -19,7 +19,7 @@ from p2pfl.node.disk.charter_file import CHARTER_FILE
 from p2pfl.node.disk.federation import open_federation
 from p2pfl.node.disk.run_files import PEERS_FOLDER
 from p2pfl.node.disk.trial_files import START_FILE
-from p2pfl.node.script.peer_process import OUTPUT_FILE
+from p2pfl.script.peer_process import OUTPUT_FILE
 
 PRELOADED = ("p2pfl.node.jobs.training.run", "p2pfl.node.libp2p.host", "p2pfl.cli", __name__)
 """Unlike a demo's peers, these need neither scikit-learn nor an optimizer."""

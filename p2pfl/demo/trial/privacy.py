@@ -4,7 +4,7 @@ import math
 
 from p2pfl.core.charter import Charter
 from p2pfl.core.text import counted, printable
-from p2pfl.node.script.comparison import Comparison
+from p2pfl.script.comparison import Comparison
 
 WITHOUT_NOISE = "without noise"
 """That federation's row. It samples and clips alike, because the script's learning rate suits clipped gradients."""

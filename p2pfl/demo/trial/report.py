@@ -16,8 +16,8 @@ from p2pfl.demo.trial.privacy import WITHOUT_NOISE
 from p2pfl.demo.trial.results import Result
 from p2pfl.node.disk.store import write_atomic
 from p2pfl.node.disk.trial_files import RESULT_FILE
-from p2pfl.node.script.comparison import ALL_SITES, Comparison, table_of
 from p2pfl.report.drawing import BLACK, BLUE, GREY, ORANGE, VERMILION, can_draw, png
+from p2pfl.script.comparison import ALL_SITES, Comparison, table_of
 
 PLOT_FILE = "comparison.png"
 MAX_PLOTTED = 4

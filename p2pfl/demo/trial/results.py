@@ -13,8 +13,8 @@ from p2pfl.demo.trial.copies import Record
 from p2pfl.demo.trial.gossip import Gossip
 from p2pfl.node.disk.mistakes_file import Mistake
 from p2pfl.node.jobs.training.improvement import LEAST_GAIN
-from p2pfl.node.script.comparison import Comparison, Curve, is_best_when_low, local_only, monitor_doubts
-from p2pfl.node.script.federated_metrics import own_metrics_in
+from p2pfl.script.comparison import Comparison, Curve, is_best_when_low, local_only, monitor_doubts
+from p2pfl.script.federated_metrics import own_metrics_in
 
 CLIP_MARGIN = 2
 """The suggested `clip_norm` over the largest update of the trial. A guess."""

@@ -66,13 +66,13 @@ from p2pfl.node.disk.store import link, write_atomic
 from p2pfl.node.disk.trial_files import JOB_FILE, START_FILE
 from p2pfl.node.jobs.training.ending import result_warnings
 from p2pfl.node.monitoring.shared_metrics import means_of
-from p2pfl.node.script.arguments import filled
-from p2pfl.node.script.comparison import ALL_SITES, Comparison, Curve, until
-from p2pfl.node.script.federated_metrics import best_round_in, best_round_notes, shared_metrics_in
-from p2pfl.node.script.peer_link import read_terms
-from p2pfl.node.script.role import Mode, Role
-from p2pfl.node.script.runner import command_for
-from p2pfl.node.script.warning import OF_PEER
+from p2pfl.script.arguments import filled
+from p2pfl.script.comparison import ALL_SITES, Comparison, Curve, until
+from p2pfl.script.federated_metrics import best_round_in, best_round_notes, shared_metrics_in
+from p2pfl.script.peer_link import read_terms
+from p2pfl.script.role import Mode, Role
+from p2pfl.script.runner import command_for
+from p2pfl.script.warning import OF_PEER
 
 POLL_SECONDS = 0.1
 QUIET_SECONDS = 15

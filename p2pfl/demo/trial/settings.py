@@ -14,8 +14,8 @@ from p2pfl.gossip.overlay.topology import overlay
 from p2pfl.node.charter.chosen_topology import are_numbered, for_members, nodes_of
 from p2pfl.node.charter.noise_terms import Epsilon, with_script_noise
 from p2pfl.node.jobs.training.job_file import SECTIONS
-from p2pfl.node.script.arguments import named_in
-from p2pfl.node.script.runner import Script
+from p2pfl.script.arguments import named_in
+from p2pfl.script.runner import Script
 
 SITE = "{site}"
 """In the script's arguments, this stands for the name of each copy's site."""

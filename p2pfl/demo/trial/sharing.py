@@ -8,7 +8,7 @@ from p2pfl.core.settings import merged
 from p2pfl.demo.trial.copies import Record
 from p2pfl.demo.trial.settings import TrialSettings
 from p2pfl.node.jobs.training.job_file import SECTIONS
-from p2pfl.node.script.privacy.rules import NO_SUM
+from p2pfl.script.privacy.rules import NO_SUM
 
 _OF_MONITOR = ("monitor", "monitor_mode", "patience")
 

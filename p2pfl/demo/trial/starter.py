@@ -1,4 +1,4 @@
-"""Starts the processes of a trial's copies: as forks of `node/script/trial/fork_server.py`, or else as fresh ones."""
+"""Starts the processes of a trial's copies: as forks of `script/trial/fork_server.py`, or else as fresh ones."""
 
 import json
 import os
@@ -12,8 +12,8 @@ from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any
 
-from p2pfl.node.script.role import Role
-from p2pfl.node.script.runner import FORK_SERVER
+from p2pfl.script.role import Role
+from p2pfl.script.runner import FORK_SERVER
 
 
 class Starter:

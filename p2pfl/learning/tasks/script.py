@@ -71,7 +71,7 @@ class Script(ScriptLoop):
         return model
 
     def train(self, model: nn.Module, round: int) -> None:
-        """Refuse: only a peer with a script beside it trains; see `p2pfl.node.script`."""
+        """Refuse: only a peer with a script beside it trains; see `p2pfl.script`."""
         del model, round
         raise InvalidConfig(ONLY_THERE)
 

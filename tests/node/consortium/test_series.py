@@ -30,8 +30,8 @@ from p2pfl.node.disk import shared_values
 from p2pfl.node.jobs.training.script.checks import ScriptChecks
 from p2pfl.node.jobs.training.script.messages import Train, Trained
 from p2pfl.node.jobs.training.verdict import judge_training
-from p2pfl.node.script import job_parameters, series_run
-from p2pfl.node.script.arguments import filled, numbers_in
+from p2pfl.script import job_parameters, series_run
+from p2pfl.script.arguments import filled, numbers_in
 from tests.living import BANKS, make_consortium
 from tests.node.consortium.offline import Offline
 from tests.node.consortium.sharing import METRICS, finish, trial_in

@@ -24,7 +24,7 @@ from p2pfl.node.jobs.training.script.same_code import SameCode
 from p2pfl.node.jobs.training.script.task import link_of
 from p2pfl.node.jobs.training.script.update_fault import update_fault
 from p2pfl.node.jobs.training.update_watch import UpdateWatch
-from p2pfl.node.script import peer_link
+from p2pfl.script import peer_link
 from tests.living import BANKS, Living, make_consortium
 from tests.models.joining import InThread, banks
 from tests.node.charter.wires import in_memory

@@ -70,7 +70,7 @@ class SameValues:
         """Whether `ask_all` has returned. Until then, votes are missing."""
 
     def give(self, digests: Mapping[str, str]) -> None:
-        """Take a script's digest of each value, by key; see `p2pfl.node.script.digests`. New values need new votes."""
+        """Take a script's digest of each value, by key; see `p2pfl.script.digests`. New values need new votes."""
         own = {key: (self._salted(key), self._salted(key, digest)) for key, digest in digests.items()}
         if own != self._own:
             self._own = own

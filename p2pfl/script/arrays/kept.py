@@ -1,0 +1,141 @@
+"""Encodes and restores the kept state of a script without torch, as safetensors.
+
+The array `mu.bias` of `keep[1]` has the name `1.mu.bias`. The metadata has all class names, and as JSON the states of
+plain objects: numpy's generators, and anything with `load_state_dict`.
+"""
+
+import json
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import numpy as np
+
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.learning.raw_tensor import RawTensor, from_safetensors, to_safetensors
+from p2pfl.script.arrays.holders import FlaxObject, KerasOptimizer, Nest, tensors_in
+from p2pfl.script.arrays.leaves import is_instance, shape_of, values_of
+from p2pfl.script.corrected_rate import correction
+
+_Holder = Nest | FlaxObject | KerasOptimizer
+
+
+class Kept:
+    """The objects in `keep`.
+
+    Raises:
+        InvalidConfig: one of them is the model, or cannot be restored in place.
+    """
+
+    def __init__(self, keep: Sequence[Any], model: Any) -> None:
+        self._class_names = [type(each).__name__ for each in keep]
+        self._holders: dict[str, _Holder] = {}
+        """The objects with arrays, by their index in `keep`, as text."""
+        self._plain: list[Any] = []
+        """The objects whose states JSON can hold."""
+        for index, each in enumerate(keep):
+            if each is model:
+                raise InvalidConfig("p2pfl.join: keep has the model, which comes from the average; remove it there")
+            # `hasattr` looks at the class, because an instance of Flax's `nnx.Rngs` claims to have every attribute.
+            if isinstance(each, np.random.Generator) or hasattr(type(each), "load_state_dict"):
+                self._plain.append(each)
+            else:
+                self._holders[str(index)] = _holder_of(each, model)
+        self._first_rates = self._rates()
+        self.state()  # What cannot be stored is refused now, and not after a round's work.
+
+    def state(self, progress: Mapping[str, int] | None = None) -> bytes:
+        """Return the states of all objects, and the loop's progress; empty if there is neither."""
+        if not self._class_names and not progress:
+            return b""
+        try:
+            plain = json.dumps([_plain_state(each) for each in self._plain])
+        except TypeError as error:
+            raise InvalidConfig(
+                f"p2pfl.join: a state in keep is not plain: {error}; keep arrays in a dict, or use numpy's default_rng"
+            ) from error
+        metadata = {"kinds": json.dumps(self._class_names), "plain": plain, "rates": json.dumps(self._first_rates)}
+        if progress:
+            metadata["progress"] = json.dumps(progress)
+        return b"".join(to_safetensors(self._tensors(), metadata))
+
+    def restore(self, state: bytes) -> dict[str, int]:
+        """Give the objects what `state` returned before a restart, and return the progress in it.
+
+        Raises:
+            InvalidConfig: the objects have other classes or other arrays than before the restart.
+        """
+        try:
+            tensors, metadata = from_safetensors(np.frombuffer(state, np.uint8))
+        except ValueError as error:
+            raise InvalidConfig("p2pfl.join: keep had torch's objects before the restart; give the same") from error
+        kinds = json.loads(metadata["kinds"])
+        progress: dict[str, int] = json.loads(metadata.get("progress", "{}"))
+        if not kinds:
+            return progress
+        if kinds != self._class_names:
+            raise InvalidConfig(
+                f"p2pfl.join: keep had [{', '.join(kinds)}] before the restart, and has "
+                f"[{', '.join(self._class_names)}] now; give the same objects in the same order"
+            )
+        if differences := _shapes(tensors) ^ _shapes(self._tensors()):
+            name, _ = min(differences)
+            raise InvalidConfig(
+                f"p2pfl.join: the array {name} in keep is missing, new, or of another shape since the restart; "
+                "make all arrays of keep before p2pfl.join"
+            )
+        for name, before in json.loads(metadata.get("rates", "{}")).items():  # 0.4.0 has stored none.
+            stored = tensors[name].numbers()
+            factor = correction(before, self._first_rates.get(name, 0), stored.item())
+            tensors[name] = RawTensor.of(np.asarray(stored * factor, stored.dtype))
+        for index, holder in self._holders.items():
+            holder.write({key: tensors[f"{index}.{key}"] for key in holder.leaves()})
+        for each, plain in zip(self._plain, json.loads(metadata["plain"]), strict=True):
+            _load_plain_state(each, plain)
+        return progress
+
+    def _rates(self) -> dict[str, float]:
+        """Return the learning rates that are arrays, by name: Keras's, and those of optax's `inject_hyperparams`."""
+        rates = {}
+        for index, holder in self._holders.items():
+            for key, leaf in holder.leaves().items():
+                if isinstance(holder, KerasOptimizer):
+                    is_rate = holder.value.variables[int(key)].name == "learning_rate"
+                else:
+                    is_rate = key.endswith("hyperparams.learning_rate")
+                if is_rate and not shape_of(leaf):
+                    rates[f"{index}.{key}"] = values_of(leaf, key).numbers().item()
+        return rates
+
+    def _tensors(self) -> dict[str, RawTensor]:
+        tensors: dict[str, RawTensor] = {}
+        for index, holder in self._holders.items():
+            tensors |= {f"{index}.{key}": values for key, values in tensors_in(holder).items()}
+        return tensors
+
+
+def _holder_of(kept: Any, model: Any) -> _Holder:
+    if is_instance(kept, "keras.optimizers", "Optimizer"):
+        return KerasOptimizer(kept, model)
+    if is_instance(kept, "flax.nnx", "Object") or is_instance(kept, "flax.nnx", "Pytree"):
+        return FlaxObject(kept, is_model=False)
+    if isinstance(kept, dict | list):
+        return Nest(kept)
+    raise InvalidConfig(
+        f"p2pfl.join: keep has a {type(kept).__name__}, which cannot be restored in place; hold it in a dict, as "
+        'kept = {"optimizer": state}, and give keep=[kept]'
+    )
+
+
+def _shapes(tensors: dict[str, RawTensor]) -> set[tuple[str, tuple[int, ...]]]:
+    return {(name, values.shape) for name, values in tensors.items()}
+
+
+def _plain_state(kept: Any) -> Any:
+    return kept.bit_generator.state if isinstance(kept, np.random.Generator) else kept.state_dict()
+
+
+def _load_plain_state(kept: Any, state: Any) -> None:
+    if isinstance(kept, np.random.Generator):
+        kept.bit_generator.state = state
+    else:
+        kept.load_state_dict(state)

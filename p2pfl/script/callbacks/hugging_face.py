@@ -1,0 +1,283 @@
+"""The callback that makes the `Trainer` of Hugging Face's `transformers` a member of a federation.
+
+`TrainerRounds` divides the trainer's steps among the federation's rounds. This file connects it to the trainer's hooks:
+
+    on_train_begin    joins the federation
+    on_step_end       counts the step, and makes the trainer log after the last step of a round
+    on_log            gets the loss, sends the model, and waits until the members' average is in it
+    on_train_end      gives the model the last average; `_AfterAll` then leaves the federation
+
+Each hook gets the trainer's model, optimizer and data loader as keyword arguments, here `**parts`.
+
+After a restart of the script, p2pfl restores the model and the optimizer, but the trainer believes that it begins anew.
+The callback then corrects the trainer's step, its epoch, and its position in the data.
+"""
+
+import copy
+import inspect
+import math
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from numbers import Real
+from pathlib import Path
+from typing import Any
+
+import torch
+from transformers import (
+    EarlyStoppingCallback,
+    Trainer,
+    TrainerCallback,
+    TrainerControl,
+    TrainerState,
+    TrainingArguments,
+)
+
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.terms.shared import EXAMPLES
+from p2pfl.script.callbacks.evaluation import default_evaluate, plain_metrics
+from p2pfl.script.callbacks.replacing import replacing
+from p2pfl.script.callbacks.rounds import LOCAL_CHECKPOINT, STOPS_ALONE, TrainerRounds
+from p2pfl.script.sharing.metric_kinds import CountedExamples, weighted_mean
+from p2pfl.script.sharing.torch_metrics import is_metric
+from p2pfl.script.warning import Mistake, warn
+from p2pfl.script.weights import Evaluate
+
+_NO_METRICS = ("_runtime", "_per_second", "_preparation_time", "epoch", "num_input_tokens_seen")
+"""The endings of what `Trainer.evaluate` returns beside metrics."""
+
+
+class HuggingFaceCallback(TrainerCallback):
+    """Makes a `transformers.Trainer` a member: `Trainer(..., callbacks=[p2pfl.HuggingFaceCallback()])`.
+
+    One call of `train` spans all rounds, among which its steps are divided evenly. Afterwards the model has the last
+    average. A script that is started again goes on with its optimizer, schedule and step.
+
+    Args:
+        folder: the member's folder, with a charter that all have signed. `p2pfl run` needs none.
+        options: further arguments of `p2pfl.join`, such as `job`, `examples` or `evaluate`. Under `p2pfl run`, with
+            shared metrics or with `training.patience`, `evaluate` defaults to the trainer's, on its `eval_dataset`;
+            None turns that off.
+
+    Attributes:
+        metrics: after the training, the final model's metrics over all members, if the job shares them.
+    """
+
+    def __init__(self, folder: str | Path | None = None, **options: Any) -> None:
+        self._folder = folder
+        self._options = options
+        self.metrics: dict[str, Any] = {}
+        self._rounds: TrainerRounds
+        self._logged_losses: list[float] = []
+        """The loss of each logged step of this round. A log has the mean of its steps, which is repeated for each."""
+        self._steps_since_log = 0
+        self._has_restarted = False
+        self._has_begun_after_last_round = False
+        """Whether the script was started when all rounds were over. A trainer cannot be stopped before its first step.
+        `on_train_end` undoes that step by loading the last average, and until then the trainer must not save."""
+
+    def on_train_begin(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **parts: Any
+    ) -> None:
+        """Join, and wait for the first round's model."""
+        _verify_settings(args, state)
+        optimizer = parts["optimizer"]
+        keep = [optimizer, parts["lr_scheduler"], getattr(optimizer, "scaler", None)]
+        trainer = _trainer_with(state)
+        handler = trainer.callback_handler
+        if any(isinstance(each, EarlyStoppingCallback) for each in handler.callbacks):
+            warn(STOPS_ALONE.format(name="EarlyStoppingCallback"))
+        options = self._options | {"evaluate": _evaluate_for(trainer, self._options)}
+        self._rounds = TrainerRounds(self._folder, parts["model"], keep, state.max_steps, options)
+        # A new list, because the trainer is iterating over the old one.
+        others = [each for each in handler.callbacks if not isinstance(each, _AfterAll)]
+        handler.callbacks = [*others, _AfterAll(self._rounds, handler, args.output_dir)]
+        if output := self._rounds.trial_output:
+            args.output_dir = str(output)
+        self._logged_losses = []
+        self._steps_since_log = 0
+        self._has_restarted = self._rounds.steps.done > 0
+        if self._has_restarted:
+            _go_to_step(self._rounds.steps.done, trainer, parts["train_dataloader"])
+        self._has_begun_after_last_round = self._rounds.is_finished
+        control.should_training_stop = self._rounds.is_finished
+
+    def on_step_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **parts: Any) -> None:
+        """Count the step. At the end of a round ask for a log, since only that tells a callback the loss."""
+        if self._has_restarted and (steps_per_epoch := _steps_per_epoch(parts["train_dataloader"], args)):
+            state.epoch = state.global_step / steps_per_epoch  # The trainer counts from its own start.
+        self._rounds.steps.done += 1
+        self._steps_since_log += 1
+        if self._rounds.steps.is_round_due():
+            control.should_log = True
+        if self._has_begun_after_last_round:
+            control.should_save = False
+
+    def on_log(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **parts: Any) -> None:
+        """Note the loss. If the round's steps are done, exchange the trained model for the members' average.
+
+        The trainer evaluates and saves after it logs, so its metrics and checkpoints are those of the average.
+        """
+        del args, state
+        if "loss" not in parts["logs"] or not self._steps_since_log:
+            return
+        self._logged_losses += [float(parts["logs"]["loss"])] * self._steps_since_log
+        self._steps_since_log = 0
+        if self._rounds.steps.is_round_due():
+            loss = sum(self._logged_losses) / len(self._logged_losses)
+            self._logged_losses = []
+            self._rounds.next_round(loss)
+            control.should_training_stop |= self._rounds.is_finished
+
+    def on_epoch_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **parts: Any) -> None:
+        """Stop skipping batches: `_go_to_step` has set that for the epoch of the restart only."""
+        del args, state
+        if self._has_restarted and hasattr(loader := parts["train_dataloader"], "skip_batches"):
+            loader.skip_batches = 0
+        if self._has_begun_after_last_round:
+            control.should_save = False
+
+    def on_train_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any) -> None:
+        """Give the model the last average."""
+        del control
+        has_loaded_best = bool(args.load_best_model_at_end) and state.best_model_checkpoint is not None
+        self._rounds.take_last_average(has_loaded_checkpoint=has_loaded_best)
+        self.metrics = self._rounds.metrics
+
+
+class _AfterAll(TrainerCallback):
+    """The last callback during `train`, which sees what the others have done to the model."""
+
+    def __init__(self, rounds: TrainerRounds, handler: Any, output_dir: str | None) -> None:
+        self._rounds = rounds
+        self._handler = handler
+        self._output_dir = output_dir
+        self._local_checkpoints: set[str] = set()
+
+    def on_step_begin(self, *_: Any, **__: Any) -> None:
+        self._rounds.begin_batch()
+
+    def on_save(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any) -> None:
+        del args, control
+        self._rounds.check_checkpoint()
+        if not self._rounds.has_average:
+            self._local_checkpoints.add(f"checkpoint-{state.global_step}")
+
+    def on_train_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any) -> None:
+        del control
+        self._handler.callbacks = [each for each in self._handler.callbacks if each is not self]
+        args.output_dir = self._output_dir  # After a trial, too, `save_model` writes where the script expects it.
+        self._rounds.finish()
+        best = state.best_model_checkpoint
+        if best is not None and Path(best).name in self._local_checkpoints:
+            warn(LOCAL_CHECKPOINT.format(path=best))
+
+
+def _evaluate_for(trainer: Any, options: Mapping[str, Any]) -> Evaluate | None:
+    """Return the script's `evaluate`, or else the trainer's, in a form that can be called from a hook."""
+    has_default = "evaluate" not in options and trainer.eval_dataset is not None
+    function = (lambda _: trainer.evaluate()) if has_default else options.get("evaluate")
+    if function is None:
+        return None
+
+    def evaluate(model: Any) -> Any:
+        with _unnoticed(trainer), _counting(trainer) as counts:
+            metrics = function(model)
+        is_from_trainer = isinstance(metrics, Mapping) and any(
+            str(name).endswith("_steps_per_second") for name in metrics
+        )
+        if not is_from_trainer:
+            return metrics
+        metrics = {name: value for name, value in metrics.items() if not name.endswith(_NO_METRICS)}
+        objects = {name: value for name, value in metrics.items() if is_metric(value)}  # which the script has added
+        return plain_metrics(_with_examples(metrics, counts)) | objects
+
+    return default_evaluate(lambda: evaluate(trainer.model)) if has_default else evaluate
+
+
+@contextmanager
+def _counting(trainer: Any) -> Iterator[dict[str, int]]:
+    """Yield the number of examples in each evaluated dataset, by the prefix of its metrics. A stream has no length."""
+    counts: dict[str, int] = {}
+    loop = trainer.evaluation_loop
+
+    def counted_loop(*arguments: Any, **options: Any) -> Any:
+        output = loop(*arguments, **options)
+        # The metrics of each rank are already over the examples of all.
+        counts[options.get("metric_key_prefix", "eval")] = output.num_samples if trainer.is_world_process_zero() else 0
+        return output
+
+    with replacing(trainer, evaluation_loop=counted_loop):
+        yield counts
+
+
+def _with_examples(metrics: Mapping[str, Any], counts: Mapping[str, int]) -> dict[str, Any]:
+    """Add the weights of the means. Of several datasets, each has its own."""
+    weighted = {EXAMPLES: CountedExamples(sum(counts.values())), **metrics} if counts else dict(metrics)
+    for name, value in metrics.items():
+        prefixes = [prefix for prefix in counts if name.startswith(f"{prefix}_")]
+        if len(counts) > 1 and prefixes and isinstance(value, Real):
+            weighted[name] = weighted_mean(float(value), counts[max(prefixes, key=len)])
+    return weighted
+
+
+@contextmanager
+def _unnoticed(trainer: Any) -> Iterator[None]:
+    """Hide an evaluation from callbacks and logs. Else it would also cancel the trainer's own, if that is due."""
+    callbacks = trainer.callback_handler.callbacks
+    control = trainer.control
+    logs = len(trainer.state.log_history)
+    trainer.callback_handler.callbacks = []
+    trainer.control = copy.copy(control)
+    try:
+        with torch.random.fork_rng(devices=[]):  # A loader draws a seed, which would change the training's numbers.
+            yield
+    finally:
+        trainer.callback_handler.callbacks = callbacks
+        trainer.control = control
+        del trainer.state.log_history[logs:]
+
+
+def _verify_settings(args: TrainingArguments, state: TrainerState) -> None:
+    if args.deepspeed:
+        raise InvalidConfig("DeepSpeed steps its own copy of the weights, which no average reaches; use FSDP 2")
+    if state.global_step:
+        raise InvalidConfig("p2pfl itself goes on where the training was; call train() without resume_from_checkpoint")
+    if args.load_best_model_at_end:
+        warn(
+            Mistake(
+                "best-model-ignored",
+                "the model ends with the last average, in spite of load_best_model_at_end",
+                "",
+                caller="p2pfl",
+            )
+        )
+
+
+def _go_to_step(step: int, trainer: Trainer, loader: Any) -> None:
+    """Let a trainer that is about to begin go on after so many steps, at the same place in its epoch."""
+    args = trainer.args
+    trainer.state.global_step = step
+    steps_per_epoch = _steps_per_epoch(loader, args)
+    if steps_per_epoch and hasattr(loader, "skip_batches"):  # a loader of `accelerate`
+        loader.skip_batches = step % steps_per_epoch * args.gradient_accumulation_steps
+    # With these, the trainer divides its sums of losses by the right number of steps.
+    vars(trainer).update(_globalstep_last_logged=step, _initial_global_step=step)
+
+
+def _trainer_with(state: TrainerState) -> Trainer:
+    """Return the trainer that calls a hook. Callbacks are not given it, so it is found on the call stack."""
+    frame = inspect.currentframe()
+    while frame is not None:
+        trainer = frame.f_locals.get("self")
+        if isinstance(trainer, Trainer) and trainer.state is state:
+            return trainer
+        frame = frame.f_back
+    raise InvalidConfig("HuggingFaceCallback needs a transformers.Trainer; in a loop of your own, use p2pfl.join")
+
+
+def _steps_per_epoch(loader: Any, args: TrainingArguments) -> int | None:
+    """Return the optimizer's steps in an epoch; None for a stream, which has no length."""
+    try:
+        return math.ceil(len(loader) / args.gradient_accumulation_steps)
+    except TypeError:
+        return None

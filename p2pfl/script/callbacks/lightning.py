@@ -1,0 +1,295 @@
+"""The callback that makes Lightning's `Trainer` a member, by connecting its hooks to `TrainerRounds`."""
+
+import math
+import signal
+import sys
+import threading
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from pathlib import Path
+from types import FrameType
+from typing import TYPE_CHECKING, Any
+
+import torch.distributed as dist
+from torch import Tensor
+
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.script.callbacks.evaluation import default_evaluate
+from p2pfl.script.callbacks.lightning_internals import Counters, last_saved_step, skip_step
+from p2pfl.script.callbacks.lightning_validation import validate
+from p2pfl.script.callbacks.rounds import LOCAL_CHECKPOINT, STOPS_ALONE, TrainerRounds
+from p2pfl.script.warning import Mistake, warn
+
+# Lightning is published under two names, and a trainer takes only the callbacks of its own package.
+if not TYPE_CHECKING and "pytorch_lightning" in sys.modules and "lightning.pytorch" not in sys.modules:
+    from pytorch_lightning import Callback, LightningModule, Trainer, callbacks
+    from pytorch_lightning.utilities.seed import isolate_rng
+else:
+    from lightning.pytorch import Callback, LightningModule, Trainer, callbacks
+    from lightning.pytorch.utilities.seed import isolate_rng
+
+_NO_LIMIT = -1
+"""Lightning's `max_steps` if there is none."""
+_DEFAULT_EPOCHS = 1000
+"""Lightning's `max_epochs` if the script sets no limit."""
+_AVERAGING = (callbacks.StochasticWeightAveraging, getattr(callbacks, "WeightAveraging", ()))
+"""Older releases of Lightning lack the second."""
+
+
+class LightningCallback(Callback):
+    """Makes Lightning's `Trainer` a member: `Trainer(max_epochs=10, callbacks=[p2pfl.LightningCallback()])`.
+
+    One call of `fit` spans all rounds, among which its steps are divided evenly. Afterwards the module has the last
+    average. A script that is started again goes on with its optimizers, schedules, epoch and step.
+
+    Args:
+        folder: the member's folder, with a charter that all have signed. `p2pfl run` needs none.
+        options: further arguments of `p2pfl.join`, such as `job`, `examples` or `evaluate`. Under `p2pfl run`, with
+            shared metrics or with `training.patience`, `evaluate` defaults to the module's `validation_step`;
+            None turns that off.
+
+    Attributes:
+        metrics: after the training, the final model's metrics over all members, if the job shares them.
+    """
+
+    def __init__(self, folder: str | Path | None = None, **options: Any) -> None:
+        self._folder = folder
+        self._options = options
+        self.metrics: dict[str, Any] = {}
+        self._rounds: TrainerRounds | None = None
+        """None outside of `fit`."""
+        self._is_fitting = False
+        self._losses: list[Tensor] = []
+        """The loss of each batch of this round."""
+        self._global_step = 0
+        """`trainer.global_step` as it was after the previous batch."""
+        self._planned_epoch_steps: int | None = None
+        """The steps that an epoch has in the plan; None unless the number of epochs ends the training."""
+        self._averaged_steps: set[int] = set()
+        """Each `global_step` at which the module was the global model."""
+
+    def setup(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
+        """Refuse a call of the trainer from within its `fit`, which that would not survive."""
+        del trainer, pl_module, stage
+        if self._is_fitting:
+            raise InvalidConfig(
+                "the trainer cannot be called during its fit; without evaluate=, p2pfl runs validation_step itself"
+            )
+
+    def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        """Join, and wait for the first round's model."""
+        _verify_settings(trainer)
+        finetuners = _callbacks_of(trainer, callbacks.BaseFinetuning)
+        counters = Counters(trainer, finetuners)
+        schedules = [config.scheduler for config in trainer.lr_scheduler_configs]
+        # The objects whose state the peer stores after each round.
+        keep = [counters, *trainer.optimizers, *schedules]
+        if (scaler := getattr(trainer.precision_plugin, "scaler", None)) is not None:
+            keep.append(scaler)
+        options = dict(self._options)
+        if trainer.enable_validation:
+            options.setdefault("evaluate", default_evaluate(lambda: _validate(trainer)))
+        planned = _planned_steps(trainer)
+        self._planned_epoch_steps = None if planned in (None, trainer.max_steps) else _steps_in_epoch(trainer)
+        self._is_fitting = True
+        with _ending_on_sigterm():
+            self._rounds = TrainerRounds(self._folder, pl_module, keep, planned, options, unfreezes=bool(finetuners))
+        self._losses = []
+        self._global_step = trainer.global_step
+        self._averaged_steps = {trainer.global_step}
+        _set_callbacks(trainer, [*_callbacks_of(trainer), _AfterAll(self._rounds)])
+        if output := self._rounds.trial_output:
+            for checkpoint in _callbacks_of(trainer, callbacks.ModelCheckpoint):
+                checkpoint.dirpath = str(output.resolve() / Path(checkpoint.dirpath).name)
+        if self._rounds.is_finished:
+            _stop(trainer)
+
+    def on_train_batch_end(
+        self, trainer: Trainer, pl_module: LightningModule, outputs: Any, *_: Any, **__: Any
+    ) -> None:
+        """Count the batch's steps, and if the round is complete, replace the model by the members' average.
+
+        Lightning validates and writes its checkpoints after this hook, so these see the average.
+        """
+        if self._rounds is None or self._rounds.is_finished:
+            return
+        if isinstance(outputs, Mapping) and isinstance(outputs.get("loss"), Tensor):
+            # With gradient accumulation, Lightning has divided the loss by the number of batches in a step.
+            self._losses.append(outputs["loss"].detach().float().mean() * trainer.accumulate_grad_batches)
+        self._rounds.steps.done += self._steps_of_batch(trainer, pl_module)
+        self._global_step = trainer.global_step
+        if self._rounds.steps.is_round_due():
+            loss = float(sum(self._losses) / len(self._losses)) if self._losses else math.nan
+            self._losses = []
+            # With float16 a loss may overflow. Lightning then skips the step, and the peer should not stop for it.
+            with _ending_on_sigterm():
+                self._rounds.next_round(loss if math.isfinite(loss) else None)
+            self._averaged_steps.add(trainer.global_step)
+            if self._rounds.is_finished:
+                _stop(trainer)
+        else:  # On a member's own data, its own weights often beat the global model, and would be kept as the best.
+            for checkpoint in _callbacks_of(trainer, callbacks.ModelCheckpoint):
+                if checkpoint.monitor is not None:
+                    skip_step(checkpoint, trainer.global_step)
+
+    def on_train_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        """Give the module the last average. `_AfterAll` leaves the federation."""
+        del pl_module
+        self._is_fitting = False
+        if self._rounds is not None:
+            with _ending_on_sigterm():
+                self._rounds.take_last_average()
+            self.metrics = self._rounds.metrics
+            for checkpoint in _callbacks_of(trainer, callbacks.ModelCheckpoint):
+                self._warn_unless_global(checkpoint)
+
+    def teardown(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
+        """Forget the rounds, so that the trainer can be copied again."""
+        del trainer, pl_module, stage
+        self._rounds = None
+
+    def on_exception(self, trainer: Trainer, pl_module: LightningModule, exception: BaseException) -> None:
+        """Leave, and tell the other ranks why."""
+        del pl_module
+        self._is_fitting = False
+        _remove_callbacks(trainer, _AfterAll)
+        if self._rounds is not None:
+            self._rounds.close(exception)
+            self._rounds = None
+
+    def _steps_of_batch(self, trainer: Trainer, module: LightningModule) -> int:
+        """Return the progress of the last batch, in the unit of `_planned_steps`.
+
+        That is ordinarily 1 for an optimizer step. But if epochs end the training, each counts as planned, however
+        many steps it has: accumulation or the loader may change, and a module may step its optimizers itself.
+        """
+        steps = trainer.global_step - self._global_step
+        planned = self._planned_epoch_steps
+        if planned is None:
+            is_planned_in_steps = module.automatic_optimization or trainer.max_steps != _NO_LIMIT
+            return steps if is_planned_in_steps else 1
+        if module.automatic_optimization and not steps:
+            return 0
+        actual = _steps_in_epoch(trainer)
+        earlier = trainer.fit_loop.epoch_loop.batch_idx // trainer.accumulate_grad_batches
+        return planned * (earlier + 1) // actual - planned * earlier // actual
+
+    def _warn_unless_global(self, checkpoint: callbacks.ModelCheckpoint) -> None:
+        """Warn if `best_model_path` is no global model, because the checkpoint was never due when a round ended."""
+        path = checkpoint.best_model_path
+        if checkpoint.monitor is None:
+            if path and last_saved_step(checkpoint) not in self._averaged_steps:
+                warn(LOCAL_CHECKPOINT.format(path=path))
+        elif checkpoint.save_top_k and not path and len(self._averaged_steps) > 1:
+            warn(
+                Mistake(
+                    "no-best-checkpoint",
+                    f"there is no best checkpoint by {checkpoint.monitor}, because none was due at the end of a round",
+                    "call trainer.save_checkpoint after fit",
+                    caller="p2pfl",
+                )
+            )
+
+
+class _AfterAll(Callback):
+    """The last callback during `fit`, which sees what the others have done to the model."""
+
+    def __init__(self, rounds: TrainerRounds) -> None:
+        self._rounds = rounds
+
+    def on_train_batch_start(self, *_: Any, **__: Any) -> None:
+        self._rounds.begin_batch()
+
+    def on_save_checkpoint(self, trainer: Trainer, pl_module: LightningModule, checkpoint: dict[str, Any]) -> None:
+        del trainer, pl_module
+        self._rounds.check_checkpoint(checkpoint.get("state_dict", {}))
+
+    def teardown(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
+        del pl_module, stage
+        _remove_callbacks(trainer, _AfterAll)
+        self._rounds.finish()
+
+
+@contextmanager
+def _ending_on_sigterm() -> Iterator[None]:
+    """Let SIGTERM end a wait for other members. Lightning's handler only sets a flag, which the next batch reads."""
+    handler = signal.getsignal(signal.SIGTERM)
+    if not callable(handler) or threading.current_thread() is not threading.main_thread():
+        yield
+        return
+
+    def end(number: int, frame: FrameType | None) -> None:
+        if not (dist.is_available() and dist.is_initialized()):  # Else it broadcasts, which no waiting rank answers.
+            handler(number, frame)
+        raise SystemExit(128 + number)
+
+    signal.signal(signal.SIGTERM, end)
+    try:
+        yield
+    finally:
+        signal.signal(signal.SIGTERM, handler)
+
+
+def _verify_settings(trainer: Trainer) -> None:
+    if "deepspeed" in type(trainer.strategy).__name__.lower():
+        raise InvalidConfig("DeepSpeed steps its own copy of the weights, which no average reaches; use DDP")
+    if trainer.global_step and Path(trainer.ckpt_path or "").name.startswith("hpc_ckpt_"):
+        raise InvalidConfig(
+            f"under Slurm, Lightning has loaded {trainer.ckpt_path}, but p2pfl itself goes on where the training was; "
+            "remove all hpc_ckpt files, and give the Trainer plugins=[SLURMEnvironment(auto_requeue=False)]"
+        )
+    if trainer.global_step:
+        raise InvalidConfig("p2pfl itself goes on where the training was; call fit of a new Trainer, without ckpt_path")
+    if averaging := _callbacks_of(trainer, _AVERAGING):
+        raise InvalidConfig(
+            f"{type(averaging[0]).__name__} puts its own copy of the weights in place of the global model, so members "
+            "would end with different models; remove it from the trainer's callbacks"
+        )
+    if _callbacks_of(trainer, callbacks.ModelPruning):
+        raise InvalidConfig(
+            "ModelPruning renames the weights and masks others at each member, so they cannot be averaged; remove it "
+            "from the trainer's callbacks, and prune the global model after the training"
+        )
+    has_no_end = trainer.max_epochs == _DEFAULT_EPOCHS and trainer.max_steps == _NO_LIMIT
+    if has_no_end and _callbacks_of(trainer, callbacks.EarlyStopping):
+        raise InvalidConfig(
+            f"the trainer plans {_DEFAULT_EPOCHS} epochs, so EarlyStopping would end it in the first rounds; set "
+            "max_epochs to the epochs of all rounds together, and training.patience in place of EarlyStopping"
+        )
+    if stoppers := _callbacks_of(trainer, callbacks.EarlyStopping):
+        warn(STOPS_ALONE.format(name=type(stoppers[0]).__name__))
+
+
+def _callbacks_of(trainer: Any, kind: Any = object) -> list[Any]:
+    return [each for each in trainer.callbacks if isinstance(each, kind)]
+
+
+def _set_callbacks(trainer: Any, listed: list[Any]) -> None:
+    """Give the trainer a new list. It is iterating over the old one."""
+    trainer.callbacks = listed
+
+
+def _remove_callbacks(trainer: Trainer, kind: type) -> None:
+    _set_callbacks(trainer, [each for each in _callbacks_of(trainer) if not isinstance(each, kind)])
+
+
+def _stop(trainer: Trainer) -> None:
+    """End the training. With a minimum, Lightning would train the last average on, and save that."""
+    trainer.should_stop = True
+    trainer.fit_loop.min_epochs = 0
+    trainer.fit_loop.epoch_loop.min_steps = None
+
+
+def _validate(trainer: Trainer) -> dict[str, Any]:
+    with isolate_rng():  # A loader draws a seed, which would change the training's random numbers.
+        return validate(trainer)
+
+
+def _steps_in_epoch(trainer: Trainer) -> int:
+    return math.ceil(trainer.num_training_batches / trainer.accumulate_grad_batches)
+
+
+def _planned_steps(trainer: Trainer) -> int | None:
+    """Return how many steps the trainer will make in all; None if it has no limit."""
+    steps = trainer.estimated_stepping_batches
+    return None if steps in (math.inf, _NO_LIMIT) else int(steps)

@@ -1,0 +1,174 @@
+"""Lets a framework's trainer, such as Hugging Face's, take part in a federated training from inside its callbacks.
+
+A trainer owns the loop, and calls back after each step of its optimizer. Its callback counts `Steps` as
+`federation.step()` does, but may end the round in a later hook, which has the loss. Other callbacks can replace the
+global model until the trainer ends, so the federation stays open after the last round.
+"""
+
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from p2pfl.core.errors import InvalidConfig, RoundFailed
+from p2pfl.core.text import round_text
+from p2pfl.script.callbacks.overwrite_watch import OverwriteWatch
+from p2pfl.script.joined import kept_objects, open_session
+from p2pfl.script.lifetime import Lifetime
+from p2pfl.script.modules import unfrozen
+from p2pfl.script.role import own_output
+from p2pfl.script.steps import Steps
+from p2pfl.script.warning import Mistake, warn
+
+STOPS_ALONE = Mistake(
+    "stops-alone",
+    "{name} stops only this member, even in the first round, and its data then adds nothing to the remaining rounds",
+    "remove it, and set training.patience to stop all members together",
+    caller="p2pfl",
+)
+LOCAL_CHECKPOINT = Mistake(
+    "local-checkpoint",
+    "the checkpoint {path} has this member's own weights, and not the global model",
+    "save the model after the training",
+    caller="p2pfl",
+)
+_STOPPED_EARLY = Mistake(
+    "stopped-early",
+    "the trainer has stopped in {round} of {rounds}, so this member only follows the others' averages, and shrinks "
+    "their update",
+    "remove what ends it before its planned steps, and set training.patience to stop early, or training.window to "
+    "limit the time",
+    caller="p2pfl",
+)
+_REPLACED_IN_ROUND = Mistake(
+    "replaced-in-round",
+    "a callback or hook has replaced the global model before the round's first step, so this member loses what the "
+    "others have learned",
+    "remove what writes a copy into the model, such as EMA",
+    caller="p2pfl",
+)
+_REPLACED_AT_END = Mistake(
+    "replaced-at-end",
+    "a callback or hook has written its own weights over the global model, as EMA does",
+    "the model ends with the last average all the same, so save it after the training, and remove that callback",
+    caller="p2pfl",
+)
+_REPLACED_IN_CHECKPOINT = Mistake(
+    "replaced-in-checkpoint",
+    "a checkpoint gets a callback's own weights in place of the global model, as with EMA",
+    "remove that callback, or save the model after the training",
+    caller="p2pfl",
+)
+
+
+class TrainerRounds:
+    """The rounds of one call of a trainer. Making it joins, and waits for the first round's model.
+
+    A callback then counts `steps.done`, calls `next_round` whenever `steps.is_round_due()`, and at last `finish`.
+
+    Args:
+        folder: the member's folder; None under `p2pfl run`.
+        model: the trainer's model.
+        keep: its optimizers, schedules and other objects whose states must survive a restart.
+        planned_steps: the trainer's steps in all. None if it has no end; a round then has the charter's `local_steps`.
+        options: the user's further arguments of `p2pfl.join`.
+        unfreezes: whether frozen parameters may be trained later. A trial's initial model then has none frozen.
+
+    Raises:
+        InvalidConfig: as `p2pfl.join` does, or the trainer plans fewer steps than there are rounds.
+    """
+
+    def __init__(
+        self,
+        folder: str | Path | None,
+        model: Any,
+        keep: Sequence[Any],
+        planned_steps: int | None,
+        options: Mapping[str, Any],
+        *,
+        unfreezes: bool = False,
+    ) -> None:
+        self.has_average = False
+        """Whether no batch has begun since the global model arrived."""
+        self._watch = OverwriteWatch(model)
+        self._lifetime = Lifetime()
+        if "total_steps" in options:
+            raise InvalidConfig("p2pfl: the callback counts the trainer's own steps; remove total_steps")
+        options = {**options, "keep": [*keep, *kept_objects(options.get("keep"))]}
+        with self._lifetime.closing_on_error():
+            with unfrozen(model.parameters() if unfreezes else ()):
+                self._session = open_session(self._lifetime, folder, model, None, **options)
+            self._session.watch.has_trainer = True
+            self.steps = Steps(self._session, self._lifetime, planned_steps)
+            self._watch.note_trained()
+            self.steps.start()
+            self._note_average()
+
+    @property
+    def is_finished(self) -> bool:
+        """Whether the last round is over, so that the trainer should stop."""
+        return self.steps.is_finished
+
+    @property
+    def metrics(self) -> dict[str, Any]:
+        """See `Joined.metrics`."""
+        return self._session.evaluation.metrics
+
+    @property
+    def trial_output(self) -> Path | None:
+        """The folder of a trial's copy or of `--alone`, which would overwrite others' checkpoints; else None."""
+        return own_output()
+
+    def begin_batch(self) -> None:
+        """Note that the model is trained again. Warn if it has lost the global model since that arrived."""
+        if self.has_average:
+            self._watch.warn_if_replaced(_REPLACED_IN_ROUND)
+            self._session.window.begin()
+        self.has_average = False
+
+    def check_checkpoint(self, state: Mapping[str, Any] | None = None) -> None:
+        """Warn if a `state_dict` that is saved between two rounds, by default the model's, is not the global model."""
+        if self.has_average:
+            self._watch.warn_if_replaced(_REPLACED_IN_CHECKPOINT, state)
+
+    def next_round(self, loss: float | None) -> None:
+        """End the round, given its mean loss. Return when the model has the next average."""
+        self._session.loss = loss
+        self._watch.note_trained()
+        self.steps.next_round()
+        self._note_average()
+
+    def finish(self, *, has_loaded_checkpoint: bool = False) -> None:
+        """Call `take_last_average`, and leave."""
+        with self._lifetime.closing_on_error():
+            self.take_last_average(has_loaded_checkpoint=has_loaded_checkpoint)
+        self.close(None)
+
+    def take_last_average(self, *, has_loaded_checkpoint: bool = False) -> None:
+        """Give the model the last average. If the trainer has stopped early, wait for the others.
+
+        Args:
+            has_loaded_checkpoint: whether the trainer has loaded an earlier model, such as its best one. That model
+                must not be sent as this round's update.
+        """
+        if self.has_average and not has_loaded_checkpoint:
+            self._watch.warn_if_replaced(_REPLACED_AT_END)
+        if self.steps.round is not None:
+            warn(_STOPPED_EARLY.format(round=round_text(self.steps.round), rounds=self._session.training.rounds))
+        if self.is_finished or has_loaded_checkpoint:
+            self.steps.start()  # The trainer may have replaced the model. This overwrites it with the latest average.
+        self.steps.follow()
+        self._note_average()
+
+    def close(self, error: BaseException | None) -> None:
+        """Leave the federation. Later calls do nothing.
+
+        If the member trains with several processes, they are told the trainer's `error`.
+        """
+        # `RoundFailed` would report the failure of another process, which has printed it. Let the trainer clean up.
+        with suppress(RoundFailed):
+            self._lifetime.close(error)
+
+    def _note_average(self) -> None:
+        self._watch.note_average()
+        self.has_average = True

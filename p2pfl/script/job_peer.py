@@ -1,0 +1,127 @@
+"""Connects a script to a job that `p2pfl serve` runs."""
+
+import sys
+import time
+from pathlib import Path
+
+from p2pfl.core.charter import Charter
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.text import elapsed_text, quoted, time_text
+from p2pfl.gossip.consortium.status import State
+from p2pfl.node.consortium.client import Consortium
+from p2pfl.node.disk.home import Home
+from p2pfl.node.disk.shared_values import TOTALS
+from p2pfl.node.jobs.training.job import home_of
+from p2pfl.node.jobs.training.job_shared import link_warning
+from p2pfl.node.jobs.training.participation import Participation
+from p2pfl.node.jobs.training.script.channel import Channel, connect
+from p2pfl.script.transfer_lines import TransferLines
+
+POLL_SECONDS = 0.2
+
+
+class JobPeer:
+    """A script's handle on the job's process, used like a `PeerProcess`. The constructor waits for all signatures.
+
+    Args:
+        folder: the member's folder.
+        job: the beginning of the job's id.
+
+    Raises:
+        P2pflError: there is no such job for scripts, this member has not approved it, or it has ended without a result.
+    """
+
+    def __init__(self, folder: Path, job: str) -> None:
+        self._folder = folder.absolute()
+        self._consortium = Consortium(self._folder)
+        self._job = handle = self._consortium.job(job)
+        charter = handle.terms().charter
+        if not isinstance(charter, Charter) or charter.task.source != "script":
+            raise InvalidConfig(
+                f'job {job} needs no script; propose a training job with task = "script" for p2pfl.join'
+            )
+        self._absent_seconds = charter.deadlines.absent
+        self._has_seen_peer = False
+        transfers = TransferLines("p2pfl.join")
+        told = ""
+        while handle.state.is_open and not self._is_in_force():
+            if self._consortium.file.me not in handle.approved:
+                raise InvalidConfig(f"this member has not approved job {job}; run p2pfl approve {job} first")
+            self._await_peer()
+            view = handle.view()
+            if view.state in (State.WAITING, State.SIGNING) and view.status() != told:
+                told = view.status()
+                sys.stderr.write(f"p2pfl.join: job {job[:8]} has not begun: it {told}\n")
+            transfers.show(view.transfers)
+            time.sleep(POLL_SECONDS)
+        own_job = handle.in_force() if handle.state.is_open else handle.finished()  # The latter raises if it failed.
+        self._home = home_of(own_job)
+        self._charter = own_job.charter
+
+    def home(self) -> Home:
+        """Return the job's folder and settings, in the form that a member's own folder has."""
+        return self._home
+
+    def connect(self) -> Channel | None:
+        """Return a connection to the job's process; None if the job is done.
+
+        Raises:
+            P2pflError: the job has ended without a result, or `p2pfl serve` does not run.
+        """
+        transfers = TransferLines("p2pfl.join")
+        while (view := self._job.view()).state.is_open:  # also while `serve` starts the job's process again
+            self._await_peer()
+            if (channel := connect(self._home.run_path)) is not None:
+                return channel
+            transfers.show(view.transfers)  # A member that has missed the end fetches the result.
+            time.sleep(POLL_SECONDS)
+        self._job.finished()  # This raises if the job has ended without a result.
+        return None
+
+    def link_warning(self) -> str:
+        """Return why the job's statistics cannot be summed over the present connections; else an empty text."""
+        if (self._home.run_path / TOTALS).exists():
+            return ""
+        return link_warning(self._charter, self._consortium.peer.indirect)
+
+    def model_warning(self) -> str:
+        """Return `JobHandle.model_warning`, after waiting a moment for the others to report their models."""
+        self._job.await_ends()
+        return self._job.model_warning()
+
+    def participation(self) -> Participation | None:
+        """Return who took part. Call `model_warning` first, which waits for the others' counts."""
+        return self._job.participation()
+
+    def close(self) -> None:
+        """Leave the job's process running: it waits for the next script."""
+
+    def _is_in_force(self) -> bool:
+        try:
+            self._job.in_force()
+        except InvalidConfig:
+            return False
+        return True
+
+    def _await_peer(self) -> None:
+        """Require `p2pfl serve` at the script's start. Later, wait up to `deadlines.absent` for its restart."""
+        if self._consortium.peer.is_serving:
+            self._has_seen_peer = True
+            return
+        step = f"start p2pfl serve {quoted(self._folder)}"
+        if not self._has_seen_peer:
+            raise InvalidConfig(f"this member's peer does not run; {step}")
+        seconds = self._absent_seconds
+        until = "" if seconds is None else f" until {time_text(time.time() + seconds)}"
+        sys.stderr.write(f"p2pfl.join: this member's peer has stopped, and the script waits for it{until}; {step}\n")
+        began = time.monotonic()
+        while not self._consortium.peer.is_serving:
+            if not self._job.state.is_open:  # The member has refused the job meanwhile.
+                return
+            if seconds is not None and time.monotonic() - began >= seconds:
+                raise InvalidConfig(
+                    f"this member's peer has not returned in {elapsed_text(seconds)} (deadlines.absent); {step}, "
+                    "and then this script"
+                )
+            time.sleep(POLL_SECONDS)
+        sys.stderr.write("p2pfl.join: this member's peer is back\n")

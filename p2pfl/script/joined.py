@@ -1,0 +1,383 @@
+"""`p2pfl.join`, and what a script can call on its result.
+
+Three layers do the work: `loop.py` follows the user's loop, `steps.py` says when a round is due, and `session.py`
+exchanges the model with the peer. The trainers' callbacks use the lower two.
+"""
+
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from numbers import Integral
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Self, TypeVar, cast
+
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.terms import PrivacyTerms
+from p2pfl.core.verdict import Verdict
+from p2pfl.node.jobs.training.verdict import judge_training
+from p2pfl.script.code_digests import code_digests
+from p2pfl.script.digests import digests_of
+from p2pfl.script.frameworks import as_given, as_one_model, link_for, weights_of
+from p2pfl.script.job_parameters import from_launcher, verify_received
+from p2pfl.script.lifetime import Lifetime
+from p2pfl.script.loop import Loop
+from p2pfl.script.mistakes.local_weights import warn_if_local
+from p2pfl.script.opening import folder_and_job
+from p2pfl.script.partitioning import partitioned_examples
+from p2pfl.script.peer_link import Link
+from p2pfl.script.privacy.rules import NO_BATCHES, NO_DP, ONLY_ONCE, SAME_STAYS_LOCAL
+from p2pfl.script.role import own_output, own_role
+from p2pfl.script.session import Session
+from p2pfl.script.sharing.numbers import number_of
+from p2pfl.script.sharing.statistics import Member, joining
+from p2pfl.script.trial.link import open_trial_link
+from p2pfl.script.warning import warn
+from p2pfl.script.weights import Evaluate, Weights
+
+if TYPE_CHECKING:
+    from p2pfl.script.privacy.steps import Private
+    from p2pfl.script.torch_weights import TorchWeights
+
+Batch = TypeVar("Batch")
+
+
+def join(
+    folder: str | Path | None = None,
+    model: Any = None,
+    *,
+    keep: Sequence[Any] = (),
+    evaluate: Evaluate | None = None,
+    examples: int | None = None,
+    job: str | None = None,
+    same: Mapping[str, Any] | None = None,
+    compare_code: bool = True,
+    total_steps: int | None = None,
+) -> "Joined":
+    """Take part in federated training with this model, in a loop of your own.
+
+        federation = p2pfl.join(model=model, keep=[optimizer], total_steps=epochs)
+        for epoch in federation:
+            train(model)
+            federation.step()  # at the end of a round, the model becomes the global one
+            validate_and_save(model)
+
+    After the loop the model has the job's result. A script that is started again goes on where it was. Under
+    `torchrun`, every rank calls it, after `init_process_group`; together they are one member.
+
+    It also works in a `with` statement. Without one, it is closed by the last round, `Joined.close`, another `join`
+    for the same folder, or the program's exit.
+
+    Args:
+        folder: the member's folder, with a charter that all have signed. None: `p2pfl run` provides it. A local
+            trial ignores `folder` and `job`.
+        model: a model of torch, Keras or Flax's NNX, or a pytree of arrays; see `Joined.model`. It has the names and
+            shapes of the charter's initial model, and may be on any device. A dict or list of torch modules counts as
+            one model, in which a wholly frozen module, such as an EMA, is averaged too.
+        keep: what must survive a restart: optimizers, schedules, other objects with `state_dict`, and dicts of
+            numbers. Without torch: optimizers of Keras and Flax, numpy's generators, and dicts or lists of arrays.
+        evaluate: returns the metrics of a model by name, as numbers or torchmetrics objects, which are then reset.
+            If the job shares them, numbers need `examples`, the size of the validation set; see `Joined.metrics`.
+            `training.patience` without `training.monitor` needs `loss`, whose mean over the members all of them learn.
+        examples: the number of training examples, for `--weighted`. Default: that of `p2pfl.partition`'s result.
+        job: the id of an approved job, or its beginning, to train beside `p2pfl serve`. None: that of `p2pfl run`,
+            or else the charter's own training, for which a peer is started, or the one approved job that waits.
+        same: what must be equal at all members, by name, such as the list of classes. Before its first round the peer
+            compares hashes with the other members, and ends the script if its value is not that of most.
+            Under DP-SGD it is not compared, because a hash can show a single row.
+        compare_code: whether to compare hashes of the script and its local modules with the other members, and to
+            warn if they differ.
+        total_steps: the length of your loop, in epochs, batches or whatever `Joined.step` counts. The steps are divided
+            evenly among the job's rounds, and `join` returns with the model and `keep` loaded. None: a step is a round.
+
+    Raises:
+        InvalidConfig: the folder, the charter, the model, `total_steps` or a value of `same` does not fit.
+        RoundFailed: the peer has refused an update or ended before the last round, or another rank has failed.
+    """
+    if total_steps is not None:
+        total_steps = _checked_steps(total_steps)
+    lifetime = Lifetime()
+    with lifetime.closing_on_error():
+        session = open_session(
+            lifetime,
+            folder,
+            model,
+            total_steps,
+            keep=keep,
+            evaluate=evaluate,
+            examples=examples,
+            job=job,
+            same=same,
+            compare_code=compare_code,
+        )
+        joined = Joined.__new__(Joined)  # The released constructor makes a session of its own.
+        joined._begin(session, lifetime, total_steps)
+        return joined
+
+
+def _checked_steps(total_steps: object) -> int:
+    if isinstance(total_steps, bool) or not isinstance(total_steps, Integral) or total_steps < 1:
+        raise InvalidConfig(f"p2pfl.join: total_steps is {total_steps!r}; give the loop's length as an int, at least 1")
+    return int(total_steps)
+
+
+def open_session(
+    lifetime: Lifetime,
+    folder: str | Path | None,
+    model: Any,
+    total_steps: int | None,
+    /,
+    *,
+    keep: Sequence[Any] = (),
+    evaluate: Evaluate | None = None,
+    examples: int | None = None,
+    job: str | None = None,
+    same: Mapping[str, Any] | None = None,
+    compare_code: bool = True,
+) -> Session:
+    """Reach the member's peer or the trial, until `lifetime` is closed. The other arguments are those of `join`."""
+    if model is None:
+        raise InvalidConfig("p2pfl.join: the model is missing; write p2pfl.join(model=model)")
+    weights = weights_of(model, kept_objects(keep))
+    digests = digests_of(same)
+    role = own_role()
+    member: Member
+    if role is None:
+        folder, job = folder_and_job(folder, job)
+        member = folder.resolve()
+        opening = link_for(weights, folder, job)
+    else:
+        member = role
+        verify_received(from_launcher("all"), "p2pfl.join")
+        role.tell("planned", total_steps=total_steps)
+        opening = open_trial_link(role, weights, partitioned_examples() if examples is None else int(examples))
+    lifetime.begin(member)
+    link = lifetime.contexts.enter_context(opening)
+    has_summed = lifetime.contexts.enter_context(joining(member))
+    code = code_digests() if compare_code and role is None else {}  # The copies in a trial run one file.
+    session = Session(link, weights, evaluate, examples, digests, code, has_summed=has_summed)
+    return lifetime.contexts.enter_context(session)
+
+
+def kept_objects(keep: Any) -> list[Any]:
+    """Return the objects in `keep`, which may be a single one. None stands for one that an option has turned off."""
+    listed = keep if isinstance(keep, list | tuple) else [keep]
+    return [each for each in listed if each is not None]
+
+
+class Joined:
+    """What `join` returns. Iterate over it to train, or call `step` from a loop or a callback of your own.
+
+    The loop yields the numbers of the remaining steps, from 0. Without `total_steps` these are the numbers of rounds,
+    which skip after an absence. A number may come again after a restart. A pass that does not call `step` makes that
+    call at its end. After `break`, the round's update is not sent.
+    """
+
+    def __init__(
+        self,
+        link: Link,
+        weights: Weights,
+        evaluate: Evaluate | None,
+        examples: int | None,
+        digests: Mapping[str, str],
+        code: Mapping[str, str] | None = None,
+        *,
+        has_summed: bool = False,
+    ) -> None:
+        lifetime = Lifetime()
+        session = Session(link, weights, evaluate, examples, digests, code, has_summed=has_summed)
+        self._begin(session, lifetime, None)
+
+    def _begin(self, session: Session, lifetime: Lifetime, total_steps: int | None) -> None:
+        self._session = session
+        self._lifetime = lifetime
+        self._loop = Loop(session, self._lifetime, total_steps)
+        if session.terms.charter.is_private_script:
+            self._loop.verify_steps_are_rounds("p2pfl.join: DP-SGD")
+        elif total_steps is not None:
+            self._loop.start()
+
+    def __enter__(self) -> Self:
+        self._lifetime.has_with = True
+        return self
+
+    def __exit__(self, kind: object, error: BaseException | None, frames: object) -> None:
+        self._lifetime.close(error)
+
+    def __iter__(self) -> Iterator[int]:
+        return self._loop.passes()
+
+    def step(self) -> bool:
+        """Count one step, and end the round if one is due. Call it after training, before you validate and save.
+
+        At the end of a round it sends the model, blocks until the average arrives, and loads that. The last call loads
+        the job's result, which under `training.monitor` is the best model. With several ranks, all call it together.
+
+        Returns:
+            Whether the model is now the global one.
+
+        Raises:
+            InvalidConfig: it is called twice in one pass of the loop, outside any round, or after the last one.
+            RoundFailed: as for `join`.
+        """
+        return self._loop.step()
+
+    def close(self) -> None:
+        """Leave the federation without sending an update. Later calls do nothing."""
+        self._lifetime.close()
+
+    def disconnect(self) -> None:
+        """End the connection to the peer."""
+        self._session.disconnect()
+
+    @property
+    def steps_done(self) -> int:
+        """The steps so far, also those before a restart. A loop of your own goes on from here."""
+        return self._loop.steps_done
+
+    @property
+    def is_finished(self) -> bool:
+        """Whether the model has the job's result. After missed rounds or early stopping, steps are then left over."""
+        return self._loop.steps.is_finished
+
+    @property
+    def rounds(self) -> int:
+        """The job's number of rounds."""
+        return self._session.training.rounds
+
+    @property
+    def local_steps(self) -> int:
+        """The job's `training.local_steps`, which `batches` and `private` follow."""
+        return self._session.training.local_steps
+
+    @property
+    def batch_size(self) -> int:
+        """The job's `training.batch_size`, which `private` follows. A loader sets its own."""
+        return self._session.training.batch_size
+
+    @property
+    def model(self) -> Any:
+        """The model, in the form in which `join` got it. At the start of a round it has the average.
+
+        If training returns new arrays, as in JAX, set this to them before the round ends.
+        """
+        return as_given(self._session.weights.model)
+
+    @model.setter
+    def model(self, model: Any) -> None:
+        self._session.weights.model = as_one_model(model)
+        warn_if_local(model)
+
+    @property
+    def metrics(self) -> dict[str, Any]:
+        """The shared metrics over all members' examples: floats, or numpy arrays such as a confusion matrix.
+
+        In a round they are those of the average that it began with, and after the loop those of the final model. Empty
+        if the job shares none, or not all members have evaluated that model.
+        """
+        return self._session.evaluation.metrics
+
+    @property
+    def output(self) -> Path:
+        """The folder for the script's files: the working folder, or its own in a trial, a series or `--alone`."""
+        self._session.watch.note_output()
+        return own_output() or Path.cwd()
+
+    @property
+    def noise(self) -> PrivacyTerms | None:
+        """The charter's table `privacy`, with the noise that the peer adds to this member's updates; None for none."""
+        return self._session.terms.charter.privacy
+
+    @property
+    def verdict(self) -> Verdict:
+        """How much the training can reveal about one person in the data, by the charter's settings.
+
+        Noise that the script adds without `private` is not taken into account, because no peer can check it.
+        """
+        return judge_training(self._session.terms.charter).verdict
+
+    @property
+    def verdict_reason(self) -> str:
+        """What the other members learn of one person, in a sentence or two."""
+        has_persons = self._session.private is not None and self._session.private.unit == "person"
+        return judge_training(self._session.terms.charter, has_persons=has_persons).reason
+
+    def batches(self, loader: Iterable[Batch], accumulate: int = 1) -> Iterator[Batch]:
+        """Yield this round's batches: `training.local_steps` times `accumulate`, whatever the size of the dataset.
+
+        `training.window` ends them sooner: between two steps, after at least one. The next round goes on at the same
+        place in the loader. Before each pass, `set_epoch` of the loader, its sampler or its dataset is called. A
+        restarted script begins a new pass. With several ranks, all call it, and get equally many batches.
+
+        Args:
+            loader: any iterable of batches that can be iterated again, or is endless. The same object in each round.
+            accumulate: the batches in one step of the optimizer, for gradient accumulation.
+
+        Raises:
+            InvalidConfig: no round is under way, a pass has no batch, `accumulate` is below 1, the job has DP-SGD, or
+                `total_steps` is not its number of rounds.
+        """
+        if self._session.terms.charter.is_private_script:
+            raise InvalidConfig(NO_BATCHES)
+        self._loop.verify_steps_are_rounds("federation.batches")
+        self._session.window.begin()
+        return self._session.batches.of(loader, accumulate)
+
+    def private(
+        self,
+        dataset: Any,
+        loss: Callable[..., Any] | None = None,
+        *,
+        persons: Any = None,
+        collate: Callable[[list[Any]], Any] | None = None,
+    ) -> "Private":
+        """Return the steps of DP-SGD for a job with `--epsilon`. Call it once, before the loop over the rounds.
+
+            private = federation.private(train_set, loss=cross_entropy)
+            for round in federation:
+                for _ in private:  # draws a batch, and sets each .grad to a clipped mean with noise
+                    optimizer.step()
+
+        A round has `len(private)` steps. Sampling and noise ignore all seeds, and a row that fails counts as zero.
+        `verdict_reason` says under which conditions the job's epsilon holds.
+
+        Args:
+            dataset: has a length, and for each index `(input, target)`, `(input, input, ..., target)`, or a dict of the
+                model's arguments, with the target under `labels` or `label`.
+            loss: gets the model's outputs and the targets for a batch of one row. None: the model's `outputs.loss`.
+            persons: an id for each row, [rows]. Epsilon then holds for each person, and all persons weigh the same.
+            collate: makes a batch from a list of one item.
+
+        Raises:
+            InvalidConfig: the job has no DP-SGD, or a layer cannot be trained with it. Later: for a step that is not
+                paid for, any other backward pass into the model, a changed buffer, or a round without a step.
+            RoundFailed: the model or the loss fails whatever a row's values are.
+        """
+        charter = self._session.terms.charter
+        if not (charter.is_private_script or charter.is_evaluation):  # The same script evaluates its model later.
+            raise InvalidConfig(NO_DP)
+        if self._session.private is not None or self._loop.has_iterated:
+            raise InvalidConfig(ONLY_ONCE)
+        self._session.verify_can_be_private()
+        from p2pfl.script.privacy.steps import Private, PrivateRounds  # noqa: PLC0415 - imports torch
+
+        self._session.private = PrivateRounds(
+            cast("TorchWeights", self._session.weights), charter, dataset, loss, persons, collate
+        )
+        if self._session.digests and charter.is_private_script:
+            warn(SAME_STAYS_LOCAL)
+        if self._loop.steps.total is not None and not self._session.has_started:
+            self._loop.start()
+        return Private(self._session.private)
+
+    def is_window_over(self) -> bool:
+        """Return whether `training.window` ends this round. A loop without `batches` asks after each step.
+
+        With several ranks, all call it together, and rank 0's clock decides.
+        """
+        return self._session.window.is_over()
+
+    def report(self, loss: Any) -> None:
+        """Tell the mean loss of this round's training, for the trace, the status and the other members.
+
+        Call it before `step`. A job with DP-SGD ignores it, because it has no noise.
+        """
+        if self._session.private is None:
+            self._session.loss = number_of(loss)

@@ -1,0 +1,162 @@
+"""A loop of the user's: its passes, its calls of `federation.step()`, and where it goes on after a restart.
+
+The peer stores `keep` as it is during `step()`. But many programs step their scheduler later, after the validation, and
+would be one step behind after each restart. Only the program's own code can make up for that. So such a program gets
+its last step once more: `step()` discards what it has trained and restores the stored state, and the rest of the pass
+then runs as it did before. That also holds for a script that was killed inside `step()` or while it validated, when no
+later state existed.
+"""
+
+import sys
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.text import counted
+from p2pfl.script.lifetime import Lifetime
+from p2pfl.script.schedules import counters_in, rates_in
+from p2pfl.script.session import Session
+from p2pfl.script.steps import Steps
+
+_TWICE = (
+    "federation.step() is called twice in one pass of the loop over federation; call it once, or count batches in "
+    "total_steps and loop over your own range"
+)
+_AFTER_THE_END = (
+    "federation.step() is called after the last round, so the model is no longer the global one; end the loop when "
+    "federation.is_finished"
+)
+_NO_ROUND = (
+    "federation.step(): no round is under way; call it inside `for epoch in federation`, or give p2pfl.join total_steps"
+)
+_CLOSED = "p2pfl.join: the federation is closed; call p2pfl.join again to go on"
+_REPEATS = (
+    "p2pfl.join: step {step} comes again, since the script may change keep after federation.step(); that call discards "
+    "the repeated training, so a range of your own must begin at federation.steps_done\n"
+)
+_CHANGES_LATE = "changes_late"
+"""In `Session.progress`, this key marks a script that may change `keep` after `step()`."""
+
+
+class Loop:
+    """Carries out `Joined.step` and `Joined.__iter__`, which state the contract."""
+
+    def __init__(self, session: Session, lifetime: Lifetime, total_steps: int | None) -> None:
+        self._session = session
+        self._lifetime = lifetime
+        self._keep: Sequence[Any] = session.weights.keep
+        self.steps = Steps(session, lifetime, total_steps)
+        session.has_own_length = total_steps is not None
+        self.has_iterated = False
+        self._is_in_pass = False
+        self._awaits_step = False
+        """Whether the latest pass has not counted its step. That outlasts a `break`."""
+        self._is_repeating = False
+        self._first_counters: dict[object, object] = {}
+        self._after_round: object = None
+        """The numbers in `keep` when this pass's `step()` had ended a round."""
+
+    @property
+    def steps_done(self) -> int:
+        return self.steps.done - 1 if self._is_repeating else self.steps.done
+
+    def verify_steps_are_rounds(self, caller: str) -> None:
+        rounds = self._session.training.rounds
+        if rounds and not self.steps.are_rounds:
+            raise InvalidConfig(
+                f"{caller} makes a whole round in each step, but total_steps is {self.steps.total}, and the job has "
+                f"{counted(rounds, 'round')}; make them equal, or leave total_steps out"
+            )
+
+    def start(self) -> None:
+        """Load the model, the count and `keep`."""
+        session = self._session
+        self._is_repeating = False
+        self.steps.start()
+        self._first_counters = counters_in(self._keep)
+        if self.steps.is_finished:
+            self.steps.done = self.steps.total or session.training.rounds  # A loop from `steps_done` on must not run.
+        elif self.steps.done and session.at_any_rank(_CHANGES_LATE in session.progress):
+            self._is_repeating = True
+            session.pause_round()
+            if session.is_first_rank:
+                sys.stderr.write(_REPEATS.format(step=self.steps_done))
+        self._close_if_finished()
+
+    def passes(self) -> Iterator[int]:
+        self.has_iterated = True
+        has_left_round = self._awaits_step and self.steps.are_rounds
+        if (self.steps.round is None or has_left_round) and not self._lifetime.is_closed:
+            self.start()
+        while not self.steps.is_finished:
+            self._verify_open()
+            self._session.window.begin()
+            self._is_in_pass = self._awaits_step = True
+            self._after_round = None
+            try:
+                yield self.steps_done
+            finally:
+                self._is_in_pass = False
+            if self._lifetime.is_closed:
+                return
+            self._end_pass()
+
+    def step(self) -> bool:
+        if self._is_in_pass and not self._awaits_step:
+            raise InvalidConfig(_TWICE)
+        if self.steps.is_finished:
+            raise InvalidConfig(_AFTER_THE_END)
+        self._verify_open()
+        self._session.watch.note_step()
+        if self._first_counters:  # A scheduler or counter that the whole first step has left alone moves later.
+            if counters_in(self._keep).items() & self._first_counters.items():
+                self._session.progress[_CHANGES_LATE] = True
+            self._first_counters = {}
+        if not self._is_in_pass and not counters_in(self._keep):
+            self._note_late_change()  # Without passes, nothing tells when a rate was changed by hand.
+        is_global = self._count()
+        if is_global:
+            self._after_round = self._numbers()
+        return is_global
+
+    def _end_pass(self) -> None:
+        watch = self._session.watch
+        if self.steps.total is None:
+            watch.compare_schedules()
+        if self._awaits_step:
+            watch.note_pass_without_step()
+            self._count()
+        else:
+            self._note_late_change()
+
+    def _note_late_change(self) -> None:
+        if self._after_round is not None and self._after_round != self._numbers():
+            self._session.progress[_CHANGES_LATE] = True
+
+    def _count(self) -> bool:
+        self._awaits_step = False
+        if self._is_repeating:
+            self._is_repeating = False
+            if not self._session.resume_round():
+                self.steps.start()
+        else:
+            self.steps.done += 1
+            if not self.steps.is_round_due():
+                return False
+            self.steps.next_round()
+        self._close_if_finished()
+        return True
+
+    def _numbers(self) -> object:
+        return counters_in(self._keep), rates_in(self._keep)
+
+    def _verify_open(self) -> None:
+        if self._lifetime.is_closed:
+            raise InvalidConfig(_CLOSED)
+        if self.steps.round is None:
+            self._session.verify_is_private()
+            raise InvalidConfig(_NO_ROUND)
+
+    def _close_if_finished(self) -> None:
+        if self.steps.is_finished and not self._lifetime.has_with:
+            self._lifetime.close()

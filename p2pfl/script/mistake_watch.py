@@ -1,0 +1,234 @@
+"""Shows each step of a script's loop to the detectors of mistakes, and gives each warning once."""
+
+import math
+import os
+import sys
+from collections.abc import Mapping
+from pathlib import Path
+
+from p2pfl.core.text import round_text
+from p2pfl.learning.raw_tensor import RawTensor
+from p2pfl.node.jobs.training.script.messages import Request, Train, Trained
+from p2pfl.script.arrays.leaves import is_torch_model
+from p2pfl.script.arrays.weights import ArrayWeights
+from p2pfl.script.mistakes.local_saves import SAVES_LOCAL, LocalSaves
+from p2pfl.script.mistakes.local_weights import LocalWeights, warn_if_local
+from p2pfl.script.mistakes.overwritten import SAMPLE_SIZE, differing_keys, overwrite_warning
+from p2pfl.script.mistakes.progress_watch import FALLEN_BACK, TRAINS_ALONE, WATCHED_TENSORS, ProgressWatch, Samples
+from p2pfl.script.mistakes.samples import frozen_keys, samples_of, step_counter
+from p2pfl.script.mistakes.schedule_length import ScheduleLengths
+from p2pfl.script.mistakes.shared_folder import SHARED_OUTPUT, WorkingFolder
+from p2pfl.script.mistakes.unchanged import NO_LONGER_CHANGED, UNCHANGED, ZERO_RATE, has_zero_rate, is_unchanged
+from p2pfl.script.opening import FOLDER
+from p2pfl.script.peer_link import Link, Terms
+from p2pfl.script.role import own_output
+from p2pfl.script.warning import Mistake, some, warn
+from p2pfl.script.weights import Weights
+
+NEVER_CHANGED = Mistake(
+    "array-not-averaged",
+    "training changes other arrays, but not {keys}",
+    "if it makes a new array, that is never averaged, so put it into federation.model before each round ends; leave "
+    "an array that is not trained out of the model",
+)
+LEFT_EARLY = Mistake(
+    "left-early",
+    "the script has left the loop in {round} of {rounds}, so that round's update is not sent, and its model is not "
+    "the final global one",
+    "the others go on without this member, or wait for it if too few remain; start the script again, and let it run "
+    "until federation.is_finished; in place of a break, use training.patience to stop all members together",
+)
+NO_LOOP = Mistake(
+    "no-loop",
+    "the script has trained outside any round, so nothing was averaged, and the others wait for it",
+    "train inside `for round in federation`",
+)
+STARTS_FROM_JOB = "p2pfl.join: training starts from the job's weights, and not from those that the script had\n"
+_FEWEST_STEPS = 4
+"""Fewer changes may only have copied the result of many steps into the model."""
+_ROUNDS_TO_CHANGE = 2
+"""An array behind one that begins at 0, as in LoRA, has no gradient in the first step."""
+
+
+class MistakeWatch:
+    """Watches one script. Of several ranks, only the first warns.
+
+    Args:
+        weights: the script's model.
+        terms: the job's terms.
+        key_of_name: the model's key for each name in `terms`.
+        is_first_rank: true also for a script without ranks.
+
+    Attributes:
+        has_trainer: whether a trainer's callback runs the loop. That sees to the model until it leaves `join`.
+    """
+
+    def __init__(self, weights: Weights, terms: Terms, key_of_name: Mapping[str, str], *, is_first_rank: bool) -> None:
+        self.has_trainer = False
+        self._weights = weights
+        self._terms = terms
+        self._key_of_name = key_of_name
+        self._is_first_rank = is_first_rank
+        self._given: set[str] = set()
+        self._progress = ProgressWatch()
+        self._folder = WorkingFolder()
+        self._uses_output = False
+        self._own: Samples | None = self._samples()
+        """Of the script's own weights, until the first request replaces them."""
+        self._open_round: int | None = None
+        self._has_ended = False
+
+        self._constant = frozen_keys(weights.model) | {key_of_name[name] for name in terms.constants}
+        names = [name for name, key in key_of_name.items() if key not in self._constant and name not in terms.buffers]
+        names.sort(key=lambda name: math.prod(terms.shapes[name]), reverse=True)
+        self._trained = [key_of_name[name] for name in names]
+        self._local = LocalWeights(self._trained[:WATCHED_TENSORS])
+        self._never_changed = names
+        self._rounds_with_change = 0
+        self._steps_before = 0
+        self._began_with_zero_rate = False
+        self._saves = LocalSaves(self._trained[:WATCHED_TENSORS])
+        self._calls_step = False
+        self._schedules: ScheduleLengths | None = None
+        if is_first_rank and is_torch_model(weights.model):
+            from p2pfl.script.mistakes.kept_copy import kept_copy  # noqa: PLC0415 - imports torch
+
+            if mistake := kept_copy(weights.model, weights.keep):
+                warn(mistake)
+
+    def begin_loop(self, terms: Terms) -> None:
+        """Note that the script has connected, under these terms."""
+        self._terms = terms
+        self._has_ended = False
+        LocalWeights.watching = None
+        if self._own is not None:  # The script may have loaded weights since it joined.
+            self._own = self._samples()
+        self._look_at_folder()
+
+    def note_request(self, request: Request) -> None:
+        """Note a request whose tensors are in the model."""
+        self._look_at_folder()
+        if self._own is not None:
+            own, self._own = self._own, None
+            self._tell_overwritten(own)
+        if isinstance(request, Train):
+            self._open_round = request.round
+            self._began_with_zero_rate = self._has_zero_rate()
+            self._steps_before = step_counter(self._weights.model, self._trained)
+            self._local.note_global(self._weights.model)
+            self._schedules = self._schedules or ScheduleLengths(self._weights.keep)
+            if self._is_first_rank and not (self.has_trainer or self._calls_step):
+                self._saves.begin_round(self._weights.model)
+
+    def note_step(self) -> None:
+        """Note that the script calls `federation.step()`, and so knows when its model is the global one."""
+        self._calls_step = True
+
+    def note_pass_without_step(self) -> None:
+        """Note the end of a pass that has not called `federation.step()`."""
+        if self._saves.has_found and not self._calls_step:
+            self._warn(SAVES_LOCAL)
+
+    def compare_schedules(self) -> None:
+        """Note the end of a pass in a loop without `total_steps`."""
+        rounds = self._terms.charter.training.rounds
+        if self._is_first_rank and self._schedules is not None and (mistake := self._schedules.after_pass(rounds)):
+            self._warn(mistake)
+
+    def note_trained(self, request: Train, answer: Trained) -> None:
+        """Note the end of a round, and give its answer the `most_steps`."""
+        steps = step_counter(self._weights.model, self._trained) - self._steps_before
+        answer.most_steps = steps if steps >= _FEWEST_STEPS else None
+        self._open_round = None
+        self._saves.stop()
+        self._local.note_trained(self._weights.model, request.round)
+        if is_unchanged(request.tensors, answer.tensors, self._terms.buffers):
+            self._warn_of_no_change(request.round)
+        else:
+            self._rounds_with_change += 1
+            self._warn_of_replaced_arrays(request, answer)
+        self._progress.note_round(request.round, request.tensors, answer.tensors, self._terms.buffers)
+        # `Weights.watch_round` looks for the same fault during a round, and may have been first.
+        if self._progress.trains_alone and not self._weights.has_warned:
+            self._warn(TRAINS_ALONE.format(round=round_text(request.round)))
+
+    def end_loop(self, link: Link, last_model: Mapping[str, RawTensor]) -> None:
+        """Note that the model has the last average."""
+        self._open_round = None
+        self._has_ended = True
+        self._local.note_global(self._weights.model)
+        if self._is_first_rank and not self.has_trainer:
+            self._local.watch(self._weights.model)
+        training = self._terms.charter.training
+        if training.patience is not None or training.monitor is not None:
+            return  # Early stopping goes back to an earlier model on purpose.
+        if last_model and self._progress.has_fallen_back(link.initial_model(), last_model):
+            self._warn(FALLEN_BACK)
+
+    def expect_no_training(self) -> None:
+        """Note that the script only follows the remaining rounds, and has been told so."""
+        self._given |= {UNCHANGED.kind, ZERO_RATE.kind}
+
+    def note_output(self) -> None:
+        """Note that the script uses `federation.output`."""
+        self._uses_output = True
+        if self._folder.shared == Path.cwd():
+            self._warn(SHARED_OUTPUT.format(path=Path.cwd()))
+
+    def leave(self, *, has_failed: bool) -> None:
+        """Note that the script leaves `join`."""
+        self._folder.release()
+        self._saves.stop()
+        if has_failed or not self._is_first_rank:
+            return
+        if self.has_trainer:
+            if self._has_ended:
+                self._local.watch(self._weights.model)
+        elif self._has_ended:
+            warn_if_local()
+        elif self._open_round is not None:
+            warn(LEFT_EARLY.format(round=round_text(self._open_round), rounds=self._terms.charter.training.rounds))
+        elif self._own is not None and differing_keys(self._own, self._samples()):
+            warn(NO_LOOP)
+
+    def _samples(self) -> Samples:
+        return samples_of(self._weights.model, self._key_of_name.values(), SAMPLE_SIZE) if self._is_first_rank else {}
+
+    def _tell_overwritten(self, own: Samples) -> None:
+        given = self._samples()
+        if warning := overwrite_warning(own, given, self._constant, set(self._trained)):
+            warn(warning)
+        elif FOLDER in os.environ and self._terms.charter.training.rounds and differing_keys(own, given):
+            sys.stderr.write(STARTS_FROM_JOB)
+
+    def _has_zero_rate(self) -> bool:
+        return has_zero_rate(self._weights.keep)
+
+    def _warn_of_no_change(self, round: int) -> None:
+        if self._began_with_zero_rate == self._has_zero_rate():  # Otherwise a schedule only begins or ends at 0.
+            unchanged = NO_LONGER_CHANGED if self._rounds_with_change else UNCHANGED
+            mistake = ZERO_RATE if self._began_with_zero_rate else unchanged
+            self._warn(mistake.format(round=round_text(round)))
+
+    def _warn_of_replaced_arrays(self, request: Train, answer: Trained) -> None:
+        if not isinstance(self._weights, ArrayWeights) or not self._weights.is_trained_in_place:
+            return
+        sent = [name for name in self._never_changed if name in answer.tensors and answer.tensors[name].data.size]
+        self._never_changed = [name for name in sent if is_unchanged(request.tensors, {name: answer.tensors[name]}, ())]
+        if self._never_changed and self._rounds_with_change >= min(
+            _ROUNDS_TO_CHANGE, self._terms.charter.training.rounds
+        ):
+            keys = [self._key_of_name[name] for name in self._never_changed]
+            self._never_changed = []
+            warn(NEVER_CHANGED.format(keys=some(keys)))
+
+    def _look_at_folder(self) -> None:
+        if self._is_first_rank and own_output() is None:
+            self._folder.look()
+            if self._uses_output:
+                self.note_output()
+
+    def _warn(self, mistake: Mistake) -> None:
+        if mistake.kind not in self._given:
+            self._given.add(mistake.kind)
+            warn(mistake)

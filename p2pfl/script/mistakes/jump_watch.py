@@ -1,0 +1,156 @@
+"""Warns if a script's torch model jumps back to its weights from before the average. The member would train alone.
+
+`p2pfl.join` writes the average into the model at the start of each round. That is undone if an optimizer steps a copy
+of the weights and writes that over the model, as in mixed precision, or if the script loads a checkpoint of its own.
+
+The end of a round does not show it: where members' data differ, honest training also returns to where it was. But it
+gets there step by step. So a hook samples a few parameters in each backward pass, and there are two signs of a jump:
+
+* After the *first* step, the model is much nearer to its old weights than to the average (`_has_jumped`).
+* An optimizer has a *stale copy* of a parameter, which still had the old weights after the average, and at the end of
+  the round the parameter equals that copy (`was_overwritten_by_copy`). This also works in rounds of a single step.
+
+These signs are sure and early, but only torch has the hook. `progress_watch.py` has a slower rule for all frameworks.
+"""
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from p2pfl.core.text import round_text
+from p2pfl.script.mistakes.stale_gradients import StaleGradients
+from p2pfl.script.shards import sample_of
+from p2pfl.script.warning import Mistake, warn
+
+_WATCHED_TENSORS = 16
+_NEAR = 0.25
+"""A model has jumped back if: distance from its old weights < `_NEAR` * distance from the average."""
+
+
+class JumpWatch:
+    """Watches a model's rounds, and warns once. `StaleGradients` gets to watch the same parameters.
+
+    Args:
+        state: returns the model's tensors by key.
+        keep: the objects that the script gave to `p2pfl.join`. Its optimizers are searched for copies of the weights.
+    """
+
+    def __init__(self, state: Callable[[], Mapping[str, Tensor]], keep: Sequence[Any]) -> None:
+        self._state = state
+        self._optimizers = [each for each in keep if isinstance(each, torch.optim.Optimizer)]
+        self.has_warned = False
+        self._gradients = StaleGradients()
+        self._samples_before_average = self._samples()
+
+    @contextmanager
+    def round(self, number: int) -> Iterator[None]:
+        """Watch the training of a round, at whose start the model has the average."""
+        probes = [] if self.has_warned else self._probes()
+        hooks = [probe.hook() for probe in probes]
+        try:
+            with self._gradients.round(self._watched()):
+                yield
+        finally:
+            for hook in hooks:
+                hook.remove()
+        self._samples_before_average = self._samples()
+        if any(probe.was_overwritten_by_copy() for probe in probes):
+            self._warn(number, "an optimizer in keep has its own copy of the weights, so copy the model into that")
+        elif _has_jumped(probes):
+            self._warn(number, "does an optimizer or a checkpoint have a copy of the weights? Copy the model into it")
+
+    def _watched(self) -> dict[str, Tensor]:
+        """Return the largest parameters that are trained, by key."""
+        trained = [(key, tensor) for key, tensor in self._state().items() if _is_trained(tensor)]
+        trained.sort(key=lambda entry: entry[1].numel(), reverse=True)
+        return dict(trained[:_WATCHED_TENSORS])
+
+    def _samples(self) -> dict[str, Tensor]:
+        return {key: sample_of(parameter) for key, parameter in self._watched().items()}
+
+    def _probes(self) -> list["_Probe"]:
+        """Return a probe for each watched parameter that the average has changed."""
+        of_model = {id(tensor) for tensor in self._state().values()}
+        groups = [group for optimizer in self._optimizers for group in optimizer.param_groups]
+        # An optimizer's tensor that is not in the model may be a copy of a parameter with the same shape.
+        outside_model = [tensor for group in groups for tensor in group["params"] if id(tensor) not in of_model]
+        probes = []
+        for key, parameter in self._watched().items():
+            before = self._samples_before_average.get(key)
+            if before is not None and not torch.equal(before, sample_of(parameter)):
+                possible_copies = [each for each in outside_model if each.shape == parameter.shape]
+                probes.append(_Probe(parameter, before, possible_copies))
+        return probes
+
+    def _warn(self, round: int, advice: str) -> None:
+        self.has_warned = True
+        warn(
+            Mistake(
+                "trains-alone",
+                f"in {round_text(round)} the model jumped back to its weights from before the average, so this member "
+                "trains alone",
+                f"{advice} at the start of each round",
+            )
+        )
+
+
+class _Probe:
+    """Samples of one parameter in one round.
+
+    Attributes:
+        before: the sample from before the average was written into the model.
+        average: the sample of the average.
+        after_step: the first sample that differs from the average; None until an optimizer has made a step.
+    """
+
+    def __init__(self, parameter: Tensor, before: Tensor, possible_copies: list[Tensor]) -> None:
+        self.parameter = parameter
+        self.before = before
+        self.average = sample_of(parameter)
+        self.after_step: Tensor | None = None
+        self._possible_copies = possible_copies
+        self._stale_copies: list[Tensor] = []
+
+    def hook(self) -> Any:
+        """Let each backward pass call `look`. Return the handle that removes the hook."""
+        return self.parameter.register_post_accumulate_grad_hook(self.look)  # type: ignore[no-untyped-call]
+
+    def look(self, _: Tensor) -> None:
+        """Sample the parameter in a backward pass. Before the first step, note which of its copies are stale."""
+        if self.after_step is not None:
+            return
+        if self.parameter.is_cuda and torch.cuda.is_current_stream_capturing():  # A CUDA graph allows no reading.
+            return
+        now = sample_of(self.parameter)
+        is_before_first_step = torch.equal(now, self.average)
+        if is_before_first_step:
+            self._stale_copies = [each for each in self._possible_copies if self._has_values(each, self.before)]
+        else:
+            self.after_step = now
+
+    def was_overwritten_by_copy(self) -> bool:
+        """Return whether the parameter now equals one of its stale copies."""
+        now = sample_of(self.parameter)
+        return any(self._has_values(copy, now) for copy in self._stale_copies)
+
+    def _has_values(self, copy: Tensor, sample: Tensor) -> bool:
+        return torch.equal(sample_of(copy).to(self.parameter.dtype).double(), sample)
+
+
+def _has_jumped(probes: Sequence[_Probe]) -> bool:
+    """Return whether the first step has brought the parameters much nearer to their old values than to the average."""
+    squares_from_before = 0.0
+    squares_from_average = 0.0
+    for probe in probes:
+        if probe.after_step is not None:
+            squares_from_before += float((probe.after_step - probe.before).square().sum())
+            squares_from_average += float((probe.after_step - probe.average).square().sum())
+    return squares_from_before < _NEAR**2 * squares_from_average
+
+
+def _is_trained(tensor: Tensor) -> bool:
+    has_values = not nn.parameter.is_lazy(tensor) and not tensor.is_meta
+    return isinstance(tensor, nn.Parameter) and tensor.requires_grad and tensor.is_floating_point() and has_values

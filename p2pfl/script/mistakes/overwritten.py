@@ -1,0 +1,45 @@
+"""Says what the job's initial model has overwritten in a script's model.
+
+Trainable weights nearly always differ, because each script draws its own. They are known to be pretrained only if the
+scales of their normalization layers have left 1, where those of the initial model still are.
+"""
+
+from collections.abc import Collection
+
+import numpy as np
+
+from p2pfl.script.mistakes.progress_watch import Samples
+from p2pfl.script.warning import Mistake, some
+
+SAMPLE_SIZE = 1024
+_ROUNDING = 2.0**-8
+"""The relative error of bfloat16, in which the initial model may be stored."""
+_SMALLEST = 2.0**-24
+"""Smaller values are 0 in float16."""
+_FEWEST_SCALES = 4
+
+_OVERWRITTEN = Mistake(
+    "weights-overwritten",
+    "the job's initial model has replaced this script's {what} {keys} by other values",
+    "if the script's were the right ones, write its model with p2pfl.save_model after loading them, and propose a job "
+    "with that file as --start",
+)
+
+
+def differing_keys(own: Samples, given: Samples) -> list[str]:
+    """Return the tensors that differ by more than rounding."""
+    common = [key for key in own if key in given and own[key].shape == given[key].shape]
+    return [key for key in common if not np.allclose(given[key], own[key], _ROUNDING, _SMALLEST, equal_nan=True)]
+
+
+def overwrite_warning(
+    own: Samples, given: Samples, constant: Collection[str], trained: Collection[str]
+) -> Mistake | None:
+    """Return the warning for a model that had the samples `own`, and now has `given`; None if it has lost nothing."""
+    differing = differing_keys(own, given)
+    if keys := [key for key in differing if key in constant]:
+        return _OVERWRITTEN.format(what="frozen or constant", keys=some(keys))
+    keys = [key for key in differing if key in trained]
+    if any(given[key].size >= _FEWEST_SCALES and np.all(given[key] == 1) and np.ptp(own[key]) for key in keys):
+        return _OVERWRITTEN.format(what="pretrained", keys=some(keys))
+    return None

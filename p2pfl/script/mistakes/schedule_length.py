@@ -1,0 +1,54 @@
+"""Notices a schedule that is sized by the script's own epochs, while the job's rounds decide how long it trains."""
+
+from collections.abc import Sequence
+from typing import Any
+
+from p2pfl.core.text import counted
+from p2pfl.script.arrays.leaves import is_instance
+from p2pfl.script.schedules import bare_schedule
+from p2pfl.script.warning import Mistake
+
+OTHER_LENGTH = Mistake(
+    "schedule-length",
+    "the schedule {kind} ends after {length}, but the job has {rounds}",
+    "give p2pfl.join total_steps, the number of epochs that the schedule is made for, or size it for the job's rounds",
+)
+_TOLERANCE = 0.2
+"""A schedule may miss the last round by this share of the rounds, as after a warm-up of the script's own. A guess."""
+_SCHEDULERS = "torch.optim.lr_scheduler"
+
+
+class ScheduleLengths:
+    """Measures how fast the schedules in `keep` move from now on. Each is judged once, when it has first moved."""
+
+    def __init__(self, keep: Sequence[Any]) -> None:
+        self._starts = [(each, each.last_epoch) for each in map(bare_schedule, keep) if _length_of(each)]
+        self._passes = 0
+
+    def after_pass(self, rounds: int) -> Mistake | None:
+        """Return the mistake of a loop that has one pass for each of so many `rounds`, if it shows by now."""
+        self._passes += 1
+        moved = [(each, each.last_epoch - start) for each, start in self._starts if each.last_epoch > start]
+        self._starts = [(each, start) for each, start in self._starts if each.last_epoch <= start]
+        for schedule, steps in moved:
+            # A first pause may be a warm-up, or the schedule's pace. Neither reading may fit.
+            lengths = (_length_of(schedule) / steps + self._passes - 1, _length_of(schedule) / steps * self._passes)
+            if all(abs(length - rounds) > _TOLERANCE * rounds for length in lengths):
+                length = counted(max(round(lengths[0]), 1), "round")
+                return OTHER_LENGTH.format(kind=type(schedule).__name__, length=length, rounds=rounds)
+        return None
+
+
+def _length_of(schedule: Any) -> float:
+    """Return the steps after which a schedule of torch or transformers has decayed; 0 if it tells of no such end."""
+    if not is_instance(schedule, _SCHEDULERS, "LRScheduler") or is_instance(schedule, _SCHEDULERS, "ConstantLR"):
+        return 0
+    if is_instance(schedule, _SCHEDULERS, "SequentialLR"):
+        last = _length_of(schedule._schedulers[-1])
+        return last and last + float(max(schedule._milestones, default=0))
+    settings = vars(schedule)
+    if settings.get("end_factor", 0) >= settings.get("start_factor", 1):  # a warm-up
+        return 0
+    for function in settings.get("lr_lambdas", ()):
+        settings = settings | getattr(function, "keywords", {})
+    return max(float(settings.get(name) or 0) for name in ("T_max", "total_steps", "total_iters", "num_training_steps"))

@@ -1,0 +1,151 @@
+"""Stores and restores what the `state_dict` of a torch optimizer lacks, or refuses to give."""
+
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any
+from weakref import WeakKeyDictionary
+
+from torch import Tensor
+from torch.optim import Optimizer
+
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.learning.tensor_codec import encode_in_parts
+from p2pfl.learning.trainers.kept_state import state_of
+from p2pfl.script.arrays.leaves import is_instance
+from p2pfl.script.corrected_rate import correction
+from p2pfl.script.schedules import bare_schedule
+from p2pfl.script.warning import Mistake, warn
+
+Groups = Sequence[Sequence[tuple[str | None, bool]]]
+"""For each tensor of each parameter group: its key in the model, if it has one, and whether it requires a gradient."""
+_RATES_OF_GROUP = ("lr", "initial_lr", "max_lr", "min_lr")
+_RATES_OF_SCHEDULE = ("base_lrs", "max_lrs", "_last_lr")
+_FIRST_RATES: WeakKeyDictionary[Any, list[float]] = WeakKeyDictionary()
+"""By optimizer. One that joins again, as in a notebook, may have had its rates changed by the loop."""
+
+
+def groups_of(kept: Any, model_state: Mapping[str, Tensor]) -> Groups:
+    """Return which tensors an optimizer trains; nothing for any other object."""
+    if not isinstance(kept, Optimizer):
+        return []
+    keys = {id(tensor): key for key, tensor in model_state.items()}
+    return [[(keys.get(id(each)), each.requires_grad) for each in group["params"]] for group in kept.param_groups]
+
+
+def restore_groups(optimizer: Any, groups: Groups, model_state: Mapping[str, Tensor]) -> None:
+    """Unfreeze the parameters and add the groups that fine-tuning had come to before a restart.
+
+    Raises:
+        InvalidConfig: a missing group had a tensor that is not in the model.
+    """
+    for index, group in enumerate(groups):
+        parameters = []
+        for key, was_trained in group:
+            if key is not None and key in model_state:
+                parameters.append(model_state[key])
+                if was_trained:
+                    model_state[key].requires_grad_()
+        if index < len(optimizer.param_groups):
+            continue
+        if len(parameters) < len(group):
+            raise InvalidConfig(
+                f"p2pfl.join: {type(optimizer).__name__} had a further group before the restart, with tensors outside "
+                "the model; add that group before p2pfl.join"
+            )
+        optimizer.add_param_group({"params": parameters})
+
+
+def first_rates(kept: Any) -> list[float]:
+    """Return the rate with which each group of a torch optimizer began, or 0; nothing for any other object."""
+    if not isinstance(kept, Optimizer):
+        return []
+    rates = [float(group.get("initial_lr", group.get("lr")) or 0) for group in kept.param_groups]
+    return _FIRST_RATES.setdefault(kept, rates)
+
+
+def correct_rates(keep: Sequence[Any], earlier_rates: Sequence[Sequence[float]]) -> None:
+    """Scale torch's restored optimizers and schedules. `earlier_rates` has the earlier `first_rates` of each object."""
+    for optimizer, earlier in zip(keep, earlier_rates, strict=False):
+        for index, (before, now) in enumerate(zip(earlier, first_rates(optimizer), strict=False)):
+            group = optimizer.param_groups[index]
+            factor = correction(before, now, float(group.get("lr") or 0), is_scheduled="initial_lr" in group)
+            if factor == 1:
+                continue
+            group.update({key: group[key] * factor for key in _RATES_OF_GROUP if key in group})
+            for schedule in set(_schedules(keep, optimizer)):
+                for name in vars(schedule).keys() & _RATES_OF_SCHEDULE:
+                    getattr(schedule, name)[index] *= factor
+
+
+def _schedules(objects: Sequence[Any], optimizer: Any) -> Iterator[Any]:
+    for each in objects:
+        schedule = bare_schedule(each)
+        is_schedule = is_instance(schedule, "torch.optim.lr_scheduler", "LRScheduler")
+        if is_schedule and schedule.optimizer.param_groups is optimizer.param_groups:  # Either may be a wrapper.
+            yield schedule
+            yield from _schedules(getattr(schedule, "_schedulers", ()), optimizer)
+
+
+def warn_of_lost_accountant(keep: Sequence[Any]) -> None:
+    """After a restart, warn if Opacus's optimizer goes on while its accountant begins at zero."""
+    has_optimizer = any(is_instance(each, "opacus.optimizers", "DPOptimizer") for each in keep)
+    if has_optimizer and not any(is_instance(each, "opacus.accountants", "IAccountant") for each in keep):
+        warn(
+            Mistake(
+                "accountant-lost",
+                "Opacus's epsilon is too low, because it lacks the steps before this restart",
+                "count them yourself, and put engine.accountant into keep in the next job",
+            )
+        )
+
+
+def storable(kept: Any) -> Any:
+    """Return the object whose `state_dict` stands for one in `keep`.
+
+    Raises:
+        InvalidConfig: it is an optimizer or a dict whose state cannot be restored.
+    """
+    if isinstance(kept, dict) and not hasattr(kept, "load_state_dict"):
+        return _Numbers(kept)
+    if not is_instance(kept, "torch.distributed.optim", "ZeroRedundancyOptimizer"):
+        return kept
+    if kept._overlap_with_ddp:
+        raise InvalidConfig(
+            "p2pfl.join: with overlap_with_ddp, ZeroRedundancyOptimizer takes no state before its first steps; "
+            "turn that off, or remove it from keep"
+        )
+    return _ZeroShard(kept)
+
+
+class _Numbers:
+    """A dict of the script's, such as its counters, which is restored in place."""
+
+    def __init__(self, values: dict[Any, Any]) -> None:
+        self._values = values
+        encode_in_parts(state_of(self), "p2pfl.join: in keep, the dict")  # refuses now, and not after a round's work
+
+    def state_dict(self) -> dict[Any, Any]:
+        return self._values
+
+    def load_state_dict(self, state: dict[Any, Any]) -> None:
+        self._values.update(state)
+
+
+class _ZeroShard:
+    """One rank's part of a `ZeroRedundancyOptimizer`, whose own `state_dict` needs all parts at one rank."""
+
+    def __init__(self, optimizer: Any) -> None:
+        self._optimizer = optimizer
+
+    def state_dict(self) -> dict[str, Any]:
+        # A schedule sets the outer groups, which reach the inner optimizer only in the next step.
+        groups = self._optimizer.param_groups
+        settings = [{name: value for name, value in group.items() if name != "params"} for group in groups]
+        return {"shard": self._optimizer.optim.state_dict(), "settings": settings}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        if "shard" not in state:  # 0.3.0 has stored a state that the script had consolidated.
+            self._optimizer.load_state_dict(state)
+            return
+        self._optimizer.optim.load_state_dict(state["shard"])
+        for group, settings in zip(self._optimizer.param_groups, state["settings"], strict=True):
+            group.update(settings)

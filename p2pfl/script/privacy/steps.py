@@ -1,0 +1,163 @@
+"""Makes the private steps that the peer has paid for, and no other. Sampling, clipping and noise are those of tasks."""
+
+import os
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+from p2pfl.core.charter import Charter
+from p2pfl.core.errors import InvalidConfig, RoundFailed, problem_and_advice
+from p2pfl.learning.loading.weights import unwrapped
+from p2pfl.learning.trainers.autograd_check import NotIsolated
+from p2pfl.learning.trainers.dataset_gradients import count_units, dataset_gradients
+from p2pfl.learning.trainers.private_layers import held_still
+from p2pfl.learning.trainers.private_trainer import ExampleNoise, PrivateGradients
+from p2pfl.node.jobs.training.script.account import NO_STEPS
+from p2pfl.node.jobs.training.script.messages import Train, Unit
+from p2pfl.script.privacy.gradient_watch import GradientWatch, without_grad_scalers
+from p2pfl.script.privacy.model_guard import ModelGuard
+from p2pfl.script.privacy.rules import NO_DP, warn_of_data
+from p2pfl.script.role import own_role
+from p2pfl.script.torch_weights import TorchWeights
+from p2pfl.script.warning import Mistake
+
+OUTSIDE_ROUND = "federation.private: no round is under way; iterate over it inside `for round in federation`"
+BEYOND_PAID = (
+    "federation.private: the budget pays for {steps} steps in a round, and they are made; iterate over it once in each "
+    "round, and get more steps with --set training.local_steps=N"
+)
+UNPAID = "federation.private: the peer has not paid for this round; upgrade p2pfl where the peer runs"
+_NEGLIGIBLE_NOISE = 1e-3
+"""In clips, for the comparison in a trial. The sums in integers need some noise."""
+
+
+class PrivateRounds:
+    """Follows the peer's requests. `Joined.private` explains the arguments.
+
+    Attributes:
+        unit: what is sampled.
+        count: the exact number of units. Only the member's own peer learns it.
+        planned_steps: those of each round.
+        is_paused: whether `steps` makes none, because the script repeats a pass that will be discarded.
+    """
+
+    def __init__(
+        self,
+        weights: TorchWeights,
+        charter: Charter,
+        dataset: Any,
+        loss: Callable[..., Any] | None,
+        persons: Any,
+        collate: Callable[[list[Any]], Any] | None,
+    ) -> None:
+        self._model = model = unwrapped(weights.model)
+        weights.private_loss = loss
+        self.unit: Unit = "row" if persons is None else "person"
+        self.count = count_units(dataset, persons)
+        self.planned_steps = charter.training.local_steps
+        self._make_gradients = partial(dataset_gradients, model, dataset, loss, persons=persons, collate=collate)
+        self._guard = ModelGuard(model, weights.keep)
+        self._watch = GradientWatch(model)
+        self.is_paused = False
+        self._scalers = ExitStack()
+        self._made_for: tuple[Charter, int | None] | None = None
+        self._paid = 0
+        """The steps that this round may make; 0 outside a round."""
+        self._made = 0
+        if not charter.is_evaluation:
+            # A wrong model or loss is refused here, where that costs no budget.
+            self._gradients = self._gradients_for(charter, noisy_count=None)
+            self._verify()
+            self._scalers.enter_context(without_grad_scalers())
+            self._guard.arm()
+
+    def begin_round(self, request: Train, charter: Charter) -> None:
+        if self._made_for != (charter, request.noisy_count):
+            with held_still(self._model):  # The script may have called `model.train()` since its layers were checked.
+                self._gradients = self._gradients_for(charter, request.noisy_count)
+            self._made_for = (charter, request.noisy_count)
+        self.planned_steps = charter.training.local_steps
+        # A count of the script's own would be a second one, for which the budget does not pay.
+        if request.paid_steps != self.planned_steps or (charter.hides_examples and not request.noisy_count):
+            raise InvalidConfig(UNPAID)
+        self._guard.arm()
+        self._watch.arm()
+        self._paid = request.paid_steps
+        self.is_paused = False
+        self._made = 0
+
+    def steps(self) -> Iterator[int]:
+        """Make the round's remaining steps. Raises `InvalidConfig` if there is none."""
+        if self.is_paused:
+            return
+        yield self._step()
+        while self._made != self.planned_steps:
+            yield self._step()
+
+    def end_round(self) -> int:
+        """Return the number of steps. Raises `InvalidConfig` if the model must not be sent."""
+        self._paid = 0
+        if not self._made:
+            raise InvalidConfig(f"federation.private: {NO_STEPS}")
+        self._guard.verify_buffers()
+        return self._made
+
+    def abandon_round(self) -> None:
+        self._paid = 0
+
+    def close(self) -> None:
+        """Give the model back to the script, which sends nothing any more."""
+        self._paid = 0
+        self._guard.release()
+        self._watch.release()
+        self._scalers.close()
+
+    def _verify(self) -> None:
+        try:
+            self._gradients.verify()
+        except NotIsolated:
+            raise
+        except RoundFailed:
+            # A model may reject blank rows, as one that needs an end-of-text token does.
+            if not self._gradients.accepts_real_examples():
+                raise
+            self._make_gradients = partial(self._make_gradients, is_verified=True)
+
+    def _step(self) -> int:
+        if not self._paid:
+            raise InvalidConfig(OUTSIDE_ROUND)
+        if self._made >= self._paid:
+            raise InvalidConfig(BEYOND_PAID.format(steps=self._paid))
+        self._made += 1  # first, so that an interrupted step counts
+        with self._guard.private_step():
+            self._gradients.step()
+        self._watch.note_gradient()
+        if note := self._gradients.take_note():
+            warn_of_data(Mistake("private-step", *problem_and_advice(note), caller="federation.private"))
+        return self._made - 1
+
+    def _gradients_for(self, charter: Charter, noisy_count: int | None) -> PrivateGradients:
+        noise = ExampleNoise.of(charter, os.urandom, noisy_count)
+        if noise is None:
+            raise InvalidConfig(NO_DP)
+        training = charter.training
+        noise, _ = noise.fitted(self.count, training.batch_size, training.local_steps, training.local_steps)
+        role = own_role()  # A script with a role reaches only the peers of its trial.
+        if role is not None and role.omits_noise:
+            noise = replace(noise, terms=noise.terms.model_copy(update={"noise": _NEGLIGIBLE_NOISE}))
+        return self._make_gradients(noise=noise, batch_size=training.batch_size)
+
+
+class Private:
+    """What `Joined.private` returns. Each pass makes one round's steps, and yields their numbers from 0."""
+
+    def __init__(self, rounds: PrivateRounds) -> None:
+        self._rounds = rounds
+
+    def __iter__(self) -> Iterator[int]:
+        return self._rounds.steps()
+
+    def __len__(self) -> int:
+        return self._rounds.planned_steps

@@ -1,0 +1,113 @@
+"""Runs a script for `p2pfl run`, as `python SCRIPT` or `python -m MODULE` would, in an interpreter of its own."""
+
+import atexit
+import os
+import runpy
+import signal
+import sys
+import threading
+import time
+import traceback
+from collections.abc import Callable, Sequence
+from functools import partial
+from importlib.util import find_spec
+from pathlib import Path
+from types import TracebackType
+
+from p2pfl.core.errors import InvalidConfig, P2pflError
+from p2pfl.script.role import Role, own_role
+from p2pfl.script.trial.exiting import skip_needless_collection
+from p2pfl.script.trial.import_watch import ImportWatch
+from p2pfl.script.trial.write_watch import WriteWatch
+
+Script = Path | str
+"""A file, or the name of a module."""
+LAUNCHER = "P2PFL_LAUNCHER"
+"""The environment variable with the id of the process that runs a series. The script ends with that."""
+FORK_SERVER = "P2PFL_FORK_SERVER"
+"""The environment variable that makes this process a trial's fork server, with the descriptor of its socket."""
+_WATCH_SECONDS = 0.5
+
+
+def command_for(script: Script, arguments: Sequence[str]) -> list[str]:
+    """Return the command that runs a script. With -P, no file of the working folder takes the place of a module."""
+    target = str(script.absolute()) if isinstance(script, Path) else script
+    return [sys.executable, "-P", "-m", "p2pfl.script.runner", target, *arguments]
+
+
+def _main() -> None:
+    del sys.argv[0]
+    script = sys.argv[0]
+    is_file = Path(script).is_absolute()
+    folder = str(Path(script).resolve().parent if is_file else Path.cwd())
+    role = own_role()
+    if role is not None:
+        role = _prepare_copy(role, folder)
+    else:
+        sys.path.insert(0, folder)
+        if launcher := os.environ.pop(LAUNCHER, None):
+            threading.Thread(target=_end_with, args=(int(launcher), os.kill), daemon=True).start()
+    sys.excepthook = partial(_report, role)
+    if is_file:
+        runpy.run_path(script, run_name="__main__")
+    else:
+        _verify_exists(script)
+        runpy.run_module(script, run_name="__main__", alter_sys=True)
+
+
+def _prepare_copy(role: Role, folder: str) -> Role:
+    """Make this process a trial's copy, and return its role. In the fork server, this returns once in each fork."""
+    from p2pfl.script.trial.fork_server import serve  # noqa: PLC0415 - imports numpy
+    from p2pfl.script.trial.seeding import SeedsTorch, seed_generators  # noqa: PLC0415
+
+    atexit.register(skip_needless_collection)  # first, so that it runs last
+    # With unequal seeds, `random_split` would put one copy's test examples into another's training data.
+    seed_generators(role.seed)
+    sys.meta_path.insert(0, SeedsTorch(role.seed, hides_draws=role.is_private))
+    sys.path.insert(0, folder)
+    if descriptor := os.environ.pop(FORK_SERVER, None):
+        role = serve(int(descriptor), role.seed)
+    elif role.is_first:
+        ImportWatch(role)
+    threading.Thread(target=_end_with, args=(role.launcher, os.killpg), daemon=True).start()
+    sys.addaudithook(WriteWatch(role).note)
+    return role
+
+
+def _verify_exists(module: str) -> None:
+    """Refuse a missing module in one line. This imports its packages, so only the script's process can do it."""
+    try:
+        spec = find_spec(module)
+    except ModuleNotFoundError as error:
+        if not f"{module}.".startswith(f"{error.name}."):  # One of its packages imports something that is missing.
+            raise
+        spec = None
+    if spec is None:
+        raise InvalidConfig(f"-m {module}: there is no such module; start p2pfl run where python -m {module} works")
+
+
+def _end_with(launcher: int, kill: Callable[[int, int], None]) -> None:
+    """Once the launcher is gone, kill this process, or a copy's whole group with the workers of its loaders."""
+    while os.getppid() == launcher:
+        time.sleep(_WATCH_SECONDS)
+    kill(os.getpid(), signal.SIGKILL)
+
+
+def _report(role: Role | None, kind: type[BaseException], error: BaseException, frames: TracebackType | None) -> None:
+    """Print an error of p2pfl as one line, and any other with the traceback from the script's first frame on."""
+    launching = (__file__, runpy.run_path.__code__.co_filename)
+    while frames is not None and frames.tb_frame.f_code.co_filename in launching:
+        frames = frames.tb_next
+    if isinstance(error, P2pflError):
+        sys.stderr.write(f"error: {error}\n")
+        if role is not None:
+            role.tell("refused", reason=str(error), code=error.exit_code)
+        return
+    text = "".join(traceback.format_exception(kind, error, frames))
+    sys.stderr.write(text)
+    if role is not None:
+        role.tell("crashed", traceback=text)
+
+
+if __name__ == "__main__":
+    _main()

@@ -1,0 +1,322 @@
+"""Answers a peer for `p2pfl.join`. It reaches the model only through `Weights`, and so imports no framework.
+
+After the script's hello, requests and answers alternate on a `Link` until the peer ends. At each `Train`, `next_round`
+returns, so that the user's code trains. Messages have tensors by name, never by key.
+"""
+
+from collections.abc import Generator, Iterator, Mapping, Sequence
+from dataclasses import replace
+from typing import TYPE_CHECKING, Self
+
+import numpy as np
+
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.terms import TrainingTerms
+from p2pfl.core.text import round_text
+from p2pfl.learning.raw_tensor import RawTensor
+from p2pfl.node.jobs.training.script.account import NOT_PRIVATE
+from p2pfl.node.jobs.training.script.messages import (
+    Answer,
+    Hello,
+    Pooled,
+    Train,
+    Trained,
+)
+from p2pfl.node.jobs.training.script.messages import (
+    Evaluate as EvaluateRequest,
+)
+from p2pfl.script.arrays.leaves import is_torch_model
+from p2pfl.script.batches import Batches
+from p2pfl.script.code_digests import script_name
+from p2pfl.script.frameworks import as_given
+from p2pfl.script.job_parameters import verify_received
+from p2pfl.script.matching import match
+from p2pfl.script.mistake_watch import MistakeWatch
+from p2pfl.script.mistakes.constant_watch import ConstantWatch
+from p2pfl.script.partitioning import partitioned_examples, warn_of_several_lengths
+from p2pfl.script.peer_link import Link
+from p2pfl.script.privacy.rules import ONE_MODULE, unsupported
+from p2pfl.script.sharing.evaluation import Evaluation
+from p2pfl.script.sharing.replaced_buffers import ReplacedBuffers
+from p2pfl.script.warning import show, warn
+from p2pfl.script.weights import Evaluate, Weights
+from p2pfl.script.window import IGNORES_WINDOW, Ranks, Window
+
+if TYPE_CHECKING:
+    from p2pfl.script.privacy.steps import PrivateRounds
+
+
+class Session:
+    """One script's exchange with its peer. All ranks call each method together.
+
+    Attributes:
+        loss: the mean training loss of this round, if the script has reported it.
+        has_own_length: whether the script has `total_steps`. It may then be unable to stop sooner, or save only last.
+        progress: the loop's own numbers, which are stored and restored with the kept state.
+    """
+
+    def __init__(
+        self,
+        link: Link,
+        weights: Weights,
+        evaluate: Evaluate | None,
+        examples: int | None,
+        digests: Mapping[str, str],
+        code: Mapping[str, str] | None = None,
+        *,
+        has_summed: bool = False,
+    ) -> None:
+        self._link = link
+        self.weights = weights
+        self._has_summed = has_summed
+        self.has_started = False
+        self.has_own_length = False
+        self._last_round: int | None = None
+        self.progress: dict[str, int] = {}
+        self._rounds = self._all_rounds()
+        self._paid_request: Train | None = None
+        self.private: PrivateRounds | None = None
+        self._examples = examples
+        self.digests = digests
+        self._code = code or {}
+        self.loss: float | None = None
+        self._constants = ConstantWatch(weights)
+        self._ranks = link if isinstance(link, Ranks) else None
+        self.is_first_rank = self._ranks is None or self._ranks.is_first_rank
+        self.batches = Batches(prints=self.is_first_rank)
+        self.window = Window(0, self._ranks)
+        self._has_warned_of_window = False
+        self.evaluation = Evaluation(weights, evaluate, self._ranks)
+        self._read_charter()
+        self._replaced = ReplacedBuffers()
+        if has_summed:
+            self._replaced.verify(self._read, link, self.terms)
+        self.watch = MistakeWatch(weights, self.terms, self._key_of_name, is_first_rank=self.is_first_rank)
+
+    @property
+    def training(self) -> TrainingTerms:
+        return self.terms.charter.training
+
+    def start(self) -> None:
+        """Let `next_round` connect anew, and send no update. The peer then repeats an unfinished round."""
+        self.verify_is_private()
+        self.has_started = True
+        self._rounds.close()
+        self._rounds = self._all_rounds()
+
+    def next_round(self) -> int | None:
+        """Send a round's update, and return the next round when the model has its weights; None after the last."""
+        return next(self._rounds, None)
+
+    def pause_round(self) -> None:
+        """Note that what the script trains next will be discarded. DP-SGD then makes no steps."""
+        if self.private is not None:
+            self.private.is_paused = True
+
+    def resume_round(self) -> bool:
+        """Return to a paid round's beginning, since `start` would pay again. Without DP-SGD, return False."""
+        if self.private is None or self._paid_request is None:
+            return False
+        self.private.is_paused = False
+        self._load(self._paid_request.tensors)
+        self._restore(self._paid_request)
+        return True
+
+    def at_any_rank(self, own: bool) -> bool:
+        """Return whether any rank has passed True."""
+        if self._ranks is None:
+            return own
+        return any(each["own"] for each in self._ranks.gather({"own": np.array(own, np.int64)}))
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, kind: object, error: BaseException | None, frames: object) -> None:
+        has_failed = True
+        try:
+            if error is None:
+                self._evaluate_without_loop()
+            has_failed = bool(error.code) if isinstance(error, SystemExit) else error is not None
+        finally:
+            self._rounds.close()
+            self._end_private()
+            self.watch.leave(has_failed=has_failed)
+
+    def _all_rounds(self) -> Generator[int, None, None]:
+        self.disconnect()
+        # A peer may end early, as when the charter changes. `connect` is False only after all rounds.
+        while self._link.connect():
+            self._read_charter()  # The members may have signed a new version meanwhile.
+            self.watch.begin_loop(self.terms)
+            yield from self._answer_requests()
+            self.disconnect()
+            self._constants.end()
+        yield from self._rounds_after_last_sum()
+        self._end_private()
+        last_model = self._link.load_last_average(self._load)
+        self.watch.end_loop(self._link, last_model)
+        self.evaluation.end(self._link)
+
+    def _rounds_after_last_sum(self) -> Iterator[int]:
+        """Yield the rounds that a peer on a graph has left out, since it was not drawn for them. They are discarded."""
+        is_on_graph = self.terms.charter.averaging.topology != "groups"
+        last, self._last_round = self._last_round, None
+        if not (self.has_own_length and is_on_graph) or last is None or self.training.patience is not None:
+            return
+        self.pause_round()
+        for round in range(last + 1, self.training.rounds):
+            if not self.at_any_rank(bool(self._link.load_last_average(self._load))):
+                return  # `--alone` has no average, and makes fewer rounds on purpose.
+            self.window = Window(self.training.window, self._ranks)
+            self.batches.begin_round(round, self.training, self.window)
+            yield round
+
+    def verify_can_be_private(self) -> None:
+        if self.watch.has_trainer:
+            raise unsupported("a trainer's callback")
+        if self._ranks is not None:
+            raise unsupported("several ranks")
+        if not is_torch_model(self.weights.model):
+            raise unsupported("other frameworks than PyTorch")
+        if as_given(self.weights.model) is not self.weights.model:
+            raise InvalidConfig(ONE_MODULE)
+
+    def verify_is_private(self) -> None:
+        """Refuse a script without `private` before it connects. The peer would refuse it too, with less to say."""
+        if self.terms.charter.is_private_script and self.private is None:
+            self.verify_can_be_private()
+            raise InvalidConfig(f"p2pfl.join: {NOT_PRIVATE}")
+
+    def _end_private(self) -> None:
+        if self.private is not None:
+            self.private.close()
+
+    def _evaluate_without_loop(self) -> None:
+        """Take part in a job without rounds, for which a script needs no loop."""
+        if not self.training.rounds and self.evaluation.is_on and not self.has_started:
+            self.start()
+            self.next_round()
+
+    def _answer_requests(self) -> Iterator[int]:
+        """Answer the peer until it ends. For a request to train, yield the round, so that the user's loop does it."""
+        message: Answer = self._hello()
+        stage = "at the start"
+        # `exchange` sends the message, waits for the next request, and writes its tensors into the model with `_load`.
+        while (request := self._link.exchange(message, self._load)) is not None:
+            self._constants.begin()
+            for warning in request.warnings:
+                show(warning)
+            if not isinstance(request, Train):
+                stage = self._stage_of(request) or stage
+            if isinstance(request, Pooled):
+                message = self.evaluation.compute(request, stage)
+                continue
+            if isinstance(request, Train):
+                self._paid_request = replace(request) if request.paid_steps else None
+                self._restore(request)
+            self.watch.note_request(request)
+            if isinstance(request, Train):
+                self.loss = None
+                self._last_round = request.round
+                self.evaluation.begin_round(request.round)
+                self._begin_steps(request)
+                with self.weights.watch_round(request.round):  # warns if the script discards the average
+                    yield request.round
+                self._warn_if_window_is_ignored(request.round)
+                message = self._trained(request.round)
+                self.watch.note_trained(request, message)
+                self._replaced.note_trained(request, message)
+                self.evaluation.forget()
+                stage = f"after round {request.round + 1} of {self.training.rounds}"
+            else:
+                message = self.evaluation.evaluate(request, stage)
+
+    def _restore(self, request: Train) -> None:
+        """After a restart, give the objects in `keep` their stored states."""
+        if request.kept:
+            self.progress = self.weights.restore(bytes(request.kept))
+            request.kept = b""  # frees the memory
+
+    def _stage_of(self, request: EvaluateRequest | Pooled) -> str | None:
+        """Return which model a request is about, if the peer tells."""
+        training = self.terms.charter.training
+        if not self.training.rounds:
+            return "the job's model"
+        # After an early stop by the loss, the peer also counts rounds without training.
+        if not request.after_rounds or training.loss_patience is not None:
+            return None
+        is_shared = isinstance(request, Pooled) or request.shares
+        if training.monitor and not is_shared and request.after_rounds >= self.training.rounds:
+            return "the final model"
+        return f"after round {min(request.after_rounds, self.training.rounds)} of {self.training.rounds}"
+
+    def disconnect(self) -> None:
+        """End the connection to the peer."""
+        if self.private is not None:
+            self.private.abandon_round()
+        self._link.disconnect()
+
+    def _read_charter(self) -> None:
+        self.terms = self._link.terms()
+        verify_received(self.terms.charter.parameters, "p2pfl.join")
+        self._key_of_name, self._reshaped_personal = match(self.weights, self.terms)
+        self._constant_names = frozenset(self.terms.constants)
+        self.evaluation.follow(self.terms.charter)
+
+    def _begin_steps(self, request: Train) -> None:
+        training = self.terms.charter.training
+        self.window = Window(training.window, self._ranks)
+        if self.private is None:
+            self.batches.begin_round(request.round, training, self.window)
+        else:
+            self.private.begin_round(request, self.terms.charter)
+
+    def _hello(self) -> Hello:
+        """Return the script's first message.
+
+        It has only the personal tensors whose shapes differ from the charter's. The peer has all others already, in
+        the initial model.
+        """
+        examples = None if self._examples is None else int(self._examples)
+        if self.private is not None:
+            examples = self.private.count
+        elif examples is None and self.terms.charter.averaging.weights == "samples":
+            examples = partitioned_examples()
+            warn_of_several_lengths()
+        personal = self._read(self._reshaped_personal)
+        return Hello(
+            examples,
+            self.evaluation.is_on,
+            self.digests,
+            personal,
+            script=script_name(),
+            code=self._code,
+            takes_notices=True,
+            has_summed=self._has_summed,
+            unit=None if self.private is None else self.private.unit,
+        )
+
+    def _load(self, tensors: Mapping[str, RawTensor]) -> None:
+        self.weights.write({self._key_of_name[name]: tensor for name, tensor in tensors.items()})
+        self._constants.note_loaded(self._key_of_name[name] for name in tensors.keys() & self._constant_names)
+
+    def _read(self, names: Sequence[str]) -> dict[str, RawTensor]:
+        keys = {name: self._key_of_name[name] for name in names}
+        tensors = self.weights.read(list(keys.values()))
+        return {name: tensors[key] for name, key in keys.items() if key in tensors}
+
+    def _trained(self, round: int) -> Trained:
+        """Return the answer after a round's training. Raise `InvalidConfig` if that has changed a constant."""
+        steps = self.batches.end_round() if self.private is None else self.private.end_round()
+        self._constants.verify()
+        if round == self.training.rounds - 1:  # After this answer, it would be too late to correct the script.
+            self._constants.end()
+        names = [name for name in self._key_of_name if name not in self._constant_names]
+        return Trained(self.loss, self._read(names), self.weights.kept_state(self.progress), steps)
+
+    def _warn_if_window_is_ignored(self, round: int) -> None:
+        if self.window.is_ignored() and self.is_first_rank and not self._has_warned_of_window:
+            self._has_warned_of_window = True
+            seconds = self.terms.charter.training.window
+            warning = IGNORES_WINDOW.format(round=round_text(round), seconds=seconds)
+            warn(warning)

@@ -1,0 +1,123 @@
+"""Divides a program's steps among the job's rounds, for a loop of the user's and for the trainers' callbacks.
+
+With 10 steps and 4 rounds, the rounds have 3, 3, 2 and 2 steps. So the program's schedule of learning rates ends with
+the last round, and none of its settings has to change. The count is stored with the kept state, and returns with it.
+"""
+
+import math
+import sys
+
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.text import counted, round_text
+from p2pfl.script.lifetime import Lifetime
+from p2pfl.script.session import Session
+
+_AFTER_THE_END = (
+    "p2pfl.join: no round is left, so the script's loop will not run, and saves nothing; the model has the job's "
+    "result, which p2pfl export FOLDER model.safetensors writes\n"
+)
+_USED_UP = "p2pfl.join: all {total} steps are made, so from {round} on this member only follows the others\n"
+
+
+class Steps:
+    """A program's place in the job. All ranks call each method together.
+
+    Attributes:
+        total: the program's steps in all. With None, a round has one step, or for a trainer `training.local_steps`.
+        done: the steps so far, also those before a restart. The caller counts them.
+        round: the round under way, from 0; None before `start`, after the end, and after an error.
+        is_finished: whether the model has the job's result.
+
+    Raises:
+        InvalidConfig: there are fewer steps than rounds.
+    """
+
+    def __init__(self, session: Session, lifetime: Lifetime, total: int | None) -> None:
+        self._session = session
+        self._lifetime = lifetime
+        self.total = total
+        self.done = 0
+        self.round: int | None = None
+        self.is_finished = False
+        self._last_of_round = 0
+        self._last_timed = 0
+        rounds = session.training.rounds
+        if total is not None and total < rounds:
+            who = "trainer" if session.watch.has_trainer else "script"
+            raise InvalidConfig(
+                f"p2pfl.join: the {who} plans {counted(total, 'step')}, and the job has {counted(rounds, 'round')}; "
+                f"give it more epochs or steps, or run the trial or propose the job with --rounds {total} or fewer"
+            )
+
+    @property
+    def are_rounds(self) -> bool:
+        """Whether each step is a whole round."""
+        return self.total in (None, self._session.training.rounds) and not self._session.watch.has_trainer
+
+    def start(self) -> None:
+        """Connect, and wait for a round's model. The peer asks for an unfinished round again."""
+        is_first = not self._session.has_started
+        self._session.start()
+        self.next_round()
+        if is_first and self.is_finished and self._session.training.rounds:
+            self._tell(_AFTER_THE_END)
+
+    def is_round_due(self) -> bool:
+        """Return whether the round's steps are made, or `training.window` is over."""
+        if self.round is None:
+            return False
+        if self.done > self._last_timed and not self.are_rounds:  # once a step, so never amid accumulated gradients
+            self._last_timed = self.done
+            if self._session.window.is_over():
+                self._last_of_round = self.done
+        return self.done >= self._last_of_round
+
+    def next_round(self) -> None:
+        """Send the round's update, and return when the model is the global one."""
+        self._advance()
+        if self.round is None:
+            return
+        self.done = self._count_at(self.round)
+        self._last_of_round = self.done + self._length_of(self.round)
+        self._last_timed = self.done
+        if self._last_of_round == self.done:  # A round was repeated, as after a restart of the peer.
+            self._tell(_USED_UP.format(total=self.total, round=round_text(self.round)))
+            self.follow()
+
+    def follow(self) -> None:
+        """Pass through the remaining rounds without training, to get the job's result."""
+        self._session.watch.expect_no_training()
+        while self.round is not None:
+            self._advance()
+
+    def _advance(self) -> None:
+        session = self._session
+        if self.total is not None or session.watch.has_trainer:
+            session.progress["steps"] = self.done
+        self.round = None
+        with self._lifetime.closing_on_error():
+            self.round = session.next_round()
+        self.is_finished = self.round is None
+
+    def _count_at(self, round: int) -> int:
+        """Return the steps before a round. After a restart, that is the count which belongs to the kept state."""
+        session = self._session
+        if self.total is None:
+            return session.progress.get("steps", 0) if session.watch.has_trainer else round
+        # A script without `total_steps` has stored no count.
+        count = session.progress.get("steps", round * self.total // session.training.rounds)
+        # DP-SGD refuses a round without steps, so a repeated round must not use one up.
+        return count if session.private is None else min(count, round)
+
+    def _length_of(self, round: int) -> int:
+        training = self._session.training
+        if self.total is None:
+            return 1 if self.are_rounds else training.local_steps
+        steps_left = max(self.total - self.done, 0)
+        rounds_left = max(training.rounds - round, 1)
+        # The steps of missed rounds are not made up for, because a longer round could miss its deadline.
+        return min(math.ceil(steps_left / rounds_left), math.ceil(self.total / training.rounds))
+
+    def _tell(self, line: str) -> None:
+        if self._session.is_first_rank:
+            sys.stderr.write(line)

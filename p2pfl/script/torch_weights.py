@@ -1,0 +1,232 @@
+"""The `Weights` of a `torch.nn.Module`, which may be sharded. Its keys are those of the `state_dict`."""
+
+import json
+import zlib
+from collections.abc import Collection, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.learning import safetensors_file
+from p2pfl.learning.loading.weights import unwrapped
+from p2pfl.learning.pieces import checksum, widened
+from p2pfl.learning.raw_tensor import RawTensor
+from p2pfl.learning.raw_torch import raw_of, tensor_of
+from p2pfl.learning.starting_point import KINDS
+from p2pfl.learning.tasks.script import kinds_of, save_model
+from p2pfl.learning.tensor_codec import decode, encode_in_parts
+from p2pfl.learning.trainers.kept_state import load_into, state_of
+from p2pfl.script import shards
+from p2pfl.script.mistakes.jump_watch import JumpWatch
+from p2pfl.script.modules import Modules, parts_of
+from p2pfl.script.optimizers import (
+    correct_rates,
+    first_rates,
+    groups_of,
+    restore_groups,
+    storable,
+    warn_of_lost_accountant,
+)
+from p2pfl.script.weights import Evaluate, Mark, Parts, grid_of
+
+OF_RANKS = "ranks"
+"""If the ranks' kept states differ, `ranks/link.py` stores them as a list under this key."""
+
+
+class TorchWeights:
+    """Reads and writes a module's tensors in place; see `p2pfl.script.weights.Weights`.
+
+    If the model is sharded, all ranks call each method together.
+
+    Attributes:
+        is_first_rank: False in the other ranks, which take part in each read but get no tensors.
+        private_loss: the loss of `federation.private`, whose state `evaluate=` must not change either.
+
+    Raises:
+        InvalidConfig: `keep` has the model or an object without a state, or the model's weights cannot be written.
+    """
+
+    def __init__(self, model: nn.Module, keep: Sequence[Any]) -> None:
+        for kept in keep:
+            if isinstance(kept, nn.Module) and unwrapped(kept) in parts_of(model):
+                raise InvalidConfig("p2pfl.join: keep has the model, which comes from the average; remove it there")
+            if not (isinstance(kept, torch.Generator | dict) or hasattr(kept, "load_state_dict")):
+                raise InvalidConfig(
+                    f"p2pfl.join: keep has a {type(kept).__name__}; "
+                    "it takes objects with state_dict, and dicts of numbers"
+                )
+        if any(type(module).__name__ == "FullyShardedDataParallel" for module in model.modules()):
+            raise InvalidConfig(
+                "p2pfl.join: FullyShardedDataParallel shows only copies of its weights; use fully_shard (FSDP 2)"
+            )
+        self.model = model
+        self.is_first_rank = True
+        self.private_loss: Any = None
+        self.keep = keep
+        self._rates = [first_rates(each) for each in keep]
+        self._storables = [storable(each) for each in keep]
+        self._jump_watch = JumpWatch(self._state, keep)
+
+    def shapes(self) -> dict[str, tuple[int, ...]]:
+        """Return the shape of each tensor by key."""
+        shapes = {}
+        for key, tensor in self._state().items():
+            if nn.parameter.is_lazy(tensor):
+                raise InvalidConfig(f"the model's {key} has no shape yet; call the model once before p2pfl.join")
+            shapes[key] = tuple(tensor.shape)
+        return shapes
+
+    def tied(self) -> dict[str, str]:
+        """Return the keys that name the same tensor as an earlier key (tied weights), each with the first such key."""
+        first_keys: dict[int, str] = {}  # by the identity of the tensor
+        tied = {}
+        for key, tensor in self._state().items():
+            first_key = first_keys.setdefault(id(tensor), key)
+            if first_key != key:
+                tied[key] = first_key
+        return tied
+
+    def parameters_among(self, keys: Collection[str], *, guess: bool) -> list[str]:  # noqa: ARG002 - torch knows
+        """Return those of the keys that are parameters. Frozen ones count, since the script may unfreeze them."""
+        state = self._state()
+        return [key for key in keys if isinstance(state[key], nn.Parameter) and state[key].is_floating_point()]
+
+    def write(self, tensors: Mapping[str, RawTensor]) -> None:
+        """Copy these values into the model."""
+        state = self._state_with(tensors)
+        with torch.no_grad():
+            for key, raw in tensors.items():
+                shards.copy_into(state[key], tensor_of(raw))
+
+    def read(self, keys: Collection[str]) -> dict[str, RawTensor]:
+        """Return the present values of these tensors, gathered from all shards. Other ranks than the first get none."""
+        state = self._state_with(keys)
+        tensors = {}
+        for key in keys:
+            values = shards.whole_at_rank_0(state[key])
+            if self.is_first_rank:
+                tensors[key] = raw_of(values)
+        return tensors
+
+    def watch_round(self, round: int) -> AbstractContextManager[None]:
+        """Return a context that warns if the model jumps back to its weights from before the average."""
+        return self._jump_watch.round(round) if self.is_first_rank else nullcontext()
+
+    @property
+    def has_warned(self) -> bool:
+        """Whether `watch_round` has warned."""
+        return self._jump_watch.has_warned
+
+    def marks(self, keys: Collection[str]) -> dict[str, Mark]:
+        """Return the marks of this rank's shards of these tensors."""
+        state = self._state_with(keys)
+        return {key: _mark_of(shards.shard_of(state[key])) for key in keys}
+
+    def checksums(self, keys: Collection[str]) -> dict[str, int]:
+        """Return the checksums of this rank's shards of these tensors."""
+        state = self._state_with(keys)
+        return {key: checksum(shards.shard_of(state[key])) for key in keys}
+
+    def metrics(self, evaluate: Evaluate) -> object:
+        """Call the user's function with the model in the mode `eval`, and restore each module's mode afterwards."""
+        modes = [(module, module.training) for module in self.model.modules()]
+        self.model.eval()
+        try:
+            return evaluate(self.model.given if isinstance(self.model, Modules) else self.model)
+        finally:
+            for module, was_training in modes:
+                module.training = was_training
+
+    def kept_state(self, progress: Mapping[str, int] | None = None) -> Parts:
+        """Return the classes and states of the objects in `keep`."""
+        if not self.keep and not progress:
+            return []
+        states = [shards.with_plain_shards(state_of(each)) for each in self._storables]
+        model_state = self._state()
+        groups = [groups_of(each, model_state) for each in self.keep]
+        kept: dict[str, object] = {"kinds": self._kinds(), "states": states, "groups": groups, "rates": self._rates}
+        if progress:
+            kept["progress"] = dict(sorted(progress.items()))
+        return encode_in_parts(kept, "p2pfl.join: the state of what is kept")
+
+    def restore(self, kept_state: bytes) -> dict[str, int]:
+        """Give the objects in `keep` their states from before a restart, and return the loop's progress."""
+        kept = decode(kept_state, [each.device for each in self.model.parameters()])
+        warn_of_lost_accountant(self.keep)
+        if OF_RANKS in kept:  # With several ranks, each would have been given only its own state.
+            raise other_number_of_ranks(before=len(kept[OF_RANKS]), now=1)
+        progress: dict[str, int] = kept.get("progress", {})
+        if not progress and kept["kinds"] == ["Progress", *self._kinds()]:  # a trainer's count, up to 0.5.0
+            progress = kept["states"][0]
+            kept = {name: of_objects[1:] for name, of_objects in kept.items()}
+        if not kept["kinds"]:
+            return progress
+        if kept["kinds"] != self._kinds():
+            raise InvalidConfig(
+                f"p2pfl.join: keep had [{', '.join(kept['kinds'])}] before the restart, and has "
+                f"[{', '.join(self._kinds())}] now; give the same objects in the same order"
+            )
+        model_state = self._state()
+        for each, groups in zip(self.keep, kept.get("groups", ()), strict=False):  # 0.3.0 has stored none.
+            restore_groups(each, groups, model_state)
+        states = shards.with_sharded_tensors(kept["states"], model_state.values())
+        for kind, each, state in zip(self._kinds(), self._storables, states, strict=True):
+            try:
+                load_into(each, state)
+            except ValueError as error:
+                raise InvalidConfig(
+                    f"p2pfl.join: {kind} in keep refuses its state from before the restart: {error}; make it as it "
+                    "was then"
+                ) from error
+        correct_rates(self.keep, kept.get("rates", ()))  # 0.4.0 has stored none.
+        return progress
+
+    def _kinds(self) -> list[str]:
+        return [type(each).__name__ for each in self.keep]
+
+    def _state_with(self, keys: Collection[str]) -> dict[str, Tensor]:
+        state = self._state()
+        safetensors_file.verify_has_values(state)
+        if lost := [key for key in keys if key not in state]:
+            raise InvalidConfig(
+                f"p2pfl.join: the model has lost its tensor {lost[0]} since it joined; prune, reparametrize or add "
+                "adapters before p2pfl.join, or after the training"
+            )
+        return state
+
+    def _state(self) -> dict[str, Tensor]:
+        """Return the model's tensors under all their keys. They are not cached, since `model.to` replaces buffers."""
+        state = unwrapped(self.model).state_dict(keep_vars=True)
+        return {key: value for key, value in state.items() if isinstance(value, Tensor)}
+
+
+def save_module(model: nn.Module, path: str | Path) -> None:
+    """Do `p2pfl.save_model` for a torch module, which may be sharded."""
+    model = unwrapped(model)
+    if not any(map(shards.is_sharded, model.state_dict(keep_vars=True).values())):
+        save_model(model, path)
+        return
+    whole = shards.gathered(model)
+    kinds = json.dumps(kinds_of(model))
+    try:
+        if torch.distributed.get_rank() == 0:
+            safetensors_file.save_model(Path(path), whole, {KINDS: kinds}, every_name=True)
+    finally:
+        torch.distributed.barrier()  # The other ranks may read the file next.
+
+
+def other_number_of_ranks(before: int, now: int) -> InvalidConfig:
+    """Return the error for a restart with another number of ranks, if each rank had a kept state of its own."""
+    return InvalidConfig(
+        f"p2pfl.join: keep has another state for each of the {before} ranks before the restart, and now there are "
+        f"{now}; start {before} again"
+    )
+
+
+def _mark_of(tensor: Tensor) -> Mark:
+    writes = None if tensor.is_inference() else tensor._version  # Tensors from `inference_mode` have no counter.
+    return Mark(zlib.crc32(raw_of(widened(grid_of(tensor))).data.data), (tensor.data_ptr(), writes))

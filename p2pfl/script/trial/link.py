@@ -1,0 +1,181 @@
+"""The `Link` of any copy in a trial. It wraps a peer's or a baseline's, measures each round, and waits for its turn."""
+
+import math
+import sys
+import time
+import zlib
+from collections.abc import Collection, Iterator, Mapping
+from contextlib import ExitStack, contextmanager
+from importlib import import_module
+from pathlib import Path
+
+import numpy as np
+
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.learning.raw_tensor import RawTensor
+from p2pfl.learning.tensor_names import running_statistics
+from p2pfl.node.disk.charter_file import CHARTER_FILE
+from p2pfl.node.disk.run_files import PEERS_FOLDER
+from p2pfl.node.disk.shared_values import Values
+from p2pfl.node.disk.trial_files import START_FILE
+from p2pfl.node.jobs.training.script.messages import (
+    Answer,
+    Request,
+    Train,
+    Trained,
+)
+from p2pfl.script.arrays.leaves import is_torch_model
+from p2pfl.script.frameworks import has_several_ranks
+from p2pfl.script.matching import is_personal
+from p2pfl.script.mistakes.unchanged import is_unchanged
+from p2pfl.script.peer_link import Link, Load, Terms, open_link, read_terms
+from p2pfl.script.role import Role
+from p2pfl.script.saving import save_model
+from p2pfl.script.trial.baseline import BaselineLink, baseline_sum
+from p2pfl.script.trial.buffer_watch import BufferWatch
+from p2pfl.script.trial.seeding import seed_generators
+from p2pfl.script.trial.sketch import sketch_of
+from p2pfl.script.weights import Weights
+
+
+@contextmanager
+def open_trial_link(role: Role, weights: Weights, examples: int | None) -> Iterator[Link]:
+    """Yield a copy's link, once the launcher lets it begin. The first copy provides the initial weights.
+
+    Raises:
+        InvalidConfig: the script has several ranks, or has joined before.
+    """
+    if is_torch_model(weights.model) and has_several_ranks():
+        raise InvalidConfig("a trial runs each peer in one process; use one device here, and torchrun at real members")
+    if role.is_open("join"):
+        raise InvalidConfig("the script joins a second time, but a trial is one training; join or fit only once")
+    if role.is_first:
+        weights.shapes()  # refuses lazy modules with advice
+        save_model(weights.model, Path(role.trial, START_FILE))
+    if role.is_first or (role.mode == "federated" and role.index == 1):  # These two have different data.
+        role.tell("initialized", checksums=_checksums(weights))
+    role.tell("counted", examples=examples)
+    role.wait_at("join")
+    with ExitStack() as cleanup:
+        inner: Link
+        if role.mode == "federated":
+            inner = cleanup.enter_context(open_link(Path(role.trial, PEERS_FOLDER, role.peer), job=None))
+        else:
+            inner = BaselineLink(role, read_terms(Path(role.trial, CHARTER_FILE)))
+        link = TrialLink(role, inner, weights.tied())
+        if "torch" in sys.modules:
+            hooks = import_module("torch.optim.optimizer")
+            cleanup.enter_context(hooks.register_optimizer_step_post_hook(link.count_step))
+        yield link
+
+
+def trial_sum(role: Role, values: Values) -> Values:
+    """Return the totals of `secure_sum` in a trial. A federated copy waits until all peers have started."""
+    if role.mode != "federated":
+        return baseline_sum(role, values)
+    role.wait_at("sum")
+    with open_link(Path(role.trial, PEERS_FOLDER, role.peer), job=None) as link:
+        return link.secure_sum(values)
+
+
+def _checksums(weights: Weights) -> dict[str, int]:
+    return {key: zlib.crc32(tensor.data.data) for key, tensor in weights.read(weights.shapes()).items()}
+
+
+class TrialLink:
+    """Reports what passes through another link. `Link` describes the methods.
+
+    Args:
+        role: the copy's role.
+        inner: the other link.
+        tied: the further names of tied tensors, which count once in a norm.
+    """
+
+    def __init__(self, role: Role, inner: Link, tied: Collection[str]) -> None:
+        self._role = role
+        self._inner = inner
+        terms = inner.terms()
+        personal = [name for name in terms.shapes if is_personal(terms.charter, name)]
+        self._statistics = set(running_statistics(terms.buffers))
+        self._outside_norm = {*tied, *personal, *self._statistics}
+        self._request: Request | None = None
+        self._requested_at = 0.0
+        self._is_sketched = terms.charter.averaging.topology != "groups" and role.mode != "centralized"
+        self._averaged: list[str] = []
+        self._steps = 0
+        self._is_reseeded = False
+        self._buffers = BufferWatch(terms, {} if role.mode == "federated" else inner.initial_model())
+        role.tell("watched", unchanged=self._buffers.unchanged)
+
+    def count_step(self, *_: object) -> None:
+        """Count a step of any of torch's optimizers."""
+        self._steps += 1
+
+    def terms(self) -> Terms:
+        return self._inner.terms()
+
+    def secure_sum(self, values: Values) -> Values:
+        return self._inner.secure_sum(values)
+
+    def final_metrics(self) -> Values:
+        return self._inner.final_metrics()
+
+    def connect(self) -> bool:
+        return self._inner.connect()
+
+    def exchange(self, answer: Answer, load: Load) -> Request | None:
+        if isinstance(self._request, Train) and isinstance(answer, Trained):
+            self._measure(self._request, answer)  # first, because sending overwrites the request's tensors
+        request = self._inner.exchange(answer, load)
+        self._request = request
+        self._requested_at = time.monotonic()
+        if isinstance(request, Train) and not self._is_reseeded:
+            # Until here all copies drew alike, so that they split their data alike. Their dropout must differ.
+            self._is_reseeded = True
+            seed_generators(self._role.seed + 1 + self._role.index)
+        return request
+
+    def _measure(self, request: Train, answer: Trained) -> None:
+        seconds = time.monotonic() - self._requested_at
+        floats = {name for name, tensor in answer.tensors.items() if tensor.is_floating}
+        self._averaged = sorted(floats - self._outside_norm)
+        norm = self._distance(request.tensors, answer.tensors)
+        if self._buffers.unchanged:
+            self._buffers.see(answer.tensors)
+            self._role.tell("watched", unchanged=self._buffers.unchanged)
+        if not is_unchanged(request.tensors, answer.tensors, self._statistics):
+            self._role.tell("changed")
+        rounds = request.round + 1
+        self._role.tell("trained", rounds=rounds, steps=self._steps, drawn=answer.steps, norm=norm, seconds=seconds)
+        if self._role.mode == "federated":
+            self._tell_sketch(request.round, request.tensors)
+        else:
+            self._tell_sketch(rounds, answer.tensors)
+
+    def _distance(self, before: Mapping[str, RawTensor], after: Mapping[str, RawTensor]) -> float:
+        """Return the L2 norm of an update, over the tensors that `training.clip_norm` bounds."""
+        squares = 0.0
+        for name in self._averaged:
+            if name in before:
+                change = np.subtract(after[name].numbers(), before[name].numbers(), dtype=np.float32)
+                squares += float(np.vdot(change, change))
+        return math.sqrt(squares)
+
+    def _tell_sketch(self, rounds: int | None, tensors: Mapping[str, RawTensor]) -> None:
+        """Report the model after so many rounds; with None, the peer's last."""
+        if self._is_sketched and self._averaged and all(name in tensors for name in self._averaged):
+            sketch = sketch_of(tensors[name] for name in self._averaged)
+            self._role.tell("sketched", rounds=rounds, sketch=sketch.tobytes().hex())
+
+    def load_last_average(self, load: Load) -> Mapping[str, RawTensor]:
+        tensors = self._inner.load_last_average(load)
+        self._tell_sketch(None, tensors)
+        self._role.wait_at("leave")  # After their loops, all copies may save to the same file.
+        return tensors
+
+    def initial_model(self) -> Mapping[str, RawTensor]:
+        return self._inner.initial_model()
+
+    def disconnect(self) -> None:
+        self._request = None
+        self._inner.disconnect()

@@ -1,0 +1,135 @@
+"""A stand-in for the peer of `p2pfl.join`, without a process or a folder; and ranks that start quickly."""
+
+import multiprocessing
+import os
+import sys
+from contextlib import contextmanager, nullcontext
+from types import SimpleNamespace
+from unittest import mock
+
+import torch
+import torch.distributed as dist
+
+from p2pfl.core.terms import AveragingTerms, TrainingTerms
+from p2pfl.learning.raw_torch import raw_of, tensor_of
+from p2pfl.node.jobs.training.script.messages import (
+    Train,
+    Trained,
+)
+from p2pfl.script import frameworks, peer_link
+from p2pfl.script.ranks import meeting
+
+
+class Crash(Exception):
+    pass
+
+
+class StandIn:
+    """A link that asks for rounds, and takes `average(name, trained)` as the next model. It survives its scripts.
+
+    Attributes:
+        numbers: the rounds that are still to come.
+        crash_before: the round before which the script ends with `Crash`, once.
+        answers: the script's, one for each round.
+    """
+
+    def __init__(self, model, rounds, average=lambda name, trained: trained, crash_before=None):
+        self.tensors = {name: tensor.clone() for name, tensor in model.state_dict().items()}
+        self.initial = dict(self.tensors)
+        self.buffers = [name for name, _ in model.named_buffers()]
+        self.constants = [name for name, each in model.named_parameters() if not each.requires_grad]
+        self.rounds = rounds
+        self.numbers = list(range(rounds))
+        self.average = average
+        self.crash_before = crash_before
+        self.answers = []
+
+    def terms(self):
+        shapes = {name: list(tensor.shape) for name, tensor in self.tensors.items()}
+        return peer_link.Terms(str(self.rounds), "start.safetensors", shapes, self.buffers, constants=self.constants)
+
+    def connect(self):
+        return bool(self.numbers)
+
+    def exchange(self, answer, load):
+        is_after_round = isinstance(answer, Trained)
+        if is_after_round:
+            trained = {name: tensor_of(raw).clone() for name, raw in answer.tensors.items()}
+            self.tensors |= {name: self.average(name, tensor) for name, tensor in trained.items()}
+            self.answers.append({**vars(answer), "tensors": trained, "kept": bytearray().join(answer.kept)})
+            self.numbers.pop(0)
+        if not self.numbers:
+            return None
+        if self.numbers[0] == self.crash_before:
+            self.crash_before = None
+            raise Crash
+        kept = self.answers[-1]["kept"] if self.answers and not is_after_round else b""
+        tensors = {name: raw_of(tensor) for name, tensor in self.tensors.items()}
+        load(tensors)
+        return Train(self.numbers[0], tensors, kept)
+
+    def load_last_average(self, load):
+        tensors = {name: raw_of(tensor) for name, tensor in self.tensors.items()}
+        load(tensors)
+        return tensors
+
+    def initial_model(self):
+        return {name: raw_of(tensor) for name, tensor in self.initial.items()}
+
+    def disconnect(self):
+        pass
+
+    @contextmanager
+    def as_peer(self, **training):
+        """Let `p2pfl.join` talk to this, whatever folder it names. `training` goes into the charter."""
+        with (
+            mock.patch.object(frameworks, "open_link", lambda *_: nullcontext(self)),
+            mock.patch.object(meeting, "open_link", lambda *_: nullcontext(self)),
+            mock.patch.object(peer_link, "parse_charter", lambda text, _: _charter(rounds=int(text), **training)),
+        ):
+            yield self
+
+
+def _charter(local_steps=2, shared_metrics=None, topology="groups", **training):
+    return SimpleNamespace(
+        training=TrainingTerms(local_steps=local_steps, **training),
+        averaging=AveragingTerms().model_copy(update={"topology": topology}),
+        task=SimpleNamespace(source="script"),
+        exempts_statistics=False,
+        parameters=None,
+        is_private_script=False,
+        is_evaluation=not training["rounds"],
+        shared_metrics=shared_metrics or {},
+    )
+
+
+def run_ranks(path, size, function, *arguments):
+    """Call `function(rank, *arguments)` in so many ranks. Return each one's exit code and what it wrote to stderr."""
+    context = multiprocessing.get_context("forkserver")
+    context.set_forkserver_preload([__name__, "torch._dynamo", "torch.distributed.fsdp"])
+    (path / "store").unlink(missing_ok=True)
+    ranks = [context.Process(target=_rank, args=(path, rank, size, function, arguments)) for rank in range(size)]
+    try:
+        for process in ranks:
+            process.start()
+        for process in ranks:
+            process.join()
+    finally:
+        for process in ranks:
+            process.kill()
+    return [(process.exitcode, (path / f"{rank}.txt").read_text()) for rank, process in enumerate(ranks)]
+
+
+def _rank(path, rank, size, function, arguments):
+    os.chdir(path)
+    os.dup2(os.open(f"{rank}.txt", os.O_WRONLY | os.O_CREAT | os.O_TRUNC), sys.stderr.fileno())
+    os.environ.update(RANK=str(rank), LOCAL_RANK=str(rank), WORLD_SIZE=str(size), LOCAL_WORLD_SIZE=str(size))
+    torch.set_num_threads(1)
+    dist.init_process_group("gloo", f"file://{path}/store", rank=rank, world_size=size)
+    function(rank, *arguments)
+    dist.barrier()
+    dist.destroy_process_group()
+
+
+def verify_success(ends):
+    assert [code for code, _ in ends] == [0] * len(ends), "\n".join(text for _, text in ends)
