@@ -344,7 +344,7 @@ def sender_process(send: Callable[..., Any], job: Job, pipe: Connection) -> None
 
 def measure(receive: Callable[..., Any], send: Callable[..., Any], size: int, delay: float) -> Took:
     """Run one transfer, and return its times."""
-    from p2pfl.demo.local_federation import free_ports  # noqa: PLC0415 - loads torch, which the other processes do not need
+    from p2pfl.trial.local_federation import free_ports  # noqa: PLC0415 - loads torch, which the other processes do not need
 
     listen, through = free_ports(2)
     route = Route(Endpoint(HOST, through), Endpoint(HOST, listen))

@@ -45,8 +45,8 @@ from p2pfl.core.terms import AveragingTerms
 from p2pfl.core.trace import RoundEnded
 from p2pfl.core.upload_log import Checkpoint, Resume
 from p2pfl.core.wire import StatementMessage
-from p2pfl.demo.launcher import preload
-from p2pfl.demo.local_federation import LocalFederation, create_federation
+from p2pfl.trial.launcher import preload
+from p2pfl.trial.local_federation import LocalFederation, create_federation
 
 MEASURED_FILE = "measured.jsonl"
 SECURE = ("base", "hide", "cut", "upload", "reduce", "result")

@@ -146,7 +146,7 @@ def wait(pipe: Connection) -> Any:
 
 def measure(path: str, size: int, round_trip: float, rate: float, site: Site) -> float:
     """Return the seconds of one transfer."""
-    from p2pfl.demo.local_federation import free_ports  # noqa: PLC0415 - loads torch, which the other processes do not need
+    from p2pfl.trial.local_federation import free_ports  # noqa: PLC0415 - loads torch, which the other processes do not need
 
     listen, first, second = free_ports(3)
     delay = round_trip / 4 if path.startswith("relay") else round_trip / 2

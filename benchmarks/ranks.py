@@ -29,11 +29,11 @@ from torch import nn
 import p2pfl
 from p2pfl.core.config import PeerConfig
 from p2pfl.crypto.charter.signing import sign_charter
-from p2pfl.demo.local_federation import free_ports
 from p2pfl.node.charter.membership import join_charter
 from p2pfl.node.charter.new_charter import draft_charter
 from p2pfl.node.disk.charter_file import save_charter
 from p2pfl.node.disk.home import create_home
+from p2pfl.trial.local_federation import free_ports
 
 WAYS = {"one rank": (1, False), "four replicas": (4, False), "four shards": (4, True)}
 """The number of ranks, and whether they shard the model."""

@@ -39,7 +39,6 @@ import p2pfl
 from p2pfl.core.charter import Charter
 from p2pfl.core.trace import Evaluated
 from p2pfl.core.vector_layout import VectorLayout
-from p2pfl.demo.trial.results import CLIP_MARGIN, is_clipping_safe
 from p2pfl.gossip.norm_bound import NormBound
 from p2pfl.gossip.own_steps import OwnSteps
 from p2pfl.learning.raw_tensor import RawTensor
@@ -50,6 +49,7 @@ from p2pfl.node.jobs.training.script.update_fault import update_fault
 from p2pfl.node.jobs.training.update_watch import UpdateWatch
 from p2pfl.script.arrays.weights import ArrayWeights
 from p2pfl.script.mistake_watch import MistakeWatch
+from p2pfl.trial.results import CLIP_MARGIN, is_clipping_safe
 
 SIZES = ((100, 100, 100), (1000, 300, 3000, 1000), (30_000, 100, 100))
 PARAMETERS = ["first", "bias", "second"]

@@ -48,7 +48,7 @@ from measured_peers import KILL_ROUND, UPDATE, VICTIMS, Case, CaseFailed, RoundC
 from round import run_demo
 
 from p2pfl.crypto.loops import compiled
-from p2pfl.demo.signals import interrupted_by_signals
+from p2pfl.trial.signals import interrupted_by_signals
 
 MILLION = 1_000_000
 LARGEST = 25.0

@@ -90,9 +90,9 @@ def script(options: argparse.Namespace) -> None:
 
 def trial(options: argparse.Namespace) -> None:
     """Run a trial without its baselines."""
-    from p2pfl.demo.trial.copies import Copy  # noqa: PLC0415 - the other parts must not pay for these imports
-    from p2pfl.demo.trial.run import Trial  # noqa: PLC0415
-    from p2pfl.demo.trial.settings import TrialSettings  # noqa: PLC0415
+    from p2pfl.trial.copies import Copy  # noqa: PLC0415 - the other parts must not pay for these imports
+    from p2pfl.trial.run import Trial  # noqa: PLC0415
+    from p2pfl.trial.settings import TrialSettings  # noqa: PLC0415
 
     class FederatedPart(Trial):
         def _run_baselines(self, centralized: Copy) -> list[str]:

@@ -24,7 +24,6 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.ids import Round
 from p2pfl.core.trace import PeerFinished
 from p2pfl.core.upload_log import Stepped, Uploading
-from p2pfl.demo.local_federation import create_federation, free_ports
 from p2pfl.node.charter.new_charter import INITIAL_FILE
 from p2pfl.node.disk.charter_file import load_charter, save_charter
 from p2pfl.node.disk.checkpoints import Checkpoints
@@ -32,6 +31,7 @@ from p2pfl.node.disk.home import open_home
 from p2pfl.node.disk.run_files import STATE_FOLDER
 from p2pfl.node.disk.simulated_run import ROUNDS_FILE, SUMMARY_FILE
 from p2pfl.node.disk.tracefile import TRACE_FILE, read_trace
+from p2pfl.trial.local_federation import create_federation, free_ports
 from tests.commands.running import COMMANDS, Commands, Ended
 from tests.node.homes import NAMES, OWN_TASK, Folders, make_folders
 

@@ -19,7 +19,6 @@ from p2pfl.core.errors import InvalidConfig, Malformed
 from p2pfl.core.ids import PeerId
 from p2pfl.core.trace import Note, PeerFinished, PeerStarted, RoundEnded
 from p2pfl.demo import run as demo_module
-from p2pfl.demo.local_federation import LocalFederation
 from p2pfl.demo.run import prepare_demo, run_demo
 from p2pfl.demo.settings import DemoSettings
 from p2pfl.gossip.theory.consensus import consensus_distance
@@ -31,6 +30,7 @@ from p2pfl.node.disk.charter_file import load_charter
 from p2pfl.node.disk.tracefile import TRACE_FILE, read_trace
 from p2pfl.node.disk.upload_log import Spent, read_spent
 from p2pfl.report.peer_run import read_history
+from p2pfl.trial.local_federation import LocalFederation
 from tests.demo.processes import running_in_group
 
 

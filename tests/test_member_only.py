@@ -86,6 +86,13 @@ def test_a_member_uses_its_jobs_and_rehearses_a_study(folder):
 
 
 @pytest.mark.long
+@pytest.mark.timeout(900)
+def test_a_trial_needs_neither_the_demos_nor_the_add_ons(training_only, tmp_path):
+    output(training_only, "-m", "p2pfl", "run", ROOT / "examples/train.py", "--peers", "3", "--run", tmp_path / "trial")
+    assert len(list(tmp_path.glob("trial/federated-*/output/digits.pt"))) == 3
+
+
+@pytest.mark.long
 def test_what_is_left_out_is_not_offered_or_says_so(folder):
     offered = output(folder, "-m", "p2pfl.cli", "--help-all")
     assert "serve" in offered

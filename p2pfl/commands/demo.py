@@ -122,8 +122,8 @@ def demo(
 ) -> None:
     """Run federated learning with real local peers, and compare it with local-only and centralized training."""
     _refuse_arguments(context.args, task)
-    from p2pfl.demo.launcher import preload
-    from p2pfl.demo.signals import interrupted_by_signals
+    from p2pfl.trial.launcher import preload
+    from p2pfl.trial.signals import interrupted_by_signals
 
     if read and not target:
         raise InvalidConfig("--read: is for a table of your own; add --task tabular --data FILE --target COLUMN")
@@ -222,10 +222,10 @@ def _run(path: Path, may_number: bool, *, debug: bool, **settings: Any) -> None:
 
     from p2pfl.commands.text.live import LiveView
     from p2pfl.core.errors import RoundFailed
-    from p2pfl.demo.launcher import describe
     from p2pfl.demo.run import prepare_demo, run_demo
     from p2pfl.demo.settings import DemoSettings, with_changes
     from p2pfl.report.write import report
+    from p2pfl.trial.launcher import describe
 
     chosen = with_changes(DemoSettings(**settings))
     federation = prepare_demo(path, chosen, may_number)

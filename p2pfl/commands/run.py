@@ -4,7 +4,6 @@ import os
 import sys
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -15,9 +14,9 @@ from p2pfl.core.errors import InvalidConfig, RoundFailed
 from p2pfl.core.text import counted, quoted
 
 if TYPE_CHECKING:
-    from p2pfl.demo.trial.results import Result
-    from p2pfl.demo.trial.settings import TrialSettings
     from p2pfl.script.runner import Script
+    from p2pfl.trial.results import Result
+    from p2pfl.trial.settings import TrialSettings
 
 run_app = typer.Typer()
 
@@ -137,13 +136,11 @@ def run(
         _run_as_member(script, arguments or (), config, environment)
         return
     refuse_options(context, ("job", "alone"), "applies only with --config FOLDER")
-    if find_spec("p2pfl.demo") is None:
-        raise InvalidConfig("this installation leaves out trials; add --config FOLDER, or use a complete one")
     from p2pfl.core.settings import merged, settings_from
     from p2pfl.core.terms.series import combinations, grid_from
-    from p2pfl.demo.trial.settings import TrialSettings
     from p2pfl.node.charter.chosen_topology import nodes_of, with_topology
     from p2pfl.node.charter.noise_terms import epsilon_from
+    from p2pfl.trial.settings import TrialSettings
 
     terms: dict[str, Any] = {"training": {"rounds": rounds or USUAL_ROUNDS}}
     if topology is not None:
@@ -283,10 +280,10 @@ def _run_trials(settings: "TrialSettings", grid: dict[str, Any], wanted: Path | 
     import tomlkit
 
     from p2pfl.core.terms.series import combinations, parameters_text
-    from p2pfl.demo.trial.folder import trial_folder
-    from p2pfl.demo.trial.report import series_lines
     from p2pfl.node.disk.store import link
     from p2pfl.node.disk.trial_files import JOB_FILE, START_FILE
+    from p2pfl.trial.folder import trial_folder
+    from p2pfl.trial.report import series_lines
 
     results = {}
     remarks = []
@@ -313,10 +310,10 @@ def _run_trials(settings: "TrialSettings", grid: dict[str, Any], wanted: Path | 
 
 
 def _run_trial(settings: "TrialSettings", wanted: Path | None, *, debug: bool) -> tuple["Result", Path]:
-    from p2pfl.demo.trial.copies import LOG_FILE, ScriptFailed
-    from p2pfl.demo.trial.folder import trial_folder
-    from p2pfl.demo.trial.report import write_report
-    from p2pfl.demo.trial.run import Trial
+    from p2pfl.trial.copies import LOG_FILE, ScriptFailed
+    from p2pfl.trial.folder import trial_folder
+    from p2pfl.trial.report import write_report
+    from p2pfl.trial.run import Trial
 
     with trial_folder(wanted) as folder:
         say(f"trial of {quoted(settings.script)}; the script's output goes to {quoted(folder)}/*/{LOG_FILE}")
@@ -330,8 +327,8 @@ def _run_trial(settings: "TrialSettings", wanted: Path | None, *, debug: bool) -
 
 
 def _show(result: "Result", folder: Path, settings: "TrialSettings") -> None:
-    from p2pfl.demo.trial.report import PLOT_FILE, table_lines
     from p2pfl.node.disk.run_files import MODEL_FILE
+    from p2pfl.trial.report import PLOT_FILE, table_lines
 
     say("")
     if result.metrics:

@@ -12,10 +12,10 @@ from p2pfl.core.config import PeerConfig
 from p2pfl.core.errors import RoundFailed
 from p2pfl.core.settings import validate
 from p2pfl.crypto.charter.signing import sign_charter
-from p2pfl.demo.local_federation import free_ports
 from p2pfl.node.disk.charter_file import save_charter
 from p2pfl.node.disk.home import create_home
 from p2pfl.node.disk.table_files import Table, write_table
+from p2pfl.trial.local_federation import free_ports
 
 PATIENCE = 600.0
 """The seconds after which `wait_until` gives up."""

@@ -7,11 +7,11 @@ the others reach it.
 from p2pfl.core.ids import Seconds
 from p2pfl.demo.faults import Fault, Kind
 from p2pfl.demo.gates import Gates
-from p2pfl.demo.launcher import Launcher
-from p2pfl.demo.local_federation import LocalFederation, free_ports
 from p2pfl.demo.wire.capture import Endpoint
 from p2pfl.demo.wire.link import Link
 from p2pfl.demo.wire.proxy import Route
+from p2pfl.trial.launcher import Launcher
+from p2pfl.trial.local_federation import LocalFederation, free_ports
 
 LINK = Link(latency=Seconds(0.04))
 """Each connection has a latency of 40 ms in each direction, as across the Atlantic. Without it, 60 rounds would be over

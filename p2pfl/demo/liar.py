@@ -24,7 +24,6 @@ from p2pfl.core.trace import (
     RoundEnded,
     main_metric,
 )
-from p2pfl.demo.local_federation import LocalFederation
 from p2pfl.demo.run import prepare_demo, run_demo
 from p2pfl.demo.settings import DemoSettings
 from p2pfl.gossip.group.events import UNKNOWN_MEMBER
@@ -33,6 +32,7 @@ from p2pfl.node.disk.charter_file import CHARTER_FILE, load_charter
 from p2pfl.node.disk.tracefile import TRACE_FILE, read_trace
 from p2pfl.simulation.liars import LIES
 from p2pfl.simulation.lies.salts import rigged_charter
+from p2pfl.trial.local_federation import LocalFederation
 
 DEMO_LIES = (
     *("salts", "keys", "few", "omit", "select", "shun", "shares", "share", "slander"),

@@ -1,6 +1,7 @@
 """A real peer that lies: an honest one whose machine is wrapped, as in the simulated network."""
 
 import random
+from collections.abc import Mapping
 from dataclasses import dataclass
 
 from p2pfl.core.ids import PeerId
@@ -36,6 +37,7 @@ class LyingPeer(Peer):
         return LyingMachine(honest, Lie(0.0, place, self.lie), place, against, keyring.sign, lambda: 0.0, draw)
 
 
-def lying(peer: Peer, lie: str) -> Peer:
-    """Return the same peer, telling a lie."""
-    return LyingPeer(**vars(peer), lie=lie)
+def lying(peer: Peer, lies: Mapping[str, str]) -> Peer:
+    """Return the same peer, telling the lie that `lies` has under its name, if any."""
+    lie = lies.get(peer.home.config.name)
+    return LyingPeer(**vars(peer), lie=lie) if lie else peer

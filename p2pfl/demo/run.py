@@ -31,12 +31,9 @@ from p2pfl.demo.chaos import Chaos
 from p2pfl.demo.credit_tables import write_credits
 from p2pfl.demo.fault_actions import LocalActions, gated_addresses, gates_of
 from p2pfl.demo.faults import draw_faults, max_at_once, verify_chaos
-from p2pfl.demo.launcher import Failure, Launcher, describe
-from p2pfl.demo.local_federation import LocalFederation, create_federation
 from p2pfl.demo.own_tables import OwnTables, divide_table
 from p2pfl.demo.own_task import partition_own_task
 from p2pfl.demo.settings import DemoSettings, verify_settings, with_changes
-from p2pfl.demo.signals import interrupted_by_signals
 from p2pfl.demo.terms import averaging_terms, basic_terms, privacy_terms
 from p2pfl.demo.watch import View, Watch
 from p2pfl.gossip.group.feasibility import averaging_faults
@@ -50,6 +47,10 @@ from p2pfl.node.disk.run_files import PEERS_FOLDER
 from p2pfl.node.disk.store import write_atomic
 from p2pfl.tables.draft import with_scales
 from p2pfl.tables.read_options import options_of
+from p2pfl.trial.launcher import Failure, Launcher, describe
+from p2pfl.trial.local_federation import LocalFederation, create_federation
+from p2pfl.trial.peer_process import run_process
+from p2pfl.trial.signals import interrupted_by_signals
 
 DATA_FOLDER = "data"
 """In the run's folder: made-up tables for the task `tabular`."""
@@ -220,7 +221,12 @@ def run_demo(
         RoundFailed: all peers failed.
         KeyboardInterrupt: the user pressed Ctrl-C or closed the terminal; all peers have been stopped.
     """
-    launcher = Launcher(federation, debug, lies)
+    wrap = None
+    if lies:
+        from p2pfl.demo.lying_peer import lying  # noqa: PLC0415 - honest peers need no simulation
+
+        wrap = partial(lying, lies=lies)
+    launcher = Launcher(federation, debug, target=partial(run_process, wrap=wrap))
     chaos_if_wanted = _faults(federation, launcher) if chaos else nullcontext()
     with interrupted_by_signals(), chaos_if_wanted as faults:
         watch = Watch(launcher, view, faults)

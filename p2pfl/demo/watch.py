@@ -11,7 +11,7 @@ from typing import Protocol
 
 from p2pfl.core.trace import Entry
 from p2pfl.demo.chaos import Chaos
-from p2pfl.demo.launcher import Launcher
+from p2pfl.trial.launcher import Launcher
 
 
 class View(Protocol):

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from p2pfl import cli
-from p2pfl.demo.local_federation import free_ports
+from p2pfl.trial.local_federation import free_ports
 
 NEW = "/ip4/127.0.0.1/tcp/{}"
 COMMANDS = [

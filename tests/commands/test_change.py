@@ -7,11 +7,11 @@ import pytest
 
 from p2pfl import cli
 from p2pfl.commands.membership.agreeing import join_draft
-from p2pfl.demo.local_federation import free_ports
 from p2pfl.node.charter.change import pending
 from p2pfl.node.charter.drafts import Drafts
 from p2pfl.node.disk.home import change_settings, open_home
 from p2pfl.node.disk.port_lock import peers_turn
+from p2pfl.trial.local_federation import free_ports
 from tests.commands.running import NEW, run
 from tests.node.homes import Folders, make_folders, propose
 from tests.node.jobs.peers import found

@@ -12,11 +12,11 @@ from p2pfl.commands.membership.agreeing import join_draft
 from p2pfl.core.charter import Charter
 from p2pfl.core.config import PeerConfig
 from p2pfl.demo.credit_tables import write_credits
-from p2pfl.demo.local_federation import free_ports
 from p2pfl.node.charter.draft_store import DraftStore
 from p2pfl.node.charter.signing import sign_draft
 from p2pfl.node.disk.charter_check import terms_faults
 from p2pfl.node.disk.home import create_home, open_home
+from p2pfl.trial.local_federation import free_ports
 from tests.commands.running import addresses, run
 from tests.node.homes import make_folders
 

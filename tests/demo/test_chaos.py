@@ -19,8 +19,6 @@ from p2pfl.core.trace import Entry, PeerFinished, RoundEnded, State, StateChange
 from p2pfl.demo.chaos import FINAL_ROUNDS, Chaos
 from p2pfl.demo.faults import Fault, Kind, draw_faults, max_at_once, verify_chaos
 from p2pfl.demo.gates import Gates, ports_of
-from p2pfl.demo.launcher import Launcher
-from p2pfl.demo.local_federation import create_federation, free_ports
 from p2pfl.demo.run import prepare_demo, run_demo
 from p2pfl.demo.settings import DemoSettings
 from p2pfl.demo.wire.capture import Endpoint
@@ -28,6 +26,8 @@ from p2pfl.demo.wire.link import Link
 from p2pfl.demo.wire.proxy import Route
 from p2pfl.node.disk.charter_file import CHARTER_FILE, load_charter
 from p2pfl.report.write import report
+from p2pfl.trial.launcher import Launcher
+from p2pfl.trial.local_federation import create_federation, free_ports
 
 SPREAD = 0.03
 """More than the range of accuracies without faults over seeds, which is 0.02; see docs/benchmarks.md."""

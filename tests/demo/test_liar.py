@@ -58,7 +58,7 @@ def test_a_lie_is_one_of_the_simulation_s() -> None:
 )
 def test_the_name_of_the_lie_can_be_left_out(given: list[str], value: str, monkeypatch: pytest.MonkeyPatch) -> None:
     seen: list[str] = []
-    monkeypatch.setattr("p2pfl.demo.launcher.preload", lambda: None)
+    monkeypatch.setattr("p2pfl.trial.launcher.preload", lambda: None)
     for runs in ("_run", "_run_liars"):
         monkeypatch.setattr(f"p2pfl.commands.demo.{runs}", lambda *_, liar, **others: seen.append(liar))
     with pytest.raises(SystemExit) as end:

@@ -14,10 +14,10 @@ import trio.testing
 from benchmarks.slow_links import proxies_in_process
 from p2pfl.core.errors import AddressInUse, InvalidConfig
 from p2pfl.core.ids import Seconds
-from p2pfl.demo.local_federation import free_ports
 from p2pfl.demo.wire.capture import Capture, Ending, Endpoint, Side
 from p2pfl.demo.wire.link import READ_BYTES, Link
 from p2pfl.demo.wire.proxy import Proxy, Route
+from p2pfl.trial.local_federation import free_ports
 from tests.trio_tools import trio_test
 
 ANY = Endpoint("127.0.0.1", 0)

@@ -6,13 +6,13 @@ import pytest
 
 from p2pfl.core.errors import InvalidConfig, RoundFailed
 from p2pfl.core.trace import RoundEnded
-from p2pfl.demo.launcher import Launcher
-from p2pfl.demo.local_federation import LocalFederation
 from p2pfl.demo.wire import verify as module
 from p2pfl.demo.wire.report import Report
 from p2pfl.demo.wire.verify import ControlLauncher, WireSettings, verify_wire
 from p2pfl.node.libp2p.host import Libp2pTransport
 from p2pfl.report.run_folder import open_run
+from p2pfl.trial.launcher import Launcher
+from p2pfl.trial.local_federation import LocalFederation
 from tests.demo.pcap_reader import parse
 
 pytestmark = [pytest.mark.alone, pytest.mark.timeout(300)]

@@ -10,8 +10,6 @@ from p2pfl import cli
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.trace import PeerStarted, RoundEnded
 from p2pfl.crypto.suite import suite
-from p2pfl.demo.launcher import Launcher
-from p2pfl.demo.local_federation import create_federation
 from p2pfl.gossip.group.machine import GroupMachine
 from p2pfl.gossip.group.plan import GroupPlan
 from p2pfl.gossip.round.secure_sum import MaskTerms
@@ -25,6 +23,8 @@ from p2pfl.simulation.chance import stream
 from p2pfl.simulation.keyring import SimulatedKeyring
 from p2pfl.simulation.network.spec import PeerSpec
 from p2pfl.simulation.simnet import Network
+from p2pfl.trial.launcher import Launcher
+from p2pfl.trial.local_federation import create_federation
 from tests.lab.compared import COMPLETE, MASKED, ONE_GROUP, ROUNDS, scenario
 
 

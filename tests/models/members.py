@@ -3,8 +3,8 @@
 import shutil
 from pathlib import Path
 
-from p2pfl.demo.local_federation import create_federation
 from p2pfl.node.jobs.training.setup import Peer
+from p2pfl.trial.local_federation import create_federation
 
 UNUSUAL = Path(__file__).with_name("unusual.py")
 EXAMPLES = Path(__file__).parents[2] / "examples"

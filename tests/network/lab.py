@@ -239,7 +239,7 @@ def live(number: int, home: str, kind: str, tell: socket.socket) -> None:
     run("ip", "link", "set", "eth0", "up")
     from multiprocessing import Pipe
 
-    from p2pfl.demo.peer_process import run_process
+    from p2pfl.trial.peer_process import run_process
 
     _, told = Pipe(duplex=False)
     run_process(home, False, told)
@@ -308,7 +308,7 @@ def main(homes: list[str]) -> None:
     run("ip", "link", "set", "lo", "up")
     kind = "netem" if has_netem() else "tun"
     os.environ.update(OMP_NUM_THREADS="1", OPENBLAS_NUM_THREADS="1")
-    from p2pfl.demo.launcher import PRELOADED
+    from p2pfl.trial.launcher import PRELOADED
 
     for name in PRELOADED:
         import_module(name)

@@ -267,9 +267,9 @@ def train(folder: Path) -> dict[str, int]:
     from multiprocessing import Pipe
 
     from p2pfl.core.config import PeerConfig
-    from p2pfl.demo.peer_process import run_process
     from p2pfl.node.disk.home import create_home
     from p2pfl.node.relaying import run_relay
+    from p2pfl.trial.peer_process import run_process
     from tests.certificates import self_signed
 
     here, web = f"/dns/open.test/tcp/{PORT}", f"/dns/open.test/tcp/{WEB_PORT}/tls/ws"
@@ -343,7 +343,7 @@ def main(stage: str, folder: Path) -> None:
     os.environ.update(OMP_NUM_THREADS="1", OPENBLAS_NUM_THREADS="1")
     for name in ("https_proxy", "HTTPS_PROXY", "all_proxy", "ALL_PROXY"):
         os.environ.pop(name, None)
-    from p2pfl.demo.launcher import PRELOADED
+    from p2pfl.trial.launcher import PRELOADED
 
     for name in PRELOADED:
         import_module(name)

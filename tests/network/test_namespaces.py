@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from p2pfl.core.trace import PeerFinished, PeerStarted, RoundEnded
-from p2pfl.demo.local_federation import create_federation
 from p2pfl.node.disk.tracefile import TRACE_FILE, read_trace
+from p2pfl.trial.local_federation import create_federation
 from tests.network.lab import PEERS, address
 
 pytestmark = [pytest.mark.alone, pytest.mark.netns, pytest.mark.timeout(300)]

@@ -9,12 +9,12 @@ from p2pfl.core.errors import P2pflError
 from p2pfl.core.ids import PeerId
 from p2pfl.core.machine import Vector
 from p2pfl.core.trace import Event
-from p2pfl.demo.local_federation import free_ports
 from p2pfl.gossip.overlay.machine import PeerMachine
 from p2pfl.gossip.overlay.plan import Plan
 from p2pfl.node.driver import Driver, Hooks
 from p2pfl.node.libp2p.host import Libp2pTransport
 from p2pfl.node.libp2p.host_factory import ChannelTerms
+from p2pfl.trial.local_federation import free_ports
 from tests.node.drivers import AddOne, nowhere
 from tests.pump import charter_for, identities
 

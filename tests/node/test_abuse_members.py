@@ -42,7 +42,6 @@ from p2pfl.core.wire import (
     payload_length,
 )
 from p2pfl.crypto.keyring import Keyring, Signer
-from p2pfl.demo.local_federation import free_ports
 from p2pfl.gossip.group import state as group_state
 from p2pfl.gossip.group.machine import GroupMachine
 from p2pfl.gossip.group.members import MESSAGE_RATE
@@ -58,6 +57,7 @@ from p2pfl.node.libp2p.yamux import YamuxConnection
 from p2pfl.node.network import budget
 from p2pfl.node.network.framing import read_bulk_header, skip_payload
 from p2pfl.node.network.transport import IncomingLane, LaneKind, OutgoingLane
+from p2pfl.trial.local_federation import free_ports
 from tests.node.drivers import AddOne, nowhere
 from tests.node.libp2p.libp2p_tools import network
 from tests.pump import charter_for, identities

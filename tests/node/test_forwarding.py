@@ -12,13 +12,13 @@ from p2pfl.core.trace import Event, PeerFinished, Refused, RoundEnded
 from p2pfl.core.wire import Chunk, Part
 from p2pfl.crypto.keyring import Keyring, Signer
 from p2pfl.crypto.suite import suite
-from p2pfl.demo.local_federation import free_ports
 from p2pfl.gossip.group.machine import GroupMachine
 from p2pfl.gossip.group.plan import GroupPlan
 from p2pfl.gossip.round.secure_sum import MaskTerms
 from p2pfl.node.driver import Driver, Hooks
 from p2pfl.node.libp2p.host import Libp2pTransport
 from p2pfl.node.libp2p.host_factory import ChannelTerms
+from p2pfl.trial.local_federation import free_ports
 from tests.memory import run_trio
 from tests.node.drivers import AddOne, nowhere
 from tests.pump import charter_for, identities

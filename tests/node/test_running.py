@@ -15,8 +15,8 @@ import pytest
 import tomlkit
 
 from p2pfl.core.trace import Event, PeerFinished, RoundEnded
-from p2pfl.demo.local_federation import LocalFederation, create_federation, free_ports
 from p2pfl.node.disk.tracefile import TRACE_FILE, TraceReader, read_trace
+from p2pfl.trial.local_federation import LocalFederation, create_federation, free_ports
 
 pytestmark = pytest.mark.alone
 

@@ -12,7 +12,7 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from p2pfl.demo.local_federation import free_ports
+from p2pfl.trial.local_federation import free_ports
 from tests.environments import python_with
 from tests.models.joining import BANKS, banks, banks_from_file
 from tests.script.stand_in import StandIn

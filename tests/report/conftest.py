@@ -17,11 +17,11 @@ from p2pfl.core.trace import (
     StateChanged,
     encode_entry,
 )
-from p2pfl.demo.local_federation import LocalFederation, create_federation
 from p2pfl.learning.task import load_task, make_model
 from p2pfl.learning.vector import assign, flatten, load_model, save_model
 from p2pfl.node.disk.charter_file import load_charter
 from p2pfl.node.disk.tracefile import TRACE_FILE
+from p2pfl.trial.local_federation import LocalFederation, create_federation
 
 ROUNDS, SETTLING = 4, 2
 PARAMETERS = 4810

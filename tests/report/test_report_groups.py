@@ -7,12 +7,12 @@ from pathlib import Path
 import pytest
 
 from p2pfl.core.trace import Entry, Evaluated, PeerFinished, PeerStarted, RoundEnded, encode_entry
-from p2pfl.demo.local_federation import create_federation
 from p2pfl.node.disk.charter_file import CHARTER_FILE, load_charter
 from p2pfl.node.disk.tracefile import TRACE_FILE
 from p2pfl.report.figures import ROUNDS_DRAWN, exchanges, exchanges_figure
 from p2pfl.report.run_folder import open_run
 from p2pfl.report.write import report
+from p2pfl.trial.local_federation import create_federation
 
 PEERS = 8
 FULL, LATE, VOID = "full", "late", "void"

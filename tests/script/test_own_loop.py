@@ -18,10 +18,10 @@ from torch.optim import lr_scheduler
 
 import p2pfl
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.demo.trial.settings import TrialSettings
 from p2pfl.learning.starting_point import KINDS
 from p2pfl.script import frameworks, lifetime, window
 from p2pfl.script.callbacks.rounds import TrainerRounds
+from p2pfl.trial.settings import TrialSettings
 from tests.script.stand_in import Crash, StandIn, run_ranks, verify_success
 
 INPUTS = torch.linspace(-1, 2, 12).reshape(4, 3)

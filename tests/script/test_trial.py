@@ -13,7 +13,6 @@ from torch.utils.data import ConcatDataset, DataLoader, Dataset, Subset, TensorD
 
 import p2pfl
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.demo.trial.peers import create_peers
 from p2pfl.learning.raw_tensor import RawTensor
 from p2pfl.node.disk.trial_files import START_FILE
 from p2pfl.node.jobs.training.script.messages import (
@@ -27,6 +26,7 @@ from p2pfl.script.peer_link import read_terms
 from p2pfl.script.role import EVENTS_FILE, TRIAL, Role
 from p2pfl.script.trial.baseline import BaselineLink
 from p2pfl.script.trial.link import TrialLink
+from p2pfl.trial.peers import create_peers
 
 IDS = torch.arange(90)
 PAIRS = TensorDataset(IDS, IDS % 3)

@@ -18,8 +18,8 @@ from urllib.request import HTTPCookieProcessor, HTTPSHandler, ProxyHandler, Requ
 import pytest
 
 from p2pfl.demo.consortium import serving
-from p2pfl.demo.local_federation import free_ports
 from p2pfl.node.disk.store import is_held
+from p2pfl.trial.local_federation import free_ports
 from tests.living import BANKS, PATIENCE, Living, make_consortium
 from tests.web.browser import DESCRIBE, Browser
 

@@ -18,8 +18,6 @@ from typing import Any
 import trio
 
 from p2pfl.core.errors import InvalidConfig, P2pflError, RoundFailed
-from p2pfl.demo.launcher import Launcher, describe
-from p2pfl.demo.local_federation import LocalFederation, create_federation, free_ports
 from p2pfl.demo.wire.capture import MAX_BYTES, Capture, Endpoint
 from p2pfl.demo.wire.observation import Observation, observe
 from p2pfl.demo.wire.pcap import pcap_bytes
@@ -31,6 +29,8 @@ from p2pfl.node.disk.home import CONFIG_FILE, Home
 from p2pfl.node.disk.run_files import PEERS_FOLDER
 from p2pfl.node.disk.store import write_atomic
 from p2pfl.report.run_folder import Run, open_run
+from p2pfl.trial.launcher import Launcher, describe
+from p2pfl.trial.local_federation import LocalFederation, create_federation, free_ports
 
 PEERS = 2
 REAL_FOLDER, CONTROL_FOLDER = "encrypted", "control"

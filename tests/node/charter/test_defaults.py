@@ -5,7 +5,6 @@ import torch
 from link_jobs import FAST, Job
 from safetensors.torch import save_file
 
-from p2pfl.demo.trial.peers import create_peers
 from p2pfl.lab.settings.charter_terms import WITHOUT_DEFAULT, charter_of
 from p2pfl.lab.settings.scenario import Scenario
 from p2pfl.node.charter.defaults import with_defaults
@@ -15,6 +14,7 @@ from p2pfl.node.disk.trial_files import START_FILE
 from p2pfl.node.jobs.kind import Request
 from p2pfl.node.jobs.training.draft import draft_training
 from p2pfl.node.jobs.training.job_file import SECTIONS
+from p2pfl.trial.peers import create_peers
 
 
 def differing(charter, proposed):

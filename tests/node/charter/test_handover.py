@@ -5,12 +5,12 @@ from pathlib import Path
 import pytest
 import trio
 
-from p2pfl.demo.local_federation import free_ports
 from p2pfl.node.charter.draft_exchange import DIAL_SECONDS, ignore_lane, ignore_refusal, transport_under
 from p2pfl.node.charter.draft_server import DraftServer
 from p2pfl.node.charter.protocol import PROTOCOL, fetch_start
 from p2pfl.node.disk.start_file import Start
 from p2pfl.node.jobs.training import start_model as handover
+from p2pfl.trial.local_federation import free_ports
 from tests.node.homes import make_folders
 
 

@@ -15,7 +15,6 @@ from p2pfl.core.config import PeerConfig
 from p2pfl.core.errors import InvalidConfig, TransportError
 from p2pfl.core.invitation import Invitation
 from p2pfl.crypto.charter.signing import charter_faults
-from p2pfl.demo.local_federation import free_ports
 from p2pfl.node.charter import draft_exchange as module
 from p2pfl.node.charter.change_watcher import NextCharterWatcher
 from p2pfl.node.charter.draft_exchange import (
@@ -41,6 +40,7 @@ from p2pfl.node.disk.port_lock import peers_turn
 from p2pfl.node.doctor.address_checks import bind_fault
 from p2pfl.node.doctor.examine import examine
 from p2pfl.node.network.transport import DuplexStream
+from p2pfl.trial.local_federation import free_ports
 from tests.node.homes import keep_change, make_folders, propose
 
 NAMES = ("ant", "bee", "cat")

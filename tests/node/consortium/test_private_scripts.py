@@ -3,10 +3,10 @@
 import pytest
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.demo.trial.settings import TrialSettings
 from p2pfl.node.consortium.peer_state import PeerState, write_peer_state
 from p2pfl.node.disk.person_file import required_unit
 from p2pfl.node.jobs.training.job import home_of
+from p2pfl.trial.settings import TrialSettings
 from p2pfl.web.language import reword
 from p2pfl.web.verdict import IF_SCRIPT_FITS, training_verdict
 from tests.living import BANKS, make_consortium

@@ -15,8 +15,6 @@ import trio
 from p2pfl.commands import run as run_command
 from p2pfl.core.errors import InvalidConfig, RoundFailed
 from p2pfl.core.ledger import SERIES_FILE, End, Sign
-from p2pfl.demo.trial.copies import ScriptFailed
-from p2pfl.demo.trial.results import Result
 from p2pfl.gossip.consortium.duties import Duty, next_duty, start_of
 from p2pfl.gossip.consortium.limits import open_jobs, verify_room
 from p2pfl.gossip.consortium.status import job_status
@@ -32,6 +30,8 @@ from p2pfl.node.jobs.training.script.messages import Train, Trained
 from p2pfl.node.jobs.training.verdict import judge_training
 from p2pfl.script import job_parameters, series_run
 from p2pfl.script.arguments import filled, numbers_in
+from p2pfl.trial.copies import ScriptFailed
+from p2pfl.trial.results import Result
 from tests.living import BANKS, make_consortium
 from tests.node.consortium.offline import Offline
 from tests.node.consortium.sharing import METRICS, finish, trial_in

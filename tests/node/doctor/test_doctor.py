@@ -23,7 +23,6 @@ from p2pfl.core.errors import NotAMember, Unreachable
 from p2pfl.core.ids import PeerId
 from p2pfl.core.wire import Versions
 from p2pfl.crypto.charter.signing import sign_charter
-from p2pfl.demo.local_federation import free_ports
 from p2pfl.learning.trainers import model_steps, task_steps
 from p2pfl.node.charter.membership import join_charter
 from p2pfl.node.charter.new_charter import draft_charter
@@ -45,6 +44,7 @@ from p2pfl.node.network.racing import NO_ANSWER, NO_WAY, NoRoute
 from p2pfl.node.network.resolving import NameNotFound
 from p2pfl.node.network.transport import IncomingLane, LaneKind
 from p2pfl.tables.draft import draft_table
+from p2pfl.trial.local_federation import free_ports
 from tests.lab.other_device import OtherDevice
 from tests.node.homes import NAMES
 

@@ -8,13 +8,13 @@ import pytest
 import tomlkit
 
 from p2pfl.core.errors import P2pflError
-from p2pfl.demo.local_federation import free_ports
 from p2pfl.node.disk.home import open_home
 from p2pfl.node.disk.run_files import STATE_FOLDER
 from p2pfl.node.doctor.examine import examine
 from p2pfl.node.doctor.findings import Level
 from p2pfl.node.jobs.training.run import run_peer
 from p2pfl.node.jobs.training.setup import Peer
+from p2pfl.trial.local_federation import free_ports
 from tests.node.homes import Folders, make_folders
 
 

@@ -9,7 +9,6 @@ from safetensors import safe_open
 from typer.testing import CliRunner
 
 from p2pfl.cli import app
-from p2pfl.demo.local_federation import create_federation
 from p2pfl.learning.own_judgment import losses_of_mean
 from p2pfl.node.disk.run_files import AVERAGE_FILE, FINISHED_FILE, MODEL_FILE
 from p2pfl.node.disk.start_file import metadata_in, write_over
@@ -19,6 +18,7 @@ from p2pfl.node.jobs.training.last_average import save_average
 from p2pfl.node.jobs.training.run import run_peer
 from p2pfl.node.jobs.training.setup import Peer
 from p2pfl.node.monitoring.logs import describe
+from p2pfl.trial.local_federation import create_federation
 from tests.node.charter.versions import changed
 from tests.node.jobs.peers import Peers, found, found_banks
 

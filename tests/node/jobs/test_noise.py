@@ -14,7 +14,6 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.fitted_noise import fitted_noise
 from p2pfl.core.settings import merged
 from p2pfl.crypto.masking.sum_header import WEIGHT_ONE
-from p2pfl.demo.local_federation import create_federation
 from p2pfl.gossip.group.bounds import Bounds
 from p2pfl.node.charter.noise_terms import with_noise
 from p2pfl.node.disk.charter_file import load_charter
@@ -27,6 +26,7 @@ from p2pfl.node.jobs.training import best_average, run
 from p2pfl.node.jobs.training.best_average import OwnBest
 from p2pfl.node.jobs.training.job import KIND
 from p2pfl.node.jobs.training.setup import Peer
+from p2pfl.trial.local_federation import create_federation
 from tests.node.jobs.peers import Peers, found
 from tests.node.jobs.table_members import begin, noisy, tables, with_tables
 

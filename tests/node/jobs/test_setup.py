@@ -7,10 +7,10 @@ import pytest
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.crypto.masking.sum_header import WEIGHT_ONE
-from p2pfl.demo.local_federation import create_federation
 from p2pfl.node.disk.home import Home
 from p2pfl.node.jobs.training.setup import Peer
 from p2pfl.node.network.discovery import address_signer, verify_whereabouts
+from p2pfl.trial.local_federation import create_federation
 from tests.node.homes import TASK, make_folders
 
 

@@ -13,12 +13,12 @@ from wsproto.events import BytesMessage, CloseConnection, Request
 
 from p2pfl.core.errors import InvalidConfig, Unreachable
 from p2pfl.core.ids import PeerId
-from p2pfl.demo.local_federation import free_ports
 from p2pfl.node.libp2p.host import Libp2pTransport
 from p2pfl.node.libp2p.host_factory import ChannelTerms
 from p2pfl.node.libp2p.websocket import WebSocketStream, host_header
 from p2pfl.node.network.proxies import Proxy
 from p2pfl.node.network.site import Certificate, Site
+from p2pfl.trial.local_federation import free_ports
 from tests.certificates import self_signed
 from tests.node.libp2p.connect_proxy import ConnectProxy
 from tests.node.libp2p.libp2p_tools import LOOPBACK, Node, port_of, receive

@@ -7,10 +7,10 @@ import pytest
 import trio
 
 from p2pfl.core.ids import PeerId
-from p2pfl.demo.local_federation import free_ports
 from p2pfl.node.libp2p.host import Libp2pTransport
 from p2pfl.node.libp2p.host_factory import ChannelTerms
 from p2pfl.node.network.lan import _reachable, meet_on_lan
+from p2pfl.trial.local_federation import free_ports
 from tests.node.network.watched import CHARTER, IDENTITIES, PEERS, living
 from tests.trio_tools import trio_test
 

@@ -10,7 +10,6 @@ from trio.testing import MockClock
 from p2pfl.core.ids import PeerId, Round
 from p2pfl.core.trace import Note
 from p2pfl.core.wire import SPOKEN, Chunk, Hello, Message, Part, Ping, Versions, Whereabouts, encode_header
-from p2pfl.demo.local_federation import free_ports
 from p2pfl.gossip.overlay.machine import PeerMachine
 from p2pfl.gossip.overlay.plan import Plan
 from p2pfl.gossip.theory.consensus import consensus_distance
@@ -21,6 +20,7 @@ from p2pfl.node.network import framing
 from p2pfl.node.network.budget import SEND_SECONDS
 from p2pfl.node.network.discovery import sign_whereabouts
 from p2pfl.node.network.links import LONGEST_PAUSE, PATIENCE, STALLED
+from p2pfl.trial.local_federation import free_ports
 from tests.memory import MemoryLane, MemoryNetwork, MemoryTransport, run_trio
 from tests.node.drivers import AddOne, AddOneAnd, Running, nowhere
 from tests.node.network.watched import CHARTER, IDENTITIES, PEERS, living

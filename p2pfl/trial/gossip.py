@@ -12,9 +12,9 @@ from matplotlib.ticker import MaxNLocator
 from numpy.typing import NDArray
 
 from p2pfl.core.text import counted
-from p2pfl.demo.trial.copies import Record
 from p2pfl.gossip.theory.consensus import consensus_distance
 from p2pfl.report.drawing import BLUE, GREY, ORANGE, can_draw, circle, dot_area, draw_links, line_width
+from p2pfl.trial.copies import Record
 
 
 @dataclass(frozen=True)

@@ -7,9 +7,9 @@ from pathlib import Path
 
 from p2pfl.core.terms import Deadlines
 from p2pfl.core.text import counted
-from p2pfl.demo.trial.results import each_once
 from p2pfl.node.jobs.training.participation import CLIPPING_TEXTS, Count, counts_text, participation_in, remark_on_model
 from p2pfl.node.jobs.training.round_log import Facts, read_log
+from p2pfl.trial.results import each_once
 
 
 @dataclass

@@ -9,18 +9,18 @@ import pytest
 import p2pfl
 from p2pfl.core.terms import Deadlines
 from p2pfl.core.trace import Evaluated, PeerFinished
-from p2pfl.demo.trial.attendance import attendance_in
-from p2pfl.demo.trial.copies import Record
-from p2pfl.demo.trial.gossip import Gossip, distances_of
-from p2pfl.demo.trial.peers import create_peers
-from p2pfl.demo.trial.report import PLOT_FILE, write_report
-from p2pfl.demo.trial.results import Result, each_once, federated_curve, finishers, is_clipping_safe
 from p2pfl.learning.raw_tensor import RawTensor
 from p2pfl.node.consortium.like_trial import settings_like
 from p2pfl.node.disk.charter_file import CHARTER_FILE, load_charter
 from p2pfl.node.disk.trial_files import JOB_FILE, RESULT_FILE, START_FILE
 from p2pfl.node.jobs.training.round_log import ROUNDS_FILE, Header
 from p2pfl.script.trial.sketch import sketch_of
+from p2pfl.trial.attendance import attendance_in
+from p2pfl.trial.copies import Record
+from p2pfl.trial.gossip import Gossip, distances_of
+from p2pfl.trial.peers import create_peers
+from p2pfl.trial.report import PLOT_FILE, write_report
+from p2pfl.trial.results import Result, each_once, federated_curve, finishers, is_clipping_safe
 from tests.living import BANKS, make_consortium
 
 

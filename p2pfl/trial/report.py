@@ -11,13 +11,13 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.ticker import MaxNLocator
 
-from p2pfl.demo.trial.gossip import draw_distances, draw_graph
-from p2pfl.demo.trial.privacy import WITHOUT_NOISE
-from p2pfl.demo.trial.results import Result
 from p2pfl.node.disk.store import write_atomic
 from p2pfl.node.disk.trial_files import RESULT_FILE
 from p2pfl.report.drawing import BLACK, BLUE, GREY, ORANGE, VERMILION, can_draw, png
 from p2pfl.script.comparison import ALL_SITES, Comparison, table_of
+from p2pfl.trial.gossip import draw_distances, draw_graph
+from p2pfl.trial.privacy import WITHOUT_NOISE
+from p2pfl.trial.results import Result
 
 PLOT_FILE = "comparison.png"
 MAX_PLOTTED = 4

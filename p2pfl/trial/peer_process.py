@@ -3,24 +3,29 @@
 import signal
 import sys
 import traceback
+from collections.abc import Callable
 from multiprocessing.connection import Connection
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from p2pfl.core.errors import P2pflError
-from p2pfl.demo.scheduling import share_cores
+from p2pfl.trial.scheduling import share_cores
+
+if TYPE_CHECKING:
+    from p2pfl.node.jobs.training.setup import Peer
 
 _REASON_LENGTH = 500
 """The most characters of an error that go to the launcher."""
 
 
-def run_process(home: str, debug: bool, tell: Connection, lie: str = "") -> None:
+def run_process(home: str, debug: bool, tell: Connection, wrap: "Callable[[Peer], Peer] | None" = None) -> None:
     """Run one peer in this process. An error goes to the launcher as one line, and sets the exit code.
 
     Args:
         home: the member's folder.
         debug: whether to print a traceback.
         tell: where the error goes.
-        lie: what the peer does if it lies; empty for an honest one.
+        wrap: makes another peer of the prepared one, such as one that lies.
     """
     # A terminal sends these to all processes at once. The launcher reacts, and asks each peer to stop with SIGTERM.
     signal.signal(signal.SIGINT, signal.SIG_IGN)
@@ -33,10 +38,8 @@ def run_process(home: str, debug: bool, tell: Connection, lie: str = "") -> None
 
     try:
         peer = Peer.prepare(open_home(Path(home)))
-        if lie:
-            from p2pfl.demo.lying_peer import lying  # noqa: PLC0415 - honest peers need no simulation
-
-            peer = lying(peer, lie)
+        if wrap is not None:
+            peer = wrap(peer)
         # From here on the peer handles SIGTERM itself. A second one must not end it while it saves its model.
         signal.signal(signal.SIGTERM, signal.SIG_IGN)
         run_peer(peer)

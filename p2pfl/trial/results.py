@@ -9,12 +9,12 @@ from pathlib import Path
 from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig, RoundFailed
 from p2pfl.core.terms import TrainingTerms
-from p2pfl.demo.trial.copies import Record
-from p2pfl.demo.trial.gossip import Gossip
 from p2pfl.node.disk.mistakes_file import Mistake
 from p2pfl.node.jobs.training.improvement import LEAST_GAIN
 from p2pfl.script.comparison import Comparison, Curve, is_best_when_low, local_only, monitor_doubts
 from p2pfl.script.federated_metrics import own_metrics_in
+from p2pfl.trial.copies import Record
+from p2pfl.trial.gossip import Gossip
 
 CLIP_MARGIN = 2
 """The suggested `clip_norm` over the largest update of the trial. A guess."""

@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 
 from p2pfl.crypto.charter.signing import charter_faults
-from p2pfl.demo.launcher import Failure, Launcher, describe
-from p2pfl.demo.local_federation import create_federation
 from p2pfl.node.disk.charter_file import CHARTER_FILE, load_charter
+from p2pfl.trial.launcher import Failure, Launcher, describe
+from p2pfl.trial.local_federation import create_federation
 
 TASK = """
 import torch
@@ -107,7 +107,7 @@ def test_peers_that_have_only_just_been_started_are_stopped_too(tmp_path: Path) 
 INTERRUPTED = """
 import signal, threading, types
 from multiprocessing import forkserver
-from p2pfl.demo import launcher
+from p2pfl.trial import launcher
 
 def connect_and_interrupt(fds, connect=forkserver.connect_to_new_process):
     ends = connect(fds)

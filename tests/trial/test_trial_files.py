@@ -3,7 +3,7 @@
 import os
 from pathlib import Path
 
-from p2pfl.demo.trial.shared_files import Phases, shared_files
+from p2pfl.trial.shared_files import Phases, shared_files
 
 SECOND = 10**9
 

@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from p2pfl.demo.scheduling import share_cores
+from p2pfl.trial.scheduling import share_cores
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux has these settings, and for each thread")

@@ -5,12 +5,12 @@ from pathlib import Path
 
 import pytest
 
-from p2pfl.demo.trial.copies import Record
-from p2pfl.demo.trial.report import table_lines, write_report
-from p2pfl.demo.trial.results import Result, doubts, length_notes, site_doubts
-from p2pfl.demo.trial.settings import TrialSettings
-from p2pfl.demo.trial.sharing import job_terms, trial_terms
 from p2pfl.script.comparison import Comparison, local_only
+from p2pfl.trial.copies import Record
+from p2pfl.trial.report import table_lines, write_report
+from p2pfl.trial.results import Result, doubts, length_notes, site_doubts
+from p2pfl.trial.settings import TrialSettings
+from p2pfl.trial.sharing import job_terms, trial_terms
 
 LISTS = {"statistics": {"count": {"type": "int64"}}, "metrics": {"loss": {"kind": "mean"}}}
 FIRST = Record(statistics=LISTS["statistics"], shareable=LISTS["metrics"])

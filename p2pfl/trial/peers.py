@@ -11,15 +11,15 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any
 
-from p2pfl.demo.launcher import Launcher, preload
-from p2pfl.demo.local_federation import LocalFederation, create_federation
-from p2pfl.demo.peer_process import run_process
 from p2pfl.node.charter.new_charter import INITIAL_FILE
 from p2pfl.node.disk.charter_file import CHARTER_FILE
 from p2pfl.node.disk.federation import open_federation
 from p2pfl.node.disk.run_files import PEERS_FOLDER
 from p2pfl.node.disk.trial_files import START_FILE
 from p2pfl.script.peer_process import OUTPUT_FILE
+from p2pfl.trial.launcher import Launcher, preload
+from p2pfl.trial.local_federation import LocalFederation, create_federation
+from p2pfl.trial.peer_process import run_process
 
 PRELOADED = ("p2pfl.node.jobs.training.run", "p2pfl.node.libp2p.host", "p2pfl.cli", __name__)
 """Unlike a demo's peers, these need neither scikit-learn nor an optimizer."""
@@ -84,12 +84,12 @@ def _restoring_environment() -> Iterator[None]:
         os.environ.update(before)
 
 
-def _run_peer(home: str, debug: bool, tell: Connection, lie: str) -> None:
+def _run_peer(home: str, debug: bool, tell: Connection) -> None:
     threading.Thread(target=_end_with_launcher, daemon=True).start()
     if not debug:
         with Path(home, OUTPUT_FILE).open("wb") as output:
             os.dup2(output.fileno(), sys.stderr.fileno())
-    run_process(home, debug, tell, lie)
+    run_process(home, debug, tell)
 
 
 def _end_with_launcher() -> None:

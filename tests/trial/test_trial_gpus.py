@@ -2,7 +2,7 @@
 
 import pytest
 
-from p2pfl.demo.trial.gpus import VISIBLE, visible_gpus, with_gpu
+from p2pfl.trial.gpus import VISIBLE, visible_gpus, with_gpu
 
 TWO = "echo 'GPU 0: A100 (UUID: GPU-a)'; echo 'GPU 1: A100 (UUID: GPU-b)'"
 

@@ -21,16 +21,33 @@ from p2pfl.core.settings import merged
 from p2pfl.core.terms.shared import EXAMPLES
 from p2pfl.core.terms.task import MAX_NAMES
 from p2pfl.core.trace import Event, SharedEvaluated
-from p2pfl.demo.launcher import Launcher, describe
-from p2pfl.demo.local_federation import LocalFederation
-from p2pfl.demo.signals import interrupted_by_signals
-from p2pfl.demo.trial.attendance import attendance_in
-from p2pfl.demo.trial.copies import Copy, Record
-from p2pfl.demo.trial.gossip import Gossip, distances_of
-from p2pfl.demo.trial.gpus import visible_gpus, with_gpu
-from p2pfl.demo.trial.peers import create_peers, launcher_of, preload_peers
-from p2pfl.demo.trial.privacy import WITHOUT_NOISE, WITHOUT_NOISE_FOLDER, privacy_notes
-from p2pfl.demo.trial.results import (
+from p2pfl.gossip.overlay.topology import overlay_of
+from p2pfl.learning.loading.weights import some
+from p2pfl.node.charter.new_charter import INITIAL_FILE
+from p2pfl.node.charter.weighting import weighting_terms
+from p2pfl.node.disk.charter_file import CHARTER_FILE, load_charter
+from p2pfl.node.disk.run_files import MODEL_FILE, PEERS_FOLDER, SOCKET_FILE
+from p2pfl.node.disk.start_file import add_constants, add_tied_names
+from p2pfl.node.disk.store import link, write_atomic
+from p2pfl.node.disk.trial_files import JOB_FILE, START_FILE
+from p2pfl.node.jobs.training.ending import result_warnings
+from p2pfl.node.monitoring.shared_metrics import means_of
+from p2pfl.script.arguments import filled
+from p2pfl.script.comparison import ALL_SITES, Comparison, Curve, until
+from p2pfl.script.federated_metrics import best_round_in, best_round_notes, shared_metrics_in
+from p2pfl.script.peer_link import read_terms
+from p2pfl.script.role import Mode, Role
+from p2pfl.script.runner import command_for
+from p2pfl.script.warning import OF_PEER
+from p2pfl.trial.attendance import attendance_in
+from p2pfl.trial.copies import Copy, Record
+from p2pfl.trial.gossip import Gossip, distances_of
+from p2pfl.trial.gpus import visible_gpus, with_gpu
+from p2pfl.trial.launcher import Launcher, describe
+from p2pfl.trial.local_federation import LocalFederation
+from p2pfl.trial.peers import create_peers, launcher_of, preload_peers
+from p2pfl.trial.privacy import WITHOUT_NOISE, WITHOUT_NOISE_FOLDER, privacy_notes
+from p2pfl.trial.results import (
     Result,
     doubts,
     each_once,
@@ -51,28 +68,11 @@ from p2pfl.demo.trial.results import (
     weighting_notes,
     why_no_comparison,
 )
-from p2pfl.demo.trial.settings import TrialSettings
-from p2pfl.demo.trial.shared_files import Phases, SharedFiles, shared_files
-from p2pfl.demo.trial.sharing import job_terms, sharing_hints, trial_terms
-from p2pfl.demo.trial.starter import Starter
-from p2pfl.gossip.overlay.topology import overlay_of
-from p2pfl.learning.loading.weights import some
-from p2pfl.node.charter.new_charter import INITIAL_FILE
-from p2pfl.node.charter.weighting import weighting_terms
-from p2pfl.node.disk.charter_file import CHARTER_FILE, load_charter
-from p2pfl.node.disk.run_files import MODEL_FILE, PEERS_FOLDER, SOCKET_FILE
-from p2pfl.node.disk.start_file import add_constants, add_tied_names
-from p2pfl.node.disk.store import link, write_atomic
-from p2pfl.node.disk.trial_files import JOB_FILE, START_FILE
-from p2pfl.node.jobs.training.ending import result_warnings
-from p2pfl.node.monitoring.shared_metrics import means_of
-from p2pfl.script.arguments import filled
-from p2pfl.script.comparison import ALL_SITES, Comparison, Curve, until
-from p2pfl.script.federated_metrics import best_round_in, best_round_notes, shared_metrics_in
-from p2pfl.script.peer_link import read_terms
-from p2pfl.script.role import Mode, Role
-from p2pfl.script.runner import command_for
-from p2pfl.script.warning import OF_PEER
+from p2pfl.trial.settings import TrialSettings
+from p2pfl.trial.shared_files import Phases, SharedFiles, shared_files
+from p2pfl.trial.sharing import job_terms, sharing_hints, trial_terms
+from p2pfl.trial.signals import interrupted_by_signals
+from p2pfl.trial.starter import Starter
 
 POLL_SECONDS = 0.1
 QUIET_SECONDS = 15

@@ -5,10 +5,10 @@ from typing import Any
 from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.settings import merged
-from p2pfl.demo.trial.copies import Record
-from p2pfl.demo.trial.settings import TrialSettings
 from p2pfl.node.jobs.training.job_file import SECTIONS
 from p2pfl.script.privacy.rules import NO_SUM
+from p2pfl.trial.copies import Record
+from p2pfl.trial.settings import TrialSettings
 
 _OF_MONITOR = ("monitor", "monitor_mode", "patience")
 

@@ -17,11 +17,11 @@ from numpy.typing import NDArray
 from p2pfl.core.errors import InvalidConfig, RoundFailed
 from p2pfl.core.text import round_text
 from p2pfl.core.trace import Evaluated, Event, PeerFinished
-from p2pfl.demo.trial.starter import Starter
 from p2pfl.node.disk.mistakes_file import Mistake, has_room
 from p2pfl.script.comparison import Curve
 from p2pfl.script.role import EVENTS_FILE, Gate, Role
 from p2pfl.script.warning import OF_PEER
+from p2pfl.trial.starter import Starter
 
 LOG_FILE = "log.txt"
 SHOWN_LINES = 40

@@ -8,10 +8,13 @@ from pathlib import Path
 import pytest
 
 from p2pfl.core.errors import InvalidConfig, RoundFailed
-from p2pfl.demo.trial.copies import Copy, Record, ScriptFailed, Split
-from p2pfl.demo.trial.folder import trial_folder
-from p2pfl.demo.trial.report import table_lines
-from p2pfl.demo.trial.results import (
+from p2pfl.node.consortium.like_trial import names_trial, settings_like
+from p2pfl.script.role import Role
+from p2pfl.script.runner import command_for
+from p2pfl.trial.copies import Copy, Record, ScriptFailed, Split
+from p2pfl.trial.folder import trial_folder
+from p2pfl.trial.report import table_lines
+from p2pfl.trial.results import (
     Result,
     doubts,
     mean_curve,
@@ -23,10 +26,7 @@ from p2pfl.demo.trial.results import (
     weighting_notes,
     why_no_comparison,
 )
-from p2pfl.demo.trial.starter import Starter
-from p2pfl.node.consortium.like_trial import names_trial, settings_like
-from p2pfl.script.role import Role
-from p2pfl.script.runner import command_for
+from p2pfl.trial.starter import Starter
 from tests.living import BANKS, make_consortium
 
 

@@ -16,10 +16,10 @@ from multiprocessing.connection import Connection, wait
 from multiprocessing.context import ForkServerContext, ForkServerProcess
 
 from p2pfl.core.trace import Entry
-from p2pfl.demo.local_federation import LocalFederation
-from p2pfl.demo.peer_process import run_process
-from p2pfl.demo.signals import ignored
 from p2pfl.node.disk.tracefile import TRACE_FILE, TraceReader
+from p2pfl.trial.local_federation import LocalFederation
+from p2pfl.trial.peer_process import run_process
+from p2pfl.trial.signals import ignored
 
 PRELOADED = [
     "p2pfl.node.jobs.training.run",
@@ -82,7 +82,6 @@ class Launcher:
     Args:
         federation: the peers' folders.
         debug: whether to print tracebacks.
-        lies: what lying peers do, by their names; see `p2pfl.simulation.liars.LIES`.
         target: what runs in each process.
     """
 
@@ -90,13 +89,11 @@ class Launcher:
         self,
         federation: LocalFederation,
         debug: bool = False,
-        lies: Mapping[str, str] | None = None,
         *,
-        target: Callable[[str, bool, Connection, str], None] = run_process,
+        target: Callable[[str, bool, Connection], None] = run_process,
     ) -> None:
         preload()
         self._target = target
-        self._lies = lies or {}
         self.processes: dict[str, ForkServerProcess] = {}
         self._debug = debug
         self._homes = {home.config.name: home for home in federation.homes}
@@ -113,7 +110,7 @@ class Launcher:
         context: ForkServerContext = multiprocessing.get_context("forkserver")
         self._error_readers[name], writer = context.Pipe(duplex=False)
         self._error_writers.append(writer)
-        arguments = (str(self._homes[name].path), self._debug, writer, self._lies.get(name, ""))
+        arguments = (str(self._homes[name].path), self._debug, writer)
         self.processes[name] = context.Process(target=self._target, args=arguments, name=name)
 
     def start(self) -> None:

@@ -10,10 +10,10 @@ from pathlib import Path
 
 import pytest
 
-from p2pfl.demo.trial.copies import Copy, ScriptFailed
-from p2pfl.demo.trial.starter import Starter
 from p2pfl.script.role import Role
 from p2pfl.script.runner import command_for
+from p2pfl.trial.copies import Copy, ScriptFailed
+from p2pfl.trial.starter import Starter
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="only Linux forks copies")
 
