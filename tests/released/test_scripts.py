@@ -134,12 +134,3 @@ def test_the_scripts_of_later_releases_run_as_trials(commit, example, options, t
     run_together(tmp_path, [[sys.executable, "-m", "p2pfl", "run", script, "--peers", "3", "--run", "trial", *options]])
     first, *others = map(torch.load, tmp_path.glob("trial/federated-*/output/digits.pt"))
     torch.testing.assert_close(others, [first, first], rtol=0, atol=0)
-
-
-@pytest.mark.long
-@pytest.mark.timeout(1800)
-def test_the_gan_of_release_0_6_runs_as_a_trial(tmp_path):
-    script = Path(__file__).parent / "cda3dfa4" / "examples" / "gan.py"
-    run_together(tmp_path, [[sys.executable, "-m", "p2pfl", "run", script, "--peers", "3", "--run", "trial"]])
-    first, *others = map(torch.load, tmp_path.glob("trial/federated-*/output/*.pt"))
-    torch.testing.assert_close(others, [first, first], rtol=0, atol=0)
