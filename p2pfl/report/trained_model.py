@@ -15,6 +15,7 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.table_terms import TableTerms
 from p2pfl.core.text import counted, printable
 from p2pfl.gossip.consortium.results import ReportedModels
+from p2pfl.gossip.group.plan import GroupPlan
 from p2pfl.learning.task import Data, LoopTask, Task, make_model, read_data
 from p2pfl.learning.tasks.tabular import Tabular
 from p2pfl.learning.vector import assign, flatten, load_model
@@ -22,6 +23,7 @@ from p2pfl.node.disk.person_file import task_settings
 from p2pfl.node.disk.run_files import BEST_FILE, MODEL_FILE
 from p2pfl.node.disk.shared_values import evaluations_in
 from p2pfl.node.disk.start_file import metadata_in
+from p2pfl.node.jobs.training.global_models import KNOWN_GLOBAL, is_stored_global
 from p2pfl.node.jobs.training.kept_split import for_measuring
 from p2pfl.node.jobs.training.participation import Figures
 from p2pfl.node.jobs.training.round_log import Facts, read_log
@@ -185,6 +187,9 @@ def _with_best(trained: TrainedModel) -> TrainedModel:
         raise InvalidConfig(f"{path}: is missing, as when no evaluation of {monitor} completed; export without --best")
     if not about:
         raise InvalidConfig(f"{_why_no_best(trained.peer, path)}; export without --best")
+    charter = trained.run.charter
+    if monitor is None and not is_stored_global(GroupPlan.for_peer(charter, charter.roster()[0]), about):
+        raise InvalidConfig(f"{path}: an earlier release has kept a model that is not global; export without --best")
     vector = load_file(path)["model"]
     if vector.shape != flatten(trained.model).shape:
         raise InvalidConfig(f"{path}: does not fit this training's model; export without --best")
@@ -194,7 +199,7 @@ def _with_best(trained: TrainedModel) -> TrainedModel:
     which = "of an earlier job or version" if is_carried else f"after {counted(rounds, 'round')}"
     warning = f"this is the model {which}, the best of those that this member evaluated; others may have another"
     header, log = read_log(path.parent)
-    if header is not None and 0 < rounds < header.rounds:
+    if KNOWN_GLOBAL not in about and header is not None and 0 < rounds < header.rounds:
         was_averaged = log.get(rounds - 1, Facts()).present >> header.members.index(header.member) & 1
         if not was_averaged:
             warning += "; it may hold local training of this member that was never averaged"

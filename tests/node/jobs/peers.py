@@ -11,6 +11,7 @@ from p2pfl.node.disk.charter_file import CHARTER_FILE, save_charter
 from p2pfl.node.disk.home import create_home
 from p2pfl.node.disk.store import make_folder
 from p2pfl.node.jobs.training.best_average import OwnBest
+from p2pfl.node.jobs.training.global_models import holds_global
 from p2pfl.node.jobs.training.run import LocalTraining
 from p2pfl.node.jobs.training.setup import Peer
 from tests.pump import Pump
@@ -43,9 +44,12 @@ class Peers(Pump):
 
     def __init__(self, homes, lie=lambda place, round, vector: None, *, judges=False):
         self.prepared, self.lie, self.trained = [Peer.prepare(home) for home in homes], lie, {}
+        self.global_after = [set() for _ in homes]
         self.workers = [
-            LocalTraining(peer.trainer, 1 if judges else 10**6, best=OwnBest(peer) if judges else None)
-            for peer in self.prepared
+            LocalTraining(
+                peer.trainer, 1 if judges else 10**6, best=OwnBest(peer) if judges else None, global_after=rounds
+            )
+            for peer, rounds in zip(self.prepared, self.global_after, strict=True)
         ]
         super().__init__(self.prepared[0].federation.charter, tuple(range(len(homes))))
 
@@ -57,6 +61,10 @@ class Peers(Pump):
 
     def step(self, place, round, vector):
         node = self.nodes[place]
+        if holds_global(
+            self.prepared[place].plan, round, vector, node.machine.last_average, mixed=node.asked[-1].mixed
+        ):
+            self.global_after[place].add(round)
         self.trained[place], events = self.workers[place].train(round, vector, float("inf"), node.asked[-1].mixed)
         node.events += events
         self.lie(place, round, self.trained[place].vector)

@@ -33,6 +33,7 @@ from p2pfl.node.disk.run_files import BEST_FILE, MODEL_FILE
 from p2pfl.node.disk.start_file import metadata_in
 from p2pfl.node.disk.store import read_bytes, replace_durably
 from p2pfl.node.jobs.training.ending import NOT_JUDGED, mark_unjudged
+from p2pfl.node.jobs.training.global_models import KNOWN_GLOBAL, is_stored_global
 from p2pfl.node.jobs.training.script.task import HELLO_FILE
 from p2pfl.node.jobs.training.setup import Peer
 from p2pfl.node.jobs.training.shared_metrics import SharedMetrics
@@ -92,11 +93,11 @@ class _Best:
 
 
 class OwnBest:
-    """Judges the models of a peer, and keeps the best one.
+    """Judges the global models of a peer, and keeps the best one.
 
     Attributes:
-        last_round: the number of the training's last round, counted from 0. The model from which it starts is always
-            judged.
+        last_round: the number of the training's last round, counted from 0. The model from which it starts is judged
+            whenever it is global.
     """
 
     def __init__(self, peer: Peer) -> None:
@@ -115,7 +116,7 @@ class OwnBest:
         peer = self._peer
         with suppress(OSError, SafetensorError, ValueError, KeyError), safe_open(self._path, "pt") as file:
             about = file.metadata() or {}
-            if file.get_slice("model").get_shape() == [peer.trainer.size]:
+            if file.get_slice("model").get_shape() == [peer.trainer.size] and is_stored_global(peer.plan, about):
                 # A model from an earlier charter counts too. After a liar is removed, training may go on from the
                 # average that it has ruined, and only this model shows how bad that is.
                 if about["charter"] != peer.started.charter:
@@ -124,7 +125,7 @@ class OwnBest:
                 self._best.losses = Losses(model=file.get_tensor("own"), blank=file.get_tensor("blank"))
 
     def see(self, rounds: int, model: Vector, mean_loss: float | None) -> None:
-        """Judge the model that `rounds` rounds have made, if a judgment is due. `mean_loss` is on the held-out rows.
+        """Judge the global model after `rounds` rounds, if a judgment is due. `mean_loss` is on the held-out rows.
 
         Raises:
             StoreFailed: the model is the best so far, and cannot be written; but see `_noting_failure`.
@@ -139,7 +140,8 @@ class OwnBest:
     def choose(self, last: Vector, mean_loss: float | None, *, is_done: bool) -> Chosen:
         """Return what this member ends with, given the last model and its mean held-out loss.
 
-        If the training `is_done`, and not just interrupted, the result is also compared with local-only training.
+        If the training `is_done`, and `last` is its result, that may become the best model, and is also compared with
+        local-only training.
         """
         chosen = Chosen(last, None, ())
         with self._noting_failure():
@@ -170,7 +172,8 @@ class OwnBest:
             return
         self._best = _Best(losses, rounds)
         tensors = {"model": model, "own": losses.model.numpy(), "blank": losses.blank.numpy()}
-        replace_durably(self._path, [save(tensors, {"charter": self._peer.started.charter, "rounds": str(rounds)})])
+        about = {"charter": self._peer.started.charter, "rounds": str(rounds), KNOWN_GLOBAL: "true"}
+        replace_durably(self._path, [save(tensors, about)])
 
     def _last_or_best(self, last: Vector, mean_loss: float | None, *, is_done: bool) -> Chosen:
         """Return the last model, or the best if the last is clearly worse. Warn if training alone would beat it."""

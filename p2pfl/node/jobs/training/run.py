@@ -6,7 +6,7 @@ final model. `LocalTraining` runs in a worker thread: it evaluates, pays the pri
 
 import math
 import os
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Container, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import partial
@@ -45,6 +45,7 @@ from p2pfl.node.jobs.training.best_average import Chosen, OwnBest
 from p2pfl.node.jobs.training.contributors import Contributors
 from p2pfl.node.jobs.training.driving import Ended, drive, neighbors_of, restoring_signal_handlers
 from p2pfl.node.jobs.training.ending import NoAverage, why_no_average
+from p2pfl.node.jobs.training.global_models import holds_global
 from p2pfl.node.jobs.training.kept_split import keep_record
 from p2pfl.node.jobs.training.last_average import save_average
 from p2pfl.node.jobs.training.recorder import Recorder
@@ -178,6 +179,7 @@ class _Run:
         shared: evaluates averages with the other members; None unless the charter shares metrics.
         recorder: writes the run's events to the trace, the status file and the log.
         untrained: the vector before any training: the initial one, with a table's statistics once they are averaged.
+        global_after: each number of rounds after which this peer has had a global model in this run.
         finished: the machine's last event; None until it has ended.
     """
 
@@ -191,6 +193,7 @@ class _Run:
     shared: SharedMetrics | None
     recorder: Recorder
     untrained: Vector
+    global_after: set[int]
     finished: PeerFinished | None = None
 
     @classmethod
@@ -220,7 +223,8 @@ class _Run:
         if trainer_state is not None:
             remarks += peer.trainer.restore(trainer_state)
         checkpoint = Checkpoint(Round(0), initial, None) if opened.resume is None else opened.resume.checkpoint
-        model = _model_at(checkpoint, peer)
+        vector = _vector_at(checkpoint)
+        model = peer.trainer.model_after(vector, checkpoint.mixed)
         every = config.history_every  # The history keeps the model of one in so many rounds.
         history = files.enter_context(_open_history(run_path / HISTORY_FILE, every, model.nbytes, checkpoint.round))
         status = StatusWriter(run_path / STATUS_FILE)
@@ -236,9 +240,25 @@ class _Run:
         group_plan = peer.plan if isinstance(peer.plan, GroupPlan) else None
         rounds = RoundLog(run_path, peer.federation.charter, peer.started.member, group_plan, opened.resume)
         recorder = Recorder(peer, trace, status, metrics, contributors, rounds, watch)
-        return cls(
-            peer, opened.checkpoints, machine, latest, trainer_state, tuple(remarks), best, shared, recorder, initial
+        run = cls(
+            peer,
+            opened.checkpoints,
+            machine,
+            latest,
+            trainer_state,
+            tuple(remarks),
+            best,
+            shared,
+            recorder,
+            initial,
+            global_after=set(),
         )
+        run._note_if_global(checkpoint.round, vector, mixed=checkpoint.mixed)
+        return run
+
+    def _note_if_global(self, rounds: int, vector: Vector, *, mixed: bool) -> None:
+        if holds_global(self.peer.plan, rounds, vector, self.machine.last_average, mixed=mixed):
+            self.global_after.add(rounds)
 
     async def to_end(self, dropped_out: Callable[[], set[str]]) -> Ended:
         """Run to the end, and save the model."""
@@ -280,7 +300,15 @@ class _Run:
             pay = None  # A script's round can take several requests, and the account pays for each.
         warn = partial(add_warning, peer.home.run_path)
         worker = LocalTraining(
-            peer.trainer, config.evaluate_every, self.trainer_state, pay, config.threads, self.best, warn, checks
+            peer.trainer,
+            config.evaluate_every,
+            self.trainer_state,
+            pay,
+            config.threads,
+            self.best,
+            warn,
+            checks,
+            self.global_after,
         )
 
         def persist(record: Record) -> MappedCheckpoint | None:
@@ -293,6 +321,7 @@ class _Run:
             last = None if mixed else self.machine.last_average
             if last is not None and last.rounds == round + 1 < charter.rounds:
                 peer.trainer.note_late_average(round, last.vector)
+            self._note_if_global(round + 1, vector, mixed=mixed)
             latest.adopt(round, peer.trainer.model_after(vector, mixed))
             if checks is not None and mixed:
                 checks.note_average(round, vector)
@@ -351,7 +380,8 @@ class _Run:
         if is_training:  # A thread still uses the trainer's model, so no model can be evaluated.
             chosen = Chosen(self.latest.vector, earlier=None, warnings=())
         else:
-            chosen = self._choose_model(is_done=is_done)
+            has_result = finished.agreed or max(self.global_after, default=0) >= peer.plan.rounds
+            chosen = self._choose_model(is_done=is_done and has_result)
         warnings = (finished.reason, *chosen.warnings)
         if is_done and self.shared is not None:
             warnings += self.shared.end(self._final_average(), chosen.model)
@@ -372,7 +402,7 @@ class _Run:
         return self.untrained if last is None else last.vector
 
     def _choose_model(self, *, is_done: bool) -> Chosen:
-        """Return the model to end with, and record its metrics. `is_done` says whether all rounds were made."""
+        """Return the model to end with, and record its metrics. `is_done` says whether it has the job's result."""
         metrics = metrics_after(self.latest.rounds, self.peer.trainer, self.latest.vector)
         chosen = Chosen(self.latest.vector, earlier=None, warnings=())
         if self.best is not None:
@@ -404,10 +434,9 @@ class _Run:
         )
 
 
-def _model_at(checkpoint: Checkpoint, peer: Peer) -> Vector:
-    """Return the model of a checkpoint: the last average, `base`, plus the `update` of local training since then."""
-    vector = checkpoint.base if checkpoint.update is None else checkpoint.base + checkpoint.update
-    return peer.trainer.model_after(vector, checkpoint.mixed)
+def _vector_at(checkpoint: Checkpoint) -> Vector:
+    """Return the vector of a checkpoint: the last average, `base`, plus the `update` of local training since then."""
+    return checkpoint.base if checkpoint.update is None else checkpoint.base + checkpoint.update
 
 
 def _open_checkpoints(peer: Peer, initial: Vector) -> Opened:
@@ -482,9 +511,10 @@ class LocalTraining:
             them; see `pay_for_steps`. None without noise in the gradients, and for a script.
         threads: the number of torch's threads. Set in each call, because torch and its libraries keep the number per
             calling thread.
-        best: keeps the best model so far. It sees each evaluated one, and the one before the last round.
+        best: keeps the best global model so far. It sees each evaluated one, and the one before the last round.
         warn: is given the trainer's notes, which the operator should also see beside the result.
         checks: see each update, if a script makes the steps.
+        global_after: the numbers of rounds after which the model is global. The caller adds to it as rounds end.
     """
 
     def __init__(
@@ -497,7 +527,9 @@ class LocalTraining:
         best: OwnBest | None = None,
         warn: Callable[[str], None] = lambda _: None,
         checks: ScriptChecks | None = None,
+        global_after: Container[int] = (0,),
     ) -> None:
+        self._global_after = global_after
         self._threads = threads
         self._best = best
         self._snapshots: tuple[_Snapshot, ...] = (_Snapshot(BEFORE_RUN, lambda: state),)
@@ -552,14 +584,15 @@ class LocalTraining:
     def _evaluate(self, round: Round, vector: Vector) -> list[Event]:
         """Evaluate the average before a round, and show it to `best`, if either is due; return events for the trace."""
         is_due = round % self._evaluate_every == 0
-        best_needs_it = self._best is not None and round == self._best.last_round
+        best = self._best if round in self._global_after else None
+        best_needs_it = best is not None and round == best.last_round
         if not is_due and not best_needs_it:
             return []
         # The average before any outer step: shared metrics and the job's result are of that model, too.
         model = self._trainer.model_after(vector, mixed=False)
         metrics = metrics_after(round, self._trainer, model)
-        if self._best is not None:
-            self._best.see(round, model, metrics.get("loss"))
+        if best is not None:
+            best.see(round, model, metrics.get("loss"))
         return [Evaluated(round, metrics)] if is_due else []
 
     def state_before(self, round: int) -> bytes | None:
