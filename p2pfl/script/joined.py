@@ -56,8 +56,8 @@ def join(
         federation = p2pfl.join(model=model, keep=[optimizer], total_steps=epochs)
         for epoch in federation:
             train(model)
-            federation.step()  # at the end of a round, the model becomes the global one
-            validate_and_save(model)
+            if federation.step():  # the model is now the global one
+                validate_and_save(model)
 
     After the loop the model has the job's result. A script that is started again goes on where it was. Under
     `torchrun`, every rank calls it, after `init_process_group`; together they are one member.
@@ -211,7 +211,9 @@ class Joined:
         the job's result, which under `training.monitor` is the best model. With several ranks, all call it together.
 
         Returns:
-            Whether the model is now the global one.
+            Whether the model is now the global one, which you can validate and save. In one group, that is so after
+            each round with an average. On a graph, or with several groups, members hold different averages until all
+            of them average at the end. The job's last step always returns True.
 
         Raises:
             InvalidConfig: it is called twice in one pass of the loop, outside any round, or after the last one.

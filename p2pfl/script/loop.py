@@ -114,10 +114,10 @@ class Loop:
             self._first_counters = {}
         if not self._is_in_pass and not counters_in(self._keep):
             self._note_late_change()  # Without passes, nothing tells when a rate was changed by hand.
-        is_global = self._count()
-        if is_global:
-            self._after_round = self._numbers()
-        return is_global
+        if not self._count():
+            return False
+        self._after_round = self._numbers()
+        return self._session.is_global
 
     def _end_pass(self) -> None:
         watch = self._session.watch
@@ -134,6 +134,7 @@ class Loop:
             self._session.progress[_CHANGES_LATE] = True
 
     def _count(self) -> bool:
+        """Count a step, and return whether it has ended a round."""
         self._awaits_step = False
         if self._is_repeating:
             self._is_repeating = False

@@ -52,6 +52,7 @@ class Session:
     Attributes:
         loss: the mean training loss of this round, if the script has reported it.
         has_own_length: whether the script has `total_steps`. It may then be unable to stop sooner, or save only last.
+        is_global: whether the model with which `next_round` has last returned is a global one.
         progress: the loop's own numbers, which are stored and restored with the kept state.
     """
 
@@ -71,6 +72,7 @@ class Session:
         self._has_summed = has_summed
         self.has_started = False
         self.has_own_length = False
+        self.is_global = False
         self._last_round: int | None = None
         self.progress: dict[str, int] = {}
         self._rounds = self._all_rounds()
@@ -96,6 +98,10 @@ class Session:
     @property
     def training(self) -> TrainingTerms:
         return self.terms.charter.training
+
+    @property
+    def _is_on_graph(self) -> bool:
+        return self.terms.charter.averaging.topology != "groups"
 
     def start(self) -> None:
         """Let `next_round` connect anew, and send no update. The peer then repeats an unfinished round."""
@@ -151,6 +157,7 @@ class Session:
             yield from self._answer_requests()
             self.disconnect()
             self._constants.end()
+        self.is_global = True
         yield from self._rounds_after_last_sum()
         self._end_private()
         last_model = self._link.load_last_average(self._load)
@@ -159,9 +166,8 @@ class Session:
 
     def _rounds_after_last_sum(self) -> Iterator[int]:
         """Yield the rounds that a peer on a graph has left out, since it was not drawn for them. They are discarded."""
-        is_on_graph = self.terms.charter.averaging.topology != "groups"
         last, self._last_round = self._last_round, None
-        if not (self.has_own_length and is_on_graph) or last is None or self.training.patience is not None:
+        if not (self.has_own_length and self._is_on_graph) or last is None or self.training.patience is not None:
             return
         self.pause_round()
         for round in range(last + 1, self.training.rounds):
@@ -214,6 +220,7 @@ class Session:
             if isinstance(request, Train):
                 self._paid_request = replace(request) if request.paid_steps else None
                 self._restore(request)
+                self.is_global = not self._is_on_graph if request.is_global is None else request.is_global
             self.watch.note_request(request)
             if isinstance(request, Train):
                 self.loss = None

@@ -73,7 +73,7 @@ class Steps:
         return self.done >= self._last_of_round
 
     def next_round(self) -> None:
-        """Send the round's update, and return when the model is the global one."""
+        """Send the round's update, and return when the model has the next round's weights."""
         self._advance()
         if self.round is None:
             return

@@ -75,6 +75,15 @@ def test_a_loop_over_epochs_saves_the_global_model(total, ends):
     assert not lifetime._open
 
 
+@pytest.mark.parametrize(("topology", "told"), [("groups", {1: False}), ("ring", {2: True})])
+def test_step_is_true_only_for_a_global_model(topology, told):
+    model, optimizer = with_optimizer()
+    with peer_of(3).as_peer(topology=topology) as peer:
+        peer.is_global = told
+        federation = p2pfl.join("bank", model)
+        assert [train(model, optimizer) or federation.step() for _ in federation] == [False, True, True]
+
+
 def test_a_pass_without_step_counts_and_a_new_loop_goes_on():
     model, optimizer = with_optimizer()
     with peer_of(2).as_peer() as peer:

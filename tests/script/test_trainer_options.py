@@ -6,6 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 import torch
+from safetensors.torch import load_file
 from torch import nn
 from torch.nn.utils import prune
 from torch.utils.data import DataLoader
@@ -227,9 +228,13 @@ def test_lightning_ends_with_the_global_model_beside_a_callback_with_a_copy(ligh
 
 
 @pytest.mark.long
-def test_lightnings_best_checkpoint_is_a_global_model(lightning, tmp_path):
+@pytest.mark.parametrize(("topology", "rounds"), [("groups", 2), ("ring", 6)])
+def test_lightnings_best_checkpoint_is_a_global_model(lightning, tmp_path, topology, rounds):
     best = lightning.callbacks.ModelCheckpoint(tmp_path, monitor="val_loss")
-    with StandIn(module_of(lightning), 2, halved).as_peer() as peer:
+    with StandIn(module_of(lightning), rounds).as_peer(topology=topology) as peer:
+        peer.average = lambda name, trained: (
+            trained if 0 < len(peer.numbers) - 1 < rounds - 1 else halved(name, trained)
+        )
         fit(lightning, [best, p2pfl.LightningCallback("bank")], max_epochs=6)
     assert_same(torch.load(best.best_model_path)["state_dict"], peer.tensors)
 
@@ -364,8 +369,19 @@ def test_hugging_face_ends_with_the_global_model_whatever_other_callbacks_do(tra
         trainer.train()
     assert trainer.state.global_step == 8
     assert_same(trainer.model.state_dict(), peer.tensors)
-    for warning, part in zip(caught, ("stops only", "over the global model", "member's own weights"), strict=True):
+    for warning, part in zip(caught, ("stops only", "over the global model"), strict=True):
         assert part in str(warning.message)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("every", "numbers"), [(1, [0, 1, 2, 3]), (3, [0, 3])])
+def test_hugging_faces_best_checkpoint_on_a_graph_is_the_result(transformers, tmp_path, every, numbers):
+    settings = {"save_steps": every, "eval_steps": every, "metric_for_best_model": "loss"}
+    trainer = trainer_of(transformers, tmp_path, [p2pfl.HuggingFaceCallback("bank")], **settings)
+    with StandIn(Regression(), 4, halved).as_peer(topology="ring") as peer:
+        peer.numbers = list(numbers)
+        trainer.train()
+    assert_same(load_file(f"{trainer.state.best_model_checkpoint}/model.safetensors"), peer.tensors)
 
 
 @pytest.mark.long
@@ -374,7 +390,7 @@ def test_hugging_face_stops_early_and_follows_the_others(transformers, tmp_path)
     trainer = trainer_of(transformers, tmp_path, callbacks, save_steps=1, load_best_model_at_end=True)
     with StandIn(Regression(), 4, halved).as_peer() as peer, pytest.warns(UserWarning, match="p2pfl"):
         trainer.train()
-    assert trainer.state.global_step == 3
+    assert trainer.state.global_step == 4
     assert len(peer.answers) == 4
     assert_same(trainer.model.state_dict(), peer.tensors)
 

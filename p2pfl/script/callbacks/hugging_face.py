@@ -90,7 +90,7 @@ class HuggingFaceCallback(TrainerCallback):
         self._rounds = TrainerRounds(self._folder, parts["model"], keep, state.max_steps, options)
         # A new list, because the trainer is iterating over the old one.
         others = [each for each in handler.callbacks if not isinstance(each, _AfterAll)]
-        handler.callbacks = [*others, _AfterAll(self._rounds, handler, args.output_dir)]
+        handler.callbacks = [*others, _AfterAll(self._rounds, trainer)]
         if output := self._rounds.trial_output:
             args.output_dir = str(output)
         self._logged_losses = []
@@ -117,7 +117,7 @@ class HuggingFaceCallback(TrainerCallback):
 
         The trainer evaluates and saves after it logs, so its metrics and checkpoints are those of the average.
         """
-        del args, state
+        del state
         if "loss" not in parts["logs"] or not self._steps_since_log:
             return
         self._logged_losses += [float(parts["logs"]["loss"])] * self._steps_since_log
@@ -126,7 +126,10 @@ class HuggingFaceCallback(TrainerCallback):
             loss = sum(self._logged_losses) / len(self._logged_losses)
             self._logged_losses = []
             self._rounds.next_round(loss)
-            control.should_training_stop |= self._rounds.is_finished
+            if self._rounds.is_finished:  # After missed rounds or early stopping, the trainer does not expect the end.
+                control.should_training_stop = True
+                control.should_save |= args.save_strategy == "steps"
+                control.should_evaluate |= args.eval_strategy == "steps" and args.metric_for_best_model is not None
 
     def on_epoch_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **parts: Any) -> None:
         """Stop skipping batches: `_go_to_step` has set that for the epoch of the restart only."""
@@ -147,11 +150,18 @@ class HuggingFaceCallback(TrainerCallback):
 class _AfterAll(TrainerCallback):
     """The last callback during `train`, which sees what the others have done to the model."""
 
-    def __init__(self, rounds: TrainerRounds, handler: Any, output_dir: str | None) -> None:
+    def __init__(self, rounds: TrainerRounds, trainer: Any) -> None:
         self._rounds = rounds
-        self._handler = handler
-        self._output_dir = output_dir
+        self._trainer = trainer
+        self._handler = trainer.callback_handler
+        self._output_dir = trainer.args.output_dir
         self._local_checkpoints: set[str] = set()
+        # No hook can keep a model from becoming the best. If a release lacks this method, `on_train_end` warns.
+        trainer._determine_best_metric = self._is_new_best
+
+    def _is_new_best(self, *arguments: Any, **options: Any) -> bool:
+        trainer = self._trainer
+        return self._rounds.is_global and bool(type(trainer)._determine_best_metric(trainer, *arguments, **options))
 
     def on_step_begin(self, *_: Any, **__: Any) -> None:
         self._rounds.begin_batch()
@@ -159,12 +169,13 @@ class _AfterAll(TrainerCallback):
     def on_save(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any) -> None:
         del args, control
         self._rounds.check_checkpoint()
-        if not self._rounds.has_average:
+        if not self._rounds.is_global:
             self._local_checkpoints.add(f"checkpoint-{state.global_step}")
 
     def on_train_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any) -> None:
         del control
         self._handler.callbacks = [each for each in self._handler.callbacks if each is not self]
+        del self._trainer._determine_best_metric
         args.output_dir = self._output_dir  # After a trial, too, `save_model` writes where the script expects it.
         self._rounds.finish()
         best = state.best_model_checkpoint

@@ -124,9 +124,10 @@ class LightningCallback(Callback):
             # With float16 a loss may overflow. Lightning then skips the step, and the peer should not stop for it.
             with _ending_on_sigterm():
                 self._rounds.next_round(loss if math.isfinite(loss) else None)
-            self._averaged_steps.add(trainer.global_step)
             if self._rounds.is_finished:
                 _stop(trainer)
+        if self._rounds.is_global:
+            self._averaged_steps.add(trainer.global_step)
         else:  # On a member's own data, its own weights often beat the global model, and would be kept as the best.
             for checkpoint in _callbacks_of(trainer, callbacks.ModelCheckpoint):
                 if checkpoint.monitor is not None:
@@ -184,7 +185,7 @@ class LightningCallback(Callback):
             warn(
                 Mistake(
                     "no-best-checkpoint",
-                    f"there is no best checkpoint by {checkpoint.monitor}, because none was due at the end of a round",
+                    f"there is no best checkpoint by {checkpoint.monitor}, because none was due for a global model",
                     "call trainer.save_checkpoint after fit",
                     caller="p2pfl",
                 )

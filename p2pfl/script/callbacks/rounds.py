@@ -89,7 +89,7 @@ class TrainerRounds:
         unfreezes: bool = False,
     ) -> None:
         self.has_average = False
-        """Whether no batch has begun since the global model arrived."""
+        """Whether no batch has begun since the last round ended."""
         self._watch = OverwriteWatch(model)
         self._lifetime = Lifetime()
         if "total_steps" in options:
@@ -108,6 +108,11 @@ class TrainerRounds:
     def is_finished(self) -> bool:
         """Whether the last round is over, so that the trainer should stop."""
         return self.steps.is_finished
+
+    @property
+    def is_global(self) -> bool:
+        """Whether the model is now a global one, and so may be chosen as the best."""
+        return self.has_average and self._session.is_global
 
     @property
     def metrics(self) -> dict[str, Any]:

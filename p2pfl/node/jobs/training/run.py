@@ -53,7 +53,7 @@ from p2pfl.node.jobs.training.round_log import RoundLog
 from p2pfl.node.jobs.training.run_metrics import metrics_of, traffic
 from p2pfl.node.jobs.training.script.account import SPENT
 from p2pfl.node.jobs.training.script.checks import ScriptChecks
-from p2pfl.node.jobs.training.script.steps import metrics_after
+from p2pfl.node.jobs.training.script.steps import metrics_after, note_start
 from p2pfl.node.jobs.training.script.task import link_of, saved_names
 from p2pfl.node.jobs.training.setup import Peer, TrainingMachine
 from p2pfl.node.jobs.training.shared_metrics import SharedMetrics
@@ -561,6 +561,7 @@ class LocalTraining:
                 events.append(Note(SPENT))
             self._reported_spent = True
             return Trained(round, vector.copy(), loss=None, steps=0), events
+        note_start(self._trainer, is_global=round in self._global_after)
         trained = self._trainer.train(vector, round, seconds, mixed)
         if self._checks is not None:
             self._checks.note_update(round, vector, trained)

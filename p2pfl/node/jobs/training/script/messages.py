@@ -64,6 +64,7 @@ class Train:
         warnings: what the script is to show.
         paid_steps: under DP-SGD, how many steps the peer has recorded for this request.
         noisy_count: the job's one noisy number of rows or persons, if the charter hides the exact one.
+        is_global: whether `tensors` are a global model. None from a peer up to 0.6.0.
     """
 
     round: int
@@ -72,6 +73,7 @@ class Train:
     warnings: Sequence[str] = ()
     paid_steps: int = 0
     noisy_count: int | None = None
+    is_global: bool | None = None
 
 
 @dataclass

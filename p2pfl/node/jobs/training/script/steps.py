@@ -48,6 +48,12 @@ def metrics_after(rounds: int, trainer: Trainer, model: Vector) -> dict[str, flo
     return trainer.evaluate(model)
 
 
+def note_start(trainer: Trainer, *, is_global: bool) -> None:
+    """Let a script know whether its next round begins with a global model."""
+    if isinstance(trainer.steps, ScriptSteps):
+        trainer.steps.starts_global = is_global
+
+
 def note_round(ended: RoundEnded, trainer: Trainer) -> None:
     """Let a script say with its metrics that a round had no average."""
     if isinstance(trainer.steps, ScriptSteps) and not ended.settling and not ended.has_average:
@@ -81,6 +87,8 @@ class ScriptSteps(LocalSteps):
         """The states of what the script gave as `keep`, such as its optimizer, after its last round."""
         self._is_spent = False
         self._has_noted_spent = False
+        self.starts_global = True
+        """For `Train.is_global`."""
         self.after_rounds: int | None = None
         """For `Evaluate.after_rounds`."""
         self.round_without_average: int | None = None
@@ -102,7 +110,7 @@ class ScriptSteps(LocalSteps):
             link.wait()
             kept = self._kept if link.needs_kept_state else b""  # Only a newly connected script gets the states.
             link.needs_kept_state = False
-            request = Train(round, self._tensors(start, link), kept)
+            request = Train(round, self._tensors(start, link), kept, is_global=self.starts_global)
             try:
                 answer = link.ask(request, Trained)
             except BudgetSpent:
