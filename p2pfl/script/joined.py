@@ -165,9 +165,10 @@ def kept_objects(keep: Any) -> list[Any]:
 class Joined:
     """What `join` returns. Iterate over it to train, or call `step` from a loop or a callback of your own.
 
-    The loop yields the numbers of the remaining steps, from 0. Without `total_steps` these are the numbers of rounds,
-    which skip after an absence. A number may come again after a restart. A pass that does not call `step` makes that
-    call at its end. After `break`, the round's update is not sent.
+    The loop yields the numbers of the remaining steps, from 0; without `total_steps`, those of rounds. Numbers skip
+    after missed rounds, and one may come again after a restart. With `total_steps` and `step`, the last pass has the
+    last number, also after early stopping. A pass that does not call `step` makes that call at its end. After `break`,
+    the round's update is not sent.
     """
 
     def __init__(
@@ -231,12 +232,12 @@ class Joined:
 
     @property
     def steps_done(self) -> int:
-        """The steps so far, also those before a restart. A loop of your own goes on from here."""
+        """The steps so far, also those before a restart or in missed rounds. A loop of your own goes on from here."""
         return self._loop.steps_done
 
     @property
     def is_finished(self) -> bool:
-        """Whether the model has the job's result. After missed rounds or early stopping, steps are then left over."""
+        """Whether the model has the job's result. A loop with a counter of its own may then have steps left."""
         return self._loop.steps.is_finished
 
     @property

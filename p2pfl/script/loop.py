@@ -74,9 +74,7 @@ class Loop:
         self._is_repeating = False
         self.steps.start()
         self._first_counters = counters_in(self._keep)
-        if self.steps.is_finished:
-            self.steps.done = self.steps.total or session.training.rounds  # A loop from `steps_done` on must not run.
-        elif self.steps.done and session.at_any_rank(_CHANGES_LATE in session.progress):
+        if not self.steps.is_finished and self.steps.done and session.at_any_rank(_CHANGES_LATE in session.progress):
             self._is_repeating = True
             session.pause_round()
             if session.is_first_rank:
@@ -114,6 +112,7 @@ class Loop:
             self._first_counters = {}
         if not self._is_in_pass and not counters_in(self._keep):
             self._note_late_change()  # Without passes, nothing tells when a rate was changed by hand.
+        self._session.owes_last_pass = self._is_in_pass and self.steps_done + 1 < (self.steps.total or 0)
         if not self._count():
             return False
         self._after_round = self._numbers()
@@ -125,6 +124,7 @@ class Loop:
             watch.compare_schedules()
         if self._awaits_step:
             watch.note_pass_without_step()
+            self._session.owes_last_pass = False  # It could only save local weights.
             self._count()
         else:
             self._note_late_change()
@@ -159,5 +159,8 @@ class Loop:
             raise InvalidConfig(_NO_ROUND)
 
     def _close_if_finished(self) -> None:
-        if self.steps.is_finished and not self._lifetime.has_with:
+        if not self.steps.is_finished:
+            return
+        self.steps.done = self.steps.total or self._session.training.rounds  # A loop on `steps_done` must end.
+        if not self._lifetime.has_with:
             self._lifetime.close()

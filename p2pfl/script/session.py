@@ -52,6 +52,8 @@ class Session:
     Attributes:
         loss: the mean training loss of this round, if the script has reported it.
         has_own_length: whether the script has `total_steps`. It may then be unable to stop sooner, or save only last.
+        owes_last_pass: whether the loop is to get its last step, if the job ends before that.
+        is_in_last_pass: whether that step is under way.
         is_global: whether the model with which `next_round` has last returned is a global one.
         progress: the loop's own numbers, which are stored and restored with the kept state.
     """
@@ -72,6 +74,8 @@ class Session:
         self._has_summed = has_summed
         self.has_started = False
         self.has_own_length = False
+        self.owes_last_pass = False
+        self.is_in_last_pass = False
         self.is_global = False
         self._last_round: int | None = None
         self.progress: dict[str, int] = {}
@@ -159,6 +163,9 @@ class Session:
             self._constants.end()
         self.is_global = True
         yield from self._rounds_after_last_sum()
+        if self.owes_last_pass:  # Many programs save only in their last epoch.
+            self.is_in_last_pass = True
+            yield from self._discarded_rounds(self.training.rounds - 1)
         self._end_private()
         last_model = self._link.load_last_average(self._load)
         self.watch.end_loop(self._link, last_model)
@@ -169,8 +176,12 @@ class Session:
         last, self._last_round = self._last_round, None
         if not (self.has_own_length and self._is_on_graph) or last is None or self.training.patience is not None:
             return
+        yield from self._discarded_rounds(last + 1)
+
+    def _discarded_rounds(self, first: int) -> Iterator[int]:
+        """Yield the rounds from `first` on, although the job has ended. Each begins with its result."""
         self.pause_round()
-        for round in range(last + 1, self.training.rounds):
+        for round in range(first, self.training.rounds):
             if not self.at_any_rank(bool(self._link.load_last_average(self._load))):
                 return  # `--alone` has no average, and makes fewer rounds on purpose.
             self.window = Window(self.training.window, self._ranks)

@@ -104,8 +104,14 @@ class Steps:
         session = self._session
         if self.total is None:
             return session.progress.get("steps", 0) if session.watch.has_trainer else round
+        if session.is_in_last_pass:
+            return self.total - 1
         # A script without `total_steps` has stored no count.
         count = session.progress.get("steps", round * self.total // session.training.rounds)
+        # Skip the steps of missed rounds. A trainer numbers its steps itself, and a window shortens rounds on purpose.
+        if not (session.watch.has_trainer or session.training.window):
+            length, longer_rounds = divmod(self.total, session.training.rounds)
+            count = max(count, round * length + min(round, longer_rounds))
         # DP-SGD refuses a round without steps, so a repeated round must not use one up.
         return count if session.private is None else min(count, round)
 

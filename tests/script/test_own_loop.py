@@ -84,6 +84,26 @@ def test_step_is_true_only_for_a_global_model(topology, told):
         assert [train(model, optimizer) or federation.step() for _ in federation] == [False, True, True]
 
 
+@pytest.mark.parametrize(
+    ("total", "rounds", "expected"),
+    [(4, [0, 3], [0, 3]), (10, [0, 3], [0, 1, 2, 8, 9]), (10, [2, 3], [6, 7, 8, 9]), (10, [0], [0, 1, 2, 9])],
+    ids=["missed", "missed long rounds", "late start", "early end"],
+)
+def test_the_last_pass_has_the_last_number_and_the_result(total, rounds, expected):
+    model, optimizer = with_optimizer()
+    seen = []
+    with peer_of(4).as_peer() as peer:
+        peer.numbers = list(rounds)
+        federation = p2pfl.join("bank", model, total_steps=total)
+        for epoch in federation:
+            seen.append(epoch)
+            train(model, optimizer)
+            if federation.step() and epoch == total - 1:
+                torch.save(model.state_dict(), "last.pt")
+    assert (seen, len(peer.answers)) == (expected, len(rounds))
+    assert is_global(torch.load("last.pt"), peer)
+
+
 def test_a_pass_without_step_counts_and_a_new_loop_goes_on():
     model, optimizer = with_optimizer()
     with peer_of(2).as_peer() as peer:
@@ -104,7 +124,7 @@ def test_a_while_loop_has_the_model_at_once_and_makes_up_no_missed_step():
         while not federation.is_finished:
             train(model, optimizer)
             federation.step()
-    assert federation.steps_done == 6
+    assert (federation.steps_done, optimizer.state[model.bias]["step"]) == (12, 6)
     assert is_global(model.state_dict(), peer)
     with pytest.raises(InvalidConfig, match="after the last round"):
         federation.step()
@@ -343,7 +363,7 @@ def test_the_window_ends_a_round_and_leaves_out_the_validation(monkeypatch):
             seconds.append(4)
             if federation.step():
                 seconds.append(60)
-    assert seconds == [4, 4, 4, 60] * 2
+    assert seconds == [4, 4, 4, 60] * 2 + [4, 60]
 
 
 @pytest.mark.parametrize(
