@@ -232,7 +232,8 @@ def run_demo(
         watch = Watch(launcher, view, faults)
         try:
             launcher.start()
-            while launcher.is_running():
+            # A liar that the others have excluded would wait for them forever.
+            while launcher.is_running(but=lies or ()):
                 watch.look()
                 time.sleep(POLL_SECONDS)
         finally:

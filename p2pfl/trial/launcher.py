@@ -8,7 +8,7 @@ import os
 import signal
 import threading
 import time
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Container, Iterable, Mapping
 from dataclasses import dataclass
 from functools import cache
 from multiprocessing import forkserver
@@ -178,9 +178,9 @@ class Launcher:
         """Return the entries that each peer has written to its trace since the last call."""
         return {name: list(reader.read_new()) for name, reader in self._readers.items()}
 
-    def is_running(self) -> bool:
-        """Whether any honest peer still runs. A liar that the others have excluded would wait for them forever."""
-        return any(process.is_alive() for name, process in self.processes.items() if name not in self._lies)
+    def is_running(self, but: Container[str] = ()) -> bool:
+        """Whether any peer still runs, apart from those named in `but`."""
+        return any(process.is_alive() for name, process in self.processes.items() if name not in but)
 
     def failures(self) -> dict[str, Failure]:
         """Return the failures by the peer's name. The peers' messages can be read only once."""
