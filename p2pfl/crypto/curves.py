@@ -5,15 +5,21 @@ Both curves have prime order, so every point of the curve is in the group. The l
 
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
+from importlib import import_module
+from typing import Any
 
-from coincurve import PublicKey
-from coincurve._libsecp256k1 import ffi, lib
-from coincurve.context import GLOBAL_CONTEXT
-from coincurve.flags import EC_UNCOMPRESSED
-from coincurve.utils import GROUP_ORDER_INT
-
-from p2pfl.core.errors import Malformed
 from p2pfl.crypto import sm2
+
+try:
+    from coincurve import PublicKey
+    from coincurve._libsecp256k1 import ffi, lib
+    from coincurve.context import GLOBAL_CONTEXT
+    from coincurve.flags import EC_UNCOMPRESSED
+except ImportError:  # It has no wheel for Python 3.14. fastecdsa computes the same points, more slowly.
+    HAS_COINCURVE = False
+else:
+    HAS_COINCURVE = True
 
 POINT_BYTES = 65
 """A point is sent uncompressed (SEC 1): the byte 0x04, then x and y with 32 bytes each. The compressed form, the byte
@@ -30,7 +36,8 @@ class Curve:
         generator: the standard's base point G.
         times: returns the multiplication by a scalar, for use in one thread.
         plus: returns the sum of two points that are known to be on the curve; None if it is the point at infinity.
-        seconds: about what one multiplication takes, for estimates.
+        seconds: about what one multiplication takes with the fastest library. Messages are cut by it, so it must be
+            the same at all members.
     """
 
     order: int
@@ -68,34 +75,60 @@ def _secp256k1_plus(left: bytes, right: bytes) -> bytes | None:
         return None
 
 
-def _sm2_times(scalar: int) -> Times:
-    curve = sm2.curve()
+def _decode(curve: Any, data: bytes) -> Any:
+    """Return a point in either form as an object of fastecdsa; None if it is not on the curve."""
+    x, y = int.from_bytes(data[1:33]), int.from_bytes(data[33:])
+    y_squared = (x**3 + curve.a * x + curve.b) % curve.p
+    form = (data[:1], len(data))
+    if form == (b"\x02", 33):  # The compressed form has only x, and stands for the point with the even y.
+        # Since p = 3 mod 4, a square s has the roots y = s^((p + 1) / 4) and p - y, of which one is even. If s is
+        # no square, (x, y) is not on the curve.
+        root = pow(y_squared, (curve.p + 1) // 4, curve.p)
+        y = curve.p - root if root % 2 else root
+    elif form != (b"\x04", POINT_BYTES):
+        return None
+    # fastecdsa reduces coordinates modulo p. Without the first check, one point would have several encodings.
+    if max(x, y) >= curve.p or y * y % curve.p != y_squared:
+        return None
+    return import_module("fastecdsa.point").Point(x, y, curve)
+
+
+def _encode(point: Any) -> bytes:
+    return b"\x04" + sm2.coordinates(point)
+
+
+def _fastecdsa_times(load_curve: Callable[[], Any], scalar: int) -> Times:
+    curve = load_curve()
 
     def times(data: bytes) -> bytes | None:
-        if len(data) < POINT_BYTES:  # The compressed form has only x, and stands for the point with the even y.
-            x = int.from_bytes(data[1:])
-            y_squared = x**3 + curve.a * x + curve.b
-            # Since p = 3 mod 4, a square s has the roots y = s^((p + 1) / 4) and p - y, of which one is even. If s is
-            # no square, (x, y) is not on the curve, and `decode_point` refuses it.
-            y = pow(y_squared, (curve.p + 1) // 4, curve.p)
-            even_y = curve.p - y if y % 2 else y
-            data = b"\x04" + data[1:] + even_y.to_bytes(32)
-        try:
-            return b"\x04" + sm2.coordinates(sm2.decode_point(data) * scalar)
-        except Malformed:
-            return None
+        point = _decode(curve, data)
+        return None if point is None or not 0 < scalar < curve.q else _encode(point * scalar)
 
     return times
 
 
-def _sm2_plus(left: bytes, right: bytes) -> bytes | None:
-    total = sm2.decode_point(left) + sm2.decode_point(right)
-    return None if sm2.is_infinity(total) else b"\x04" + sm2.coordinates(total)
+def _fastecdsa_plus(load_curve: Callable[[], Any], left: bytes, right: bytes) -> bytes | None:
+    curve = load_curve()
+    one, other = _decode(curve, left), _decode(curve, right)
+    are_opposite = one.x == other.x and one.y != other.y
+    return None if are_opposite else _encode(one + other)
 
 
-_SECP256K1_GENERATOR = PublicKey.from_secret((1).to_bytes(32)).format(compressed=False)
-SECP256K1 = Curve(GROUP_ORDER_INT, _SECP256K1_GENERATOR, _secp256k1_times, _secp256k1_plus, 50e-6)
-SM2 = Curve(sm2.ORDER, sm2.GENERATOR, _sm2_times, _sm2_plus, 1.3e-3)
+def _secp256k1() -> Any:
+    return import_module("fastecdsa.curve").secp256k1
+
+
+SECP256K1 = Curve(
+    order=0xFFFFFFFFFFFFFFFFFFFFFFFFFFFFFFFEBAAEDCE6AF48A03BBFD25E8CD0364141,
+    generator=bytes.fromhex(
+        "0479BE667EF9DCBBAC55A06295CE870B07029BFCDB2DCE28D959F2815B16F81798"
+        "483ADA7726A3C4655DA4FBFC0E1108A8FD17B448A68554199C47D08FFB10D4B8"
+    ),
+    times=_secp256k1_times if HAS_COINCURVE else partial(_fastecdsa_times, _secp256k1),
+    plus=_secp256k1_plus if HAS_COINCURVE else partial(_fastecdsa_plus, _secp256k1),
+    seconds=50e-6,
+)
+SM2 = Curve(sm2.ORDER, sm2.GENERATOR, partial(_fastecdsa_times, sm2.curve), partial(_fastecdsa_plus, sm2.curve), 1.3e-3)
 
 
 def curve_of(suite: str) -> Curve:

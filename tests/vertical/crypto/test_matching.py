@@ -3,7 +3,6 @@ import os
 
 import numpy as np
 import pytest
-from coincurve import PrivateKey
 
 from p2pfl.core.errors import Malformed, RoundFailed
 from p2pfl.crypto.sm2 import curve
@@ -54,7 +53,7 @@ def test_what_is_no_point_is_refused(new_key):
 
 
 def test_the_bound_functions_multiply_as_coincurves_classes_do():
-    point = PrivateKey().public_key
+    point = pytest.importorskip("coincurve.keys").PrivateKey().public_key
     product = Key(suite("aes"), bytes(32), (6).to_bytes(48)).evaluate(point.format(compressed=False))
     assert product == point.multiply(b"\x07").format(compressed=False)
 
