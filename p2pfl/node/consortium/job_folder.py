@@ -36,7 +36,7 @@ from p2pfl.core.ledger import TERMS_FILE, Propose
 from p2pfl.core.text import printable
 from p2pfl.node.disk.home import Home
 from p2pfl.node.disk.run_files import REFUSED_FILE, RUN_FOLDER
-from p2pfl.node.disk.store import KEY_MODE, make_folder, read_bytes, write_atomic, write_quickly
+from p2pfl.node.disk.store import KEY_MODE, has_record, make_folder, read_bytes, write_atomic, write_quickly
 from p2pfl.node.jobs.kind import Result
 from p2pfl.node.monitoring.status_file import WAITS_FOR_SCRIPT, Progress, progress_in
 
@@ -155,7 +155,7 @@ class JobFolder:
     @property
     def uses_dataset(self) -> bool:
         """Whether the job is known to train or compute on the dataset that this member's approval names."""
-        return not (self.path / "own-data").exists()
+        return not has_record(self.path / "own-data")
 
     def note_own_data(self) -> None:
         """Note that nothing ties the job to a dataset, so that no digest claims it."""
@@ -164,7 +164,7 @@ class JobFolder:
     @property
     def has_begun(self) -> bool:
         """Whether the job's process has been started."""
-        return (self.path / "begun").exists()
+        return has_record(self.path / "begun")
 
     def begin(self) -> None:
         """Note that the job's process is started."""
@@ -282,7 +282,7 @@ class JobFolder:
 
     def _read(self, name: str) -> dict[str, Any] | None:
         path = self.path / name
-        if not path.exists():
+        if not has_record(path):
             return None
         try:
             return dict(json.loads(read_bytes(path, "a job's file")))

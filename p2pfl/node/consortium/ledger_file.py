@@ -41,7 +41,16 @@ from p2pfl.node.charter.membership import own_membership
 from p2pfl.node.consortium.ledger_versions import load_versions, write_version
 from p2pfl.node.disk.charter_file import load_any_charter
 from p2pfl.node.disk.home import Home
-from p2pfl.node.disk.store import KEY_MODE, make_folder, store_failed, sync_file, sync_folder, write_all, write_atomic
+from p2pfl.node.disk.store import (
+    KEY_MODE,
+    has_record,
+    make_folder,
+    store_failed,
+    sync_file,
+    sync_folder,
+    write_all,
+    write_atomic,
+)
 
 BLOCK_BYTES = 1 << 18
 """About so much of the file is read at once."""
@@ -241,10 +250,10 @@ class LedgerFile:
         if os.geteuid() == 0 and self.folder.exists() and (owner := self.folder.stat().st_uid):
             raise InvalidConfig(f"{self.folder}: belongs to the user {owner}; run this as that user, not as root")
         path = self.folder / VERSIONS_FOLDER / self.ledger.present
-        if path.exists():
+        if has_record(path):
             return
         make_folder(self.folder)
-        if not self._entries.path.exists():
+        if not has_record(self._entries.path):
             write_atomic(self.folder / MARKER_FILE, b"", KEY_MODE)
             os.close(os.open(self._entries.path, os.O_WRONLY | os.O_CREAT, KEY_MODE))
         write_version(path, self.ledger.versions[self.ledger.present])
@@ -291,7 +300,7 @@ class LedgerFile:
     def remove_person(self, entry: Entry) -> str:
         """Durably remove the record of who decided an entry. Return that name; empty if there was none."""
         path = self.folder / PEOPLE_FOLDER / entry.id
-        if not path.exists():
+        if not has_record(path):
             return ""
         name = path.read_text("utf-8", "replace")
         path.unlink()
@@ -315,7 +324,7 @@ class LedgerFile:
         try:
             newest_own_entry = (self.folder / MARKER_FILE).read_text()
         except FileNotFoundError:
-            return self._entries.path.exists()  # a new member has neither; a backup has entries and no marker
+            return has_record(self._entries.path)  # a new member has neither; a backup has entries and no marker
         self.refresh()  # the marker is written after its entry
         if not newest_own_entry:  # none has been written since the ledger was created or confirmed
             return False

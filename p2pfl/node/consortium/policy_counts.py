@@ -16,7 +16,7 @@ from p2pfl.core.ledger import Approve
 from p2pfl.gossip.consortium.limits import DAY
 from p2pfl.gossip.consortium.participants import proposal_of
 from p2pfl.node.consortium.ledger_file import LedgerFile
-from p2pfl.node.disk.store import KEY_MODE, read_bytes, write_atomic
+from p2pfl.node.disk.store import KEY_MODE, has_record, read_bytes, write_atomic
 
 CHECKS_FILE = "failed-checks.json"
 """In the ledger's folder. A check is written down before it runs, and has failed unless the ledger has an approval."""
@@ -71,7 +71,7 @@ def _hash_of(policy: Policy) -> str:
 
 def _checks(file: LedgerFile, now: float) -> dict[str, _Check]:
     path = file.folder / CHECKS_FILE
-    if not path.exists():
+    if not has_record(path):
         return {}
     checks = {}
     try:

@@ -9,7 +9,7 @@ from pathlib import Path
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.node.disk.run_files import STATE_FOLDER
 from p2pfl.node.disk.state_file import recovery_advice
-from p2pfl.node.disk.store import make_folder, replace_durably
+from p2pfl.node.disk.store import has_record, make_folder, replace_durably
 from p2pfl.node.disk.upload_log import UPLOAD_LOG_FILE, read_owner
 
 COUNT_FILE = "count"
@@ -50,7 +50,7 @@ def keep_count(run: Path, charter: bytes, count: int) -> None:
         StoreFailed: the count cannot be written.
     """
     folder = run / STATE_FOLDER
-    if not (folder / UPLOAD_LOG_FILE).exists():
+    if not has_record(folder / UPLOAD_LOG_FILE):
         make_folder(folder)
         replace_durably(folder / COUNT_FILE, [f"{count}\n".encode()])
     elif kept_count(run, charter) not in (None, count):

@@ -13,7 +13,7 @@ from p2pfl.node.disk.charter_file import load_any_charter
 from p2pfl.node.disk.home import Home, change_settings
 from p2pfl.node.disk.run_files import LEAVING_FILE
 from p2pfl.node.disk.run_owner import owner_of
-from p2pfl.node.disk.store import read_text
+from p2pfl.node.disk.store import has_record, read_text
 
 REVEALED_FILE = "revealed-salts"
 """The file in which a member records each version that it signs, with a line: federation, version, digest.
@@ -116,7 +116,7 @@ def revealed(home: Home) -> dict[tuple[str, int], str]:
         InvalidConfig: the record cannot be read.
     """
     path = home.path / REVEALED_FILE
-    lines = read_text(path, "the record of revealed salts").splitlines() if path.exists() else []
+    lines = read_text(path, "the record of revealed salts").splitlines() if has_record(path) else []
     try:
         return {(name, int(number)): digest for name, number, digest in map(str.split, lines)}
     except ValueError as error:

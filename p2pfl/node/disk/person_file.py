@@ -11,7 +11,7 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.node.disk.dataset import PERSON, with_person
 from p2pfl.node.disk.home import Home
 from p2pfl.node.disk.run_files import STATE_FOLDER
-from p2pfl.node.disk.store import make_folder, read_text, replace_durably
+from p2pfl.node.disk.store import has_record, make_folder, read_text, replace_durably
 from p2pfl.node.disk.upload_log import UPLOAD_LOG_FILE
 
 PERSON_FILE = "person-column"
@@ -31,7 +31,7 @@ def person_of_run(home: Home, charter: Charter) -> str | None:
     if not _has_begun(home):
         return home.dataset().person_column()
     file = home.run_path / PERSON_FILE
-    if file.exists():
+    if has_record(file):
         return read_text(file, "the column of persons") or None
     # Earlier releases sampled rows, and refused this key in `[data]`. A job's own `peer.toml` has it from the approval.
     person = home.data.get(PERSON)
@@ -70,4 +70,4 @@ def keep_person(home: Home, charter: Charter, *, has_persons: bool) -> None:
 
 
 def _has_begun(home: Home) -> bool:
-    return (home.run_path / STATE_FOLDER / UPLOAD_LOG_FILE).exists()
+    return has_record(home.run_path / STATE_FOLDER / UPLOAD_LOG_FILE)

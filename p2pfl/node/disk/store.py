@@ -30,6 +30,21 @@ LOCK_SECONDS = 5.0
 """How long `exclusive` waits for processes that only look at the lock. A guess: each takes microseconds."""
 
 
+def has_record(path: Path) -> bool:
+    """Return whether a file exists whose absence would mean that nothing was spent or revealed.
+
+    From Python 3.14 on, `Path.exists` also says no if the folder cannot be read.
+
+    Raises:
+        OSError: the system cannot tell.
+    """
+    try:
+        path.stat()
+    except (FileNotFoundError, NotADirectoryError):
+        return False
+    return True
+
+
 def read_bytes(path: Path, what: str) -> bytes:
     """Read a file; `what` names its content in error messages.
 

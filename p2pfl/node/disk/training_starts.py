@@ -18,7 +18,7 @@ from p2pfl.node.disk.dataset import PERSON
 from p2pfl.node.disk.home import Home
 from p2pfl.node.disk.person_file import PERSON_FILE
 from p2pfl.node.disk.run_files import STATE_FOLDER
-from p2pfl.node.disk.store import make_folder, read_text, replace_durably
+from p2pfl.node.disk.store import has_record, make_folder, read_text, replace_durably
 from p2pfl.node.disk.upload_log import read_owner
 
 STARTS_FOLDER = "ledger/starts"
@@ -33,7 +33,7 @@ def unit_of(limits: DatasetLimits) -> str:
 def recorded_start(home: Path, training: str) -> str | None:
     """Return the unit with which a training in a member's folder has begun; None without a record."""
     path = home / STARTS_FOLDER / training
-    return read_text(path, "the record of a training's start").strip() if path.exists() else None
+    return read_text(path, "the record of a training's start").strip() if has_record(path) else None
 
 
 def has_begun(run: Path, charter: Charter) -> bool:
@@ -87,10 +87,10 @@ class Starts:
         """Record a start that only the run folder shows: of an earlier release, or just before the peer died."""
         if self._is_counted(charter) and has_begun(run, charter) and not recorded_start(self.home, self.training):
             file = run / PERSON_FILE  # Earlier releases have none, and sampled rows.
-            self._record(PERSON if file.exists() and read_text(file, "the column of persons") else ROW)
+            self._record(PERSON if has_record(file) and read_text(file, "the column of persons") else ROW)
 
     def _is_counted(self, charter: Charter) -> bool:
-        has_account = (self.home / STARTS_FOLDER).parent.exists()
+        has_account = has_record((self.home / STARTS_FOLDER).parent)
         return charter.privacy is not None and has_account
 
     def _record(self, unit: str) -> None:

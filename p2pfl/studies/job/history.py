@@ -23,7 +23,7 @@ from pydantic import Field
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.settings import Settings, validate
 from p2pfl.core.text import quoted
-from p2pfl.node.disk.store import KEY_MODE, read_bytes, write_atomic
+from p2pfl.node.disk.store import KEY_MODE, has_record, read_bytes, write_atomic
 from p2pfl.node.jobs.isolation import isolated_members
 from p2pfl.node.jobs.kind import EarlierJob, OwnJob
 from p2pfl.studies.catalog import STUDIES, StudyCharter
@@ -60,7 +60,9 @@ def read_own_rows(folder: Path) -> OwnRows | None:
     """Return what a job's folder says of its rows; None before any check."""
     path = folder / ROWS_FILE
     try:
-        return validate(OwnRows, json.loads(read_bytes(path, "a study's rows")), str(path)) if path.exists() else None
+        return (
+            validate(OwnRows, json.loads(read_bytes(path, "a study's rows")), str(path)) if has_record(path) else None
+        )
     except ValueError as error:
         raise InvalidConfig(f"{path}: is damaged; refuse this job, and propose it anew") from error
 
@@ -100,7 +102,7 @@ def _has_lost_record(study: EarlierJob) -> bool:
     if study.is_forgotten:  # Its folder was deleted, or was restored from a backup that is older than the study.
         return True
     # A study that was approved automatically, by a policy, gets its record only when it starts.
-    needs_record = study.result is not None or (folder / ROWS_FILE).exists()
+    needs_record = study.result is not None or has_record(folder / ROWS_FILE)
     return needs_record and _read_record(folder) is None
 
 

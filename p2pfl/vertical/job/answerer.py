@@ -25,7 +25,7 @@ from p2pfl.core.errors import Malformed, P2pflError, RemoteError, TransportError
 from p2pfl.core.text import printable
 from p2pfl.crypto.curves import POINT_BYTES
 from p2pfl.crypto.suite import suite
-from p2pfl.node.disk.store import replace_durably
+from p2pfl.node.disk.store import has_record, replace_durably
 from p2pfl.node.jobs.kind import OwnJob
 from p2pfl.node.network.transport import DuplexStream
 from p2pfl.vertical.crypto.matching import Key
@@ -50,7 +50,7 @@ PROGRESS_SECONDS = 2
 
 def lookups_today(folder: Path) -> int:
     """Return how many people the label holder has scored today, by UTC."""
-    counts = load_json(folder / LOOKUPS, TypeAdapter(dict[str, int])) if (folder / LOOKUPS).exists() else {}
+    counts = load_json(folder / LOOKUPS, TypeAdapter(dict[str, int])) if has_record(folder / LOOKUPS) else {}
     return counts.get(today(), 0)
 
 

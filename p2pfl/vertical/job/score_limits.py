@@ -12,7 +12,7 @@ import json
 from pathlib import Path
 
 from p2pfl.core.errors import InvalidConfig, RoundFailed
-from p2pfl.node.disk.store import replace_durably
+from p2pfl.node.disk.store import has_record, replace_durably
 from p2pfl.node.jobs.kind import OwnJob
 from p2pfl.vertical.terms import USUAL_STEPS, VerticalCharter
 
@@ -54,7 +54,7 @@ def verify_consent(job: OwnJob[VerticalCharter]) -> None:
                 "for each person already; restore its folder from a backup, or add --consent more-steps"
             )
     files = [each.folder / STEPS for each in earlier]
-    given = sum(json.loads(file.read_bytes()).get(terms.holder, 0) for file in files if file.exists())
+    given = sum(json.loads(file.read_bytes()).get(terms.holder, 0) for file in files if has_record(file))
     if given + scores > USUAL_STEPS:
         raise InvalidConfig(
             f"{terms.holder} would have {given + scores} scores for each person ({given} from earlier jobs), and "
@@ -71,7 +71,7 @@ def before_scores(job: OwnJob[VerticalCharter]) -> None:
 
 
 def _count_start(file: Path) -> None:
-    starts = json.loads(file.read_bytes()) if file.exists() else 0
+    starts = json.loads(file.read_bytes()) if has_record(file) else 0
     if starts >= MAX_STARTS:
         raise RoundFailed(f"the trees have started {MAX_STARTS} times, and each start shows more; propose the job anew")
     replace_durably(file, [json.dumps(starts + 1).encode()])
