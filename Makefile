@@ -3,6 +3,7 @@
 # make test   the linter, the quick tests of training, a real trial and a real job
 # make test-rest  all other quick tests, and the type checker
 # make test-smoke  the quickstart's commands, a job beside a member on the last release, and a short soak
+# make test-newest  the tests of `make test`, on the newest Python and with the newest packages that we allow
 # make check  format, lint, imports and types, without tests
 # make test-protocol  all cases of the simulated protocols; run it after a change in gossip/ or crypto/
 # make test-addons  the long tests of studies and vertical learning; run it if they or what they import change
@@ -25,6 +26,9 @@ VENV ?= .venv
 BIN := $(VENV)/bin
 # PyTorch's build: cpu, default (with CUDA on Linux), one such as cu126 or rocm7.2, or auto, which suits this machine.
 TORCH ?= auto
+# Of packages: pinned, as in constraints.txt, or newest.
+VERSIONS := pinned
+NEWEST_PYTHON ?= python3.15
 # Marks an environment with the tools for development.
 STAMP := $(VENV)/.installed
 # Marks one without them.
@@ -33,12 +37,12 @@ EITHER_STAMP := $(or $(wildcard $(STAMP)),$(PLAIN_STAMP))
 INSTALLED_FROM := pyproject.toml constraints.txt setup.py p2pfl/crypto/_loops.c p2pfl/studies/boosting/_histogram.c
 export PIP_DISABLE_PIP_VERSION_CHECK = 1
 
-.PHONY: demo install docs docs-packages rehearsal test test-rest test-smoke quick-main quick-rest lint types test-protocol test-addons test-accountants test-long test-gpu coverage guards check fingerprint fuzz soak soak-links matrix bench venv clean interop-packages table-packages
+.PHONY: demo install docs docs-packages rehearsal test test-rest test-smoke test-newest quick-main quick-rest lint types test-protocol test-addons test-accountants test-long test-gpu coverage guards check fingerprint fuzz soak soak-links matrix bench venv clean interop-packages table-packages
 .DEFAULT_GOAL := demo
 
 define install_editable
 @sh tools/create-venv.sh $(PYTHON) $(VENV)
-@$(BIN)/python tools/install.py --torch $(TORCH) --editable '$(1)'
+@$(BIN)/python tools/install.py --versions $(VERSIONS) --torch $(TORCH) --editable '$(1)'
 @$(BIN)/python -m pip install --quiet --no-deps --constraint constraints.txt --only-binary :all: gmssl-pyx 2>/dev/null || \
     echo "no wheel of gmssl-pyx for this machine: the suite gm is left out, and its tests are skipped"
 endef
@@ -108,7 +112,7 @@ $(BIN)/python -m pytest -m "alone and not long" $(1); alone=$$?; \
 endef
 
 # Tests start dozens of processes. Without stored bytecode, each of them compiles the package again.
-test test-rest test-smoke test-protocol test-addons test-accountants test-long: export PYTHONDONTWRITEBYTECODE =
+test test-rest test-smoke test-newest test-protocol test-addons test-accountants test-long: export PYTHONDONTWRITEBYTECODE =
 test: venv
 	@$(MAKE) $(KEEP_GOING) -j 2 lint quick-main
 
@@ -125,6 +129,11 @@ test-smoke: venv
 	$(BIN)/python -m pytest -m long --timeout 900 tests/docs/test_quickstart.py \
 	    'tests/released/test_upgrading.py::test_scripts_train_beside_a_member_on_an_older_release[cda3dfa4-approves]' \
 	    tests/simulation/test_link_soak.py::test_drawn_jobs_keep_the_promises
+
+# The environment is new each time, because an installer keeps the versions that it finds.
+test-newest:
+	rm -rf build/newest
+	@$(MAKE) --no-print-directory quick-main PYTHON=$(NEWEST_PYTHON) VENV=build/newest VERSIONS=newest
 
 PROTOCOL := tests/gossip tests/crypto tests/simulation tests/mpc tests/studies/protocol tests/vertical/crypto
 ADDONS := tests/studies tests/vertical tests/mpc

@@ -19,4 +19,5 @@ HISTOGRAM = Extension(
     optional=True,
 )
 
-setup(ext_modules=[LOOPS, HISTOGRAM])
+# Both files keep to the stable ABI of Python 3.11, so one wheel serves all later versions too.
+setup(ext_modules=[LOOPS, HISTOGRAM], options={"bdist_wheel": {"py_limited_api": "cp311"}})

@@ -43,6 +43,7 @@ from p2pfl.crypto.identity import Identity
 from p2pfl.demo.wire.capture import Endpoint
 from p2pfl.demo.wire.link import Link
 from p2pfl.demo.wire.proxy import Route
+from p2pfl.node import libp2p  # noqa: F401 - The plain stack needs its stand-ins too.
 from p2pfl.node.network.transport import IncomingLane, LaneKind
 
 PIECE = 256 * 1024

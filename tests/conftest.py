@@ -12,6 +12,7 @@ import pytest
 import typer.main
 from hypothesis import HealthCheck, settings
 
+from p2pfl.node import libp2p  # noqa: F401 - Tests that import the library libp2p need its stand-ins first.
 from tests.budget import Budget
 
 OFFLINE = "--disable-gpu --disable-quic --disable-background-networking --disable-component-update --disable-sync"

@@ -1,5 +1,6 @@
 #!/bin/sh
 # Creates a virtual environment with pip, unless it exists. Usage: create-venv.sh PYTHON FOLDER
+# If PYTHON is python3, and that is missing or not supported, another Python from the PATH takes its place.
 set -eu
 python=$1
 venv=$2
@@ -10,9 +11,24 @@ fail() {
     exit 2
 }
 
-command -v "$python" >/dev/null 2>&1 || fail "$python is not here; install Python 3.11, 3.12 or 3.13, or run make PYTHON=/path/to/python3"
-"$python" -c 'import sys; sys.exit(not (3, 11) <= sys.version_info < (3, 14))' ||
-    fail "$("$python" --version) is not supported; run make PYTHON=python3.11 (or 3.12, 3.13)"
+# Free-threaded builds lack the stable ABI, and so many wheels.
+is_supported() {
+    "$1" -c 'import sys; sys.exit(not (3, 11) <= sys.version_info < (3, 16) or "t" in sys.abiflags)' 2>/dev/null
+}
+
+if [ "$python" = python3 ]; then
+    # Those with wheels of all packages come first.
+    for candidate in python3 python3.13 python3.12 python3.11 python3.14 python3.15 python; do
+        if is_supported "$candidate"; then
+            python=$candidate
+            break
+        fi
+    done
+    [ "$python" = python3 ] || echo "python3 is missing or not supported, so this uses $python"
+fi
+is_supported "$python" ||
+    fail "p2pfl needs Python 3.11 to 3.15 with the GIL, but $python is $("$python" --version 2>/dev/null || echo missing); \
+install uv (docs.astral.sh/uv), and run: uv python install 3.13 && make PYTHON=\"\$(uv python find 3.13)\""
 [ "$("$python" -c 'import platform; print(platform.system(), platform.machine())')" != "Darwin x86_64" ] ||
     fail "PyTorch has no current build for Intel Macs; use Linux, or a Mac with Apple silicon and a Python for arm64"
 

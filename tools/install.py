@@ -1,7 +1,7 @@
-"""Installs packages into the environment that runs this file, in the versions of constraints.txt.
+"""Installs packages into the environment that runs this file. It keeps an installed PyTorch, and needs no compiler.
 
-Usage: python tools/install.py [--torch auto|cpu|default|cuNNN|rocmN.N] ARGUMENTS OF PIP INSTALL
-PyTorch comes first, because its default build for Linux brings gigabytes of CUDA. No bytecode is compiled.
+Usage: python tools/install.py [--torch BUILD] [--versions kept|pinned|newest] ARGUMENTS OF PIP INSTALL
+A missing PyTorch comes first, because its default build for Linux brings gigabytes of CUDA. No bytecode is compiled.
 """
 
 import argparse
@@ -13,6 +13,7 @@ import shlex
 import shutil
 import subprocess
 import sys
+import tempfile
 from importlib import metadata
 from pathlib import Path
 
@@ -22,34 +23,51 @@ PIP = (PYTHON, "-m", "pip", "install", "--quiet", "--no-compile")
 UV = (PYTHON, "-m", "uv", "pip", "install", "--quiet", "--python", PYTHON)
 FASTECDSA = "4.0.0"
 """A version with wheels. It is not in constraints.txt, which must also suit a libp2p that has its pin."""
+LAST_WHEELS = {"coincurve": "3.13", "miniupnpc": "3.13", "lru-dict": "3.14"}
+"""Packages for parts of libp2p that p2pfl does not use, each with the last Python for which it has wheels."""
+OLDEST_TORCH = (2, 6)
 _OWN_SOURCE = re.compile(r"^[^=]*\.(index-url|no-index|proxy)=", re.MULTILINE)
 """Lines of `pip config list` that say where packages must come from. uv does not read pip's settings."""
 
 
-def install(arguments: list[str], torch_build: str) -> bool:
-    """Install PyTorch, and then what these arguments of `pip install` name; return whether that worked."""
-    has_uv = is_installed("uv") or succeeds(*PIP, pinned("uv"), may_fail=True)
+def install(arguments: list[str], torch_build: str, versions: str = "kept") -> bool:
+    """Install PyTorch if it is missing, then what these arguments of `pip install` name; return whether that worked."""
+    own_torch = version_of("torch")
+    if own_torch and tuple(map(int, re.findall(r"\d+", own_torch)[:2])) < OLDEST_TORCH:
+        oldest = ".".join(map(str, OLDEST_TORCH))
+        sys.exit(f"error: p2pfl needs PyTorch {oldest} or later, not {own_torch}; upgrade it, or use a new environment")
+    if not version_of("pip") and not succeeds(PYTHON, "-m", "ensurepip"):  # uv makes environments without pip.
+        sys.exit("error: this environment has no pip; add it, such as with: uv pip install pip")
+    has_uv = bool(version_of("uv")) or succeeds(*PIP, pinned("uv"), may_fail=True)
     may_use_uv = has_uv and not _OWN_SOURCE.search(output_of(PYTHON, "-m", "pip", "config", "list"))
-    if not is_installed("torch") and not install_torch(torch_build, has_uv, may_use_uv):
+    torch = "torch" if versions == "newest" else pinned("torch")
+    if own_torch:
+        print(f"PyTorch {own_torch} is installed, and stays")
+    elif not install_torch(torch, torch_build, has_uv, may_use_uv):
         return False
     if not succeeds(*PIP, "--no-deps", "--only-binary", "fastecdsa", pinned("libp2p"), f"fastecdsa=={FASTECDSA}"):
         return False
-    widen_fastecdsa_pin(metadata.distribution("libp2p"))
-    arguments = ["--constraint", os.path.relpath(CONSTRAINTS), *arguments]
-    if may_use_uv and succeeds(*UV, *arguments, may_fail=True):
-        return True
-    return succeeds(*PIP, *arguments)
+    loosen_requirements(metadata.distribution("libp2p"))
+    constraints = (pins() if versions == "pinned" else {}) | {"torch": version_of("torch")}
+    with tempfile.TemporaryDirectory() as folder:
+        path = Path(folder, "constraints.txt")
+        path.write_text("".join(f"{name}=={version}\n" for name, version in constraints.items()))
+        arguments = ["--constraint", str(path), *arguments]
+        return (may_use_uv and succeeds(*UV, *arguments, may_fail=True)) or succeeds(*PIP, *arguments)
 
 
-def widen_fastecdsa_pin(libp2p: metadata.Distribution) -> None:
-    """Let the installed libp2p accept `FASTECDSA`.
+def loosen_requirements(libp2p: metadata.Distribution) -> None:
+    """Let the installed libp2p accept `FASTECDSA`, and do without the packages of `LAST_WHEELS` on later Pythons.
 
-    libp2p pins a version that needs a compiler and GMP, for the handshake secio, which p2pfl does not use. An override
-    would last for one call of uv: the next `pip install` of an extra would try to build the pinned version.
+    libp2p pins a fastecdsa that needs a compiler and GMP, for the handshake secio, which p2pfl does not use. An
+    override would last for one call of uv: the next `pip install` of an extra would try to build these packages.
     """
     path = next(Path(file.locate()) for file in libp2p.files or () if file.match("*.dist-info/METADATA"))
     old = path.read_bytes()
     new = re.sub(rb"(?m)^(Requires-Dist: fastecdsa)==([\d.]+)", rb"\1>=\2,<=" + FASTECDSA.encode(), old)
+    for name, python in LAST_WHEELS.items():
+        unconditional = rf"(?m)^Requires-Dist: {name}[<>=][^;\n]*$"
+        new = re.sub(unconditional.encode(), rf'\g<0>; python_version <= "{python}"'.encode(), new)
     record = path.with_name("RECORD")
     replace_file(record, record.read_bytes().replace(record_entry(old), record_entry(new)))
     replace_file(path, new)
@@ -68,12 +86,15 @@ def replace_file(path: Path, content: bytes) -> None:
     new.replace(path)
 
 
-def install_torch(build: str, has_uv: bool, may_use_uv: bool) -> bool:
+def install_torch(torch: str, build: str, has_uv: bool, may_use_uv: bool) -> bool:
     """Install PyTorch without its requirements; return whether that worked."""
-    torch = pinned("torch")
+
+    def from_own_sources(name: str) -> bool:
+        """Try a mirror, or a folder of wheels. pip can ask for a build only together with a version."""
+        return "==" in torch and succeeds(*PIP, "--no-deps", f"{torch}+{name}", may_fail=True)
+
     if build.startswith(("cu", "rocm")):
-        is_in_own_sources = succeeds(*PIP, "--no-deps", f"{torch}+{build}", may_fail=True)
-        return is_in_own_sources or succeeds(*UV, "--no-deps", "--torch-backend", build, torch)
+        return from_own_sources(build) or succeeds(*UV, "--no-deps", "--torch-backend", build, torch)
     if build == "auto" and not has_nvidia_gpu() and has_amd_gpu():
         if may_use_uv and succeeds(*UV, "--no-deps", "--torch-backend", "auto", torch, may_fail=True):
             return True
@@ -83,8 +104,7 @@ def install_torch(build: str, has_uv: bool, may_use_uv: bool) -> bool:
         if may_use_uv and succeeds(*UV, "--no-deps", "--torch-backend", "auto", torch, may_fail=True):
             return True
     elif build != "default" and sys.platform == "linux":  # Macs have only one build.
-        # pip's own sources come first: a mirror, or a folder of wheels.
-        if succeeds(*PIP, "--no-deps", f"{torch}+cpu", may_fail=True):
+        if from_own_sources("cpu"):
             return True
         if has_uv and succeeds(*UV, "--no-deps", "--torch-backend", "cpu", torch, may_fail=True):
             return True
@@ -92,7 +112,7 @@ def install_torch(build: str, has_uv: bool, may_use_uv: bool) -> bool:
             "warning: PyTorch's CPU build is out of reach, so this installs the default one, with gigabytes of CUDA; "
             "to avoid that, press Ctrl-C and set PIP_EXTRA_INDEX_URL to a mirror of PyTorch's CPU index"
         )
-    return succeeds(*PIP, "--no-deps", torch)
+    return (may_use_uv and succeeds(*UV, "--no-deps", torch, may_fail=True)) or succeeds(*PIP, "--no-deps", torch)
 
 
 def has_amd_gpu() -> bool:
@@ -105,18 +125,24 @@ def has_nvidia_gpu() -> bool:
     return shutil.which("nvidia-smi") is not None and output_of("nvidia-smi", "-L").startswith("GPU ")
 
 
+def pins() -> dict[str, str]:
+    """Return the versions of constraints.txt that hold for this Python, by package."""
+    lines = re.findall(r'(?m)^(\S+)==([^;\s]+)(?:; python_version < "3\.(\d+)")?$', CONSTRAINTS.read_text())
+    return {name: version for name, version, minor in lines if not minor or sys.version_info < (3, int(minor))}
+
+
 def pinned(name: str) -> str:
-    """Return a package's line of constraints.txt, such as `torch==2.13.0`."""
-    return next(line for line in CONSTRAINTS.read_text().splitlines() if line.startswith(f"{name}=="))
+    """Return a requirement such as `torch==2.13.0`, or the bare name if it has no pin for this Python."""
+    version = pins().get(name)
+    return f"{name}=={version}" if version else name
 
 
-def is_installed(name: str) -> bool:
-    """Return whether any build of a package's pinned version is installed."""
+def version_of(name: str) -> str | None:
+    """Return the version of an installed package; None if it is missing."""
     try:
-        version, _, _build = metadata.version(name).partition("+")
+        return metadata.version(name)
     except metadata.PackageNotFoundError:
-        return False
-    return f"{name}=={version}" == pinned(name)
+        return None
 
 
 def succeeds(*command: str, may_fail: bool = False) -> bool:
@@ -135,8 +161,15 @@ def output_of(*command: str) -> str:
 
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__, allow_abbrev=False)
-    parser.add_argument("--torch", default="auto", help="auto: cpu without a GPU")
+    parser.add_argument("--torch", default="auto", help="cpu, default, cuNNN, rocmN.N, or auto: cpu without a GPU")
+    parser.add_argument(
+        "--versions",
+        choices=("kept", "pinned", "newest"),
+        default="kept",
+        help="kept: installed packages stay if they suit; pinned: constraints.txt; newest: no pin, even for PyTorch",
+    )
     options, for_pip = parser.parse_known_args()
     if not re.fullmatch(r"auto|cpu|default|cu\d+|rocm[\d.]+", options.torch):
         sys.exit(f"error: {options.torch} is no build of PyTorch; set TORCH to auto, cpu, default or one such as cu126")
-    sys.exit(0 if install(for_pip, options.torch) else 1)
+    if not install(for_pip, options.torch, options.versions):
+        sys.exit("error: the installation failed; see the lines above, and docs/troubleshooting.md#installation")

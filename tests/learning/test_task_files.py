@@ -33,9 +33,10 @@ class Spawned(p2pfl.Task):
 
 
 @pytest.mark.long
-def test_examples_are_read_by_workers_that_begin_anew(tmp_path):
+@pytest.mark.parametrize("context", ["spawn", "forkserver"])
+def test_examples_are_read_by_workers_that_begin_anew(tmp_path, context):
     (tmp_path / "my scans.py").write_text(WORKERS)
-    data = read_data(load_task("my scans.py:Spawned", tmp_path).task, {"context": "spawn"})
+    data = read_data(load_task("my scans.py:Spawned", tmp_path).task, {"context": context})
     assert data.train.inputs[:, 0].tolist() == list(range(9))
 
 

@@ -5,12 +5,15 @@ import os
 import re
 import subprocess
 import sys
+import tomllib
 from importlib import metadata
+from pathlib import Path
 from types import SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
 
+from p2pfl.node.libp2p.guard import TESTED_VERSION
 from tests.packaging.sources import ROOT
 
 
@@ -35,21 +38,23 @@ def step_of(command):
     [
         ({}, "", "pip:cpu uv:."),
         ({}, "pip:cpu", "pip:cpu uv:cpu uv:."),
-        ({}, "pip:cpu uv:cpu", "pip:cpu uv:cpu pip:cuda uv:."),
+        ({}, "pip:cpu uv:cpu", "pip:cpu uv:cpu uv:cuda uv:."),
         ({}, "pip:uv", "pip:cpu pip:."),
         ({}, "uv:.", "pip:cpu uv:. pip:."),
         ({}, "uv:. pip:.", "pip:cpu uv:. pip:."),
         ({"gpu": "GPU 0: A100"}, "", "uv:auto uv:."),
-        ({"gpu": "GPU 0: A100"}, "uv:auto", "uv:auto pip:cuda uv:."),
-        ({"gpu": "GPU 0: A100"}, "uv:auto pip:cuda", "uv:auto pip:cuda"),
+        ({"gpu": "GPU 0: A100"}, "uv:auto uv:cuda", "uv:auto uv:cuda pip:cuda uv:."),
+        ({"gpu": "GPU 0: A100"}, "uv:auto uv:cuda pip:cuda", "uv:auto uv:cuda pip:cuda"),
         ({"gpu": "GPU 0: A100", "settings": "global.no-index='1'"}, "", "pip:cuda pip:."),
         ({"build": "cu126"}, "pip:cu126", "pip:cu126 uv:cu126 uv:."),
         ({"build": "cu126"}, "pip:cu126 uv:cu126", "pip:cu126 uv:cu126"),
         ({"gpu": "GPU 0: A100", "build": "cpu"}, "", "pip:cpu uv:."),
         ({"amd": "gfx000\ngfx90a"}, "", "uv:auto uv:."),
         ({"build": "rocm7.2"}, "pip:rocm7.2", "pip:rocm7.2 uv:rocm7.2 uv:."),
-        ({"build": "default"}, "", "pip:cuda uv:."),
-        ({"installed": "torch"}, "", "uv:."),
+        ({"build": "default"}, "", "uv:cuda uv:."),
+        ({"torch": "2.16.0+cu130"}, "", "uv:."),
+        ({"versions": "newest"}, "", "uv:cpu uv:."),
+        ({"python": (3, 15)}, "", "uv:cpu uv:."),
         ({"settings": "global.index-url='https://mirror.example'"}, "", "pip:cpu pip:."),
         ({"settings": "global.extra-index-url='https://more.example'"}, "", "pip:cpu uv:."),
     ],
@@ -70,17 +75,71 @@ def test_the_cpu_build_is_preferred_and_each_way_has_a_fallback(machine, failing
 
     tool.subprocess = SimpleNamespace(run=run)
     tool.shutil = SimpleNamespace(which=str)
-    tool.sys = SimpleNamespace(platform="linux")
-    tool.is_installed = lambda name: name == machine.get("installed")
-    tool.widen_fastecdsa_pin = lambda _: made.append("widen")
-    has_worked = tool.install(["."], machine.get("build", "auto"))
+    tool.sys = SimpleNamespace(platform="linux", version_info=machine.get("python", (3, 14)))
+    tool.version_of = {"pip": "26.0", "torch": machine.get("torch")}.get
+    tool.loosen_requirements = lambda _: made.append("widen")
+    has_worked = tool.install(["."], machine.get("build", "auto"), machine.get("versions", "pinned"))
     steps = re.sub(r"(?=\b\w+:\.)", "pip:fastecdsa widen ", steps, count=1)  # before either installer resolves
     assert made == ["pip:uv", *steps.split()]
     assert has_worked == (made[-1] not in failing.split())
     assert ("warning:" in capsys.readouterr().out) == ("uv:cpu" in failing)
 
 
-def test_libp2p_accepts_the_fastecdsa_with_wheels_only_in_this_environment(tmp_path):
+@pytest.mark.parametrize("versions", ["kept", "pinned"])
+def test_an_installed_torch_stays_and_other_packages_are_pinned_only_on_request(versions):
+    tool = load_tool("install")
+    constraints = []
+
+    def succeeds(*command, **_):
+        if "--constraint" in command:
+            constraints.extend(Path(command[command.index("--constraint") + 1]).read_text().split())
+        return True
+
+    tool.succeeds = succeeds
+    tool.output_of = tool.loosen_requirements = lambda *_: ""
+    tool.version_of = {"pip": "26.0", "torch": "2.16.0+cu130"}.get
+    assert tool.install(["."], "auto", versions)
+    assert [line for line in constraints if line.startswith("torch==")] == ["torch==2.16.0+cu130"]
+    assert (tool.pinned("typer") in constraints) == (versions == "pinned")
+    tool.version_of = {"torch": "2.5.1"}.get
+    with pytest.raises(SystemExit, match=r"needs PyTorch 2\.6 or later, not 2\.5\.1"):
+        tool.install(["."], "auto", versions)
+
+
+def test_the_requirements_agree_with_the_installer_and_the_peer():
+    tool = load_tool("install")
+    tool.sys = SimpleNamespace(version_info=(3, 11))
+    required = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["dependencies"]
+    assert tool.pinned("libp2p") == f"libp2p=={TESTED_VERSION}"
+    assert {tool.pinned("libp2p"), "torch>={}.{}".format(*tool.OLDEST_TORCH)} <= set(required)
+    assert len(tool.pins()) == len(tool.CONSTRAINTS.read_text().splitlines())
+
+
+@pytest.mark.parametrize(
+    ("minors", "asked", "taken"),
+    [
+        ({"python3": 14, "python3.12": 12}, "python3", "python3"),
+        ({"python3": 10, "python3.12": 12}, "python3", "python3.12"),
+        ({"python3.15": 15}, "python3", "python3.15"),
+        ({"python3": 16}, "python3", None),
+        ({"python3": 12, "python3.10": 10}, "python3.10", None),
+    ],
+)
+def test_make_takes_a_supported_python_or_says_how_to_get_one(tmp_path, minors, asked, taken):
+    for name, minor in minors.items():
+        check = f'exec "{sys.executable}" -Sc "import sys; sys.version_info = (3, {minor}, 0); $2"'
+        (tmp_path / name).write_text(f'#!/bin/sh\ncase "$2" in *version_info*) {check};; venv) echo by {name};; esac')
+        (tmp_path / name).chmod(0o700)
+    command = ["/bin/sh", ROOT / "tools/create-venv.sh", asked, tmp_path / "venv"]
+    ended = subprocess.run(command, env={"PATH": str(tmp_path)}, capture_output=True, text=True, check=False)
+    if taken:
+        assert ended.stdout.endswith(f"by {taken}\n")
+    else:
+        assert ended.returncode == 2
+        assert "uv python install" in ended.stderr
+
+
+def test_libp2p_needs_only_packages_with_wheels_and_only_in_this_environment(tmp_path):
     tool = load_tool("install")
     info, cached = tmp_path / "libp2p-0.8.1.dist-info", tmp_path / "cached"
     original = b'Name: libp2p\nRequires-Dist: coincurve==21.0.0\nRequires-Dist: fastecdsa==2.3.2; os_name != "nt"\n'
@@ -90,8 +149,11 @@ def test_libp2p_accepts_the_fastecdsa_with_wheels_only_in_this_environment(tmp_p
     (info / "RECORD").write_text(f"{info.name}/METADATA,{tool.record_entry(original).decode()}\n")
     libp2p = metadata.Distribution.at(info)
     for _ in range(2):
-        tool.widen_fastecdsa_pin(libp2p)
-        assert libp2p.requires == ["coincurve==21.0.0", 'fastecdsa>=2.3.2,<=4.0.0; os_name != "nt"']
+        tool.loosen_requirements(libp2p)
+        assert libp2p.requires == [
+            'coincurve==21.0.0; python_version <= "3.13"',
+            'fastecdsa>=2.3.2,<=4.0.0; os_name != "nt"',
+        ]
     assert libp2p.files[0].size == (info / "METADATA").stat().st_size
     assert cached.read_bytes() == original
 

@@ -20,7 +20,9 @@ def test_each_way_to_install_works(tmp_path):
     assert {block.language for block in blocks} == {"console", "sh"}
     commands = "".join(block.text for block in blocks if block.language == "sh")
     # A reader takes one of the ways. Here each follows another, and pip would keep the version that it finds.
-    commands = re.sub(r"^(?=pip install )", "pip uninstall --yes p2pfl-mesh\n", commands, flags=re.MULTILINE)
+    commands = re.sub(
+        r"^(?=pip install |python tools/install)", "pip uninstall --yes p2pfl-mesh\n", commands, flags=re.MULTILINE
+    )
     settings = f"export CC=false PIP_NO_CACHE_DIR=1 UV_NO_CACHE=1 URL=file://{tmp_path}"
     script = f"{settings}\n{commands}make demo ARGS='--peers 3 --rounds 2'\npip freeze"
     assert "p2pfl-mesh @ git+file://" in run("/bin/bash", "-ec", script, folder=tmp_path)

@@ -1,6 +1,7 @@
 """Takes a release's source from git's history, so that tests can run its peers beside today's."""
 
 import os
+import platform
 import shutil
 import subprocess
 import sys
@@ -8,6 +9,7 @@ import tomllib
 from pathlib import Path
 
 import pytest
+from packaging.specifiers import SpecifierSet
 
 ROOT = Path(__file__).resolve().parents[2]
 
@@ -15,7 +17,7 @@ ROOT = Path(__file__).resolve().parents[2]
 def checkout(commit, folder):
     """Unpack a commit into an empty folder, and return environment variables under which Python imports it.
 
-    Skips the test if git or the commit is missing.
+    Skips the test if git or the commit is missing, or if that release does not support this Python.
     """
     git = shutil.which("git")
     archive = folder / "source.tar"
@@ -25,6 +27,8 @@ def checkout(commit, folder):
     shutil.unpack_archive(archive, folder, filter="data")
     # A peer reads its release from the metadata of its installation.
     project = tomllib.loads((folder / "pyproject.toml").read_text("utf-8"))["project"]
+    if platform.python_version() not in SpecifierSet(project["requires-python"]):
+        pytest.skip(f"release {project['version']} needs Python {project['requires-python']}")
     metadata = folder / f"{project['name'].replace('-', '_')}-{project['version']}.dist-info" / "METADATA"
     metadata.parent.mkdir()
     metadata.write_text(f"Name: {project['name']}\nVersion: {project['version']}\n")

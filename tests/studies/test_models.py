@@ -5,7 +5,6 @@ from functools import cache
 from pathlib import Path
 
 import numpy as np
-import onnxruntime
 import pandas as pd
 import pytest
 from sklearn.metrics import roc_auc_score
@@ -67,7 +66,7 @@ def test_predict_and_the_onnx_file_give_the_models_answers(run, name):
     assert np.isnan(numbers[:2]).all() == (name in ("logistic", "poisson"))
 
     run(name, "export", "model.onnx")
-    session = onnxruntime.InferenceSession("model.onnx")
+    session = pytest.importorskip("onnxruntime").InferenceSession("model.onnx")
     cells = {each.name: new[[each.name]] for each in session.get_inputs()}
     cells = {
         key: each.fillna("").to_numpy(object) if key == "job" else each.to_numpy(float) for key, each in cells.items()

@@ -31,7 +31,8 @@ OPAQUE = frozenset({"eval", "exec", "globals", "input", "__import__", "import_mo
 BOOKKEEPING = frozenset({
     "__annotations__", "__builtins__", "__cached__", "__dataclass_fields__", "__dataclass_params__", "__dict__",
     "__doc__", "__file__", "__firstlineno__", "__loader__", "__path__", "__slotnames__", "__spec__",
-    "__warningregistry__", "__weakref__", "_abc_impl",
+    "__warningregistry__", "__weakref__", "_abc_impl", "__annotate__", "__annotate_func__", "__annotations_cache__",
+    "__conditional_annotations__",
 })  # fmt: skip
 """What Python keeps in classes and modules for itself."""
 

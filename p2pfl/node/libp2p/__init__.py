@@ -12,3 +12,7 @@ or WebSocket, the channel, and the multiplexer yamux. docs/design/networking.md 
     reservation   that peer's registration at the relay
     forwarder     a member that passes a circuit on, without a reservation, and perhaps to a further forwarder
 """
+
+from p2pfl.node.libp2p.stand_ins import add_stand_ins
+
+add_stand_ins()

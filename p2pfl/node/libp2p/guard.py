@@ -27,8 +27,8 @@ from p2pfl.core.errors import InvalidConfig
 
 logger = logging.getLogger(__name__)
 
-KNOWN_VERSIONS = frozenset({"0.8.1"})
-"""Tested versions of libp2p. Add one after its contract tests pass."""
+TESTED_VERSION = "0.8.1"
+"""The version of libp2p that `pyproject.toml` requires. A later installation of another package can replace it."""
 
 MAX_INCOMING_STREAMS = 32
 """Most incoming streams of a connection. A link needs two; identify and ping need one each for a moment."""
@@ -44,10 +44,10 @@ def verify_version() -> None:
         InvalidConfig: the installed version was not tested.
     """
     installed = version("libp2p")
-    if installed not in KNOWN_VERSIONS:
-        known = ", ".join(sorted(KNOWN_VERSIONS))
+    if installed != TESTED_VERSION:
         raise InvalidConfig(
-            f"libp2p {installed} is installed, but p2pfl needs {known}; run pip install libp2p=={known}"
+            f"libp2p {installed} is installed, but p2pfl needs {TESTED_VERSION}; "
+            f"run pip install --no-deps libp2p=={TESTED_VERSION}"
         )
 
 

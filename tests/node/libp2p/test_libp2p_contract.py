@@ -83,7 +83,7 @@ async def assert_works(a: Node, b: Node) -> None:
 def test_0_the_version_is_the_one_that_was_read(monkeypatch: pytest.MonkeyPatch) -> None:
     guard.verify_version()
     monkeypatch.setattr(guard, "version", lambda _: "0.9.0")
-    with pytest.raises(InvalidConfig, match=r"^libp2p 0\.9\.0 is installed.*pip install libp2p==0\.8\.1$"):
+    with pytest.raises(InvalidConfig, match=r"^libp2p 0\.9\.0 is installed.*pip install --no-deps libp2p==0\.8\.1$"):
         Libp2pTransport(bytes(32), set(), None)
 
 
