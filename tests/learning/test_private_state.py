@@ -5,7 +5,7 @@ import os
 import sys
 from collections import deque
 from dataclasses import dataclass
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from types import ModuleType, SimpleNamespace
 
@@ -174,6 +174,61 @@ def test_state_out_of_reach_is_refused(model):
     calls = itertools.count(1)
     with pytest.raises(NotIsolated, match="keeps state"):
         engine(model, divided_by(lambda _: next(calls))).verify()
+
+
+def hidden_maximum():
+    """Return a function with state that is out of reach, and that only an outlier moves."""
+    meter = cache(lambda: [1000.0])
+
+    def maximum(value):
+        meter()[0] = max(meter()[0], value.item())
+        return meter()[0]
+
+    return maximum
+
+
+@pytest.mark.parametrize("place", ["loss", "gradient", "model", "model that rejects synthetic rows"])
+def test_no_step_is_released_once_a_row_has_moved_hidden_state(model, place):
+    maximum = hidden_maximum()
+
+    def loss(outputs, targets):
+        error = mse_loss(outputs, targets)
+        scaled = error / maximum(error)
+        return {"gradient": scaled - scaled.detach(), "model": error}.get(place, scaled)
+
+    def reject(_, inputs):
+        assert inputs[0].min() < 0
+
+    if place == "model":
+        model.register_forward_hook(lambda _, __, outputs: outputs + maximum(torch.zeros(())))
+    elif "rejects" in place:
+        model.register_forward_pre_hook(reject)
+    private = engine(model, loss, is_verified=True)
+    for _ in range(2):
+        with pytest.raises(NotIsolated, match="nothing is released"):
+            private.step()
+    assert model[1].weight.grad is None
+
+
+def test_hidden_state_with_a_short_warm_up_is_refused_before_the_job(model):
+    calls = itertools.count()
+    with pytest.raises(NotIsolated, match="keeps state"):
+        engine(model, divided_by(lambda _: max(20, next(calls)))).verify()
+
+
+def test_a_loss_may_draw_secret_numbers_and_be_changed_between_steps(model):
+    settings = {"scale": 1}
+    private = engine(model, divided_by(lambda _: settings["scale"] + torch.rand(()) + np.random.rand()))
+    private.step()
+    settings["scale"] = 300
+    assert len({private.clipped.sum(torch.tensor([1])).tobytes() for _ in range(3)}) > 1
+
+
+@pytest.mark.parametrize("has_cudnn", [False, True])
+def test_a_recurrent_layer_on_cuda_gets_one_note(monkeypatch, has_cudnn):
+    monkeypatch.setattr(torch.backends.cudnn, "is_acceptable", lambda _: has_cudnn)
+    private = engine(nn.GRU(4, 1), lambda outputs, targets: mse_loss(outputs[0], targets))
+    assert ["GRU copies its weights" in private.take_note() for _ in range(2)] == [has_cudnn, False]
 
 
 def test_a_log_is_undone_with_a_note_and_a_cache_of_the_model_without(model):

@@ -19,9 +19,9 @@ from p2pfl.learning.nested import on_tensors
 from p2pfl.learning.seeding import seeded
 from p2pfl.learning.trainers.isolated_model import Example, Gradients, IsolatedModel
 
-_CPU_TOLERANCE = 1e-5
+CPU_TOLERANCE = 1e-5
 """The relative difference that another order of summation may cause. A guess."""
-_DEVICE_TOLERANCE = 1e-2
+DEVICE_TOLERANCE = 1e-2
 """The same on a GPU, whose kernels are not deterministic, and may compute in half precision. A guess."""
 _MAX_NAMES = 3
 
@@ -86,7 +86,7 @@ def _most_different(one: Gradients, other: Gradients) -> int | None:
     gradients = one[0]
     distances = [_norm(first - second) for first, second in zip(gradients, other[0], strict=True)]
     rounding = max(torch.finfo(gradient.dtype).eps for gradient in gradients)
-    tolerance = max(rounding, _CPU_TOLERANCE if gradients[0].is_cpu else _DEVICE_TOLERANCE)
+    tolerance = max(rounding, CPU_TOLERANCE if gradients[0].is_cpu else DEVICE_TOLERANCE)
     if math.hypot(*distances) > tolerance * math.hypot(*map(_norm, gradients)):
         return distances.index(max(distances))
     return None

@@ -15,9 +15,9 @@ Three measures ensure that, for any model and loss:
 
 import os
 import random
-from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Hashable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
-from itertools import product
+from itertools import islice, product
 from typing import NamedTuple
 
 import numpy as np
@@ -36,11 +36,13 @@ from p2pfl.learning.trainers.clipped_sum import ClippedSum
 from p2pfl.learning.trainers.isolated_model import Example, IsolatedModel, Loss, in_mode
 from p2pfl.learning.trainers.mean_loss import is_loss_a_mean
 from p2pfl.learning.trainers.private_layers import held_still
+from p2pfl.learning.trainers.state_probe import HAS_STATE, StateProbe, synthetic
 
 _TRIALS = 8
 """On how many examples a model or loss must fail before it counts as broken. A guess."""
 _MAX_SHAPES = 4096
 """For how many shapes of examples the width is remembered."""
+_FILLS = (synthetic, torch.zeros_like, torch.ones_like)
 _NOT_FINITE = "the loss or the gradient is not finite; lower the learning rate, or scale the inputs"
 
 
@@ -100,6 +102,7 @@ class ExampleGradients:
         self._widths: dict[Hashable, int] = {}
         self._is_verified = is_verified
         self._failures_in_a_row = 0
+        self._has_state = False
 
     @property
     def fails_always(self) -> bool:
@@ -113,7 +116,10 @@ class ExampleGradients:
 
         Raises:
             RoundFailed: see `verify`.
+            NotIsolated: the examples of this or an earlier step have left state in the model or the loss.
         """
+        if self._has_state:  # A running maximum moves only once, and then steers all later steps.
+            raise NotIsolated(HAS_STATE)
         if not self._is_verified:
             self.verify()
         total = ClippedSum(self._parameters, self._clip)
@@ -121,10 +127,14 @@ class ExampleGradients:
         with self._secret_generators(), held_still(self._model):
             shapes = self._by_shape(chosen)
             model = self._isolated()
+            rows = (_first(read([index])) for indices, read in shapes for index in indices)
+            # A model may reject all synthetic values. Without state, a real row gives equal readings too.
+            probe = StateProbe(model, self.objective.loss, islice(rows, _TRIALS), (*_FILLS, torch.clone))
             for indices, read in shapes:
                 width = self._width(model, read(indices[:1]))
                 for batch in self._draw_batches(indices, width):
                     added += self._add(total, model, read, batch, width, self._seed())
+            self._verify_unchanged(probe)
         self.undone = self.undone or model.undone()
         self._failures_in_a_row = 0 if added else self._failures_in_a_row + len(chosen)
         return total.total()
@@ -140,7 +150,7 @@ class ExampleGradients:
             RoundFailed: each trial failed.
         """
         examples = {_shape(example): example for example in self._first_examples()}.values()
-        self._compare(examples, (_synthetic, torch.zeros_like, torch.ones_like))
+        self._compare(examples, _FILLS)
         self._is_verified = True
 
     def accepts_real_examples(self) -> bool:
@@ -181,7 +191,7 @@ class ExampleGradients:
             shapes = self._by_shape(torch.arange(min(_TRIALS, len(self._examples))))
         return [_first(read([index])) for indices, read in shapes for index in indices]
 
-    def _compare(self, examples: Iterable[Example], fills: Sequence[Callable[[Tensor], Tensor]]) -> None:
+    def _compare(self, examples: Collection[Example], fills: Sequence[Callable[[Tensor], Tensor]]) -> None:
         """Compare with plain autograd until an example has a gradient. Raise the first error if all fail."""
         failures: list[P2pflError] = []
         has_worked = False
@@ -199,9 +209,17 @@ class ExampleGradients:
                 has_worked = True
                 if has_gradient:
                     break
+            probe = StateProbe(model, self.objective.loss, examples, fills)
+            probe.warm_up()
+            self._verify_unchanged(probe)
         if failures and not has_worked:
             raise failures[0]
         self.undone = model.undone()
+
+    def _verify_unchanged(self, probe: StateProbe) -> None:
+        if probe.has_changed():
+            self._has_state = True
+            raise NotIsolated(HAS_STATE)
 
     def _isolated(self) -> IsolatedModel:
         return IsolatedModel(self._model, self._parameters, self.objective.loss)
@@ -311,13 +329,6 @@ class ExampleGradients:
             return self._add(total, model, read, {0: filler}, 1, self._seed())
         self.fault = fault
         return 0
-
-
-def _synthetic(like: Tensor) -> Tensor:
-    """Return ones, or floats between 0 and 1 that differ: a normalization would turn equal ones into zeros."""
-    if not like.is_floating_point() or like.layout != torch.strided:
-        return torch.ones_like(like)
-    return torch.rand(like.shape, generator=torch.Generator().manual_seed(0), device="cpu").to(like)
 
 
 def _shape(value: Nested) -> Hashable:

@@ -78,6 +78,12 @@ class IsolatedModel:
             leaves = _leaves(self.loss_of(example))
         return [parameter for parameter in self.parameters if parameter in leaves]
 
+    @contextmanager
+    def outputs(self, inputs: Nested) -> Iterator[Nested]:
+        """Yield the model's outputs. Calls of the loss within the context are undone too."""
+        with self._on_stand_ins(), nullcontext() if self.parameters[0].is_cpu else RangeChecks():
+            yield call(self._model, inputs)
+
     def name_of(self, parameter: Tensor) -> str:
         return next(name for name, other in self._model.named_parameters() if other is parameter)
 

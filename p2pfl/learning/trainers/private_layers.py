@@ -1,9 +1,10 @@
 """Refuses the layers that DP-SGD cannot train, by name and with a replacement, and holds others still."""
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
-from torch import nn
+from torch import Tensor, nn
+from torch.backends import cudnn
 from torch.nn.modules.batchnorm import _BatchNorm
 from torch.nn.modules.instancenorm import _InstanceNorm
 
@@ -50,6 +51,16 @@ def held_still(model: nn.Module) -> Iterator[None]:
     finally:
         for layer in held:
             layer.training = True
+
+
+def recurrent_on_cudnn(model: nn.Module) -> list[str]:
+    """Return the names of the layers that copy their weights into one block whenever they get stand-ins for them."""
+    is_acceptable: Callable[[Tensor], bool] = cudnn.is_acceptable
+    return [
+        name or type(layer).__name__
+        for name, layer in model.named_modules()
+        if isinstance(layer, nn.RNNBase) and all(map(is_acceptable, layer.parameters()))
+    ]
 
 
 def _is_frozen_norm(layer: nn.Module) -> bool:

@@ -31,7 +31,7 @@ from p2pfl.learning.trainers.example_gradients import ExampleGradients, Objectiv
 from p2pfl.learning.trainers.isolated_model import in_mode, without_traces
 from p2pfl.learning.trainers.local_steps import Stepped
 from p2pfl.learning.trainers.noisy_sum import DEVIATION, verify_rounding, with_noise
-from p2pfl.learning.trainers.private_layers import verify_layers
+from p2pfl.learning.trainers.private_layers import recurrent_on_cudnn, verify_layers
 from p2pfl.learning.trainers.sampling_units import SamplingUnits
 from p2pfl.learning.trainers.spectral_norms import one_power_iteration
 from p2pfl.learning.trainers.table_gradients import TableGradients
@@ -45,6 +45,10 @@ NO_MEAN = (
     "{loss} gets one example at a time under privacy.examples, and it is no plain mean over the examples: class "
     "weights that are divided by their sum, sums, and terms between examples lose their effect; write it as "
     "(weights[targets] * losses).mean()"
+)
+COPIES_WEIGHTS = (
+    "on CUDA, the recurrent layer {name} copies its weights for each example, which costs only time; if steps are "
+    "slow, compare with torch.backends.cudnn.enabled = False, or with the CPU"
 )
 NO_EXAMPLES = "this member has no usable training examples, so it sends only noise; check its dataset"
 NOT_EVALUATED = "the model is not evaluated on this member's held-out data: {reason}"
@@ -176,6 +180,8 @@ class PrivateGradients:
         self._unreported_notes: list[str] = []
         if not len(units):
             self.note(NO_EXAMPLES)
+        if recurrent := recurrent_on_cudnn(model):
+            self.note(COPIES_WEIGHTS, name=recurrent[0])
 
     def verify(self) -> None:
         """Try the model and the loss on a synthetic example, as the first step does. That costs no budget.
