@@ -269,10 +269,10 @@ def _run_as_member(script: "Script", arguments: Sequence[str], config: Path, env
 
 def _become_script(script: "Script", arguments: Sequence[str], environment: dict[str, str]) -> None:
     """Replace this process by the script, which so gets the terminal and all signals."""
-    from p2pfl.script.runner import command_for
+    from p2pfl.script.runner import command_for, with_hash_seed
 
     command = command_for(script, arguments)
-    os.execve(command[0], command, os.environ | environment)  # noqa: S606 - the user's own script
+    os.execve(command[0], command, with_hash_seed(os.environ | environment))  # noqa: S606 - the user's own script
 
 
 def _run_trials(settings: "TrialSettings", grid: dict[str, Any], wanted: Path | None, *, debug: bool) -> None:

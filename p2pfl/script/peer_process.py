@@ -120,6 +120,7 @@ class PeerProcess:
                 stdin=subprocess.DEVNULL,
                 stdout=output,
                 stderr=output,
-                env=os.environ | {SCRIPT: str(os.getpid())},
+                # With the script's fixed seed, others could send keys that collide in the peer's dicts.
+                env=os.environ | {SCRIPT: str(os.getpid()), "PYTHONHASHSEED": "random"},
                 start_new_session=True,  # Ctrl-C is for the script
             )

@@ -8,7 +8,7 @@ import sys
 import threading
 import time
 import traceback
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
@@ -33,6 +33,11 @@ def command_for(script: Script, arguments: Sequence[str]) -> list[str]:
     """Return the command that runs a script. With -P, no file of the working folder takes the place of a module."""
     target = str(script.absolute()) if isinstance(script, Path) else script
     return [sys.executable, "-P", "-m", "p2pfl.script.runner", target, *arguments]
+
+
+def with_hash_seed(environment: Mapping[str, str]) -> dict[str, str]:
+    """Return a script's environment, in which a set of classes or files has one order in trials and at all members."""
+    return {**environment, "PYTHONHASHSEED": environment.get("PYTHONHASHSEED") or "0"}
 
 
 def _main() -> None:

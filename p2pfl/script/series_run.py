@@ -15,7 +15,7 @@ from p2pfl.node.consortium.job_folder import JobFolder
 from p2pfl.script.arguments import filled, named_in
 from p2pfl.script.opening import FOLDER, JOB
 from p2pfl.script.role import SERIES_OUTPUT
-from p2pfl.script.runner import LAUNCHER, Script, command_for
+from p2pfl.script.runner import LAUNCHER, Script, command_for, with_hash_seed
 
 POLL_SECONDS = 1.0
 
@@ -73,7 +73,8 @@ def _run_job(
     home = job.consortium.file.home
     environment |= {FOLDER: str(config.absolute()), JOB: job.id}
     environment |= {SERIES_OUTPUT: str(output), LAUNCHER: str(os.getpid())}
-    code = subprocess.call(command_for(script, words), env=os.environ | environment)  # noqa: S603 - the user's script
+    environment = with_hash_seed(os.environ | environment)
+    code = subprocess.call(command_for(script, words), env=environment)  # noqa: S603 - the user's script
     if remaining([job]):
         raise RoundFailed(
             f"the script has ended with code {code}, and job {job.id[:8]} still waits for it; run this command again, "

@@ -85,7 +85,7 @@ class Record:
     withheld: str = ""
     """The first copy's `[shared.statistics]` and `[shared.metrics]`, and why it could not share the latter."""
     written: set[Path] = field(default_factory=set)
-    """The files and folders that its Python code has written, relative to the working folder."""
+    """The files and folders that its Python code has written or removed, relative to the working folder."""
     mistakes: list[Mistake] = field(default_factory=list)
     round_length: str = ""
     """What `federation.batches` has said of the first round; empty if the script does not use it."""

@@ -8,7 +8,7 @@ import os
 import shutil
 import time
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -16,7 +16,7 @@ from typing import Any
 import tomlkit
 
 from p2pfl.core.charter import Charter
-from p2pfl.core.errors import InvalidConfig, RoundFailed
+from p2pfl.core.errors import InvalidConfig, P2pflError, RoundFailed
 from p2pfl.core.settings import merged
 from p2pfl.core.terms.shared import EXAMPLES
 from p2pfl.core.terms.task import MAX_NAMES
@@ -37,10 +37,10 @@ from p2pfl.script.comparison import ALL_SITES, Comparison, Curve, until
 from p2pfl.script.federated_metrics import best_round_in, best_round_notes, shared_metrics_in
 from p2pfl.script.peer_link import read_terms
 from p2pfl.script.role import Mode, Role
-from p2pfl.script.runner import command_for
+from p2pfl.script.runner import command_for, with_hash_seed
 from p2pfl.script.warning import OF_PEER
 from p2pfl.trial.attendance import attendance_in
-from p2pfl.trial.copies import Copy, Record
+from p2pfl.trial.copies import Copy, Record, ScriptFailed
 from p2pfl.trial.gossip import Gossip, distances_of
 from p2pfl.trial.gpus import visible_gpus, with_gpu
 from p2pfl.trial.launcher import Launcher, describe
@@ -69,7 +69,7 @@ from p2pfl.trial.results import (
     why_no_comparison,
 )
 from p2pfl.trial.settings import TrialSettings
-from p2pfl.trial.shared_files import Phases, SharedFiles, shared_files
+from p2pfl.trial.shared_files import Phases, SharedFiles, collision, shared_files
 from p2pfl.trial.sharing import job_terms, sharing_hints, trial_terms
 from p2pfl.trial.signals import interrupted_by_signals
 from p2pfl.trial.starter import Starter
@@ -98,7 +98,7 @@ class Trial:
         self._debug = debug
         self._is_private = "examples" in settings.sections().get("privacy", {})
         self._omits_noise = False
-        self._environment = dict(os.environ)
+        self._environment = with_hash_seed(os.environ)
         self._cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
         self._gpus = visible_gpus(self._environment)
         self._starter = Starter()
@@ -284,7 +284,6 @@ class Trial:
         )
         defaults = {
             "OMP_NUM_THREADS": str(max(1, self._cores // settings.peers)),
-            "PYTHONHASHSEED": str(settings.seed),  # so that a set of files or classes has one order in all copies
             "PYTHONUNBUFFERED": "1",
             "MPLBACKEND": "agg",  # `pyplot.show` would wait for the user in each copy.
         }
@@ -302,10 +301,24 @@ class Trial:
             time.sleep(POLL_SECONDS)
             self._poll_peers()  # first, because a peer's failure also ends its script, with less to say
             for copy in self._copies:
-                copy.poll()
+                self._poll(copy)
                 verify_same_data(self._copies[0].record, copy.record)
             self._show_progress()
             self._let_one_leave()
+
+    def _poll(self, copy: Copy) -> None:
+        """Read a copy's news. If it has failed over a file of another copy, say so: the script may be correct."""
+        try:
+            copy.poll()
+        except ScriptFailed as failure:
+            others = [each for each in self._started if each is not copy]
+            for other in others:
+                with suppress(P2pflError):
+                    other.poll()
+            written = {path for other in others for path in other.record.written}
+            if others and (advice := collision(Path.cwd(), self._started[0].started_at, written, failure.output)):
+                failure.args = (f"{failure}; {advice}",)
+            raise
 
     def _poll_peers(self) -> None:
         if self._launcher is None:

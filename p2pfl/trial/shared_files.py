@@ -1,6 +1,7 @@
 """Notices files that the copies of a script write into their common working folder."""
 
 import os
+import re
 from collections import Counter, deque
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
@@ -16,6 +17,9 @@ MAX_IN_FOLDER = 2000
 SHOWN = 3
 _MODEL_SUFFIXES = (".pt", ".pth", ".ckpt", ".tar", ".bin", ".pkl", ".safetensors", ".h5", ".keras", ".onnx", ".model")
 """Compiled code writes such files, so no copy reports them."""
+_CHECKPOINT_SUFFIXES = (*_MODEL_SUFFIXES, ".npy", ".npz", ".msgpack", ".joblib")
+_TORN_FILE = re.compile("EOFError|UnpicklingError|BadZipFile|PytorchStreamReader|SafetensorError")
+"""The errors of reading a checkpoint that another process is writing. They do not name it."""
 _NOT_OF_SCRIPTS = (CHARTER_FILE, "pyvenv.cfg")
 """These mark the folders of trials, members and environments."""
 
@@ -47,7 +51,9 @@ def shared_files(folder: Path, phases: Phases, written: Sequence[set[Path]], las
         last: the copy that has ended last.
     """
     writers = Counter(path for paths in written for path in paths)
-    own = _own_paths([{path for path in paths if writers[path] == 1} for paths in written])
+    own = _own_paths(
+        [{path for path in paths if writers[path] == 1 and _keeps_apart(folder / path)} for paths in written]
+    )
     # What a copy writes before it trains is no output, such as the cache of a site's dataset.
     joined_at = {path: time_ns for paths, time_ns in zip(written, phases.joins, strict=True) for path in paths}
     modified = {
@@ -68,6 +74,41 @@ def shared_files(folder: Path, phases: Phases, written: Sequence[set[Path]], las
             "copies share; save after training, or write into federation.output or $P2PFL_OUTPUT"
         )
     return lines
+
+
+def collision(folder: Path, since_ns: int, written: set[Path], output: str) -> str:
+    """Return advice if a copy has failed over a file that the copies share; otherwise nothing.
+
+    Args:
+        folder: the working folder.
+        since_ns: when the trial began.
+        written: the relative paths that the other copies have written or removed.
+        output: the copy's traceback, or its last lines.
+    """
+    error = "\n".join(line for line in output.splitlines() if not line.startswith(" "))  # without the quoted code
+    paths = written | {path for path in _modified_since(folder, since_ns) if path.suffix in _MODEL_SUFFIXES}
+    if _TORN_FILE.search(error):
+        names = [str(path) for path in paths if path.suffix in _CHECKPOINT_SUFFIXES]
+    else:
+        names = [name for name in map(str, paths) if name != "." and name in error]
+        names = [name for name in names if _is_named(name, error)]
+    if not names:
+        return ""
+    return (
+        f"all copies of a trial share the working folder, so another one may have changed {_some(names)}; write into "
+        "federation.output or $P2PFL_OUTPUT, which each copy has for itself"
+    )
+
+
+def _is_named(path: str, error: str) -> bool:
+    """Return whether an error names this whole path. A folder `out` is not meant by "out of memory"."""
+    before = r"(?<=['\"(/])" if path.isalpha() and "exist" not in error else r"(?<![\w.-])"
+    return re.search(rf"{before}{re.escape(path)}(?![/.]?[\w-])", error) is not None
+
+
+def _keeps_apart(path: Path) -> bool:
+    """Return False for a temporary name, and for a checkpoint: the user takes the last or the best in its folder."""
+    return os.access(path, os.F_OK) and path.suffix not in _CHECKPOINT_SUFFIXES
 
 
 def _own_paths(unshared: Sequence[set[Path]]) -> set[Path]:
@@ -92,7 +133,9 @@ def _modified_since(folder: Path, since_ns: int) -> dict[Path, int]:
 
 def _some(names: list[str]) -> str:
     more = f" and {len(names) - SHOWN} more" if len(names) > SHOWN else ""
-    return ", ".join(sorted(names)[:SHOWN]) + more
+    # The highest numbers are shown, because users take those checkpoints.
+    ordered = sorted(names, key=lambda name: re.sub(r"\d+", lambda digits: digits[0].zfill(20), name))
+    return ", ".join(ordered[-SHOWN:]) + more
 
 
 def _entries(root: Path) -> Iterator[Path]:

@@ -125,3 +125,10 @@ def test_the_report_has_the_federated_model_once_the_job_is_done(member, tmp_pat
     assert "local-only 6.000 (6.000) bank-a federated 5.000 (4.000) all sites federated 1.000 (1.000)" in text
     assert "deadlines.training=16000" in text
     assert "federated 3.000 (3.000)" in printed(own[1], Evaluated(3, {"loss": 3}), PeerFinished("done", 3, agreed=True))
+
+
+@pytest.mark.parametrize(("given", "used"), [("", "0"), ("7", "7"), ("random", "random")])
+def test_a_members_script_has_a_fixed_hash_seed_unless_one_is_set(alone, monkeypatch, given, used):
+    monkeypatch.setenv("PYTHONHASHSEED", given)
+    alone()
+    assert os.environ["PYTHONHASHSEED"] == used

@@ -3,7 +3,9 @@
 import os
 from pathlib import Path
 
-from p2pfl.trial.shared_files import Phases, shared_files
+import pytest
+
+from p2pfl.trial.shared_files import Phases, collision, shared_files
 
 SECOND = 10**9
 
@@ -47,3 +49,33 @@ def test_a_folder_of_each_copy_is_not_shared_but_one_that_only_the_first_has_mad
     written = [["logs", "logs/0", "saved"], ["logs/1"], ["logs/2"], ["logs/3"]]
     [warning] = files_in(tmp_path, times, written).warnings
     assert "written saved/best.pt in" in warning
+
+
+def test_temporary_names_do_not_hide_the_highest_checkpoint_of_a_baseline(tmp_path):
+    times = {f"saved/step-{step}": 12 for step in (20, 40, 60, 80, 100)}
+    written = [["saved/tmp0", *times], ["saved/tmp1"], ["saved/tmp2"], ["saved/tmp3"]]
+    [warning] = files_in(tmp_path, times, written).warnings
+    assert "saved/step-100 and 2 more" in warning
+
+
+def test_checkpoints_that_are_named_by_their_scores_are_shared_but_logs_of_each_copy_are_not(tmp_path):
+    written = [[f"0.{9 - index}.npy", f"{index}.log"] for index in range(4)]
+    times = {name: 16 if index else 12 for index, names in enumerate(written) for name in names}
+    [warning] = files_in(tmp_path, times, written).warnings
+    assert "written 0.9.npy in" in warning
+
+
+@pytest.mark.parametrize(
+    ("output", "named"),
+    [
+        ("FileExistsError: [Errno 17] File exists: './out/'", "out"),
+        ("RuntimeError: out of memory", None),
+        ("EOFError: Ran out of input", "last.pt"),
+        ("FileNotFoundError: [Errno 2] No such file or directory: 'out/north.csv'", None),
+        ("    save(1 / 0, 'last.pt')\nZeroDivisionError: division by zero", None),
+    ],
+)
+def test_only_a_failure_over_a_shared_file_gets_advice(tmp_path, output, named):
+    write_at(tmp_path / "last.pt", 12)
+    advice = collision(tmp_path, SECOND, {Path("out")}, output)
+    assert f"changed {named};" in advice if named else not advice

@@ -13,11 +13,18 @@ import pytest
 from p2pfl.script.role import Role
 from p2pfl.script.runner import command_for
 from p2pfl.trial.copies import Copy, ScriptFailed
+from p2pfl.trial.run import Trial
+from p2pfl.trial.settings import TrialSettings
 from p2pfl.trial.starter import Starter
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="only Linux forks copies")
 
 LIBRARY = "import os\nPID = os.getpid()\nMODE = os.environ.get('MODE')\n"
+NATIVE_THREAD = """
+import ctypes
+libc = ctypes.CDLL(None)
+libc.pthread_create(ctypes.byref(ctypes.c_ulong()), None, libc.pause, None)
+"""
 HEAD = """
 import json, os, sys
 def show(**values):
@@ -137,6 +144,7 @@ def test_the_scripts_objects_are_finalized_at_exit(copies):
         pytest.param("open('sched.py', 'w').close()", "import sched", id="a local module that it imports"),
         pytest.param("", "driver = open('/dev/zero')", id="an open device, as after CUDA's start"),
         pytest.param("", "from threading import *\nThread(target=Event().wait, daemon=True).start()", id="a thread"),
+        pytest.param("", NATIVE_THREAD, id="a native thread"),
         pytest.param("", "import sys\nsys.modules['jax'] = os", id="a framework with native threads"),
         pytest.param("", "import random\nrandom.random()", id="a draw"),
     ],
@@ -144,6 +152,22 @@ def test_the_scripts_objects_are_finalized_at_exit(copies):
 def test_each_copy_imports_what_cannot_be_shared(copies, script, library):
     copies.write(f"{script}\nshow()", library)
     assert copies.run() == copies.run()
+
+
+def test_threads_that_end_before_a_fork_do_not_prevent_it(copies):
+    copies.write("import numpy\nshow()")
+    assert [copies.run(OPENBLAS_NUM_THREADS="2")["is_fork"] for _ in range(2)] == [False, True]
+
+
+def test_a_copy_that_fails_over_a_file_which_another_has_removed_is_told_of_its_own_folder(copies):
+    copies.write("os.remove('epoch-0.pt')")
+    Path("epoch-0.pt").touch()
+    trial = Trial(Path("trial"), TrialSettings(Path("train.py"), {"training": {"rounds": 1}}), print, debug=False)
+    for _ in range(2):
+        trial._started.append(copies.start())
+        trial._started[-1]._process.wait()
+    with pytest.raises(ScriptFailed, match=r"may have changed epoch-0\.pt; write into federation\.output"):
+        trial._poll(trial._started[1])
 
 
 def test_imports_before_a_local_library_are_shared(copies):

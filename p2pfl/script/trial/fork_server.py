@@ -10,9 +10,9 @@ import gc
 import json
 import os
 import random
+import signal
 import socket
 import sys
-import threading
 from collections.abc import Mapping
 from contextlib import suppress
 from importlib import import_module
@@ -28,6 +28,8 @@ from p2pfl.script.trial.seeding import seed_generators
 
 _NOT_FORK_SAFE = frozenset({"grpc", "jax", "mpi4py", "tensorflow"})
 """These have native threads or connections. A library may import one, as `torch.utils.tensorboard` does."""
+_ALLOCATOR_THREAD = b"jemalloc_bg_thd\n"
+"""pandas starts it through pyarrow. jemalloc takes its own locks around a fork, and the child goes on without it."""
 
 
 def serve(descriptor: int, seed: int) -> Role:
@@ -63,12 +65,32 @@ def _open_files() -> set[Path]:
 
 
 def _can_fork(imported: set[str], seed: int) -> bool:
-    if threading.active_count() > 1 or imported & _NOT_FORK_SAFE or any(map(is_beside_script, imported)):
+    if imported & _NOT_FORK_SAFE or any(map(is_beside_script, imported)) or _has_lasting_threads():
         return False
     # If an import has drawn numbers, the script would get other ones here than in the first copy.
     states = _generator_states()
     seed_generators(seed)
     return states == _generator_states()
+
+
+def _has_lasting_threads() -> bool:
+    """Return whether another thread, of Python or native, runs during a fork. A copy could wait for it forever."""
+    if _count_threads() == 1:
+        return False
+    # numpy's OpenBLAS ends its threads before each fork, and starts them again on demand. Only a fork shows that.
+    if (pid := os.fork()) == 0:
+        os._exit(0)
+    os.kill(pid, signal.SIGKILL)  # It may hang in a library's handler.
+    os.waitpid(pid, 0)
+    return _count_threads() > 1
+
+
+def _count_threads() -> int:
+    count = 0
+    for thread in Path("/proc/self/task").iterdir():
+        with suppress(OSError):  # It has just ended.
+            count += (thread / "comm").read_bytes() != _ALLOCATOR_THREAD
+    return count
 
 
 def _generator_states() -> tuple[object, ...]:
