@@ -90,11 +90,13 @@ class MistakeWatch:
         self._saves = LocalSaves(self._trained[:WATCHED_TENSORS])
         self._calls_step = False
         self._schedules: ScheduleLengths | None = None
+        self._copies = None
         if is_first_rank and is_torch_model(weights.model):
-            from p2pfl.script.mistakes.kept_copy import kept_copy  # noqa: PLC0415 - imports torch
+            from p2pfl.script.mistakes.kept_copy import CopyWatch  # noqa: PLC0415 - imports torch
 
-            if mistake := kept_copy(weights.model, weights.keep):
-                warn(mistake)
+            self._copies = CopyWatch(weights.model, weights.keep, is_private=terms.charter.is_private_script)
+            if mistake := self._copies.at_join():
+                self._warn(mistake)
 
     def begin_loop(self, terms: Terms) -> None:
         """Note that the script has connected, under these terms."""
@@ -116,6 +118,8 @@ class MistakeWatch:
             self._began_with_zero_rate = self._has_zero_rate()
             self._steps_before = step_counter(self._weights.model, self._trained)
             self._local.note_global(self._weights.model)
+            if self._copies is not None:
+                self._copies.begin_round(request.round)
             self._schedules = self._schedules or ScheduleLengths(self._weights.keep)
             if self._is_first_rank and not (self.has_trainer or self._calls_step):
                 self._saves.begin_round(self._weights.model)
@@ -147,6 +151,9 @@ class MistakeWatch:
         else:
             self._rounds_with_change += 1
             self._warn_of_replaced_arrays(request, answer)
+        is_last = request.round == self._terms.charter.training.rounds - 1
+        if self._copies is not None and (mistake := self._copies.end_round(is_last=is_last)):
+            self._warn(mistake)
         self._progress.note_round(request.round, request.tensors, answer.tensors, self._terms.buffers)
         # `Weights.watch_round` looks for the same fault during a round, and may have been first.
         if self._progress.trains_alone and not self._weights.has_warned:

@@ -4,29 +4,34 @@ from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
 
+import torch
 from torch import nn
 
-from p2pfl.core.errors import InvalidConfig
 from p2pfl.learning.loading.weights import unwrapped
+from p2pfl.script.plain_average import PlainAverage
 
 
 class Modules(nn.Module):
     """The unwrapped modules of a dict or list, which is `given`. A tensor's key begins with its module's key or index.
 
-    An entry may be None, as for an EMA that an option turns off.
+    An entry may also be an EMA that is a plain object, a dict or a list; or None, if an option turns it off.
     """
 
     def __init__(self, given: Any) -> None:
         super().__init__()
         self.given = given
-        for name, module in given.items() if isinstance(given, Mapping) else enumerate(given):
-            if isinstance(module, nn.Module):
-                self._modules[str(name)] = unwrapped(module)  # `add_module` refuses names such as "train".
-            elif module is not None:
-                raise InvalidConfig(
-                    f"model[{name!r}] is a {type(module).__name__} among torch modules; give only modules there: "
-                    "the one inside it, or single parameters in an nn.ParameterList"
-                )
+        entries = dict(given.items() if isinstance(given, Mapping) else enumerate(given))
+        modules = [each for each in entries.values() if isinstance(each, nn.Module)]
+        for name, entry in entries.items():
+            if isinstance(entry, nn.Module):
+                self._modules[str(name)] = unwrapped(entry)  # `add_module` refuses names such as "train".
+            elif entry is not None:
+                self._modules[str(name)] = PlainAverage(given, name, modules)
+
+
+def plain_averages_in(model: nn.Module) -> dict[str, PlainAverage]:
+    """Return the entries of `model=` that the script has not given as modules, by name."""
+    return {name: part for name, part in model.named_children() if isinstance(part, PlainAverage)}
 
 
 def parts_of(model: nn.Module) -> list[nn.Module]:
@@ -47,7 +52,8 @@ def unfrozen(parameters: Iterable[nn.Parameter]) -> Iterator[None]:
     """Let these parameters count as trained in a model that is saved in this context."""
     frozen = [each for each in parameters if each.is_floating_point() and not each.requires_grad]
     for parameter in frozen:
-        parameter.requires_grad = True
+        with torch.inference_mode(parameter.is_inference()):
+            parameter.requires_grad = True
     try:
         yield
     finally:

@@ -8,8 +8,6 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.learning.tensor_codec import encode_in_parts
-from p2pfl.learning.trainers.kept_state import state_of
 from p2pfl.script.arrays.leaves import is_instance
 from p2pfl.script.corrected_rate import correction
 from p2pfl.script.schedules import bare_schedule
@@ -29,6 +27,14 @@ def groups_of(kept: Any, model_state: Mapping[str, Tensor]) -> Groups:
         return []
     keys = {id(tensor): key for key, tensor in model_state.items()}
     return [[(keys.get(id(each)), each.requires_grad) for each in group["params"]] for group in kept.param_groups]
+
+
+def names_in(kept: Any, model_state: Mapping[str, Tensor]) -> list[str]:
+    """Return the keys of a dict, or those of the tensors that an optimizer or a schedule's optimizer trains."""
+    if isinstance(kept, dict):
+        return sorted(map(str, kept))
+    groups = groups_of(getattr(bare_schedule(kept), "optimizer", kept), model_state)
+    return [key for group in groups for key, _ in group if key is not None]
 
 
 def restore_groups(optimizer: Any, groups: Groups, model_state: Mapping[str, Tensor]) -> None:
@@ -85,10 +91,10 @@ def _schedules(objects: Sequence[Any], optimizer: Any) -> Iterator[Any]:
             yield from _schedules(getattr(schedule, "_schedulers", ()), optimizer)
 
 
-def warn_of_lost_accountant(keep: Sequence[Any]) -> None:
+def warn_of_lost_accountant(keep: Sequence[Any], restored: Sequence[Any]) -> None:
     """After a restart, warn if Opacus's optimizer goes on while its accountant begins at zero."""
     has_optimizer = any(is_instance(each, "opacus.optimizers", "DPOptimizer") for each in keep)
-    if has_optimizer and not any(is_instance(each, "opacus.accountants", "IAccountant") for each in keep):
+    if has_optimizer and not any(is_instance(each, "opacus.accountants", "IAccountant") for each in restored):
         warn(
             Mistake(
                 "accountant-lost",
@@ -102,7 +108,7 @@ def storable(kept: Any) -> Any:
     """Return the object whose `state_dict` stands for one in `keep`.
 
     Raises:
-        InvalidConfig: it is an optimizer or a dict whose state cannot be restored.
+        InvalidConfig: it is an optimizer whose state cannot be restored.
     """
     if isinstance(kept, dict) and not hasattr(kept, "load_state_dict"):
         return _Numbers(kept)
@@ -121,7 +127,6 @@ class _Numbers:
 
     def __init__(self, values: dict[Any, Any]) -> None:
         self._values = values
-        encode_in_parts(state_of(self), "p2pfl.join: in keep, the dict")  # refuses now, and not after a round's work
 
     def state_dict(self) -> dict[Any, Any]:
         return self._values

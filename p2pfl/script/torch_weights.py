@@ -21,12 +21,14 @@ from p2pfl.learning.tasks.script import kinds_of, save_model
 from p2pfl.learning.tensor_codec import decode, encode_in_parts
 from p2pfl.learning.trainers.kept_state import load_into, state_of
 from p2pfl.script import shards
+from p2pfl.script.kept_places import Label, places_in_keep
 from p2pfl.script.mistakes.jump_watch import JumpWatch
-from p2pfl.script.modules import Modules, parts_of
+from p2pfl.script.modules import Modules, parts_of, plain_averages_in
 from p2pfl.script.optimizers import (
     correct_rates,
     first_rates,
     groups_of,
+    names_in,
     restore_groups,
     storable,
     warn_of_lost_accountant,
@@ -51,10 +53,16 @@ class TorchWeights:
     """
 
     def __init__(self, model: nn.Module, keep: Sequence[Any]) -> None:
+        averages = plain_averages_in(model).values()
+        averaged = {id(each) for average in averages for each in (average.source, *average.children())}
+        averaged.update(map(id, parts_of(model)))
         for kept in keep:
-            if isinstance(kept, nn.Module) and unwrapped(kept) in parts_of(model):
+            held = [unwrapped(kept) if isinstance(kept, nn.Module) else kept]
+            held += kept.values() if isinstance(kept, dict) else ()
+            if not averaged.isdisjoint(map(id, held)):
                 raise InvalidConfig("p2pfl.join: keep has the model, which comes from the average; remove it there")
-            if not (isinstance(kept, torch.Generator | dict) or hasattr(kept, "load_state_dict")):
+            has_state = hasattr(kept, "state_dict") and hasattr(kept, "load_state_dict")
+            if not (has_state or isinstance(kept, torch.Generator | dict)):
                 raise InvalidConfig(
                     f"p2pfl.join: keep has a {type(kept).__name__}; "
                     "it takes objects with state_dict, and dicts of numbers"
@@ -69,6 +77,8 @@ class TorchWeights:
         self.keep = keep
         self._rates = [first_rates(each) for each in keep]
         self._storables = [storable(each) for each in keep]
+        for kind, each in zip(self._kinds(), self._storables, strict=True):
+            _verify_storable(kind, each)
         self._jump_watch = JumpWatch(self._state, keep)
 
     def shapes(self) -> dict[str, tuple[int, ...]]:
@@ -98,8 +108,9 @@ class TorchWeights:
     def write(self, tensors: Mapping[str, RawTensor]) -> None:
         """Copy these values into the model."""
         state = self._state_with(tensors)
-        with torch.no_grad():
-            for key, raw in tensors.items():
+        for key, raw in tensors.items():
+            # An EMA may have made its tensors in inference mode, outside of which they cannot be written.
+            with torch.inference_mode() if state[key].is_inference() else torch.no_grad():
                 shards.copy_into(state[key], tensor_of(raw))
 
     def read(self, keys: Collection[str]) -> dict[str, RawTensor]:
@@ -142,13 +153,17 @@ class TorchWeights:
                 module.training = was_training
 
     def kept_state(self, progress: Mapping[str, int] | None = None) -> Parts:
-        """Return the classes and states of the objects in `keep`."""
-        if not self.keep and not progress:
+        """Return the classes and states of the objects in `keep`, and the counters of plain moving averages."""
+        counters = {name: average.counters() for name, average in plain_averages_in(self.model).items()}
+        if not self.keep and not progress and not counters:
             return []
         states = [shards.with_plain_shards(state_of(each)) for each in self._storables]
         model_state = self._state()
         groups = [groups_of(each, model_state) for each in self.keep]
         kept: dict[str, object] = {"kinds": self._kinds(), "states": states, "groups": groups, "rates": self._rates}
+        kept["names"] = [names_in(each, model_state) for each in self.keep]
+        if counters:
+            kept["counters"] = counters
         if progress:
             kept["progress"] = dict(sorted(progress.items()))
         return encode_in_parts(kept, "p2pfl.join: the state of what is kept")
@@ -156,33 +171,35 @@ class TorchWeights:
     def restore(self, kept_state: bytes) -> dict[str, int]:
         """Give the objects in `keep` their states from before a restart, and return the loop's progress."""
         kept = decode(kept_state, [each.device for each in self.model.parameters()])
-        warn_of_lost_accountant(self.keep)
         if OF_RANKS in kept:  # With several ranks, each would have been given only its own state.
             raise other_number_of_ranks(before=len(kept[OF_RANKS]), now=1)
         progress: dict[str, int] = kept.get("progress", {})
-        if not progress and kept["kinds"] == ["Progress", *self._kinds()]:  # a trainer's count, up to 0.5.0
+        has_count = kept["kinds"][:1] == ["Progress"] and kept["kinds"].count("Progress") > self._kinds().count(
+            "Progress"
+        )
+        if not progress and has_count:  # a trainer's count, up to 0.5.0
             progress = kept["states"][0]
             kept = {name: of_objects[1:] for name, of_objects in kept.items()}
-        if not kept["kinds"]:
-            return progress
-        if kept["kinds"] != self._kinds():
-            raise InvalidConfig(
-                f"p2pfl.join: keep had [{', '.join(kept['kinds'])}] before the restart, and has "
-                f"[{', '.join(self._kinds())}] now; give the same objects in the same order"
-            )
+        for name, average in plain_averages_in(self.model).items():
+            average.restore_counters(kept.get("counters", {}).get(name, {}))
         model_state = self._state()
-        for each, groups in zip(self.keep, kept.get("groups", ()), strict=False):  # 0.3.0 has stored none.
+        names = kept.get("names", [()] * len(kept["kinds"]))  # 0.6.0 has stored none.
+        present = [Label(type(each).__name__, names_in(each, model_state)) for each in self.keep]
+        places = places_in_keep(list(map(Label, kept["kinds"], names)), present)
+        restored = [self.keep[place] for place in places]
+        warn_of_lost_accountant(self.keep, restored)
+        for each, groups in zip(restored, kept.get("groups", ()), strict=False):  # 0.3.0 has stored none.
             restore_groups(each, groups, model_state)
         states = shards.with_sharded_tensors(kept["states"], model_state.values())
-        for kind, each, state in zip(self._kinds(), self._storables, states, strict=True):
+        for kind, place, state in zip(kept["kinds"], places, states, strict=True):
             try:
-                load_into(each, state)
+                load_into(self._storables[place], state)
             except ValueError as error:
                 raise InvalidConfig(
                     f"p2pfl.join: {kind} in keep refuses its state from before the restart: {error}; make it as it "
                     "was then"
                 ) from error
-        correct_rates(self.keep, kept.get("rates", ()))  # 0.4.0 has stored none.
+        correct_rates(restored, kept.get("rates", ()))  # 0.4.0 has stored none.
         return progress
 
     def _kinds(self) -> list[str]:
@@ -225,6 +242,16 @@ def other_number_of_ranks(before: int, now: int) -> InvalidConfig:
         f"p2pfl.join: keep has another state for each of the {before} ranks before the restart, and now there are "
         f"{now}; start {before} again"
     )
+
+
+def _verify_storable(kind: str, kept: Any) -> None:
+    """Refuse a state that cannot be stored now, and not after a round's work."""
+    try:
+        encode_in_parts(shards.with_plain_shards(state_of(kept)), f"p2pfl.join: in keep, the {kind}")
+    except InvalidConfig:
+        raise
+    except Exception:  # noqa: BLE001 - a lazy module, for example, has a state only after its first step
+        return
 
 
 def _mark_of(tensor: Tensor) -> Mark:

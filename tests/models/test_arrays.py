@@ -87,7 +87,7 @@ def test_a_restarted_script_gets_back_what_it_kept_and_still_the_average(tmp_pat
 
 @pytest.mark.parametrize(
     ("keep", "told"),
-    [([{"m": np.zeros(3)}], "array 0.m in keep is missing, new, or of another"), ([], r"had \[dict\] before")],
+    [([{"m": np.zeros(3)}], "array 0.m in keep is missing, or of another"), ([], r"had \[dict\] before")],
 )
 def test_other_kept_objects_are_refused_after_a_restart(keep, told):
     state = b"".join(weights_of({"w": np.zeros(1)}, [{"m": np.zeros(2)}]).kept_state())

@@ -122,6 +122,9 @@ def load_into(stateful: Any, state: Any) -> None:
     if isinstance(stateful, torch.Generator):
         stateful.set_state(state)
         return
+    if not isinstance(state, dict):
+        stateful.load_state_dict(state)
+        return
     # A checkpoint turns a `Counter` into a dict, but `MultiStepLR` needs its milestones as a `Counter` again.
     counted = {name for name in state if isinstance(getattr(stateful, str(name), None), Counter)}
     stateful.load_state_dict({name: Counter(value) if name in counted else value for name, value in state.items()})

@@ -15,6 +15,7 @@ from p2pfl.learning.raw_tensor import RawTensor, from_safetensors, to_safetensor
 from p2pfl.script.arrays.holders import FlaxObject, KerasOptimizer, Nest, tensors_in
 from p2pfl.script.arrays.leaves import is_instance, shape_of, values_of
 from p2pfl.script.corrected_rate import correction
+from p2pfl.script.kept_places import Label, places_in_keep
 
 _Holder = Nest | FlaxObject | KerasOptimizer
 
@@ -30,14 +31,14 @@ class Kept:
         self._class_names = [type(each).__name__ for each in keep]
         self._holders: dict[str, _Holder] = {}
         """The objects with arrays, by their index in `keep`, as text."""
-        self._plain: list[Any] = []
-        """The objects whose states JSON can hold."""
+        self._plain: dict[int, Any] = {}
+        """The objects whose states JSON can hold, by their index."""
         for index, each in enumerate(keep):
             if each is model:
                 raise InvalidConfig("p2pfl.join: keep has the model, which comes from the average; remove it there")
             # `hasattr` looks at the class, because an instance of Flax's `nnx.Rngs` claims to have every attribute.
             if isinstance(each, np.random.Generator) or hasattr(type(each), "load_state_dict"):
-                self._plain.append(each)
+                self._plain[index] = each
             else:
                 self._holders[str(index)] = _holder_of(each, model)
         self._first_rates = self._rates()
@@ -48,7 +49,7 @@ class Kept:
         if not self._class_names and not progress:
             return b""
         try:
-            plain = json.dumps([_plain_state(each) for each in self._plain])
+            plain = json.dumps([_plain_state(each) for each in self._plain.values()])
         except TypeError as error:
             raise InvalidConfig(
                 f"p2pfl.join: a state in keep is not plain: {error}; keep arrays in a dict, or use numpy's default_rng"
@@ -62,7 +63,7 @@ class Kept:
         """Give the objects what `state` returned before a restart, and return the progress in it.
 
         Raises:
-            InvalidConfig: the objects have other classes or other arrays than before the restart.
+            InvalidConfig: an object or an array from before the restart is missing, or has another shape.
         """
         try:
             tensors, metadata = from_safetensors(np.frombuffer(state, np.uint8))
@@ -70,26 +71,25 @@ class Kept:
             raise InvalidConfig("p2pfl.join: keep had torch's objects before the restart; give the same") from error
         kinds = json.loads(metadata["kinds"])
         progress: dict[str, int] = json.loads(metadata.get("progress", "{}"))
-        if not kinds:
-            return progress
-        if kinds != self._class_names:
-            raise InvalidConfig(
-                f"p2pfl.join: keep had [{', '.join(kinds)}] before the restart, and has "
-                f"[{', '.join(self._class_names)}] now; give the same objects in the same order"
-            )
-        if differences := _shapes(tensors) ^ _shapes(self._tensors()):
+        present = self._tensors()
+        places = places_in_keep(_labels(kinds, tensors), _labels(self._class_names, present))
+        tensors = _moved(tensors, places)
+        if differences := _shapes(tensors) - _shapes(present):
             name, _ = min(differences)
             raise InvalidConfig(
-                f"p2pfl.join: the array {name} in keep is missing, new, or of another shape since the restart; "
+                f"p2pfl.join: the array {name} in keep is missing, or of another shape since the restart; "
                 "make all arrays of keep before p2pfl.join"
             )
-        for name, before in json.loads(metadata.get("rates", "{}")).items():  # 0.4.0 has stored none.
+        for name, before in _moved(json.loads(metadata.get("rates", "{}")), places).items():  # 0.4.0 has stored none.
             stored = tensors[name].numbers()
             factor = correction(before, self._first_rates.get(name, 0), stored.item())
             tensors[name] = RawTensor.of(np.asarray(stored * factor, stored.dtype))
+        tensors = present | tensors  # A new array keeps the value that the script gave it.
         for index, holder in self._holders.items():
-            holder.write({key: tensors[f"{index}.{key}"] for key in holder.leaves()})
-        for each, plain in zip(self._plain, json.loads(metadata["plain"]), strict=True):
+            if int(index) in places:
+                holder.write({key: tensors[f"{index}.{key}"] for key in holder.leaves()})
+        restored = [self._plain[place] for place in places if place in self._plain]
+        for each, plain in zip(restored, json.loads(metadata["plain"]), strict=True):
             _load_plain_state(each, plain)
         return progress
 
@@ -124,6 +124,20 @@ def _holder_of(kept: Any, model: Any) -> _Holder:
         f"p2pfl.join: keep has a {type(kept).__name__}, which cannot be restored in place; hold it in a dict, as "
         'kept = {"optimizer": state}, and give keep=[kept]'
     )
+
+
+def _labels(kinds: Sequence[str], tensors: Mapping[str, RawTensor]) -> list[Label]:
+    names = [name.partition(".") for name in tensors]
+    return [Label(kind, [key for owner, _, key in names if int(owner) == index]) for index, kind in enumerate(kinds)]
+
+
+def _moved(stored: Mapping[str, Any], places: Sequence[int]) -> dict[str, Any]:
+    """Return stored values under the names that they have in the present `keep`."""
+    moved = {}
+    for name, value in stored.items():
+        index, _, key = name.partition(".")
+        moved[f"{places[int(index)]}.{key}"] = value
+    return moved
 
 
 def _shapes(tensors: dict[str, RawTensor]) -> set[tuple[str, tuple[int, ...]]]:
