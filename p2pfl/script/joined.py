@@ -70,7 +70,8 @@ def join(
             trial ignores `folder` and `job`.
         model: a model of torch, Keras or Flax's NNX, or a pytree of arrays; see `Joined.model`. It has the names and
             shapes of the charter's initial model, and may be on any device. A dict or list of torch modules counts as
-            one model, in which a wholly frozen module, such as an EMA, is averaged too.
+            one model, in which a wholly frozen module, such as an EMA, is averaged too. There, an EMA may also be a
+            plain object or a dict of tensors.
         keep: what must survive a restart: optimizers, schedules, other objects with `state_dict`, and dicts of
             numbers. Without torch: optimizers of Keras and Flax, numpy's generators, and dicts or lists of arrays.
         evaluate: returns the metrics of a model by name, as numbers or torchmetrics objects, which are then reset.

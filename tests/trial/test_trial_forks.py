@@ -196,6 +196,7 @@ def test_a_mac_never_forks(copies, monkeypatch):
     assert copies.run() == copies.run()
 
 
+@pytest.mark.skipif(not hasattr(os, "pidfd_open"), reason="this Python was built without pidfd_open")
 def test_a_fork_ends_with_its_server(copies):
     copies.write("show()\nif sys.argv[1:]: import signal; signal.pause()")
     copies.run()
