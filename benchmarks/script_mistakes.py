@@ -205,7 +205,7 @@ class Member:
         request = Train(number, _tensors(average | {"body": np.zeros(4, np.float32)}))
         with self._listening():
             self._weights.write(request.tensors)
-            self.script.note_request(request)
+            self.script.note_request(request, is_global=True)
             if self._mistake == "break":
                 self.script.leave(has_failed=False)
                 return False
@@ -245,6 +245,8 @@ class Member:
             if self._mistake == "best checkpoint":
                 self.model.update(self._checkpoint)
             self.script.leave(has_failed=False)
+            if self.script.end_check is not None:
+                self.script.end_check.run()
         self.losses.append(self._learner.loss(last))
         if self._mistake:
             return

@@ -59,9 +59,10 @@ def pytest_collection():
 
 
 def pytest_runtest_teardown():
-    """End the watch for local weights, which lasts as long as a script's process."""
-    if module := sys.modules.get("p2pfl.script.mistakes.local_weights"):
-        module.LocalWeights.watching = None
+    """Drop the checks that wait for the end of a script's process."""
+    if module := sys.modules.get("p2pfl.script.mistakes.end_check"):
+        while module._due:
+            module._due.popitem()[1].stop()
 
 
 def _seed_torch(name):

@@ -19,7 +19,7 @@ from p2pfl.script.frameworks import as_given, as_one_model, link_for, weights_of
 from p2pfl.script.job_parameters import from_launcher, verify_received
 from p2pfl.script.lifetime import Lifetime
 from p2pfl.script.loop import Loop
-from p2pfl.script.mistakes.local_weights import warn_if_local
+from p2pfl.script.mistakes.end_check import check_last_join
 from p2pfl.script.opening import folder_and_job
 from p2pfl.script.partitioning import partitioned_examples
 from p2pfl.script.peer_link import Link
@@ -149,6 +149,7 @@ def open_session(
         verify_received(from_launcher("all"), "p2pfl.join")
         role.tell("planned", total_steps=total_steps)
         opening = open_trial_link(role, weights, partitioned_examples() if examples is None else int(examples))
+    check_last_join()
     lifetime.begin(member)
     link = lifetime.contexts.enter_context(opening)
     has_summed = lifetime.contexts.enter_context(joining(member))
@@ -267,7 +268,6 @@ class Joined:
     @model.setter
     def model(self, model: Any) -> None:
         self._session.weights.model = as_one_model(model)
-        warn_if_local(model)
 
     @property
     def metrics(self) -> dict[str, Any]:

@@ -105,7 +105,6 @@ class Loop:
         if self.steps.is_finished:
             raise InvalidConfig(_AFTER_THE_END)
         self._verify_open()
-        self._session.watch.note_step()
         if self._first_counters:  # A scheduler or counter that the whole first step has left alone moves later.
             if counters_in(self._keep).items() & self._first_counters.items():
                 self._session.progress[_CHANGES_LATE] = True
@@ -119,11 +118,9 @@ class Loop:
         return self._session.is_global
 
     def _end_pass(self) -> None:
-        watch = self._session.watch
         if self.steps.total is None:
-            watch.compare_schedules()
+            self._session.watch.compare_schedules()
         if self._awaits_step:
-            watch.note_pass_without_step()
             self._session.owes_last_pass = False  # It could only save local weights.
             self._count()
         else:
@@ -135,6 +132,7 @@ class Loop:
 
     def _count(self) -> bool:
         """Count a step, and return whether it has ended a round."""
+        self._session.watch.note_step()
         self._awaits_step = False
         if self._is_repeating:
             self._is_repeating = False

@@ -3,7 +3,8 @@
 import math
 import os
 import sys
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from pathlib import Path
 
 from p2pfl.core.text import round_text
@@ -11,17 +12,17 @@ from p2pfl.learning.raw_tensor import RawTensor
 from p2pfl.node.jobs.training.script.messages import Request, Train, Trained
 from p2pfl.script.arrays.leaves import is_torch_model
 from p2pfl.script.arrays.weights import ArrayWeights
-from p2pfl.script.mistakes.local_saves import SAVES_LOCAL, LocalSaves
-from p2pfl.script.mistakes.local_weights import LocalWeights, warn_if_local
+from p2pfl.script.matching import is_personal
+from p2pfl.script.mistakes.end_check import EndCheck
 from p2pfl.script.mistakes.overwritten import SAMPLE_SIZE, differing_keys, overwrite_warning
-from p2pfl.script.mistakes.progress_watch import FALLEN_BACK, TRAINS_ALONE, WATCHED_TENSORS, ProgressWatch, Samples
+from p2pfl.script.mistakes.progress_watch import FALLEN_BACK, TRAINS_ALONE, ProgressWatch, Samples
 from p2pfl.script.mistakes.samples import frozen_keys, samples_of, step_counter
 from p2pfl.script.mistakes.schedule_length import ScheduleLengths
 from p2pfl.script.mistakes.shared_folder import SHARED_OUTPUT, WorkingFolder
 from p2pfl.script.mistakes.unchanged import NO_LONGER_CHANGED, UNCHANGED, ZERO_RATE, has_zero_rate, is_unchanged
 from p2pfl.script.opening import FOLDER
 from p2pfl.script.peer_link import Link, Terms
-from p2pfl.script.role import own_output
+from p2pfl.script.role import own_output, own_role
 from p2pfl.script.warning import Mistake, some, warn
 from p2pfl.script.weights import Weights
 
@@ -61,6 +62,7 @@ class MistakeWatch:
 
     Attributes:
         has_trainer: whether a trainer's callback runs the loop. That sees to the model until it leaves `join`.
+        end_check: None before the loop, in a trial's baselines, and at further ranks.
     """
 
     def __init__(self, weights: Weights, terms: Terms, key_of_name: Mapping[str, str], *, is_first_rank: bool) -> None:
@@ -82,13 +84,12 @@ class MistakeWatch:
         names = [name for name, key in key_of_name.items() if key not in self._constant and name not in terms.buffers]
         names.sort(key=lambda name: math.prod(terms.shapes[name]), reverse=True)
         self._trained = [key_of_name[name] for name in names]
-        self._local = LocalWeights(self._trained[:WATCHED_TENSORS])
+        self._averaged = [key_of_name[name] for name in names if not is_personal(terms.charter, name)]
         self._never_changed = names
         self._rounds_with_change = 0
         self._steps_before = 0
         self._began_with_zero_rate = False
-        self._saves = LocalSaves(self._trained[:WATCHED_TENSORS])
-        self._calls_step = False
+        self.end_check: EndCheck | None = None
         self._schedules: ScheduleLengths | None = None
         self._copies = None
         if is_first_rank and is_torch_model(weights.model):
@@ -102,13 +103,15 @@ class MistakeWatch:
         """Note that the script has connected, under these terms."""
         self._terms = terms
         self._has_ended = False
-        LocalWeights.watching = None
+        is_baseline = (role := own_role()) is not None and role.mode != "federated"
+        if self.end_check is None and self._is_first_rank and not is_baseline:
+            self.end_check = EndCheck(self._weights, self._averaged, checks_files=not self.has_trainer)
         if self._own is not None:  # The script may have loaded weights since it joined.
             self._own = self._samples()
         self._look_at_folder()
 
-    def note_request(self, request: Request) -> None:
-        """Note a request whose tensors are in the model."""
+    def note_request(self, request: Request, *, is_global: bool) -> None:
+        """Note a request whose tensors are in the model. `is_global` applies to a request to train."""
         self._look_at_folder()
         if self._own is not None:
             own, self._own = self._own, None
@@ -117,21 +120,29 @@ class MistakeWatch:
             self._open_round = request.round
             self._began_with_zero_rate = self._has_zero_rate()
             self._steps_before = step_counter(self._weights.model, self._trained)
-            self._local.note_global(self._weights.model)
             if self._copies is not None:
                 self._copies.begin_round(request.round)
             self._schedules = self._schedules or ScheduleLengths(self._weights.keep)
-            if self._is_first_rank and not (self.has_trainer or self._calls_step):
-                self._saves.begin_round(self._weights.model)
+        if self.end_check is None:
+            return
+        if isinstance(request, Train):
+            self.end_check.begin_round(request.round, is_global=is_global)
+        else:
+            self.end_check.note_evaluated()
+
+    @contextmanager
+    def discarded_round(self, round: int) -> Iterator[None]:
+        """Watch a round after the job's end, in which the script can still save local weights."""
+        if self.end_check is not None:
+            self.end_check.begin_round(round, is_global=True)
+        yield
+        if self.end_check is not None:
+            self.end_check.end_round()
 
     def note_step(self) -> None:
-        """Note that the script calls `federation.step()`, and so knows when its model is the global one."""
-        self._calls_step = True
-
-    def note_pass_without_step(self) -> None:
-        """Note the end of a pass that has not called `federation.step()`."""
-        if self._saves.has_found and not self._calls_step:
-            self._warn(SAVES_LOCAL)
+        """Note that the script has made a step of its loop."""
+        if self.end_check is not None:
+            self.end_check.note_step()
 
     def compare_schedules(self) -> None:
         """Note the end of a pass in a loop without `total_steps`."""
@@ -144,8 +155,8 @@ class MistakeWatch:
         steps = step_counter(self._weights.model, self._trained) - self._steps_before
         answer.most_steps = steps if steps >= _FEWEST_STEPS else None
         self._open_round = None
-        self._saves.stop()
-        self._local.note_trained(self._weights.model, request.round)
+        if self.end_check is not None:
+            self.end_check.end_round()
         if is_unchanged(request.tensors, answer.tensors, self._terms.buffers):
             self._warn_of_no_change(request.round)
         else:
@@ -163,9 +174,8 @@ class MistakeWatch:
         """Note that the model has the last average."""
         self._open_round = None
         self._has_ended = True
-        self._local.note_global(self._weights.model)
-        if self._is_first_rank and not self.has_trainer:
-            self._local.watch(self._weights.model)
+        if self.end_check is not None:
+            self.end_check.note_result()
         training = self._terms.charter.training
         if training.patience is not None or training.monitor is not None:
             return  # Early stopping goes back to an earlier model on purpose.
@@ -185,15 +195,11 @@ class MistakeWatch:
     def leave(self, *, has_failed: bool) -> None:
         """Note that the script leaves `join`."""
         self._folder.release()
-        self._saves.stop()
-        if has_failed or not self._is_first_rank:
+        if self.end_check is not None:
+            self.end_check.close(has_failed=has_failed)
+        if has_failed or not self._is_first_rank or self.has_trainer or self._has_ended:
             return
-        if self.has_trainer:
-            if self._has_ended:
-                self._local.watch(self._weights.model)
-        elif self._has_ended:
-            warn_if_local()
-        elif self._open_round is not None:
+        if self._open_round is not None:
             warn(LEFT_EARLY.format(round=round_text(self._open_round), rounds=self._terms.charter.training.rounds))
         elif self._own is not None and differing_keys(self._own, self._samples()):
             warn(NO_LOOP)

@@ -10,8 +10,6 @@ from p2pfl.learning.starting_point import KINDS
 from p2pfl.script.arrays.holders import holder_of, tensors_in
 from p2pfl.script.arrays.leaves import is_torch_model
 from p2pfl.script.frameworks import as_one_model
-from p2pfl.script.mistakes.local_saves import note_saved
-from p2pfl.script.mistakes.local_weights import warn_if_local
 
 
 def save_model(model: Any, path: str | Path) -> None:
@@ -25,8 +23,6 @@ def save_model(model: Any, path: str | Path) -> None:
         InvalidConfig: the model is of no known kind, or the file cannot be written.
     """
     model = as_one_model(model)
-    warn_if_local(model)
-    note_saved(model)
     if is_torch_model(model):
         from p2pfl.script.modules import followers_in, unfrozen  # noqa: PLC0415 - imports torch
         from p2pfl.script.torch_weights import save_module  # noqa: PLC0415 - imports torch

@@ -186,7 +186,8 @@ class Session:
                 return  # `--alone` has no average, and makes fewer rounds on purpose.
             self.window = Window(self.training.window, self._ranks)
             self.batches.begin_round(round, self.training, self.window)
-            yield round
+            with self.watch.discarded_round(round):
+                yield round
 
     def verify_can_be_private(self) -> None:
         if self.watch.has_trainer:
@@ -232,7 +233,7 @@ class Session:
                 self._paid_request = replace(request) if request.paid_steps else None
                 self._restore(request)
                 self.is_global = not self._is_on_graph if request.is_global is None else request.is_global
-            self.watch.note_request(request)
+            self.watch.note_request(request, is_global=self.is_global)
             if isinstance(request, Train):
                 self.loss = None
                 self._last_round = request.round

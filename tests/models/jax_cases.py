@@ -15,6 +15,7 @@ from p2pfl.learning.raw_tensor import RawTensor
 from p2pfl.script.arrays.holders import holder_of
 from p2pfl.script.arrays.leaves import new_array
 from p2pfl.script.frameworks import weights_of
+from p2pfl.script.mistakes.end_check import check_last_join
 from tests.models.joining import banks, rounds_that_add
 from tests.script.stand_in import StandIn
 
@@ -64,8 +65,9 @@ def test_a_state_from_inside_a_round_is_called_local():
         for _ in federation:
             best = jax.tree.map(lambda values: values + 1, nnx.state(model))
             nnx.update(model, best)
+    nnx.update(model, best)
     with pytest.warns(UserWarning, match="local weights"):
-        nnx.update(model, best)
+        check_last_join()
 
 
 def test_a_donated_model_is_named():

@@ -10,6 +10,7 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.node.disk.charter_file import load_charter
 from p2pfl.script.arrays.holders import holder_of
 from p2pfl.script.frameworks import weights_of
+from p2pfl.script.mistakes.end_check import check_last_join
 from tests.models.joining import banks, rounds_that_add
 from tests.script.stand_in import StandIn
 
@@ -96,8 +97,9 @@ def test_steps_are_counted_and_a_checkpoint_of_fit_is_called_local(tmp_path):
         for _ in federation:
             model.fit(INPUTS, INPUTS[:, :1], batch_size=2, verbose=0, callbacks=[best])
     assert {answer["most_steps"] for answer in peer.answers} == {4}
+    model.load_weights(tmp_path / "best.weights.h5")
     with pytest.warns(UserWarning, match="local weights"):
-        model.load_weights(tmp_path / "best.weights.h5")
+        check_last_join()
 
 
 def test_ema_is_refused_before_the_first_step():

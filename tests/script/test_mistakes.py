@@ -13,6 +13,7 @@ from torch import nn
 
 import p2pfl
 from p2pfl.script.code_digests import code_digests
+from p2pfl.script.mistakes.end_check import check_last_join
 from p2pfl.script.mistakes.shared_folder import WorkingFolder
 from tests.script.stand_in import StandIn
 
@@ -57,16 +58,6 @@ def checkpoints_of(model):
     return saved
 
 
-@pytest.mark.parametrize("steps", [1, 2])
-@pytest.mark.parametrize("is_new_instance", [False, True])
-def test_loading_weights_from_inside_a_round_warns_at_that_line(steps, is_new_instance):
-    model = network()
-    saved = checkpoints_of(model)
-    with pytest.warns(UserWarning, match="local weights from inside round 2.*best global model") as caught:
-        (network() if is_new_instance else model).load_state_dict(saved[steps])
-    assert [each.filename for each in caught] == [__file__]
-
-
 def test_global_unrelated_and_fine_tuned_weights_load_in_silence():
     model = network()
     saved = checkpoints_of(model)
@@ -74,6 +65,7 @@ def test_global_unrelated_and_fine_tuned_weights_load_in_silence():
         network().load_state_dict(state)
     step(model)
     model.load_state_dict(copy.deepcopy(model.state_dict()))
+    check_last_join()
     assert b"p2pfl" not in pickle.dumps(model)
 
 
@@ -84,8 +76,9 @@ def test_saving_local_arrays_after_the_loop_warns():
             model.update({key: value + 1 for key, value in model.items()})
             best = copy.deepcopy(model)
     p2pfl.save_model(model, "global.safetensors")
+    p2pfl.save_model(best, "best.safetensors")
     with pytest.warns(UserWarning, match="local weights"):
-        p2pfl.save_model(best, "best.safetensors")
+        check_last_join()
 
 
 @pytest.mark.parametrize(("changes_from", "hands_back", "count"), [(9, False, 1), (1, False, 0), (9, True, 0)])

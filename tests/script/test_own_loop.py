@@ -8,11 +8,9 @@ from functools import partial
 from itertools import islice
 from types import SimpleNamespace
 
-import numpy as np
 import pytest
 import torch
 from safetensors import safe_open
-from safetensors.torch import save_file
 from torch import nn
 from torch.optim import lr_scheduler
 
@@ -364,33 +362,6 @@ def test_the_window_ends_a_round_and_leaves_out_the_validation(monkeypatch):
             if federation.step():
                 seconds.append(60)
     assert seconds == [4, 4, 4, 60] * 2 + [4, 60]
-
-
-@pytest.mark.parametrize(
-    "save",
-    [
-        lambda model: torch.save({"state": copy.deepcopy(model.state_dict()), "loss": 0.5}, "file"),
-        lambda model: torch.save(obj=model, f="file"),
-        lambda model: save_file(model.state_dict(), "file"),
-        lambda model: np.savez("file", weight=model.weight.detach().numpy()),
-        lambda model: p2pfl.save_model(model, "file"),
-    ],
-)
-def test_a_loop_without_step_is_told_once_that_it_saves_local_weights(save):
-    def run(before, after):
-        model, optimizer = with_optimizer()
-        with peer_of(2).as_peer():
-            for _ in p2pfl.join("bank", model):
-                before(model)
-                train(model, optimizer)
-                torch.save([optimizer.state_dict(), INPUTS.to_sparse()], "other")
-                after(model)
-        save(model)
-
-    run(save, id)
-    with pytest.warns(UserWarning, match=r"local weights.*add the line federation\.step\(\)") as caught:
-        run(id, save)
-    assert len(caught) == 1
 
 
 def warm_cosine(optimizer):

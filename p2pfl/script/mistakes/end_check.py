@@ -1,0 +1,234 @@
+"""Checks at a script's end that its files and its model have no local weights, and that a file has the job's result.
+
+It compares them with excerpts of the models that the script has had. What matches none, such as a model that was
+fine-tuned after the loop, gives no warning.
+"""
+
+import atexit
+import os
+import sys
+import threading
+import weakref
+import zipfile
+import zlib
+from collections.abc import Sequence
+from contextlib import suppress
+from enum import IntEnum
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.text import counted, printable, round_text
+from p2pfl.script.arrays.leaves import is_torch_model
+from p2pfl.script.mistakes.excerpts import Excerpts, ExcerptSearch, excerpts_of
+from p2pfl.script.mistakes.samples import arrays_of, bare_model, has_floats
+from p2pfl.script.mistakes.written_files import WrittenFiles
+from p2pfl.script.role import own_output
+from p2pfl.script.warning import Mistake, warn
+from p2pfl.script.weights import Weights
+
+_ONLY_IF_GLOBAL = "validate, copy and save the model only after federation.step() has returned True"
+SAVES_LOCAL = Mistake(
+    "saves-local",
+    "{file} has this member's local weights, and not a global model{more}",
+    f"{_ONLY_IF_GLOBAL}; p2pfl export writes the job's result",
+)
+RESULT_NOT_SAVED = Mistake(
+    "result-not-saved",
+    "the script has not saved the job's result: {file} has an earlier global model",
+    "save the model after the loop too, or write the result with p2pfl export",
+)
+LOCAL_WEIGHTS = Mistake(
+    "local-weights",
+    "the script has ended with this member's local weights from inside {round} in its model",
+    f"to keep the best global model, {_ONLY_IF_GLOBAL}, or set training.monitor",
+)
+MAX_MODELS = 4000
+"""Only so many of the latest models are recognized."""
+MAX_STEPS = 1000
+"""Later steps within a round are looked at only if they write a file, because that waits for the GPU."""
+MAX_BYTES = 16 << 30
+"""So much is read, beginning with the newest file."""
+_ARRAYS = 6
+
+
+class Kind(IntEnum):
+    """If a file fits several models equally well, as it may in half precision, the highest kind counts."""
+
+    LOCAL = 0
+    GLOBAL = 1
+    INITIAL = 2
+    RESULT = 3
+
+
+class _Model(NamedTuple):
+    kind: Kind
+    round: int
+
+
+_due: dict[int, "EndCheck"] = {}
+"""By thread, the check of its last `join`."""
+os.register_at_fork(after_in_child=_due.clear)
+
+
+class EndCheck:
+    """Follows a script's model through the job.
+
+    Args:
+        weights: the model.
+        keys: its trained and averaged arrays, the largest first.
+        checks_files: False under a trainer, whose periodic checkpoints are local by design.
+    """
+
+    def __init__(self, weights: Weights, keys: Sequence[str], *, checks_files: bool) -> None:
+        self._weights: Weights | None = weights
+        # In `model={"model": model, "ema": ema}`, a file may have either part alone.
+        largest_of_part = {key.partition(".")[0]: key for key in reversed(keys)}
+        firsts = [key for key in keys if key in largest_of_part.values()][:_ARRAYS]
+        twins = [f"{first.partition('.')[0]}.{key.partition('.')[2]}" for key in keys[:_ARRAYS] for first in firsts]
+        chosen = dict.fromkeys([*firsts, *keys[:_ARRAYS], *twins])
+        self._keys = [key for key in chosen if key in keys][: 3 * _ARRAYS]
+        self._tensors: list[Any] | None = None
+        self._models: dict[Excerpts, _Model] = {}
+        self._evaluated: list[Excerpts] = []
+        self._start: Excerpts = frozenset()
+        self._final: Excerpts | None = None
+        self._round: int | None = None
+        self._steps = 0
+        self._has_result = False
+        self._earlier_error = getattr(sys, "last_value", None)
+        self._files = WrittenFiles(self._note_local) if checks_files else None
+        _due[threading.get_ident()] = self
+
+    def note_evaluated(self) -> None:
+        """Note a model that `evaluate=` gets, and may save. The next round tells whether it was global."""
+        self._evaluated.append(self._loaded())
+
+    def begin_round(self, round: int, *, is_global: bool) -> None:
+        self._round = round
+        self._start = self._loaded()
+        kind = Kind.GLOBAL if is_global else Kind.LOCAL
+        self._add(kind if round else Kind.INITIAL, *self._evaluated, self._start)
+        self._evaluated = []
+        if self._files is not None:
+            self._files.wrap()
+
+    def note_step(self) -> None:
+        """Note the model after a step. The script may copy it now, and save the copy later."""
+        self._steps += 1
+        if self._steps <= MAX_STEPS:
+            self._note_local()
+
+    def end_round(self) -> None:
+        self._loaded()  # An EMA's update may have replaced its tensors.
+        self._note_local()
+        self._round = None
+
+    def note_result(self) -> None:
+        self._add(Kind.GLOBAL, *self._evaluated)
+        self._add(Kind.RESULT, self._loaded())
+        self._has_result = True
+
+    def close(self, *, has_failed: bool) -> None:
+        """Restore the wrapped functions. The check itself waits, since scripts save after their last step."""
+        self._round = None
+        self._has_result &= not has_failed
+        if self._files is not None:
+            self._files.unwrap()
+        if self._weights is not None and self._tensors is not None:  # The script may need the GPU's memory back.
+            weakref.finalize(bare_model(self._weights.model), self._release).atexit = False
+            self._weights = None
+
+    def stop(self) -> None:
+        if self._files is not None:
+            self._files.stop()
+
+    def run(self) -> None:
+        """Give the warnings once, unless the script has failed or left early."""
+        self.stop()
+        self._release()
+        has_result, self._has_result = self._has_result, False
+        if not has_result or getattr(sys, "last_value", None) is not self._earlier_error:
+            return
+        if self._files is not None and (mistake := self._mistake_in(self._files)):
+            warn(mistake)
+        if self._final and (model := self._models.get(self._final)) and model.kind is Kind.LOCAL:
+            warn(LOCAL_WEIGHTS.format(round=round_text(model.round)))
+
+    def _mistake_in(self, files: WrittenFiles) -> Mistake | None:
+        if not (sizes := files.existing()):
+            return None
+        search = ExcerptSearch(list(self._models))
+        holders: dict[Kind, list[str]] = {kind: [] for kind in Kind}
+        bytes_left = MAX_BYTES
+        for path, size in sizes.items():
+            if (bytes_left := bytes_left - size) < 0:
+                break
+            with suppress(OSError, EOFError, zipfile.BadZipFile, zlib.error):
+                if excerpts := search.in_file(path, bytes_left + size):
+                    _, kind = max((len(excerpts & each), model.kind) for each, model in self._models.items())
+                    holders[kind].append(_described(path, files.lines.get(path)))
+        if local := holders[Kind.LOCAL]:
+            more = f", like {counted(len(local) - 1, 'other file')}" if local[1:] else ""
+            return SAVES_LOCAL.format(file=local[0], more=more)
+        if holders[Kind.GLOBAL] and not holders[Kind.RESULT] and bytes_left >= 0:
+            return RESULT_NOT_SAVED.format(file=holders[Kind.GLOBAL][0])
+        return None
+
+    def _note_local(self) -> None:
+        if self._round is None or _is_compiling():
+            return
+        excerpts = self._excerpts()
+        if not excerpts <= self._start:  # A script may copy the averaged EMA into its model, to save it.
+            self._add(Kind.LOCAL, excerpts)
+
+    def _add(self, kind: Kind, *models: Excerpts) -> None:
+        model = _Model(kind, self._round or 0)
+        for excerpts in models:
+            self._models[excerpts] = max(model, self._models.pop(excerpts, model))
+            if len(self._models) > MAX_MODELS:
+                del self._models[next(iter(self._models))]
+
+    def _loaded(self) -> Excerpts:
+        # Keep torch's tensors: under FSDP, a `state_dict` amid a round at one rank could make the next step hang.
+        if self._weights is not None and is_torch_model(self._weights.model):
+            self._tensors = self._arrays()
+        return self._excerpts()
+
+    def _arrays(self) -> list[Any]:
+        arrays = {} if self._weights is None else arrays_of(self._weights.model)
+        return [arrays[key] for key in self._keys if key in arrays and has_floats(arrays[key])]
+
+    def _excerpts(self) -> Excerpts:
+        with suppress(InvalidConfig, RuntimeError, TypeError, ValueError):  # JAX has freed an array, or traces it.
+            return excerpts_of(self._arrays() if self._tensors is None else self._tensors)
+        return frozenset()
+
+    def _release(self) -> None:
+        if self._final is None and self._has_result:
+            self._final = self._excerpts()
+        self._tensors = None
+        self._weights = None
+
+
+def _is_compiling() -> bool:
+    """Return whether torch's compiler runs. It writes files, and would trace a look at the model."""
+    return "torch" in sys.modules and bool(sys.modules["torch"].compiler.is_compiling())
+
+
+def _described(path: Path, line: str | None) -> str:
+    folder = (own_output() or Path.cwd()).resolve()
+    name = printable(str(path.relative_to(folder) if path.is_relative_to(folder) else path))
+    return f"{name} (written at {line})" if line else name
+
+
+def check_last_join() -> None:
+    """Check this thread's last `join` now, while its job still gets the records."""
+    if (check := _due.pop(threading.get_ident(), None)) is not None:
+        check.run()
+
+
+@atexit.register
+def _check_all() -> None:
+    while _due:
+        _due.popitem()[1].run()

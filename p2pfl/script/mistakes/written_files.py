@@ -1,0 +1,197 @@
+"""Finds the files that a script writes, and the line that has written each.
+
+Python's audit events show what is opened, copied or renamed, and `torch.save` has a hook. The other usual writers are
+compiled, and are wrapped until `join` closes. What they write later is found by its time, in the likely folders.
+"""
+
+import inspect
+import os
+import stat
+import sys
+import sysconfig
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from functools import cache, wraps
+from itertools import islice
+from pathlib import Path
+from traceback import walk_stack
+from typing import Any
+
+from p2pfl.script.peer_link import LOCK_FILE
+from p2pfl.script.role import own_output, own_role
+
+WRAPPED = (
+    ("safetensors.torch", "", "serialize_file"),  # Libraries import `save_file` early, but it looks this up each time.
+    ("safetensors.numpy", "", "serialize_file"),
+    ("keras", "Model", "save"),
+    ("keras", "Model", "save_weights"),
+)
+"""The module, the class and the name of each function. Its second argument is the path."""
+MAX_PATHS = 10_000
+"""So many written paths are remembered, and so many entries of folders are looked at."""
+_MAX_DEPTH = 4
+_CLOCK_SLACK = 0.02
+"""The seconds by which a file's time may lag behind the clock."""
+_NO_MODELS = frozenset((".csv", ".jpeg", ".jpg", ".json", ".jsonl", ".log", ".png", ".py", ".toml", ".txt", ".yaml"))
+_LIBRARIES = ("<frozen", sysconfig.get_path("stdlib") + os.sep, str(Path(__file__).parents[2]) + os.sep)
+_TAGGER_PRIORITY = -2718
+"""Before torch's own taggers, which end the search. It must differ from all others."""
+_NOTED = "p2pfl has noted this call"
+
+_watches: dict[int, "WrittenFiles"] = {}
+"""By thread, because threads may train for different members."""
+_originals: dict[tuple[Any, str], tuple[Any, Any]] = {}
+"""For each wrapped function's owner and name, the function and its wrapper."""
+_wrapping: set["WrittenFiles"] = set()
+_lock = threading.Lock()
+os.register_at_fork(after_in_child=_watches.clear)
+
+
+class WrittenFiles:
+    """Notes what this thread writes until `stop`, and calls `before_write` for each file that may get a model."""
+
+    def __init__(self, before_write: Callable[[], None]) -> None:
+        self._before_write = before_write
+        self._since = time.time() - _CLOCK_SLACK
+        self._thread = threading.get_ident()
+        self._is_noting = False
+        self._folders = {own_output() or Path.cwd(): _MAX_DEPTH, Path.cwd(): _MAX_DEPTH}
+        """How many levels below each folder are searched."""
+        self.lines: dict[Path, str] = {}
+        _watches[self._thread] = self
+        _listen_to_python()
+        if "torch" in sys.modules:
+            _listen_to_torch()
+
+    def wrap(self) -> None:
+        """Wrap those of `WRAPPED` that the script has imported by now."""
+        with _lock:
+            _wrapping.add(self)
+            for module, kind, name in WRAPPED:
+                owner = getattr(sys.modules.get(module), kind, None) if kind else sys.modules.get(module)
+                if hasattr(owner, name) and (owner, name) not in _originals:
+                    original = getattr(owner, name)
+                    setattr(owner, name, wrapper := _noting(original))
+                    _originals[owner, name] = (original, wrapper)
+
+    def unwrap(self) -> None:
+        with _lock:
+            _wrapping.discard(self)
+            while _originals and not _wrapping:
+                (owner, name), (original, wrapper) = _originals.popitem()
+                if getattr(owner, name) is wrapper:  # Otherwise another library has wrapped it in turn.
+                    setattr(owner, name, original)
+
+    def stop(self) -> None:
+        self.unwrap()
+        if _watches.get(self._thread) is self:
+            del _watches[self._thread]
+
+    def note(self, target: Any) -> None:
+        if self._is_noting or not isinstance(target, str | bytes | os.PathLike):
+            return
+        self._is_noting = True
+        try:
+            with suppress(OSError, ValueError):  # The script's own call reports a bad path.
+                self._note(Path(os.path.realpath(os.fsdecode(target))))
+        finally:
+            self._is_noting = False
+
+    def _note(self, path: Path) -> None:
+        if "__pycache__" in path.parts:
+            return
+        if len(self._folders) < MAX_PATHS:
+            self._folders.setdefault(path.parent, 0)
+        if path.suffix not in _NO_MODELS:
+            self.lines.pop(path, None)
+            self.lines[path] = _script_line()
+            if len(self.lines) > MAX_PATHS:
+                del self.lines[next(iter(self.lines))]
+            self._before_write()
+
+    def existing(self) -> dict[Path, int]:
+        """Return the size of each written file that still exists and may have a model, the newest first."""
+        files = {}
+        for path in {*self.lines, *islice(self._entries(), MAX_PATHS)}:
+            with suppress(OSError):
+                about = path.lstat()
+                is_written = path in self.lines or (about.st_mtime >= self._since and about.st_uid == os.getuid())
+                if is_written and stat.S_ISREG(about.st_mode) and path.suffix not in _NO_MODELS:
+                    files[path] = about
+        return {path: files[path].st_size for path in sorted(files, key=lambda path: -files[path].st_mtime_ns)}
+
+    def _entries(self) -> Iterator[Path]:
+        """Yield the entries of the likely folders, level by level. A peer's files and other copies' do not count."""
+        role = own_role()
+        visited = set() if role is None else {Path(role.trial).resolve()}
+        renamed = {path: _MAX_DEPTH for path in self.lines if os.path.isdir(path)}  # noqa: PTH112 - never raises
+        folders = deque((self._folders | renamed).items())
+        while folders:
+            folder, depth = folders.popleft()
+            with suppress(OSError):
+                folder = folder.resolve()
+                is_of_member = folder not in self._folders and (folder / "peer.toml").exists()
+                if folder in visited or is_of_member or (folder / LOCK_FILE).exists():
+                    continue
+                if depth:
+                    visited.add(folder)
+                with os.scandir(folder) as entries:
+                    for entry in islice(entries, MAX_PATHS // 10):  # A dataset must not use up the limit.
+                        yield Path(entry)
+                        if depth and not entry.name.startswith(".") and entry.is_dir(follow_symlinks=False):
+                            folders.append((Path(entry), depth - 1))
+
+
+def _script_line() -> str:
+    """Return the innermost line on the stack that is no library's; empty if there is none."""
+    for frame, line in walk_stack(inspect.currentframe()):
+        file = frame.f_code.co_filename
+        is_library = file.startswith(_LIBRARIES) or f"-packages{os.sep}" in file
+        if not is_library:
+            return f"{Path(file).name}:{line}"
+    return ""
+
+
+def _note(target: Any) -> None:
+    if (watch := _watches.get(threading.get_ident())) is not None:
+        watch.note(target)
+
+
+def _noting(save: Callable[..., Any]) -> Callable[..., Any]:
+    @wraps(save)
+    def note_and_save(*arguments: Any, **options: Any) -> Any:
+        _note(arguments[1] if len(arguments) > 1 else options.get("filepath"))
+        return save(*arguments, **options)
+
+    return note_and_save
+
+
+@cache  # An audit hook cannot be removed.
+def _listen_to_python() -> None:
+    def audit(event: str, arguments: tuple[Any, ...]) -> None:
+        if event == "open":
+            if arguments[2] & (os.O_WRONLY | os.O_RDWR) and not arguments[2] & os.O_APPEND:
+                _note(arguments[0])
+        elif event in {"os.rename", "os.link"}:
+            _note(arguments[1])
+
+    sys.addaudithook(audit)
+
+
+@cache
+def _listen_to_torch() -> None:
+    """Register a tagger, which `torch.save` asks for the device of each storage. This one leaves that to the next."""
+    serialization = sys.modules["torch"].serialization
+
+    def tag(_storage: object) -> None:
+        for frame, _ in walk_stack(inspect.currentframe()):
+            if frame.f_code.co_name == "save" and frame.f_globals is vars(serialization):
+                if _NOTED not in frame.f_locals:
+                    frame.f_locals[_NOTED] = True
+                    _note(frame.f_locals.get("f"))
+                return
+
+    serialization.register_package(_TAGGER_PRIORITY, tag, lambda *_: None)

@@ -1,0 +1,169 @@
+"""The check of a script's files and model at its end. Warnings are errors, so silence is checked, too."""
+
+import copy
+import gc
+import io
+import pickle
+import shutil
+import weakref
+from contextlib import nullcontext
+from pathlib import Path
+
+import numpy as np
+import pytest
+import safetensors.torch
+import torch
+from torch import nn
+
+import p2pfl
+from p2pfl.script.mistakes import end_check
+from p2pfl.script.mistakes.end_check import check_last_join
+from p2pfl.script.mistakes.written_files import WRAPPED
+from tests.script.stand_in import StandIn
+
+
+@pytest.fixture(autouse=True)
+def own_folder(tmp_path, monkeypatch):
+    (tmp_path / "work").mkdir()
+    monkeypatch.chdir(tmp_path / "work")
+
+
+def network():
+    torch.manual_seed(0)
+    return nn.Conv2d(3, 4, 3, bias=False)
+
+
+def train(model):
+    for parameter in model.parameters():
+        parameter.data += 0.1 * torch.randn_like(parameter)
+
+
+def steps(model, topology="groups"):
+    """Yield the number and the result of each of 4 steps, in 2 rounds."""
+    with StandIn(model, 2, lambda _, trained: trained + 0.1 * torch.randn_like(trained)).as_peer(topology=topology):
+        federation = p2pfl.join("bank", model, total_steps=4)
+        for step in federation:
+            train(model)
+            yield step, federation.step()
+
+
+def through_memory(model, path):
+    torch.save(model.state_dict(), buffer := io.BytesIO())
+    Path(path).write_bytes(buffer.getvalue())
+
+
+def through_file(model, path):
+    with Path(path).open("wb") as file:
+        torch.save(model.state_dict(), file)
+
+
+def moved_by(move):
+    def save(model, path):
+        torch.save(model.state_dict(), "temporary")
+        move("temporary", path)
+        Path("temporary").unlink(missing_ok=True)
+
+    return save
+
+
+SAVES = {
+    "nested": lambda model, path: torch.save({"all": [{"other name": model.weight}], "loss": 0.5}, path),
+    "module": lambda model, path: torch.save(obj=model, f=Path(path)),
+    "legacy": lambda model, path: torch.save(model, path, _use_new_zipfile_serialization=False),
+    "half": lambda model, path: torch.save(copy.deepcopy(model).half(), path),
+    "bfloat16": lambda model, path: torch.save(model.weight.bfloat16(), path),
+    "memory": through_memory,
+    "file": through_file,
+    "renamed": moved_by(shutil.move),
+    "copied": moved_by(shutil.copy),
+    "pickle": lambda model, path: Path(path).write_bytes(pickle.dumps(model)),
+    "safetensors": lambda model, path: safetensors.torch.save_file(model.state_dict(), path),
+    "npy": lambda model, path: np.save(path, model.weight.detach().double().numpy()),
+    "npz": lambda model, path: np.savez_compressed(path, model.weight.detach().numpy()),
+    "p2pfl": p2pfl.save_model,
+}
+
+
+@pytest.mark.parametrize("how", SAVES)
+@pytest.mark.parametrize(
+    ("last", "warning"),
+    [(1, "not saved the job's result: .*best"), (2, r"best.* at test_end_check.py:\d+\) has .* local"), (3, None)],
+    ids=["earlier", "local", "result"],
+)
+def test_what_a_file_has_at_the_end_decides(how, last, warning):
+    model = network()
+    for step, is_global in steps(model):
+        if not is_global:
+            train(model)  # No step sees these weights.
+        if step <= last:
+            SAVES[how](model, "../best")
+        if step == 1 and last == 3:
+            SAVES[how](model, "earlier")
+        if not is_global:
+            train(model)
+    with pytest.warns(p2pfl.ScriptWarning, match=warning) if warning else nullcontext():
+        check_last_join()
+
+
+@pytest.mark.parametrize(("topology", "step"), [("groups", 0), ("ring", 1)])
+@pytest.mark.parametrize("layout", [torch.contiguous_format, torch.channels_last])
+def test_a_local_copy_that_is_saved_after_the_loop_is_found(topology, step, layout):
+    model = network().to(memory_format=layout)
+    copies = [copy.deepcopy(model) for _ in steps(model, topology)]
+    torch.save(copies[step], "../best.pt")
+    torch.save(model, "last.pt")
+    with pytest.warns(p2pfl.ScriptWarning, match=r"best\.pt .* local weights"):
+        check_last_join()
+
+
+def test_removed_initial_fine_tuned_and_the_peers_files_are_no_mistake():
+    model = network()
+    Path("run").mkdir()
+    Path("run/script.lock").touch()
+    copies = [copy.deepcopy(model) for _ in steps(model)]
+    SAVES["safetensors"](copies[0], "run/state")
+    torch.save(copies[0], "removed.pt")
+    Path("removed.pt").unlink()
+    train(model)
+    torch.save([model, network(), torch.zeros(99), torch.eye(3).to_sparse()], "tuned.pt")
+    check_last_join()
+
+
+def test_an_averaged_ema_may_be_copied_into_the_model_to_save_it():
+    both = nn.ModuleDict({"model": network(), "ema": network()})
+    for step, is_global in steps(both):
+        if is_global:
+            both.model.load_state_dict(both.ema.state_dict())
+            torch.save(both.model, f"{step}.pt")
+    check_last_join()
+
+
+def test_unread_files_may_have_the_result(monkeypatch):
+    model = network()
+    copies = [copy.deepcopy(model) for _ in steps(model)]
+    torch.save([model, torch.zeros(9999)], "last.pt")
+    torch.save(copies[1], "best.pt")
+    monkeypatch.setattr(end_check, "MAX_BYTES", 9999)
+    check_last_join()
+
+
+def test_a_model_with_local_weights_is_freed_and_named_by_the_next_join():
+    model = network()
+    copies = [copy.deepcopy(model.state_dict()) for _ in steps(model)]
+    model.load_state_dict(copies[2])
+    weight = weakref.ref(model.weight)
+    del model
+    gc.collect()
+    assert weight() is None
+    with pytest.warns(p2pfl.ScriptWarning, match="local weights from inside round 2"):
+        list(steps(network()))
+
+
+def test_wrapped_functions_are_restored_and_listed():
+    def functions():
+        return torch.save, nn.Module.load_state_dict, safetensors.torch.serialize_file
+
+    before = functions()
+    assert [functions() == before for _ in steps(network())] == [False, False, False, True]
+    page = (Path(__file__).parents[2] / "docs/reference/training.md").read_text()
+    assert all(f"`{'.'.join(filter(None, each))}`" in page for each in WRAPPED)
