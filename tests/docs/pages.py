@@ -26,3 +26,10 @@ def follow(text: str, folder: Path) -> None:
                 ["/bin/bash", "-c", f"{start}\n{block.text}"], cwd=folder, capture_output=True, text=True, check=False
             )
             assert not ended.returncode, f"{block.text}: {ended.stdout}{ended.stderr}"
+
+
+def run_recipe(heading: str, **names: object) -> None:
+    """Run the first block below a heading of the page on frameworks, with these variables."""
+    page = (Path(__file__).parents[2] / "docs/frameworks.md").read_text()
+    block, *_ = blocks_of(page.partition(f"\n## {heading}\n")[2])
+    exec(block.text, names)  # noqa: S102

@@ -16,6 +16,7 @@ from p2pfl.script.arrays.holders import holder_of
 from p2pfl.script.arrays.leaves import new_array
 from p2pfl.script.frameworks import weights_of
 from p2pfl.script.mistakes.end_check import check_last_join
+from tests.docs.pages import run_recipe
 from tests.models.joining import banks, rounds_that_add
 from tests.script.stand_in import StandIn
 
@@ -98,3 +99,30 @@ def test_a_module_has_no_random_keys_in_it_and_its_optimizer_is_kept():
     train(restarted, its_optimizer)
     assert (model.layers[1].bias[...] == restarted.layers[1].bias[...]).all()
     assert its_optimizer.step[...] == 2
+
+
+@pytest.mark.filterwarnings("error::p2pfl.ScriptWarning")
+def test_the_manuals_recipe_for_flax_validates_only_global_models(monkeypatch):
+    @nnx.jit
+    def train_step(model, optimizer, rngs, batch):
+        noisy = batch + 0.1 * jax.random.normal(rngs(), batch.shape)
+        optimizer.update(model, nnx.grad(lambda model: ((model(noisy) - 1) ** 2).mean())(model))
+
+    monkeypatch.setenv("P2PFL_FOLDER", "bank")
+    rngs = nnx.Rngs(0)
+    model = nnx.Linear(2, 2, use_bias=False, rngs=rngs)
+    seen = []
+    with StandIn(torch.nn.ParameterDict({"kernel": torch.zeros(2, 2)}), 2, lambda _, own: own / 2).as_peer() as peer:
+        run_recipe(
+            "Flax",
+            p2pfl=p2pfl,
+            model=model,
+            optimizer=nnx.Optimizer(model, optax.adam(0.1), wrt=nnx.Param),
+            rngs=rngs,
+            epochs=4,
+            loader=[jnp.ones((3, 2))],
+            train_step=train_step,
+            validate_and_save=lambda model: seen.append(model.kernel[...].tolist()),
+        )
+    check_last_join()
+    assert seen == [(answer["tensors"]["kernel"] / 2).tolist() for answer in peer.answers]

@@ -11,6 +11,7 @@ from p2pfl.node.disk.charter_file import load_charter
 from p2pfl.script.arrays.holders import holder_of
 from p2pfl.script.frameworks import weights_of
 from p2pfl.script.mistakes.end_check import check_last_join
+from tests.docs.pages import run_recipe
 from tests.models.joining import banks, rounds_that_add
 from tests.script.stand_in import StandIn
 
@@ -138,3 +139,32 @@ def test_a_corrected_learning_rate_survives_the_kept_optimizer():
     with pytest.warns(UserWarning, match="was 10 before the restart"):
         weights_of(model, [corrected]).restore(state)
     assert float(corrected.learning_rate.numpy()) == pytest.approx(0.1)
+
+
+@pytest.mark.filterwarnings("error::p2pfl.ScriptWarning")
+def test_the_manuals_recipe_saves_only_global_models(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("P2PFL_FOLDER", "bank")
+    model, peer = line(keras.optimizers.SGD(0.001))
+    peer.average = lambda _, trained: trained * 0.8
+    data = (INPUTS, INPUTS[:, :1])
+    with peer.as_peer():
+        run_recipe("Keras", p2pfl=p2pfl, model=model, epochs=12, inputs=INPUTS, targets=data[1], validation_data=data)
+    check_last_join()
+    averages = [(answer["tensors"]["0.kernel"] * 0.8).tolist() for answer in peer.answers]
+    best, last = (keras.models.load_model(f"{name}.keras").get_weights()[0].tolist() for name in ("best", "last"))
+    assert best in averages
+    assert last == averages[-1]
+
+
+@pytest.mark.parametrize("name", ["best.keras", "best.h5", "best.weights.h5"])
+def test_a_file_of_model_checkpoint_is_called_local(tmp_path, name):
+    model = keras.Sequential([keras.Input((2,)), keras.layers.Dense(8, use_bias=False)])
+    model.compile("sgd", "mse")
+    start = torch.nn.Sequential(torch.nn.ParameterDict({"kernel": torch.rand(2, 8)}))
+    checkpoint = keras.callbacks.ModelCheckpoint(tmp_path / name, save_weights_only="weights" in name)
+    with StandIn(start, 2, lambda _, trained: trained / 2).as_peer():
+        for _ in p2pfl.join("bank", model):
+            model.fit(INPUTS, np.ones((8, 8)), verbose=0, callbacks=[checkpoint])
+    with pytest.warns(UserWarning, match=f"{name} .written at .* local weights"):
+        check_last_join()

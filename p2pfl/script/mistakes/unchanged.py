@@ -33,7 +33,8 @@ ZERO_RATE = Mistake(
 
 def has_zero_rate(keep: Iterable[object]) -> bool:
     """Return whether there are optimizers of torch among these objects, and all their learning rates are 0."""
-    rates = [group.get("lr") for each in keep for group in getattr(each, "param_groups", ())]
+    listed = (getattr(each, "param_groups", None) for each in keep)  # Flax's `Rngs` answers any name with a stream.
+    rates = [group.get("lr") for groups in listed if isinstance(groups, list) for group in groups]
     return bool(rates) and all(rate == 0 for rate in rates)
 
 
