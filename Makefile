@@ -5,7 +5,7 @@
 # make test-smoke  the quickstart's commands, a job beside a member on the last release, and a short soak
 # make test-newest  the tests of `make test`, on the newest Python and with the newest packages that we allow
 # make check  format, lint, imports and types, without tests
-# make test-protocol  all cases of the simulated protocols; run it after a change in gossip/ or crypto/
+# make test-protocol  the long tests of the protocols, with samples of the sweeps; run it after a change in gossip/ or crypto/
 # make test-addons  the long tests of studies and vertical learning; run it if they or what they import change
 # make test-accountants  compare the privacy code with dp-accounting and OpenDP, in an environment of their own
 # make test-long  all other long tests: the handbook's commands, the rehearsal, other frameworks
@@ -14,7 +14,7 @@
 # make fuzz   feed the decoders of what strangers send with nonsense, until stopped or for FUZZ_SECONDS
 # make soak   run the simulated network under drawn faults, until stopped or for SOAK_SECONDS; keep what fails
 # make soak-links  500 drawn jobs with large models over thin and unsteady links, from SOAK_SEED on
-# make matrix what befalls members at every stage of a masked round: 1000 cases of four, 200 of eight
+# make matrix the full sweeps of failures, pauses and lies in a masked round, with fresh seeds or from MATRIX_SEED on
 # make fingerprint  a hash of each of some simulated runs; a change that only moves code leaves them equal
 # make docs   the manual as a site with search, in build/site; it needs neither p2pfl nor PyTorch installed
 # make bench  the benchmarks, then the targets that they missed; ARGS="dense trial" for some
@@ -135,13 +135,13 @@ test-newest:
 	rm -rf build/newest
 	@$(MAKE) --no-print-directory quick-main PYTHON=$(NEWEST_PYTHON) VENV=build/newest VERSIONS=newest
 
-PROTOCOL := tests/gossip tests/crypto tests/simulation tests/mpc tests/studies/protocol tests/vertical/crypto
+PROTOCOL := tests/gossip tests/crypto tests/simulation
 ADDONS := tests/studies tests/vertical tests/mpc
 OTHERS := $(addprefix --ignore=,$(PROTOCOL) $(ADDONS))
 
 test-protocol: venv
-	$(BIN)/python -m pytest -m "not alone" -n 2 --dist worksteal --timeout 900 $(PROTOCOL)
-	$(BIN)/python -m pytest -m alone $(PROTOCOL)
+	$(BIN)/python -m pytest -m "long and not sweep and not alone" -n 2 --dist worksteal --timeout 900 $(PROTOCOL)
+	$(BIN)/python -m pytest -m "long and alone" $(PROTOCOL)
 
 # None of these is marked `alone`.
 test-addons: venv table-packages
@@ -186,16 +186,21 @@ fuzz: venv
 	$(BIN)/python tests/fuzz.py --seconds $(or $(FUZZ_SECONDS),0)
 
 soak: venv
-	$(BIN)/python -m p2pfl.simulation.soak --seconds $(or $(SOAK_SECONDS),0)
+	$(BIN)/python -m p2pfl.simulation.soak --seconds $(or $(SOAK_SECONDS),0) $(if $(SOAK_SEED),--seed $(SOAK_SEED))
 
 soak-links: venv
 	$(BIN)/python benchmarks/link_soak.py --seed $(or $(SOAK_SEED),0)
 
+MATRIX = $(BIN)/python -m p2pfl.simulation.matrix $(if $(MATRIX_SEED),--first $(MATRIX_SEED)) $(ARGS)
+
 matrix: venv
-	$(BIN)/python -m p2pfl.simulation.matrix --pauses --seeds $(or $(MATRIX_SEEDS),500)
-	$(BIN)/python -m p2pfl.simulation.matrix --members 3 --seeds $(or $(MATRIX_SEEDS),300)
-	$(BIN)/python -m p2pfl.simulation.matrix --members 4 --seeds $(or $(MATRIX_SEEDS),1000)
-	$(BIN)/python -m p2pfl.simulation.matrix --members 8 --seeds $(or $(MATRIX_SEEDS),200)
+	$(MATRIX) --pauses --seeds $(or $(MATRIX_SEEDS),500)
+	$(MATRIX) --members 3 --seeds $(or $(MATRIX_SEEDS),300)
+	$(MATRIX) --members 4 --seeds $(or $(MATRIX_SEEDS),1000)
+	$(MATRIX) --members 8 --seeds $(or $(MATRIX_SEEDS),200)
+	$(MATRIX) --lies --members 4 --seeds 3
+	$(MATRIX) --lies --members 8 --seeds 3
+	$(BIN)/python -m pytest -m sweep -n 2 --dist worksteal --timeout 900 $(PROTOCOL)
 
 # Real tables. Only the packages' files are read, so their own requirements are left out.
 table-packages: venv

@@ -24,7 +24,7 @@ MOST = 1.5
 def seconds(stage: str, protection: int, seed: int) -> float:
     """Return how long round 1 takes its slowest member, if another one dies before this stage."""
     strikes = (Strike(stage, "before", "anybody", seed, "killed", 0.0, 0.0, silent=False),) if stage else ()
-    case = Case(seed, "none", Schedule(), MEMBERS, MEMBERS, 2, masked=True, protection=protection)
+    case = Case(seed, "none", Schedule(), MEMBERS, MEMBERS, 2, protection=protection, release="0.3.0")
     director = MatrixDirector(Plan(seed, MEMBERS, 1, strikes), case)
     standard_network(case, strict=False, director=director).run(PATIENCE)
     ended = [record for each in director.witness.records.values() for record, _ in each if record.round == 1]

@@ -1,4 +1,4 @@
-"""Keeps the quick tests quick: carries out the marker `long_except`, and prints the processor time by folder.
+"""Keeps the quick tests quick: carries out the markers `long_except` and `sampled`, and prints the time by folder.
 
 No test fails for its time, because machines differ.
 """
@@ -6,6 +6,7 @@ No test fails for its time, because machines differ.
 import os
 import time
 import tomllib
+import zlib
 from collections import Counter
 from pathlib import Path
 
@@ -23,6 +24,28 @@ def processor_seconds():
     return time.process_time() + times.children_user + times.children_system
 
 
+def _mark_long(items, name, quick):
+    cases = {item.name.removeprefix(name)[1:-1]: item for item in items}
+    if unknown := set(quick) - cases.keys():
+        pytest.fail(f"long_except: {name} has no case {unknown.pop()!r}; name another", pytrace=False)
+    for case in cases.keys() - set(quick):
+        cases[case].add_marker(pytest.mark.long)
+
+
+def _mark_sweep(items):
+    """Keep few long cases, which have each value of each parameter between them. The others go to `make matrix`."""
+    unseen = {
+        item: {(name, repr(value)) for name, value in item.callspec.params.items()}
+        for item in sorted(items, key=lambda item: zlib.crc32(item.name.encode()))  # Ties favor no first value.
+        if item.get_closest_marker("long")
+    }
+    while any(unseen.values()):
+        kept = unseen.pop(max(unseen, key=lambda item: len(unseen[item])))
+        unseen = {item: values - kept for item, values in unseen.items()}
+    for item in unseen:
+        item.add_marker(pytest.mark.sweep)
+
+
 class Budget:
     """A plugin of pytest. With xdist, workers measure, and the controller adds up."""
 
@@ -32,18 +55,15 @@ class Budget:
 
     @pytest.hookimpl(wrapper=True)
     def pytest_pycollect_makeitem(self, name):
-        """Mark the cases that `long_except` does not name as `long`, before any are selected."""
+        """Mark cases as `long` and as `sweep`, before any are selected."""
         made = yield
         if not isinstance(made, list) or not made:
             return made
         marker = made[0].get_closest_marker("long_except")
-        if marker is None:
-            return made
-        cases = {item.name.removeprefix(name)[1:-1]: item for item in made}
-        if unknown := set(marker.args) - cases.keys():
-            pytest.fail(f"long_except: {name} has no case {unknown.pop()!r}; name another", pytrace=False)
-        for case in cases.keys() - set(marker.args):
-            cases[case].add_marker(pytest.mark.long)
+        if marker is not None:
+            _mark_long(made, name, marker.args)
+        if made[0].get_closest_marker("sampled"):
+            _mark_sweep(made)
         return made
 
     @pytest.hookimpl(wrapper=True)

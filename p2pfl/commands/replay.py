@@ -63,14 +63,16 @@ def replay(
             min=1, max=4, help="With --seed: averaging.protection, by default as in new charters; 1 for none."
         ),
     ] = None,
-    waits: Annotated[
-        bool, typer.Option("--waits", help="With --seed: deadlines.training and filled stars, as in new jobs.")
-    ] = False,
+    waits: Annotated[bool, typer.Option("--waits", help="With --seed: the same as --release 0.5.0.")] = False,
     noise: Annotated[float, typer.Option(min=0, help="With --seed: privacy.noise, for updates of norm 1.")] = 0.0,
     last_sum: Annotated[bool, typer.Option("--last-sum", help="With --seed: --waits and averaging.last_sum.")] = False,
     reconnect: Annotated[
         bool, typer.Option("--reconnect", help="With --seed: --waits and deadlines.reconnect.")
     ] = False,
+    release: Annotated[
+        str | None,
+        typer.Option(help="With --seed: the release whose terms the job has, such as 0.5.0; by default the newest."),
+    ] = None,
 ) -> None:
     """Explain a trace of the simulated network line by line: when, which peer, its input and its reaction.
 
@@ -78,6 +80,7 @@ def replay(
     violated an invariant.
     """
     from p2pfl.core.terms import PROTECTION
+    from p2pfl.simulation.generations import NEWEST, OLDEST
     from p2pfl.simulation.in_words import tell
     from p2pfl.simulation.matrix import plan_of, run_matrix
     from p2pfl.simulation.replay import load, run_mix
@@ -98,7 +101,9 @@ def replay(
         "last_sum",
     )
     if trace is not None:
-        refuse_options(context, (*mix_options, "matrix", "protection"), "applies to --seed, not to a trace's file")
+        refuse_options(
+            context, (*mix_options, "matrix", "protection", "release"), "applies to --seed, not to a trace's file"
+        )
     if matrix:
         refuse_options(context, mix_options, "does not apply to --matrix")
     else:
@@ -106,14 +111,19 @@ def replay(
     if save is not None:
         refuse_options(context, ("peer", "round_", "all_"), "does not apply to --save, which writes the whole trace")
     protection = protection or PROTECTION
+    release = release or (OLDEST if waits or reconnect or last_sum else NEWEST)
     if trace is not None:
         lines, violation = load(trace)
     elif matrix:
-        lines, violation = run_matrix(replace(plan_of(seed or 0, matrix, kill, lie, role), protection=protection))
+        lines, violation = run_matrix(
+            replace(plan_of(seed or 0, matrix, kill, lie, role), protection=protection, release=release)
+        )
     else:
         network = {"peers": peers, "topology": topology, "group": group, "masked": masks, "waits": waits}
         network |= {"noise": noise, "clip_norm": 1.0 if noise else 0.0, "reconnect": reconnect, "last_sum": last_sum}
-        lines, violation = run_mix(seed or 0, mix, **network, bits=bits, weighted=weighted, protection=protection)
+        lines, violation = run_mix(
+            seed or 0, mix, **network, bits=bits, weighted=weighted, protection=protection, release=release
+        )
     if save is not None:
         save.write_text("".join(f"{line}\n" for line in lines), encoding="utf-8")
         say(f"{save}: {len(lines)} lines")

@@ -81,7 +81,7 @@ def absence_network(seed: int, *, lasting: bool, rounds: int = ROUNDS, log: bool
         faults = lasting_absences(seed, PEERS, AWAY)
     else:
         faults = absences(seed, PEERS, AWAY, SECONDS_PER_ROUND * rounds, MEAN_AWAY)
-    case = Case(seed, "none", faults, peers=PEERS, group=GROUP, rounds=rounds, masked=True)
+    case = Case(seed, "none", faults, peers=PEERS, group=GROUP, rounds=rounds, release="0.3.0")
     return standard_network(case, strict=False, log=log)
 
 

@@ -12,6 +12,7 @@ from typing import Any
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.terms import PROTECTION
 from p2pfl.simulation.faults import Schedule, decode_schedule, encode_schedule
+from p2pfl.simulation.generations import NEWEST, OLDEST
 from p2pfl.simulation.mixes import MIXES
 
 HORIZON = 6.0
@@ -25,7 +26,7 @@ CHANGE_CLIP = 2.0
 
 @dataclass(frozen=True, slots=True)
 class Case:
-    """All settings that a run of the standard network depends on. Masks and protection are those of new charters.
+    """All settings that a run of the standard network depends on. By default it has the terms of a new job.
 
     Attributes:
         seed: the seed of everything that is random.
@@ -45,11 +46,12 @@ class Case:
         measured: whether members prove that no update is longer than `clip_norm`.
         combined: whether a large consortium takes the mean of its groups' averages where all need the same average.
         together: whether all members need the same average in each round, as with `training.patience`.
-        waits: whether the charter has what new jobs get: `deadlines.training`, and on a graph filled stars. The mixes
-            `unequal` and `pauses` imply it. `pauses` also has the default timeouts; all others have shorter ones.
+        release: the generation of the charter's terms; see `generations.py`.
+        waits: whether an older generation gets the terms of 0.5.0. The mixes `unequal` and `pauses` imply it.
+            `pauses` also has the default timeouts; all others have shorter ones.
         noise: `privacy.noise`, the noise multiplier of member-level DP; 0 for none. It needs masks and `clip_norm`.
-        reconnect: whether the charter also has `deadlines.reconnect`, with its waits and quorum. It implies `waits`.
-        last_sum: whether a graph ends with one sum of all. It implies `waits`.
+        reconnect: whether an older generation gets `deadlines.reconnect`. It implies `waits`.
+        last_sum: whether an older generation gets `averaging.last_sum`. It implies `waits`.
         says: a note for people on what went wrong when the case was saved. It has no effect on the run.
     """
 
@@ -75,11 +77,7 @@ class Case:
     noise: float = 0.0
     reconnect: bool = False
     last_sum: bool = False
-
-    @property
-    def has_training_timeout(self) -> bool:
-        """Whether the charter has `deadlines.training`."""
-        return self.waits or self.reconnect or self.last_sum or self.mix in ("unequal", "pauses")
+    release: str = NEWEST
 
     @property
     def only_pauses(self) -> bool:
@@ -94,9 +92,6 @@ class Case:
 def encode_case(case: Case) -> str:
     """Return the text of a case's file."""
     values = asdict(case) | {"faults": None if case.faults is None else encode_schedule(case.faults)}
-    for newer in ("noise", "reconnect", "last_sum"):
-        if not values[newer]:  # Earlier releases can then read the file.
-            del values[newer]
     return json.dumps({"case": 1} | values, indent=1) + "\n"
 
 
@@ -112,7 +107,7 @@ def decode_case(text: str) -> Case:
             raise InvalidConfig("this version reads cases of version 1 only")
         faults = values.pop("faults")
         # Cases that were saved before these settings existed ran without them.
-        values = {"masked": False, "protection": 1, "combined": False} | values
+        values = {"masked": False, "protection": 1, "combined": False, "release": OLDEST, **values}
         return Case(**values, faults=None if faults is None else decode_schedule(faults))
     except (ValueError, TypeError, KeyError, AttributeError) as error:
         raise InvalidConfig(f"not a case of the simulated network: {error!r}") from error

@@ -17,6 +17,7 @@ from p2pfl.simulation.averages import AveragesComputed
 from p2pfl.simulation.case import CHANGE_CLIP, CLIP, Case
 from p2pfl.simulation.distance import NearHonestMean
 from p2pfl.simulation.fixed_point import FixedPoint
+from p2pfl.simulation.generations import is_up_to
 from p2pfl.simulation.invariants import (
     AgreementProven,
     Bounds,
@@ -26,8 +27,10 @@ from p2pfl.simulation.invariants import (
     LeastSizes,
     NoRoundLost,
     OffersAnswered,
+    OneResult,
     OnlyEntitled,
     SpentOnce,
+    StaysMasked,
 )
 from p2pfl.simulation.medians import MeansComputed, MediansComputed
 from p2pfl.simulation.promise import Promise
@@ -51,6 +54,10 @@ def invariants_of(case: Case, plan: GroupPlan, initial: Vector) -> list[Check]:
         checks.append(NoRoundLost(plan))
     if case.topology == "groups":
         checks += [AgreementProven(), DoneWithLastAverage(case.rounds)]
+    elif plan.has_last_sum:
+        checks.append(OneResult())
+    if case.masked:  # Only the terms up to 0.6.0 allow settling after a failed last sum.
+        checks.append(StaysMasked(plan, may_fall_back=is_up_to(case.release, "0.6.0")))
     return checks
 
 

@@ -17,6 +17,7 @@ from p2pfl.gossip.group.plan import GroupPlan
 from p2pfl.gossip.norm_bound import NormBound
 from p2pfl.gossip.overlay.plan import Plan
 from p2pfl.simulation.case import LOCAL_STEPS, Case
+from p2pfl.simulation.generations import TERMS, Term, is_up_to
 
 _EPSILON = 70.0
 """A privacy budget that a few rounds do not spend."""
@@ -68,14 +69,18 @@ def _plans(case: Case) -> Plans:
     return Plans(tuple(changed), settling, weights)
 
 
-def _deadlines(case: Case) -> Deadlines:
-    if case.only_pauses:
-        return Deadlines(training=7200.0, reconnect=90.0 if case.reconnect else None)
-    training = 24.0 if case.has_training_timeout else None
-    reconnect = None
-    if case.reconnect:  # As in drafts, ten rounds: members can end a void round several outages apart.
-        training, reconnect = 80.0, 12.0
-    return Deadlines(start=10.0, round=8.0, heartbeat=2.0, silence=6.0, training=training, reconnect=reconnect)
+def _has(case: Case, term: Term) -> bool:
+    """Return whether a term is of the case's generation, or is one that the case adds to an older generation."""
+    if is_up_to(term.release, case.release):
+        return True
+    if is_up_to(term.release, "0.5.0"):
+        return case.waits or case.reconnect or case.last_sum or case.mix in ("unequal", "pauses")
+    added = {
+        "deadlines.training": case.reconnect,
+        "deadlines.reconnect": case.reconnect,
+        "averaging.last_sum": case.last_sum,
+    }
+    return term.release == "0.6.0" and added.get(term.key, False)
 
 
 def charter_of(case: Case) -> Charter:
@@ -104,12 +109,15 @@ def charter_of(case: Case) -> Charter:
             weights="samples" if case.weighted else "equal",
             samples_max=case.peers if case.weighted else None,
             protection=protection,
-            last_sum=case.last_sum,
         ),
-        deadlines=_deadlines(case),
+        deadlines=Deadlines() if case.only_pauses else Deadlines(start=10.0, round=8.0, heartbeat=2.0, silence=6.0),
         privacy=PrivacyTerms(noise=case.noise, epsilon=_EPSILON) if case.noise else None,
         members=members,
     )  # fmt: skip
-    if case.has_training_timeout and charter.averaging.can_fill_stars:
-        charter = charter.model_copy(update={"averaging": charter.averaging.model_copy(update={"stars": "filled"})})
+    for term in TERMS:
+        if _has(case, term):
+            charter = term.added_to(charter)
+    if case.only_pauses:
+        unscaled = {"training": 7200.0, "reconnect": 90.0 if charter.deadlines.reconnect else None}
+        charter = charter.model_copy(update={"deadlines": charter.deadlines.model_copy(update=unscaled)})
     return charter.grown() if case.combined else charter  # `grown` adds the settings for large consortia.

@@ -26,10 +26,12 @@ from p2pfl.core.errors import InvalidConfig, P2pflError
 from p2pfl.core.machine import WorkKey
 from p2pfl.core.statements import Statement
 from p2pfl.simulation.case import decode_case, encode_case
+from p2pfl.simulation.case_plans import plans_of
 from p2pfl.simulation.faults import Schedule, encode_schedule
 from p2pfl.simulation.invariants import InvariantViolated
 from p2pfl.simulation.log import FaultEntry, LostEntry, StepEntry
 from p2pfl.simulation.mixes import MIXES
+from p2pfl.simulation.progress import verify_progress
 from p2pfl.simulation.simnet import Network
 from p2pfl.simulation.soak import PATIENCE
 from p2pfl.simulation.standard import Case, standard_network
@@ -46,6 +48,7 @@ def run_traced(case: Case, *, strict: bool | None = None) -> tuple[list[str], st
     reason = ""
     try:
         network.run(PATIENCE)  # The peers must finish within this time after the last fault.
+        verify_progress(network, plans_of(case).rounds[0])
     except InvariantViolated as violated:
         reason = violated.reason
     case_on_one_line = json.dumps(json.loads(encode_case(case)))

@@ -21,9 +21,12 @@ from typing import Any
 
 from p2pfl.simulation.case import HORIZON, decode_case, encode_case
 from p2pfl.simulation.case_plans import plans_of
+from p2pfl.simulation.chance import stream
 from p2pfl.simulation.faults import Schedule
+from p2pfl.simulation.generations import OLDEST, RELEASES
 from p2pfl.simulation.invariants import InvariantViolated
 from p2pfl.simulation.mixes import MIXES
+from p2pfl.simulation.progress import verify_progress
 from p2pfl.simulation.shrink import shrink
 from p2pfl.simulation.standard import Case, standard_network
 
@@ -50,18 +53,19 @@ PATIENCE = 400.0
 BATCH = 8
 """Runs that a process makes before it reports."""
 NETWORKS: tuple[dict[str, Any], ...] = (
-    *({"reconnect": True, "group": 4}, {"reconnect": True, "group": 8}, {"reconnect": True, "peers": 3}),
-    *({"reconnect": True, "topology": "ring"}, {"reconnect": True, "topology": "ring", "last_sum": True}),
-    *({"waits": True, "group": 4}, {"waits": True, "group": 8}, {"waits": True, "peers": 3}),
-    {"waits": True, "peers": 4, "noise": 1.0, "clip_norm": 1.0},
-    {"waits": True, "topology": "ring"},
-    {"waits": True, "topology": "torus", "peers": 12},
-    {"group": 4},
-    {"protection": 1},
-    {"protection": 1, "masked": False},
-    {"protection": 1, "topology": "torus", "peers": 12},
+    *({"group": 4}, {"group": 8}, {"peers": 3}, {"peers": 4, "noise": 1.0, "clip_norm": 1.0}),
+    *({"group": 8, "bits": 16}, {"weighted": True}, {"masked": False}),
+    *({"topology": "ring"}, {"topology": "ring", "peers": 5}, {"topology": "torus", "peers": 12}),
+    {"topology": "exponential", "peers": 13},
 )
-"""Fields of `Case` that `soak` takes in turn: mostly those of new charters, then those of earlier releases."""
+"""Fields of `Case` that `soak` takes in turn."""
+OLDER_TERMS: tuple[dict[str, Any], ...] = (
+    *({"release": release} for release in RELEASES[:-1]),
+    {"release": "0.5.0", "reconnect": True},  # as in a consortium without forwarding, whose graphs settle
+    *({"release": OLDEST, "protection": level} for level in (1, 3)),
+)
+"""Fields of `Case` for the terms that stored charters have."""
+OLDER_SHARE = 0.15
 REGRESSIONS = Path("tests/simulation/regressions")
 
 
@@ -71,7 +75,9 @@ REGRESSIONS = Path("tests/simulation/regressions")
 def run_case(case: Case) -> str:
     """Run a case. Return what went wrong in one line, or an empty string."""
     try:
-        standard_network(case).run(PATIENCE)
+        network = standard_network(case)
+        network.run(PATIENCE)
+        verify_progress(network, plans_of(case).rounds[0])
     except InvariantViolated as violated:
         return violated.reason
     return ""
@@ -121,6 +127,7 @@ class Failure:
             options.append(" --reconnect")
         if self.case.last_sum:
             options.append(" --last-sum")
+        options.append(f" --release {self.case.release}")
         return f"p2pfl replay --seed {self.case.seed} --mix {self.case.mix}{''.join(options)}"
 
 
@@ -150,6 +157,12 @@ def worker_pool(processes: int | None = None) -> ProcessPoolExecutor:
     return ProcessPoolExecutor(processes, get_context("spawn"), initializer=signal.signal, initargs=ignored)
 
 
+def _draw_case(seed: int, mix: str) -> Case:
+    draw = stream(seed, f"terms/{mix}")
+    terms = draw.choice(OLDER_TERMS) if draw.random() < OLDER_SHARE else {}
+    return Case(seed, mix, **NETWORKS[seed % len(NETWORKS)], **terms)
+
+
 def soak(seconds: float, folder: Path, say: Callable[[str], None], *, seed: int, mixes: Sequence[str]) -> int:
     """Run seeds until the time is over or Ctrl-C is pressed. Simplify and save what fails. Return how many cases did.
 
@@ -170,7 +183,7 @@ def soak(seconds: float, folder: Path, say: Callable[[str], None], *, seed: int,
             while time.monotonic() < ends:
                 while len(running) < 2 * (os.cpu_count() or 1):
                     seeds = range(seed, seed + seeds_per_batch)
-                    cases = [Case(each, mix, **NETWORKS[each % len(NETWORKS)]) for each in seeds for mix in mixes]
+                    cases = [_draw_case(each, mix) for each in seeds for mix in mixes]
                     seed = seeds.stop
                     running.add(pool.submit(run_cases, cases))
                 finished, running = wait(running, return_when=FIRST_COMPLETED)
@@ -204,11 +217,11 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser = argparse.ArgumentParser(description="Run the simulated network under random faults, seed after seed.")
     parser.add_argument("--seconds", type=float, default=0.0, help="of real time; 0: until interrupted")
     parser.add_argument("--seed", type=int, help="the first seed; by default random")
-    parser.add_argument("--mix", choices=list(MIXES), action="append", help="repeatable; by default all but none")
+    parser.add_argument("--mix", choices=list(MIXES), action="append", help="repeatable; by default all")
     parser.add_argument("--keep", type=Path, default=REGRESSIONS, help="the folder for cases that fail")
     options = parser.parse_args(arguments)
     seed = random.SystemRandom().randrange(2**31) if options.seed is None else options.seed
-    mixes = options.mix or [mix for mix in MIXES if mix != "none"]
+    mixes = options.mix or list(MIXES)
 
     def say(text: str) -> None:
         sys.stdout.write(text + "\n")

@@ -20,7 +20,7 @@ from p2pfl.simulation.case_plans import plans_of
 from p2pfl.simulation.invariants import InvariantViolated, OnlyEntitled, Step
 from p2pfl.simulation.soak import PATIENCE
 
-RING = Case(1, "none", peers=6, topology="ring", waits=True)
+RING = Case(1, "none", peers=6, topology="ring", release="0.5.0")
 
 
 def requests(plan, sessions):
@@ -67,11 +67,15 @@ def ask_for_everything(monkeypatch, case):
     "case",
     [
         pytest.param(RING, id="ring"),
-        pytest.param(replace(RING, waits=False, protection=1), id="first release"),
-        pytest.param(Case(1, "none", peers=6, group=3, rounds=2, masked=False), id="unmasked groups"),
-        pytest.param(Case(1, "none"), id="groups", marks=pytest.mark.long),
-        pytest.param(Case(1, "none", peers=15, group=3, rounds=1, median=True), id="median", marks=pytest.mark.long),
-        pytest.param(Case(2, peers=12, topology="torus", waits=True), id="faults", marks=pytest.mark.long),
+        pytest.param(replace(RING, release="0.3.0", protection=1), id="first release"),
+        pytest.param(Case(1, "none", peers=6, group=3, rounds=2, masked=False, release="0.3.0"), id="unmasked groups"),
+        pytest.param(Case(1, "none", release="0.3.0"), id="groups", marks=pytest.mark.long),
+        pytest.param(
+            Case(1, "none", peers=15, group=3, rounds=1, median=True, release="0.3.0"),
+            id="median",
+            marks=pytest.mark.long,
+        ),
+        pytest.param(Case(2, peers=12, topology="torus", release="0.5.0"), id="faults", marks=pytest.mark.long),
     ],
 )
 def test_a_member_that_asks_for_everything_gets_only_its_due(monkeypatch, case):

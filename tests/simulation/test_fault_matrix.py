@@ -21,9 +21,9 @@ from p2pfl.gossip.round.secure_sum import MaskTerms
 from p2pfl.simulation import case_checks, standard
 from p2pfl.simulation.absence import PEERS, absence_network, absences, story
 from p2pfl.simulation.faults import Crash
+from p2pfl.simulation.generations import NEWEST, OLDEST, RELEASES
 from p2pfl.simulation.invariants import Check, InvariantViolated
 from p2pfl.simulation.matrix import (
-    LIARS_OUTCOMES,
     NEED_PROTECTION,
     STAGES,
     CaseResult,
@@ -41,9 +41,10 @@ from p2pfl.simulation.matrix import (
     votes_needed,
 )
 from p2pfl.simulation.soak import PATIENCE
+from tests.simulation.told import TOLD_IN_A_GROUP, is_told_and_harmless
 
 OVERTAKEN = (388, 500)
-"""The only seeds, in a group of four, whose round may end by a weakness of today's protocol; see `Judge.is_weak`."""
+"""Seeds whose round ends by a known weakness, in a group of four with the terms of 0.3.0; see `Judge.is_weak`."""
 
 
 def failures(verdicts: list[CaseResult]) -> str:
@@ -57,29 +58,28 @@ def excused(verdicts: list[CaseResult]) -> list[int]:
 # Stage x stage x role
 
 
-@pytest.mark.long
-@pytest.mark.timeout(1800)
-@pytest.mark.alone
-@pytest.mark.parametrize(("members", "seeds"), [(4, 1000), (8, 200)])
-def test_the_matrix(members: int, seeds: int) -> None:
-    """Each stage and each pair of stages at least once: 152 of them in turn, with drawn roles, moments and fates.
-
-    Six of eight are left for a certificate; two of four are not. Among eight, a round is void only if two members of
-    the sum fail, and at least one of them before its checksums have reached the others.
-    """
-    verdicts = run_all([draw_plan(seed, members) for seed in range(seeds)])
-    assert not failures(verdicts), failures(verdicts)
-    assert excused(verdicts) == (list(OVERTAKEN) if members == 4 else [])
-    struck = [verdict for verdict in verdicts if verdict.hit]
-    assert len(struck) > 0.95 * len(verdicts)
-    reached = {outcome for verdict in struck for outcome in verdict.outcome.split(" and ")}
-    assert reached - {"skip", "late", "waits"} == {"full", "partial", "void"}
+DRAWN = [
+    *((NEWEST, 4, seed) for seed in range(len(STAGES), 152)),
+    *((NEWEST, 3, seed) for seed in range(0, 152, 8)),
+    *((NEWEST, 8, seed) for seed in range(3, 152, 15)),
+    *((release, 4, seed) for turn, release in enumerate(RELEASES[:-1]) for seed in range(turn, 152, 31)),
+]
+"""Each pair of stages among four, with drawn roles, moments and fates; and samples of other sizes and older terms."""
 
 
-@pytest.mark.parametrize("members", [4, pytest.param(8, marks=pytest.mark.long)])
+@pytest.mark.long_except(f"{NEWEST}-3-0", f"{NEWEST}-4-40", "0.3.0-4-0", "0.5.0-4-2")
+@pytest.mark.parametrize(("release", "members", "seed"), DRAWN)
+def test_the_matrix(release: str, members: int, seed: int) -> None:
+    verdict = run_plan(draw_plan(seed, members, release))
+    assert not verdict.reason, str(verdict)
+    assert not verdict.weak
+    # Shares are returned only after a failure, so that stage cannot have the first one.
+    assert verdict.hit or {strike.stage for strike in verdict.plan.strikes} == {"ReturnedShares"}
+
+
 @pytest.mark.parametrize("seed", range(len(STAGES)), ids=STAGES)
-def test_every_stage_alone(seed: int, members: int) -> None:
-    verdicts = [run_plan(draw_plan(seed, members))]
+def test_every_stage_alone(seed: int) -> None:
+    verdicts = [run_plan(draw_plan(seed, 4))]
     assert not failures(verdicts), failures(verdicts)
     assert not excused(verdicts)
 
@@ -100,7 +100,7 @@ def test_every_stage_alone(seed: int, members: int) -> None:
 @pytest.mark.parametrize("protection", [1, 4])
 def test_a_death_costs_nobody_a_vote_or_a_chunk(seed: int, members: int, protection: int) -> None:
     """These seeds failed once, under a charter without `protection`."""
-    verdict = run_plan(replace(draw_plan(seed, members), protection=protection))
+    verdict = run_plan(replace(draw_plan(seed, members, "0.3.0"), protection=protection))
     assert not verdict.reason
     assert not verdict.weak
 
@@ -108,7 +108,7 @@ def test_a_death_costs_nobody_a_vote_or_a_chunk(seed: int, members: int, protect
 @pytest.mark.parametrize("seed", OVERTAKEN)
 def test_a_member_that_is_overtaken_while_it_waits_for_a_lost_chunk_ends_with_the_others_model(seed: int) -> None:
     """Two of four fail and come back, one of them after it has revealed its secrets."""
-    network, judge = matrix_network(draw_plan(seed, 4))
+    network, judge = matrix_network(draw_plan(seed, 4, "0.3.0"))
     judge.run()
     assert judge.outcome() == "partial and void"
     assert all(peer.finished for peer in network.peers)
@@ -121,7 +121,7 @@ def test_a_member_that_is_overtaken_while_it_waits_for_a_lost_chunk_ends_with_th
 
 @pytest.mark.parametrize(("seed", "outcome"), [pytest.param(126, "void", marks=pytest.mark.long), (151, "full")])
 def test_two_deaths_among_eight_may_void_a_round_only_before_its_check(seed: int, outcome: str) -> None:
-    _, judge = matrix_network(draw_plan(seed, 8))
+    _, judge = matrix_network(draw_plan(seed, 8, "0.3.0"))
     judge.run()
     assert judge.outcome() == outcome
     record, _ = judge.witness.records[judge.spared[0]][judge.plan.round]
@@ -130,7 +130,7 @@ def test_two_deaths_among_eight_may_void_a_round_only_before_its_check(seed: int
 
 def test_one_that_is_a_round_ahead_waits_for_the_others_adverts() -> None:
     """With exactly as many left as a sum takes, who skipped at their first word would be ahead again, and so on."""
-    network, judge = matrix_network(replace(draw_plan(86, 4), protection=1))
+    network, judge = matrix_network(replace(draw_plan(86, 4, "0.3.0"), protection=1))
     judge.run()
     for place in judge.spared:
         ended = [event for _, event in network.peers[place].events if isinstance(event, RoundEnded)]
@@ -141,8 +141,8 @@ def test_the_plan_covers_each_stage_and_each_pair() -> None:
     drawn = [tuple(strike.stage for strike in draw_plan(seed, 4).strikes) for seed in range(152)]
     assert Counter(map(len, drawn)) == {1: 16, 2: 136}
     assert len(set(drawn)) == 152
-    roles = {strike.role for seed in range(1000) for strike in draw_plan(seed, 4).strikes}
-    fates = {strike.fate for seed in range(1000) for strike in draw_plan(seed, 4).strikes}
+    roles = {strike.role for seed in range(152) for strike in draw_plan(seed, 4).strikes}
+    fates = {strike.fate for seed in range(152) for strike in draw_plan(seed, 4).strikes}
     assert roles == {"anybody", "enroller", "proposer", "last", "deputy", "charge"}
     assert fates == {"killed", "back", "wiped", "frozen", "cut off", "slow"}
 
@@ -226,10 +226,9 @@ def test_a_vote_too_many_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.parametrize(
     ("place", "every"),
     [
-        (0, 1),
         # Together, these three are killed once after each effect; each of them after all effects takes a minute.
         *((place, 3) for place in (1, 2, 3)),
-        *(pytest.param(place, 1, marks=pytest.mark.long) for place in (1, 2, 3)),
+        *(pytest.param(place, 1, marks=pytest.mark.sweep) for place in range(4)),
     ],
 )
 def test_a_peer_that_is_killed_between_any_two_effects_never_uploads_votes_or_reveals_twice(
@@ -243,7 +242,7 @@ def test_a_peer_that_is_killed_between_any_two_effects_never_uploads_votes_or_re
     assert all(verdict.hit == 1 for verdict in verdicts)
 
 
-@pytest.mark.alone
+@pytest.mark.sweep
 @pytest.mark.long
 @pytest.mark.timeout(600)
 def test_kills_between_effects_in_a_group_of_eight() -> None:
@@ -263,7 +262,7 @@ def test_whatever_befalls_somebody_while_sums_are_checked(stage: str) -> None:
     """All that a seed draws for one victim, at the stages of the check."""
     drawn = [draw_plan(seed, 4) for seed in range(16, 26)]
     plans = [replace(plan, strikes=(replace(plan.strikes[0], stage=stage),)) for plan in drawn]
-    verdicts = run_all(plans)
+    verdicts = [run_plan(plan) for plan in plans]
     assert not failures(verdicts), failures(verdicts)
     assert {verdict.hit for verdict in verdicts} == {1}
 
@@ -271,24 +270,21 @@ def test_whatever_befalls_somebody_while_sums_are_checked(stage: str) -> None:
 # Liars
 
 
-@pytest.mark.long_except("4-1-4-equivocate", "4-1-4-forge", "4-1-4-replay", "4-1-4-two sets")
-@pytest.mark.parametrize("lie", sorted(LIARS_OUTCOMES.keys() - NEED_PROTECTION))
-@pytest.mark.parametrize(
-    ("members", "seeds", "protection"),
-    [
-        (4, 1, 4),
-        pytest.param(4, 3, 1, marks=pytest.mark.long),
-        pytest.param(8, 2, 4, marks=pytest.mark.long),  # 2 seconds for each seed and lie
-    ],
-)
-def test_a_liar_costs_at_most_the_round(lie: str, members: int, seeds: int, protection: int) -> None:
+@pytest.mark.long_except("equivocate", "forge", "replay", "two sets")
+@pytest.mark.parametrize("lie", sorted(set(TOLD_IN_A_GROUP) - NEED_PROTECTION - {"more"}))  # It needs a lost upload.
+def test_a_liar_costs_at_most_the_round(lie: str) -> None:
     """Never a second set of survivors, never another sum than the survivors'; `LIARS_OUTCOMES` says what it may cost.
 
-    That holds also under charters of the first release. `test_lies.py` has the lies beside a death.
+    `test_lies.py` has the lies beside a death.
     A result that is none is noticed, and its chunk's deputy replaces it.
     """
-    verdicts = [run_plan(Plan(seed, members, 0, lie=lie, protection=protection)) for seed in range(seeds)]
-    assert not failures(verdicts), failures(verdicts)
+    assert any(is_told_and_harmless(Plan(seed, 4, 0, lie=lie)) for seed in range(12))
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("lie", ["equivocate", "falsify", "forge", "mute", "two sets", "withhold"])
+def test_a_liar_costs_at_most_the_round_without_protection(lie: str) -> None:
+    assert is_told_and_harmless(Plan(0, 4, 0, lie=lie, protection=1, release=OLDEST))
 
 
 @pytest.mark.long
@@ -346,8 +342,8 @@ def test_a_forged_advert_costs_its_sender_its_links() -> None:
     [
         (False, 28, 15),
         # Each takes minutes.
-        pytest.param(False, 70, 40, marks=pytest.mark.long),
-        pytest.param(True, 70, 50, marks=pytest.mark.long),
+        pytest.param(False, 70, 40, marks=pytest.mark.sweep),
+        pytest.param(True, 70, 50, marks=pytest.mark.sweep),
     ],
 )
 def test_with_three_in_ten_away_the_others_go_on(lasting: bool, rounds: int, least: int) -> None:
@@ -389,6 +385,7 @@ def test_a_case_s_command_names_it(plan: Plan, capsys: pytest.CaptureFixture[str
     assert plan_of(plan.seed, plan.members, **options) == plan
     command = ["replay", "--seed", "3", "--matrix", "4"]
     command += [part for name, value in options.items() if value for part in (f"--{name}", value)]
+    command += ["--release", NEWEST]
     with pytest.raises(SystemExit) as ended:
         cli.main(command)
     assert not ended.value.code

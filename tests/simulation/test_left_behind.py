@@ -11,7 +11,7 @@ from p2pfl.simulation.standard import Case, standard_network
 
 def ends(protection=4, rounds=3):
     """Three of five members restart within four seconds, after all have voted. m0 and m4 stay up."""
-    network = standard_network(Case(700224, peers=5, group=8, rounds=rounds, masked=True, protection=protection))
+    network = standard_network(Case(700224, peers=5, group=8, rounds=rounds, protection=protection, release="0.3.0"))
     network.run(PATIENCE)
     return [next(each for _, each in peer.events if isinstance(each, PeerFinished)) for peer in network.peers]
 

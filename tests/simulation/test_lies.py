@@ -1,4 +1,4 @@
-"""Every lie, by every role, beside a death: no honest member is harmed, and no average leaves its bounds.
+"""Every lie and every role, beside a death: no honest member is harmed, and no average leaves its bounds.
 
 A failure names its case with the command that tells it: p2pfl replay --seed S --matrix N --lie L --role R.
 """
@@ -18,33 +18,49 @@ from p2pfl.simulation.case_plans import charter_of
 from p2pfl.simulation.chance import stream
 from p2pfl.simulation.distance import NearHonestMean
 from p2pfl.simulation.faults import Lie, Schedule
+from p2pfl.simulation.generations import RELEASES
 from p2pfl.simulation.invariants import Check, HonestUnharmed, InvariantViolated, LeastSizes, Step
 from p2pfl.simulation.liars import LIES
 from p2pfl.simulation.lies import salts
-from p2pfl.simulation.matrix import LIARS_OUTCOMES, LIARS_ROLES, CaseResult, draw_lie, matrix_network, run_all, run_plan
+from p2pfl.simulation.matrix import LIARS_OUTCOMES, LIARS_ROLES, draw_lie, matrix_network
 from p2pfl.simulation.matrix.outcomes import integer_average
 from p2pfl.simulation.promise import Promise
 from p2pfl.simulation.soak import PATIENCE
 from p2pfl.simulation.standard import Case, standard_network
-
-
-def failures(verdicts: list[CaseResult]) -> str:
-    return "\n".join(str(verdict) for verdict in verdicts if verdict.reason)
+from tests.simulation.told import TOLD_IN_A_GROUP, in_turn, is_told_and_harmless
 
 
 @pytest.mark.long_except("falsify", "omit", "share")
-@pytest.mark.parametrize("lie", sorted(LIARS_OUTCOMES))
+@pytest.mark.parametrize("lie", TOLD_IN_A_GROUP)
 def test_a_lie_beside_a_death_harms_nobody(lie: str) -> None:
-    """Each lie by one role in a group of four; the next test has all roles, and groups of eight."""
-    role = LIARS_ROLES[sorted(LIARS_OUTCOMES).index(lie) % len(LIARS_ROLES)]
-    verdict = run_plan(draw_lie(1, 4, lie, role))
-    assert not verdict.reason, verdict
+    """Roles and seeds take turns, until the lie has a chance. `make matrix` has each lie by each role."""
+    turns = enumerate(in_turn(LIARS_ROLES, lie) * 6, start=1)
+    assert any(is_told_and_harmless(draw_lie(seed, 4, lie, role)) for seed, role in turns)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("role", "lie"), list(zip(LIARS_ROLES, ("few", "select", "two sets", "rival", "hoard"), strict=True))
+)
+def test_each_role_lies_among_eight(role: str, lie: str) -> None:
+    assert any(is_told_and_harmless(draw_lie(seed, 8, lie, role)) for seed in range(5))
+
+
+@pytest.mark.long_except("omit-0.3.0", "omit-0.5.0", "falsify-0.3.0")
+@pytest.mark.parametrize("release", RELEASES[:-1])
+@pytest.mark.parametrize("lie", ["falsify", "omit", "share"])
+def test_a_lie_harms_nobody_under_older_terms(lie: str, release: str) -> None:
+    assert any(is_told_and_harmless(draw_lie(1, 4, lie, role, release)) for role in in_turn(LIARS_ROLES, lie))
+
+
+def test_a_lie_that_changes_no_message_does_not_count_as_told() -> None:
+    assert not is_told_and_harmless(draw_lie(1, 4, "overwrite", "last"))
 
 
 @pytest.mark.long
 @pytest.mark.parametrize(("lie", "role"), [("header", "deputy"), ("falsify", "deputy"), ("dodge", "enroller")])
 def test_an_exclusion_beside_a_death_costs_no_sum_of_the_others(lie: str, role: str) -> None:
-    _, judge = matrix_network(draw_lie(0, 8, lie, role))
+    _, judge = matrix_network(draw_lie(0, 8, lie, role, "0.3.0"))
     judge.run()
     judge.witness.convictions.clear()  # They would excuse the loss of any chunk.
     judge.verify()
@@ -56,7 +72,7 @@ def test_an_exclusion_beside_a_death_costs_no_sum_of_the_others(lie: str, role: 
     [(0, "hush", "deputy", None), (1, "products", "proposer", 5), (1, "products", "charge", None)],
 )
 def test_a_conviction_beside_a_death_can_cost_chunks_but_brings_no_false_value(seed, lie, role, delayed):
-    network, judge = matrix_network(draw_lie(seed, 8, lie, role))
+    network, judge = matrix_network(draw_lie(seed, 8, lie, role, "0.3.0"))
     judge.run()
     for place in judge.spared:
         (record, model), *later = judge.witness.records[place]
@@ -70,16 +86,6 @@ def test_a_conviction_beside_a_death_can_cost_chunks_but_brings_no_false_value(s
     judge.witness.convictions.clear()
     with pytest.raises(InvariantViolated, match=r"is not the survivors' sum|round 0 is void"):
         judge.verify()
-
-
-@pytest.mark.alone
-@pytest.mark.long
-@pytest.mark.timeout(900)
-@pytest.mark.parametrize("members", [4, 8])
-@pytest.mark.parametrize("lie", sorted(LIARS_OUTCOMES))
-def test_every_lie_by_every_role(lie: str, members: int) -> None:
-    verdicts = run_all([draw_lie(seed, members, lie, role) for role in LIARS_ROLES for seed in range(3)])
-    assert not failures(verdicts), failures(verdicts)
 
 
 FOUND = {
@@ -117,7 +123,7 @@ def test_values_at_the_clip_move_the_average_no_farther_than_honest_members_coul
     farthest = {}
     for clip_norm in (0.0, 1.0):
         case = Case(
-            1, "none", Schedule((Lie(0.0, 3, "clip"),)), 4, 4, 3, masked=True, protection=2, clip_norm=clip_norm
+            1, "none", Schedule((Lie(0.0, 3, "clip"),)), 4, 4, 3, protection=2, clip_norm=clip_norm, release="0.3.0"
         )
         network = standard_network(case)
         network.run(PATIENCE)
@@ -132,7 +138,7 @@ def test_values_at_the_clip_move_the_average_no_farther_than_honest_members_coul
 
 
 def test_nobody_who_signs_last_chooses_the_groups() -> None:
-    charter = charter_of(Case(1, peers=8, group=4, rounds=12, masked=True))
+    charter = charter_of(Case(1, peers=8, group=4, rounds=12, release="0.3.0"))
     liar, victim = charter.roster()[:2]
     draw = stream(1, "salts")
     drawn = salts.with_salts(charter, draw)

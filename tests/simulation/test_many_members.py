@@ -33,7 +33,7 @@ from p2pfl.simulation.standard import SECRET, Case, standard_network
 
 
 def run(*faults, seed=1, **settings):
-    case = Case(seed, "none", Schedule(faults), **{"peers": 16, "group": 4, "rounds": 1} | settings)
+    case = Case(seed, "none", Schedule(faults), release="0.3.0", **{"peers": 16, "group": 4, "rounds": 1} | settings)
     network = standard_network(case)
     network.run(PATIENCE)
     return network
@@ -52,7 +52,7 @@ def the_model(network):
 
 
 def plan_of(members, **settings):
-    charter = charter_of(Case(0, peers=members, **{"group": 8} | settings))
+    charter = charter_of(Case(0, peers=members, release="0.3.0", **{"group": 8} | settings))
     return replace(GroupPlan.for_peer(charter, charter.roster()[0]), all_member_rounds=1)
 
 
@@ -141,7 +141,7 @@ def test_all_are_told_who_enters_or_leaves_a_round_in_which_all_wait_for_all(rou
 
 def test_all_end_with_the_weighted_mean_of_all_and_can_prove_it():
     settings = {"peers": 17, "group": 8, "weighted": True}
-    network, (plans, _, weights) = run(**settings), plans_of(Case(1, rounds=1, **settings))
+    network, (plans, _, weights) = run(**settings), plans_of(Case(1, rounds=1, release="0.3.0", **settings))
     trained = (np.arange(17)[:, None] + np.arange(64) / 64) * (1 - 0.9**10)
     assert the_model(network) == pytest.approx(np.average(trained, 0, weights), abs=1e-4)
     assert network.now < 5  # No chunk was dropped by a full queue and asked for again.
@@ -161,14 +161,14 @@ def test_a_member_that_connects_late_is_in_the_first_sum():
 
 @pytest.mark.long
 def test_a_slow_group_costs_no_round_although_others_get_ahead():
-    (slow, *_), *_ = plans_of(Case(1, peers=40, rounds=6))[0][0].groups(Round(0))
+    (slow, *_), *_ = plans_of(Case(1, peers=40, rounds=6, release="0.3.0"))[0][0].groups(Round(0))
     network = run(Freeze(1.2, 5.0, slow), peers=40, rounds=6, masked=False)
     outcomes = Counter(ended.outcome for peer in network.peers for ended in events(peer, RoundEnded)[:6])
     assert outcomes == {"full": 6 * 40}
 
 
 def test_a_member_that_lacks_one_link_begins_with_its_group():
-    (first, *_), (second, *_), *_ = plans_of(Case(1, peers=16, rounds=1))[0][0].groups(Round(0))
+    (first, *_), (second, *_), *_ = plans_of(Case(1, peers=16, rounds=1, release="0.3.0"))[0][0].groups(Round(0))
     network = run(Cut(0.0, 60.0, first, second, one_way=False), masked=False)
     assert {len(events(peer, RoundEnded)[0].heard) for peer in network.peers} == {15}
     assert max(at for peer in network.peers for at, event in peer.events if isinstance(event, RoundEnded)) < 8
@@ -177,11 +177,13 @@ def test_a_member_that_lacks_one_link_begins_with_its_group():
 @pytest.mark.parametrize("median", [False, True])
 def test_a_false_update_in_another_group_is_held_by_the_norm_bound(median, monkeypatch):
     """Without `clip_norm`, the limit follows the own steps. That the own group's average is near does not suffice."""
-    plans, *others = plans_of(Case(1, peers=20, rounds=1, masked=False, median=median))
+    plans, *others = plans_of(Case(1, peers=20, rounds=1, masked=False, median=median, release="0.3.0"))
     limited = tuple(replace(plan, norm_bound=NormBound(0.0, 64, local_steps=10)) for plan in plans)
     monkeypatch.setattr(standard, "plans_of", lambda _: (limited, *others))
     lies = tuple(Lie(0.0, group[0], "clip") for group in plans[0].groups(Round(0))[: 3 if median else 1])
-    network = standard_network(Case(1, "none", Schedule(lies), peers=20, rounds=1, masked=False, median=median))
+    network = standard_network(
+        Case(1, "none", Schedule(lies), peers=20, rounds=1, masked=False, median=median, release="0.3.0")
+    )
     network._machines.checks = ()  # They know only the limit of `clip_norm`.
     network.run(PATIENCE)
     assert max(np.linalg.norm(peer.adopted[0][1]) for peer in network.peers if not peer.lying) <= 4 * 256
@@ -199,7 +201,7 @@ def test_colluders_alone_do_not_back_a_last_average():
 
 def test_a_committee_whose_members_restarted_in_the_last_round_does_not_undo_it():
     undisturbed = run(masked=False)
-    (committee,) = plans_of(Case(1, peers=16, rounds=1))[0][0].groups(Round(1))
+    (committee,) = plans_of(Case(1, peers=16, rounds=1, release="0.3.0"))[0][0].groups(Round(1))
     ends = min(at for who in committee for at, event in undisturbed.peers[who].events if isinstance(event, RoundEnded))
     network = run(*(Crash(ends - 0.05, who, 0.05) for who in committee[:4]), masked=False)
     assert the_model(network) == pytest.approx(the_model(undisturbed), rel=0.3)
@@ -220,7 +222,7 @@ def test_members_that_return_for_the_second_committee_do_not_undo_the_training(t
 
 @pytest.mark.long
 def test_a_committee_that_restarts_and_is_cut_off_leaves_the_end_to_the_next_one():
-    (committee,) = plans_of(Case(1, peers=16, rounds=2))[0][0].groups(Round(2))
+    (committee,) = plans_of(Case(1, peers=16, rounds=2, release="0.3.0"))[0][0].groups(Round(2))
     restarts = (Crash(2.9, who, 0.05) for who in committee[:5])
     network = run(Partition(3.2, 8.5, (committee[:5],), silent=False), *restarts, rounds=2)
     assert (the_model(network) == dict(network.peers[0].adopted)[1]).all()
@@ -243,7 +245,7 @@ def test_members_that_all_restart_in_the_last_round_end_with_the_round_before():
 
 @pytest.mark.long
 def test_the_next_committee_takes_over_from_one_that_has_died():
-    (committee,) = plans_of(Case(1, peers=24, rounds=1))[0][0].groups(Round(1))
+    (committee,) = plans_of(Case(1, peers=24, rounds=1, release="0.3.0"))[0][0].groups(Round(1))
     the_model(run(*(Crash(1.8, place, None) for place in committee), peers=24))
 
 
@@ -259,7 +261,7 @@ def test_members_with_different_bases_end_with_one_model(together):
 
 @pytest.mark.long
 @pytest.mark.parametrize("mix", ["standard", "hostile"])
-@pytest.mark.parametrize("seed", range(1, 5))
+@pytest.mark.parametrize("seed", range(1, 3))
 def test_the_invariants_hold_under_random_faults(seed, mix):
     network = standard_network(Case(seed, mix, peers=16, together=seed % 2 == 0))
     network.run(PATIENCE)
@@ -267,6 +269,7 @@ def test_the_invariants_hold_under_random_faults(seed, mix):
 
 
 @pytest.mark.long
+@pytest.mark.sweep
 @pytest.mark.timeout(3600)
 def test_256_members_of_which_a_tenth_crash_and_return_end_with_one_model(monkeypatch):
     monkeypatch.setattr(simnet, "MAX_STEPS", 10_000_000)

@@ -22,6 +22,7 @@ def test_under_random_faults_honest_peers_adopt_medians_only(seed: int, masked: 
 
 
 @pytest.mark.long
+@pytest.mark.sweep
 @pytest.mark.timeout(900)
 def test_the_same_for_many_faults() -> None:
     for seed in range(100, 130):

@@ -23,7 +23,9 @@ NOISY = FOUR | {"noise": 1.0, "clip_norm": 1.0}
 def run(settings, pause):
     """Return the network after one round with the pause, and that round's records at the members of its sum."""
     director = PauseDirector(pause)
-    network = standard_network(Case(1, "pauses", Schedule(), rounds=1, **settings), director=director, log=True)
+    network = standard_network(
+        Case(1, "pauses", Schedule(), rounds=1, release="0.5.0", **settings), director=director, log=True
+    )
     network.run(PATIENCE)
     assert len(director.paused) == pause.members
     ended = [event for peer in network.peers for _, event in peer.events if isinstance(event, RoundEnded)]
@@ -92,6 +94,7 @@ def test_a_peer_does_not_count_its_own_pause(wakes_at, left):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("seed", range(len(PAUSE_NETWORKS) * len(PAUSE_STAGES)))
+@pytest.mark.parametrize("seed", range(0, len(PAUSE_NETWORKS) * len(PAUSE_STAGES), 5))
 def test_no_pause_at_any_stage_costs_a_round(seed):
+    """Five does not divide the number of stages, so each stage and each network has its turn."""
     assert run_pause(seed) == ""

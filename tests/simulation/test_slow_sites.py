@@ -8,7 +8,7 @@ from p2pfl.simulation.soak import Case, standard_network
 
 def test_a_site_twenty_times_slower_contributes_to_every_round() -> None:
     slow = Slow(at=0.0, until=100.0, peer=3, factor=20.0)
-    net = standard_network(Case(1, faults=Schedule((slow,)), rounds=5))
+    net = standard_network(Case(1, faults=Schedule((slow,)), rounds=5, release="0.3.0"))
     net.run(1000)
     records = {peer.name: [event for _, event in peer.events if isinstance(event, RoundEnded)] for peer in net.peers}
     for number in range(5):

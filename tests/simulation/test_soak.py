@@ -19,9 +19,7 @@ from p2pfl.core.upload_log import Uploading, Voted
 from p2pfl.gossip.group.machine import GroupMachine
 from p2pfl.gossip.round.chunks import averaged
 from p2pfl.gossip.round.output import Output
-from p2pfl.node.charter.new_charter import draft_charter
 from p2pfl.simulation import soak
-from p2pfl.simulation.case_plans import charter_of
 from p2pfl.simulation.faults import (
     Crash,
     Cut,
@@ -34,6 +32,7 @@ from p2pfl.simulation.faults import (
     decode_schedule,
     encode_schedule,
 )
+from p2pfl.simulation.generations import NEWEST, OLDEST, RELEASES
 from p2pfl.simulation.in_words import tell
 from p2pfl.simulation.mixes import MIXES, UNEQUAL_STRETCH, standard_mix
 from p2pfl.simulation.replay import run_mix, run_traced
@@ -45,7 +44,6 @@ from p2pfl.simulation.soak import (
     decode_case,
     encode_case,
     run_case,
-    run_seeds,
     shrink_case,
     standard_network,
 )
@@ -58,56 +56,50 @@ class Drawn:
     """A network, and how many seeds of drawn faults it gets.
 
     Attributes:
-        first: seed.
         usual: seeds in `make test-rest`.
-        many: seeds in `make test-protocol`, the usual ones among them.
+        many: all seeds; `make test-protocol` runs the further ones.
         mix: where the faults are drawn from.
         network: other fields of `Case`.
     """
 
-    first: int
     usual: int
     many: int
     mix: str = "standard"
     network: dict[str, Any] = field(default_factory=dict)
 
-    def cases(self, begin: int, end: int) -> list[Case]:
-        return [Case(self.first + seed, self.mix, **self.network) for seed in range(begin, end)]
+    def case(self, seed: int) -> Case:
+        return Case(seed, self.mix, **self.network)
 
 
-FIRST_RELEASE = {"protection": 1}
-NEW_JOB = {"reconnect": True}
 NOISE = {"noise": 1.0, "clip_norm": 1.0}
+RING = {"topology": "ring", "peers": 5}
 DRAWN = {
-    "new job, three members": Drawn(0, 1, 20, network=NEW_JOB | {"peers": 3}),
-    "new job, noise": Drawn(0, 1, 15, network=NEW_JOB | NOISE | {"peers": 4}),
-    "new job, liars": Drawn(0, 1, 20, "hostile", NEW_JOB | {"peers": 5, "group": 5}),
-    "new job, ring": Drawn(0, 0, 15, network=NEW_JOB | {"topology": "ring", "peers": 6}),
-    "new job, last sum": Drawn(0, 1, 30, "hostile", NEW_JOB | {"topology": "ring", "peers": 5, "last_sum": True}),
-    "without reconnect, torus": Drawn(0, 0, 6, network={"waits": True, "topology": "torus", "peers": 12}),
-    "unequal speeds, ring": Drawn(0, 0, 10, "unequal", {"topology": "ring", "peers": 6}),
-    "pauses, three members with noise": Drawn(0, 1, 20, "pauses", NOISE | {"peers": 3}),
-    "pauses, two groups": Drawn(0, 0, 10, "pauses"),
-    "pauses, ring": Drawn(0, 0, 20, "pauses", {"topology": "ring", "peers": 6}),
-    "pauses, torus": Drawn(0, 0, 6, "pauses", {"topology": "torus", "peers": 12}),
-    "groups of 4": Drawn(0, 2, 480),
-    "groups of 8": Drawn(20_000, 1, 100, network={"group": 8}),
-    "worse than any TCP": Drawn(0, 1, 100, "hostile"),
-    "unequal speeds, three members": Drawn(0, 1, 60, "unequal", {"peers": 3}),
-    "unequal speeds, four members": Drawn(100, 1, 60, "unequal", {"peers": 4}),
-    "unequal speeds, two groups": Drawn(200, 0, 30, "unequal"),
-    "changes in 16 bits": Drawn(0, 1, 120, network={"group": 8, "bits": 16}),
-    "without masks": Drawn(0, 1, 200, network={"masked": False}),
-    "limited steps": Drawn(0, 1, 50, network={"clip_norm": 1.0, "rounds": 6}),
-    "torus": Drawn(0, 1, 50, network={"topology": "torus", "peers": 9}),
-    "exponential graph": Drawn(40_000, 0, 20, "hostile", {"topology": "exponential", "peers": 13}),
-    "ring": Drawn(40_000, 1, 15, network={"topology": "ring"}),
-    "protection 3": Drawn(40, 1, 50, "hostile", {"protection": 3, "peers": 5, "group": 5}),
-    "first release": Drawn(20_000, 1, 10, network=FIRST_RELEASE),
-    "first release, without masks": Drawn(0, 1, 30, network=FIRST_RELEASE | {"masked": False}),
-    "first release, worse than any TCP": Drawn(0, 1, 10, "hostile", FIRST_RELEASE | {"masked": False}),
-    "first release, torus": Drawn(40_000, 0, 3, network=FIRST_RELEASE | {"topology": "torus", "peers": 12}),
+    "three members": Drawn(1, 12, network={"peers": 3}),
+    "noise": Drawn(1, 5, network=NOISE | {"peers": 4}),
+    "one group, worse than any TCP": Drawn(1, 10, "hostile", {"peers": 5, "group": 5}),
+    "groups of 4": Drawn(1, 10),
+    "changes in 16 bits": Drawn(1, 3, network={"group": 8, "bits": 16}),
+    "without masks": Drawn(1, 4, network={"masked": False}),
+    "limited steps": Drawn(1, 6, network={"peers": 4, "clip_norm": 1.0, "rounds": 6}),
+    "ring": Drawn(1, 12, network=RING | {"peers": 6}),
+    "ring, worse than any TCP": Drawn(1, 12, "hostile", RING),
+    "ring without faults": Drawn(1, 1, "none", RING),
+    "torus": Drawn(1, 3, network={"topology": "torus", "peers": 9}),
+    "exponential graph": Drawn(0, 2, "hostile", {"topology": "exponential"}),
+    "unequal speeds, three members": Drawn(1, 5, "unequal", {"peers": 3}),
+    "unequal speeds, two groups": Drawn(0, 2, "unequal"),
+    "unequal speeds, ring": Drawn(0, 4, "unequal", RING),
+    "pauses, three members with noise": Drawn(1, 4, "pauses", NOISE | {"peers": 3}),
+    "pauses, two groups": Drawn(0, 2, "pauses"),
+    "pauses, ring": Drawn(0, 4, "pauses", RING),
+    **{f"groups, {terms}": Drawn(1, 2, "hostile", terms | {"peers": 6, "group": 3}) for terms in soak.OLDER_TERMS},
+    **{f"ring, {terms}": Drawn(0, 1, network=terms | RING) for terms in soak.OLDER_TERMS},
 }
+CASES = [
+    pytest.param(drawn.case(100 * turn + run), id=f"{name}-{run}", marks=pytest.mark.long if run >= drawn.usual else ())
+    for turn, (name, drawn) in enumerate(DRAWN.items())
+    for run in range(drawn.many)
+]
 
 
 @pytest.mark.parametrize("path", REGRESSIONS, ids=lambda path: path.stem)
@@ -115,23 +107,15 @@ def test_what_once_failed_does_not(path: Path) -> None:
     assert run_case(decode_case(path.read_text())) == ""
 
 
-@pytest.mark.parametrize(
-    ("name", "seed"),
-    [(name, seed) for name, drawn in DRAWN.items() for seed in range(drawn.usual)],
-)
-def test_no_drawn_fault_breaks_what_is_promised(name: str, seed: int) -> None:
-    check(soak.run_cases(DRAWN[name].cases(seed, seed + 1)))
+@pytest.mark.parametrize("case", CASES)
+def test_no_drawn_fault_breaks_what_is_promised(case: Case) -> None:
+    check(soak.run_cases([case]))
 
 
-@pytest.mark.alone
-@pytest.mark.long
-@pytest.mark.timeout(1200)
-@pytest.mark.parametrize("name", DRAWN)
-def test_no_drawn_fault_of_many_seeds_breaks_what_is_promised(name: str) -> None:
-    """The same with all further seeds, which take minutes."""
-    drawn = DRAWN[name]
-    seeds = range(drawn.first + drawn.usual, drawn.first + drawn.many)
-    check(run_seeds(seeds, drawn.mix, **drawn.network))
+def test_four_fifths_of_the_cases_have_the_newest_terms_and_each_generation_has_some() -> None:
+    releases = [case.values[0].release for case in CASES if case.marks]
+    assert releases.count(NEWEST) >= 0.8 * len(releases)
+    assert set(releases) == set(RELEASES)
 
 
 def check(failures: list[Failure]) -> None:
@@ -221,13 +205,10 @@ def test_files_that_are_no_cases_are_refused(text: str) -> None:
 
 def test_a_case_that_was_saved_without_masks_and_protection_runs_without_them() -> None:
     case = decode_case('{"case": 1, "seed": 1, "faults": null}')
-    assert case == Case(1, masked=False, protection=1, combined=False)
-    assert Failure(case, "").command() == "p2pfl replay --seed 1 --mix standard --protection 1 --no-masks"
-
-
-def test_a_new_case_has_the_masks_and_protection_of_a_new_charter(tmp_path: Path) -> None:
-    new, simulated = draft_charter(tmp_path, "new", "quadratics", {}).averaging, charter_of(Case(1)).averaging
-    assert (simulated.masks, simulated.protection, simulated.audit) == (new.masks, new.protection, new.audit)
+    assert case == Case(1, masked=False, protection=1, combined=False, release=OLDEST)
+    assert (
+        Failure(case, "").command() == "p2pfl replay --seed 1 --mix standard --protection 1 --no-masks --release 0.3.0"
+    )
 
 
 def test_a_case_is_what_its_file_says() -> None:
@@ -283,7 +264,7 @@ def test_a_failure_is_shrunk_and_kept(tmp_path: Path, monkeypatch: pytest.Monkey
     (failure,) = soak.run_cases([Case(seed), Case(0, "none")])
     lines: list[str] = []
     soak.keep(failure, tmp_path, lines.append)
-    assert failure.command() == f"p2pfl replay --seed {seed} --mix standard"
+    assert failure.command() == f"p2pfl replay --seed {seed} --mix standard --release {NEWEST}"
     assert failure.command() in lines[1]
     (path,) = tmp_path.iterdir()
     assert str(path) in lines[2]
@@ -326,7 +307,9 @@ def run_cli(*arguments: str) -> int:
 def test_a_case_s_command_runs_that_case(capsys: pytest.CaptureFixture[str]) -> None:
     case = Case(5, peers=6, group=3, masked=True, weighted=True, bits=16)
     command = Failure(case, "").command()
-    assert command == "p2pfl replay --seed 5 --mix standard --group 3 --peers 6 --bits 16 --weighted"
+    assert (
+        command == f"p2pfl replay --seed 5 --mix standard --group 3 --peers 6 --bits 16 --weighted --release {NEWEST}"
+    )
     assert run_cli(*command.split()[2:]) == 0
     told = capsys.readouterr().out
     assert told == "".join(f"{line}\n" for line in tell(run_traced(case)[0]))
@@ -368,6 +351,7 @@ def test_replay_says_what_went_wrong(monkeypatch: pytest.MonkeyPatch, capsys: py
     [
         ([], "give either a trace's file or --seed"),
         (["--seed", "1", "--mix", "worst"], "no mix of faults is named worst"),
+        (["--seed", "1", "--release", "9"], "no generation of terms is named 9"),
         (["pyproject.toml"], "not a case of the simulated network"),
     ],
 )

@@ -20,7 +20,7 @@ from p2pfl.simulation.soak import PATIENCE, Case, plans_of, standard_network
 
 
 def case_on(topology: str, peers: int, seed: int, *faults: Crash) -> Case:
-    return Case(seed, "none", Schedule(faults) if faults else None, peers, topology=topology, masked=True)
+    return Case(seed, "none", Schedule(faults) if faults else None, peers, topology=topology, release="0.3.0")
 
 
 def run(case: Case) -> Network:
@@ -127,7 +127,7 @@ def test_a_leaf_that_dies_after_its_upload_costs_a_star_of_five_nothing() -> Non
 
 
 def test_an_equal_seed_gives_an_equal_run() -> None:
-    case = Case(11, peers=12, topology="torus", masked=True)
+    case = Case(11, peers=12, topology="torus", release="0.3.0")
     one, other = run(case), run(case)
     assert [peer.events for peer in one.peers] == [peer.events for peer in other.peers]
 

@@ -13,6 +13,7 @@ from p2pfl.core.machine import (
 )
 from p2pfl.core.trace import PeerFinished
 from p2pfl.core.upload_log import Checkpoint
+from p2pfl.gossip.group.events import LAST_SUM_FAILED
 from p2pfl.simulation.invariants.check import Check, InvariantViolated, Step
 
 
@@ -37,6 +38,34 @@ class AgreementProven(Check):
                 others = [who for who, models in self._adopted.items() if self._last.get(place) not in models]
                 if others:
                     raise InvariantViolated(f"{step.peer.name} says that all agree; m{min(others)} never had its model")
+
+
+class OneResult(Check):
+    """On a graph with a last sum, all peers that end as done or report agreement have one model, bit for bit.
+
+    Peers that have fallen back to settling only come near each other. `StaysMasked` decides whether any may.
+    """
+
+    def __init__(self) -> None:
+        self._models: dict[int, bytes] = {}
+        self._fallen_back: set[int] = set()
+        self._results: dict[bytes | None, str] = {}
+        """By final model, the first peer that ended with it."""
+
+    def step(self, step: Step) -> None:
+        """See `Check`."""
+        peer = step.peer
+        for effect in step.effects:
+            match effect:
+                case Adopt(vector=vector):
+                    self._models[peer.place] = vector.tobytes()
+                case Emit(event=event) if event == LAST_SUM_FAILED:
+                    self._fallen_back.add(peer.place)
+                case Emit(event=PeerFinished(outcome="done") | PeerFinished(agreed=True)):
+                    if peer.place not in self._fallen_back:
+                        self._results.setdefault(self._models.get(peer.place), peer.name)
+                    if len(self._results) > 1:
+                        raise InvariantViolated(f"{' and '.join(self._results.values())} end with different models")
 
 
 class DoneWithLastAverage(Check):

@@ -1,6 +1,7 @@
 """An invariant of the simulated network: honest, connected members that pause briefly lose no round."""
 
 from collections import Counter
+from collections.abc import Mapping
 
 from p2pfl.core.ids import Round
 from p2pfl.core.machine import Emit
@@ -35,15 +36,14 @@ class NoRoundLost(Check):
                         raise InvariantViolated(f"{step.peer.name} ends as {finished.outcome} after mere pauses")
                     self._finished.add(step.peer.place)
                     if len(self._finished) == len(self._plan.roster):
-                        self._verify_rounds()
+                        for round in range(self._plan.rounds):
+                            verify_sums(self._plan, round, self._outcomes, "to a pause")
 
-    def _verify_rounds(self) -> None:
-        plan = self._plan
-        for round in range(plan.rounds):
-            for terms in plan.all_terms(Round(round)):
-                outcomes = Counter(self._outcomes.get((round, place), "missed") for place in terms.group)
-                if outcomes["full"] < plan.min_survivors <= len(terms.group):
-                    names = ", ".join(plan.names[place] for place in terms.group)
-                    raise InvariantViolated(
-                        f"{names} have lost round {round} to a pause: {', '.join(sorted(outcomes))}"
-                    )
+
+def verify_sums(plan: GroupPlan, round: int, outcomes: Mapping[tuple[int, int], str], cause: str) -> None:
+    """Raise `InvariantViolated` unless each group or star has a whole sum. `outcomes` are by round and place."""
+    for terms in plan.all_terms(Round(round)):
+        counted = Counter(outcomes.get((round, place), "missed") for place in terms.group)
+        if counted["full"] < plan.min_survivors <= len(terms.group):
+            names = ", ".join(plan.names[place] for place in terms.group)
+            raise InvariantViolated(f"{names} have lost round {round} {cause}: {', '.join(sorted(counted))}")

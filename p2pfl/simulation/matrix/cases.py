@@ -15,6 +15,7 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.terms import PROTECTION
 from p2pfl.simulation.chance import stream
 from p2pfl.simulation.faults import Crash, Delay, Fault, Freeze, Partition
+from p2pfl.simulation.generations import NEWEST
 from p2pfl.simulation.matrix.outcomes import LIARS_OUTCOMES
 
 STAGES = (
@@ -155,6 +156,7 @@ class Plan:
         lie: a lie that one member tells from the beginning: a key of `liars.LIES`; empty for none.
         role: one of `LIARS_ROLES`: which member lies, beside the one that a strike kills; empty for any, and no strike.
         protection: the charter's `averaging.protection`; 1 for a charter without it.
+        release: the generation of the charter's other terms; see `generations.py`.
     """
 
     seed: int
@@ -165,6 +167,7 @@ class Plan:
     lie: str = ""
     role: str = ""
     protection: int = PROTECTION
+    release: str = NEWEST
 
     def command(self) -> str:
         """Return the command that replays the case."""
@@ -172,7 +175,8 @@ class Plan:
         lie = f" --lie '{self.lie}'" if self.lie else ""
         role = f" --role {self.role}" if self.role else ""
         protection = "" if self.protection == PROTECTION else f" --protection {self.protection}"
-        return f"p2pfl replay --seed {self.seed} --matrix {self.members}{kill}{lie}{role}{protection}"
+        options = f"{kill}{lie}{role}{protection} --release {self.release}"
+        return f"p2pfl replay --seed {self.seed} --matrix {self.members}{options}"
 
 
 _COMBINATIONS = [*((stage,) for stage in STAGES), *combinations_with_replacement(STAGES, 2)]
@@ -186,7 +190,7 @@ def deceived_count(lie: str, members: int) -> int:
     return 1 if lie in TO_ONE else 0
 
 
-def draw_plan(seed: int, members: int) -> Plan:
+def draw_plan(seed: int, members: int, release: str = NEWEST) -> Plan:
     """Return the case of a seed. Successive seeds go through all stages and pairs of stages; the rest is random."""
     draw = stream(seed, f"matrix/{members}")
     strikes: list[Strike] = []
@@ -211,10 +215,10 @@ def draw_plan(seed: int, members: int) -> Plan:
     # In round 0, peers send adverts while links are still being made. A member that is lost before all are linked to it
     # would keep the others from beginning.
     earliest_round = 1 if any(strike.stage == "Advert" for strike in strikes) else 0
-    return Plan(seed, members, draw.choice((earliest_round, 1)), tuple(strikes))
+    return Plan(seed, members, draw.choice((earliest_round, 1)), tuple(strikes), release=release)
 
 
-def draw_lie(seed: int, members: int, lie: str, role: str) -> Plan:
+def draw_lie(seed: int, members: int, lie: str, role: str, release: str = NEWEST) -> Plan:
     """Return the case in which the member with a role lies, and another one dies. Seeds go through the stages."""
     draw = stream(seed, f"matrix/{members}/{lie}/{role}")
     # In the first round, a member that dies before it adverts would keep the others from beginning.
@@ -230,7 +234,7 @@ def draw_lie(seed: int, members: int, lie: str, role: str) -> Plan:
         seconds=0.0,
         silent=False,
     )
-    return Plan(seed, members, round=0, strikes=(death,), lie=lie, role=role)
+    return Plan(seed, members, round=0, strikes=(death,), lie=lie, role=role, release=release)
 
 
 def plan_of(seed: int, members: int, kill: str = "", lie: str = "", role: str = "") -> Plan:

@@ -10,6 +10,7 @@ from typing import Any
 from p2pfl.core.machine import Effect, Input
 from p2pfl.simulation.chance import stream
 from p2pfl.simulation.faults import Freeze, Schedule, Stall
+from p2pfl.simulation.generations import NEWEST
 from p2pfl.simulation.invariants import InvariantViolated
 from p2pfl.simulation.matrix.cases import STAGES
 from p2pfl.simulation.matrix.director import DueFault, stage_of
@@ -76,11 +77,11 @@ class PauseDirector:
         return []
 
 
-def draw_pause(seed: int) -> tuple[Case, Pause]:
+def draw_pause(seed: int, release: str = NEWEST) -> tuple[Case, Pause]:
     """Return the case of a seed. Successive seeds go through all stages of each network; the rest is random."""
     draw = stream(seed, "matrix/pauses")
     turn, stage = divmod(seed, len(PAUSE_STAGES))
-    case = Case(seed, "pauses", Schedule(), rounds=2, **PAUSE_NETWORKS[turn % len(PAUSE_NETWORKS)])
+    case = Case(seed, "pauses", Schedule(), rounds=2, release=release, **PAUSE_NETWORKS[turn % len(PAUSE_NETWORKS)])
     return case, Pause(
         PAUSE_STAGES[stage],
         seconds=draw.choice(PAUSE_SECONDS),
@@ -90,11 +91,12 @@ def draw_pause(seed: int) -> tuple[Case, Pause]:
     )
 
 
-def run_pause(seed: int) -> str:
+def run_pause(seed: int, release: str = NEWEST) -> str:
     """Run the case of a seed. Return what went wrong, with the command that repeats it, or an empty string."""
-    case, pause = draw_pause(seed)
+    case, pause = draw_pause(seed, release)
     try:
         standard_network(case, director=PauseDirector(pause)).run(PATIENCE)
     except InvariantViolated as violated:
-        return f"{violated.reason}: python -m p2pfl.simulation.matrix --pauses --first {seed} --seeds 1"
+        options = f"--pauses --first {seed} --seeds 1 --release {release}"
+        return f"{violated.reason}: python -m p2pfl.simulation.matrix {options}"
     return ""

@@ -10,23 +10,35 @@ describes, some members fail at chosen stages of a round, or one of them lies. M
 """
 
 import argparse
+import random
 import sys
 import time
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
+from itertools import product, repeat
 
 from p2pfl.core.ids import Round
 from p2pfl.core.machine import Effect, Input
 from p2pfl.core.terms import PROTECTION
 from p2pfl.simulation.chance import stream
 from p2pfl.simulation.faults import Lie, Schedule
-from p2pfl.simulation.invariants import InvariantViolated
+from p2pfl.simulation.generations import NEWEST, RELEASES
+from p2pfl.simulation.invariants import Check, InvariantViolated
 from p2pfl.simulation.log import StepEntry
-from p2pfl.simulation.matrix.cases import LAST_WORDS, RECORDS, Kill, Plan, deceived_count, draw_plan
+from p2pfl.simulation.matrix.cases import (
+    LAST_WORDS,
+    LIARS_ROLES,
+    RECORDS,
+    Kill,
+    Plan,
+    deceived_count,
+    draw_lie,
+    draw_plan,
+)
 from p2pfl.simulation.matrix.director import DueFault, MatrixDirector, leader_rank, stage_of
 from p2pfl.simulation.matrix.judge import PATIENCE, Judge
-from p2pfl.simulation.matrix.outcomes import NEED_LENGTHS
+from p2pfl.simulation.matrix.outcomes import LIARS_OUTCOMES, NEED_LENGTHS
 from p2pfl.simulation.matrix.pauses import run_pause
 from p2pfl.simulation.matrix.revealing import RevealedOnce
 from p2pfl.simulation.network.host import Host
@@ -37,10 +49,6 @@ from p2pfl.simulation.standard import Case, standard_network
 
 ROUNDS = 3
 """Rounds with local training. Further rounds follow, which bring all members to one model."""
-WAITING_SEEDS = 100_000
-"""From this seed on, a case has `deadlines.training`. Lower seeds stay the runs that they were in earlier releases."""
-RECONNECTING_SEEDS = 1_000_000
-"""From this seed on, it also has `deadlines.reconnect`."""
 
 
 @dataclass(frozen=True)
@@ -65,19 +73,22 @@ class CaseResult:
         return f"{self.reason}: {self.plan.command()}"
 
 
-def matrix_network(plan: Plan, *, strict: bool | None = None, log: bool = False) -> tuple[Network, Judge]:
+def matrix_network(
+    plan: Plan, *, strict: bool | None = None, log: bool = False, checks: Sequence[Check] = ()
+) -> tuple[Network, Judge]:
     """Return the network of a case, and the judge that checks it once it has run.
 
     Args:
         plan: the case.
         strict: whether messages are encoded and decoded; by default for some seeds.
         log: whether to keep everything that happens, for a trace.
+        checks: further invariants.
     """
     case = _case(plan)
     if plan.lie:
         case = replace(case, faults=Schedule((_lie_of(plan),)))
     director = MatrixDirector(plan, case)
-    checks = [RevealedOnce(director.witness)]  # an invariant on what members reveal to remove masks
+    checks = [RevealedOnce(director.witness), *checks]
     network = standard_network(case, strict=strict, log=log, director=director, checks=checks)
     return network, Judge(network, plan, case, director.witness, director.victims)
 
@@ -85,9 +96,15 @@ def matrix_network(plan: Plan, *, strict: bool | None = None, log: bool = False)
 def _case(plan: Plan) -> Case:
     """Return the settings of a plan's network, without any faults."""
     case = Case(
-        plan.seed, "none", Schedule(), peers=plan.members, group=plan.members, rounds=ROUNDS, protection=plan.protection
+        plan.seed,
+        "none",
+        Schedule(),
+        peers=plan.members,
+        group=plan.members,
+        rounds=ROUNDS,
+        protection=plan.protection,
+        release=plan.release,
     )
-    case = replace(case, waits=plan.seed >= WAITING_SEEDS, reconnect=plan.seed >= RECONNECTING_SEEDS)
     if plan.lie in NEED_LENGTHS:  # A lie about the length of an update needs members that check these lengths.
         return replace(case, measured=True, clip_norm=1.0, protection=PROTECTION)
     return case
@@ -215,9 +232,9 @@ def table(verdicts: Iterable[CaseResult]) -> Iterator[str]:
         yield f"{hit} hit: {', '.join(f'{count} {outcome}' for outcome, count in counted.most_common())}"
 
 
-def _report_pauses(seeds: range) -> int:
+def _report_pauses(seeds: range, release: str) -> int:
     with worker_pool() as pool:
-        failures = [reason for reason in pool.map(run_pause, seeds) if reason]
+        failures = [reason for reason in pool.map(run_pause, seeds, repeat(release)) if reason]
     sys.stdout.write("\n".join([f"{len(seeds)} cases of pauses: {len(failures)} wrong", *failures]) + "\n")
     return 1 if failures else 0
 
@@ -229,13 +246,21 @@ def main(arguments: Sequence[str] | None = None) -> int:
     )
     parser.add_argument("--members", type=int, default=4, help="the size of the group")
     parser.add_argument("--seeds", type=int, default=1000, help="the number of cases")
-    parser.add_argument("--first", type=int, default=WAITING_SEEDS, help="the first seed")
+    parser.add_argument("--first", type=int, help="the first seed; by default random")
+    parser.add_argument("--release", choices=RELEASES, default=NEWEST, help="the generation of terms")
+    parser.add_argument("--lies", action="store_true", help="run each lie by each role, with each seed")
     parser.add_argument("--pauses", action="store_true", help="let members pause, in networks that the seeds choose")
     options = parser.parse_args(arguments)
-    seeds = range(options.first, options.first + options.seeds)
+    first = random.SystemRandom().randrange(2**31) if options.first is None else options.first
+    seeds = range(first, first + options.seeds)
+    sys.stdout.write(f"from seed {first} on, with the terms of {options.release}\n")
     if options.pauses:
-        return _report_pauses(seeds)
-    plans = [draw_plan(seed, options.members) for seed in seeds]
+        return _report_pauses(seeds, options.release)
+    if options.lies:
+        lies = product(seeds, LIARS_OUTCOMES, LIARS_ROLES)
+        plans = [draw_lie(seed, options.members, lie, role, options.release) for seed, lie, role in lies]
+    else:
+        plans = [draw_plan(seed, options.members, options.release) for seed in seeds]
     began = time.monotonic()
     verdicts = run_all(plans)
     failures = [verdict for verdict in verdicts if verdict.reason]

@@ -153,7 +153,10 @@ def simulate(seed):
     return world
 
 
-@pytest.mark.parametrize("seed", [*range(3), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(3, 150))])
+@pytest.mark.long_except("0", "1", "2")
+@pytest.mark.parametrize(
+    "seed", [*range(25), *(pytest.param(seed, marks=pytest.mark.sweep) for seed in range(25, 150))]
+)
 def test_under_faults_all_get_every_entry_and_no_job_runs_without_approval(seed):
     world = simulate(seed)
     ledgers = {name: member.bank.ledger for name, member in world.members.items()}

@@ -58,6 +58,7 @@ class Member:
 
 
 @pytest.mark.long
+@pytest.mark.sweep
 @pytest.mark.timeout(900)
 def test_a_hundred_members_run_a_job_although_a_tenth_is_cut_off_for_a_while(monkeypatch):
     names = [f"m{place:02}" for place in range(MEMBERS)]

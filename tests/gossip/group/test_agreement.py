@@ -41,6 +41,7 @@ def run_until_left(pump: GroupPump, place: int = 0) -> None:
     pump.run(until=lambda: pump.nodes[place].machine.round > rounds)
 
 
+@pytest.mark.sampled
 @pytest.mark.long_except("masked-False-1-4")
 @pytest.mark.parametrize("members", [4, 8])
 @pytest.mark.parametrize("away_from", [1, 2])
@@ -140,7 +141,13 @@ def test_nobody_reports_agreement_if_two_parts_ended_with_different_averages(pro
 def test_claims_hold_in_the_simulated_network(seed: int, protection) -> None:
     """Seed 29: one dies in the sum and never comes back. 38: most take the average of three over."""
     network = standard_network(
-        Case(seed, masked=GroupPump.masked, bits=16 if GroupPump.masked else 32, protection=protection or 1)
+        Case(
+            seed,
+            masked=GroupPump.masked,
+            bits=16 if GroupPump.masked else 32,
+            protection=protection or 1,
+            release="0.3.0",
+        )
     )
     network.run(400.0)
 

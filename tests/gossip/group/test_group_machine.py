@@ -53,6 +53,7 @@ def test_two_members_average_in_the_clear(monkeypatch: pytest.MonkeyPatch) -> No
     assert np.array_equal(pump.nodes[0].adopted[Round(3)], pump.nodes[1].adopted[Round(3)])
 
 
+@pytest.mark.sampled
 @pytest.mark.long_except("masked-3")
 @pytest.mark.parametrize("members", [3, 4, 5, 8, 13])
 def test_without_faults_every_round_is_full_and_all_end_with_one_model(members: int) -> None:
@@ -92,6 +93,7 @@ def test_a_member_that_never_starts_costs_the_others_no_round() -> None:
         np.testing.assert_allclose(pump.nodes[place].adopted[Round(0)], mean(pump, (0, 1, 3), pump.initial), rtol=1e-4)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("kind", [Ready, Commitments, Acknowledged, Vote, Result])
 @pytest.mark.parametrize("place", [0, 1, *(pytest.param(place, marks=pytest.mark.long) for place in (2, 3))])
 def test_in_a_group_of_four_one_death_at_any_stage_costs_the_others_no_round(kind: type, place: int) -> None:
@@ -107,6 +109,7 @@ def test_in_a_group_of_four_one_death_at_any_stage_costs_the_others_no_round(kin
         assert same(node.adopted[Round(0)], living[0].adopted[Round(0)])
 
 
+@pytest.mark.sampled
 @pytest.mark.long_except("masked-Ready-1.0-0")
 @pytest.mark.parametrize(
     ("kind", "seconds", "place"),
@@ -177,6 +180,7 @@ def test_in_a_group_of_four_two_that_die_after_uploading_leave_too_few_votes() -
         assert np.array_equal(pump.nodes[place].adopted[Round(0)], pump.initial), "back to base: the update is spent"
 
 
+@pytest.mark.sampled
 @pytest.mark.long_except("masked-Ready")
 @pytest.mark.parametrize("kind", [Ready, Commitments, Acknowledged, Vote, Result])
 def test_in_a_group_of_eight_only_two_deaths_after_the_votes_cost_the_others_the_round(kind: type) -> None:
@@ -211,6 +215,7 @@ def test_a_slow_member_takes_over_the_average_and_contributes_later() -> None:
     assert all(np.array_equal(each, last[0]) for each in last)
 
 
+@pytest.mark.sampled
 @pytest.mark.long_except("masked-0")
 @pytest.mark.parametrize("seed", range(8))
 def test_lost_messages_cost_time_but_no_round(seed: int) -> None:

@@ -23,6 +23,7 @@ def checkpoints(node: Node) -> dict[int, bool]:
     return {each.round: each.mixed for each in node.records if isinstance(each, Checkpoint)}
 
 
+@pytest.mark.sampled
 @pytest.mark.long
 @pytest.mark.parametrize("masked", [False, True])
 @pytest.mark.parametrize("seed", range(4))

@@ -25,7 +25,7 @@ from tests.pump import GroupPump, OverlayPump, charter_for
 
 
 def run(*lies, **settings):
-    case = Case(1, "none", Schedule(lies), 4, 4, 14, masked=True, protection=4, clip_norm=1.0)
+    case = Case(1, "none", Schedule(lies), 4, 4, 14, clip_norm=1.0, release="0.3.0")
     network = standard_network(replace(case, **settings))
     network.run(1000)
     return [peer for peer in network.peers if not peer.lying]
@@ -72,7 +72,7 @@ def test_who_spoils_every_sum_is_named_and_is_suspended(lie, settings):
 
 
 def test_a_liar_that_hides_behind_another_member_hardly_meets_it_again():
-    plan, cause, paused, named = plans_of(Case(1, peers=4, protection=4))[0][0], CommonCause(), [], []
+    plan, cause, paused, named = plans_of(Case(1, peers=4, release="0.3.0"))[0][0], CommonCause(), [], []
     for round in range(300):
         terms = plan.terms(Round(round))
         paused += (resting := cause.suspended(terms))

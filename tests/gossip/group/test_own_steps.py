@@ -53,6 +53,7 @@ def test_the_steps_that_an_algorithm_averages_are_limited_too(tmp_path, monkeypa
     assert np.abs(Demo(tmp_path / "run", 0, peers=4, rounds=1).nodes[0].adopted[Round(0)]).max() < 1
 
 
+@pytest.mark.sampled
 @pytest.mark.long
 @pytest.mark.parametrize("lies_from", [np.inf, 2])
 @pytest.mark.parametrize(

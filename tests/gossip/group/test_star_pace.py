@@ -26,7 +26,7 @@ from tests.gossip.group.unready import forget_as_liar
     ids=["dead", "excluded", "dead and slow"],
 )
 def test_stars_go_on_after_a_round_whose_center_is_gone(topology, peers, faults):
-    case = Case(4, "none", Schedule(faults), peers, 4, 13, masked=True, protection=4, topology=topology)
+    case = Case(4, "none", Schedule(faults), peers, 4, 13, topology=topology, release="0.3.0")
     network = standard_network(case)
     network.run(1000)
     outcomes = [event.outcome for _, event in network.peers[0].events if isinstance(event, RoundEnded)]
@@ -34,7 +34,7 @@ def test_stars_go_on_after_a_round_whose_center_is_gone(topology, peers, faults)
 
 
 def ring(*faults):
-    return Case(1, "none", Schedule(faults), 8, 4, 40, masked=True, protection=4, topology="ring")
+    return Case(1, "none", Schedule(faults), 8, 4, 40, topology="ring", release="0.3.0")
 
 
 @pytest.mark.long

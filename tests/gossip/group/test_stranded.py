@@ -23,6 +23,6 @@ class Staying(AggregationRound):
 @pytest.mark.parametrize("seconds", [4.5, 12])
 def test_all_end_if_a_late_member_completes_the_signatures(monkeypatch, seconds):
     monkeypatch.setitem(LIES, "stay", Way("", session=Staying))
-    for peer in run(Case(1, "none", None, 4, 4, 1, masked=True, protection=4), "stay", Freeze(2.14, 2.14 + seconds, 3)):
+    for peer in run(Case(1, "none", None, 4, 4, 1, release="0.3.0"), "stay", Freeze(2.14, 2.14 + seconds, 3)):
         assert peer.finished
         assert peer.error is None

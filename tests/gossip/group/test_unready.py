@@ -43,7 +43,7 @@ def keep_deals(liar, sent):
 @pytest.mark.parametrize("lie", ["idle", "odd", "no deals"])
 def test_a_member_that_never_gets_ready_delays_ever_fewer_rounds(monkeypatch, failed, lie):
     monkeypatch.setitem(LIES, "no deals", Way("", keep_deals, LIES["idle"].session))
-    for peer in run(Case(1, "none", None, 4, 4, 24, masked=True, protection=4), lie):
+    for peer in run(Case(1, "none", None, 4, 4, 24, release="0.3.0"), lie):
         assert outcomes(peer)[:24] == ["full"] * 24
         assert not events(peer, MemberConvicted)
         assert any("m1 did not get ready" in note.text for note in events(peer, Note))
@@ -52,7 +52,7 @@ def test_a_member_that_never_gets_ready_delays_ever_fewer_rounds(monkeypatch, fa
 
 @pytest.mark.long
 def test_nobody_is_left_out_with_less_protection(failed):
-    run(Case(1, "none", None, 4, 4, 4, masked=True, protection=3), "idle")
+    run(Case(1, "none", None, 4, 4, 4, protection=3, release="0.3.0"), "idle")
     assert failed[0][:4] == [0, 1, 2, 3]
 
 
@@ -64,18 +64,19 @@ def test_a_member_adopts_the_averages_after_a_bad_round_and_returns(monkeypatch)
 
     monkeypatch.setitem(LIES, "once", Way("", session=session))
     faults = Schedule((Lie(0.0, LIAR, "once", ()),))
-    network = standard_network(Case(1, "none", faults, 4, 4, 8, masked=True, protection=4))
+    network = standard_network(Case(1, "none", faults, 4, 4, 8, release="0.3.0"))
     network.run(1000)
     assert outcomes(network.peers[LIAR])[:8] == ["late"] * 5 + ["full"] * 3
 
 
+@pytest.mark.sampled
 @pytest.mark.long
 @pytest.mark.parametrize(("members", "remember"), [(4, {0}), (4, {0, 2}), (8, {0, 2, 3})])
 @pytest.mark.parametrize("lie", ["salts", "idle", "no deals"])
 def test_peers_that_remember_differently_lose_no_round(monkeypatch, members, remember, lie):
     monkeypatch.setitem(LIES, "no deals", Way("", keep_deals, LIES["idle"].session))
     monkeypatch.setattr(Unready, "left_out", lambda _, terms: LIAR if terms.me in remember else None)
-    for peer in run(Case(1, "none", None, members, members, 8, masked=True, protection=4), lie):
+    for peer in run(Case(1, "none", None, members, members, 8, release="0.3.0"), lie):
         assert outcomes(peer)[:8] == ["full"] * 8
 
 
@@ -88,7 +89,7 @@ def test_a_leader_may_leave_out_a_member_that_another_one_remembers_too(monkeypa
     monkeypatch.setattr(RoundConfig, "leader_rank", lambda _, __, place: bytes([place != LIAR, place]))
     monkeypatch.setattr(Unready, "left_out", lambda _, terms: LIAR if terms.me in (0, 3) else None)
     monkeypatch.setitem(LIES, "no turn", Way("", keep_turn, LIES["idle"].session))
-    for peer in run(Case(1, "none", None, 4, 4, 6, masked=True, protection=4), "no turn"):
+    for peer in run(Case(1, "none", None, 4, 4, 6, release="0.3.0"), "no turn"):
         assert outcomes(peer)[:6] == ["full"] * 6
     assert not failed[0]
 
@@ -104,7 +105,7 @@ def test_a_leader_that_tells_one_member_another_enrollment_does_not_get_it_left_
     forget_as_liar(monkeypatch)
     monkeypatch.setitem(LIES, "two enrollments", Way("", lambda liar, sent: each_own(liar, sent, without_first)))
     faults = Schedule((Lie(0.0, LIAR, "two enrollments", (0,)),))
-    network = standard_network(Case(1, "none", faults, 4, 4, 16, masked=True, protection=4))
+    network = standard_network(Case(1, "none", faults, 4, 4, 16, release="0.3.0"))
     network.run(1000)
     assert outcomes(network.peers[0])[:16] == ["full"] * 16
 
@@ -129,7 +130,7 @@ def test_a_center_that_makes_a_leaf_look_silent_loses_only_its_own_star(monkeypa
             return []
 
     monkeypatch.setitem(LIES, "hide", Way("", hide, Stays))
-    honest = run(Case(1, "none", None, 8, 4, 20, masked=True, protection=4, topology="ring"), "hide")
+    honest = run(Case(1, "none", None, 8, 4, 20, topology="ring", release="0.3.0"), "hide")
     notes = [note.text for peer in honest for note in events(peer, Note) if "did not get ready" in note.text]
     assert notes
     assert all("the star of m1" in text for text in notes)
@@ -138,7 +139,7 @@ def test_a_center_that_makes_a_leaf_look_silent_loses_only_its_own_star(monkeypa
 
 def pauses(script):
     """Return in which rounds the liar is left out. It fails a round's attempts (digit), or the sum is void (v)."""
-    terms, unready, found = plans_of(Case(1, peers=4, protection=4))[0][0].terms(Round(0)), Unready(), ""
+    terms, unready, found = plans_of(Case(1, peers=4, release="0.3.0"))[0][0].terms(Round(0)), Unready(), ""
     for step in script:
         out = unready.left_out(terms)
         failed = {LIAR: int(step)} if step.isdigit() and out is None else {}

@@ -49,6 +49,7 @@ def test_a_crash_in_the_last_rounds_leaves_one_model(round, place, restart_after
     check_crash(RING, round, place, restart_after)
 
 
+@pytest.mark.sampled
 @pytest.mark.long
 @pytest.mark.parametrize("restart_after", [None, 3])
 @pytest.mark.parametrize("graph", [("ring", 3, "on"), ("ring", 8, "on"), ("exponential", 8, "off"), ("torus", 9, "on")])

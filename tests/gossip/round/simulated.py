@@ -7,16 +7,28 @@ from p2pfl.simulation.faults import Lie, Schedule
 from p2pfl.simulation.matrix.cases import TO_HALF, TO_ONE
 from p2pfl.simulation.simnet import Network
 from p2pfl.simulation.standard import Case, standard_network
+from tests.simulation.told import Transcript
 
-STAR = Case(4, "none", None, 4, 4, 2, masked=True, protection=4, topology="complete")
+STAR = Case(4, "none", None, 4, 4, 2, topology="complete", release="0.3.0")
 """Member 1 is the center in round 0."""
 
 
-def run(case, lie, *faults):
+def try_lie(case, lie, *faults):
+    """Let member 1 lie. Return the honest peers that are left, and whether it had a chance to."""
     against = (0, 2) if lie in TO_HALF else (0,) if lie in TO_ONE else ()
-    network = standard_network(replace(case, faults=Schedule((Lie(0.0, 1, lie, against), *faults))))
+    case = replace(case, faults=Schedule((Lie(0.0, 1, lie, against), *faults)))
+    transcript = Transcript()
+    network = standard_network(case, checks=[transcript])
     network.run(1000)
-    return [peer for peer in network.peers if not peer.lying and not peer.gone]
+    # The lie about salts is told before the run, while the charter is signed.
+    is_told = lie == "salts" or transcript.shows(lie, lambda check: standard_network(case, checks=[check]).run(1000))
+    return [peer for peer in network.peers if not peer.lying and not peer.gone], is_told
+
+
+def run(case, lie, *faults):
+    honest, is_told = try_lie(case, lie, *faults)
+    assert is_told, f"the lie {lie} was never told"
+    return honest
 
 
 def events(peer, kind):

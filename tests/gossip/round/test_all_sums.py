@@ -18,15 +18,17 @@ from p2pfl.gossip.round.plain_sum import add_up_to, multiply
 from p2pfl.gossip.round.session import AggregationRound
 from p2pfl.simulation.chance import stream
 from p2pfl.simulation.faults import Crash, Lie, Schedule
+from p2pfl.simulation.generations import NEWEST
 from p2pfl.simulation.invariants import InvariantViolated
 from p2pfl.simulation.liars import LIES
 from p2pfl.simulation.lies import summing
 from p2pfl.simulation.lies.liar import Way, each_own
 from p2pfl.simulation.standard import Case, standard_network
-from tests.gossip.round.simulated import STAR, events, outcomes, run
+from tests.gossip.round.simulated import STAR, events, outcomes, run, try_lie
+from tests.simulation.told import TOLD_IN_A_GROUP, in_turn
 
-PLAIN = Case(4, "none", None, 4, 4, 2, masked=False, protection=4)
-END = Case(4, "none", None, 6, 3, 1, masked=True, protection=4)
+PLAIN = Case(4, "none", None, 4, 4, 2, masked=False, release="0.3.0")
+END = Case(4, "none", None, 6, 3, 1, release="0.3.0")
 
 
 # Without masks
@@ -93,6 +95,7 @@ def test_the_proof_against_a_center_reaches_members_outside_its_star():
         assert [each.member for each in events(peer, MemberConvicted)] == ["m1"]
 
 
+@pytest.mark.sampled
 @pytest.mark.long_except("32-accuse")
 @pytest.mark.parametrize("lie", ["accuse", "deny", "frame", "obstruct"])
 @pytest.mark.parametrize("bits", [32, 16])
@@ -186,12 +189,30 @@ def test_members_with_different_bases_end_with_a_median_of_them(apart, monkeypat
     assert {peer.adopted[-1][1].tobytes() for peer in honest} == {last.tobytes()}
 
 
-@pytest.mark.long
-@pytest.mark.parametrize("lie", LIES)
-@pytest.mark.parametrize("case", [PLAIN, STAR, END], ids=["plain", "star", "end"])
-def test_every_lie_beside_a_death(apart, case, lie):
+def is_told_and_harmless(case, lie):
+    """Of six members, four honest ones are left, which are the quorum."""
     dies = Crash(stream(0, lie).uniform(1.5, 3.0), 4, None)
-    honest = run(replace(case, seed=1, peers=max(5, case.peers)), lie, dies)
+    honest, is_told = try_lie(replace(case, seed=1, peers=6, release=NEWEST), lie, dies)
     assert all(peer.finished for peer in honest)
     if case is not STAR:
         assert len({peer.adopted[-1][1].tobytes() for peer in honest}) == 1
+    return is_told
+
+
+def verify_told(lie, is_told):
+    if not is_told and lie in TOLD_IN_A_GROUP:
+        pytest.skip("the lie needs another role or moment; simulation/test_lies.py tells it")
+    assert is_told
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("lie", LIES)
+def test_every_lie_beside_a_death(apart, lie):
+    verify_told(lie, any(is_told_and_harmless(case, lie) for case in in_turn([PLAIN, STAR, END], lie)))
+
+
+@pytest.mark.long
+@pytest.mark.sweep
+@pytest.mark.parametrize("lie", LIES)
+def test_every_lie_in_every_kind_of_sum(apart, lie):
+    verify_told(lie, sum(is_told_and_harmless(case, lie) for case in (PLAIN, STAR, END)))

@@ -54,6 +54,7 @@ def test_honest_sums_pass(name: str) -> None:
         assert not pump.notes(place)
 
 
+@pytest.mark.sampled
 @pytest.mark.long_except(
     "new-one-False",
     "new-2^30-True",

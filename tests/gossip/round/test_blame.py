@@ -81,6 +81,7 @@ def test_without_a_lie_nothing_is_opened(members: int, dead: int | None) -> None
         assert pump.holds(node, *(place for place in range(members) if place != dead))
 
 
+@pytest.mark.sampled
 @pytest.mark.long_except("<lambda>0-0-4-None")
 @pytest.mark.parametrize(("members", "dead"), MEMBERS)
 @pytest.mark.parametrize("word", [0, 1])
@@ -129,6 +130,7 @@ def test_no_pair_of_liars_stops_the_check_of_headers(monkeypatch: pytest.MonkeyP
     assert pump.errors_of(1, 2) == {None}
 
 
+@pytest.mark.sampled
 @pytest.mark.long_except("sealed-4-None")
 @pytest.mark.parametrize(("members", "dead"), MEMBERS)
 @pytest.mark.parametrize("part", ["sealed", "pairs", "of_seed", "all"])
@@ -218,6 +220,7 @@ def test_false_shares_of_a_key_cost_one_round_beside_a_death(monkeypatch: pytest
         assert [record.outcome for record in node.rounds[:3]] == [Outcome.VOID, Outcome.FULL, Outcome.FULL]
 
 
+@pytest.mark.sampled
 @pytest.mark.long
 @pytest.mark.parametrize("members", [8])
 @pytest.mark.parametrize("kind", [Acknowledged, Vote, Reveal, Opening, SecondVote, SecondReveal, Result])

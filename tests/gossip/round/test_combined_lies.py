@@ -28,7 +28,7 @@ from tests.gossip.round.simulated import events, outcomes, run
 def beside(monkeypatch):
     def honest(tell, session=WithoutSuspensions, **settings):
         monkeypatch.setitem(LIES, "combined", Way("", tell, session))
-        return run(replace(Case(1, "none", None, 4, 4, 4, masked=True, protection=4), **settings), "combined")
+        return run(replace(Case(1, "none", None, 4, 4, 4, release="0.3.0"), **settings), "combined")
 
     return honest
 
@@ -127,7 +127,7 @@ def test_a_member_that_says_ready_and_never_deals_is_left_out(beside):
 def test_what_only_one_peer_may_see_makes_no_suspect():
     """That peer would refuse the others' session, and be left out itself."""
     plans, masks = (
-        plans_of(Case(1, peers=4, masked=True, protection=4))[0],
+        plans_of(Case(1, peers=4, release="0.3.0"))[0],
         MaskTerms(suite("aes"), 32, 64.0, Random(1).randbytes, 1.0),
     )
     peers = [

@@ -22,7 +22,7 @@ def tell(liar, sent):
 def test_members_get_the_true_seed_from_those_that_have_it(monkeypatch, topology, deceived):
     monkeypatch.setitem(LIES, "seed", Way("", tell))
     faults = Schedule((Lie(0.0, 1, "seed", deceived),))
-    network = standard_network(Case(1, "none", faults, 5, 5, 4, masked=True, protection=4, topology=topology))
+    network = standard_network(Case(1, "none", faults, 5, 5, 4, topology=topology, release="0.3.0"))
     network.run(1000)
     for who in (0, 2, 3, 4):
         assert outcomes(network.peers[who])[:4] == ["full"] * 4

@@ -61,7 +61,7 @@ def sizes(peer):
 @pytest.mark.parametrize("protection", [3, 4])
 def test_an_upload_that_is_only_claimed_holds_nobody_back(monkeypatch, protection):
     monkeypatch.setitem(LIES, "feign", Way("", session=FeignsUpload))
-    honest = run(Case(3, "none", None, 8, 8, 2, masked=True, protection=protection), "feign")
+    honest = run(Case(3, "none", None, 8, 8, 2, protection=protection, release="0.3.0"), "feign")
     assert sizes(honest[1]) == [8] * 3
 
 
@@ -73,7 +73,7 @@ def tell_other_deals(liar, sent):
 def test_members_that_were_told_another_ready_do_not_sum_alone(monkeypatch):
     monkeypatch.setitem(LIES, "two readies", Way("", tell_other_deals))
     faults = Schedule((Lie(0.0, 1, "two readies", (2, 3, 4)),))
-    network = standard_network(Case(1, "none", faults, 8, 8, 2, masked=True, protection=4))
+    network = standard_network(Case(1, "none", faults, 8, 8, 2, release="0.3.0"))
     network.run(1000)
     for who in (0, 2):
         assert len(found := sizes(network.peers[who])) == 3
@@ -85,7 +85,7 @@ def test_a_few_do_not_sum_whatever_holds_the_others_back(monkeypatch):
     follow = Enroll._go_to_later_attempt
     monkeypatch.setattr(Enroll, "_go_to_later_attempt", lambda self: self.context.terms.me in CHOSEN and follow(self))
     monkeypatch.setitem(LIES, "feign", Way("", session=FeignsUpload))
-    assert min(sizes(run(Case(3, "none", None, 8, 8, 2, masked=True, protection=4), "feign")[1])) >= 6
+    assert min(sizes(run(Case(3, "none", None, 8, 8, 2, release="0.3.0"), "feign")[1])) >= 6
 
 
 class LeadsFive(Enroll):
@@ -108,7 +108,7 @@ def test_who_stands_aside_does_not_count_as_taking_part(monkeypatch):
     monkeypatch.setattr(Standstill, "suspended", lambda *_: 0)
     monkeypatch.setattr(RoundConfig, "leader_rank", lambda _, __, place: bytes([place]))
     monkeypatch.setitem(LIES, "five", Way("", session=OfFive))
-    assert min(sizes(run(Case(1, "none", None, 8, 8, 2, masked=True, protection=4), "five")[1])) >= 6
+    assert min(sizes(run(Case(1, "none", None, 8, 8, 2, release="0.3.0"), "five")[1])) >= 6
 
 
 class LetsTwoGo(AggregationRound):
@@ -145,6 +145,6 @@ def test_a_few_wait_for_members_that_are_held_in_the_round_before(monkeypatch, t
     monkeypatch.setattr(case_plans, "Deadlines", lambda **given: Deadlines(**{**given, "round": 20.0}))
     monkeypatch.setattr(case_plans, "_plans", case_plans._plans.__wrapped__)
     monkeypatch.setitem(LIES, "two go", Way("", tell, LetsTwoGo))
-    found = sizes(run(Case(1, "none", None, 8, 8, 4, masked=True, protection=4), "two go")[1])
+    found = sizes(run(Case(1, "none", None, 8, 8, 4, release="0.3.0"), "two go")[1])
     assert min(found) >= 6, found
     assert len(found) == 4

@@ -37,5 +37,5 @@ def tell(liar, sent):
 def test_an_early_advert_that_the_leader_lacks_costs_nothing(monkeypatch):
     monkeypatch.setitem(LIES, "hide", Way("", tell, Early))
     slow = [Slow(0.0, 1000.0, who, 4) for who in range(4)]
-    for peer in run(Case(1, "none", None, 4, 4, 3, masked=True, protection=4), "hide", *slow):
+    for peer in run(Case(1, "none", None, 4, 4, 3, release="0.3.0"), "hide", *slow):
         assert outcomes(peer) == ["full"] * 4

@@ -35,5 +35,5 @@ def tell(liar, sent):
 @pytest.mark.parametrize("members", [4, 5])
 def test_a_late_deal_costs_no_round(monkeypatch, members):
     monkeypatch.setitem(LIES, "late", Way("", tell, Late))
-    for peer in run(Case(1, "none", None, members, members, 3, masked=True, protection=4), "late"):
+    for peer in run(Case(1, "none", None, members, members, 3, release="0.3.0"), "late"):
         assert outcomes(peer) == ["full"] * 4

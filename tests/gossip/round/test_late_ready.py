@@ -16,7 +16,7 @@ from tests.gossip.round.simulated import outcomes, run
 def test_members_return_to_a_session_that_others_have_begun(monkeypatch, members, lured):
     monkeypatch.setattr(Late, "lured", lured)
     monkeypatch.setitem(LIES, "late", Way("", tell, Late))
-    for peer in run(Case(1, "none", None, members, members, 3, masked=True, protection=4), "late"):
+    for peer in run(Case(1, "none", None, members, members, 3, release="0.3.0"), "late"):
         assert outcomes(peer) == ["full"] * 4
 
 
@@ -45,5 +45,5 @@ def miss_last_attempt(liar, sent):
 @pytest.mark.parametrize("members", [4, 6])
 def test_members_do_not_return_to_different_sessions(monkeypatch, members):
     monkeypatch.setitem(LIES, "late", Way("", miss_last_attempt, LateTwice))
-    for peer in run(Case(1, "none", None, members, members, 2, masked=True, protection=4), "late"):
+    for peer in run(Case(1, "none", None, members, members, 2, release="0.3.0"), "late"):
         assert outcomes(peer) == ["full"] * 3

@@ -34,7 +34,7 @@ from tests.gossip.round.simulated import events, outcomes
 def run(monkeypatch, way, members=4):
     """Return the honest peers. The network raises an error if one of them sends what does not fit the wire."""
     monkeypatch.setitem(LIES, "long", way)
-    case = Case(1, "none", Schedule((Lie(0.0, 1, "long", ()),)), members, members, 1, masked=True, protection=4)
+    case = Case(1, "none", Schedule((Lie(0.0, 1, "long", ()),)), members, members, 1, release="0.3.0")
     network = standard_network(case, strict=True)
     network.run(1000)
     return [peer for peer in network.peers if not peer.lying]

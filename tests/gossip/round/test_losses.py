@@ -12,7 +12,7 @@ from tests.gossip.round.simulated import outcomes_at
 
 def run(lie: str, members: int, rounds: int):
     faults = Schedule((Lie(0.0, 1, lie),))
-    network = standard_network(Case(1, "none", faults, members, members, rounds, masked=True, protection=3))
+    network = standard_network(Case(1, "none", faults, members, members, rounds, protection=3, release="0.3.0"))
     network.run(1000)
     return network
 

@@ -130,6 +130,7 @@ def test_a_liar_that_closes_its_link_keeps_nobody_out(monkeypatch, members, vict
     assert_all_stay(pump)
 
 
+@pytest.mark.sampled
 @pytest.mark.long_except("chunk-1.5-slow None")
 @pytest.mark.parametrize("slow", [None, 0, 2, 3], ids=lambda who: f"slow {who}")
 @pytest.mark.parametrize("late", [1.5, 3.1, 4.1, 7.0, 10.9, 12.1, 15.9])

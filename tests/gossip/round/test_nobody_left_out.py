@@ -66,6 +66,7 @@ def leaving_out(victims, kind, attempt=0, joins=True):
 CHOICES = [(4, 1, (VICTIM,)), (5, 1, (VICTIM,)), (8, 1, (1,)), (8, 1, (VICTIM, 7)), (8, 2, (VICTIM, 7))]
 
 
+@pytest.mark.sampled
 @pytest.mark.long_except("_Omits-0-True-4-1-victims0-masked")
 @masked_or_plain
 @pytest.mark.parametrize(("members", "colluders", "victims"), CHOICES)
@@ -136,6 +137,7 @@ def test_a_member_that_is_lured_into_another_session_twice_takes_part_in_the_las
     assert {(record.outcome, record.attempt) for record in pump.records(LIAR)} == {("full", 2)}
 
 
+@pytest.mark.sampled
 @pytest.mark.long_except("4-True-masked")
 @masked_or_plain
 @pytest.mark.parametrize("gets_ready", [True, False])
@@ -156,6 +158,7 @@ def test_a_member_that_asks_seldom_is_shown_the_advert_that_a_liar_hides_from_it
     assert set(blamed) <= {LIAR}
 
 
+@pytest.mark.sampled
 @pytest.mark.long_except("4-told1-False")
 @pytest.mark.parametrize("hides_advert", [False, True])
 @pytest.mark.parametrize("told", [(1,), (1, 2, 4)])
@@ -188,6 +191,7 @@ def overlooking(member):
     return Overlooking
 
 
+@pytest.mark.sampled
 @pytest.mark.long
 @masked_or_plain
 @pytest.mark.parametrize(("members", "colluders"), [(4, 1), (5, 1), (8, 2)])
@@ -225,6 +229,7 @@ def test_a_refused_leader_is_not_outvoted_if_the_attempt_fails(masked):
     assert {(record.outcome, record.attempt) for record in pump.records(4)} == {("full", 1)}
 
 
+@pytest.mark.sampled
 @pytest.mark.long_except("told0-4-1-masked")
 @masked_or_plain
 @pytest.mark.parametrize(("members", "colluders"), [(4, 1), (5, 1), (8, 1), (8, 2)])
@@ -277,6 +282,7 @@ def test_a_leader_of_three_is_not_blamed_for_waiting_for_a_liar(blamed):
 # What it costs
 
 
+@pytest.mark.sampled
 @pytest.mark.long_except("dead0-4-1-masked")
 @masked_or_plain
 @pytest.mark.parametrize(("members", "colluders"), [(4, 1), (8, 2)])

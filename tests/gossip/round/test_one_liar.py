@@ -87,6 +87,7 @@ def test_shares_without_owners_and_owners_without_shares_are_left_out() -> None:
 # An update that was left out
 
 
+@pytest.mark.sampled
 @pytest.mark.long_except("new-None-4")
 @pytest.mark.parametrize("members", [4, 5, 8])
 @pytest.mark.parametrize("change_clip", [None, 64.0])
@@ -142,6 +143,7 @@ class Spread(Federation):
         super().train(place, node, trained)
 
 
+@pytest.mark.sampled
 @pytest.mark.long_except("4-None-True-Federation")
 @pytest.mark.parametrize("kind", [Federation, Spread])
 @pytest.mark.parametrize(
@@ -276,6 +278,7 @@ def keeps_own_part(pump: Federation, deputy: int = 2) -> None:
     chain(pump, lambda s, r, m: s == 1 and r == deputy and is_upload(m) and m.chunk == 1)  # type: ignore[union-attr]
 
 
+@pytest.mark.sampled
 @pytest.mark.long
 @pytest.mark.parametrize("members", [4, 8])
 @pytest.mark.parametrize("leaves", [False, True])

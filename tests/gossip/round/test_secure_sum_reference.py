@@ -174,6 +174,7 @@ def masked(pump: Watched, who: int, round: Round, chunk: int) -> bytes:
     return head + b"".join((word % 2**mine.bits).to_bytes(size, "little") for word in words[4:])
 
 
+@pytest.mark.sampled
 @pytest.mark.long_except("3-4-32")
 @pytest.mark.parametrize("bits", [32, 16])
 @pytest.mark.parametrize(("members", "protection"), [(3, 4), (4, 4), (5, 4), (8, 4), (4, None), (5, 2), (3, 3)])

@@ -57,12 +57,12 @@ def test_a_liar_that_changes_its_victim_is_suspended(monkeypatch):
         return summing._without(sent, victim(liar.session.terms)) if liar.session else sent
 
     monkeypatch.setitem(LIES, "split", Way("", tell, InStep))
-    for peer in run(Case(1, "none", None, 4, 4, 12, masked=True, protection=4), "split"):
+    for peer in run(Case(1, "none", None, 4, 4, 12, release="0.3.0"), "split"):
         assert outcomes(peer)[8:] == ["full"] * 5
 
 
 def test_a_member_that_splits_the_votes_is_suspended(monkeypatch):
     monkeypatch.setitem(globals(), "victim", lambda _: 2)
     monkeypatch.setitem(LIES, "split", Way("", summing.starve, InStep))
-    for peer in run(Case(1, "none", None, 4, 4, 7, masked=True, protection=4), "split"):
+    for peer in run(Case(1, "none", None, 4, 4, 7, release="0.3.0"), "split"):
         assert outcomes(peer)[:6] == ["void"] * 2 + ["full"] * 4, "the member that lacked the upload takes no turn"

@@ -57,7 +57,7 @@ def tell(liar, sent):
 
 def test_a_member_that_is_ready_for_invented_sessions_costs_no_round(monkeypatch):
     monkeypatch.setitem(LIES, "stretch", Way("", tell, Stretching))
-    for peer in run(Case(1, "none", None, 5, 5, 4, masked=True, protection=4), "stretch"):
+    for peer in run(Case(1, "none", None, 5, 5, 4, release="0.3.0"), "stretch"):
         assert outcomes(peer) == ["full"] * 5
 
 
@@ -69,6 +69,7 @@ SILENCES = {
 }
 
 
+@pytest.mark.sampled
 @pytest.mark.long_except("0-up to 5 times-a hidden Ready-no result")
 @pytest.mark.parametrize("silence", SILENCES)
 @pytest.mark.parametrize("cause", ["a hidden Ready", "its own measurements"])

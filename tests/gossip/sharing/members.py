@@ -81,7 +81,7 @@ class Training:
         self.members = [Member(place, folder / str(place), scores) for place in range(peers)]
         schedule = None if faults is None else Schedule(tuple(faults))
         self.case = Case(
-            seed, faults=schedule, peers=peers, group=8, rounds=len(scores) - 1, waits=True, words=16, **case
+            seed, faults=schedule, peers=peers, group=8, rounds=len(scores) - 1, words=16, **{"release": "0.5.0"} | case
         )
         self._history = History(monitor, "max", patience)
         self._every = every

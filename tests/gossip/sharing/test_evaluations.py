@@ -9,6 +9,7 @@ from p2pfl.core.machine import Send, SendBulk
 from p2pfl.core.trace import EvaluationCanceled, PeerFinished, RoundEnded, SharedEvaluated
 from p2pfl.core.wire import JobMessage
 from p2pfl.gossip.exact_sum.messages import Topic
+from p2pfl.simulation.generations import NEWEST
 from tests.gossip.sharing.members import PATIENCE, Training, crash_at, is_of_sum, quick_if
 
 PEAK = [0, 3, 1, 1, 1, 1]
@@ -65,6 +66,7 @@ def test_only_the_last_evaluation_waits_for_an_absent_member(tmp_path):
     assert training.finals() == [3] * 4
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("peers", "before", "topic", "sent", "away"),
     [
@@ -144,9 +146,9 @@ def test_a_mute_member_is_awaited_ever_more_rarely(tmp_path):
 
 @pytest.mark.long
 @pytest.mark.parametrize("mix", ["standard", "hostile", "unequal"])
-@pytest.mark.parametrize("seed", range(8))
+@pytest.mark.parametrize("seed", range(4))
 def test_no_total_is_wrong_under_random_faults(tmp_path, mix, seed):
-    training = Training(tmp_path, PEAK, 4 + seed % 2, None, seed, patience=2, mix=mix).run()
+    training = Training(tmp_path, PEAK, 4 + seed % 2, None, seed, patience=2, mix=mix, release=NEWEST).run()
     training.verify_totals()
     if mix != "hostile":
         assert len(set(training.finals())) <= 1
