@@ -64,7 +64,7 @@ class PlainAverage(nn.Module):
 
     def _save_to_state_dict(self, *arguments: Any, **options: Any) -> None:
         self._look_up()
-        super()._save_to_state_dict(*arguments, **options)  # type: ignore[no-untyped-call]
+        super()._save_to_state_dict(*arguments, **options)
 
     def _look_up(self) -> None:
         of_model = _tensors_of(self._beside)
