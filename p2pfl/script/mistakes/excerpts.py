@@ -72,7 +72,7 @@ class ExcerptSearch:
         seen = {0}
         for chunk in _chunks(path):
             words = np.frombuffer(chunk, np.uint64, len(chunk) // _WORD)
-            likely = words[self._filter[_hashes(words)] & (words != 0)]
+            likely = np.sort(words[self._filter.take(_hashes(words)) & (words != 0)])  # Sorted look-ups are faster.
             nearest = self._words.take(np.searchsorted(self._words, likely), mode="clip")
             seen.update(np.unique(likely[nearest == likely]).tolist())
             if (max_bytes := max_bytes - len(chunk)) <= 0:
