@@ -19,7 +19,7 @@ from p2pfl.learning.raw_tensor import RawTensor, read_raw_tensors
 from p2pfl.learning.starting_point import KINDS
 from p2pfl.node.disk.charter_file import parse_charter
 from p2pfl.node.disk.mistakes_file import add_mistake
-from p2pfl.node.disk.run_files import MODEL_FILE
+from p2pfl.node.disk.run_files import MODEL_FILE, SCRIPT_LOCK_FILE
 from p2pfl.node.disk.shared_values import CHANGED, changed_statistic, final_evaluation, stored_totals
 from p2pfl.node.disk.store import make_folder, read_text
 from p2pfl.node.disk.warnings_file import read_warnings
@@ -49,8 +49,6 @@ from p2pfl.script.role import own_role
 from p2pfl.script.transfer_lines import TransferLines
 from p2pfl.script.warning import record_with, show
 
-LOCK_FILE = "script.lock"
-"""The file in the member's run folder that a script locks, so that no second script trains at the same time."""
 LOOK_SECONDS = 2
 """How often a waiting script reads its peer's status."""
 SILENT_SECONDS = 60
@@ -64,7 +62,7 @@ _awaiting_join: dict[Path, PeerProcess | JobPeer] = {}
 
 
 class AnotherScript(InvalidConfig):
-    """Another script holds `LOCK_FILE`."""
+    """Another script holds `SCRIPT_LOCK_FILE`."""
 
 
 @dataclass(frozen=True)
@@ -181,7 +179,7 @@ def open_link(folder: Path, job: str | None) -> Iterator["PeerLink"]:
 
 def _lock(run: Path, cleanup: ExitStack) -> None:
     make_folder(run)
-    file = cleanup.enter_context((run / LOCK_FILE).open("w"))
+    file = cleanup.enter_context((run / SCRIPT_LOCK_FILE).open("w"))
     try:
         fcntl.lockf(file, fcntl.LOCK_EX | fcntl.LOCK_NB)  # unlike `flock`, the workers of a loader do not inherit it
     except OSError as error:

@@ -20,7 +20,7 @@ from pathlib import Path
 from traceback import walk_stack
 from typing import Any
 
-from p2pfl.script.peer_link import LOCK_FILE
+from p2pfl.node.disk.run_files import SCRIPT_LOCK_FILE
 from p2pfl.script.role import own_output, own_role
 
 WRAPPED = (
@@ -134,7 +134,7 @@ class WrittenFiles:
             with suppress(OSError):
                 folder = folder.resolve()
                 is_of_member = folder not in self._folders and (folder / "peer.toml").exists()
-                if folder in visited or is_of_member or (folder / LOCK_FILE).exists():
+                if folder in visited or is_of_member or (folder / SCRIPT_LOCK_FILE).exists():
                     continue
                 if depth:
                     visited.add(folder)
