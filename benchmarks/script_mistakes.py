@@ -49,6 +49,7 @@ from p2pfl.node.jobs.training.script.update_fault import update_fault
 from p2pfl.node.jobs.training.update_watch import UpdateWatch
 from p2pfl.script.arrays.weights import ArrayWeights
 from p2pfl.script.mistake_watch import MistakeWatch
+from p2pfl.script.mistakes.end_check import EndCheck
 from p2pfl.trial.results import CLIP_MARGIN, is_clipping_safe
 
 SIZES = ((100, 100, 100), (1000, 300, 3000, 1000), (30_000, 100, 100))
@@ -194,6 +195,7 @@ class Member:
             charter=self._charter, shapes=self._weights.shapes(), buffers=STATISTICS, constants=["body"]
         )
         self.script = MistakeWatch(self._weights, terms, {name: name for name in self.model}, is_first_rank=True)
+        self._end_check = self.script.end_check = EndCheck(self._weights, PARAMETERS, checks_files=False)
         size = len(_vector(initial))
         statistics = np.arange(size - 2 * HIDDEN if setting.batch_norm else size, size)
         parameters = sum(initial[name].size for name in PARAMETERS)
@@ -245,8 +247,7 @@ class Member:
             if self._mistake == "best checkpoint":
                 self.model.update(self._checkpoint)
             self.script.leave(has_failed=False)
-            if self.script.end_check is not None:
-                self.script.end_check.run()
+            self._end_check.run()
         self.losses.append(self._learner.loss(last))
         if self._mistake:
             return
