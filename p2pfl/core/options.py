@@ -3,6 +3,7 @@
 import dataclasses
 import json
 from collections.abc import Collection, Mapping
+from types import UnionType
 from typing import Any, get_type_hints
 
 from pydantic import TypeAdapter, ValidationError
@@ -38,6 +39,11 @@ def options_for(
             # As JSON, a list can be a tuple, and a whole number a float, but text no number.
             typed[option] = TypeAdapter(types[option]).validate_json(json.dumps(value), strict=True)
         except (ValidationError, PydanticUserError, TypeError) as error:
-            wanted = getattr(types[option], "__name__", str(types[option]))
+            wanted = type_name(types[option])
             raise InvalidConfig(f"{table}: {option} must be of type {wanted}, not {value!r}") from error
     return typed
+
+
+def type_name(kind: object) -> str:
+    """Name a type in a message. From Python 3.14 on, `int | None` has a name too, which is only "Union"."""
+    return str(kind) if isinstance(kind, UnionType) else getattr(kind, "__name__", str(kind))

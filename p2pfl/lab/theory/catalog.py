@@ -8,6 +8,7 @@ from collections.abc import Callable, Mapping
 from functools import partial
 
 from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.options import type_name
 from p2pfl.gossip.theory.graphs import GRAPHS
 from p2pfl.lab.theory import random_topologies, topologies
 from p2pfl.lab.theory.schedule import Schedule
@@ -80,8 +81,7 @@ def verify_options(name: str, options: Mapping[str, object]) -> None:
             takes_floats = isinstance(1.0, kind)
             has_right_type = isinstance(value, kind) or (takes_floats and isinstance(value, int))
         if not has_right_type:
-            wanted = getattr(kind, "__name__", str(kind))
-            raise InvalidConfig(f"averaging.options.{option}: {value!r} is not of type {wanted}")
+            raise InvalidConfig(f"averaging.options.{option}: {value!r} is not of type {type_name(kind)}")
 
 
 def describe(name: str) -> str:
