@@ -8,6 +8,7 @@ import signal
 import socket
 import subprocess
 import sys
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
@@ -34,6 +35,9 @@ from p2pfl.node.disk.tracefile import TRACE_FILE, read_trace
 from p2pfl.trial.local_federation import create_federation, free_ports
 from tests.commands.running import COMMANDS, Commands, Ended
 from tests.node.homes import NAMES, OWN_TASK, Folders, make_folders
+
+HAS_OLD_TYPER = find_spec("typer._click") is None
+"""Flower's typer uses the package click, which punctuates errors differently, and drops the help of arguments."""
 
 
 @pytest.fixture(scope="module")
@@ -94,7 +98,8 @@ def test_the_list_of_commands_here_is_whole_and_all_are_described() -> None:
         for text in [getattr(command, "help", ""), *(parameter.help or "" for parameter in parameters)]:
             assert Text.from_markup(text).plain == text, words
         for parameter in parameters:
-            assert parameter.help or parameter.name == "help", (words, parameter.name)
+            is_lost = HAS_OLD_TYPER and parameter.param_type_name == "argument"
+            assert parameter.help or is_lost or parameter.name == "help", (words, parameter.name)
         for name, inner in getattr(command, "commands", {}).items():
             walk(inner, [*words, name])
 
@@ -169,7 +174,10 @@ def test_without_a_command_the_help_is_all_there_is(p2pfl: Commands, command: li
     ],
 )
 def test_a_wrong_command_is_told_in_one_line(p2pfl: Commands, arguments: str, line: str) -> None:
-    assert p2pfl.fault(*arguments.split()).startswith(line)
+    told = p2pfl.fault(*arguments.split())
+    if HAS_OLD_TYPER:
+        told, line = (re.sub(r"[':]|\(s\)", "", text).lower() for text in (told, line))
+    assert told.startswith(line)
 
 
 @pytest.mark.parametrize("command", ["report", "alone", "evaluate", "importance", "export", "predict"])

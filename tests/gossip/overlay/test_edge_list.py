@@ -54,9 +54,7 @@ FORMS = {
     "decentralizepy": ("5\n" + "".join(f"{one} {other}\n{other} {one}\n" for one, other in LINKS), range(5), False),
     "spreadsheet": (
         "\ufeffsep=;\r\n"
-        + table(CITIES, ("Von", "Nach"), weighted=True).to_csv(
-            sep=";", decimal=",", index=False, lineterminator=";\r\n"
-        )
+        + table(CITIES, ("Von", "Nach"), weighted=True).to_csv(sep=";", decimal=",", index=False).replace("\n", ";\r\n")
         + ";;\r\n",
         CITIES,
         True,

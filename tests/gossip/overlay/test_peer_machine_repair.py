@@ -1,6 +1,7 @@
 """Neighbors that die, stay away and come back: whole networks of machines without sockets."""
 
 from collections.abc import Callable
+from dataclasses import astuple
 
 import numpy as np
 import pytest
@@ -233,7 +234,7 @@ def test_one_checkpoint_at_a_time_is_written_and_no_round_waits_for_it() -> None
     pump.run(limit=10_000)
     assert len(pending) == 1, "the disk never answered"
     adopted = pump.nodes[me].adopted
-    assert pending[0] == Checkpoint(Round(1), adopted[0], None)
+    np.testing.assert_equal(astuple(pending[0]), astuple(Checkpoint(Round(1), adopted[0], None)))
     other = pump.nodes[pump.roster[1]]
     assert 20 < len(other.checkpoints) < 50
     for kept in other.checkpoints:
