@@ -70,7 +70,7 @@ def _secp256k1_times(scalar: int) -> Times:
 def _secp256k1_plus(left: bytes, right: bytes) -> bytes | None:
     points = [PublicKey(left), PublicKey(right)]
     try:
-        return PublicKey.combine_keys(points).format(compressed=False)
+        return bytes(PublicKey.combine_keys(points).format(compressed=False))
     except ValueError:
         return None
 
