@@ -28,6 +28,7 @@ from p2pfl.core.terms import (
     TaskTerms,
     TrainingTerms,
 )
+from p2pfl.core.terms.averaging import join_round
 from p2pfl.core.terms.series import Parameters, SeriesTerms, checked_parameters
 from p2pfl.core.terms.task import check_file_name
 from p2pfl.core.verdict import SAFE_DELTA, SAFE_EPSILON
@@ -212,6 +213,11 @@ class Charter(BaseCharter):
     def has_last_sum(self) -> bool:
         """Whether the job trains on a graph, and ends with one masked sum of all members."""
         return bool(self.averaging.last_sum) and self.allows_last_sum and self.rounds > 0
+
+    @property
+    def join_round(self) -> int | None:
+        """The first round, from 0, in which all members of a graph are one group; None without `averaging.join`."""
+        return join_round(self.rounds) if self.averaging.join and self.has_last_sum else None
 
     @model_validator(mode="after")
     def _check_defense(self) -> "Charter":

@@ -33,6 +33,11 @@ MAX_8_BIT_GROUP_SIZE = 16
 byte, which leaves each member only 9 different values."""
 
 
+def join_round(rounds: int) -> int:
+    """Return the round, from 0, in which a graph's members join into one group, in a job of at least one round."""
+    return rounds - max(1, rounds // 5)
+
+
 class AveragingTerms(Settings):
     """Who averages with whom, and until when.
 
@@ -48,6 +53,8 @@ class AveragingTerms(Settings):
         last_sum: whether the last round on a graph with secure aggregation is one sum of all members, up to 64. They
             must reach each other, directly or by `forwarding`, under which new jobs get it. Otherwise, and if that sum
             fails, members settle: they average with their neighbors without secure aggregation until models agree.
+        join: whether the sum of `last_sum` comes earlier, and joins the members into one group for the last fifth of
+            the rounds. Shared metrics begin there. Members never settle: if no join succeeds, the job fails.
         regroup: `each-round` draws new groups in each round. `never` divides the members once into small cohorts, and
             makes each group of whole cohorts, so that comparing the sums of several rounds singles out no member.
         group_size: the intended number of members in a group. A group has at most twice as many, less one. With the
@@ -97,6 +104,7 @@ class AveragingTerms(Settings):
     edges: Annotated[tuple[Edge, ...], Field(strict=False)] = ()
     stars: Literal["filled", "whole"] | None = None
     last_sum: bool | None = None
+    join: bool | None = None
     regroup: Literal["each-round", "never"] = "each-round"
     group_size: Annotated[int, Field(ge=3, le=32)] = 8
     colluders: Annotated[int, Field(ge=0, le=30)] = 1
@@ -119,10 +127,10 @@ class AveragingTerms(Settings):
     tolerance: Annotated[float, Field(gt=0, allow_inf_nan=False)] = 1e-6
     settle_rounds: Annotated[int, Field(ge=0, le=100_000)] = 500
 
-    @field_validator("last_sum")
+    @field_validator("last_sum", "join")
     @classmethod
     def _omit_if_off(cls, is_on: bool | None) -> bool | None:
-        return is_on or None  # Releases up to 0.5.0 refuse the key, whatever its value.
+        return is_on or None  # Older releases refuse the key, whatever its value.
 
     @model_validator(mode="after")
     def _check_combinations(self) -> "AveragingTerms":
