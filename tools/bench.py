@@ -20,7 +20,7 @@ NAMES = (
     "paths",
     "forwarders",
     "masks",
-    "compression",
+    "compressed_updates",
     "deaths",
     "sites",
     "last_sum",

@@ -1,4 +1,4 @@
-"""What compression saves and costs on a model of CIFAR's size: `python benchmarks/compression.py`.
+"""What compression saves and costs on a model of CIFAR's size: `python benchmarks/compressed_updates.py`.
 
 Eight peers train a small ResNet on pictures of 32 x 32 pixels in three colors. They run the protocol and the trainer of
 real peers over a simulated network, so bytes are counted. The pictures are made from scikit-learn's handwritten digits:
@@ -121,7 +121,7 @@ def main() -> None:
                 raise SystemExit(f"{way} sent no less than 32 bits, so nothing was compressed; run more rounds")
             lost = round(whole["accuracy"] - values["accuracy"], 4)
             targets[f"{way} accuracy lost"] = {"value": lost, "target": MAX_LOST, "met": lost <= MAX_LOST}
-    report("compression", figures, targets)
+    report("compressed_updates", figures, targets)
 
 
 if __name__ == "__main__":
