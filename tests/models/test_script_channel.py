@@ -1,6 +1,7 @@
 """What passes between a script and its peer."""
 
 import socket
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -18,7 +19,7 @@ from p2pfl.node.jobs.training.script.messages import (
     packed,
     unpacked,
 )
-from p2pfl.node.jobs.training.script.steps import ScriptSteps
+from p2pfl.node.jobs.training.script.steps import ScriptSteps, note_start
 from p2pfl.script.frameworks import weights_of
 
 
@@ -43,6 +44,20 @@ def test_what_a_script_kept_under_version_0_2_is_restored(tmp_path):
     generator = torch.Generator()
     weights_of(torch.nn.Linear(1, 1), [generator]).restore(steps.state()["loop"]["kept"].numpy().tobytes())
     assert generator.initial_seed() == 7
+
+
+@pytest.mark.parametrize("has_outer_step", [False, True])
+def test_after_a_missed_average_an_outer_step_gives_no_global_model(tmp_path, has_outer_step):
+    p2pfl.save_model(torch.nn.Linear(1, 1), tmp_path / "start")
+    task = Script()
+    start_from(task, tmp_path / "start")
+    steps, told = ScriptSteps(task, None, 1), []
+    for round, mixed in ((0, False), (1, True), (2, True), (4, False), (5, True)):
+        state, steps = steps.state(), ScriptSteps(task, None, 1)  # The peer restarts in each round.
+        steps.restore(state, lambda: None)
+        note_start(SimpleNamespace(steps=steps), round, is_global=True, mixed=mixed, has_outer_step=has_outer_step)
+        told.append(steps.starts_global)
+    assert told == [True] * 3 + [not has_outer_step] * 2
 
 
 def test_closing_ends_the_connection_although_a_worker_holds_the_socket():

@@ -24,6 +24,7 @@ def peer_with(folder, members=4, **averaging):
     [
         ({}, [0, 1, 2, 3]),
         ({"topology": "complete"}, [0, 1, 2, 3]),
+        ({"members": 3, "topology": "path"}, [0, 1, 2, 3]),  # The star of its middle has all members.
         ({"topology": "ring"}, [0, 3]),
         ({"topology": "ring", "masks": "off"}, [0, 3]),
         ({"members": 6, "group_size": 3}, [0, 3]),

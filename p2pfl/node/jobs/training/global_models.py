@@ -28,9 +28,7 @@ def is_global_after(plan: Plan | GroupPlan, rounds: int) -> bool:
     round = Round(rounds - 1)
     if plan.part(round).count < plan.parameters:  # The other parts keep each member's own training.
         return False
-    if plan.has_stars(round):
-        return plan.diameter == 1
-    return plan.collects(round) or len(plan.groups(round)) == 1
+    return plan.collects(round) or any(len(group) == len(plan.roster) for group in plan.groups(round))
 
 
 def holds_global(plan: Plan | GroupPlan, rounds: int, vector: Vector, last: LastAverage | None, *, mixed: bool) -> bool:
@@ -47,4 +45,6 @@ def holds_global(plan: Plan | GroupPlan, rounds: int, vector: Vector, last: Last
 
 def is_stored_global(plan: Plan | GroupPlan, metadata: Mapping[str, str]) -> bool:
     """Return whether the file of a best model has a global one."""
-    return KNOWN_GLOBAL in metadata or is_global_after(plan, int(metadata["rounds"]))
+    rounds = int(metadata["rounds"])
+    is_amid_gossip = plan.diameter > 1 and 0 < rounds < plan.rounds  # Without masks, a graph has had no stars.
+    return KNOWN_GLOBAL in metadata or (is_global_after(plan, rounds) and not is_amid_gossip)

@@ -309,6 +309,7 @@ class _Run:
             warn,
             checks,
             self.global_after,
+            has_outer_step=charter.training.traits.outer_step is not None,
         )
 
         def persist(record: Record) -> MappedCheckpoint | None:
@@ -515,6 +516,7 @@ class LocalTraining:
         warn: is given the trainer's notes, which the operator should also see beside the result.
         checks: see each update, if a script makes the steps.
         global_after: the numbers of rounds after which the model is global. The caller adds to it as rounds end.
+        has_outer_step: whether the algorithm moves the model after the averaging.
     """
 
     def __init__(
@@ -528,8 +530,10 @@ class LocalTraining:
         warn: Callable[[str], None] = lambda _: None,
         checks: ScriptChecks | None = None,
         global_after: Container[int] = (0,),
+        has_outer_step: bool = False,
     ) -> None:
         self._global_after = global_after
+        self._has_outer_step = has_outer_step
         self._threads = threads
         self._best = best
         self._snapshots: tuple[_Snapshot, ...] = (_Snapshot(BEFORE_RUN, lambda: state),)
@@ -561,7 +565,13 @@ class LocalTraining:
                 events.append(Note(SPENT))
             self._reported_spent = True
             return Trained(round, vector.copy(), loss=None, steps=0), events
-        note_start(self._trainer, is_global=round in self._global_after)
+        note_start(
+            self._trainer,
+            round,
+            is_global=round in self._global_after,
+            mixed=mixed,
+            has_outer_step=self._has_outer_step,
+        )
         trained = self._trainer.train(vector, round, seconds, mixed)
         if self._checks is not None:
             self._checks.note_update(round, vector, trained)

@@ -48,10 +48,16 @@ def metrics_after(rounds: int, trainer: Trainer, model: Vector) -> dict[str, flo
     return trainer.evaluate(model)
 
 
-def note_start(trainer: Trainer, *, is_global: bool) -> None:
-    """Let a script know whether its next round begins with a global model."""
+def note_start(trainer: Trainer, round: int, *, is_global: bool, mixed: bool, has_outer_step: bool) -> None:
+    """Let a script know whether a round begins with a global model. `is_global` says that of the last average.
+
+    An outer optimizer moves that average by a momentum of all earlier ones. So a member that has missed one of them
+    trains from another model than the others, until the job ends.
+    """
     if isinstance(trainer.steps, ScriptSteps):
-        trainer.steps.starts_global = is_global
+        steps = trainer.steps
+        steps.global_averages += is_global and mixed
+        steps.starts_global = is_global and (steps.global_averages >= round or not has_outer_step)
 
 
 def note_round(ended: RoundEnded, trainer: Trainer) -> None:
@@ -89,6 +95,8 @@ class ScriptSteps(LocalSteps):
         self._has_noted_spent = False
         self.starts_global = True
         """For `Train.is_global`."""
+        self.global_averages = 0
+        """How many global averages have had this member's update."""
         self.after_rounds: int | None = None
         """For `Evaluate.after_rounds`."""
         self.round_without_average: int | None = None
@@ -167,7 +175,7 @@ class ScriptSteps(LocalSteps):
         """Return what `restore` takes, under the keys of any loop's checkpoint."""
         loop = {"kept": torch.frombuffer(self._kept, dtype=torch.uint8)} if self._kept else {}
         held = {name: tensor for name, tensor in self._held.items() if name in self._saved}
-        return {"loop": loop, "kept": {}, "set": {}, "held": held}
+        return {"loop": loop, "kept": {}, "set": {}, "held": held, "global_averages": self.global_averages}
 
     def restore(self, values: dict[str, Any], restore_trainer: Callable[[], None]) -> list[str]:
         """See `LocalSteps.restore`. The script gets its states with its first round."""
@@ -178,6 +186,7 @@ class ScriptSteps(LocalSteps):
             raise ValueError("it belongs to a model with other tensors")
         restore_trainer()
         self._hold(held)
+        self.global_averages = int(values.get("global_averages", 0))  # Checkpoints up to 0.6.0 lack it.
         if isinstance(kept := loop.get("kept"), Tensor):
             self._kept = bytearray(kept.numpy().data)
         elif loop:  # Version 0.2 stored the states of torch's objects decoded.
