@@ -4,6 +4,7 @@
 # make test-rest  all other quick tests, and the type checker
 # make test-smoke  the quickstart's commands, a job beside a member on the last release, and a short soak
 # make test-newest  the tests of `make test`, on the newest Python and with the newest packages that we allow
+# make test-combinations  real jobs that combine topologies, algorithms, loops and outages; test-long has all pairs
 # make check  format, lint, imports and types, without tests
 # make test-protocol  the long tests of the protocols, with samples of the sweeps; run it after a change in gossip/ or crypto/
 # make test-addons  the long tests of studies and vertical learning; run it if they or what they import change
@@ -37,7 +38,7 @@ EITHER_STAMP := $(or $(wildcard $(STAMP)),$(PLAIN_STAMP))
 INSTALLED_FROM := pyproject.toml constraints.txt setup.py p2pfl/crypto/_loops.c p2pfl/studies/boosting/_histogram.c
 export PIP_DISABLE_PIP_VERSION_CHECK = 1
 
-.PHONY: demo install docs docs-packages rehearsal test test-rest test-smoke test-newest quick-main quick-rest lint types test-protocol test-addons test-accountants test-long test-gpu coverage guards check fingerprint fuzz soak soak-links matrix bench venv clean interop-packages table-packages
+.PHONY: demo install docs docs-packages rehearsal test test-rest test-smoke test-combinations test-newest quick-main quick-rest lint types test-protocol test-addons test-accountants test-long test-gpu coverage guards check fingerprint fuzz soak soak-links matrix bench venv clean interop-packages table-packages
 .DEFAULT_GOAL := demo
 
 define install_editable
@@ -112,7 +113,7 @@ $(BIN)/python -m pytest -m "alone and not long" $(1); alone=$$?; \
 endef
 
 # Tests start dozens of processes. Without stored bytecode, each of them compiles the package again.
-test test-rest test-smoke test-newest test-protocol test-addons test-accountants test-long: export PYTHONDONTWRITEBYTECODE =
+test test-rest test-smoke test-combinations test-newest test-protocol test-addons test-accountants test-long: export PYTHONDONTWRITEBYTECODE =
 test: venv
 	@$(MAKE) $(KEEP_GOING) -j 2 lint quick-main
 
@@ -134,6 +135,9 @@ test-smoke: venv
 test-newest:
 	rm -rf build/newest
 	@$(MAKE) --no-print-directory quick-main PYTHON=$(NEWEST_PYTHON) VENV=build/newest VERSIONS=newest
+
+test-combinations: venv
+	$(BIN)/python -m pytest -n 2 --dist worksteal --timeout 900 tests/combinations -k main_row $(ARGS)
 
 PROTOCOL := tests/gossip tests/crypto tests/simulation
 ADDONS := tests/studies tests/vertical tests/mpc

@@ -1,0 +1,185 @@
+"""Takes a row from the proposal to the end of its job, with the commands that members type."""
+
+import json
+import random
+import socket
+import subprocess
+import time
+from contextlib import ExitStack, contextmanager
+from functools import lru_cache, partial
+from pathlib import Path
+from unittest.mock import patch
+
+from p2pfl import save_model
+from p2pfl.core.charter import ConsortiumCharter
+from p2pfl.node.disk import home
+from p2pfl.node.disk.tracefile import TRACE_FILE
+from tests.combinations.problem import ROUNDS, START
+from tests.living import Living, make_consortium
+
+PROPOSER, CARELESS, UNLUCKY = "site-0", "site-1", "site-2"
+"""Only the second saves in the row's way, so that each row also has correct scripts. The third has the row's event."""
+_parsed = lru_cache(4096)(json.loads)
+
+
+def lines_of(path):
+    """Return the complete lines of a file of JSON lines, which may still be written."""
+    return list(map(_parsed, path.read_text().split("\n")[:-1])) if path.exists() else []
+
+
+@contextmanager
+def consortium_for(row, folder):
+    """Yield the members' folders by name, and the arguments of the proposal."""
+    names = [f"site-{site}" for site in range(row.sites)]
+    with ExitStack() as ports:
+        settings = {}
+        for name in names:
+            # A bound socket keeps other tests from the port while its peer is down.
+            held = ports.enter_context(socket.socket())
+            held.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            held.bind(("127.0.0.1", 0))
+            address = (f"/ip4/127.0.0.1/tcp/{held.getsockname()[1]}",)
+            is_reachable = name == PROPOSER or not row.has_hub
+            settings[name] = {"listen": address if is_reachable else ("/ip4/127.0.0.1/tcp/0",), "announce": address}
+        # Keys decide the members' places on a ring.
+        seeded = partial(home.create_identity, entropy=random.Random(0).randbytes)  # noqa: S311
+        with patch.object(home, "create_identity", seeded):
+            folders = make_consortium(folder, names, ConsortiumCharter(name="sites", forwarding=True), settings)
+        (folder / "hub.txt").write_text("".join(f"{PROPOSER} {name}\n" for name in names[1:]))
+        save_model({"weight": START[:, :-1].copy(), "bias": START[:, -1].copy()}, folder / "start.safetensors")
+        options = [f"--set={setting}" for setting in row.settings]
+        yield folders, ["propose", PROPOSER, "--start=start.safetensors", f"--rounds={ROUNDS}", *options]
+
+
+class Job(Living):
+    """The peers and scripts of a row, in the working folder. Each event is a method with the name of its value."""
+
+    def __init__(self, row, folders, python, p2pfl):
+        super().__init__(folders)
+        self.row, self.p2pfl, self._python = row, p2pfl, python
+        self._scripts = {}
+        self._others = [name for name in folders if name != UNLUCKY]
+
+    def __exit__(self, *_):
+        for name in list(self._scripts):
+            self._kill_script(name)
+        super().__exit__()
+
+    def agree(self, proposal):
+        self.start()
+        self.until(lambda: len(self[PROPOSER].peer.releases) == self.row.sites - 1, "the releases are known")
+        proposed = self.p2pfl(*proposal)
+        assert proposed.code == 0, proposed.error
+        (self.proposed,) = self[PROPOSER].jobs()
+        self.approve(self.proposed, dataset=None, confirm=lambda *_: None)
+
+    def run(self):
+        getattr(self, self.row.values["event"])()
+        self.until(lambda: all(script.poll() == 0 for script in self._scripts.values()), "the scripts have ended")
+        self.finish(self.proposed)
+
+    def refusal(self):
+        """Run one script, which must fail; return what it prints."""
+        self._run_scripts(PROPOSER)
+        assert self._scripts[PROPOSER].wait()
+        return self.printed(PROPOSER)
+
+    def calm(self):
+        self._run_scripts(*self.folders)
+
+    def restart(self, *, with_peer=False):
+        """A script is killed in its third round, and the others wait for it."""
+        with self._holding(2):
+            self._run_scripts(*self.folders)
+            self._await_round(2, self.folders)
+            self._kill_script(UNLUCKY)
+            if with_peer:
+                self.kill(UNLUCKY)
+                self.launch(UNLUCKY)
+            self._bring_back(2)
+
+    def reboot(self):
+        self.restart(with_peer=True)
+
+    def missed(self):
+        """A whole site is down in the third and the fourth round."""
+        with self._holding(4):
+            with self._holding(2):
+                self._run_scripts(*self.folders)
+                self._await_round(2, self.folders)
+                self._kill_script(UNLUCKY)
+                self.kill(UNLUCKY)
+            self._await_round(4, self._others)
+            self.launch(UNLUCKY)
+            self._bring_back(4)
+
+    def late(self):
+        """The others begin without a site, whose script starts in their third round."""
+        with self._holding(2):
+            self._run_scripts(*self._others)
+            self._await_round(2, self._others)
+            self._bring_back(2)
+
+    def journal(self, name, *events):
+        return [line for line in lines_of(self.folders[name] / "journal.jsonl") if line["event"] in events]
+
+    def run_folder(self, name):
+        return self.folders[name] / "jobs" / self.proposed.id / "run"
+
+    def trace(self, name, event):
+        return [line for line in lines_of(self.run_folder(name) / TRACE_FILE) if line["event"] == event]
+
+    def printed(self, name):
+        return Path(f"{name}-script.log").read_text()
+
+    def saving(self, name):
+        return self.row.values["saving"] if name == CARELESS else "careful"
+
+    def launch(self, *names):
+        for name in names or self.folders:
+            self.processes[name] = self._spawn(name, f"{name}.log", "serve", self.folders[name])
+
+    def until(self, condition, what):
+        def holds():
+            for name, script in self._scripts.items():
+                assert not script.poll(), f"the script of {name} has failed:\n{self.printed(name)}"
+            return condition() or time.sleep(0.15)  # Polling more often would take CPU time from the peers.
+
+        return super().until(holds, what)
+
+    def _spawn(self, name, log, *words):
+        with Path(log).open("a") as file:
+            command = [self._python, "-m", "p2pfl", *words]
+            return subprocess.Popen(command, cwd=self.folders[name], stdin=subprocess.DEVNULL, stdout=file, stderr=file)
+
+    def _run_scripts(self, *names):
+        for name in names:
+            command = ("run", Path(__file__).with_name("train.py"), "--config", ".")
+            arguments = (name.removeprefix("site-"), self.row.values["loop"], self.saving(name))
+            self._scripts[name] = self._spawn(name, f"{name}-script.log", *command, "--", *arguments)
+
+    def _kill_script(self, name):
+        with self._scripts.pop(name) as script:
+            script.kill()
+
+    @contextmanager
+    def _holding(self, round):
+        """Keep the scripts from training in a round, so that no event depends on the machine's speed."""
+        Path(f"hold-{round}").touch()
+        yield
+        Path(f"hold-{round}").unlink()
+
+    def _await_round(self, round, names):
+        def have_begun():
+            return all(any(line["round"] >= round for line in self.journal(name, "begin")) for name in names)
+
+        self.until(have_begun, f"{', '.join(names)} have made {round} rounds")
+
+    def _bring_back(self, round):
+        def is_back():
+            has_begun = len(self.journal(UNLUCKY, "begin")) > before
+            return has_begun and self.trace(UNLUCKY, "state")[-1]["round"] >= round
+
+        before = len(self.journal(UNLUCKY, "begin"))
+        self._run_scripts(UNLUCKY)
+        self.until(is_back, f"{UNLUCKY} is back")

@@ -1,0 +1,92 @@
+"""The script of all rows: `train.py SITE LOOP SAVING`. Its journal has each model that it has held."""
+
+import json
+import math
+import sys
+import time
+from pathlib import Path
+
+import torch
+from torch.nn.functional import cross_entropy
+
+import p2pfl
+from tests.combinations.problem import CLASSES, FEATURES, MOMENTUM, RATE, ROUNDS, metrics_of, rows_of
+
+site, loop, saving = int(sys.argv[1]), sys.argv[2], sys.argv[3]
+inputs, labels = map(torch.from_numpy, rows_of(site))
+model = torch.nn.Linear(FEATURES, CLASSES)
+optimizer = torch.optim.SGD(model.parameters(), RATE, MOMENTUM)
+epochs_per_round = 2 if loop == "epochs" else 1
+epochs = ROUNDS * epochs_per_round
+best = {"loss": math.inf}
+
+
+def weights():
+    return torch.column_stack([model.weight, model.bias]).detach().numpy()
+
+
+def note(event, **values):
+    with Path("journal.jsonl").open("a") as journal:
+        journal.write(json.dumps({"event": event, "model": weights().tolist(), **values}) + "\n")
+
+
+def evaluate(_):
+    note("evaluate")
+    return metrics_of(weights(), site)
+
+
+def train(epoch):
+    round = epoch // epochs_per_round
+    note("begin", epoch=epoch, round=round)
+    while Path(f"../hold-{round}").exists():  # The test keeps the job in this round while its event takes place.
+        time.sleep(0.1)
+    for _ in range(2 // epochs_per_round) if private is None else private:
+        if private is None:
+            optimizer.zero_grad()
+            cross_entropy(model(inputs), labels).backward()
+        optimizer.step()
+    note("trained")
+
+
+def step_and_save(epoch):
+    is_global = federation.step()
+    note("step", epoch=epoch, is_global=is_global)
+    if not is_global and saving != "unguarded":
+        return
+    loss = metrics_of(weights(), site)["loss"]
+    if loss < best["loss"] and saving != "by-number":
+        best["loss"] = loss
+        torch.save(model.state_dict(), "best.pt")
+    is_last = epoch == epochs - 1 if saving == "by-number" else federation.is_finished
+    if is_last or not Path("last.pt").exists():
+        torch.save(model.state_dict(), "last.pt")
+
+
+federation = p2pfl.join(
+    model=model,
+    # With `best`, which changes after step(), a restarted script repeats a pass. The other loops test the plain way.
+    keep=[optimizer, best if loop in ("step", "epochs") else None],
+    evaluate=evaluate,
+    examples=len(labels),
+    total_steps=None if loop == "no-step" else epochs,
+)
+private = None
+if federation.noise is not None and federation.noise.examples is not None:
+    private = federation.private(torch.utils.data.TensorDataset(inputs, labels), loss=cross_entropy)
+
+if loop == "while":
+    while not federation.is_finished:
+        epoch = federation.steps_done
+        train(epoch)
+        step_and_save(epoch)
+elif loop == "no-step":
+    for epoch in federation:
+        train(epoch)
+        torch.save(model.state_dict(), "best.pt" if saving == "unguarded" else "last.pt")
+    if saving != "by-number":
+        torch.save(model.state_dict(), "last.pt")
+else:
+    for epoch in federation:
+        train(epoch)
+        step_and_save(epoch)
+note("end")

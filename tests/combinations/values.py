@@ -1,0 +1,58 @@
+"""The values that the suite combines. A new value is one line in `VALUES`, and `rows.py` then covers its pairs."""
+
+from pathlib import Path
+
+from tests.combinations.problem import ROWS, heavy_ball, nesterov
+
+OWN_ALGORITHM = f"{Path(__file__).parents[2]}/examples/own/noloco.py:NoLoCo"
+
+
+def value(*settings, **facts):
+    """Return a value that the proposer chooses with `--set` for each of `settings`. `facts` are fields of `Row`."""
+    return settings, facts
+
+
+_MONITOR = ("shared.metrics.gap.kind=mean", "training.monitor=gap", "training.monitor_mode=min")
+
+# The first value of each dimension is its default.
+VALUES = {
+    "topology": {
+        "group": value(),
+        "ring": value("topology=ring", sites=5, is_one_group=False),
+        "hub": value("topology=hub.txt", sites=5, is_one_group=False, has_hub=True),
+        "forwarded": value(has_hub=True),
+        "groups": value("averaging.group_size=3", sites=6, is_one_group=False),
+    },
+    "algorithm": {
+        "fedavg": value(),
+        "diloco": value("training.algorithm=diloco", "training.options.beta=0.5", outer_step=nesterov),
+        "personal": value(
+            "training.algorithm=partial-sharing", 'training.options.personal=["bias"]', has_own_bias=True
+        ),
+        "file": value(f"training.algorithm={OWN_ALGORITHM}", outer_step=heavy_ball),
+    },
+    "weights": {"equal": value(), "weighted": value(f"weighted={max(ROWS)}")},
+    "bits": {
+        "32bit": value(),
+        "16bit": value("averaging.bits=16", "averaging.change_clip=2", tolerance=2e-3),
+        "8bit": value("averaging.bits=8", tolerance=2e-3),
+    },
+    "monitor": {"last": value(), "monitor": value(*_MONITOR), "patience": value(*_MONITOR, "training.patience=2")},
+    "privacy": {
+        "exact": value(),
+        "dp-sgd": value("epsilon=50", "training.local_steps=2", "privacy.examples.clip=3"),
+        "member-dp": value("privacy.noise=0.45", "privacy.epsilon=128", "training.clip_norm=1.6"),
+    },
+    # The rest is not in a proposal. `train.py` has the loops and the ways to save, and `job.py` has the events.
+    "loop": {"step": value(), "epochs": value(), "no-step": value(), "while": value()},
+    "saving": {"careful": value(), "unguarded": value(), "by-number": value()},
+    "event": {
+        "calm": value(),
+        "restart": value(),
+        "reboot": value(),
+        "missed": value("deadlines.reconnect=2", is_away=True),
+        "late": value(
+            *(f"deadlines.{wait}=20" for wait in ("training", "start", "round")), "deadlines.reconnect=2", is_away=True
+        ),
+    },
+}
