@@ -118,11 +118,6 @@ class Charter(BaseCharter):
                 "privacy does not work with shared statistics or metrics, whose totals have no noise; train without "
                 "them, and evaluate the model in a job of its own: --continue JOB --rounds 0"
             )
-        if self.shared.metrics and self.averaging.topology != "groups":
-            raise ValueError(
-                f"shared metrics need one global model in each round, which the topology {self.averaging.topology} "
-                "does not give; use groups, or evaluate the final model in a job of its own: --continue JOB --rounds 0"
-            )
         if self.shared.metrics and not guards_of(self.averaging.protection).ends_together:
             raise ValueError("shared metrics need all members to end with one model; set averaging.protection to 4")
         if self.shared.metrics and (key := self.averaging.parts_key):
@@ -243,7 +238,8 @@ class Charter(BaseCharter):
     def _check_patience(self) -> "Charter":
         if self.training.patience is None:
             return self
-        if self.averaging.topology != "groups" or self.averaging.bits != 32:
+        # `monitor` has its own conditions, under which a graph can stop after its join.
+        if self.training.monitor is None and (self.averaging.topology != "groups" or self.averaging.bits != 32):
             raise ValueError("training.patience needs averaging.topology = groups and averaging.bits = 32; remove it")
         if self.averaging.defense is not None:
             raise ValueError("averaging.defense does not work with training.patience; remove one of them")

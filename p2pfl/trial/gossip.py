@@ -26,6 +26,7 @@ class Gossip:
         names: of the nodes 0 to n - 1, as the user's file has them.
         distances: by mode, and by the number of rounds. The last federated one follows the rounds of settling.
         settling: how many rounds of averaging have followed the training.
+        join: the first round, from 0, in which all peers are one group; None if the job has no join.
     """
 
     topology: str
@@ -33,6 +34,7 @@ class Gossip:
     names: Sequence[str]
     distances: Mapping[str, Mapping[int, float]]
     settling: int
+    join: int | None = None
 
     @property
     def title(self) -> str:
@@ -54,6 +56,8 @@ class Gossip:
         if len(distances) < 2:
             return [self.title]
         end = f"{counted(self.settling, 'further round')} of averaging" if self.settling else "the last sum of all"
+        if self.join is not None:
+            end = f"the rounds of all peers, from round {self.join + 1} on"
         return [
             self.title,
             f"The models' distance from their mean was up to {max(distances):.3g}.",
@@ -115,7 +119,9 @@ def draw_distances(axes: Axes, gossip: Gossip) -> None:
         axes.set_xlabel(f"rounds; gray: {gossip.settling} more that only average")
     else:
         axes.xaxis.set_major_locator(MaxNLocator(integer=True))
-        axes.set_xlabel("rounds")
+        axes.set_xlabel("rounds" if gossip.join is None else "rounds; gray: all peers in one group")
+        if rounds and gossip.join is not None:
+            axes.axvspan(gossip.join, rounds[-1], color="#EEEEEE")
     axes.plot(rounds, values, ".-", color=BLUE, linewidth=2)
     axes.set_title("distance of the models from their mean", loc="left")
     axes.spines[["top", "right"]].set_visible(False)

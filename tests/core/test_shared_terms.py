@@ -26,7 +26,6 @@ def charter_with(changes=""):
     [
         ("task.source=digits", "need a script"),
         ("privacy={noise=9.0,epsilon=3.0} training.clip_norm=1", "totals have no noise"),
-        ("averaging.topology=ring", "one global model"),
         ("averaging.random_parts=2", "whole model"),
         ("training.monitor=f1", "name one of auc, loss"),
         ("training.monitor=score", "monitor_mode to min or max"),

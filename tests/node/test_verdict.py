@@ -36,7 +36,7 @@ HARMLESS = {
     "shared.metrics": "kind thresholds states.shape states.type",
     "model": "file sha256 parameters averaged constant",
     "averaging": "edges stars topology_seed weights samples_max clip bits change_clip random_parts parts defense "
-    "bounds combine_groups tolerance settle_rounds last_sum",
+    "bounds combine_groups tolerance settle_rounds last_sum join",  # `test_join_terms.py` has their WEAKER lines.
     # The six lines name foreign code, and a policy must list its hash.
     "task": "source",
     # They translate a row, and never refuse it.
@@ -175,7 +175,8 @@ def test_a_setting_just_outside_its_range_is_weaker_wherever_terms_are_shown(set
     before = judge_training(Charter.model_validate(BOUNDED[setting][0]))
     charter = outside(setting)
     judgment = judge_training(charter)
-    assert [each.setting for each in judgment.weaker if each not in before.weaker] == [setting]
+    implied = ["averaging.last_sum"] if setting == "averaging.topology" else []
+    assert [each.setting for each in judgment.weaker if each not in before.weaker] == [setting, *implied]
     assert any(line.startswith("WEAKER") and f"({setting})" in line for line in describe_charter(charter))
     assert setting in summary_of(charter).others_learn.partition("WEAKER")[2]
     assert_translated(judgment)

@@ -57,6 +57,7 @@ WEAKER: dict[str, tuple[Callable[[Any, Any], bool], str]] = {
     "averaging.edges": (_differs, "sums can have fewer members"),
     "averaging.stars": (lambda _, after: after == "filled", "sums can have fewer members"),
     "averaging.last_sum": (lambda _, after: not after, "a graph ends without secure aggregation"),
+    "averaging.join": (lambda _, after: not after, "a graph can end without secure aggregation"),
     "averaging.regroup": (lambda _, after: after != "never", "sums over changing members reveal more of one"),
     "averaging.weights": (lambda _, after: after != "equal", "others learn about this member's number of examples"),
     "averaging.weight_classes": (_is_higher, "others learn more about this member's number of examples"),
@@ -121,8 +122,9 @@ def _differences(present: BaseCharter, draft: BaseCharter, settings: list[Differ
 def _weakenings(present: BaseCharter, draft: BaseCharter, settings: list[Difference]) -> list[str]:
     """Return each way in which a draft protects less than the charter in force, once."""
     weaker = []
+    has_graph = isinstance(draft, Charter) and draft.averaging.topology != "groups"
     for setting in settings:
-        if setting.key in WEAKER:
+        if setting.key in WEAKER and (has_graph or setting.key not in ("averaging.last_sum", "averaging.join")):
             is_weaker, consequence = WEAKER[setting.key]
             if is_weaker(setting.first, setting.second):
                 weaker.append(consequence)

@@ -102,15 +102,7 @@ def _describe_training(charter: Charter) -> Iterator[str]:
     if averaging.masks == "on":
         yield from (f"sums      {line}" for line in describe_sums(charter))
     yield from (f"defense   {line}" for line in describe_defense(charter))
-    if averaging.topology == "groups":
-        yield "end       all members average once more, and then have the same model"
-    elif charter.has_last_sum:
-        yield "end       the last round is one secure sum of all members; if it fails, neighbors average in the clear"
-    else:
-        yield (
-            f"end       members average without training until the consensus distance is at most "
-            f"{averaging.tolerance:g}, for at most {averaging.settle_rounds} rounds"
-        )
+    yield from _describe_end(charter)
     waits = f"{deadlines.start:g} s for all to start, {deadlines.round:g} s for a round"
     if deadlines.training is not None:
         waits = (
@@ -145,6 +137,21 @@ def _describe_parts(averaging: AveragingTerms) -> Iterator[str]:
     if count := averaging.random_parts or averaging.parts:
         kind = "random parts" if averaging.random_parts else "parts"
         yield f"parts     each round averages one of {count} {kind} of the model, and the last one all"
+
+
+def _describe_end(charter: Charter) -> Iterator[str]:
+    averaging = charter.averaging
+    if averaging.topology == "groups":
+        yield "end       all members average once more, and then have the same model"
+    elif charter.join_round is not None:
+        yield f"end       from round {charter.join_round + 1} on, all members are one group, and have the same model"
+    elif charter.has_last_sum:
+        yield "end       the last round is one secure sum of all members"
+    else:
+        yield (
+            f"end       members average without training until the consensus distance is at most "
+            f"{averaging.tolerance:g}, for at most {averaging.settle_rounds} rounds"
+        )
 
 
 def _describe_algorithm(charter: Charter) -> Iterator[str]:

@@ -170,7 +170,10 @@ def can_stop(values: Mapping[str, Any]) -> bool:
     rounds = training.get("rounds", 0)  # not validated yet, so it may be anything
     if isinstance(rounds, int) and rounds > MAX_WITH_PATIENCE:
         return False
-    averages_whole_models_in_groups = (
-        averaging.get("topology", "groups") == "groups" and averaging.get("bits", 32) == 32
+    suits_topology = averaging.get("topology", "groups") == "groups" or bool(training.get("monitor"))
+    return (
+        suits_topology
+        and averaging.get("bits", 32) == 32
+        and not averaging.get("defense")
+        and not values.get("privacy")
     )
-    return averages_whole_models_in_groups and not averaging.get("defense") and not values.get("privacy")

@@ -131,7 +131,19 @@ def sharing_faults(charter: Charter, members: int) -> list[str]:
         ]
     if members > MAX_SHARING_MEMBERS:
         return [f"{members} members, and at most {MAX_SHARING_MEMBERS} can share statistics or metrics; invite fewer"]
-    if charter.shared.metrics and not charter.is_evaluation and group_count(members, charter.averaging) > 1:
+    return _metrics_faults(charter, members) if charter.shared.metrics else []
+
+
+def _metrics_faults(charter: Charter, members: int) -> list[str]:
+    if charter.join_round is not None:
+        return []
+    if charter.averaging.topology != "groups":
+        return [
+            "shared metrics on a graph need averaging.join, which a job gets with forwarding, secure aggregation and "
+            f"up to {MAX_GROUP} members; use groups, or evaluate the final model in a job of its own: --continue JOB "
+            "--rounds 0"
+        ]
+    if not charter.is_evaluation and group_count(members, charter.averaging) > 1:
         return [
             f"shared metrics need all {members} members in one group; raise averaging.group_size above {members // 2}, "
             "or evaluate the final model in a job of its own: --continue JOB --rounds 0"

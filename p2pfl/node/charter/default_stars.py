@@ -1,4 +1,4 @@
-"""The defaults of `averaging.stars` and `last_sum` in drafts. The keys are optional, so stored hashes stay."""
+"""The defaults of `averaging.stars`, `last_sum` and `join` in drafts. The keys are optional, so stored hashes stay."""
 
 from p2pfl.core.charter import Charter
 from p2pfl.gossip.group.feasibility import last_sum_faults
@@ -17,10 +17,26 @@ def with_filled_stars(draft: Charter) -> Charter:
 def with_last_sum(draft: Charter) -> Charter:
     """Return a draft that ends with one sum if all members reach each other. Where it cannot, the key is removed."""
     averaging = draft.averaging
-    is_wanted = averaging.last_sum or draft.forwarding
+    is_wanted = averaging.last_sum or averaging.join or draft.forwarding
     is_possible = draft.allows_last_sum and not (draft.size and last_sum_faults(draft.size, averaging))
     last_sum = True if is_wanted and is_possible else None
     return draft.model_copy(update={"averaging": averaging.model_copy(update={"last_sum": last_sum})})
+
+
+def with_join(draft: Charter) -> Charter:
+    """Return a draft whose sum of all begins the last fifth of the rounds. Where it cannot, the key is removed."""
+    join = True if draft.averaging.last_sum and draft.deadlines.reconnect else None
+    return draft.model_copy(update={"averaging": draft.averaging.model_copy(update={"join": join})})
+
+
+def without_fallback(draft: Charter) -> Charter:
+    """Return a draft whose members do not settle after a failed last sum, also if it has no join.
+
+    Otherwise a member could claim an older release, make the sum fail, and read the others' unmasked averages.
+    """
+    if not draft.has_last_sum or draft.averaging.join:
+        return draft
+    return draft.model_copy(update={"averaging": draft.averaging.model_copy(update={"settle_rounds": 0})})
 
 
 def declines_last_sum(charter: Charter) -> bool:

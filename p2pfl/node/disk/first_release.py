@@ -16,6 +16,8 @@ FORWARDING_RELEASE = "0.6.0"
 """The first release that reads a charter with `forwarding`."""
 LAST_SUM_RELEASE = "0.6.0"
 """The first release that knows `averaging.last_sum`. It is never left out, because settling reveals more."""
+JOIN_RELEASE = "0.7.0"
+"""The first release that knows `averaging.join`."""
 _TOP = ""
 """Stands for the name of the charter's top level, which is in no section."""
 _KEYS = {
@@ -65,6 +67,13 @@ class NewTerm(NamedTuple):
 
 
 NEW_TERMS = (
+    NewTerm(  # `without_fallback` keeps the upgraded members' vectors masked.
+        "averaging.join",
+        JOIN_RELEASE,
+        lambda charter: bool(charter.averaging.join),
+        "only the last round has all members, which learns less, and if it fails, an older member sends its last "
+        "average without secure aggregation",
+    ),
     NewTerm(
         "deadlines.reconnect",
         "0.6.0",
@@ -157,6 +166,8 @@ def oldest_release(charter: BaseCharter) -> Requirement:
 
 
 def _release_for_terms(charter: BaseCharter) -> Requirement:
+    if isinstance(charter, Charter) and charter.averaging.join:
+        return Requirement(JOIN_RELEASE, "it has averaging.join")
     if charter.forwarding:
         return Requirement(FORWARDING_RELEASE, "it has forwarding")
     if isinstance(charter, Charter):

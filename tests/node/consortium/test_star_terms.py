@@ -66,7 +66,7 @@ def test_the_proposer_is_warned_and_approvers_see_the_price(tmp_path):
         str([each for each in training_verdict(job.terms()).facts if each.is_prominent]),
     ):
         assert "the smallest sum has 3 members, and 75% of the members are in a sum" in shown
-        assert "neighbors can closely estimate" in shown
+        assert "any member, and not only a neighbor, may closely estimate" in shown
         assert "the final averaging has no secure aggregation" in shown
         assert not re.search(r"after (about )?\d+", shown)
 
@@ -179,7 +179,7 @@ def test_a_last_sum_that_cannot_be_made_is_refused():
 
 def test_the_approval_says_that_one_member_can_force_settling():
     charter = with_last_sum(6, weights="samples", samples_max=100)
-    at_end = star_price(charter)["at the end"]
+    at_end = star_price(charter)["if that fails"]
     assert re.search("one member can make it fail.*no secure aggregation", at_end)
     (warning,) = graph_warnings(charter)
     assert "has no forwarding" in warning

@@ -117,7 +117,7 @@ def test_the_last_sum_warns_of_a_member_that_nobody_forwards_to():
     ring = ring.model_copy(
         update={"averaging": ring.averaging.model_copy(update={"last_sum": True, "masks": "on", "protection": 4})}
     )
-    assert link_warning(ring, [C]).startswith("the last sum needs")
+    assert link_warning(ring, [C]).startswith("the sum of all needs")
     assert link_warning(ring, [C]).endswith("--set averaging.last_sum=false")
 
 

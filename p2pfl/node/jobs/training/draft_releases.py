@@ -1,13 +1,12 @@
 """Fits a drafted training to the releases of the invited members, so that a consortium can upgrade one by one."""
 
-from dataclasses import replace
-
 from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.settings import validate
 from p2pfl.learning.loading.built_in import BUILT_IN
 from p2pfl.node.disk.first_release import (
     FORWARDING_RELEASE,
+    JOIN_RELEASE,
     LAST_SUM_RELEASE,
     NEW_TERMS,
     NewTerm,
@@ -24,12 +23,12 @@ def fitted_to_releases(draft: Charter, request: Request, *, expects_old: bool = 
 
     With `expects_old`, members whose release is unknown count as too old.
     """
-    if draft.forwarding:  # All have signed the consortium's term, and so can read whatever is as old.
-        request = replace(request, releases=dict.fromkeys(request.invited, FORWARDING_RELEASE) | {**request.releases})
     others = [name for name in request.invited if name != request.home.config.name]
 
     def older_than(release: str, *, or_unknown: bool) -> list[str]:
         known = request.releases
+        if draft.forwarding and not is_older(FORWARDING_RELEASE, release):
+            or_unknown = False  # All have signed the consortium's term, and so can read whatever is as old.
         return [name for name in others if (is_older(known[name], release) if name in known else or_unknown)]
 
     needed = algorithm_release(draft)
@@ -47,6 +46,11 @@ def fitted_to_releases(draft: Charter, request: Request, *, expects_old: bool = 
         raise InvalidConfig(
             f"averaging.last_sum needs p2pfl {LAST_SUM_RELEASE} at {', '.join(old)}; ask for an upgrade, or end "
             "without secure aggregation: --set averaging.last_sum=false"
+        )
+    if draft.averaging.join and draft.shared_metrics and (old := older_than(JOIN_RELEASE, or_unknown=expects_old)):
+        raise InvalidConfig(
+            f"shared metrics and training.monitor on a graph need p2pfl {JOIN_RELEASE} at {', '.join(old)}; ask for an "
+            "upgrade, or use --topology groups"
         )
     has_exempt_buffers = draft.exempts_statistics and draft.model.averaged is not None
     for term in NEW_TERMS:

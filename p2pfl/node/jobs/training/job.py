@@ -533,6 +533,11 @@ def _initial_model_warnings(job: OwnJob[Charter]) -> tuple[str, ...]:
                 f"job {job_id} is unfinished, and the initial model is not {own}; {job.proposer} may have stopped in "
                 "another round or group, which this member cannot check",
             )
+        if _may_be_on_graph(earlier):
+            warnings += (
+                f"all invited members see {job.proposer}'s last average, which on a graph may be of only three "
+                "members, and so shows more of their updates",
+            )
     elif initial_digest != earlier.result and not agrees_with_result(initial, earlier.folder):
         return (f"the initial model is not this member's result of job {job_id}",)
     earlier_members = earlier.datasets.keys()
@@ -540,6 +545,14 @@ def _initial_model_warnings(job: OwnJob[Charter]) -> tuple[str, ...]:
     if not newcomers:
         return warnings
     return (*warnings, f"{newcomers} took no part in job {job_id}, and with this proposal gets its model")
+
+
+def _may_be_on_graph(earlier: EarlierJob) -> bool:
+    try:
+        terms = json.loads((earlier.folder / "files" / TERMS_FILE).read_bytes())["terms"]
+        return bool(terms["averaging"]["topology"] != "groups")
+    except (OSError, ValueError, KeyError, TypeError):
+        return True
 
 
 def start_without_noise(job: OwnJob[Charter]) -> tuple[str, ...]:

@@ -43,7 +43,7 @@ def link_warning(charter: Charter, indirect: Collection[str]) -> str:
     opens_totals = charter.shared is not None and charter.shared.opens_totals
     if not names or not (opens_totals or charter.has_last_sum):
         return ""
-    needs = "shared totals need" if opens_totals else "the last sum needs"
+    needs = "shared totals need" if opens_totals else "the sum of all needs"
     other_end = "" if opens_totals else "; or end without secure aggregation: --set averaging.last_sum=false"
     return (
         f"{needs} a connection to each member, but nobody forwards this peer's connection to {names}; "

@@ -9,6 +9,7 @@ from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.terms import AveragingTerms
 from p2pfl.gossip.contribution import min_survivors
+from p2pfl.gossip.round.quorum import Quorum
 
 if TYPE_CHECKING:
     import networkx as nx
@@ -21,7 +22,7 @@ FAIR_WEIGHT = 0.85
 """A member with this part of its due weight gives no warning. Smaller differences may be noise of the sample."""
 MAX_NAMED = 8
 """The most members whose weights a warning gives."""
-LEAK = "neighbors can closely estimate a member's update, and no number of rounds is safe from that"
+LEAK = "any member, and not only a neighbor, may closely estimate another's update, however few the rounds are"
 SETTLING_LEAK = (
     "the final averaging has no secure aggregation, so a member can compute the last averages of distant members too, "
     "and estimate their updates"
@@ -29,6 +30,12 @@ SETTLING_LEAK = (
 LAST_SUM = (
     "the last round is one secure sum of all members, and there is no result unless a majority can reach each other; "
     "any one member can make it fail, and a final averaging then follows"
+)
+FAILED_JOIN = "one member can make the job fail, but nothing is ever sent without secure aggregation"
+FAILED_LAST_SUM = "any one member can make it fail, and a final averaging then follows"
+FAILED_WITHOUT_SETTLING = (
+    "one member can make that sum fail, and members then keep different models; one that runs p2pfl 0.6.0 then sends "
+    "its last average to its neighbors without secure aggregation"
 )
 REMEDIES = "against that, take one group or differential privacy"
 WITH_NOISE = "this job's noise limits these estimates, and its epsilon holds all the same"
@@ -72,6 +79,11 @@ def has_common_model(charter: Charter) -> bool:
     return sums is not None and sums.is_one_sum
 
 
+def joint_rounds(charter: Charter) -> int:
+    """Return how many rounds at the end of a graph's job have all members."""
+    return int(charter.has_last_sum) if charter.join_round is None else charter.rounds - charter.join_round
+
+
 def settles_with_weights(charter: Charter) -> bool:
     """Return whether members of unequal weight must bring different models together, which can be very slow."""
     averaging = charter.averaging
@@ -84,14 +96,38 @@ def star_price(charter: Charter) -> dict[str, str]:
     if sums is None:
         return {}
     clauses = {"sums": sizes_clause(sums)}
-    if sums.is_one_sum:
-        return clauses
-    clauses["leak"] = LEAK
-    if charter.has_last_sum:
-        clauses["at the end"] = f"{LAST_SUM}; {SETTLING_LEAK}"
-    elif charter.averaging.settle_rounds:
-        clauses["at the end"] = SETTLING_LEAK
-    return clauses | ({"remedy": REMEDIES} if charter.privacy is None else {"with noise": WITH_NOISE})
+    if not sums.is_one_sum:
+        clauses["leak"] = LEAK
+        clauses |= {"remedy": REMEDIES} if charter.privacy is None else {"with noise": WITH_NOISE}
+    averaging = charter.averaging
+    if not charter.has_last_sum:
+        return clauses | ({"at the end": SETTLING_LEAK} if averaging.settle_rounds and not sums.is_one_sum else {})
+    clauses |= end_clauses(len(sums.shares), averaging.colluders, joint_rounds(charter), min_survivors(charter))
+    if not averaging.join:
+        settles = f"{FAILED_LAST_SUM}; {SETTLING_LEAK}"
+        clauses["if that fails"] = settles if averaging.settle_rounds else FAILED_WITHOUT_SETTLING
+    return clauses
+
+
+def end_clauses(members: int, colluders: int, joint_rounds: int, min_members: int = 0) -> dict[str, str]:
+    """Return clauses by label on the rounds from a graph's join on. No sum may have fewer than `min_members`."""
+    rounds = "the last round" if joint_rounds == 1 else f"the last {joint_rounds} rounds"
+    quorum = max(min_members, Quorum(members, colluders).needed)
+    return {
+        "at the end": f"all members average together in {rounds}, with secure aggregation",
+        "quorum": f"there is no result unless {quorum} of the {members} members reach each other then",
+        "if that fails": FAILED_JOIN,
+    }
+
+
+def drift_advice(charter: Charter) -> str:
+    """Return a line that recommends the correction of drift, if the job allows it and can gain; else an empty text."""
+    sums = sums_of(charter)
+    has_stars = sums is not None and not sums.is_one_sum and charter.rounds - joint_rounds(charter) > 1
+    if not has_stars or not charter.training.traits.is_fedavg or charter.privacy is not None:
+        return ""
+    setting = "training.algorithm=exact-diffusion"
+    return f"with non-IID data, models drift apart on a graph; to correct that, add --set {setting}"
 
 
 def sizes_clause(sums: "StarSums") -> str:
@@ -109,7 +145,7 @@ def graph_warnings(charter: Charter) -> Iterator[str]:
     """Yield a warning for each way in which a graph gives members less than their due weight in the result."""
     yield from starless_warnings(charter)
     if charter.has_last_sum and not charter.forwarding:
-        yield "the last sum needs all members to reach each other directly, because the charter has no forwarding"
+        yield "the sum of all needs all members to reach each other directly, because the charter has no forwarding"
     if settles_with_weights(charter) and not charter.has_last_sum:
         yield (
             "on a graph, a member with few examples passes on little, so a weighted job can end with different models "
@@ -136,7 +172,8 @@ def clipped_weights(charter: Charter) -> dict[str, float]:
     names = member_names(charter)
     if len({degree for _, degree in graph_of(charter.averaging, names).degree}) == 1:
         return {}
-    shares = [share * (charter.rounds - 1) + 1 for share in sums.shares] if charter.has_last_sum else sums.shares
+    joint = joint_rounds(charter)
+    shares = [share * (charter.rounds - joint) + joint for share in sums.shares] if joint else sums.shares
     largest = max(shares)
     return {name: share / largest for name, share in zip(names, shares, strict=True)}
 

@@ -48,6 +48,8 @@ def monitor_facts(charter: Charter) -> Iterator[Fact]:
 def _how_often(charter: Charter, every: int) -> str:
     if charter.is_evaluation:
         return "once"
+    if charter.join_round is not None:
+        return f"from round {charter.join_round + 1} on, at most once in a round"
     if every == 1:
         return "at the start and after each round"
     return f"at the start, after every {every} rounds and the last"

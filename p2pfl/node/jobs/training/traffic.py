@@ -22,7 +22,13 @@ from p2pfl.gossip.group.grouping import (
     stars_in_order,
     stops_together,
 )
-from p2pfl.node.jobs.training.star_price import graph_of, has_common_model, member_names, settles_with_weights
+from p2pfl.node.jobs.training.star_price import (
+    graph_of,
+    has_common_model,
+    joint_rounds,
+    member_names,
+    settles_with_weights,
+)
 
 SAMPLE_ROUNDS = 100
 """For so many rounds, stars are drawn to find how often each member is a center."""
@@ -31,8 +37,9 @@ SAMPLE_ROUNDS = 100
 class Traffic(NamedTuple):
     """The models that the busiest member sends in all rounds of `training`, and in the `settling` after them.
 
-    `max_settling` is what it sends if all of `averaging.settle_rounds` are used up. A job with a `last_sum`, which
-    includes what the member forwards, settles only if that fails.
+    `max_settling` is what it sends if all of `averaging.settle_rounds` are used up. `last_sum` is for all rounds that
+    a graph's members make together, with what the member forwards. A job with a join never settles, and one with only
+    a last sum does so if that fails.
     """
 
     training: float
@@ -49,16 +56,18 @@ def traffic_text(charter: Charter) -> str:
         return ""
     model_bytes = 4 * charter.model.parameters * charter.training.traits.vectors
     total = size_text((traffic.training + (traffic.last_sum or traffic.settling)) * model_bytes)
-    per_round = size_text(traffic.training / max(1, charter.rounds - charter.has_last_sum) * model_bytes)
+    per_round = size_text(traffic.training / max(1, charter.rounds - joint_rounds(charter)) * model_bytes)
     settling = size_text(traffic.settling * model_bytes)
     if not (traffic.settling or traffic.last_sum):
         return f"each member sends and receives about {total} of model data, {per_round} per round"
     text = f"the busiest member sends and receives about {total} of model data, {per_round} per round and "
     if traffic.last_sum:
         text += (
-            f"{size_text(traffic.last_sum * model_bytes)} for the last sum, with what it forwards if only neighbors "
-            f"reach each other; if that sum fails, the final averaging takes roughly {settling} more"
+            f"{size_text(traffic.last_sum * model_bytes)} for the rounds of all, with what it forwards if only "
+            "neighbors reach each other"
         )
+        if traffic.settling:
+            text += f"; if that sum fails, the final averaging takes roughly {settling} more"
     else:
         text += f"roughly {settling} for the final averaging"
     if settles_with_weights(charter) and traffic.max_settling > traffic.settling:
@@ -74,6 +83,10 @@ def traffic_of(charter: Charter) -> Traffic:
     names = member_names(charter)
     if averaging.topology != "groups":
         one_round = _on_graph(averaging, names, min_survivors(charter), are_equal=has_common_model(charter))
+        if (join := charter.join_round) is not None:
+            word = averaging.bits / 32
+            joint = 1 + (charter.rounds - join - 1) * word  # The join itself averages whole models.
+            return Traffic(one_round.training * join * word, last_sum=one_round.last_sum * joint)
         if charter.has_last_sum:
             return one_round._replace(training=one_round.training * (charter.rounds - 1) * averaging.bits / 32)
         return one_round._replace(training=one_round.training * _whole_rounds(charter), last_sum=0.0)

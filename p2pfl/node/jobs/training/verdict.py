@@ -246,6 +246,7 @@ def _weak_averaging(charter: Charter) -> Iterator[Weakness]:
         yield Weakness("averaging.protection", "fewer attacks are found, and one member may falsify an average")
     if averaging.topology != "groups":
         yield Weakness("averaging.topology", "sums can have fewer members, and always the same")
+        yield from _weak_end(charter)
     elif averaging.regroup != "never" and has_several_groups(charter):
         yield Weakness("averaging.regroup", "from the sums of changing groups, others can estimate your own update")
     if averaging.weights == "samples":
@@ -257,6 +258,16 @@ def _weak_averaging(charter: Charter) -> Iterator[Weakness]:
         yield Weakness(NORM_BOUND, "no norm bound is set, so one member can replace the model")
     if charter.contributions is not None:
         yield Weakness("contributions", "all members learn how good your data is, and exact sums over held-out rows")
+
+
+def _weak_end(charter: Charter) -> Iterator[Weakness]:
+    averaging = charter.averaging
+    if averaging.masks == "off" or charter.join_round is not None:
+        return
+    if charter.has_last_sum:
+        yield Weakness("averaging.join", "if the last round fails, averages can be sent without secure aggregation")
+    elif averaging.settle_rounds:
+        yield Weakness("averaging.last_sum", "after training, members send their averages without secure aggregation")
 
 
 def _unusual_settings(charter: Charter) -> Iterator[Weakness]:
