@@ -22,6 +22,7 @@ class Traits:
             bound: how many clipped updates a member's model can be away from the last average; 0 if unknown.
         has_global_momentum: whether it takes a momentum from how far each average has moved the model.
         steps_when_late: whether a member makes the outer step also with an average that lacks its update.
+        corrects_drift: whether it adds a correction to each update, which it learns from the vector as sent.
         in_own_loop: whether it leaves single steps alone, and so works in a script or a `LoopTask`.
         loop_advice: what such a loop can do instead.
         first_release: the first release whose peers run it.
@@ -42,6 +43,7 @@ class Traits:
     outer_step: Callable[[Mapping[str, float]], float] | None = None
     has_global_momentum: bool = False
     steps_when_late: bool = False
+    corrects_drift: bool = False
     in_own_loop: bool = False
     loop_advice: str = ""
     first_release: str = "0.1.0"
@@ -70,6 +72,8 @@ class Traits:
             return "which also sends vectors that have no bound"
         if self.outer_step is not None:
             return "whose outer step moves a model farther from the average than a clipped update"
+        if self.corrects_drift:
+            return "whose corrections carry an update into later rounds"
         if self.shares_a_part:
             return "whose personal layers the privacy budget does not cover"
         return "whose own momentum is not supported with noise"
@@ -104,6 +108,7 @@ _ROWS = (
     Traits("diloco", outer_step=_nesterov_bound, has_global_momentum=True, in_own_loop=True),
     _FEDADAM,
     replace(_FEDADAM, name="fedyogi"),
+    Traits("exact-diffusion", corrects_drift=True, in_own_loop=True, first_release="0.7.0"),
     Traits("gradient-tracking", vectors=2),
     Traits("k-gt", vectors=2),
     Traits("partial-sharing", shares_a_part=True, in_own_loop=True),

@@ -227,7 +227,7 @@ class Charter(BaseCharter):
     def defense_fault(self) -> str:
         """Why the defense does not work with the algorithm; empty if it does, or if there is none."""
         traits = self.training.traits
-        if self.averaging.defense is None or traits.vectors == 1:
+        if self.averaging.defense is None or (traits.vectors == 1 and not traits.corrects_drift):
             return ""
         return (
             f"averaging.defense does not work with training.algorithm = {traits.name}, whose "

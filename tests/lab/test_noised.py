@@ -81,7 +81,7 @@ def test_more_survivors_need_less_noise_and_too_few_are_refused():
 
 def test_only_algorithms_that_release_nothing_but_models_take_it():
     tracking = scenario(training={"clip_norm": 0.5, "algorithm": "gradient-tracking"})
-    with pytest.raises(InvalidConfig, match="are clipped for d-psgd and local-sgd, not for gradient-tracking"):
+    with pytest.raises(InvalidConfig, match=r"are clipped for d-psgd, .*, not for gradient-tracking"):
         simulate(tracking)
     plain = LocalSgd()
     assert with_noise(plain, scenario(training={"rounds": 1}, privacy={})) is plain

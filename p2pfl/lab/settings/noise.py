@@ -54,7 +54,8 @@ class Noised(Algorithm):
         # A flat tensor may have padding, which must stay 0. So the noise is drawn as [peers, parameters], and
         # converted.
         normal = space.from_rows(torch.randn(space.n, space.size, dtype=space.dtype, device=space.device))
-        return after, Request((before + clipped + self.noise.deviation * normal,), request.scalars)
+        sent = before + clipped + self.noise.deviation * normal
+        return {**after, "x": sent}, Request((sent,), request.scalars)
 
     def apply(self, state: State, reply: Request, local: LocalWork, space: Space) -> State:
         """Adopt the mean."""
@@ -95,7 +96,11 @@ def with_noise(algorithm: Algorithm, scenario: Scenario) -> Algorithm:
         return algorithm
     if not algorithm.is_clippable:
         raise InvalidConfig(
-            f"training.clip_norm: updates are clipped for d-psgd and local-sgd, not for {algorithm.name}; leave it out"
+            "training.clip_norm: updates are clipped for d-psgd, local-sgd and exact-diffusion, not for "
+            f"{algorithm.name}; leave it out"
         )
+    traits = scenario.training.traits
+    if scenario.privacy.epsilon and traits.corrects_drift:
+        raise InvalidConfig(f"privacy.epsilon does not work with {traits.name}, {traits.against_privacy}; take d-psgd")
     only_clipping = Noise(clip, multiplier=0.0, honest=1)
     return Noised(algorithm, noise_of_scenario(scenario) or only_clipping)

@@ -14,6 +14,7 @@ from types import MappingProxyType
 from p2pfl.learning.algorithms.ad_psgd import AdPsgd
 from p2pfl.learning.algorithms.algorithm import Algorithm, State, Stochastic, conclude
 from p2pfl.learning.algorithms.choco import ChocoSgd, Compressor
+from p2pfl.learning.algorithms.diffusion import ExactDiffusion
 from p2pfl.learning.algorithms.local_sgd import FedProx, LocalSgd
 from p2pfl.learning.algorithms.momentum import DiLoCo, FedAdam, FedYogi, QuasiGlobalMomentum
 from p2pfl.learning.algorithms.partial_sharing import PartialSharing
@@ -28,6 +29,7 @@ __all__ = [
     "ChocoSgd",
     "Compressor",
     "DiLoCo",
+    "ExactDiffusion",
     "FedAdam",
     "FedProx",
     "FedYogi",
@@ -46,7 +48,7 @@ ALGORITHMS: Mapping[str, type[Algorithm]] = MappingProxyType(
     {
         algorithm.name: algorithm
         for algorithm in (
-            *(LocalSgd, FedProx, QuasiGlobalMomentum, DiLoCo, FedAdam, FedYogi),
+            *(LocalSgd, FedProx, QuasiGlobalMomentum, DiLoCo, FedAdam, FedYogi, ExactDiffusion),
             *(GradientTracking, KGradientTracking, D2, PushSum, ChocoSgd, PartialSharing, AdPsgd),
         )
     }

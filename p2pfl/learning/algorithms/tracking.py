@@ -21,10 +21,10 @@ from p2pfl.learning.space import Space
 
 
 def faded(state: State, share: float) -> State:
-    """Return a state of gradient tracking or K-GT without a share of its correction."""
+    """Return a state of gradient tracking, K-GT or exact diffusion without a share of its correction."""
     if not share:
         return state
-    if "correction" in state:  # K-GT
+    if "correction" in state:
         return {**state, "correction": state["correction"] * (1 - share)}
     # In gradient tracking, the correction is y - gradient.
     return {**state, "y": torch.lerp(state["y"], state["gradient"], share)}

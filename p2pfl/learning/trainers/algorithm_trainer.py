@@ -159,6 +159,7 @@ class AlgorithmRounds(Rounds):
         has_alarm: whether a vector with a tracker ends in the alarm. Without it, corrections may fade at only some
             members, which biases the model.
         seed: determines, with the round, what a user's algorithm draws from torch's generator.
+        join_round: the first round in which all members of a graph average together; None if there is none.
 
     Raises:
         InvalidConfig: the algorithm does not fit the model.
@@ -173,6 +174,7 @@ class AlgorithmRounds(Rounds):
         *,
         has_alarm: bool,
         seed: int = 0,
+        join_round: int | None = None,
     ) -> None:
         super().__init__(steps, clip_norm, exempt)
         verify_algorithm(algorithm, steps.model)
@@ -186,7 +188,10 @@ class AlgorithmRounds(Rounds):
         self._shared_buffers, self._personal_buffers = self._buffers()
         self._sent_buffers = self.shared_positions(self._shared_buffers.numpy())
         self._proposed: _Proposed | None = None
-        self._steps_when_late = traits_of(algorithm.name, algorithm.options()).steps_when_late
+        self._join_round = join_round
+        traits = traits_of(algorithm.name, algorithm.options())
+        self._corrects_drift = traits.corrects_drift
+        self._steps_when_late = traits.steps_when_late
         self._late: dict[int, Vector] = {}
         """By round, the averages without this peer's update whose outer steps are still to be made."""
         self._fades = False
@@ -258,6 +263,8 @@ class AlgorithmRounds(Rounds):
             note = FADES
         if self._fades:
             state = faded(state, FADING)
+        if self._corrects_drift and self._join_round is not None and terms.round >= self._join_round:
+            state = faded(state, 1.0)  # In a sum of all they cancel, and shift the model if a member is missing.
         if measured := self._measured(_to_vector(state["x"]), terms):  # The algorithm has no part in such a round.
             model = torch.from_numpy(measured.vector)
             self._proposed = _Proposed({**state, "x": model}, trackers=(), lr=math.nan, count=0)
@@ -287,6 +294,8 @@ class AlgorithmRounds(Rounds):
         state = self._with_personal_buffers(state, stepped)
 
         trained = self._clipped(local.stepped._replace(vector=_to_vector(model)), _to_vector(start), terms.round)
+        if self._corrects_drift and trained.clipped:
+            state = {**state, "x": self._shared.merge(state["x"], torch.from_numpy(trained.vector))}
         for tracker in trackers:
             verify_finite(terms.round, "mean step", _norm(tracker))
         # A single assignment, because another thread may ask for the model.
@@ -335,6 +344,8 @@ class AlgorithmRounds(Rounds):
                 return state
             mixed = mixed and next_round in (None, round + 1)  # Otherwise some average in between is lost.
             state = proposed.state | state
+        if self._corrects_drift and proposed.round is not None and next_round not in (None, proposed.round + 1):
+            mixed = False  # The protocol moves late steps to a newer base, so the vector as sent is not known here.
         if mixed and not self._is_tracker_cleared(vector):  # the ordinary case
             return self._applied(state, averages, local)
         # Without an average, or without its tracker, the round counts as missed.

@@ -49,7 +49,7 @@ def verify_task(algorithm: Algorithm | None, task: Task) -> None:
         traits = traits_of(algorithm.name, algorithm.options())
         if not traits.in_own_loop or algorithm.plain:
             others = ", ".join(name for name, row in TRAITS.items() if row.in_own_loop and row.outer_step is not None)
-            advice = traits.loop_advice or f"take fedavg, {others} or partial-sharing"
+            advice = traits.loop_advice or f"take fedavg, {others}, exact-diffusion or partial-sharing"
             raise refusal(task, f"{traits.name} has to change single steps", f"{advice}, or use a p2pfl.Task")
     verify_algorithm(algorithm, make_model(task))
     if algorithm.plain:

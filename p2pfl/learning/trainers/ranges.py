@@ -55,6 +55,7 @@ class SumTerms:
         hides_failures: whether a round that fails gives the update 0, and an evaluation that fails no metrics. This is
             for differential privacy by noise in sums. That noise is added after the local steps, so a visible failure
             of the steps would reveal something about the examples.
+        join_round: see `Charter.join_round`.
     """
 
     masked: AveragingTerms | None = None
@@ -63,6 +64,7 @@ class SumTerms:
     has_table: bool = False
     measures_once: bool = False
     hides_failures: bool = False
+    join_round: int | None = None
 
     @classmethod
     def of(cls, charter: Charter) -> "SumTerms":
@@ -75,6 +77,7 @@ class SumTerms:
             measures_once=charter.task.all_member_rounds > 0,
             # DP-SGD copes with any example, and whatever fails after it has seen only noisy gradients.
             hides_failures=charter.hides_failures and not charter.hides_examples,
+            join_round=charter.join_round,
         )
 
     def exempt_buffers(self, buffers: list[str], *, clips: bool, has_measure: bool) -> list[str]:

@@ -130,7 +130,15 @@ class Trainer:
         if algorithm is None:
             self._rounds = Rounds(self.steps, clip_norm, exempt)
         else:
-            self._rounds = AlgorithmRounds(algorithm, self.steps, clip_norm, exempt, has_alarm=has_alarm, seed=seed)
+            self._rounds = AlgorithmRounds(
+                algorithm,
+                self.steps,
+                clip_norm,
+                exempt,
+                has_alarm=has_alarm,
+                seed=seed,
+                join_round=self._sums.join_round,
+            )
         self._encoding = SumEncoding(self._sums, self.model, self._rounds.layout)
 
     @property

@@ -15,7 +15,7 @@ def with_steps_max(draft: Charter, chosen: Collection[str]) -> Charter:
     if "steps_max" in chosen:
         return draft
     training = draft.training
-    has_fixed_steps = "local_steps" in chosen or not training.traits.is_fedavg
+    has_fixed_steps = "local_steps" in chosen or not (training.traits.is_fedavg or training.traits.corrects_drift)
     most = training.local_steps if has_fixed_steps else _most_steps(draft)
     # Under DP-SGD the key has an effect even if the steps are fixed, because members fit their noise.
     steps_max = most if most > training.local_steps or draft.hides_examples else None

@@ -1,0 +1,83 @@
+"""A member's correction of drift: when it moves, when it is zero, and where it is refused."""
+
+import numpy as np
+import pytest
+import torch
+
+from p2pfl.core.charter import Charter
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.settings import validate
+from p2pfl.core.terms import AveragingTerms, TrainingTerms
+from p2pfl.learning.trainers.make_trainer import make_trainer
+from p2pfl.learning.trainers.ranges import SumTerms
+from p2pfl.node.disk.first_release import oldest_release
+from tests.learning.pinned import Small, around
+from tests.pump import charter_for
+
+DIFFUSION = {"algorithm": "exact-diffusion"}
+
+
+class Still(Small):
+    """Its steps change nothing, so an update is the correction."""
+
+    def optimizer(self, parameters):
+        return torch.optim.SGD(parameters, lr=0.0)
+
+
+def corrected(training=DIFFUSION, join_round=None):
+    """Return a trainer, and the average of its round 0, which has moved each value by 1."""
+    task = Still(has_buffers=False)
+    sums = SumTerms(join_round=join_round)
+    trainer = make_trainer(task, task.data({}), TrainingTerms(**training), AveragingTerms(masks="off"), 0, sums=sums)
+    return trainer, trainer.train(trainer.begin(trainer.start()), 0, mixed=False).vector + 1
+
+
+def update(trainer, vector, round, mixed=True):
+    return trainer.train(vector, round, mixed=mixed).vector - vector
+
+
+@pytest.mark.parametrize("shift", [0.0, 0.45, 3.0], ids=["void", "skip", "late"])
+def test_a_correction_only_fades_without_an_average_that_has_the_update(shift):
+    trainer, average = corrected()
+    assert update(trainer, average, 1) == pytest.approx(0.45, abs=1e-5)
+    assert update(trainer, average + np.float32(shift), 2, mixed=False) == pytest.approx(0.405, abs=1e-5)
+
+
+def test_steps_that_outlast_their_round_do_not_move_it():
+    trainer, average = corrected()
+    assert not update(trainer, average, 2).any()
+
+
+@pytest.mark.parametrize("training", [DIFFUSION, around("exact-diffusion")])
+def test_it_is_measured_from_the_clipped_vector(training):
+    trainer, average = corrected(training | {"clip_norm": 0.1})
+    first = trainer.train(average, 1)
+    assert np.linalg.norm(first.vector - average) == pytest.approx(0.1, abs=1e-5)
+    assert trainer.train(first.vector, 2).norm == pytest.approx(0.9 * first.norm, abs=1e-5)
+
+
+def test_it_is_zero_from_the_join_on():
+    trainer, average = corrected(join_round=2)
+    assert [update(trainer, average + round, round).any() for round in (1, 2, 3, 4)] == [True, False, False, False]
+
+
+def charter_with(**sections):
+    values = charter_for(5, 100, topology="groups").model_dump()
+    return validate(Charter, values | {"training": DIFFUSION | {"clip_norm": 1.0}} | sections, "charter")
+
+
+@pytest.mark.parametrize(
+    "sections",
+    [
+        {"privacy": {"examples": {"noise": 9.0, "clip": 1.0, "epsilon": 9.0, "samples_min": 12}}},
+        {"privacy": {"noise": 9.0, "epsilon": 9.0}, "averaging": {"masks": "on"}},
+        {"averaging": {"defense": "group-median"}},
+    ],
+)
+def test_privacy_and_defenses_refuse_it(sections):
+    with pytest.raises(InvalidConfig, match="exact-diffusion, whose corrections"):
+        charter_with(**sections)
+
+
+def test_older_members_cannot_run_it():
+    assert oldest_release(charter_with()).release == "0.7.0"
