@@ -54,6 +54,13 @@ class Voted:
 
 
 @dataclass(frozen=True, slots=True)
+class Revealing:
+    """The peer is about to reveal secrets that help to unmask a graph's join in `round`. The last one is kept."""
+
+    round: Round
+
+
+@dataclass(frozen=True, slots=True)
 class Checkpoint:
     """The state of a peer between two rounds.
 
@@ -66,6 +73,7 @@ class Checkpoint:
             only if it is from the last round.
         mixed: whether the model that this peer last trained went into `base`. It is false if that averaging failed.
             Algorithms with momentum or corrections need to know this.
+        join: the pieces of a graph's join with its proof, for members that have missed it; usually none.
     """
 
     round: Round
@@ -74,6 +82,7 @@ class Checkpoint:
     released: int = -1
     results: "tuple[NDArray[np.float32] | NDArray[np.uint8], ...]" = ()
     mixed: bool = True
+    join: "tuple[bytes | NDArray[np.float32] | NDArray[np.uint8], ...]" = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -98,7 +107,7 @@ class NewEntries:
     lines: tuple[bytes, ...]
 
 
-Record = Uploading | Stepped | Voted | Checkpoint | Answered | NewEntries
+Record = Uploading | Stepped | Voted | Revealing | Checkpoint | Answered | NewEntries
 
 
 @dataclass(frozen=True, slots=True)
@@ -108,13 +117,15 @@ class Resume:
     Attributes:
         checkpoint: the last valid checkpoint.
         above: the peer takes part only in rounds above this one, the last in which it may have taken part; -1 for none.
+        revealed_in: the round of the last `Revealing`; -1 for none.
     """
 
     checkpoint: Checkpoint
     above: int
+    revealed_in: int = -1
 
 
-def resume(checkpoint: Checkpoint, records: Sequence[Uploading | Stepped | Voted]) -> Resume:
+def resume(checkpoint: Checkpoint, records: Sequence[Uploading | Stepped | Voted | Revealing]) -> Resume:
     """Return what a peer knows after a restart, given its last valid checkpoint and all records.
 
     If a record says that the update was uploaded, the update is dropped, because a released sum may contain it.
@@ -123,4 +134,5 @@ def resume(checkpoint: Checkpoint, records: Sequence[Uploading | Stepped | Voted
     last_round = max([checkpoint.round - 1, *rounds_taken_part])
     was_uploaded = any(isinstance(record, Uploading) and record.round >= checkpoint.round for record in records)
     kept = replace(checkpoint, update=None) if was_uploaded else checkpoint
-    return Resume(kept, above=last_round)
+    revealed_in = max((record.round for record in records if isinstance(record, Revealing)), default=-1)
+    return Resume(kept, above=last_round, revealed_in=revealed_in)

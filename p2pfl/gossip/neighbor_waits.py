@@ -213,6 +213,10 @@ class NeighborWaits:
         """Return until when a member that is needed `since` then may open its first link; in the past if it had one."""
         return since + self._reconnect if self._neighbors[peer].lost_at == -math.inf else -math.inf
 
+    def may_deliver(self, peer: PeerId, since: float, now: float) -> bool:
+        """Return whether a member that is needed `since` then still has time, to make progress or its first link."""
+        return now < max(self.until(peer), self.first_link_due(peer, since))
+
     def update_due(self, peer: PeerId, round: Round) -> float:
         """Return until when to wait for a neighbor's update or advert. Once it has trained, that is only a message."""
         if not self.has_trained(peer, round):

@@ -52,7 +52,7 @@ def invariants_of(case: Case, plan: GroupPlan, initial: Vector) -> list[Check]:
         checks.append(NearHonestMean(promise))
     if case.only_pauses:
         checks.append(NoRoundLost(plan))
-    if case.topology == "groups":
+    if plan.is_group(plan.rounds):
         checks += [AgreementProven(), DoneWithLastAverage(case.rounds)]
     elif plan.has_last_sum:
         checks.append(OneResult())
@@ -63,8 +63,8 @@ def invariants_of(case: Case, plan: GroupPlan, initial: Vector) -> list[Check]:
 
 def _check_of_averages(case: Case, plan: GroupPlan, promise: Promise) -> AveragesComputed:
     """Return the invariant that each average that a peer adopts is what the uploads of its round give."""
-    # On an overlay, gossip follows the training, and its averages are not checked here.
-    checked_rounds = math.inf if case.topology == "groups" else case.rounds
+    # On an overlay without a join, gossip follows the training, and its averages are not checked here.
+    checked_rounds = math.inf if plan.is_group(plan.rounds) else case.rounds
     # At the highest protection, the rounds after training take medians in place of means.
     first_median_round = case.rounds if guards_of(case.protection).checks_all else math.inf
     deviation = case.noise * case.clip_norm / math.sqrt(plan.min_survivors - plan.colluders) if case.noise else 0.0

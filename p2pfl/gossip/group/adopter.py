@@ -45,13 +45,14 @@ class Adopter:
         """
         state = self._state
         is_statistics_round = self._statistics.are_due(state.carried.base)
+        is_joining = state.is_joining
         self._statistics.is_spent |= session.spent  # *Spent* means that it may have been sent to others.
         effects, suspicious_average = self._update_model(session, outcome, average, contributed)
         # An update that has missed its sum usually goes into a later one. But statistics must not, and where training
         # may stop early (`stops_together`), it may have ended by then.
         if is_statistics_round or self._plan.stops_together:
             state.carried = replace(state.carried, update=None)
-        if self._plan.is_last_sum(state.round):  # An outer step would use a state that differs between members.
+        if is_joining and not state.lacks_join:  # An outer step would use a state that differs between members.
             state.carried = replace(state.carried, update=None, mixed=False)
         if is_statistics_round:  # Decide now whether the next round may have statistics, so that a restart keeps that.
             effects += self._statistics.guard(Round(state.round + 1))

@@ -15,6 +15,7 @@ from p2pfl.core.statements import Advert, Enrollment, Statement
 from p2pfl.core.wire import Chunk, Part, Proof, Want
 from p2pfl.gossip.group.members import MESSAGE_BURST, Members
 from p2pfl.gossip.group.plan import GroupPlan
+from p2pfl.gossip.group.proven import proven_last
 from p2pfl.gossip.membership import NO_ROUND
 from p2pfl.gossip.round.enrolled import NO_SESSION
 from p2pfl.gossip.round.release import Released
@@ -39,7 +40,7 @@ BYTES_PER_COST = 1e5
 
 
 class SettledAverage(NamedTuple):
-    """The final average of a large consortium, which a committee computes for all members.
+    """The final average of a large consortium, which a committee computes for all members; or a graph's join.
 
     Attributes:
         released: its round, session and proof.
@@ -58,6 +59,7 @@ class PastRounds:
 
     Attributes:
         last: the final average, if a committee without this peer has computed it and this peer has it; else None.
+        join: this peer's first average of all members of a graph, while another member may still lack one.
     """
 
     def __init__(self, plan: GroupPlan, members: Members) -> None:
@@ -65,6 +67,11 @@ class PastRounds:
         self._members = members
         self._sessions: dict[Round, AggregationRound] = {}
         self.last: SettledAverage | None = None
+        self.join: SettledAverage | None = None
+
+    def proven_join(self) -> tuple[bytes | Payload, ...]:
+        """Return the pieces of `join` for a checkpoint. If all holders restarted without it, nobody else could join."""
+        return () if self.join is None else proven_last(self._plan, *self.join)
 
     @property
     def held(self) -> int:
@@ -74,6 +81,9 @@ class PastRounds:
     def add(self, round: Round, session: AggregationRound) -> None:
         """Keep the session of a round that has just ended; forget the oldest, but never the newest average."""
         session.retire()
+        have_all_entered = session.is_released and len(session.enrolled) == len(self._plan.roster)
+        if self.join is not None and round > self.join.released.round and have_all_entered:
+            self.join = None
         self._sessions[round] = session
         newest = max((each for each, past in self._sessions.items() if past.is_released), default=NO_ROUND)
         kept = {*sorted(self._sessions)[-PAST_ROUNDS:], newest}
@@ -90,7 +100,7 @@ class PastRounds:
 
     def _may_have(self, place: int, session: AggregationRound) -> bool:
         """Return whether a session has an average that a member may get. A group's average is for all members."""
-        if self._plan.graph is None:
+        if self._plan.is_group(session.terms.round):
             return session.is_released
         # Differencing: whoever collects the averages of overlapping stars can solve for single updates.
         if place not in session.terms.group:
@@ -103,21 +113,26 @@ class PastRounds:
         """Send a member that catches up the proof of the newest average, or the average that it names."""
         if want.session == NO_SESSION:
             return self._send_proof(place, want, now)
-        if self.last is not None and self.last.released.session == want.session:
-            return self._send_committees_average(place, want, now, self.last.values)
+        for kept in (self.last, self.join):
+            if kept is not None and kept.released.session == want.session:
+                return self._send_kept_average(place, want, now, kept.values)
         return self._send_sessions_average(place, want, now)
 
     def _send_proof(self, place: int, want: Want, now: Seconds) -> list[Effect]:
         """Send the proof of the newest average that the member may have, unless it is older than it asks for."""
         final = self.last  # If the committee's final average is here, it is sent in place of a session's.
         rounds = (round for round, past in self._sessions.items() if self._may_have(place, past))
-        newest = max(rounds, default=NO_ROUND) if final is None else final.released.round
+        newest = max(rounds, default=NO_ROUND)
+        if self.join is not None and (newest <= self.join.released.round or not self._sessions[newest].output.proof()):
+            final = self.join
+        if final is not None:
+            newest = final.released.round
         if newest < want.round or not self._members.may_send(place, now, CATCH_UP_PROOF_COST):
             return []
         proof = self._sessions[newest].output.proof() if final is None else final.released.proof
         return [Send(self._plan.roster[place], Proof(self._plan.charter, newest, proof))] if proof else []
 
-    def _send_committees_average(self, place: int, want: Want, now: Seconds, values: Payload) -> list[Effect]:
+    def _send_kept_average(self, place: int, want: Want, now: Seconds, values: Payload) -> list[Effect]:
         if not self._members.may_send(place, now, AVERAGE_COST):
             return []
         return self._average_message(place, want, values)

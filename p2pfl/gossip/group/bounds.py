@@ -9,7 +9,7 @@ An average beyond one of these limits is moved back, except as `NormBound.only_w
 
 Gradient tracking would never forget a false tracker, so that of an average beyond the norm bound is set to zero.
 
-A graph's last sum must have the same bits at all members. So limits 1 and 2 only decide who signs its proof.
+A graph's last sum or join must have the same bits at all members. So limits 1 and 2 only decide who signs its proof.
 """
 
 import math
@@ -110,9 +110,9 @@ class Bounds:
         adopted, radii_away = self._limited(average, round, before, at_most)
         if adopted is not average:
             self._reached = [Bounded(round, Bounding.AVERAGE)]
-        elif self._plan.is_last_sum(round) and self._is_last_sum_far(average, before):
+        elif self._plan.joins(round, before.released) and self._is_last_sum_far(average, before):
             self._reached = [Bounded(round, Bounding.EXCEEDED)]
-        return self._without_negative_variances(adopted, round, before.base), radii_away
+        return self._without_negative_variances(adopted, round, before), radii_away
 
     def refuses_last_sum(self, average: Vector, before: ModelState) -> bool:
         """Return whether a graph's last sum, float32 [parameters], is beyond a bound that does more than warn."""
@@ -129,10 +129,10 @@ class Bounds:
             return False
         # Light members pass little on, so with weights, bases can drift apart in all rounds.
         apart = min(plan.rounds, mixing_time(plan.graph) * WEIGHT_ONE / plan.min_weight)
-        rounds = apart + plan.rounds - 1 - before.released
+        rounds = apart + plan.first_of_all - before.released
         radius = bound.radius(rounds)
         base = before.base
-        if self._within_running_bound(average, Round(plan.rounds - 1), base, math.ceil(rounds)) is not average:
+        if self._within_running_bound(average, plan.first_of_all, base, math.ceil(rounds)) is not average:
             return True
         # `_limited` applies only the charter's bound to buffers, and they count in no norm.
         buffers = bound.buffers if bound is not plan.norm_bound and bound.statistics is None else None
@@ -154,13 +154,13 @@ class Bounds:
         reached, self._reached = self._reached, []
         return [Emit(event) for event in reached]
 
-    def _is_final(self, round: Round) -> bool:
-        return round >= self._plan.rounds or self._plan.is_last_sum(round)
+    def _is_final(self, round: Round, before: ModelState) -> bool:
+        return round >= self._plan.rounds or self._plan.joins(round, before.released)
 
     def _limited(self, average: Vector, round: Round, before: ModelState, at_most: float) -> tuple[Vector, float]:
         plan = self._plan
         bound = self.steps.bound
-        is_training = not self._is_final(round)
+        is_training = not self._is_final(round, before)
         radii_away = 0.0
         if is_training and bound is not None:
             part = plan.part(round)
@@ -184,7 +184,7 @@ class Bounds:
         elif bound is not None and bound.buffers is not None and (bound is plan.norm_bound or not plan.has_last_sum):
             # The total bound does not see them. On a graph, measured bounds differ too much to give equal models.
             radius = bound.radius(plan.rounds)
-            average = _without_far(bound.buffers, average, self._fallback(round, before.base), radius)
+            average = _without_far(bound.buffers, average, self._fallback(round, before), radius)
         if is_training and self._range_count:
             exempt = _positions(self._exempt, plan.part(round))
             average = within(average, self._range_count, self._largest_range(bound), exempt)
@@ -199,24 +199,24 @@ class Bounds:
         limited = self._running.limited(whole, base, round, age)
         return average if limited is whole else part.of(limited)
 
-    def _fallback(self, round: Round, base: Vector) -> Vector:
+    def _fallback(self, round: Round, before: ModelState) -> Vector:
         """Return what replaces false buffers and variances: the base, but after training with their initial values."""
-        if not self._is_final(round):
-            return base
-        common = base.copy()
+        if not self._is_final(round, before):
+            return before.base
+        common = before.base.copy()
         for positions, values in self._initial_values:
             common[positions] = values
         return common
 
-    def _without_negative_variances(self, average: Vector, round: Round, base: Vector) -> Vector:
+    def _without_negative_variances(self, average: Vector, round: Round, before: ModelState) -> Vector:
         """Replace negative variances. This holds after training too: the model would be useless."""
         bound = self._plan.norm_bound
         if bound is None or bound.variances is None:
             return average
         part = self._plan.part(round)
-        whole = part.put(base, average)
+        whole = part.put(before.base, average)
         rounded = bound.variances.rounded_to_zero(whole)
-        kept = bound.variances.without_negative(rounded, self._fallback(round, base))
+        kept = bound.variances.without_negative(rounded, self._fallback(round, before))
         if kept is not rounded:
             self._reached = [Bounded(round, Bounding.AVERAGE)]
         return average if kept is whole else part.of(kept)

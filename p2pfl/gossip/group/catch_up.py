@@ -74,6 +74,10 @@ class CatchUp:
         """Return whether this member was asked for a proof."""
         return place in self._proofs
 
+    def has_source(self, wanted: Round) -> bool:
+        """Return whether a member has proved an average that would be new to this peer."""
+        return bool(self._new_proofs(wanted))
+
     def begin(
         self, wanted: Round, now: Seconds, step_timeout: float, *, is_final: bool, among: Collection[int] = ()
     ) -> list[Effect]:
@@ -84,9 +88,9 @@ class CatchUp:
             now: the time.
             step_timeout: the seconds that a member has for an answer.
             is_final: whether the others have left with their last average.
-            among: the members that may be asked; by default, the adjacent ones.
+            among: the members that may be asked; by default, those that can have such an average.
         """
-        self._among = frozenset(among or self._plan.adjacent)
+        self._among = frozenset(among or (self._plan.neighbors if self._plan.is_group(wanted) else self._plan.adjacent))
         # The time limit allows a stage for the proofs, a stage for each member that is asked, and two transfers.
         stages = 1 + self._members_to_ask
         transfer = 4 * self._plan.parameters / MIN_RATE  # seconds for a model of float32 on the slowest link

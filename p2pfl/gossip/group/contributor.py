@@ -64,6 +64,7 @@ class Contributor:
         # An update that misses its round usually goes into a later one. But if members may stop early, or if it has
         # statistics, the others may add nothing new to that later sum, which would then reveal this update.
         is_only_for_its_round = self._plan.stops_together or has_statistics
+        is_only_for_its_round |= self._plan.joins(state.carried.released, self._training.began_from)
 
         session = state.session
         if session is None or session.is_trained or session.outcome is not None:

@@ -40,7 +40,7 @@ class Ending:
     def is_common(self, round: Round) -> bool:
         """Return whether a round gives all members their final average: after training, or as a graph's last sum."""
         plan = self._plan
-        has_groups = plan.graph is None  # On a fixed graph, members average only with their neighbors.
+        has_groups = plan.is_group(round)  # On a fixed graph, members average only with their neighbors.
         is_after_training = round >= plan.rounds
         can_include_all = len(plan.roster) <= MAX_GROUP or plan.combines  # in one group, or by a committee
         return (has_groups and is_after_training and can_include_all) or plan.is_last_sum(round)
@@ -51,7 +51,7 @@ class Ending:
         # In both cases the peer has the whole average; with LATE, its own update is not in it.
         is_adopted = session.outcome in (Outcome.FULL, Outcome.LATE)
         self.common = session.output.release() if is_adopted and self.is_common(round) else None
-        if self._plan.has_last_sum and self.common is not None and not self.common.proof:
+        if self._plan.is_last_sum(round) and self.common is not None and not self.common.proof:
             self.common = None  # Without a proof, the others may lack the average, and could not fetch it.
         if self.common is None or self._plan.combines:
             self.signed_adoption = None

@@ -6,7 +6,7 @@ from dataclasses import replace
 from p2pfl.core.errors import RoundFailed
 from p2pfl.core.ids import Round
 from p2pfl.core.text import round_text
-from p2pfl.core.trace import Note, RoundEnded, SuspensionNote, Waiting
+from p2pfl.core.trace import Note, RoundEnded, SuspensionNote, Waiting, WarningNote
 from p2pfl.crypto.masking.sum_header import WEIGHT_ONE
 from p2pfl.gossip.group.plan import GroupPlan
 from p2pfl.gossip.group.training import LocalTraining
@@ -72,7 +72,7 @@ def round_ended(
 
 def _why_alone(plan: GroupPlan, round: Round) -> str:
     """Return why this peer has no group in a round; empty if the plan gives no reason."""
-    if plan.graph is not None:
+    if plan.has_stars(round):
         return "in no star this round"
     return "a committee settles the last average" if plan.has_committee(round) else ""
 
@@ -280,11 +280,38 @@ def caught_up(round: Round, name: str | None = None, *, is_mean: bool = False) -
     return Note(f"caught up with the average that {round_text(round)} released, from {name}")
 
 
+NO_JOIN = "the members could not join their models"
+"""How the message of `JoinFailed` begins."""
+
+
+class JoinFailed(RoundFailed):
+    """A graph's job has got no average of all members. A restart would not mend that."""
+
+
+def no_join(plan: GroupPlan, next_round: Round, *, is_opened: bool) -> JoinFailed:
+    """Return why a job ends before `next_round`. `is_opened` says whether somebody may know the failed sum."""
+    if is_opened:
+        cause = "it failed after members had begun to unmask it, and a second sum could reveal a member's model"
+    elif next_round >= plan.rounds:
+        cause = "members dropped out of it, and no round is left for another attempt"
+    else:
+        cause = "too many members have left the job for another attempt"
+    return JoinFailed(
+        f"{NO_JOIN} in the sum of {round_text(next_round - 1)}: {cause}; each member keeps its last average, so "
+        "propose again with --continue JOB --unfinished"
+    )
+
+
+def joins_again(round: Round) -> Note:
+    """Return the note that a round is a further attempt at the join."""
+    return Note(f"the join gave no average, and nobody can unmask it, so members try again in {round_text(round)}")
+
+
 LAST_SUM_REFUSED = Note(
     f"the last sum was farther away than the norm bound allows, so this peer has refused it; {UNKNOWN_MEMBER} "
     "contributed a false model, or the members' models are far apart"
 )
-LAST_SUM_FAILED = Note(
+LAST_SUM_FAILED = WarningNote(
     "the last sum gave no common result, so members average their last averages with their neighbors, without secure "
     "aggregation; local steps since a member's last star are in no model"
 )

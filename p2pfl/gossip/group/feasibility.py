@@ -46,6 +46,8 @@ def topology_faults(charter: Charter) -> list[str]:
         return [f"{members} members, and a training job can have at most {most}; divide them into several federations"]
     if charter.averaging.last_sum and not charter.allows_last_sum:
         return [NO_LAST_SUM]
+    if charter.join_round is not None and not charter.deadlines.reconnect:
+        return ["averaging.join needs deadlines.reconnect; set it, or set join to false"]
     try:
         graph = _overlay(charter)
     except InvalidConfig as error:
@@ -279,7 +281,7 @@ def privacy_faults(charter: Charter, graph: "nx.Graph | None" = None) -> list[st
     # Values are summed as integers, which must have room for the noise. Whole models take 32 bits, and changes 16.
     rings = [(32, len(charter.members) if averaging.last_sum else largest, averaging.clip)]
     if averaging.max_change is not None:
-        rings.append((16, largest, averaging.max_change))
+        rings.append((16, largest if charter.join_round is None else len(charter.members), averaging.max_change))
     try:
         for bits, members, clip in rings:
             verify_room(Ring(bits, members, clip, noise.deviation), noise, charter.model.parameters)

@@ -266,7 +266,10 @@ def _on_proof(state: GroupState, place: int, proof: Proof, now: Seconds) -> list
        `fetcher` then downloads that average.
     3. The proof of the last average, or of one that this peer has asked for because it has fallen behind.
     """
-    # An empty proof says that the member has no average to announce.
+    # An empty proof says that the member has missed a graph's join, or has no average to announce.
+    if state.plan.join is not None and not proof.statements:
+        state.joins.note(place, proof.round)
+        return []
     if (state.plan.has_median or state.plan.combines) and not proof.statements:
         state.median.fetcher.on_proof(place, proof)
         return []

@@ -32,7 +32,7 @@ class QuorumWatch:
         """Return the warning once the links have been too few for `deadlines.round`."""
         state = self._state
         plan = state.plan
-        if not plan.has_last_sum or self._has_warned or state.phase is State.LINKING or state.round >= plan.rounds:
+        if not plan.has_last_sum or self._has_warned or state.phase is State.LINKING or state.round > plan.first_of_all:
             return []
         quorum = replace(state.quorum, members=len(plan.roster))
         self._short_since = math.inf if quorum.has_enough_links else min(self._short_since, now)
@@ -97,7 +97,8 @@ class MissedLastSum:
             return [], State.SYNCING
         if len(holders) > self._plan.colluders:  # The job has its result, and settling would make a second one.
             return self._member_wait.end(), State.LEAVING
-        return [*self._member_wait.end(), Emit(events.LAST_SUM_FAILED)], State.SETTLING
+        notes = [Emit(events.LAST_SUM_FAILED)] if self._plan.settle_rounds else []
+        return [*self._member_wait.end(), *notes], State.SETTLING
 
     def _fetch(self, holders: frozenset[int], now: Seconds) -> list[Effect]:
         """Go on fetching the result, and begin anew for each holder that is new or has a new link."""
@@ -118,6 +119,4 @@ class MissedLastSum:
 
     def _is_awaited(self, who: int, now: Seconds) -> bool:
         """Return whether a member may still bring a result."""
-        peer = self._plan.roster[who]
-        until = max(self._waits.until(peer), self._waits.first_link_due(peer, self._began))
-        return now < until
+        return self._waits.may_deliver(self._plan.roster[who], self._began, now)

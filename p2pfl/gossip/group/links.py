@@ -50,7 +50,7 @@ class Links:
 
     def ping(self, place: int, round: Round) -> Effect:
         """Tell a member that this peer is there, and in which round."""
-        activity = None if self._waits is None else self._waits.activity
+        activity = None if self._waits is None or self._plan.is_group(round) else self._waits.activity
         if round == self.defers_in:
             activity = Activity.WAITING
         return Send(self._plan.roster[place], Ping(self._plan.charter, round, activity, self._report))
@@ -86,7 +86,7 @@ class Links:
         # A timer that fires late means that this peer was suspended. What its neighbors sent is still to be read.
         was_suspended = now - self._heartbeat_due > self._plan.deadlines.heartbeat
         effects = [self.set_heartbeat(now)]
-        adjacent = () if self._plan.graph is None else self._plan.adjacent
+        adjacent = () if self._plan.is_group(round) else self._plan.adjacent
         self._report = self._transfers.report(self._plan.roster[who] for who in adjacent)
         for place in self._members.linked():
             member = self._members[place]

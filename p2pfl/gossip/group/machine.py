@@ -8,7 +8,8 @@ After an input, `_advance` does whatever has become possible. The peer goes thro
     SYNCING                between any two rounds, if it is behind: fetches the others' average (`syncing.py`)
     LEAVING                has said goodbye, and still answers members that lack the final average
 
-On an overlay, `star_machine.py` takes over after the training, unless a last sum has given the result.
+On an overlay, `star_machine.py` takes over after the training, unless a last sum has given the result. After a join,
+this machine goes on as in one group (`missed_join.py`).
 """
 
 from p2pfl.core.errors import NotAMember, OutOfTurn, RemoteError, RoundFailed
@@ -31,6 +32,7 @@ from p2pfl.core.machine import (
     LinkDown,
     LinkUp,
     Payload,
+    Persist,
     Persisted,
     Received,
     RefuseBulk,
@@ -45,19 +47,21 @@ from p2pfl.core.machine import (
     WorkKey,
 )
 from p2pfl.core.trace import LinkChanged, State
-from p2pfl.core.upload_log import Resume
+from p2pfl.core.upload_log import Resume, Stepped
 from p2pfl.core.wire import Bye, Message, Ping, Proof, StatementMessage
 from p2pfl.crypto.masking.sum_header import WEIGHT_ONE
 from p2pfl.gossip.group import events
+from p2pfl.gossip.group.answers import SettledAverage
 from p2pfl.gossip.group.bounds import Bounds
 from p2pfl.gossip.group.group_median import COMBINED
 from p2pfl.gossip.group.inbox import Inbox
 from p2pfl.gossip.group.last_sum import MissedLastSum, QuorumWatch
 from p2pfl.gossip.group.links import HEARTBEAT
 from p2pfl.gossip.group.median_fetcher import OPENED
+from p2pfl.gossip.group.missed_join import STORED, MissedJoin
 from p2pfl.gossip.group.model_state import ModelState, read_only
 from p2pfl.gossip.group.plan import GroupPlan
-from p2pfl.gossip.group.proven import proven_average, proven_last
+from p2pfl.gossip.group.proven import proven_average, proven_last, unpack_proven
 from p2pfl.gossip.group.rounds import Rounds
 from p2pfl.gossip.group.sessions import Sessions
 from p2pfl.gossip.group.state import GroupState
@@ -77,6 +81,9 @@ NOBODY_ANSWERED = "no member answered within"
 
 LEAVE = "leave"
 """The key of the timer after which a peer that has said goodbye waits no longer."""
+
+BEGUN = "begun"
+"""The key of the record by which a peer on a graph knows, after a restart, that it had begun the first round."""
 
 WAKE = "wake"
 """The key of the timer for the next deadline."""
@@ -115,8 +122,9 @@ class GroupMachine:
         self._syncing = Syncing(state, self._bounds, self._inbox.past)  # fetches an average that this peer missed
         self._rounds = Rounds(state, self._inbox, self._sessions, self._syncing, self._bounds, resume)
         self._quorum_watch = QuorumWatch(state)
-        self._missed: MissedLastSum | None = None
-        """Replaces `_syncing` once this peer is past a graph's last sum without its result."""
+        self._missed: MissedLastSum | MissedJoin | None = None
+        """Replaces `_syncing` while this peer is past a graph's last sum or join without its result."""
+        self._has_restarted = resume is not None
         self._started_at = 0.0
         self._is_budget_noted = False
         self._will_return = False
@@ -135,6 +143,10 @@ class GroupMachine:
             state.skip_through = resume.above  # Never take part twice in a round that an earlier run may have joined.
             state.carried = ModelState.from_checkpoint(resume.checkpoint)
             self._bounds.steps.resume(initial, resume.checkpoint)
+            state.joins.revealed_in = Round(resume.revealed_in)
+            if resume.checkpoint.join:
+                content = b"".join(map(bytes, resume.checkpoint.join))
+                self._inbox.past.join = SettledAverage(*unpack_proven(plan, keyring, masks, content))
 
     def handle(self, input: Input, now: Seconds) -> list[Effect]:
         """Take one input; see `p2pfl.core.machine.Machine`."""
@@ -216,6 +228,7 @@ class GroupMachine:
         if place in self._state.excluded:
             return effects
         effects += self._inbox.remind(place)  # its own latest statement, in case it has lost its disk
+        effects += self._state.report_missed_join([place])
         if self._state.phase is State.LEAVING:
             effects += self._say_goodbye(place)
         return effects
@@ -235,6 +248,7 @@ class GroupMachine:
     def _on_timer(self, key: str, now: Seconds) -> list[Effect]:
         if key == HEARTBEAT:
             pings = self._state.links.on_heartbeat(self.round, now)
+            pings += self._state.report_missed_join(self._state.members.linked())
             return pings + self._remind_of_final_average() + self._quorum_watch.on_heartbeat(now)
         if key == WAKE:
             self._wakes_at = None
@@ -293,7 +307,7 @@ class GroupMachine:
     @property
     def released_base(self) -> Vector | None:
         """The last average that this peer adopted, once all training rounds on an overlay are done; else None."""
-        is_over = self._plan.graph is not None and self._state.phase is State.SETTLING
+        is_over = not self._plan.is_group(self.round) and self._state.phase is State.SETTLING
         return self._state.carried.base if is_over else None
 
     @property
@@ -335,7 +349,7 @@ class GroupMachine:
             case State.LINKING:
                 if not self._may_start(self._inbox.begun):
                     return []
-                return [CancelTimer(START), *self._begin_round_or_sync(now), *self._advance(now)]
+                return [CancelTimer(START), *self._start(now), *self._advance(now)]
             case State.SYNCING:
                 effects = self._go_on_syncing(now)
                 return effects if state.phase is State.SYNCING else effects + self._advance(now)
@@ -360,7 +374,7 @@ class GroupMachine:
             effects = self._on_start_deadline(now)
             if effects is not None:  # Nobody is linked yet, so this peer waits longer or gives up.
                 return effects
-            return self._begin_round_or_sync(now)
+            return self._start(now)
         if key == LEAVE and self._state.phase is State.LEAVING:
             staying = (self._plan.roster[who] for who, each in self._state.members.items() if each.left_after is None)
             if now < self._leaves_by and any(map(self.transfers.is_busy, staying)):
@@ -369,6 +383,12 @@ class GroupMachine:
         return []
 
     # Into a round
+
+    def _start(self, now: Seconds) -> list[Effect]:
+        """Begin the first round of this run."""
+        if self.waits is None or not self._plan.deadlines.reconnect or self._has_restarted:
+            return self._begin_round_or_sync(now)
+        return [Persist(BEGUN, Stepped(self.round, steps=0)), *self._begin_round_or_sync(now)]
 
     def _begin_round_or_sync(self, now: Seconds) -> list[Effect]:
         """Begin the next round, or first catch up if the others are far ahead."""
@@ -379,7 +399,7 @@ class GroupMachine:
         if not state.is_far_behind(state.round) or state.presence.is_awaited_in(state.round):
             return notes + self._begin_round(now)
         state.round = state.front  # the round that the others are in
-        return notes + self._syncing.begin(now, is_final=False)
+        return notes + (self._begin_round(now) if state.has_missed_join else self._syncing.begin(now, is_final=False))
 
     def _skip_training_if_stopped(self) -> list[Effect]:
         """If the members have stopped training early, jump to the first round after training, and note that."""
@@ -402,14 +422,21 @@ class GroupMachine:
         if (requests := self._syncing.prepare(now)) is not None:  # It first has to fetch an average.
             return requests
         effects = self._note_spent_budget()
-        if self._plan.has_last_sum and state.round >= self._plan.rounds - 1 and self._missed is None:
+        if self._plan.join is not None:
+            if state.round >= self._plan.join and not state.quorum.members:
+                state.widen_to_all()
+            owes_report = state.has_missed_join and state.joins.stored_round != state.round
+            if (owes_report or not state.may_enter_round()) and state.waits is not None:
+                self._missed = MissedJoin(state, state.waits, self._inbox.past, now)
+                return effects + state.enter(State.SYNCING) + state.links.announce(state.round)
+        elif self._plan.has_last_sum and state.round >= self._plan.rounds - 1 and self._missed is None:
             state.widen_to_all()
             if state.holds_last_sum:
                 return [*effects, self._adopt(state.carried.released), *self._leave(now)]
             if state.round >= self._plan.rounds and state.waits is not None:
                 self._missed = MissedLastSum(state, state.waits, now)
                 return effects + state.enter(State.SYNCING) + state.links.announce(state.round)
-        if self._plan.graph is not None and state.round >= self._plan.rounds:
+        if not self._plan.is_group(state.round) and state.round >= self._plan.rounds:
             # From now on, this machine only answers peers that are in earlier rounds.
             return [*effects, *state.enter(State.SETTLING), CancelTimer(HEARTBEAT)]
         return effects + self._rounds.begin(now)
@@ -428,6 +455,8 @@ class GroupMachine:
         effects, next_phase = (self._missed or self._syncing).go_on(now)
         if next_phase in (State.SYNCING, State.FAILED):
             return effects
+        if isinstance(self._missed, MissedJoin):
+            self._missed = None
         # `state.round` is the round that this peer would enter next, so its model counts as that of the round before.
         if next_phase is State.LEAVING:
             return [*effects, self._adopt(state.round - 1), *self._leave(now)]
@@ -438,6 +467,10 @@ class GroupMachine:
 
     def _on_checkpoint_written(self, written: Persisted, now: Seconds) -> list[Effect]:
         """Go on after a round, now that it is on the disk, unless neighbors have to be waited for."""
+        if written.key == BEGUN:
+            return []
+        if written.key == STORED and isinstance(self._missed, MissedJoin):
+            return self._missed.on_stored()
         reports = self._rounds.on_checkpoint_written(written)
         return reports + self._after_round(now) if self._rounds.may_close(now) else reports
 
@@ -503,7 +536,7 @@ class GroupMachine:
         To end such a round would skip it for good.
         """
         session = self.session
-        is_needed = self._plan.graph is None and len(self._plan.roster) <= self._plan.min_survivors
+        is_needed = self._plan.is_group(self.round) and len(self._plan.roster) <= self._plan.min_survivors
         is_awaited = self._will_return and bool(self._plan.deadlines.reconnect)
         if session is None or not (is_needed or is_awaited) or not self._training_timeout:
             return False
@@ -515,7 +548,7 @@ class GroupMachine:
         state = self._state
         if self._will_return and state.ending.common is None:
             return state.finish(None)
-        if self._plan.has_last_sum and state.round >= self._plan.rounds and not state.holds_last_sum:
+        if state.round >= self._plan.rounds and state.is_joining:
             return state.finish(None)  # Its goodbye would say that it has the result.
         byes = [effect for place in state.members.linked() for effect in self._say_goodbye(place)]
         self._leaves_by = now + self._linger + longest_transfer(self._plan.parameters, models=2)
@@ -584,7 +617,8 @@ class GroupMachine:
     @property
     def _start_timeout(self) -> float:
         """Seconds to wait for all. Before round 0, a member's script may still be in a batch queue."""
-        if self._state.round == 0 and self._training_timeout:
+        has_waited_before = self._has_restarted and self.waits is not None
+        if self._state.round == 0 and self._training_timeout and not has_waited_before:
             return self._plan.start_timeout or self._training_timeout
         return self._plan.deadlines.start
 
@@ -596,7 +630,10 @@ class GroupMachine:
         """Return whether to begin before the deadline, given how many members of the own group have begun."""
         plan = self._plan
         members = self._state.members
-        if (waits := self.waits) is not None:
+        if (waits := self.waits) is not None and not plan.is_group(max(self.round, self._state.skip_through + 1)):
+            trained = sum(waits.has_trained(peer, self.round) for peer in plan.roster)
+            if self._has_restarted and self.round == 0 and trained > plan.colluders:  # A missing neighbor had its time.
+                return True
             # Neighbors that have begun wait for this peer, and know nothing of its other ones. They enter round 2 only
             # if they have given it up.
             have_all_reported = all(
@@ -612,7 +649,7 @@ class GroupMachine:
         deferring = sum(self.transfers.has_trained(peer, self._state.round) for peer in plan.roster)
         if (plan.combines or self._training_timeout) and max(begun, deferring) > plan.colluders:
             return True
-        return all(members[place].linked for place in plan.adjacent)
+        return all(members[place].linked for place in plan.neighbors)
 
     def _on_start_deadline(self, now: Seconds) -> list[Effect] | None:
         """Wait longer, or end because nobody answers; None to begin with those who are there."""

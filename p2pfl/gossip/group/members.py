@@ -87,8 +87,8 @@ class Members:
     each time, the totals are updated whenever an attribute of a `Member` is set.
 
     Args:
-        distant: the members that are linked only for a graph's last sum. They can be many rounds ahead while nothing
-            is wrong, so `front` counts them only once they are past all `rounds`.
+        distant: the members that are linked only for a graph's sums of all. They can be many rounds ahead while nothing
+            is wrong, so `front` counts them only once they have done so many `rounds`.
 
     Attributes:
         present_count: how many members are linked and have not left.

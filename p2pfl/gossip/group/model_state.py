@@ -36,14 +36,17 @@ class ModelState:
         """Return what a peer held when it wrote this checkpoint."""
         return cls(read_only(checkpoint.base), checkpoint.update, Round(checkpoint.released), checkpoint.mixed)
 
-    def checkpoint(self, next_round: Round, results: tuple[Payload, ...]) -> Checkpoint:
+    def checkpoint(
+        self, next_round: Round, results: tuple[Payload, ...], join: tuple[bytes | Payload, ...] = ()
+    ) -> Checkpoint:
         """Return what is to be written to the disk before `next_round` begins.
 
         Args:
             next_round: the round that the peer would enter after a restart.
             results: the signed chunks of the average that the last round released, for peers that catch up.
+            join: see `Checkpoint`.
         """
-        return Checkpoint(next_round, self.base, self.update, self.released, results, self.mixed)
+        return Checkpoint(next_round, self.base, self.update, self.released, results, self.mixed, join)
 
     @cached_property
     def model(self) -> Vector:

@@ -44,7 +44,7 @@ class PatientPace(StarPace):
     def expected(self, session: AggregationRound, status: GroupStatus, now: Seconds) -> frozenset[int]:  # noqa: ARG002
         """Return a center's leaves, or a leaf's center, as far as they have adverted or may still do so."""
         terms = session.terms
-        is_last_sum = self._plan.is_last_sum(terms.round)
+        is_last_sum = self._plan.ends_stars(terms.round)
         if session.is_trained and is_last_sum:
             self._waits.begin_last_wait(terms.round, self._plan.diameter, now)
         elif session.is_trained:

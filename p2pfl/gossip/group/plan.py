@@ -6,7 +6,8 @@ Most rules depend on which of three periods a round is in:
     ordinary    from there up to `rounds`: members train, and average in their groups
     settling    from `rounds` on
 
-On a graph with `has_last_sum`, the last ordinary round has no stars: all members form one group.
+On a graph with `has_last_sum`, the last ordinary round has no stars: all members form one group. With a `join`, that
+round comes earlier, and those after it are a group's rounds.
 """
 
 from collections.abc import Callable
@@ -85,7 +86,8 @@ class GroupPlan:
             round, because they read in it whether to stop.
         combines: whether members are too many for one sum, and take the mean of their groups' averages instead.
         fills_stars: whether members that are in no whole star form smaller ones; see `grouping.stars`.
-        has_last_sum: whether the last round on a graph is one masked sum of all members.
+        has_last_sum: whether a graph's stars end with one masked sum of all members.
+        join: the round of that sum, if members go on as one group; None if it ends the job, or there is none.
     """
 
     me: int
@@ -121,6 +123,7 @@ class GroupPlan:
     start_timeout: float | None = None
     fills_stars: bool = False
     has_last_sum: bool = False
+    join: int | None = None
 
     @classmethod
     def for_peer(cls, charter: Charter, me: PeerId) -> "GroupPlan":
@@ -169,10 +172,11 @@ class GroupPlan:
             draws_parts=averaging.random_parts is not None,
             are_measured=averaging.defense == "norm-check",
             is_audited=averaging.audit == "full",
-            stops_together=stops_together(charter),
+            stops_together=graph is None and stops_together(charter),  # A graph stops by its shared metrics.
             combines=combines_groups(charter),
             fills_stars=averaging.stars == "filled",
             has_last_sum=charter.has_last_sum,
+            join=charter.join_round,
         )
 
     @property
@@ -206,11 +210,28 @@ class GroupPlan:
 
     def is_last_sum(self, round: Round) -> bool:
         """Return whether a round is the sum of all members with which a graph's job ends."""
-        return self.has_last_sum and self._is_last_with_training(round)
+        return self.join is None and self.ends_stars(round)
+
+    @property
+    def first_of_all(self) -> Round:
+        """With `has_last_sum`, the first round that has all members."""
+        return Round(self.rounds - 1 if self.join is None else self.join)
+
+    def ends_stars(self, round: Round) -> bool:
+        """Return whether a round is a graph's first with all members, some of which may still be in their stars."""
+        return self.has_last_sum and round == self.first_of_all
+
+    def joins(self, round: Round, released: int) -> bool:
+        """Return whether a round's average would be the first of all members for a peer with that of `released`."""
+        return self.has_last_sum and released < self.first_of_all <= round
+
+    def is_group(self, round: int) -> bool:
+        """Return whether a round follows the rules of groups, and not those of a graph."""
+        return self.graph is None or (self.join is not None and round > self.join)
 
     def has_stars(self, round: Round) -> bool:
         """Return whether members average in stars in a round, and not in groups."""
-        return self.graph is not None and not self.is_last_sum(round)
+        return not self.is_group(round) and not self.ends_stars(round)
 
     def neighbors_of(self, place: int) -> tuple[int, ...]:
         """Return the members that are `adjacent` to the member at this place."""
@@ -290,7 +311,7 @@ class GroupPlan:
 
     def stars(self, round: Round) -> tuple[tuple[int, tuple[int, ...]], ...]:
         """Return the center and the members of each star of a round; none if members average in groups."""
-        if self.graph is None or self.is_last_sum(round):
+        if self.graph is None or not self.has_stars(round):
             return ()
         return stars(self.beacon, round, self.graph, self.colluders, self.min_survivors if self.fills_stars else None)
 
@@ -321,7 +342,7 @@ class GroupPlan:
         """Return whether all members should be in one group in a round, whatever `group_size` says."""
         if self.combines:
             return False
-        return not self._is_ordinary(round) or self._ends_together(round)
+        return self.graph is not None or not self._is_ordinary(round) or self._ends_together(round)
 
     def _ends_together(self, round: Round) -> bool:
         """Return whether a round is the last one with training, and has all members in one group.
@@ -348,7 +369,7 @@ class GroupPlan:
 
     def _needs_whole_models(self, round: Round, masks: MaskTerms) -> bool:
         """Return whether a round sums whole models, even if the charter sums changes from the base."""
-        if self.is_last_sum(round):  # Bases differ, and adverts must not show which are equal.
+        if self.ends_stars(round):  # Bases differ, and adverts must not show which are equal.
             return True
         if self.takes_mean(round):  # Other groups can decode an average only if it is of whole models.
             return True
@@ -394,7 +415,7 @@ class GroupPlan:
             protection=self.protection,
             leader_seed=self.beacon if self.guards.draws_lots else b"",
             max_update=self.max_step if self.are_measured and self._is_ordinary(round) else 0.0,
-            after_training=self.guards.ends_together and self.graph is None and round >= self.rounds,
+            after_training=self.guards.ends_together and self.is_group(round) and round >= self.rounds,
             checks_all=self.checks_all,
             may_stop=self.stops_together and self._is_ordinary(round),
             training_timeout=self.training_timeout(round),

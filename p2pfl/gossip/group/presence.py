@@ -60,7 +60,7 @@ class Presence:
         if member.claim > round:
             return -math.inf
         # The last sum also waits for a distant member that was never heard.
-        return max(member.heard_at, 0.0) if self._plan.is_last_sum(round) else member.heard_at
+        return max(member.heard_at, 0.0) if self._plan.ends_stars(round) else member.heard_at
 
     def status(self, terms: RoundConfig, round: Round) -> tuple[GroupStatus, bool]:
         """Return how the group's members seem, and whether anything changed since the last call.
@@ -122,7 +122,7 @@ class Presence:
         """Return the expected members that are late because their whole group of the previous round is."""
         members = self._members
         late = {who for who in expected if members[who].claim < round}
-        if self._plan.graph is not None or not late or round == 0:
+        if not self._plan.is_group(round) or not late or round == 0:
             return frozenset()
         lagging: set[int] = set()
         for previous_group in self._plan.groups(Round(round - 1)):
@@ -177,7 +177,7 @@ class Presence:
         """
         plan = self._plan
         members = self._members
-        if plan.awaits_neighbors:
+        if plan.awaits_neighbors and not plan.is_group(round):
             return round < plan.rounds and self._does_star_wait(plan.terms(round))
         front = members.front(plan.colluders)
         is_lead_normal = plan.training_timeout(round) > 0 or (plan.combines and front < round + LEAD)

@@ -8,7 +8,7 @@ import numpy as np
 
 from p2pfl.core.errors import Malformed
 from p2pfl.core.ids import Round
-from p2pfl.core.machine import Payload, Vector
+from p2pfl.core.machine import Bytes, Payload, Vector
 from p2pfl.core.wire import LENGTH_BYTES, Proof, Versions, decode_header, encode_header, header_length
 from p2pfl.gossip.group.plan import GroupPlan
 from p2pfl.gossip.round.keyring import Keyring
@@ -52,6 +52,15 @@ def verify_average(plan: GroupPlan, keyring: Keyring, masks: MaskTerms | None, c
     Raises:
         RemoteError: the bytes prove no average of this charter.
     """
+    released, data = unpack_proven(plan, keyring, masks, content)
+    average = released.open(data) if len(data) == released.format.length else None
+    if average is None:
+        raise Malformed("sent an average that contradicts its proof")
+    return released.round, average
+
+
+def unpack_proven(plan: GroupPlan, keyring: Keyring, masks: MaskTerms | None, content: bytes) -> tuple[Released, Bytes]:
+    """Return the checked proof, and the data that follow it, unchecked. See `verify_average` for the arguments."""
     end = LENGTH_BYTES + header_length(content[:LENGTH_BYTES])
     proof = decode_header(content[LENGTH_BYTES:end], Versions(_VERSION, _VERSION))
     if not isinstance(proof, Proof) or proof.charter != plan.charter or not _is_provable(plan, proof.round):
@@ -59,8 +68,4 @@ def verify_average(plan: GroupPlan, keyring: Keyring, masks: MaskTerms | None, c
     released = verified_release(
         plan.all_terms(proof.round), keyring, proof.statements, plan.masks_in(proof.round, masks)
     )
-    data = np.frombuffer(content[end:], np.uint8)
-    average = released.open(data) if len(data) == released.format.length else None
-    if average is None:
-        raise Malformed("sent an average that contradicts its proof")
-    return released.round, average
+    return released, np.frombuffer(content[end:], np.uint8)

@@ -72,7 +72,7 @@ class MemberWait:
             return self.report(waiting)
         if self.fails_at is not None and now >= self.fails_at:
             return self._state.finish(
-                events.given_up(waiting, is_last_sum=self._state.plan.is_last_sum(Round(waiting.round)))
+                events.given_up(waiting, is_last_sum=self._state.plan.ends_stars(Round(waiting.round)))
             )
         if not self._state.plan.training_timeout(self._state.round):
             return []
@@ -519,7 +519,9 @@ class Rounds:
         state = self._state
         effects = self._contributor.enter_round(now)
         session = self._sessions.open(now)
-        if state.plan.is_last_sum(state.round):
+        if state.plan.is_group(state.round) and isinstance(self._pace, PatientPace):
+            self._pace = StarPace(state.plan, state.members, state.presence)
+        if state.is_joining:
             session.objects_to = lambda average: self._bounds.refuses_last_sum(average, state.carried)
         state.session = session
         self._current = _RunningRound(
@@ -564,7 +566,7 @@ class Rounds:
         if not isinstance(running, _RunningRound) or not running.session.is_trained:
             return False
         terms = running.session.terms
-        may_wait_long = now >= running.began + MIN_WAIT or self._state.plan.is_last_sum(terms.round)
+        may_wait_long = now >= running.began + MIN_WAIT or self._state.is_joining
         return bool(terms.reconnect and terms.training_timeout) and may_wait_long
 
     def advance(self, now: Seconds) -> list[Effect]:
@@ -593,7 +595,9 @@ class Rounds:
         )
         self._current = _Pause(session, record, MemberWait(state))
         self._pace.enter_at = now + state.plan.deadlines.round  # the deadline for the neighbors to catch up
-        checkpoint = state.carried.checkpoint(Round(state.round + 1), session.output.results())
+        checkpoint = state.carried.checkpoint(
+            Round(state.round + 1), session.output.results(), self._inbox.past.proven_join()
+        )
         return [*effects, Persist(CHECKPOINT, checkpoint)]
 
     def on_checkpoint_written(self, written: Persisted) -> list[Effect]:
@@ -689,7 +693,7 @@ class Rounds:
         """
         state = self._state
         choice = _Choice(session.output.average(), outcome, [])
-        if state.plan.is_last_sum(state.round):
+        if state.is_joining:
             return self._proven_or_nothing(session, choice)
         takes_median_or_mean = state.median.round is not None
         if takes_median_or_mean:
@@ -708,7 +712,9 @@ class Rounds:
         """Take a last sum only whole and with its proof, which shows that it is within an honest member's bound."""
         if choice.average is None:
             return _Choice(None, Outcome.VOID, []) if choice.outcome is Outcome.PARTIAL else choice
-        if session.output.proof():
+        if (released := session.output.release()) is not None and released.proof:
+            if self._state.lacks_join:
+                self._inbox.past.join = SettledAverage(released, session.output.released())
             return choice
         notes: list[Effect] = []
         if self._bounds.refuses_last_sum(choice.average, self._state.carried):

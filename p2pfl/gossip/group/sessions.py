@@ -34,6 +34,7 @@ class Sessions:
         self._suspensions = Suspensions(state.plan)
         self.session_type: type[AggregationRound] = AggregationRound
         self.elimination = Elimination()
+        self._has_joined = False
 
     @property
     def unready(self) -> frozenset[int]:
@@ -51,8 +52,13 @@ class Sessions:
         for conviction in state.excluded.convictions:
             self.elimination.exclude(conviction.who)
         suspects_of_norm_check = self.elimination.suspended(state.round)
+        if plan.join is not None and state.round >= plan.join and not self._has_joined:
+            self._forget_stars()
         suspended = self._suspensions.suspended(terms, suspects_of_norm_check)
-        if plan.is_last_sum(state.round) and state.waits is not None:
+        if state.lacks_join and state.is_joining and masks is not None:
+            terms = replace(terms, logs_reveal=True)
+            masks = masks.for_whole_models()
+        if plan.ends_stars(state.round) and state.waits is not None:
             terms = replace(terms, training_timeout=state.waits.longest_lag(plan.diameter))
             suspended = NOBODY  # Only a member's neighbors know of its suspension, and all must propose the same.
         session = self.session_type(terms, state.keyring, state.patience, now, masks, self._weight, base, suspended)
@@ -62,6 +68,14 @@ class Sessions:
         for conviction in state.excluded.convictions:
             session.convict(conviction)
         return session
+
+    def _forget_stars(self) -> None:
+        """Begin each join, and the group after it, with a clean record. Members have seen different stars."""
+        state = self._state
+        self._suspensions = Suspensions(state.plan)
+        for _, member in state.members.items():
+            member.note_round(state.round, took_part=True)
+        self._has_joined = not state.lacks_join
 
     def note(self, session: AggregationRound, far_average: Vector | None, *, has_sat_out: bool) -> list[Effect]:
         """Learn from a session that has ended.
@@ -74,6 +88,8 @@ class Sessions:
         effects = self._suspensions.note(session, far=far_average) + self._note_lengths(session)
         self._note_attendance(session, has_sat_out=has_sat_out)
         self._state.patience = session.patience
+        if session.has_logged_reveal:
+            self._state.joins.revealed_in = session.terms.round
         return effects
 
     def _note_lengths(self, session: AggregationRound) -> list[Effect]:

@@ -1,6 +1,7 @@
 """Training with secure aggregation on an overlay: `GroupMachine` trains in stars, and then `PeerMachine` settles.
 
 With `averaging.last_sum`, the first machine ends the job, and settling follows only if that sum fails (`last_sum.py`).
+With `averaging.join`, it never follows.
 
 Settling has no masks, so it starts from the bases. A peer that settles still answers neighbors that are in their
 rounds. One that is still in its rounds records what settling neighbors send, and replays it later.
@@ -110,6 +111,7 @@ class StarMachine:
         weight: int = WEIGHT_ONE,
     ) -> None:
         self._settling_plan = settling
+        self._may_settle = plan.join is None
         self.weight = weight
         self._rounds = GroupMachine(plan, keyring, initial, resume, masks, weight)
         self._settling: PeerMachine | None = None
@@ -150,6 +152,8 @@ class StarMachine:
 
     def handle(self, input: Input, now: Seconds) -> list[Effect]:
         """Take one input; see `p2pfl.core.machine.Machine`."""
+        if not self._may_settle:
+            return self._rounds.handle(input, now)
         self._rounds.transfers.record(input, now)
         self._neighbors.record(input, self._settling_plan.charter)
         if self._settling is not None:

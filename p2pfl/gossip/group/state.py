@@ -1,11 +1,15 @@
 """The state that the parts of a `GroupMachine` share, and the effects that several of them need."""
 
+from collections.abc import Iterable
+
 from p2pfl.core.errors import P2pflError, RemoteError, RoundFailed
 from p2pfl.core.ids import PeerId, Round, Seconds
-from p2pfl.core.machine import Disconnect, Effect, Emit, Finish
+from p2pfl.core.machine import Disconnect, Effect, Emit, Finish, Send
 from p2pfl.core.trace import PeerFinished, Refused, State, StateChanged
+from p2pfl.core.wire import Proof
 from p2pfl.gossip.group import events
 from p2pfl.gossip.group.catch_up import CatchUp
+from p2pfl.gossip.group.closed_joins import ClosedJoins
 from p2pfl.gossip.group.ending import Ending
 from p2pfl.gossip.group.excluded import Excluded
 from p2pfl.gossip.group.group_median import GroupMedian
@@ -57,6 +61,7 @@ class GroupState:
         median: fetches the averages of all groups, in rounds that take their median or mean.
         ending: decides when the rounds after training are over.
         excluded: the members that have provably lied.
+        joins: says whether a graph's join may be tried again.
     """
 
     def __init__(self, plan: GroupPlan, keyring: Keyring, masks: MaskTerms | None, carried: ModelState) -> None:
@@ -74,7 +79,7 @@ class GroupState:
         longest_wait = max(MIN_WAIT, plan.deadlines.round / LONGEST_WAITS_IN_A_ROUND)
         self.patience = RttEstimator(shortest=MIN_WAIT, longest=longest_wait)
         others = (place for place in range(len(plan.roster)) if place != plan.me)
-        members = Members(others, frozenset(plan.neighbors).difference(plan.adjacent), plan.rounds)
+        members = Members(others, frozenset(plan.neighbors).difference(plan.adjacent), plan.first_of_all + 1)
         self.members = members
         self.transfers = Transfers(plan.deadlines)
         self.waits: NeighborWaits | None = None
@@ -87,6 +92,7 @@ class GroupState:
         self.catch_up = CatchUp(plan, members, self.transfers)
         self.ending = Ending(plan, members)
         self.excluded = Excluded(plan, members)
+        self.joins = ClosedJoins(plan, members)
         self.median = GroupMedian(plan, members, keyring, masks)
 
     @property
@@ -103,10 +109,11 @@ class GroupState:
     def front(self) -> Round:
         """The round that the others are in. As some may lie, more than `plan.colluders` must say they reached it."""
         last_possible = self.plan.rounds
-        if self.plan.graph is None:  # In groups, up to `settle_rounds` rounds follow the training.
+        if self.plan.is_group(last_possible):  # In groups, up to `settle_rounds` rounds follow the training.
             last_possible += max(0, self.plan.settle_rounds - 1)
         front = Round(min(self.members.front(self.plan.colluders), last_possible))
-        if self.plan.awaits_neighbors:  # Neighbors are in different rounds, and a star that waits is not passed over.
+        if self.plan.awaits_neighbors and not self.plan.is_group(self.round):
+            # Neighbors are in different rounds, and a star that waits is not passed over.
             return next(filter(self.presence.is_awaited_in, map(Round, range(self.round, front))), front)
         return front
 
@@ -117,6 +124,8 @@ class GroupState:
         Usually that is the round after the one whose average it has. But a peer that restarts with the common average
         finds only its values on the disk, and not the signatures that prove it to others. It fetches that round again.
         """
+        if self.has_missed_join:
+            return self.plan.first_of_all
         released = self.carried.released
         has_common_values = self.ending.is_common(released)
         has_common_proof = self.ending.common is not None
@@ -129,8 +138,34 @@ class GroupState:
         """Whether this peer has adopted a graph's last sum. After a restart it has the values, but not the proof."""
         return self.plan.is_last_sum(self.carried.released)
 
+    @property
+    def lacks_join(self) -> bool:
+        """Whether the job has a join, and this peer has no average of all members yet."""
+        return self.plan.join is not None and self.carried.released < self.plan.join
+
+    @property
+    def has_missed_join(self) -> bool:
+        """Whether this peer `lacks_join`, although it is past the first attempt."""
+        return self.lacks_join and self.plan.is_group(self.round)
+
+    @property
+    def is_joining(self) -> bool:
+        """Whether this peer's round is a graph's last sum, or an attempt at its join."""
+        return self.plan.joins(self.round, self.carried.released)
+
+    def may_enter_round(self) -> bool:
+        """Return whether this peer may enter `round`. Beside members that hold the join, a sum would show its model."""
+        return not self.has_missed_join or (self.round < self.plan.rounds and self.joins.are_closed_before(self.round))
+
+    def report_missed_join(self, places: Iterable[int]) -> list[Effect]:
+        """Tell members if this peer has missed the join, by an empty proof; see `closed_joins.py`."""
+        if not self.has_missed_join or self.joins.stored_round != self.round:
+            return []
+        report = Proof(self.plan.charter, self.joins.first_open, ())
+        return [Send(self.plan.roster[place], report) for place in places]
+
     def widen_to_all(self) -> None:
-        """Prepare a graph's last sum. It needs the quorum, and distant members answer more slowly than neighbors."""
+        """Prepare a graph's sums of all. They need the quorum, and distant members answer later than neighbors."""
         self.quorum.members = len(self.plan.roster)
         self.patience = RttEstimator(shortest=MIN_WAIT, longest=self.patience.longest)
 

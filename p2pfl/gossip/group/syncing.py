@@ -154,8 +154,11 @@ class Syncing:
         # A true but old average would undo later rounds (a rollback attack).
         if state.phase is not State.SYNCING or proof.round < state.wanted:
             return []
-        if self._plan.is_last_sum(proof.round):
+        if self._plan.joins(proof.round, state.carried.released):
             state.carried = replace(state.carried, update=None)
+            if state.lacks_join:
+                self._past.join = SettledAverage(proof, payload)
+                state.round = Round(max(state.round, proof.round + 1))
         adopted, _ = self._bounds.step(average, proof.round, state.carried)
         # A round may average only a part of the model. The other parameters stay as they are.
         base = self._plan.part(proof.round).put(state.carried.base, adopted)

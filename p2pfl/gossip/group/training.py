@@ -15,6 +15,7 @@ from p2pfl.core.ids import Round, Seconds
 from p2pfl.core.machine import Effect, Train, Trained, Vector
 from p2pfl.gossip.group.model_state import ModelState
 from p2pfl.gossip.group.plan import GroupPlan
+from p2pfl.gossip.membership import NO_ROUND
 
 SLACK = 2.0
 """The others wait for a round's local steps up to this multiple of the time that the last ones took. A guess."""
@@ -30,6 +31,7 @@ class LocalTraining:
     Steps may outlast their round. Then they count in the round in which they are done.
 
     Attributes:
+        began_from: the round of the average from which the last steps began.
         loss: the mean loss of the steps that ended in this round; None if there were none, or noise hides it.
         steps: how many local steps ended in this round.
         advert_at: when this peer advertises ahead of its update; None if it does not.
@@ -43,6 +45,7 @@ class LocalTraining:
         self._steps_began = 0.0
         self._base_of_steps: Vector | None = None
         """The base from which the steps under way began; None if there are none."""
+        self.began_from = NO_ROUND
         self.loss: float | None = None
         self.steps = 0
         self._stopped_in: int | None = None
@@ -98,6 +101,7 @@ class LocalTraining:
         if self.is_under_way:
             return []
         self._base_of_steps = start.base
+        self.began_from = start.released
         self._steps_began = now
         return [Train(round, start.model, self._plan.window, start.mixed)]
 

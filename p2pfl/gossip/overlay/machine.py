@@ -487,6 +487,9 @@ class PeerMachine:
         state = self._state
         self._round_began = now
         self._loss = None
+        if state.is_settling and not self._plan.settle_rounds:
+            state.disagreement = why_unsettled(0)
+            return [Adopt(Round(state.round - 1), self._model.vector, mixed=False), *self._leave(now)]
         if state.is_settling:
             return [*state.enter(State.SETTLING), *self._exchange(now)]
         train = Train(state.round, self._model.vector, self._plan.window, self._model.mixed)

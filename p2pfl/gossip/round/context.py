@@ -78,6 +78,8 @@ class Context:
     ) -> None:
         self.terms = terms
         self.masks = masks
+        self.is_reveal_stored: bool | None = None
+        """Whether the record of `terms.logs_reveal` is on the disk; None until it is asked for."""
         sums_changes = masks is not None and masks.change_clip is not None
         are_bases_compared = sums_changes or terms.max_update or terms.may_stop or terms.after_training
         self.base = base if sums_changes else None

@@ -98,6 +98,7 @@ class RoundConfig:
         training_timeout: seconds after its own advert for which a peer waits for members that still train; 0 in rounds
             without local steps, and without `deadlines.training`.
         reconnect: the charter's `deadlines.reconnect` in seconds; 0 if it has none.
+        logs_reveal: whether this peer writes `Revealing` to its disk before it reveals a secret, as in a graph's join.
         quorum: this peer's running count of the job's members; only the terms of its own session have it.
     """
 
@@ -120,6 +121,7 @@ class RoundConfig:
     may_stop: bool = False
     training_timeout: float = 0.0
     reconnect: float = 0.0
+    logs_reveal: bool = False
     quorum: Quorum = field(default_factory=Quorum, compare=False)
 
     @property

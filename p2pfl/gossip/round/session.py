@@ -240,6 +240,9 @@ class AggregationRound:
     def persisted(self, key: WorkKey) -> list[Effect]:
         """Go on once a record is on the disk."""
         self._note_news()
+        if key.step == Step.REVEALING:
+            self._context.is_reveal_stored = True
+            return []
         return [] if self._stages is None else self._stages.persisted(key)
 
     def answer_have(self, sender: int, have: Have, now: float) -> list[Effect]:
@@ -598,6 +601,11 @@ class AggregationRound:
     def spent(self) -> bool:
         """Whether this peer's update may have left it, so that it must not be used again."""
         return self._upload.is_spent
+
+    @property
+    def has_logged_reveal(self) -> bool:
+        """Whether this peer may have revealed a secret in a round with `terms.logs_reveal`."""
+        return self._context.is_reveal_stored is not None
 
     @property
     def clipped(self) -> int:

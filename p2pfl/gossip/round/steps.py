@@ -20,6 +20,7 @@ class Step(StrEnum):
     UPLOAD = "upload"  # hash a chunk that another member has uploaded
     FORWARD = "forward"  # hash a chunk that a third member passes on
     VOTED = "voted"  # write the own vote to disk
+    REVEALING = "revealing"  # write to disk that secrets are about to be revealed
     REDUCE = "reduce"  # sum the uploads of one chunk
     RESULT = "result"  # hash a result that has arrived
     DECODE = "decode"  # turn a result into a part of the average

@@ -199,6 +199,8 @@ class EvaluatingMachine(GroupMachine):
         return only_evaluates or super()._may_start(begun)
 
     def _begin_round(self, now: Seconds) -> list[m.Effect]:
+        if self._state.lacks_join:  # Members of a graph have no common model to evaluate yet.
+            return super()._begin_round(now)
         self._skip_entered_rounds()
         effects = self._skip_training_if_stopped()
         lacks_last_average = self._is_last and self.released < self._state.last_training

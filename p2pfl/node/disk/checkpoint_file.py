@@ -1,6 +1,6 @@
 """The format of a checkpoint's file, which holds a peer's model before a round.
 
-    magic | length of the head (4 bytes) | head, JSON | base | update | trainer | BLAKE3 of all before
+    magic | length of the head (4 bytes) | head, JSON | base | update | trainer | join | BLAKE3 of all before
 
 `p2pfl.core.upload_log.Checkpoint` describes the parts. Vectors are float32 in little endian. Nothing is unpickled,
 so a file from elsewhere cannot run code. Format 2 has the round's results after the update, and ends with SHA-256.
@@ -74,6 +74,9 @@ def _parts(owner: Owner, checkpoint: Checkpoint, trainer: bytes | None, records:
         "mixed": checkpoint.mixed,
         "trainer": None if trainer is None else len(trainer),
     }
+    join = [piece if isinstance(piece, bytes) else piece.data.cast("B") for piece in checkpoint.join]
+    if join:
+        head["join"] = sum(map(len, join))
     encoded = json.dumps(head).encode()
     # Padding aligns the vectors, so that a mapped file can be used as an array.
     encoded += b" " * (-(_PREFIX_BYTES + len(encoded)) % _ALIGNMENT)
@@ -85,6 +88,7 @@ def _parts(owner: Owner, checkpoint: Checkpoint, trainer: bytes | None, records:
         yield _bytes_of(checkpoint.update)
     if trainer is not None:
         yield trainer
+    yield from join
 
 
 def _bytes_of(vector: NDArray[np.float32]) -> memoryview:
@@ -219,6 +223,7 @@ class _Head(NamedTuple):
     parameters: int
     trainer_bytes: int | None
     results_bytes: int
+    join_bytes: int
     round: int
     records: int
     has_update: bool
@@ -230,7 +235,7 @@ class _Head(NamedTuple):
     def body_bytes(self) -> int:
         """The size of all that lies between the head and the hash."""
         vectors = 2 if self.has_update else 1
-        return 4 * self.parameters * vectors + self.results_bytes + (self.trainer_bytes or 0)
+        return 4 * self.parameters * vectors + self.results_bytes + (self.trainer_bytes or 0) + self.join_bytes
 
 
 def _parse_head(encoded: bytes) -> _Head:
@@ -242,6 +247,7 @@ def _parse_head(encoded: bytes) -> _Head:
             parameters=int(head["parameters"]),
             trainer_bytes=None if head["trainer"] is None else int(head["trainer"]),
             results_bytes=int(head.get("results", 0)),
+            join_bytes=int(head.get("join", 0)),
             round=int(head["round"]),
             records=int(head["records"]),
             has_update=bool(head["update"]),
@@ -266,7 +272,7 @@ def _read(file: _HashingReader, size: int, owner: Owner, parameters: int) -> tup
         file.digest = hashlib.sha256(CHECKPOINT_MAGIC + struct.pack("<I", length) + encoded)
     # Checked before memory is allocated: a damaged head may name any size.
     expected = _PREFIX_BYTES + length + head.body_bytes + file.digest.digest_size
-    has_negative_size = min(head.parameters, head.results_bytes, head.trainer_bytes or 0) < 0
+    has_negative_size = min(head.parameters, head.results_bytes, head.join_bytes, head.trainer_bytes or 0) < 0
     if expected != size or has_negative_size:
         raise Unusable(f"has {size} bytes instead of {expected}: it was cut short, or is damaged")
     base = file.vector(head.parameters)
@@ -274,10 +280,12 @@ def _read(file: _HashingReader, size: int, owner: Owner, parameters: int) -> tup
     # Results prove nothing without the signed statements about them, which are not stored.
     file.skip(head.results_bytes)
     trainer = None if head.trainer_bytes is None else file.read(head.trainer_bytes)
+    join = (file.read(head.join_bytes),) if head.join_bytes else ()
     digest = file.digest.digest()
     if file.read(len(digest)) != digest:
         raise Unusable("is damaged: its hash does not match its content")
     owner.verify(head.owner)
     if head.parameters != parameters:
         raise Foreign(f"is of a model with {head.parameters} parameters, but this model has {parameters}")
-    return Checkpoint(Round(head.round), base, update, head.released, mixed=head.mixed), trainer, head.records
+    checkpoint = Checkpoint(Round(head.round), base, update, head.released, mixed=head.mixed, join=join)
+    return checkpoint, trainer, head.records

@@ -1,6 +1,6 @@
 """The state folder of a peer: from the upload log and the checkpoints in it, a restarted peer resumes.
 
-    state/ledger                every `Uploading`, `Stepped` and `Voted` record since the oldest checkpoint
+    state/ledger                every record, such as `Uploading` or `Voted`, since the oldest checkpoint
     state/round-12.checkpoint   the model and the trainer as they were before round 12; the newest few are kept
 
 Two guarantees hold. A record survives a crash of the machine once `Checkpoints.persist` has returned. And

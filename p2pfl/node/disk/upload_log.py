@@ -31,7 +31,7 @@ from typing import Any, NamedTuple
 
 from p2pfl.core.errors import InvalidConfig, OutOfTurn, StoreFailed
 from p2pfl.core.ids import PeerId, Round
-from p2pfl.core.upload_log import Stepped, Uploading, Voted
+from p2pfl.core.upload_log import Revealing, Stepped, Uploading, Voted
 from p2pfl.node.disk.state_file import (
     FORMAT,
     INVALID_JSON_VALUE,
@@ -57,7 +57,7 @@ _PREFIX_BYTES = 8
 NO_CHECKPOINT = -1
 """In the place of a checkpoint's round, before the first one is written."""
 
-LogRecord = Uploading | Stepped | Voted
+LogRecord = Uploading | Stepped | Voted | Revealing
 
 UPLOAD_LOG_FILE = "ledger"
 """The name is stored, so it keeps an older word. This is not the consortium's ledger."""
@@ -382,6 +382,8 @@ def _encode_record(record: LogRecord) -> bytes:
     """Return the body of a record's frame."""
     if isinstance(record, Stepped):
         return json.dumps(["stepped", record.round, record.steps]).encode()
+    if isinstance(record, Revealing):
+        return json.dumps(["revealing", record.round]).encode()
     if isinstance(record, Voted):
         return json.dumps(["voted", record.round, record.session.hex(), list(record.survivors)]).encode()
     values: list[Any] = ["uploading", record.round, record.session.hex()]
@@ -396,6 +398,8 @@ def _decode_record(body: bytes) -> LogRecord:
     if kind == "stepped":
         (steps,) = values
         return Stepped(round, int(steps))
+    if kind == "revealing":
+        return Revealing(round)
     if kind == "voted":
         session, survivors = values
         return Voted(round, bytes.fromhex(session), tuple(map(int, survivors)))

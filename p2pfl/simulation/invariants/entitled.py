@@ -58,7 +58,7 @@ class OnlyEntitled(Check):
     def _to_model(self, sender: int, update: Update) -> set[int]:
         """Return the sender's neighbors, and those beyond members that it cannot reach, who stand in for these."""
         plan = self._plan
-        if plan.graph is None or (self._is_masked and update.round < plan.rounds):
+        if plan.is_group(plan.rounds) or (self._is_masked and update.round < plan.rounds):
             return set()
         entitled = {sender}
         unreached = [sender]

@@ -15,18 +15,19 @@ from p2pfl.core.machine import (
 )
 from p2pfl.core.statements import Advert, Statement
 from p2pfl.core.wire import StatementMessage
+from p2pfl.gossip.group.events import NO_JOIN
 from p2pfl.gossip.group.machine import NOBODY_ANSWERED
 from p2pfl.simulation.faults import TRAINING_FAILED
 from p2pfl.simulation.invariants.check import Check, InvariantViolated, PeerView, Step
 
-OWN_FAILURES = TRAINING_FAILED, NOBODY_ANSWERED, "no neighbor answered within"
+OWN_FAILURES = TRAINING_FAILED, NOBODY_ANSWERED, NO_JOIN, "no neighbor answered within"
 """An honest peer may end with an error only if its message begins with one of these."""
 
 
 class HonestUnharmed(Check):
     """No honest member is accused, excluded or ended, whatever others do.
 
-    An honest peer ends with an error only if its own training fails, or if nobody answers it.
+    An honest peer ends with an error only if its own training fails, if nobody answers it, or if a join fails.
 
     There are two exceptions. A peer that restarts may sign a second advert for a round, which looks like a lie, so the
     others may leave it out of that round. A peer that has lost its disk no longer counts as honest.

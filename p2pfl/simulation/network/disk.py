@@ -3,7 +3,9 @@
 A crash destroys the peer's protocol logic, and a restart builds it again from what is here.
 """
 
-from p2pfl.core.upload_log import Answered, Checkpoint, NewEntries, Record, Stepped, Uploading, Voted
+from dataclasses import replace
+
+from p2pfl.core.upload_log import Answered, Checkpoint, NewEntries, Record, Revealing, Stepped, Uploading, Voted
 
 
 class Disk:
@@ -18,16 +20,17 @@ class Disk:
 
     def __init__(self) -> None:
         self.checkpoint: Checkpoint | None = None
-        self.records: list[Uploading | Stepped | Voted] = []
+        self.records: list[Uploading | Stepped | Voted | Revealing] = []
         self.answers: list[Answered] = []
         self.entries: list[bytes] = []
 
     def write(self, record: Record) -> None:
-        """Keep a record. A checkpoint replaces the previous one, and all records of earlier rounds."""
+        """Keep a record. A checkpoint replaces the previous one, and most records of earlier rounds."""
         if isinstance(record, Checkpoint):
             update = None if record.update is None else record.update.copy()
-            self.checkpoint = Checkpoint(record.round, record.base.copy(), update, record.released, mixed=record.mixed)
-            self.records = [kept for kept in self.records if kept.round >= record.round]
+            join = tuple(map(bytes, record.join))
+            self.checkpoint = replace(record, base=record.base.copy(), update=update, results=(), join=join)
+            self.records = [kept for kept in self.records if kept.round >= record.round or isinstance(kept, Revealing)]
         elif isinstance(record, Answered):
             self.answers.append(record)
         elif isinstance(record, NewEntries):

@@ -28,7 +28,7 @@ from p2pfl.node.charter.weighting import weighting_terms
 from p2pfl.simulation.faults import Crash, Fault, Outage, Tamper
 from p2pfl.simulation.invariants import Check, OnlyEntitled, SpentOnce, Step
 
-RING = {"averaging": {"topology": "ring", "last_sum": True}, "deadlines": {"absent": 300.0}}
+RING = {"averaging": {"topology": "ring", "last_sum": True, "join": False}, "deadlines": {"absent": 300.0}}
 
 
 class Watched(Check):
@@ -125,7 +125,7 @@ def test_a_holder_whose_link_falls_is_awaited_and_asked_again_until_one_deadline
     state.members.items.return_value = []
     state.ending.left_with_last_sum.return_value = frozenset({1, 2})
     state.catch_up.is_over.return_value = True
-    waits = Mock(longest_lag=lambda _: 100.0, until=lambda _: lost_at + 90, first_link_due=lambda *_: 0.0)
+    waits = Mock(longest_lag=lambda _: 100.0, may_deliver=lambda _peer, _since, now: now < lost_at + 90)
     missed = MissedLastSum(state, waits, Seconds(0))
     for now, linked in ((0, [1, 2]), (lost_at, []), (lost_at + 30, []), (lost_at + 60, [1, 2])):
         state.members.linked.return_value = linked

@@ -13,8 +13,9 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from p2pfl.core.errors import RemoteError
-from p2pfl.core.machine import Effect
+from p2pfl.core.machine import Effect, Persist
 from p2pfl.core.statements import Advert, Commitments, Deal, ReturnedShares, Reveal
+from p2pfl.core.upload_log import Revealing
 from p2pfl.core.wire import fits_proof
 from p2pfl.crypto.masking.masks import Mask
 from p2pfl.gossip.round.context import Context
@@ -22,6 +23,7 @@ from p2pfl.gossip.round.deadlines import Wait
 from p2pfl.gossip.round.gates import Certificate
 from p2pfl.gossip.round.masking.session_secrets import Secrets
 from p2pfl.gossip.round.second_vote import unmasking_statements, vote_again
+from p2pfl.gossip.round.steps import Step
 
 
 class _Counts(NamedTuple):
@@ -62,6 +64,8 @@ class Unmask:
             return []
         if not self._may_reveal(voted):
             return []
+        if context.terms.logs_reveal and not context.is_reveal_stored:
+            return self._log_reveal()
         effects: list[Effect] = []
         reveals, _ = unmasking_statements(context.statements, self.certificate)
         if context.terms.me not in reveals:
@@ -71,6 +75,14 @@ class Unmask:
         if self.masks is None:
             effects += self._find_masks()
         return effects
+
+    def _log_reveal(self) -> list[Effect]:
+        """Ask once for the record. Without it, this peer could say after a restart that it had kept its secrets."""
+        context = self.context
+        if context.is_reveal_stored is not None:
+            return []
+        context.is_reveal_stored = False
+        return [Persist(context.key(Step.REVEALING), Revealing(context.terms.round))]
 
     def _may_reveal(self, voted: tuple[int, ...] | None) -> bool:
         """Return whether it is safe for this peer to give away any secret."""

@@ -267,6 +267,7 @@ class Training(Kind[Charter]):
         charter = job.charter
         if not has_finished(home.run_path, charter):
             runtime.progress(WAITS_FOR_SCRIPT if charter.task.source == SCRIPT else "loading the data")
+            from p2pfl.gossip.group.events import JoinFailed  # noqa: PLC0415 - only a running job needs it
             from p2pfl.gossip.sharing.machine import NotEvaluated  # noqa: PLC0415 - only a running job needs it
             from p2pfl.node.jobs.training.run import run_charter  # noqa: PLC0415 - loads torch
             from p2pfl.node.jobs.training.setup import Peer  # noqa: PLC0415 - loads torch
@@ -281,7 +282,7 @@ class Training(Kind[Charter]):
                 if charter.task.is_tabular_3 and charter.privacy is not None:
                     keep_table_warnings(job.folder, unconfirmed_notes(job.home.path, job.dataset.data))
                 run_charter(peer, watch, runtime.dropped_out, Starts(job.home.path, job.id, job.dataset.limits))
-            except (ending.NoAverage, NotEvaluated) as error:
+            except (ending.NoAverage, NotEvaluated, JoinFailed) as error:
                 error.shared_cause = Cause.MEMBERS
                 raise JobFailed(str(error)) from error
         progress = read_progress(home.run_path / STATUS_FILE)

@@ -225,7 +225,7 @@ class Peer:
         keyring = Keyring(self.signer, self.federation.charter)
         if self.sharing is not None:
             return EvaluatingMachine(self.sharing, self.plan, keyring, initial, resume, self.masks(), self.weight)
-        if self.plan.graph is None:
+        if self.plan.is_group(self.plan.rounds):
             return GroupMachine(self.plan, keyring, initial, resume, self.masks(), self.weight)
         # After the training, the peers bring their models together by plain gossip, which needs a plan of its own.
         settling = Plan.for_peer(self.federation.charter, PeerId(self.started.peer))
