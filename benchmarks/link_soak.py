@@ -222,7 +222,7 @@ def _sums(run: Run) -> Iterator[tuple[int, Sequence[int], list[int]]]:
     for round in range(masked_rounds):
         for group in plan.groups(Round(round)):
             yield round, group, [who for who in group if (who, round) not in full]
-    for pair in () if plan.graph is None else plan.graph.edges:
+    for pair in () if plan.is_group(plan.rounds) else plan.graph.edges:
         # One of two neighbors may have settled a round earlier.
         last = min(max((round for member, round in ended if member == who), default=0) for who in pair)
         for round in range(masked_rounds, max(plan.rounds, last + 1)):

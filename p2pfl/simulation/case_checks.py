@@ -66,7 +66,7 @@ def _check_of_averages(case: Case, plan: GroupPlan, promise: Promise) -> Average
     # On an overlay without a join, gossip follows the training, and its averages are not checked here.
     checked_rounds = math.inf if plan.is_group(plan.rounds) else case.rounds
     # At the highest protection, the rounds after training take medians in place of means.
-    first_median_round = case.rounds if guards_of(case.protection).checks_all else math.inf
+    first_median_round = plan.closing_round if guards_of(case.protection).checks_all else math.inf
     deviation = case.noise * case.clip_norm / math.sqrt(plan.min_survivors - plan.colluders) if case.noise else 0.0
     model_encoding = FixedPoint(CLIP, 32, deviation)
     change_encoding = FixedPoint(CHANGE_CLIP, 16, deviation)

@@ -183,7 +183,7 @@ class CatchUp:
         newest = self._newest_proved(without=set())
         # A liar could quickly send a true but old average, and no later round would correct that. So the average must
         # be from after the training, or an honest member must have proved its newest one too.
-        is_from_after_training = newest >= self._plan.rounds
+        is_from_after_training = newest >= self._plan.closing_round
         has_honest_answer = len(self._answered) > self._plan.colluders
         return _is_adopted(newest, wanted) and (is_from_after_training or has_honest_answer)
 

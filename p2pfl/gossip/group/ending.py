@@ -41,7 +41,7 @@ class Ending:
         """Return whether a round gives all members their final average: after training, or as a graph's last sum."""
         plan = self._plan
         has_groups = plan.is_group(round)  # On a fixed graph, members average only with their neighbors.
-        is_after_training = round >= plan.rounds
+        is_after_training = round >= plan.closing_round
         can_include_all = len(plan.roster) <= MAX_GROUP or plan.combines  # in one group, or by a committee
         return (has_groups and is_after_training and can_include_all) or plan.is_last_sum(round)
 

@@ -292,21 +292,17 @@ def no_join(plan: GroupPlan, next_round: Round, *, is_opened: bool) -> JoinFaile
     """Return why a job ends before `next_round`. `is_opened` says whether somebody may know the failed sum."""
     if is_opened:
         cause = "it failed after members had begun to unmask it, and a second sum could reveal a member's model"
-    elif next_round >= plan.rounds:
+    elif next_round >= plan.closing_round:
         cause = "members dropped out of it, and no round is left for another attempt"
     else:
         cause = "too many members have left the job for another attempt"
     return JoinFailed(
-        f"{NO_JOIN} in the sum of {round_text(next_round - 1)}: {cause}; each member keeps its last average, so "
+        f"{NO_JOIN} in the sum of {round_text(min(next_round, plan.rounds) - 1)}: {cause}; each member keeps its last average, so "
         "propose again with --continue JOB --unfinished"
     )
 
 
-def joins_again(round: Round) -> Note:
-    """Return the note that a round is a further attempt at the join."""
-    return Note(f"the join gave no average, and nobody can unmask it, so members try again in {round_text(round)}")
-
-
+JOINS_AGAIN = Note("the join gave no average, and nobody can unmask it, so members try again")
 LAST_SUM_REFUSED = Note(
     f"the last sum was farther away than the norm bound allows, so this peer has refused it; {UNKNOWN_MEMBER} "
     "contributed a false model, or the members' models are far apart"

@@ -418,6 +418,8 @@ class GroupMachine:
     def _begin_round(self, now: Seconds) -> list[Effect]:
         state = self._state
         self._skip_entered_rounds()
+        if state.round == self._plan.rounds and not state.lacks_join:
+            state.round = self._plan.closing_round
         state.skip_through = state.round - 1  # It never goes back to an earlier round.
         if (requests := self._syncing.prepare(now)) is not None:  # It first has to fetch an average.
             return requests
@@ -481,7 +483,7 @@ class GroupMachine:
         effects, session = self._rounds.close()
         effects.append(self._adopt(round))
         state.round = Round(round + 1)
-        if round >= self._plan.rounds:
+        if round >= self._plan.closing_round:
             return effects + self._go_on_after_training(round, session, now)
         if self._plan.is_last_sum(round):
             state.ending.end_round(round, session)
@@ -558,7 +560,7 @@ class GroupMachine:
         """Send a member the evidence, and then the goodbye."""
         last_round = self._state.round - 1
         last_training_round = self._plan.rounds - 1
-        has_common_average = self._state.carried.released > last_training_round
+        has_common_average = self._state.carried.released >= self._plan.closing_round
         if not has_common_average:
             # A goodbye that names a round after the training would say that this peer holds the common average.
             last_round = min(last_round, last_training_round)

@@ -65,7 +65,7 @@ class MissedJoin:
         if state.ending.common is not None or self._have_holders_gone(now):
             return self._end(), State.LEAVING
         if state.may_enter_round():
-            notes = [Emit(events.joins_again(state.round))] if state.lacks_join else []
+            notes = [Emit(events.JOINS_AGAIN)] if state.lacks_join else []
             return [*self._end(), *notes], State.TRAINING
         lacking = state.joins.lacking(state.round)
         effects = self._fetch(set(lacking), now) + self._wait_or_fail(lacking, now)
@@ -104,14 +104,14 @@ class MissedJoin:
         missing = [who for who in everybody if who not in lacking and who not in state.quorum.gone]
         revealers = [who for who, first_open in lacking.items() if first_open < state.round]
         may_close = len(lacking) - len(revealers) + len(missing) >= state.joins.needed
-        may_repeat = may_close and state.round < self._plan.rounds
+        may_repeat = may_close and state.round < self._plan.closing_round
         fails_at, self._fails_at = self._fails_at, math.inf
         if any(self._is_awaited(who, now) for who in missing):
             return []
         is_cut_off = bool(missing) and not state.quorum.is_met(lacking, everybody)
         if may_repeat or is_cut_off or state.catch_up.has_source(state.wanted):
             needed = state.joins.needed if may_repeat else state.quorum.needed
-            return self._member_wait.wait(events.waits_for(self._plan, Round(state.round - 1), missing, needed), now)
+            return self._member_wait.wait(events.waits_for(self._plan, self._plan.first_of_all, missing, needed), now)
         self._fails_at = min(fails_at, now + 2 * self._plan.deadlines.heartbeat)  # The others need this peer's report.
         if now < self._fails_at:
             return []

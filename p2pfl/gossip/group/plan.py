@@ -217,6 +217,15 @@ class GroupPlan:
         """With `has_last_sum`, the first round that has all members."""
         return Round(self.rounds - 1 if self.join is None else self.join)
 
+    @property
+    def closing_round(self) -> Round:
+        """The first round in which a group agrees on its result.
+
+        A join in the last round would have no second attempt. So a *spare* round without local steps follows it,
+        which members that hold the join skip.
+        """
+        return Round(self.rounds + (self.join == self.rounds - 1))
+
     def ends_stars(self, round: Round) -> bool:
         """Return whether a round is a graph's first with all members, some of which may still be in their stars."""
         return self.has_last_sum and round == self.first_of_all
@@ -362,6 +371,8 @@ class GroupPlan:
             return masks.for_whole_models()
         if round < self.rounds:
             return masks
+        if round < self.closing_round:  # A spare join sums the stars' averages, which have had their noise.
+            return masks.for_whole_models().without_noise()
         # After training, members average their bases, which are no secret and need no masks. But without
         # `checks_all` only a masked sum can be checked, so the masks stay if this sum is to be checked.
         is_checked_only_under_masks = self.guards.checks_final_sums and not self.checks_all
@@ -415,7 +426,7 @@ class GroupPlan:
             protection=self.protection,
             leader_seed=self.beacon if self.guards.draws_lots else b"",
             max_update=self.max_step if self.are_measured and self._is_ordinary(round) else 0.0,
-            after_training=self.guards.ends_together and self.is_group(round) and round >= self.rounds,
+            after_training=self.guards.ends_together and self.is_group(round) and round >= self.closing_round,
             checks_all=self.checks_all,
             may_stop=self.stops_together and self._is_ordinary(round),
             training_timeout=self.training_timeout(round),

@@ -85,6 +85,7 @@ class Presence:
         in_this_round = members.claiming(terms.group, round) - ahead
         far_ahead = members.claiming(terms.group, Round(round + PAST_ROUNDS + 1))
         is_star = terms.center is not None
+        spare = self._plan.closing_round - self._plan.rounds  # Those who skip it are not a further round ahead.
         return GroupStatus(
             linked=members.linked_in(terms.group, self._plan.me),
             expected=expected,
@@ -93,7 +94,7 @@ class Presence:
             is_behind=self._is_behind(terms, round, ahead, in_this_round),
             is_forgotten=far_ahead > colluders,
             is_together=not self._plan.has_stars(round) and in_this_round > 0 and ahead <= colluders,
-            is_overtaken=not is_star and members.front(colluders) >= max(round + 2, self._plan.rounds),
+            is_overtaken=not is_star and members.front(colluders) >= max(round + 2 + spare, self._plan.rounds),
         )
 
     # Whom a round waits for

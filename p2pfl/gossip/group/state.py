@@ -108,7 +108,7 @@ class GroupState:
     @property
     def front(self) -> Round:
         """The round that the others are in. As some may lie, more than `plan.colluders` must say they reached it."""
-        last_possible = self.plan.rounds
+        last_possible: int = self.plan.closing_round
         if self.plan.is_group(last_possible):  # In groups, up to `settle_rounds` rounds follow the training.
             last_possible += max(0, self.plan.settle_rounds - 1)
         front = Round(min(self.members.front(self.plan.colluders), last_possible))
@@ -155,7 +155,9 @@ class GroupState:
 
     def may_enter_round(self) -> bool:
         """Return whether this peer may enter `round`. Beside members that hold the join, a sum would show its model."""
-        return not self.has_missed_join or (self.round < self.plan.rounds and self.joins.are_closed_before(self.round))
+        if not self.has_missed_join:
+            return True
+        return self.round < self.plan.closing_round and self.joins.are_closed_before(self.round)
 
     def report_missed_join(self, places: Iterable[int]) -> list[Effect]:
         """Tell members if this peer has missed the join, by an empty proof; see `closed_joins.py`."""
@@ -178,8 +180,8 @@ class GroupState:
         """Whether the job's result needs a quorum, and none has settled on this peer's model."""
         if self.holds_last_sum:  # The others may have failed to get it, and settled.
             return not self.quorum.is_met({self.plan.me, *self.ending.left_with_last_sum()}, self.places.values())
-        has_one_result = self.quorum.needed > 0 and self.ending.is_common(Round(self.plan.rounds))
-        return has_one_result and self.plan.rounds > 0 and self.carried.released < self.plan.rounds
+        has_one_result = self.quorum.needed > 0 and self.ending.is_common(self.plan.closing_round)
+        return has_one_result and self.plan.rounds > 0 and self.carried.released < self.plan.closing_round
 
     @property
     def gone_at(self) -> float | None:

@@ -181,16 +181,25 @@ class EvaluatingMachine(GroupMachine):
     # Into an evaluation
 
     @property
+    def _last_before(self) -> int:
+        """The round that follows the last evaluation. It is one later if a graph has needed its spare join."""
+        return self._plan.rounds if self.released < self._plan.rounds else self._plan.closing_round
+
+    @property
     def _is_last(self) -> bool:
-        return self.round == self._plan.rounds
+        return self.round == self._last_before
 
     @property
     def _is_evaluated(self) -> bool:
         """Whether the base has its metrics."""
-        return self._history.latest is not None and self._history.latest.rounds > self.released
+        return self._history.latest is not None and self._history.latest.rounds >= self._rounds_in(self._state.carried)
+
+    def _rounds_in(self, carried: ModelState) -> int:
+        """Return after how many rounds a base was made. A spare join adds none."""
+        return carried.released + (not self._plan.rounds <= carried.released < self._plan.closing_round)
 
     def _is_due(self) -> bool:
-        if not self._passed < self.round <= self._plan.rounds or self._history.has_stopped:
+        if not self._passed < self.round <= self._last_before or self._history.has_stopped:
             return False
         return self._is_last or self.round % self._sharing.every == 0
 
@@ -232,9 +241,9 @@ class EvaluatingMachine(GroupMachine):
     def _sums(self, before: int, carried: ModelState) -> Sums[Evaluation]:
         """Make the sums of one evaluation. This runs in a thread."""
         evaluator = self._sharing.evaluator
-        rounds = carried.released + 1
+        rounds = self._rounds_in(carried)
         model = digest(carried.base)
-        own = evaluator.measure(rounds, carried.base, model, is_last=before == self._plan.rounds)
+        own = evaluator.measure(rounds, carried.base, model, is_last=before >= self._plan.rounds)
         totals = yield from total_of(own, f"metrics of {model.hex()} after {rounds}")
         metrics = evaluator.compute(totals)
         is_best = False

@@ -30,7 +30,7 @@ class StaysMasked(Check):
                 case Emit(event=event) if self._may_fall_back and event == LAST_SUM_FAILED:
                     self._fallen_back.add(peer.place)
                 case SendBulk(message=Chunk(part=Part.UPLOAD, round=round), payload=payload):
-                    if round < self._plan.rounds and payload.dtype == np.float32:
+                    if round < self._plan.closing_round and payload.dtype == np.float32:
                         raise InvariantViolated(f"{peer.name} uploads without masks in round {round}")
                 case SendBulk(message=Update(round=round)):
                     if self._plan.has_last_sum and peer.place not in self._fallen_back:

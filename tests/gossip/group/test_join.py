@@ -93,10 +93,11 @@ def test_a_member_that_restarts_after_its_upload_fetches_the_join_and_is_in_the_
     assert job.run.weights()[JOIN + 1] == pytest.approx(1, abs=0.01)
 
 
-def test_a_join_that_two_restarts_leave_closed_is_tried_again() -> None:
-    job = Watched([Crash(after(Uploading), who, 10.0) for who in (0, 2)])
+@pytest.mark.parametrize(("rounds", "join"), [(10, JOIN), (3, 2)])
+def test_a_join_that_two_restarts_leave_closed_is_tried_again(rounds: int, join: int) -> None:
+    job = Watched([Crash(after(Uploading, join, rounds), who, 10.0) for who in (0, 2)], rounds=rounds)
     job.verify_one_result()
-    assert job.opened == [JOIN + 1]
+    assert job.opened == [join + 1]
 
 
 def test_a_join_that_may_have_been_opened_is_not_repeated_even_after_restarts() -> None:

@@ -61,6 +61,7 @@ from p2pfl.node.memory import keeping_blocks, mapped, return_large_blocks
 from p2pfl.node.monitoring.logs import logging_to
 from p2pfl.node.monitoring.status_file import STATUS_FILE, StatusWriter
 
+SETTLED = "this result was settled without secure aggregation, so neighbors have seen this member's last average"
 BEFORE_RUN = -1
 """The `after_round` of the state that the run began with."""
 
@@ -384,6 +385,8 @@ class _Run:
             has_result = finished.agreed or max(self.global_after, default=0) >= peer.plan.rounds
             chosen = self._choose_model(is_done=is_done and has_result)
         warnings = (finished.reason, *chosen.warnings)
+        if self._has_settled_unmasked():
+            add_warning(peer.home.run_path, SETTLED)
         if is_done and self.shared is not None:
             warnings += self.shared.end(self._final_average(), chosen.model)
         warning = "; ".join(filter(None, warnings))
@@ -397,6 +400,13 @@ class _Run:
         hides_choice = charter.hides_failures and charter.averaging.topology != "groups"
         has_common_model = finished.agreed and (chosen.earlier is None or hides_choice)
         self.recorder.record(replace(finished, agreed=has_common_model, reason=warning))
+
+    def _has_settled_unmasked(self) -> bool:
+        """Return whether a job with secure aggregation has ended by settling on its graph."""
+        plan = self.peer.plan
+        last = self.machine.last_average
+        may_settle = isinstance(plan, GroupPlan) and not plan.is_group(plan.rounds)
+        return may_settle and last is not None and last.rounds > plan.rounds > 0
 
     def _final_average(self) -> Vector:
         last = self.machine.last_average
