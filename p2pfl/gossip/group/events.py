@@ -297,8 +297,8 @@ def no_join(plan: GroupPlan, next_round: Round, *, is_opened: bool) -> JoinFaile
     else:
         cause = "too many members have left the job for another attempt"
     return JoinFailed(
-        f"{NO_JOIN} in the sum of {round_text(min(next_round, plan.rounds) - 1)}: {cause}; each member keeps its last average, so "
-        "propose again with --continue JOB --unfinished"
+        f"{NO_JOIN} in the sum of {round_text(min(next_round, plan.rounds) - 1)}: {cause}; each member keeps "
+        "its last average, so propose again with --continue JOB --unfinished"
     )
 
 

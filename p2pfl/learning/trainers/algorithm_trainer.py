@@ -189,6 +189,8 @@ class AlgorithmRounds(Rounds):
         self._sent_buffers = self.shared_positions(self._shared_buffers.numpy())
         self._proposed: _Proposed | None = None
         self._join_round = join_round
+        self._is_in_group = False
+        """Whether this peer's update has been in an average after the join."""
         traits = traits_of(algorithm.name, algorithm.options())
         self._corrects_drift = traits.corrects_drift
         self._steps_when_late = traits.steps_when_late
@@ -252,7 +254,7 @@ class AlgorithmRounds(Rounds):
             return self._train(vector, terms, mixed)
 
     def _train(self, vector: Vector, terms: RoundTerms, mixed: bool) -> Trained:
-        state = self._state_after(vector, mixed, terms.round)
+        state = self._state_before(terms.round, vector, mixed)
         for round in list(self._late):  # Another thread may add one.
             if round < terms.round:
                 del self._late[round]
@@ -270,6 +272,16 @@ class AlgorithmRounds(Rounds):
             self._proposed = _Proposed({**state, "x": model}, trackers=(), lr=math.nan, count=0)
             return replace(measured, vector=self._join((model,)))
         return replace(self._propose(state, terms), note=note)
+
+    def _state_before(self, round: int, vector: Vector, mixed: bool) -> State:
+        """Return the state with which a round begins. After a graph's join it is new, as members' momenta differ."""
+        if self._join_round is not None and round > self._join_round:
+            # A join never counts as `mixed`, in whichever round it has succeeded.
+            self._is_in_group |= mixed and round > self._join_round + 1
+            if not self._is_in_group and self._proposed is not None:
+                model = self._shared.merge(self._proposed.state["x"], self._split(vector)[0])
+                return self._algorithm.init(model, self._space)
+        return self._state_after(vector, mixed, round)
 
     def _signals_false_update(self, vector: Vector, mixed: bool) -> bool:
         """Return whether an average has some member's alarm, or a tracker that this peer's protocol has cleared."""
@@ -387,7 +399,8 @@ class AlgorithmRounds(Rounds):
         # Releases up to 0.4.0 stored the sent model before the trackers. Nothing needs it.
         vectors = [None, *(names.get(id(tracker), tracker) for tracker in proposed.trackers)]
         before = {} if proposed.before is None else {"before": {k: v.clone() for k, v in proposed.before.items()}}
-        return {"proposed": [state, vectors, proposed.lr, proposed.count], "fades": self._fades, **before}
+        flags = {"fades": self._fades, **({"in_group": True} if self._is_in_group else {})}
+        return {"proposed": [state, vectors, proposed.lr, proposed.count], **flags, **before}
 
     def restore(self, values: dict[str, Any]) -> None:
         """See `Rounds.restore`."""
@@ -405,6 +418,7 @@ class AlgorithmRounds(Rounds):
             raise ValueError("the vectors belong to another model")
         self._proposed = _Proposed(state, trackers, float(lr), int(count), before=values.get("before"))
         self._fades = bool(values.get("fades"))  # older states lack it
+        self._is_in_group = bool(values.get("in_group"))
 
 
 def verify_algorithm(algorithm: Algorithm, model: nn.Module) -> None:

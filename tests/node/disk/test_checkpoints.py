@@ -19,7 +19,7 @@ from hypothesis import strategies as st
 
 from p2pfl.core.errors import InvalidConfig, OutOfTurn, StoreFailed
 from p2pfl.core.ids import PeerId, Round
-from p2pfl.core.upload_log import Checkpoint, Resume, Stepped, Uploading, Voted
+from p2pfl.core.upload_log import Checkpoint, Resume, Revealing, Stepped, Uploading, Voted
 from p2pfl.node.disk import checkpoints as module
 from p2pfl.node.disk import upload_log
 from p2pfl.node.disk.checkpoint_file import read_checkpoint
@@ -723,3 +723,15 @@ def test_a_checkpoint_of_format_2_is_checked_with_sha256(tmp_path: Path) -> None
         state = opened(tmp_path)
         state.checkpoints.close()
         assert state.trainer == trainer_at(round)
+
+
+def test_a_join_and_the_record_of_its_secrets_outlast_later_checkpoints(tmp_path: Path) -> None:
+    checkpoints = opened(tmp_path).checkpoints
+    checkpoints.persist(Revealing(Round(0)))
+    for round in range(1, 6):
+        checkpoints.persist(Checkpoint(Round(round), INITIAL, None, join=(b"proof", INITIAL + 1)), b"trainer")
+    checkpoints.close()
+    _, resumed, trainer, _ = opened(tmp_path)
+    assert resumed is not None
+    assert (resumed.revealed_in, trainer) == (0, b"trainer")
+    assert resumed.checkpoint.join == (b"proof" + (INITIAL + 1).tobytes(),)
