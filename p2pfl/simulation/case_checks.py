@@ -54,7 +54,7 @@ def invariants_of(case: Case, plan: GroupPlan, initial: Vector) -> list[Check]:
         checks.append(NoRoundLost(plan))
     if plan.is_group(plan.rounds):
         checks += [AgreementProven(), DoneWithLastAverage(case.rounds)]
-    elif plan.has_last_sum:
+    if plan.has_last_sum:
         checks.append(OneResult())
     if case.masked:  # Only the terms up to 0.6.0 allow settling after a failed last sum.
         checks.append(StaysMasked(plan, may_fall_back=is_up_to(case.release, "0.6.0")))
@@ -102,5 +102,6 @@ def _promise(case: Case, plan: GroupPlan, initial: Vector) -> Promise:
         protection=case.protection,
         has_median=case.median,
         are_measured=case.measured,
+        spare_rounds=plan.closing_round - plan.rounds,
         means=frozenset(round for round in range(case.rounds) if plan.takes_mean(Round(round))),
     )

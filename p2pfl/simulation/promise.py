@@ -64,6 +64,7 @@ class Promise:
         has_median: whether members take the median over the groups' averages.
         are_measured: whether members prove that no update is longer than `clip_norm`.
         means: the rounds in which members take the mean over the groups' averages.
+        spare_rounds: the rounds after training that are kept for a graph's join, and have its masked sum.
     """
 
     initial: Vector
@@ -78,6 +79,7 @@ class Promise:
     has_median: bool = False
     are_measured: bool = False
     means: frozenset[int] = frozenset()
+    spare_rounds: int = 0
 
     def radius(self, round: Round) -> float:
         """Return how far from the initial model an average of this round may be: as far as honest members can lead it.
@@ -107,7 +109,7 @@ class Promise:
 
     def largest_value(self, round: int, weight: float, *, is_change: bool) -> float:
         """Return the absolute value at which the contribution of a member with this weight is clipped."""
-        if guards_of(self.protection).checks_all and round >= self.rounds:
+        if guards_of(self.protection).checks_all and round >= self.rounds + self.spare_rounds:
             return math.inf  # At level 4, the sums after training have no masks, so nothing is clipped.
         return (self.change_clip if is_change else self.clip) / weight
 
@@ -132,7 +134,7 @@ class Promise:
         error = self.rounding(is_change=base is not None) + 1e-5 * (1 + np.abs(models).max(axis=0))
         anywhere = Range(np.full_like(models[0], -math.inf), np.full_like(models[0], math.inf))
         guards = guards_of(self.protection)
-        is_after_training = ended.settling
+        is_after_training = ended.settling and ended.round >= self.rounds + self.spare_rounds
 
         # A mean over groups: other groups may have liars. The check `MeansComputed` covers these rounds.
         if ended.round in self.means:
