@@ -33,8 +33,8 @@ def topology(
         str | None,
         typer.Argument(
             metavar="NAME|FILE",
-            help="A topology, your own as FILE.py:CLASS, or a graph's file: GraphML (.graphml), or a line with two "
-            "names for each link. Default: list the topologies.",
+            help="A topology, your own as FILE.py:CLASS, or a graph's file: GraphML (.graphml), a line with two "
+            "names for each link, or an adjacency matrix. Default: list the topologies.",
         ),
     ] = None,
     peers: Annotated[

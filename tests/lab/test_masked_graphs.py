@@ -12,6 +12,8 @@ from p2pfl.gossip.theory.edge_list import read_links
 from p2pfl.lab.exchange.matrices import dense_weights
 from p2pfl.lab.exchange.presence import Presence
 from p2pfl.lab.exchange.stars import StarSchedule
+from p2pfl.lab.results.comparison import compare
+from p2pfl.lab.results.labels import settings_texts
 from p2pfl.lab.results.notes import settling_notes
 from p2pfl.lab.results.outdated import MENDED, faults_of
 from p2pfl.lab.scenario_draft import draft_from
@@ -129,6 +131,17 @@ def test_both_engines_refuse_the_same_graphs(engine, graph, reason):
 def test_several_groups_end_with_one_average():
     consensus = simulate(scenario(averaging={"topology": "groups", "group_size": 3})).frame["consensus"]
     assert consensus.iloc[-1] < 1e-9 < consensus.iloc[-2]
+
+
+def test_runs_with_and_without_a_final_average_are_ranked_by_their_mean_models():
+    stars, plain = (simulate(scenario(averaging={"masks": masks}, evaluation={"peers": 2})) for masks in ("on", "off"))
+    assert compare([stars, plain]).metric == "accuracy"
+    assert compare([plain, plain]).metric == "peer_accuracy"
+
+
+def test_a_legend_has_the_folder_of_a_graph_only_if_it_needs_it():
+    files = [{"averaging.options.file": file} for file in ("/x/a/ring.txt", "/x/a/net.txt", "/x/b/net.txt")]
+    assert settings_texts(files) == ["ring.txt", "a/net.txt", "b/net.txt"]
 
 
 def test_only_stored_runs_whose_results_change_are_outdated():

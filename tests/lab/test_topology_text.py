@@ -181,3 +181,11 @@ def test_a_graph_s_report_has_the_traffic_and_the_leak_of_settling() -> None:
     assert "these are upper bounds" in text
     assert "the final averaging has no secure aggregation" in text
     assert "final averaging" not in printed(analyze("groups", 8))
+
+
+def test_the_report_begins_with_the_traffic_of_stars_and_of_one_group() -> None:
+    # A ring of 5 has one star of 3, which sends 5 models. In a sum of all, each sends 1.8, over 1.5 hops on average.
+    _, _, stars, group, *_ = printed(analyze("ring", 5)).splitlines()
+    assert group.split() == ["one", "group", "36", "|x|", "54", "|x|"]
+    assert "  23 |x|" in stars
+    assert "  27 |x|" in stars

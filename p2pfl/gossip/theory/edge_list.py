@@ -2,6 +2,7 @@
 
 A *plain* list has two words and perhaps a number in each line, and is connected. Every release has read it in one way,
 which stays; a doubt about it is a warning. Any other list that could be read in two ways is refused.
+An adjacency matrix is read, too.
 """
 
 import csv
@@ -12,6 +13,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 import networkx as nx
+import numpy as np
 
 from p2pfl.core.errors import InvalidConfig
 
@@ -49,6 +51,8 @@ def read_links(text: str) -> nx.Graph:
     lines = text.removeprefix("\ufeff").splitlines()
     _refuse_arrows(lines)
     rows = _plain_rows(lines)
+    if (of_matrix := _adjacency(rows or _rows(lines))) is not None:
+        return of_matrix
     graph = nx.Graph()
     for _, cells in rows:
         graph.add_edge(*map(_node, cells[:2]), **({"weight": cells[2]} if len(cells) == 3 else {}))
@@ -93,12 +97,49 @@ def _refuse_column_numbers(first_line: str, rows: Sequence[_Row]) -> None:
         raise InvalidConfig(f"line 1: {first_line} may be the header of pandas; if so, remove it, or {ADD_HEADER}")
 
 
+def _rows(lines: Sequence[str]) -> list[_Row]:
+    return [_Row(number, cells) for number, line in enumerate(lines, 1) if (cells := _cells(line, number))]
+
+
+def _square(rows: Sequence[_Row]) -> tuple[list[str], list[list[str]]]:
+    """Return the names and the entries that rows would have as a matrix. Names stand above it, and perhaps before."""
+    first, *others = (row.cells for row in rows)
+    names = [cells[0] for cells in others]
+    if names == first or (names == first[1:] and not _is_number(first[0])):  # R writes no cell for the corner.
+        return names, [cells[1:] for cells in others]
+    if len(set(first)) == len(first) == len(others):
+        return first, others
+    return [str(node) for node in range(len(rows))], [first, *others]
+
+
+def _adjacency(rows: Sequence[_Row]) -> nx.Graph | None:
+    """Return the graph of an adjacency matrix, whose entries other than 0 and 1 are weights; None for other rows."""
+    if len(rows) < 3 or any(set(pair) <= {*map(_plain_name, rows[0].cells)} for pair in HEADERS):
+        return None
+    names, entries = _square(rows)
+    if len(set(names)) < max(3, len(names)):
+        return None
+    if not all(len(cells) == len(names) and all(map(_is_number, cells)) for cells in entries):
+        return None
+    matrix = np.array(entries, float)
+    is_binary = np.isin(matrix, (0, 1)).all()
+    unequal = np.argwhere(~np.isclose(matrix, matrix.T, atol=0))
+    if len(rows[-1].cells) == 3 and (len(unequal) or not is_binary):
+        return None  # These are three links with weights.
+    if len(unequal):
+        one, other = (names[node][:40] for node in unequal[0])
+        raise InvalidConfig(
+            f"the adjacency matrix has different entries from {one} to {other} and back; make it symmetric, or for a "
+            'mixing matrix, take the topology "matrix"'
+        )
+    graph = nx.empty_graph(names)
+    for row, column in np.argwhere(np.triu(matrix, 1)):
+        graph.add_edge(names[row], names[column], **({} if is_binary else {"weight": entries[row][column]}))
+    return graph
+
+
 def _of_other_tools(lines: Sequence[str]) -> nx.Graph:
-    rows = []
-    for number, line in enumerate(lines, 1):
-        cells = _cells(line, number)
-        if cells:
-            rows.append(_Row(number, cells))
+    rows = _rows(lines)
     count = None
     if rows and re.fullmatch(r"\d{1,9}", ",".join(rows[0].cells)):  # decentralizepy begins with the number of nodes.
         count = int(rows.pop(0).cells[0])
@@ -248,7 +289,7 @@ def _graph(rows: Sequence[_Row]) -> nx.Graph:
     for line, cells in rows:
         if len(cells) > 3:
             is_square = len(cells) == len(rows)
-            advice = 'for a matrix, take the topology "matrix"' if is_square else f"with more columns, {ADD_HEADER}"
+            advice = "in a matrix, write only numbers" if is_square else f"with more columns, {ADD_HEADER}"
             raise InvalidConfig(f"line {line}: {len(cells)} words; write two names and perhaps a weight; {advice}")
         if len(cells) < 2 or not all(cells[:2]):
             raise InvalidConfig(f"line {line}: {''.join(cells)[:40]!r} is not a link; write two names")

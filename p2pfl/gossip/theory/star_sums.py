@@ -92,6 +92,18 @@ def star_sums(graph: nx.Graph, colluders: int, min_filled: int | None, *, solves
     return StarSums(smallest, share, shares, median, min(needed, default=None), SOLVED_ROUNDS)
 
 
+def star_traffic(graph: nx.Graph, colluders: int, min_filled: int | None) -> NDArray[np.float64]:
+    """Return the models that each member sends in a mean round of a sample run, [n]; see `star_sums`."""
+    around = {node: frozenset({node, *graph[node]}) for node in graph}
+    random = np.random.RandomState(0)
+    sent = np.zeros(len(graph))
+    for _ in range(SOLVED_ROUNDS):
+        for center, members in stars_in_order(random.permutation(len(graph)).tolist(), around, colluders, min_filled):
+            sent[list(members)] += 1
+            sent[center] += len(members) - 1
+    return sent / SOLVED_ROUNDS
+
+
 def rounds_until_solved(rounds: Sequence[Stars], n: int, curious: Sequence[int]) -> dict[int, int]:
     """Return the curious members that are the first to compute another's update alone, with the rounds that it takes.
 

@@ -40,7 +40,15 @@ from p2pfl.lab.results.grid_table import grid_latex
 from p2pfl.lab.results.labels import labels_of, metric_words, trend_of
 from p2pfl.lab.results.markup import html_of, latex_text, tabular
 from p2pfl.lab.results.methods import Methods, methods_of
-from p2pfl.lab.results.notes import BOLD, TUNED_ON_TEST, interval_notes, models_notes, own_data_notes, settling_notes
+from p2pfl.lab.results.notes import (
+    BOLD,
+    TUNED_ON_TEST,
+    end_unlike,
+    interval_notes,
+    models_notes,
+    own_data_notes,
+    settling_notes,
+)
 from p2pfl.lab.results.outdated import edited_files, faults_of
 from p2pfl.lab.results.results import Results
 from p2pfl.lab.results.tidy import key_columns
@@ -177,6 +185,8 @@ class Comparison:
         notes = models_notes(self.runs, self.metric)
         if notes and has_hints:
             notes.append(f"p2pfl compare --metric {self.metric.removeprefix('peer_')} shows the mean model.")
+        if end_unlike(self.runs):
+            notes.append("Only some runs end with an average of all, which favors their peers' models.")
         notes += own_data_notes(self.runs, self.metric)
         notes += settling_notes(self.runs)
         if (self.table["worst_peer"].notna() & (self.table["seeds"] > 1)).any():
@@ -241,7 +251,8 @@ def compare(
 
     Args:
         runs: one run or more.
-        metric: a column of `Run.frame`; by default the task's first metric, measured on the peers' own models.
+        metric: a column of `Run.frame`; by default the task's first metric, measured on the peers' own models, or on
+            their mean model if gossip with masks is compared with gossip without.
         x: what curves are drawn over: "round", "seconds" or "bytes".
         best: a dotted key, such as `training.learning_rate`. Of runs that differ only in it, the one with the best
             final metric is kept. A warning is logged if its value is the lowest or highest that was tried.
@@ -255,7 +266,9 @@ def compare(
     x = "round" if x == "rounds" else x
     if x not in AXES:
         raise InvalidConfig(f"--x {x}: take one of {', '.join(AXES)}")
-    chosen = metric or runs[0].metric
+    # Random groups keep their models close throughout, so only stars gain much by their end.
+    takes_mean = end_unlike(runs) and any(run.scenario.averaging.has_stars for run in runs)
+    chosen = metric or (runs[0].summary["metric"] if takes_mean else runs[0].metric)
     for run in runs:
         if chosen not in run.frame:
             known = [name for name in run.frame.columns if name not in ("seed", "round")]

@@ -169,6 +169,8 @@ def _setting_text(key: str, value: Any, values_by_key: Mapping[str, Sequence[Any
     word = value_text(value)
     if is_own(word):  # a user's class, FILE.py:CLASS
         word = class_text(word, values_by_key[key])
+    elif key == "averaging.options.file":
+        word = _file_text(word, values_by_key[key])
     return word if _is_clear_without_key(key, value, values_by_key) else f"{name} {word}"
 
 
@@ -190,6 +192,16 @@ def class_text(value: str, all_values: Sequence[Any]) -> str:
     """Shorten FILE.py:CLASS to CLASS. The file's name stays if another file has a class of the same name."""
     with_same_class = {other for other in all_values if short(str(other)) == short(value)}
     return short(value) if len(with_same_class) == 1 else Path(value).name
+
+
+def _file_text(path: str, all_paths: Sequence[Any]) -> str:
+    """Return a file's name, with only as many folders as tell it from the other files."""
+    parts = Path(path).parts
+    others = {Path(str(other)).parts for other in all_paths} - {parts}
+    for count in range(1, len(parts)):
+        if all(other[-count:] != parts[-count:] for other in others):
+            return str(Path(*parts[-count:]))
+    return path
 
 
 def _is_clear_without_key(key: str, value: Any, values_by_key: Mapping[str, Sequence[Any]]) -> bool:

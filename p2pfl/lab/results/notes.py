@@ -12,6 +12,17 @@ BOLD = "Bold: the best median, and all whose range over the seeds overlaps its r
 TUNED_ON_TEST = "It was chosen on the test data shown here, which is optimistic."
 
 
+def end_unlike(runs: Sequence[Results]) -> bool:
+    """Return whether some runs' last rows follow a final average of all peers, and others' come before settling."""
+    scenarios = [run.scenario for run in runs]
+    if any(each.training.traits.shares_a_part for each in scenarios):  # The mean of personal layers is nobody's model.
+        return False
+    has_final_average = any(each.averaging.has_stars or each.ends_in_one_group for each in scenarios)
+    return has_final_average and any(
+        each.averaging.masks == "off" and each.averaging.topology not in ("groups", "complete") for each in scenarios
+    )
+
+
 def models_notes(runs: Sequence[Results], metric: str) -> list[str]:
     """Return notes if a metric is that of the peers' models, and their mean model ends with another value."""
     of_mean = metric.removeprefix("peer_")

@@ -38,6 +38,7 @@ from p2pfl.lab.theory.matrix import Stochastic, to_dense
 from p2pfl.lab.theory.weights import WEIGHTS, matrix_of_graph, rule_of
 from p2pfl.lab.topology.modes import Mode, groups_mode, neighborhoods_mode, neighbors_mode, stars_mode
 from p2pfl.lab.topology.schedule_report import BYTES_PER_PARAMETER, CHANGING
+from p2pfl.lab.topology.traffic import JobTraffic, job_traffic
 
 MAX_BYTES = 16 << 20
 """The largest file of a graph that is read. A list of all edges between 1000 nodes takes 4 MB."""
@@ -73,10 +74,11 @@ class TopologyReport:
         places: the nodes' positions in the unit square; None: the topology has none.
         filled_stars: the sums of the stars that new jobs draw; None: no star tolerates the colluders.
         whole_stars: the same with `averaging.stars = "whole"`.
-        settling_rounds: the estimated rounds of averaging with all neighbors that end a job without a last sum;
+        settling_rounds: the estimated rounds of averaging with all neighbors that end a job without a join;
             None in groups.
-        last_sum: the models that a peer sends and forwards in the last sum, if only neighbors reach each other: the
+        last_sum: the models that a peer sends and forwards in a sum of all, if only neighbors reach each other: the
             mean and the most. None if a job on this graph can have no such sum.
+        job_traffic: that of a whole job; None likewise.
     """
 
     name: str
@@ -102,6 +104,7 @@ class TopologyReport:
     whole_stars: StarSums | None = None
     settling_rounds: int | None = None
     last_sum: tuple[float, float] | None = None
+    job_traffic: JobTraffic | None = None
 
     def to_json(self) -> str:
         """Return everything as JSON, with `bytes_mean` and `bytes_most` of each mode if parameters are known."""
@@ -130,7 +133,7 @@ def analyze(
     """Analyze a named topology, or a graph's file.
 
     Args:
-        source: a name, or a file's path: GraphML if it ends in .graphml, else a line with two names for each link.
+        source: a name, or a file's path: GraphML if it ends in .graphml, else a list of links or an adjacency matrix.
         peers: how many; None with a file.
         seed: of random graphs and groups.
         group_size: intended number of members in a group.
@@ -165,6 +168,7 @@ def analyze(
     # Of the n - 1 degrees of freedom among n peers, averaging in g random groups leaves the g - 1 between their means.
     kept_by_groups = (group_count - 1) / (len(graph) - 1)
     filled_stars = star_sums(graph, colluders, min_masked(colluders))
+    last_sum = None if source == "groups" or filled_stars is None else _last_sum(graph, colluders)
     return TopologyReport(
         name=source,
         options=dict(options),
@@ -193,7 +197,8 @@ def analyze(
         filled_stars=filled_stars,
         whole_stars=star_sums(graph, colluders, None),
         settling_rounds=None if source == "groups" else _settling_rounds(graph, filled_stars),
-        last_sum=None if source == "groups" or filled_stars is None else _last_sum(graph, colluders),
+        last_sum=last_sum,
+        job_traffic=None if last_sum is None else job_traffic(graph, colluders),
     )
 
 

@@ -14,6 +14,7 @@ from rich.table import Table
 from rich.text import Text
 
 from p2pfl.core.terms import AveragingTerms
+from p2pfl.core.terms.averaging import join_round
 from p2pfl.core.text import counted, size_text
 from p2pfl.gossip.theory.star_sums import MAX_SOLVED, StarSums
 from p2pfl.lab.theory.catalog import SCHEDULES, describe
@@ -21,7 +22,7 @@ from p2pfl.lab.theory.matrix import Stochastic
 from p2pfl.lab.topology.modes import Mode
 from p2pfl.lab.topology.report import TopologyReport
 from p2pfl.lab.topology.schedule_report import BYTES_PER_PARAMETER, ScheduleReport
-from p2pfl.node.jobs.training.star_price import LAST_SUM, LEAK, REMEDIES, SETTLING_LEAK, sizes_clause
+from p2pfl.node.jobs.training.star_price import LEAK, REMEDIES, SETTLING_LEAK, end_clauses, sizes_clause
 
 KINDS: Mapping[Stochastic, str] = {
     "doubly": "rows and columns sum to 1: peers agree on the exact mean",
@@ -41,7 +42,7 @@ def render_topology(report: TopologyReport) -> Group:
     notes = [Text(f"{mode.name}: {mode.meaning}") for mode in report.modes]
     notes += map(Text, _price_lines(report))
     notes.append(Text(f"many rounds in groups: {_many_rounds_text(report)}"))
-    return Group(_two_columns(_facts(report)), Text(), modes, Text(), *notes)
+    return Group(*_choice(report), _two_columns(_facts(report)), Text(), modes, Text(), *notes)
 
 
 def render_schedule(report: ScheduleReport) -> Group:
@@ -74,6 +75,27 @@ def _two_columns(facts: Iterator[tuple[str, str]]) -> Table:
 # A fixed graph, or groups
 
 
+def _choice(report: TopologyReport) -> Iterator[Text | Table]:
+    """Compare what a job sends with stars and with one group, and say when to take which."""
+    job = report.job_traffic
+    if job is None:
+        return
+
+    def cell(sent: tuple[float, float]) -> str:
+        return ", at most ".join(dict.fromkeys(_traffic_text(round(each), report.parameters) for each in sent))
+
+    table = Table(box=None, pad_edge=False, padding=(0, 2, 0, 0), header_style="bold")
+    for title in ("", "all reach each other", "only neighbors do"):
+        table.add_column(title)
+    table.add_row("stars on this graph", cell(job.stars_direct), cell(job.stars_forwarded))
+    table.add_row("one group", cell(job.group_direct), cell(job.group_forwarded))
+    yield Text(f"What a member sends and forwards in a job of {job.rounds} rounds:")
+    yield table
+    if report.filled_stars is not None and not report.filled_stars.is_one_sum:
+        yield Text("One group learns faster and reveals less. Take stars if its traffic is too high.")
+    yield Text()
+
+
 def _facts(report: TopologyReport) -> Iterator[tuple[str, str]]:
     low, mean, high = report.degrees
     yield "topology", title_of(report.name, report.options)
@@ -84,9 +106,6 @@ def _facts(report: TopologyReport) -> Iterator[tuple[str, str]]:
         yield "weights", report.weights if report.kind == "doubly" else f"{report.weights}; {KINDS[report.kind]}"
     rounds = "never" if report.consensus_rounds is None else f"after {counted(report.consensus_rounds, 'round')}"
     yield "spectral gap", f"{report.spectral_gap:.4f}; the consensus distance falls to 1/1000 {rounds}"
-    if report.last_sum is not None:
-        sent = ", at most ".join(dict.fromkeys(_traffic_text(each, report.parameters) for each in report.last_sum))
-        yield "last sum", f"ends a job with secure aggregation and forwarding; a peer sends and forwards {sent}"
     if report.settling_rounds is not None:
         yield "final averaging", _settling_text(report, report.settling_rounds)
     if report.group_consensus_rounds is not None:
@@ -101,7 +120,7 @@ def _settling_text(report: TopologyReport, rounds: int) -> str:
     text = f"roughly {counted(rounds, 'round')} after training; in all, a peer sends {sent}"
     if rounds == AveragingTerms().settle_rounds:
         text += "; that is all of averaging.settle_rounds, so members may end with different models"
-    return text if report.last_sum is None else f"without a last sum, {text}"
+    return text if report.last_sum is None else f"only without forwarding: {text}"
 
 
 def _row(mode: Mode, report: TopologyReport) -> tuple[str, str, str, str, str]:
@@ -156,8 +175,11 @@ def _price_lines(report: TopologyReport) -> Iterator[str]:
     if whole != filled:
         yield f'with averaging.stars = "whole": {_stars_text(whole)}'
     if not filled.is_one_sum:
-        at_end = SETTLING_LEAK if report.last_sum is None else f"{LAST_SUM}; {SETTLING_LEAK}"
+        at_end = SETTLING_LEAK if report.job_traffic is None else f"without forwarding, {SETTLING_LEAK}"
         yield f"leak of stars: {LEAK}; {at_end}; {REMEDIES}"
+    if job := report.job_traffic:
+        clauses = end_clauses(len(report.names), report.declared, job.rounds - join_round(job.rounds))
+        yield f"end of a job of {job.rounds} rounds: {'; '.join(clauses.values())}"
 
 
 def _stars_text(sums: StarSums) -> str:

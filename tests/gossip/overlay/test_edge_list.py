@@ -119,9 +119,29 @@ def test_a_ring_with_equal_weights_has_no_row_numbers():
         ("a,b,c,d\n0,1,2,3\n", "which columns have the nodes"),
         ("New York Boston {}\n", "not two names before the attributes"),
         ("0 1 0,25\n1 2 0,5\n", "line 1: 4 words"),
-        ("0,1,0,1\n1,0,1,0\n0,1,0,1\n1,0,1,0\n", 'the topology "matrix"'),
+        ("0,1,0,1\n1,0,1,0\n0,1,0,1\n0,0,1,0\n", "different entries from 0 to 3 and back"),
+        ("0 1 1 0\n1 0 1 0\n1 1 0 0\n0 0 0 0\n", "no path leads from 3"),
     ],
 )
 def test_what_could_be_misread_is_refused_with_its_cause(text, cause):
     with pytest.raises(InvalidConfig, match=cause):
         parse(text, graphml=False)
+
+
+@pytest.mark.parametrize("graph", [nx.path_graph(3), nx.complete_graph(3), nx.Graph(LINKS)])
+@pytest.mark.parametrize("names", ["01234", ["New York", "b", "c", "d", "e"]])
+@pytest.mark.parametrize(
+    "options",
+    [{}, {"index": False}, {"index_label": False}, {"sep": "\t"}, {"index": False, "header": False, "sep": " "}],
+)
+def test_an_adjacency_matrix_is_read_with_or_without_names(graph, names, options):
+    names = list(names[: len(graph)])
+    text = pd.DataFrame(nx.to_numpy_array(graph, sorted(graph)), names, names).to_csv(**options)
+    read, read_names = parse(text, graphml=False)
+    assert nx.utils.graphs_equal(read, graph)
+    assert list(read_names) == names or "header" in options
+
+
+def test_three_weighted_links_are_no_matrix():
+    graph, _ = parse("0 1 2\n1 2 3\n2 3 4\n", graphml=False)
+    assert list(graph.edges) == [(0, 1), (1, 2), (2, 3)]

@@ -27,10 +27,6 @@ SETTLING_LEAK = (
     "the final averaging has no secure aggregation, so a member can compute the last averages of distant members too, "
     "and estimate their updates"
 )
-LAST_SUM = (
-    "the last round is one secure sum of all members, and there is no result unless a majority can reach each other; "
-    "any one member can make it fail, and a final averaging then follows"
-)
 FAILED_JOIN = "one member can make the job fail, but nothing is ever sent without secure aggregation"
 FAILED_LAST_SUM = "any one member can make it fail, and a final averaging then follows"
 FAILED_WITHOUT_SETTLING = (

@@ -19,7 +19,6 @@ from p2pfl.gossip.group.grouping import (
     group_count,
     group_sizes,
     is_one_sum,
-    stars_in_order,
     stops_together,
 )
 from p2pfl.node.jobs.training.star_price import (
@@ -29,9 +28,6 @@ from p2pfl.node.jobs.training.star_price import (
     member_names,
     settles_with_weights,
 )
-
-SAMPLE_ROUNDS = 100
-"""For so many rounds, stars are drawn to find how often each member is a center."""
 
 
 class Traffic(NamedTuple):
@@ -116,6 +112,7 @@ def _whole_rounds(charter: Charter) -> float:
 def _on_graph(averaging: AveragingTerms, names: tuple[str, ...], min_members: int, *, are_equal: bool) -> Traffic:
     """Return the traffic of a job with one mean round."""
     from p2pfl.gossip.theory.consensus import last_sum_traffic, settling_rounds  # noqa: PLC0415 - loads networkx
+    from p2pfl.gossip.theory.star_sums import star_traffic  # noqa: PLC0415
 
     graph = graph_of(averaging, names)
     degree = max(len(graph[node]) for node in graph)
@@ -123,14 +120,6 @@ def _on_graph(averaging: AveragingTerms, names: tuple[str, ...], min_members: in
     max_settling = degree * averaging.settle_rounds
     if averaging.masks == "off":
         return Traffic(degree, settling, max_settling)
-    around = {node: frozenset({node, *graph[node]}) for node in graph}
-    min_filled = min_members if averaging.stars == "filled" else None
-    random = np.random.RandomState(0)
-    sent = np.zeros(len(graph))
-    for _ in range(SAMPLE_ROUNDS):
-        order = random.permutation(len(graph)).tolist()
-        for center, members in stars_in_order(order, around, averaging.colluders, min_filled):
-            sent[list(members)] += 1
-            sent[center] += len(members) - 1
+    sent = star_traffic(graph, averaging.colluders, min_members if averaging.stars == "filled" else None)
     own, forwarded = last_sum_traffic(graph) if averaging.last_sum and len(graph) > 1 else (0.0, np.zeros(1))
-    return Traffic(float(sent.max()) / SAMPLE_ROUNDS, settling, max_settling, own + float(forwarded.max()))
+    return Traffic(float(sent.max()), settling, max_settling, own + float(forwarded.max()))
