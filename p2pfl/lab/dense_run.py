@@ -158,6 +158,7 @@ class DenseRun:
             seeds=(self.curve.seed,),
             own_tests=held_out_parts(scenario, setup.data, self.curve.seed) or (),
             after_round=self._ending,
+            starts_anew=lambda round: self._ending is not None and self._ending.starts_anew(round),
         )
 
     @property
@@ -169,7 +170,7 @@ class DenseRun:
         """Run the next round, and add it to the curve.
 
         Raises:
-            RoundFailed: too many values exceeded secure aggregation's range, or the task failed.
+            RoundFailed: too many values exceeded secure aggregation's range, or the task or a graph's join failed.
         """
         self._record(self.engine.step())
         if self._ending is not None and self._ending.has_result:

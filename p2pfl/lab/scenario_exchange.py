@@ -34,6 +34,7 @@ from p2pfl.lab.exchange.gossip_steps import Global, Repeated
 from p2pfl.lab.exchange.matrices import dense_weights, groups_of
 from p2pfl.lab.exchange.norm_bound import Bounded, LastSumBound, total_bound_of
 from p2pfl.lab.exchange.presence import Present
+from p2pfl.lab.exchange.stars import StarSchedule
 from p2pfl.lab.settings.plugins import OwnPool, OwnRule, load_own
 from p2pfl.lab.settings.scenario import Scenario
 from p2pfl.lab.settings.scenario_graph import graph_of
@@ -144,11 +145,10 @@ class ScenarioExchange:
         total_bound = total_bound_of(scenario, start, grouped=self._grouped, median=is_median)
         # In groups or under masks a peer gets only the finished average. On a plain graph it sees each single vector.
         sees_neighbors = isinstance(exchange, Mixing) and not self._grouped and scenario.averaging.masks == "off"
-        if scenario.has_last_sum:
-            terms = scenario.averaging
-            last = scenario.training.rounds * terms.gossip_steps - 1
-            apart = min(scenario.training.rounds, mixing_time(graph_of(scenario)[0]))
-            self.last_sum_bound = LastSumBound(last, apart, terms.star_colluders)
+        stars = self._schedule.schedule
+        if isinstance(stars, StarSchedule) and stars.joined_in is not None:
+            apart = min(stars.joined_in + 1, mixing_time(graph_of(scenario)[0]))
+            self.last_sum_bound = LastSumBound(stars.joined_in, apart, scenario.averaging.star_colluders)
         return Bounded(exchange, total_bound, self._schedule if sees_neighbors else None, self.last_sum_bound)
 
     def _compressed(self, exchange: Exchange, start: NDArray[np.float32]) -> Compressed:

@@ -5,7 +5,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.errors import InvalidConfig, RoundFailed
 from p2pfl.core.ids import Round
 from p2pfl.gossip.group.plan import GroupPlan
 from p2pfl.gossip.theory.edge_list import read_links
@@ -85,12 +85,46 @@ def test_on_both_engines_the_last_sum_itself_is_the_result(training):
     for run in runs:
         assert run.frame["loss"].iloc[-1] == pytest.approx(fedavg.frame["loss"].iloc[-1], rel=1e-4)
         (note,) = settling_notes([run])
-        assert "the last sum forwards" in note
+        assert "the sums of all forward" in note
+
+
+ALGORITHMS = {
+    "drift": {"algorithm": "exact-diffusion"},
+    "clipped drift": {"algorithm": "exact-diffusion", "clip_norm": 0.2},
+    "fedavg": {},
+    "momentum": {"algorithm": "local-sgd", "options": {"beta": 0.5}},
+    "tracker": {"algorithm": "k-gt"},
+    "outer step": {"algorithm": f"{NOLOCO}:NoLoCo"},
+}
+
+
+@pytest.mark.long_except("drift")
+@pytest.mark.parametrize("name", ALGORITHMS)
+def test_on_both_engines_the_last_fifth_of_the_rounds_has_all_peers(name):
+    terms = {"training": {"rounds": 15, **ALGORITHMS[name]}, "evaluation": {"times": 15}, "cost": {"bandwidth": 2e6}}
+    dense, real = (simulate(masked({}, 4, engine=each, **terms)).frame for each in ("dense", "simnet"))
+    assert list(dense["working"][1:]) == list(real["working"][1:]) == [3] * 12 + [4] * 3
+    for column in ("train_loss", "consensus", "loss"):
+        np.testing.assert_allclose(real[column], dense[column], rtol=5e-3, atol=1e-6, err_msg=column)
+    for column in ("modelled_bytes", "modelled_seconds"):
+        np.testing.assert_allclose(real[column], dense[column], rtol=0.2, err_msg=column)
+
+
+def test_on_dense_a_join_without_its_quorum_comes_later_or_fails():
+    def split_until(heal):
+        return simulate(masked({}, 6, training={"rounds": 10}, faults={"parts": 2, "split": 8, "heal": heal})).frame
+
+    assert list(split_until(9)["working"][-2:]) == [0, 6]
+    with pytest.raises(RoundFailed, match="too few peers were there for the join"):
+        split_until(10)
 
 
 def test_on_dense_a_far_last_sum_is_refused():
     attackers = {"fraction": 0.2, "attack": "sign-flip", "strength": 1e4}
-    run = simulate(masked({}, 5, engine="dense", training={"rounds": 1, "clip_norm": 0.01}, attackers=attackers))
+    terms = {"engine": "dense", "training": {"rounds": 1, "clip_norm": 0.01}, "attackers": attackers}
+    with pytest.raises(RoundFailed, match="the join was beyond"):
+        simulate(masked({}, 5, **terms))
+    run = simulate(masked({"join": False}, 5, **terms))
     assert run.frame["loss"].iloc[-1] == pytest.approx(run.frame["loss"].iloc[0])
     assert "A last sum has failed." in settling_notes([run])
 
@@ -152,6 +186,8 @@ def test_only_stored_runs_whose_results_change_are_outdated():
     assert not faults_of(scenario(averaging=groups, engine="simnet"), stored)
     assert faults_of(scenario(engine="simnet", faults={"leave": 0.1}), stored)
     assert not faults_of(scenario(engine="simnet"), stored)
+    assert faults_of(masked({}), {"mended": MENDED.keys() - {"join"}})
+    assert not faults_of(masked({"last_sum": False}), {"mended": MENDED.keys() - {"join"}})
 
 
 @pytest.mark.parametrize(

@@ -162,3 +162,10 @@ def test_noise_that_a_charter_refuses_is_refused_in_one_line(values, reason):
     with pytest.raises(InvalidConfig, match=reason) as raised:
         simulate(scenario(**SIMNET | values))
     assert "\n" not in str(raised.value)
+
+
+def test_noise_refuses_the_correction_of_drift():
+    training = {"clip_norm": 0.5, "algorithm": "exact-diffusion"}
+    averaging = {"topology": "groups", "masks": "on"}
+    with pytest.raises(InvalidConfig, match="exact-diffusion, whose corrections"):
+        simulate(scenario(training=training, averaging=averaging, privacy={"epsilon": 8.0}))

@@ -34,7 +34,7 @@ TERMS = [
     {"averaging.topology": "random-regular", "averaging.topology_seed": 3, "peers": 6},
     {"averaging.tolerance": 1e-3, "averaging.settle_rounds": 7},
     {"averaging.stars": "whole", "averaging.topology": "exponential", "averaging.masks": "on"},
-    {"averaging.last_sum": True, "averaging.topology": "ring", "averaging.masks": "on"},
+    {"averaging.last_sum": True, "averaging.join": True, "averaging.topology": "ring", "averaging.masks": "on"},
     {"averaging.regroup": "never", "averaging.group_size": 6, "averaging.colluders": 0, "averaging.audit": "off"},
     {**WEIGHTED, "averaging.weight_classes": 2, "averaging.alpha_min": 0.1},
     {"averaging.masks": "on", "averaging.clip": 8.0, "averaging.bits": 16, "averaging.change_clip": 0.25},

@@ -96,10 +96,13 @@ class Engine:
         if models is None:
             models = torch.from_numpy(initial(experiment.task, experiment.seed))
         models = models.to(self.space.device, self.space.dtype)
+        return self._fresh_state(self.space.from_rows(models))
+
+    def _fresh_state(self, models: Tensor) -> State:
         algorithm, space = self._statistics.algorithm, self._statistics.rest
-        x, statistics = self._statistics.split(self.space.from_rows(models))
+        x, statistics = self._statistics.split(models)
         # The algorithm may be a user's class. `called` names it in errors, and `verify_state` checks its result.
-        with called(algorithm, "init"), seeded(derived(experiment.seed, "init"), space.device):
+        with called(algorithm, "init"), seeded(derived(self._experiment.seed, "init"), space.device):
             state = algorithm.init(x, space)
         verify_state(algorithm, "init", state, space)
         return {**state, "x": self._statistics.joined(state["x"], statistics)}
@@ -115,6 +118,8 @@ class Engine:
         experiment = self._experiment
         space = self._statistics.rest
         number = self.round
+        if experiment.starts_anew(number):
+            self.state = self._fresh_state(self.state["x"])
         # A simulation may take peers offline. `working` says who takes part, bool [n]; None means that all do.
         working = None if experiment.working is None else experiment.working(number).to(space.device)
         may_overwrite = working is None  # Offline peers need their old state back.

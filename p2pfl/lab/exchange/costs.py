@@ -134,6 +134,7 @@ class Bill:
         """Whether real peers could run this. All of them then have links with each other, and end with one average."""
         self._has_stars = averaging.has_stars
         self._has_last_sum = scenario.has_last_sum
+        self._joint_rounds = scenario.joint_rounds
         self._last_round = scenario.training.rounds - 1
         self._combines = peers >= max(LARGE, 2 * averaging.group_size)
         if scenario.window_cuts_slow_peers:
@@ -232,7 +233,6 @@ class Bill:
         statement_bytes = protocol.statement_bytes(sizes)
         self._warn_if_congested(float(statement_bytes.max()), int(sizes.max()))
         sent = vectors * size + statement_bytes
-        is_last_sum = self._has_last_sum and round == self._last_round
         # With a last sum, the leaves of a star are linked, too.
         latencies = protocol.latencies - (RELAYING_LATENCIES if self._has_last_sum else 0)
         if is_announced:
@@ -246,7 +246,7 @@ class Bill:
         self._add_in_step(others_ready, is_in_group * float(latencies), sent)
         if self._has_last_sum:  # All are linked, and announce the start and the end of their steps.
             self.bytes += 2 * PING * float((len(sizes) - sizes).mean())
-        if self._has_stars and not is_last_sum:  # All wait for the center, which carries more than the mean.
+        if self._has_stars and round not in self._joint_rounds:  # All wait for the center, which carries the most.
             self._clocks += np.maximum(is_in_group * CENTER_VECTORS * sizes * size - sent, 0.0) / self._cost.bandwidth
 
     def _warn_if_congested(self, statement_bytes: float, members: int) -> None:

@@ -34,7 +34,7 @@ from p2pfl.learning.space import Space
 
 @dataclasses.dataclass
 class LastSumBound:
-    """The bound of a graph's last sum, which is adopted whole or not at all.
+    """The bound of a graph's first sum of all, which is adopted whole or not at all.
 
     Attributes:
         exchange: the number of that sum's exchange.

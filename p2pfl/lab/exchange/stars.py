@@ -1,7 +1,8 @@
 """Secure aggregation on a fixed graph, for the engine dense: the stars of real peers, and how their training ends.
 
-The last round is one sum of all peers. Without that, real peers make no steps after their last star, and then settle
-on the mean of their last averages, the *bases*. Steps that no sum has taken are in no final model.
+The last rounds are sums of all peers, of which the first is the *join*. Without these, real peers make no steps after
+their last star, and then settle on the mean of their last averages, the *bases*. Steps that no sum has taken are in no
+final model.
 """
 
 from functools import lru_cache
@@ -11,7 +12,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.errors import InvalidConfig, RoundFailed
 from p2pfl.core.ids import Round
 from p2pfl.gossip.group.feasibility import averaging_faults
 from p2pfl.gossip.group.grouping import Stars, stars
@@ -36,6 +37,9 @@ class StarSchedule:
         places: each peer's node in the graph, int64 [n].
         presence: who is there. A star without its center, or with too few members, has no sum.
 
+    Attributes:
+        joined_in: the first round with a sum of all; None if there is none, or none has its quorum.
+
     Raises:
         InvalidConfig: real peers refuse the graph.
     """
@@ -57,7 +61,8 @@ class StarSchedule:
         self._peer_at = np.argsort(places)
         self._presence = presence
         self._steps = terms.gossip_steps
-        self._last_sum_in = scenario.training.rounds * self._steps - 1 if scenario.has_last_sum else None
+        self._joint_rounds = scenario.joint_rounds
+        self.joined_in = next((round for round in self._joint_rounds if self.sums_of_all(round)), None)
         self._drawn = lru_cache(maxsize=self._steps)(self._draw)
 
     def _draw(self, number: int) -> Stars:
@@ -65,8 +70,8 @@ class StarSchedule:
 
     def _sums(self, number: int) -> list[NDArray[np.int64]]:
         """Return the peers in each sum of an exchange, of which a round has `averaging.gossip_steps`."""
-        if number == self._last_sum_in:
-            return self.last_sums()
+        if self._joint_rounds and number >= (self._joint_rounds[0] + 1) * self._steps - 1:
+            return self.sums_of_all(number // self._steps)
         is_reached = self._presence.reached(number // self._steps)
         sides = self._presence.sides(number // self._steps)
         sums = []
@@ -81,12 +86,12 @@ class StarSchedule:
                 sums.append(present)
         return sums
 
-    def last_sums(self) -> list[NDArray[np.int64]]:
-        """Return the peers in the last sum as the only item; no item without that sum, or without its quorum."""
-        if self._last_sum_in is None:
+    def sums_of_all(self, round: int) -> list[NDArray[np.int64]]:
+        """Return the peers in a round's sum of all as the only item; no item without that sum, or its quorum."""
+        if round not in self._joint_rounds:
             return []
         needed = max(self._min_members, Quorum(len(self._peer_at), self._colluders).needed)
-        return [peers for peers in self._presence.parts(self._last_sum_in // self._steps) if len(peers) >= needed]
+        return [peers for peers in self._presence.parts(round) if len(peers) >= needed]
 
     def at(self, round: int) -> MixingMatrix:
         """Return the matrix of an exchange."""
@@ -105,7 +110,7 @@ class StarSchedule:
 
     def last_rounds(self, rounds: int) -> NDArray[np.int64]:
         """Return the last of so many rounds in which each peer is drawn for a sum, int64 [n]; -1 for none."""
-        if self._last_sum_in is not None:
+        if self._joint_rounds:
             return np.full(len(self._peer_at), rounds - 1, np.int64)
         last = np.full(len(self._peer_at), -1, np.int64)
         for number in reversed(range(rounds * self._steps)):
@@ -125,12 +130,12 @@ class StarEnding:
         presence: who is there. Each side of a split network settles by itself.
         start: the initial model, float32 [P].
         is_personal, is_statistic: which values are never averaged, and which are running statistics, bool [P].
-        bound: says whether the last sum was refused; None if nothing bounds it.
+        bound: says whether the first sum of all was refused; None if nothing bounds it.
 
     Attributes:
         bases: float32 [n, P]; checkpoints save them.
         last_rounds: see `StarSchedule.last_rounds`.
-        has_result: whether the last sum has given the final model.
+        has_result: whether all peers have got one model from a sum.
     """
 
     def __init__(
@@ -140,55 +145,87 @@ class StarEnding:
         self.schedule = schedule
         self._presence = presence
         self._final_round = scenario.training.rounds - 1
+        self._joint_rounds = scenario.joint_rounds
+        self._has_join = scenario.has_join
         self._settles = scenario.averaging.settle_rounds > 0
         self._is_personal = is_personal
         self._is_statistic = is_statistic
         self._bound = bound
         traits = scenario.training.traits
         self._has_outer_step = traits.outer_step is not None or traits.is_own
+        self._corrects_drift = traits.corrects_drift
         self._last_averages: NDArray[np.float32] | None = None
         self.has_result = False
         self.bases = np.tile(start, (scenario.peers, 1))
         self.last_rounds = schedule.last_rounds(scenario.training.rounds)
 
     def watching(self, exchange: Exchange) -> Exchange:
-        """Return an exchange that keeps the last round's averages, since no outer step follows the last sum."""
+        """Return an exchange that keeps the averages of all, since no outer step follows the first or the last."""
 
         def watched(round: int, request: Request, space: Space, spare: list[Tensor]) -> Request:
             reply = exchange(round, request, space, spare)
-            if round == self._final_round:
+            if round in self._joint_rounds:
                 self._last_averages = space.rows(reply.vectors[0]).cpu().numpy().copy()
             return reply
 
         return watched if self._has_outer_step else exchange
 
-    def _take_last_sum(self, models: NDArray[np.float32], members: NDArray[np.int64]) -> None:
-        """Make the last sum the base of all who can fetch it."""
+    def starts_anew(self, round: int) -> bool:
+        """Return whether the algorithm's state is dropped before a round."""
+        if self._has_join and self._corrects_drift:
+            return round in self._joint_rounds
+        return round - 1 == self.schedule.joined_in
+
+    def _take_sum_of_all(self, round: int, models: NDArray[np.float32], members: NDArray[np.int64]) -> None:
+        """Make a sum of all the base of all who can fetch it."""
         result = models[members].mean(0, dtype=np.float64)
         if self._last_averages is not None:
             result[~self._is_statistic] = self._last_averages[members].mean(0, dtype=np.float64)
-        for peers in self._presence.lasting_parts(self._final_round):
-            if members[0] in peers:
-                self.bases[peers] = result
+        # A peer that returns in the next round fetches the group's model before it trains.
+        for when in (round, min(round + 1, self._final_round)):
+            for peers in self._presence.lasting_parts(when):
+                if np.isin(members, peers).any():
+                    self.bases[peers] = result
         self.has_result = True
 
+    def _verify_join(self, round: int) -> None:
+        if self._bound is not None and self._bound.is_refused:
+            raise RoundFailed(
+                "the join was beyond the peers' norm bounds, so a real job would fail; to see how the stars end, set "
+                "averaging.join to false"
+            )
+        if round == self._final_round and self.schedule.joined_in is None:
+            raise RoundFailed(
+                "too few peers were there for the join, so a real job would wait or fail; let more take part, or set "
+                "averaging.join to false"
+            )
+
     def __call__(self, round: int, x: Tensor, space: Space) -> Tensor:
-        """Return the models, a flat tensor, as real peers have them after a round."""
+        """Return the models, a flat tensor, as real peers have them after a round.
+
+        Raises:
+            RoundFailed: the join has failed.
+        """
+        if self._has_join:
+            self._verify_join(round)
         bases = self.bases
         models = space.rows(x).cpu().numpy()
-        last_sums = self.schedule.last_sums() if round == self._final_round else []
-        if not last_sums:
-            is_summed = self.schedule.summed(round)
+        is_final = round == self._final_round
+        is_summed = self.schedule.summed(round)
+        sums_of_all = self.schedule.sums_of_all(round)
+        if not sums_of_all:
             bases[is_summed] = models[is_summed]
         elif self._bound is None or not self._bound.is_refused:
-            self._take_last_sum(models, last_sums[0])
+            self._take_sum_of_all(round, models, sums_of_all[0])
         has_ended = self.last_rounds < round
-        if round < self._final_round and not has_ended.any():
+        if not (is_final or sums_of_all or has_ended.any()):
             return x
         models[has_ended] = bases[has_ended]
-        if last_sums:
+        if round == self.schedule.joined_in or (is_final and self._has_join):
             models = np.where(self._is_personal, models, bases)
-        if round == self._final_round and self._settles and not self.has_result:
+        elif sums_of_all:
+            models = np.where(self._is_personal | is_summed[:, None], models, bases)
+        if is_final and self._settles and not (self.has_result or self._has_join):
             for peers in self._presence.lasting_parts(round):
                 models[peers] = np.where(self._is_personal, models[peers], bases[peers].mean(0, dtype=np.float64))
         return space.from_rows(torch.from_numpy(models).to(space.device))

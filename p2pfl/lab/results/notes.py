@@ -53,7 +53,7 @@ def settling_notes(runs: Sequence[Results]) -> list[str]:
     summed = [run for run in runs if run.summary.get("forwarded_bytes") is not None]
     notes = []
     if any(forwarded := [run.summary["forwarded_bytes"] for run in summed]):
-        notes.append(f"If only neighbors connect, the last sum forwards about {_amount(forwarded)} more per peer.")
+        notes.append(f"If only neighbors connect, the sums of all forward about {_amount(forwarded)} more per peer.")
     if any(run.summary["settling_bytes"] for run in summed):
         notes.append("A last sum has failed.")
     in_stars = [run for run in runs if run.scenario.averaging.has_stars and run.scenario.averaging.settle_rounds]

@@ -71,6 +71,7 @@ MENDED: Mapping[str, Fault] = {
     ),
     "stars": Fault("stars were not filled, and peers did not settle", lambda scenario: scenario.averaging.has_stars),
     "last-sum": Fault("stars did not end with one sum of all", lambda scenario: scenario.has_last_sum),
+    "join": Fault("stars did not end with a fifth of the rounds in one group", lambda scenario: scenario.has_join),
     "waits": Fault("peers on a graph did not wait for slow or absent neighbors", _neighbors_did_not_wait),
     "last-average": Fault(
         "groups did not end with one average of all",

@@ -87,11 +87,11 @@ def summarize(
 
 
 def _forwarded_bytes(scenario: Scenario, size: int) -> float | None:
-    """Return what a peer would forward in the last sum if only neighbors reached each other, on average."""
+    """Return what a peer would forward in the sums of all if only neighbors reached each other, on average."""
     if not scenario.has_last_sum:
         return None
     _, forwarded = last_sum_traffic(graph_of(scenario)[0])
-    return float(forwarded.mean()) * 4 * size * scenario.training.traits.vectors  # float32
+    return len(scenario.joint_rounds) * float(forwarded.mean()) * 4 * size * scenario.training.traits.vectors  # float32
 
 
 def _settling_bytes(scenario: Scenario, curves: Sequence[Curve], size: int) -> float | None:
@@ -99,6 +99,8 @@ def _settling_bytes(scenario: Scenario, curves: Sequence[Curve], size: int) -> f
     terms = scenario.averaging
     if not terms.has_stars or scenario.peers > MAX_MEMBERS:
         return None
+    if scenario.has_join:
+        return 0.0
     counted = [curve.settling_bytes for curve in curves if curve.settling_bytes is not None]
     if any(counted):
         return float(np.mean(counted))

@@ -121,6 +121,10 @@ NEEDS: Mapping[str, tuple[Need, ...]] = {
             lambda run: run.has_last_sum or not run.averaging.last_sum,
         ),
     ),
+    "averaging.join": (
+        _STARS,
+        Need("averaging.last_sum and deadlines.reconnect", lambda run: run.has_join or not run.averaging.join),
+    ),
     "averaging.tolerance": (_STARS, _PROTOCOL),
     "averaging.settle_rounds": (_STARS,),
     "security.suite": (_NOTHING,),

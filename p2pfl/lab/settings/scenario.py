@@ -22,6 +22,7 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.settings import Settings
 from p2pfl.core.statements import MAX_GROUP
 from p2pfl.core.terms import MAX_IN_GROUPS, PROTECTION, SecurityTerms
+from p2pfl.core.terms.averaging import join_round
 from p2pfl.gossip.round.rules import MIN_MASKED, tolerates
 from p2pfl.lab.settings.former_names import with_current_names
 from p2pfl.lab.settings.named_files import identified
@@ -262,12 +263,24 @@ class Scenario(Settings):
 
     @property
     def has_last_sum(self) -> bool:
-        """Whether peers average in stars, and in the last round all in one sum, as under a new charter."""
+        """Whether peers average in stars, and at the end all in one sum, as under a new charter."""
         terms = self.averaging
         waits = self.deadlines is None or self.deadlines.training != 0
         is_possible = waits and terms.protection in (None, PROTECTION) and self.peers <= MAX_GROUP
         is_wanted = terms.has_stars and terms.last_sum is not False
         return is_wanted and is_possible and tolerates(self.peers, terms.star_colluders)
+
+    @property
+    def has_join(self) -> bool:
+        """Whether the last fifth of the rounds have all peers, who then never settle."""
+        reconnects = self.deadlines is None or self.deadlines.reconnect != 0
+        return self.has_last_sum and self.averaging.join is not False and reconnects
+
+    @property
+    def joint_rounds(self) -> range:
+        """The rounds, from 0, in which the peers of a graph with masks all average together."""
+        rounds = self.training.rounds
+        return range(join_round(rounds) if self.has_join else rounds - self.has_last_sum, rounds)
 
     @property
     def window_cuts_slow_peers(self) -> bool:

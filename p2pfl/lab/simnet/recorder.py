@@ -142,6 +142,7 @@ class Recorder(Check):
         self._stops_early = scenario.training.patience is not None
         self._settles = scenario.averaging.has_stars
         """Whether the last row has the models after settling, and so waits for the network's end."""
+        self._has_join = scenario.has_join
         self._evaluated_rows = evaluated
         self._watch = watch
         self._evaluator = ModelEvaluator(scenario, setup)
@@ -221,7 +222,8 @@ class Recorder(Check):
             self._history.replay(rounds_done - 1, self.network)
             if self._settles and rounds_done == self._rounds:
                 self._history.settle(self.network)
-                if self._last_round.max() < self._rounds:  # Nobody has settled; what is left belongs to the last sum.
+                # If nobody has settled, what is left belongs to the sums of all.
+                if self._has_join or self._last_round.max() < self._rounds:
                     self._history.sent = self._sent
                 self.curve.settling_bytes = float((self._sent - self._history.sent).mean())
             self._add_row(rounds_done)

@@ -98,8 +98,10 @@ class Averaging(AveragingTerms):
         masks: whether masks hide single updates, which `groups` and all fixed graphs allow. Off by default, unlike in a
             charter. If on, a graph averages in stars, and values are rounded to the fixed point of masked sums.
         stars: how the stars of a graph with masks are drawn. Leave it out for `filled`, which new charters have.
-        last_sum: whether the last round on a graph with masks is one sum of all peers. Leave it out to have it where
-            a new charter would. With false, peers settle.
+        last_sum: whether a graph with masks ends with sums of all peers. Leave it out to have them where a new charter
+            would. With false, peers settle.
+        join: whether those sums take the last fifth of the rounds, as they do if this is left out. With false, there is
+            only one, and peers settle if it fails.
         protection: the level of protection against dishonest members, on the engine simnet. Leave it out for the
             highest, which new charters have.
         bounds: which norm bounds may change an average. `agreed`: only that of `training.clip_norm`. `measured`:
@@ -112,7 +114,7 @@ class Averaging(AveragingTerms):
     global_every: Annotated[int, Field(ge=0)] = 0
     masks: Literal["on", "off"] = "off"
 
-    @field_validator("last_sum")
+    @field_validator("last_sum", "join")
     @classmethod
     def _omit_if_off(cls, is_on: bool | None) -> bool | None:
         return is_on  # This replaces the base class's validator: here, false differs from the default.
