@@ -1,25 +1,66 @@
-"""How many members the stars of a graph put into a sum, and how well they learn beside gossip without masks.
+"""How well gossip in stars learns, beside gossip without masks and beside one group, and what it sends.
 
-Logistic regression on the digits, with 16 members of two classes each, for 10 rounds of 5 steps, on the engine dense.
-The accuracy is that of the final model. `sites.py` includes these figures.
+All runs train a logistic regression on non-IID digits, with 5 steps in a round. The accuracy is that of the final
+model. `sites.py` includes the figures of the part `draw`.
 """
 
 import argparse
+import random
+from collections import Counter
+from collections.abc import Iterable, Sequence
+from functools import partial
+from statistics import fmean
 from typing import Any
+from unittest.mock import patch
 
+import networkx as nx
+import torch
 from calibration import report
 from torch import nn
 
+from p2pfl.core.machine import Effect, Emit, Input, SendBulk, Train
 from p2pfl.core.settings import validate
+from p2pfl.core.terms.averaging import join_round
+from p2pfl.core.trace import RoundEnded
 from p2pfl.lab.settings.scenario import Scenario
+from p2pfl.lab.simnet.churn import ALL_WRITTEN, Churn
 from p2pfl.lab.simulate import simulate
+from p2pfl.lab.topology.traffic import job_traffic
 from p2pfl.learning.tasks.digits import Digits
+from p2pfl.simulation.faults import Crash, Fault
+from p2pfl.simulation.network.host import Host
+from p2pfl.simulation.simnet import Network
+
+Measured = tuple[dict[str, float], dict[str, dict[str, Any]]]
+"""Figures, and each target with `value`, `target` and `met`."""
 
 MEMBERS = 16
 ROUNDS = 10
 MIN_SHARE = 0.9
 MAX_POINTS_LOST = 4.0
 WAYS = {"whole": {"masks": "on", "stars": "whole"}, "filled": {"masks": "on"}, "unmasked": {"masks": "off"}}
+
+JOB_ROUNDS = 20
+STEPS = 5
+NSFNET = "ab ac ah bc bd cf de dk ef eg fj fn gh hi ij il im kl km ln mn"
+GRAPHS = {
+    "barbell": nx.barbell_graph(5, 2),
+    "nsfnet": nx.Graph(map(tuple, NSFNET.split())),
+    "hubs": nx.Graph([(0, 1), (1, 2), (2, 0), *((leaf // 4, 3 + leaf) for leaf in range(12))]),
+    "grid": nx.grid_2d_graph(4, 4),
+    "karate": nx.karate_club_graph(),
+}
+FURTHER_GRAPHS = {
+    "ring": nx.cycle_graph(16),
+    "tree": nx.balanced_tree(2, 3),
+    "florentine": nx.florentine_families_graph(),
+}
+MAX_POINTS_BEHIND = {"d-psgd": (3.0, 4.5), "exact-diffusion": (1.7, 2.7)}
+"""By algorithm: in the mean over graphs, and on the worst one."""
+MAX_TRAFFIC = 0.45
+RESTARTS = 0.05
+"""The chance that a member restarts while it sends its update to a star."""
+DEATH_ROUND = 8
 
 
 class LinearDigits(Digits):
@@ -33,13 +74,57 @@ class LinearDigits(Digits):
         return nn.Sequential(layer)
 
 
+class DecayingDigits(LinearDigits):
+    """The same with a cosine decay of the learning rate."""
+
+    def optimizer(self, parameters: Iterable[nn.Parameter]) -> torch.optim.Optimizer:
+        """Make SGD, whose steps advance the schedule."""
+        optimizer = super().optimizer(parameters)
+        schedule = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, JOB_ROUNDS * STEPS)
+        optimizer.register_step_post_hook(lambda *_: schedule.step())
+        return optimizer
+
+
+class Crashes(Churn):
+    """Kills one member for good, or restarts members in the middle of their sums. It counts the rounds' outcomes."""
+
+    def __init__(self, outcomes: Counter[str], kills: bool, scenario: Scenario, seed: int, seconds: float) -> None:
+        super().__init__(scenario, seed, seconds)
+        self._outcomes = outcomes
+        self._kills = kills
+        draw = random.Random(seed)  # noqa: S311 - it must be repeatable
+        turns = [(place, round) for place in range(scenario.peers) for round in range(1, join_round(JOB_ROUNDS))]
+        self._due = (
+            {(draw.randrange(scenario.peers), DEATH_ROUND)}
+            if kills
+            else set(draw.sample(turns, round(RESTARTS * len(turns))))
+        )
+
+    def step(self, network: Network, peer: Host, input: Input, effects: Sequence[Effect]) -> list[tuple[int, Fault]]:
+        """See `Churn.step`."""
+        del input
+        for done, effect in enumerate(effects):
+            turn = None
+            match effect:
+                case Emit(RoundEnded() as ended) if ended.round < join_round(JOB_ROUNDS):
+                    self._outcomes[ended.outcome] += 1
+                case Train() if self._kills:
+                    turn = peer.place, effect.round
+                case SendBulk():
+                    turn = peer.place, effect.message.round
+            if turn in self._due:
+                self._due.remove(turn)
+                return [(done, Crash(network.now, peer.place, None if self._kills else 5.0, kept=ALL_WRITTEN))]
+        return []
+
+
 def share_and_accuracy(averaging: dict[str, str], seeds: int) -> tuple[float, float]:
     """Return the share of the members that average in a round, and the final accuracy; both are means over seeds."""
     values = {
         "peers": MEMBERS,
         "seeds": list(range(seeds)),
         "data": {"task": f"{__file__}:LinearDigits", "partition": "classes", "classes": 2},
-        "training": {"rounds": ROUNDS, "local_steps": 5, "batch_size": 32},
+        "training": {"rounds": ROUNDS, "local_steps": STEPS, "batch_size": 32},
         "averaging": averaging,
         "evaluation": {"times": 2},
     }
@@ -48,8 +133,8 @@ def share_and_accuracy(averaging: dict[str, str], seeds: int) -> tuple[float, fl
     return float(share), float(frame[frame["round"] == ROUNDS]["accuracy"].mean())
 
 
-def measure(seeds: int = 10) -> tuple[dict[str, float], dict[str, dict[str, Any]]]:
-    """Print a table; return its figures, and each target with `value`, `target` and `met`."""
+def measure(seeds: int = 10) -> Measured:
+    """Compare stars with unmasked gossip, for members with two classes each."""
     figures = {}
     targets = {}
     print(f"{'graph of 16':13}{'averaging':10}{'in a sum':>9}{'accuracy':>10}")
@@ -69,11 +154,93 @@ def measure(seeds: int = 10) -> tuple[dict[str, float], dict[str, dict[str, Any]
     return figures, targets
 
 
+def job_accuracy(
+    graph: nx.Graph, seeds: int, algorithm: str | None, task: type = LinearDigits, engine: str = "dense"
+) -> float:
+    """Return the accuracy of a job's result in percent, as the mean over seeds. Without `algorithm`, in one group."""
+    stars = {"topology": "edges", "edges": [[f"m{node:02}" for node in link] for link in graph.edges]}
+    values = {
+        "engine": engine,
+        "peers": len(graph),
+        "seeds": list(range(seeds)),
+        "data": {"task": f"{__file__}:{task.__name__}", "partition": "dirichlet", "alpha": 0.1},
+        "training": {"rounds": JOB_ROUNDS, "local_steps": STEPS, "batch_size": 32, "algorithm": algorithm or "d-psgd"},
+        "averaging": {"masks": "on"} | (stars if algorithm else {"group_size": 1 + len(graph) // 2}),
+        "evaluation": {"times": 2, "peers": 5},
+        "faults": {"leave": 0.1}
+        if engine == "simnet"
+        else {},  # Peers then keep checkpoints; `Crashes` says who leaves.
+    }
+    peers = simulate(validate(Scenario, values, "the benchmark")).peers
+    # The median leaves out the model of a dead member.
+    return 100 * float(peers[peers["round"] == JOB_ROUNDS].groupby("seed")["accuracy"].median().mean())
+
+
+def at_most(value: float, target: float) -> dict[str, Any]:
+    return {"value": value, "target": target, "met": value <= target}
+
+
+def measure_gaps(graphs: dict[str, nx.Graph], seeds: int) -> Measured:
+    """Compare stars with one group: points of accuracy behind it, and traffic if only neighbors connect."""
+    figures = {}
+    print(f"{'graph':12}{'one group':>10}{'behind':>8}{'corrected':>11}{'traffic':>9}")
+    for name, graph in graphs.items():
+        in_group = job_accuracy(graph, seeds, None)
+        behind = {algorithm: in_group - job_accuracy(graph, seeds, algorithm) for algorithm in MAX_POINTS_BEHIND}
+        sent = job_traffic(graph, rounds=JOB_ROUNDS)
+        row = {"one group": in_group, **behind, "traffic": sent.stars_forwarded[0] / sent.group_forwarded[0]}
+        figures |= {f"{name}: {key}": value for key, value in row.items()}
+        print("{:12}{:10.1f}{:8.1f}{:11.1f}{:9.2f}".format(name, *row.values()), flush=True)
+    targets = {
+        "traffic over one group's, mean": at_most(fmean(figures[f"{name}: traffic"] for name in graphs), MAX_TRAFFIC)
+    }
+    for algorithm, (mean, worst) in MAX_POINTS_BEHIND.items():
+        gaps = [figures[f"{name}: {algorithm}"] for name in graphs]
+        targets[f"{algorithm}: points behind one group, mean"] = at_most(fmean(gaps), mean)
+        targets[f"{algorithm}: points behind one group, worst graph"] = at_most(max(gaps), worst)
+    return figures, targets
+
+
+def measure_faults(graphs: dict[str, nx.Graph], seeds: int) -> Measured:
+    """Compare the correction of drift with the default under faults, on the engine simnet."""
+    figures = {}
+    targets = {}
+    for fault, task in (("void rounds", LinearDigits), ("a death under a decaying rate", DecayingDigits)):
+        losses = []
+        for name, graph in graphs.items():
+            outcomes = Counter[str]()
+            with patch("p2pfl.lab.peers.Churn", partial(Crashes, outcomes, task is DecayingDigits)):
+                plain, corrected = (job_accuracy(graph, seeds, each, task, "simnet") for each in MAX_POINTS_BEHIND)
+            void = outcomes["void"] / (outcomes.total() - outcomes["skip"])
+            row = {"d-psgd": plain, "exact-diffusion": corrected, "void": void}
+            figures |= {f"{name}, {fault}: {key}": value for key, value in row.items()}
+            print(f"{name}, {fault}: {plain:.1f} %, corrected {corrected:.1f} %; {void:.0%} void", flush=True)
+            losses.append(plain - corrected)
+        targets[f"{fault}: points that the correction loses, worst graph"] = at_most(max(losses), 0.0)
+    return figures, targets
+
+
 def main() -> None:
     """Measure, and end with one line of JSON."""
+    known = GRAPHS | FURTHER_GRAPHS
+    parts = ["draw", "gaps", "faults"]
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--seeds", type=int, default=10)
-    figures, targets = measure(parser.parse_args().seeds)
+    parser.add_argument("--only", nargs="+", choices=parts, default=parts)
+    parser.add_argument("--graphs", nargs="+", choices=known, default=list(GRAPHS), help="for gaps and faults")
+    parser.add_argument("--seeds", type=int, help="default: 10 for the draw, else 3")
+    options = parser.parse_args()
+    graphs = {name: nx.convert_node_labels_to_integers(known[name], ordering="sorted") for name in options.graphs}
+    measures = {
+        "draw": partial(measure, options.seeds or 10),
+        "gaps": partial(measure_gaps, graphs, options.seeds or 3),
+        "faults": partial(measure_faults, graphs, options.seeds or 3),
+    }
+    figures: dict[str, float] = {}
+    targets: dict[str, dict[str, Any]] = {}
+    for part in options.only:
+        part_figures, part_targets = measures[part]()
+        figures |= part_figures
+        targets |= part_targets
     report("star_draw", figures, targets)
 
 
