@@ -127,6 +127,7 @@ def charter_of(scenario: Scenario, parameters: int, steps: int, seed: int) -> Ch
         InvalidConfig: a charter cannot have these settings.
     """
     tables = _tables(scenario, steps)
+    tables["averaging"].setdefault("join", scenario.has_join)
     tables["training"], _ = pinned(tables["training"])
     # Which of the model's values are averaged: all floats (None) of a built-in task, and else those that are trained.
     averaged = None if scenario.data.task in BUILT_IN else "trained"
