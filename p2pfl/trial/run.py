@@ -31,6 +31,7 @@ from p2pfl.node.disk.start_file import add_constants, add_tied_names
 from p2pfl.node.disk.store import link, write_atomic
 from p2pfl.node.disk.trial_files import JOB_FILE, START_FILE
 from p2pfl.node.jobs.training.ending import result_warnings
+from p2pfl.node.jobs.training.star_price import drift_advice
 from p2pfl.node.monitoring.shared_metrics import means_of
 from p2pfl.script.arguments import filled
 from p2pfl.script.comparison import ALL_SITES, Comparison, Curve, until
@@ -399,6 +400,7 @@ class Trial:
         lengths = {name: copy.record.round_length for name, copy in zip(runs, federated, strict=True)}
         notes = {
             "graph": [] if gossip is None else gossip.notes(),
+            "drift": [f"{clause[0].upper()}{clause[1:]}." for clause in drift_advice(charter).split("; ") if clause],
             "took part": attendance.took_part,
             "training": attendance.notes,
             "steps": length_notes(lengths, by_site=bool(self._settings.sites)),
@@ -484,6 +486,8 @@ class Trial:
         labels = self._settings.labels
         ends = [record.finished.round for record in self._records("federated") if record.finished]
         last_round = max([self._rounds, *ends])
+        if charter.join_round is not None:  # A group's closing round is no settling, and it may stop early.
+            last_round = min(self._rounds, max(ends, default=self._rounds))
         distances: dict[str, dict[int, float]] = {"federated": distances_of(self._records("federated"), last_round)}
         if alone := self._records("local-only"):
             distances["local-only"] = {0: 0.0} | distances_of(alone, self._rounds)
@@ -492,7 +496,8 @@ class Trial:
             graph=overlay_of(charter),
             names=[labels[name] for name in charter.names()],
             distances=distances,
-            settling=last_round - self._rounds,
+            settling=max(0, last_round - self._rounds),
+            join=charter.join_round,
         )
 
 

@@ -12,7 +12,7 @@ from p2pfl.core.terms import ABSENT, PROTECTION, WEIGHT_CLASSES
 from p2pfl.learning.task import Task
 from p2pfl.node.charter.cohorts import with_cohorts
 from p2pfl.node.charter.default_bounds import with_bounds
-from p2pfl.node.charter.default_stars import with_filled_stars, with_last_sum
+from p2pfl.node.charter.default_stars import with_filled_stars, with_join, with_last_sum
 from p2pfl.node.charter.default_steps import with_steps_max
 from p2pfl.node.charter.training_deadline import with_training_deadline
 
@@ -59,6 +59,7 @@ def with_defaults(
         "averaging.regroup": lambda so_far: with_cohorts(so_far, sizes),
         "averaging.stars": with_filled_stars,
         "averaging.last_sum": with_last_sum,
+        "averaging.join": with_join,
         "averaging.bounds": lambda so_far: with_bounds(so_far, task),
         "training.steps_max": lambda so_far: with_steps_max(so_far, chosen.get("training", {})),
     }

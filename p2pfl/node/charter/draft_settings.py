@@ -8,7 +8,7 @@ from p2pfl.core.charter import AnyCharter, Charter
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.settings import validate
 from p2pfl.core.terms import can_stop
-from p2pfl.node.charter.default_stars import with_filled_stars, with_last_sum
+from p2pfl.node.charter.default_stars import with_filled_stars, with_join, with_last_sum
 from p2pfl.node.charter.noise_terms import has_least_noise, with_least_noise
 
 
@@ -21,7 +21,7 @@ def with_settings(
 
     * `training.patience`, for stopping early, is removed if the new settings do not allow stopping early.
     * `averaging.stars` gets its default on a change to a graph under masks, and is removed on a change from one.
-    * `averaging.last_sum` likewise, and it follows a change of `forwarding`.
+    * `averaging.last_sum` likewise, and it follows a change of `forwarding`. `averaging.join` follows it.
     * `privacy.examples.noise` is computed again, if it was the least noise that the privacy budget allows.
     * `averaging.combine_groups` is turned on if the draft has just become a large federation (`Charter.grown`).
 
@@ -53,6 +53,10 @@ def with_settings(
             result = result.model_copy(update={"averaging": with_filled_stars(result).averaging})
     if isinstance(draft, Charter) and isinstance(result, Charter) and not is_set("averaging.last_sum"):
         result = result.model_copy(update={"averaging": _with_fitting_end(draft, result).averaging})
+    if isinstance(draft, Charter) and isinstance(result, Charter) and not is_set("averaging.join"):
+        is_open = result.continues is None and not draft.averaging.last_sum  # Else the lack of a join was chosen.
+        if draft.averaging.join or is_open:
+            result = result.model_copy(update={"averaging": with_join(result).averaging})
     return result if is_set("averaging.combine_groups") else result.grown(draft.size)
 
 

@@ -26,7 +26,7 @@ from p2pfl.learning.trainers.make_trainer import verify_private_script
 from p2pfl.learning.vector import load_model
 from p2pfl.node.charter.constant_buffers import with_spared_buffers
 from p2pfl.node.charter.default_bounds import with_bounds
-from p2pfl.node.charter.default_stars import declines_last_sum
+from p2pfl.node.charter.default_stars import declines_last_sum, without_fallback
 from p2pfl.node.charter.defaults import with_defaults
 from p2pfl.node.charter.inherited_clip import warn_of_inherited_clip
 from p2pfl.node.charter.new_charter import draft_charter, source_and_version
@@ -55,6 +55,7 @@ from p2pfl.node.jobs.training.draft_algorithm import kept_files, with_algorithm
 from p2pfl.node.jobs.training.draft_releases import fitted_to_releases
 from p2pfl.node.jobs.training.draft_shared import with_earlier_totals, with_sharing
 from p2pfl.node.jobs.training.job_file import SECTIONS, JobFile, job_file_of
+from p2pfl.node.jobs.training.star_price import drift_advice
 from p2pfl.tables.columns import matched_names
 from p2pfl.tables.draft import BATCH, with_scales
 from p2pfl.tables.notes import Note
@@ -122,6 +123,10 @@ def finished_draft(draft: Charter, request: Request, given: JobFile, kept: Colle
     _, version = source_and_version(given.task.source or "")
     *older_versions, _ = BUILT_IN.get(draft.task.source, [None])  # `--like` keeps a version without naming it.
     draft = fitted_to_releases(draft, request, expects_old=version is not None or draft.task.sha256 in older_versions)
+    if draft.join_round is not None and (advice := drift_advice(draft)):  # Older members lack both.
+        request.tell(advice)
+    if "settle_rounds" not in (given.averaging or {}):
+        draft = without_fallback(draft)
     return draft if "start" in (given.deadlines or {}) else with_start_for_scripts(draft)
 
 
@@ -249,6 +254,8 @@ def changed_terms(before: Charter, given: JobFile) -> dict[str, Any]:
     values = before.model_dump(exclude_none=True) if given.epsilon is None else with_epsilon(before, given.epsilon)
     for key in ("members", "signatures", "salts", "contributions", "series"):  # Each job has its own.
         values.pop(key, None)
+    if before.has_last_sum and not before.averaging.settle_rounds:  # `without_fallback` decides that anew.
+        del values["averaging"]["settle_rounds"]
     if (given.averaging or {}).get("topology") not in (None, before.averaging.topology):
         for key in ("edges", "regroup", "combine_groups", "stars"):  # These belong to the earlier topology.
             values["averaging"].pop(key, None)

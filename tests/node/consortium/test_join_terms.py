@@ -1,0 +1,110 @@
+"""New jobs on a graph end with rounds of all members, and approvers are told how each job ends."""
+
+import re
+
+import pytest
+
+from p2pfl.core.charter import ConsortiumCharter
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.gossip.group.feasibility import sharing_faults
+from p2pfl.node.charter.draft_settings import with_settings
+from p2pfl.node.disk.first_release import oldest_release
+from p2pfl.node.jobs.training.star_price import drift_advice, star_price
+from p2pfl.web.language import reword
+from tests.living import make_consortium
+from tests.node.consortium.offline import Offline
+from tests.node.consortium.sharing import BOTH, finish, trial_in
+from tests.node.consortium.test_new_terms import propose
+from tests.node.consortium.test_star_terms import ring_draft
+
+OLD = {"bank-c": "0.6.0"}
+MONITOR = {"share_metrics": True, "training": {"monitor": "auc", "patience": 2}}
+
+
+@pytest.fixture
+def banks(tmp_path):
+    return Offline(make_consortium(tmp_path, charter=ConsortiumCharter(name="banks", forwarding=True)))
+
+
+@pytest.fixture
+def ring(tmp_path):
+    terms = {"averaging": {"topology": "ring"}, "training": {"rounds": 20}}
+    return trial_in(tmp_path, shared=BOTH, share_metrics=False, **terms)
+
+
+def weak_ends(job):
+    weaker = [each for each in job.judgment().weaker if "without secure aggregation" in each.consequence]
+    for text in (*star_price(job.terms().charter).values(), *(each.consequence for each in weaker)):
+        assert not re.search(r"[a-z]+ [a-z]+", reword("zh", text))
+    return [each.setting for each in weaker]
+
+
+def test_a_new_job_has_a_join_also_if_the_others_releases_are_unknown(banks, ring):
+    job, charter, told = propose(banks, like=ring, **MONITOR)
+    assert charter.join_round == 16
+    assert oldest_release(charter).release == "0.7.0"
+    assert "must run p2pfl 0.7.0" in told
+    assert not weak_ends(job)
+    for fact in ("in the last 4 rounds", "unless 3 of the 4 members", "metrics, from round 17 on"):
+        assert fact in job.summary().others_learn
+    assert "final averaging" not in str(job.summary())
+    assert not sharing_faults(charter, 64)
+
+
+@pytest.mark.parametrize("again", ["like", "continues"])
+def test_beside_an_older_member_nobody_is_asked_to_settle_and_the_join_comes_with_its_upgrade(banks, ring, again):
+    job, charter, told = propose(banks, OLD, like=ring)
+    assert (charter.has_last_sum, charter.join_round, charter.averaging.settle_rounds) == (True, None, 0)
+    assert oldest_release(charter).release == "0.6.0"
+    assert re.search("WARNING: averaging.join is left out.*without secure aggregation.*bank-c", told)
+    assert "training.algorithm" not in told
+    assert weak_ends(job) == ["averaging.join"]
+    _, later, _ = propose(banks, **{again: finish(banks, job).id})
+    assert later.join_round == 16
+    assert later.averaging.settle_rounds
+
+
+@pytest.mark.parametrize(("rounds", "weaker"), [(500, ["averaging.last_sum"]), (0, [])])
+def test_settling_is_weaker(banks, ring, rounds, weaker):
+    job, charter, _ = propose(banks, like=ring, averaging={"last_sum": False, "settle_rounds": rounds})
+    assert charter.averaging.join is None
+    assert weak_ends(job) == weaker
+
+
+@pytest.mark.parametrize(
+    ("terms", "fault"),
+    [
+        ({"releases": OLD, **MONITOR}, "need p2pfl 0.7.0 at bank-c"),
+        ({"averaging": {"join": False}, **MONITOR}, "need averaging.join"),
+        ({"averaging": {"masks": "off"}, "share_metrics": True}, "need averaging.join"),
+        ({"training": {"patience": 2}}, "patience needs averaging.topology = groups"),
+    ],
+)
+def test_what_needs_a_global_model_is_refused_without_one(banks, ring, terms, fault):
+    with pytest.raises(InvalidConfig, match=fault):
+        propose(banks, like=ring, **terms)
+
+
+def test_a_job_with_a_monitor_can_be_repeated_on_another_topology(banks, ring):
+    job, _, _ = propose(banks, like=ring, **MONITOR)
+    job, in_groups, _ = propose(banks, like=job.id, topology="groups")
+    _, on_path, _ = propose(banks, like=job.id, topology="path")
+    assert (in_groups.averaging.join, on_path.join_round, on_path.training.patience) == (None, 16, 2)
+
+
+def test_the_join_follows_edits(tmp_path):
+    assert ring_draft(tmp_path, forwarding=False, join=True).join_round
+    assert with_settings(ring_draft(tmp_path, topology="groups"), {}, ["averaging.topology=ring"]).join_round
+    draft = ring_draft(tmp_path)
+    assert draft.join_round
+    for change in ("forwarding=false", "averaging.topology=groups", "deadlines.reconnect=0", "averaging.join=false"):
+        assert with_settings(with_settings(draft, {}, [change]), {}, ["training.rounds=9"]).averaging.join is None
+
+
+def test_the_correction_of_drift_is_advised_only_where_it_can_be_taken(banks, ring):
+    _, charter, told = propose(banks, like=ring)
+    algorithm = re.search(r"add --set training.algorithm=(\S+)", told)[1]
+    assert "drift apart" not in propose(banks, like=ring, training={"algorithm": algorithm})[2]
+    assert "drift apart" not in propose(banks, like=ring, topology="complete")[2]
+    noise = ["shared=", "training.clip_norm=1.0", "privacy.noise=9.0", "privacy.epsilon=3.5"]
+    assert not drift_advice(with_settings(charter, {}, noise))
