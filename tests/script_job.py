@@ -8,6 +8,7 @@ import numpy as np
 from safetensors.numpy import load_file
 
 from p2pfl import save_model
+from p2pfl.core.charter import ConsortiumCharter
 from tests.living import Living, make_consortium
 from tests.released.answers import output
 from tests.released.checkouts import python
@@ -32,7 +33,14 @@ def verify_script_job(folder, environments):
 
     `environments` has, by member, the variables of a `checkout` under which its peer, commands and script run.
     """
-    homes = make_consortium(folder, tuple(TARGETS))
+    _, weights = run_script_job(folder, environments, TARGETS)
+    mean = np.mean(list(TARGETS.values()))
+    np.testing.assert_allclose(weights, mean + 0.9**ROUNDS * (START - mean), atol=1e-3)
+
+
+def run_script_job(folder, environments, targets, *options, forwarding=None):
+    """Return the job with these further options of `propose`, and the weights with which all members have ended."""
+    homes = make_consortium(folder, tuple(targets), ConsortiumCharter(name="banks", forwarding=forwarding))
     script, start, exported = folder / "train.py", folder / "start.safetensors", folder / "model.safetensors"
     script.write_text(SCRIPT)
     save_model({"weight": START}, start)
@@ -45,13 +53,13 @@ def verify_script_job(folder, environments):
 
     with Living(homes, environments) as living, ExitStack() as cleanup:
         proposer = living.start()["bank-a"]
-        living.until(lambda: len(proposer.peer.releases) == 2, "the releases are known")
-        command("bank-a", "propose", "--start", start, "--rounds", str(ROUNDS))
+        living.until(lambda: len(proposer.peer.releases) == len(targets) - 1, "the releases are known")
+        command("bank-a", "propose", "--start", start, "--rounds", str(ROUNDS), *options)
         (job,) = proposer.jobs()
-        for name in ("bank-b", "bank-c"):
+        for name in list(targets)[1:]:
             command(name, "approve", living.job(name, job).id, "--yes")
         scripts = []
-        for name, target in TARGETS.items():
+        for name, target in targets.items():
             words = [sys.executable, "-m", "p2pfl", "run", script, "--config", ".", "--", str(target)]
             scripts.append(cleanup.enter_context(subprocess.Popen(words, cwd=homes[name], env=environments.get(name))))
             cleanup.callback(scripts[-1].terminate)
@@ -65,8 +73,7 @@ def verify_script_job(folder, environments):
         assert living.finish(job).state == "done"
         command("bank-a", "export", exported)
 
-    mean = np.mean(list(TARGETS.values()))
     weights = load_file(exported)["weight"]
-    np.testing.assert_allclose(weights, mean + 0.9**ROUNDS * (START - mean), atol=1e-3)
     for home in homes.values():
         np.testing.assert_array_equal(load_file(home / "trained.safetensors")["weight"], weights)
+    return job, weights

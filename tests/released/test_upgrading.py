@@ -4,7 +4,7 @@ import pytest
 
 from tests.living import Living, make_consortium
 from tests.released.checkouts import checkout, python
-from tests.script_job import verify_script_job
+from tests.script_job import ROUNDS, START, TARGETS, run_script_job, verify_script_job
 
 BANKS = ("bank-a", "bank-b", "bank-c")
 
@@ -40,3 +40,16 @@ def test_propose_leaves_the_new_terms_out_until_the_last_member_has_upgraded(tmp
 @pytest.mark.parametrize("commit", ["282977f9", "cda3dfa4"])
 def test_scripts_train_beside_a_member_on_an_older_release(commit, old, tmp_path, tmp_path_factory):
     verify_script_job(tmp_path, {old: checkout(commit, tmp_path_factory.mktemp("release"))})
+
+
+@pytest.mark.long
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("old", ["bank-a", "bank-c"], ids=["proposes", "approves"])
+def test_a_ring_trains_beside_a_member_that_knows_no_join(old, tmp_path, tmp_path_factory):
+    environments = {old: checkout("cda3dfa4", tmp_path_factory.mktemp("release"))}
+    targets = TARGETS | {"bank-d": 7.0}
+    job, weights = run_script_job(tmp_path, environments, targets, "--topology", "ring", forwarding=True)
+    assert "averaging.join" in [each.setting for each in job.judgment().weaker]
+    assert weights == pytest.approx(4 + 0.9**ROUNDS * (START - 4), abs=1e-3)  # Stars keep the mean of all models.
+    traces = [path.read_text().replace(" ", "") for path in tmp_path.glob("*/jobs/*/run/trace*")]
+    assert ['"settling":true' in trace for trace in traces] == [False] * 4

@@ -32,7 +32,7 @@ def trial_in(folder, **values):
     return folder
 
 
-def finish(banks, job):
+def finish(banks, job, outcome="done"):
     """Let all who are invited approve a job, and end it with its initial model and `TOTALS`."""
     banks.carry()
     for name in set(job.invited) - {job.proposer}:
@@ -49,7 +49,7 @@ def finish(banks, job):
             shutil.copyfile(own.files / own.charter.model.file, run / file)
         if own.charter.shared_statistics:
             shared_values.write_values(run / shared_values.TOTALS, TOTALS, {"own": "a secret"})
-        end = End(job=job.id, outcome="done", result=tensors_digest(run / AVERAGE_FILE))
+        end = End(job=job.id, outcome=outcome, result=tensors_digest(run / AVERAGE_FILE) if outcome == "done" else None)
         decisions.end(bank.file, bank.signer, bank.file.find(job.id), end)
     banks.carry()
     return job

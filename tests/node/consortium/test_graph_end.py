@@ -1,4 +1,4 @@
-"""Real peers end a job on a graph with one masked sum."""
+"""Real peers end a job on a graph with rounds of all members."""
 
 import pytest
 
@@ -13,7 +13,7 @@ def test_with_dp_and_a_restart_all_end_with_one_model_and_do_not_settle(tmp_path
         banks.start()
         terms = {"topology": "path", "training": {"rounds": 12}, "deadlines": {"reconnect": 600.0}}
         job = banks["bank-a"].propose(target="default", dataset="loans", tell=print, **terms)
-        assert job.terms().charter.has_last_sum
+        assert job.terms().charter.join_round == 10
         assert job.terms().charter.privacy is not None
         banks.approve(job)
 
@@ -26,4 +26,4 @@ def test_with_dp_and_a_restart_all_end_with_one_model_and_do_not_settle(tmp_path
         assert banks.finish(job).state == "done"
         ends = [banks[name].file.ledger.job(job.id).first(End, name) for name in job.members]
         assert len({end.result for end in ends}) == 1
-        assert '"settling":true' not in traces()
+        assert "without secure aggregation" not in "".join(map(banks.log, job.members))

@@ -9,6 +9,8 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.gossip.group.feasibility import sharing_faults
 from p2pfl.node.charter.draft_settings import with_settings
 from p2pfl.node.disk.first_release import oldest_release
+from p2pfl.node.disk.run_files import AVERAGE_FILE
+from p2pfl.node.disk.start_file import write_over
 from p2pfl.node.jobs.training.star_price import drift_advice, star_price
 from p2pfl.web.language import reword
 from tests.living import make_consortium
@@ -108,3 +110,17 @@ def test_the_correction_of_drift_is_advised_only_where_it_can_be_taken(banks, ri
     assert "drift apart" not in propose(banks, like=ring, topology="complete")[2]
     noise = ["shared=", "training.clip_norm=1.0", "privacy.noise=9.0", "privacy.epsilon=3.5"]
     assert not drift_advice(with_settings(charter, {}, noise))
+
+
+@pytest.mark.parametrize("topology", ["ring", "groups"])
+def test_all_are_told_that_continuing_a_failed_job_shows_the_average_of_a_star(banks, ring, topology):
+    failed = finish(banks, propose(banks, like=ring, topology=topology)[0], outcome="failed")
+    for name in banks.folders:
+        average = banks.folders[name] / "jobs" / failed.id / "run" / AVERAGE_FILE
+        write_over(average, average, average, {"rounds": "16"})
+    job, _, told = propose(banks, continues=failed, unfinished=True)
+    banks.carry()
+    approver = []
+    banks["bank-b"].job(job.id).approve(tell=approver.append)
+    for text in (told, " ".join(approver)):
+        assert ("all invited members see bank-a's last average" in text) == (topology == "ring")

@@ -1,0 +1,98 @@
+"""Five hospitals that reach only their neighbors run the manual's script on a ring, and two restart in the join."""
+
+import re
+import shlex
+from pathlib import Path
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+import torch
+from safetensors.torch import load_file
+from sklearn.datasets import load_diabetes
+from sklearn.metrics import roc_auc_score
+
+from tests.combinations.checks import masked
+from tests.combinations.forks import forking_python
+from tests.combinations.job import PROPOSER, Job, consortium_for
+from tests.combinations.rows import Row
+
+ROOT = Path(__file__).parents[2]
+SCRIPT = ROOT / "examples/study/train.py"
+JOIN = 24
+"""Of the manual's 30 rounds."""
+
+
+class Hospitals(Job):
+    def close_ports(self):
+        names = list(self.folders)
+        ports = [self[name].file.home.config.announce[0].rpartition("/")[2] for name in names]
+        for place, name in enumerate(names):
+            (self.folders[name] / "closed-ports").write_text(f"{ports[place - 2]} {ports[place - 3]}")
+
+    def restart(self):
+        unlucky = {name: self.folders[name] for name in ("site-1", "site-3")}  # Without them, the ring is split.
+        for folder in unlucky.values():
+            (folder / "stalled-round").write_text(str(JOIN))
+        self._run_scripts(*self.folders)
+        self.until(lambda: all((folder / "has-stalled").exists() for folder in unlucky.values()), "both upload")
+        for name, folder in unlucky.items():
+            self.kill(name)
+            self._kill_script(name)
+            (folder / "stalled-round").unlink()
+        self.launch(*unlucky)
+        self._run_scripts(*unlucky)
+
+    def _run_scripts(self, *names):
+        for name in names:
+            words = ("run", SCRIPT, "--config", ".", "--", f"../{name}.npz")
+            self._scripts[name] = self._spawn(name, f"{name}-script.log", *words)
+
+
+def write_sites(names):
+    """Give each hospital the patients of one age group. Return all training inputs, and all validation data."""
+    x, progression = load_diabetes(return_X_y=True, scaled=False)
+    y = (progression > np.median(progression)).astype(np.int64)
+    is_held_out = np.arange(len(x)) % 2 == 0
+    for name, rows in zip(names, np.array_split(x[:, 0].argsort(), len(names)), strict=True):
+        train, val = rows[~is_held_out[rows]], rows[is_held_out[rows]]
+        np.savez(f"{name}.npz", x=x[train], y=y[train], x_val=x[val], y_val=y[val])
+    return x[~is_held_out], x[is_held_out], y[is_held_out]
+
+
+def options_in_manual():
+    section = (ROOT / "docs/hospitals.md").read_text().partition("### On a ring")[2]
+    return shlex.split(re.search(r"--topology ring .*?\.npz", section, re.DOTALL)[0].replace("\\\n", ""))
+
+
+@pytest.mark.long
+@pytest.mark.timeout(1800)
+def test_all_end_with_one_model_whose_auc_is_that_of_scikit_learn(p2pfl, tmp_path):
+    row = Row.of("ring", "restart")
+    with (
+        forking_python("tests.combinations.ring_faults") as python,
+        consortium_for(row, tmp_path) as (folders, _),
+        Hospitals(row, folders, python, p2pfl) as job,
+    ):
+        x, x_val, y_val = write_sites(folders)
+        print(p2pfl("run", SCRIPT, "--sites", ",".join(folders), "--run", "trial", *options_in_manual()))
+        job.close_ports()
+        job.agree(["propose", PROPOSER, "--like", "trial"])
+        job.run()
+
+    assert job.proposed.state == "done"
+    assert list(tmp_path.glob("*/was-refused"))
+    assert not list(masked(SimpleNamespace(job=job, names=folders)))
+    assert min(line["rounds"] for line in job.trace(PROPOSER, "shared")) > JOIN
+    assert p2pfl("export", PROPOSER, "best.safetensors").code == 0
+    weights = load_file("best.safetensors")
+    inputs = torch.tensor((x_val - x.mean(0)) / x.std(0)).float()
+    scores = (inputs @ weights["0.weight"].T + weights["0.bias"]).relu() @ weights["2.weight"][0]
+    auc = roc_auc_score(y_val, scores)
+    print(f"scikit-learn's AUC: {auc:.4f}")
+    assert auc > 0.7
+    for name, folder in folders.items():
+        (saved,) = folder.rglob("model.pt")
+        torch.testing.assert_close(torch.load(saved)["model"], weights, rtol=0, atol=0)
+        printed = re.search(r"the final model, over all members: auc ([\d.]+\d)", job.printed(name))
+        assert float(printed[1]) == pytest.approx(auc, abs=5e-4)
