@@ -41,6 +41,7 @@ TERMS = (
     Term("0.6.0", "deadlines.reconnect", 12.0),
     Term("0.6.0", "forwarding", value=True),
     Term("0.6.0", "averaging.last_sum", value=True, applies=_can_have_last_sum),
+    Term("0.7.0", "averaging.join", value=True, applies=_can_have_last_sum),
     # Real charters have had these two for longer, but the saved cases of earlier generations ran without them.
     Term("0.6.0", "deadlines.absent", 86400.0),
     Term("0.6.0", "averaging.weight_classes", 4),
