@@ -75,7 +75,8 @@ def test_all_end_with_one_model_whose_auc_is_that_of_scikit_learn(p2pfl, tmp_pat
         Hospitals(row, folders, python, p2pfl) as job,
     ):
         x, x_val, y_val = write_sites(folders)
-        print(p2pfl("run", SCRIPT, "--sites", ",".join(folders), "--run", "trial", *options_in_manual()))
+        trial = p2pfl("run", SCRIPT, "--sites", ",".join(folders), "--run", "trial", *options_in_manual())
+        assert trial.code == 0, trial.error
         job.close_ports()
         job.agree(["propose", PROPOSER, "--like", "trial"])
         job.run()
@@ -89,7 +90,6 @@ def test_all_end_with_one_model_whose_auc_is_that_of_scikit_learn(p2pfl, tmp_pat
     inputs = torch.tensor((x_val - x.mean(0)) / x.std(0)).float()
     scores = (inputs @ weights["0.weight"].T + weights["0.bias"]).relu() @ weights["2.weight"][0]
     auc = roc_auc_score(y_val, scores)
-    print(f"scikit-learn's AUC: {auc:.4f}")
     assert auc > 0.7
     for name, folder in folders.items():
         (saved,) = folder.rglob("model.pt")
