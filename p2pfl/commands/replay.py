@@ -34,6 +34,9 @@ def replay(
     group: Annotated[int, typer.Option(help="With --seed: the intended number of members in a group.")] = 4,
     masks: Annotated[bool, typer.Option(help="With --seed: whether to use secure aggregation.")] = True,
     bits: Annotated[int, typer.Option(help="With secure aggregation: the bits of a value, 32 or 16.")] = 32,
+    halved: Annotated[
+        bool, typer.Option("--halved", help="With --seed: the 16 bits of new jobs, and a learning rate that jumps.")
+    ] = False,
     weighted: Annotated[
         bool, typer.Option("--weighted", help="With --seed: weight members by their number of examples.")
     ] = False,
@@ -81,6 +84,7 @@ def replay(
     """
     from p2pfl.core.terms import PROTECTION
     from p2pfl.simulation.generations import NEWEST, OLDEST
+    from p2pfl.simulation.halved import HALVED
     from p2pfl.simulation.in_words import tell
     from p2pfl.simulation.matrix import plan_of, run_matrix
     from p2pfl.simulation.replay import load, run_mix
@@ -94,6 +98,7 @@ def replay(
         "group",
         "masks",
         "bits",
+        "halved",
         "weighted",
         "waits",
         "noise",
@@ -121,6 +126,7 @@ def replay(
     else:
         network = {"peers": peers, "topology": topology, "group": group, "masked": masks, "waits": waits}
         network |= {"noise": noise, "clip_norm": 1.0 if noise else 0.0, "reconnect": reconnect, "last_sum": last_sum}
+        network |= HALVED if halved else {}
         lines, violation = run_mix(
             seed or 0, mix, **network, bits=bits, weighted=weighted, protection=protection, release=release
         )

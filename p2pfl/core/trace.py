@@ -127,6 +127,7 @@ class RoundEnded:
         clipped: how many of this peer's values were clipped for the masked sum.
         audit: with masks, the result of checking the sums; see `p2pfl.gossip.round`.
         distance: in groups, the root mean square difference between this peer's contribution and the average.
+        halved: whether the round's sum had 16 bits under `averaging.halved`.
     """
 
     name: ClassVar[str] = "round"
@@ -150,6 +151,7 @@ class RoundEnded:
     clipped: int = 0
     distance: float | None = None
     audit: str = ""
+    halved: bool = False
 
     @property
     def has_average(self) -> bool:

@@ -74,6 +74,7 @@ class Checkpoint:
         mixed: whether the model that this peer last trained went into `base`. It is false if that averaging failed.
             Algorithms with momentum or corrections need to know this.
         join: the pieces of a graph's join with its proof, for members that have missed it; usually none.
+        ranges: the encoded ranges for a sum of changes from `base` in 16 bits; empty if there are none.
     """
 
     round: Round
@@ -83,6 +84,7 @@ class Checkpoint:
     results: "tuple[NDArray[np.float32] | NDArray[np.uint8], ...]" = ()
     mixed: bool = True
     join: "tuple[bytes | NDArray[np.float32] | NDArray[np.uint8], ...]" = ()
+    ranges: bytes = b""
 
 
 @dataclass(frozen=True, slots=True)

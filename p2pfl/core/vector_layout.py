@@ -50,6 +50,7 @@ class VectorLayout:
         variances: the positions of running variances.
         center: what was subtracted from each value of `model`, float32; None for nothing.
         is_clipped: whether a member moves the vector only by its update, so that `training.clip_norm` limits it all.
+        matrices: the start and the end of each large matrix among the parameters, which sums in 16 bits halve.
     """
 
     model: int
@@ -64,6 +65,7 @@ class VectorLayout:
     variances: Positions = field(default_factory=nowhere)
     center: NDArray[np.float32] | None = None
     is_clipped: bool = True
+    matrices: tuple[tuple[int, int], ...] = ()
 
     def span(self, first: Section, last: Section | None = None) -> slice:
         """Return the indices of a section, or of all sections from `first` to `last`."""

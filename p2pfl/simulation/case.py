@@ -39,6 +39,7 @@ class Case:
         words: the number of the model's parameters. A masked sum has one word for each.
         masked: whether masks hide the updates.
         bits: 16 to sum the changes from the last average as integers of 16 bits; 32 to sum whole models.
+        halved: whether the charter has `averaging.halved`. The learning rate then jumps between rounds.
         clip_norm: the largest L2 norm of an update; 0 for no limit.
         protection: which protections against dishonest members are in force; see `AveragingTerms`.
         weighted: whether members have the weights 1/n, 2/n, ..., 1 in averages, as if by their numbers of samples.
@@ -78,6 +79,7 @@ class Case:
     reconnect: bool = False
     last_sum: bool = False
     release: str = NEWEST
+    halved: bool = False
 
     @property
     def only_pauses(self) -> bool:

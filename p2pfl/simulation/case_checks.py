@@ -18,6 +18,7 @@ from p2pfl.simulation.case import CHANGE_CLIP, CLIP, Case
 from p2pfl.simulation.distance import NearHonestMean
 from p2pfl.simulation.fixed_point import FixedPoint
 from p2pfl.simulation.generations import is_up_to
+from p2pfl.simulation.halved import NothingClipped
 from p2pfl.simulation.invariants import (
     AgreementProven,
     Bounds,
@@ -44,11 +45,11 @@ def invariants_of(case: Case, plan: GroupPlan, initial: Vector) -> list[Check]:
         OffersAnswered(),
         OnlyEntitled(plan, is_masked=case.masked),
         Bounds(),
-        _check_of_averages(case, plan, promise),
+        NothingClipped(case.words) if case.halved else _check_of_averages(case, plan, promise),
         HonestUnharmed(plan.roster, case.schedule().liars),
         LeastSizes(plan.min_survivors, has_median=case.median or plan.combines),
     ]
-    if not case.noise:  # Noise may lead anywhere. The sums of the noisy words are still checked.
+    if not (case.noise or case.halved):  # Noise may lead anywhere. The sums of the noisy words are still checked.
         checks.append(NearHonestMean(promise))
     if case.only_pauses:
         checks.append(NoRoundLost(plan))

@@ -48,6 +48,8 @@ def plans_of(case: Case) -> Plans:
         raise InvalidConfig(f"no topology is named {case.topology}; there are {', '.join(known)}")
     if case.topology != "groups" and not case.masked:
         raise InvalidConfig(f"the topology {case.topology} averages in stars, which need masks; drop --no-masks")
+    if case.halved and (case.bits != 32 or case.noise or not case.masked):
+        raise InvalidConfig("--halved does not go with --bits, --noise or --no-masks; drop one of them")
     if case.noise and (case.weighted or not case.masked or not case.clip_norm):
         raise InvalidConfig("noise needs masks, equal weights and a clip_norm")
     # Plans do not depend on these fields. With fixed values, all seeds share one entry of the cache.
@@ -104,6 +106,7 @@ def charter_of(case: Case) -> Charter:
         averaging=AveragingTerms(
             topology=topology,
             masks=masks,
+            halved=case.halved,
             group_size=case.group,
             settle_rounds=10 if topology == "groups" else 100,
             weights="samples" if case.weighted else "equal",

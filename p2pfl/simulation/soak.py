@@ -24,6 +24,7 @@ from p2pfl.simulation.case_plans import plans_of
 from p2pfl.simulation.chance import stream
 from p2pfl.simulation.faults import Schedule
 from p2pfl.simulation.generations import OLDEST, RELEASES
+from p2pfl.simulation.halved import HALVED
 from p2pfl.simulation.invariants import InvariantViolated
 from p2pfl.simulation.mixes import MIXES
 from p2pfl.simulation.progress import verify_progress
@@ -57,6 +58,7 @@ NETWORKS: tuple[dict[str, Any], ...] = (
     *({"group": 8, "bits": 16}, {"weighted": True}, {"masked": False}),
     *({"topology": "ring"}, {"topology": "ring", "peers": 5}, {"topology": "torus", "peers": 12}),
     {"topology": "exponential", "peers": 13},
+    *({**HALVED, "peers": 4}, {**HALVED, "peers": 6, "weighted": True}),
 )
 """Fields of `Case` that `soak` takes in turn."""
 OLDER_TERMS: tuple[dict[str, Any], ...] = (
@@ -121,6 +123,8 @@ class Failure:
             options.append(" --no-masks")
         if self.case.weighted:
             options.append(" --weighted")
+        if self.case.halved:
+            options.append(" --halved")
         if self.case.waits:
             options.append(" --waits")
         if self.case.reconnect:

@@ -25,6 +25,7 @@ from p2pfl.gossip.contribution import noise_of
 from p2pfl.gossip.group.machine import GroupMachine
 from p2pfl.gossip.group.plan import GroupPlan
 from p2pfl.gossip.group.star_machine import StarMachine
+from p2pfl.gossip.halving import half_words_of
 from p2pfl.gossip.overlay.plan import Plan
 from p2pfl.gossip.round.secure_sum import MaskTerms
 from p2pfl.simulation.case import CHANGE_CLIP, CLIP, LOCAL_STEPS, Case
@@ -32,6 +33,7 @@ from p2pfl.simulation.case_checks import invariants_of
 from p2pfl.simulation.case_plans import charter_of, plans_of
 from p2pfl.simulation.chance import stream
 from p2pfl.simulation.faults import Lie
+from p2pfl.simulation.halved import layout_of, rate_in
 from p2pfl.simulation.invariants import Check
 from p2pfl.simulation.lies import salts
 from p2pfl.simulation.simnet import Director, Disk, Network, PeerSpec, SimulatedKeyring
@@ -127,7 +129,7 @@ def _spec(plan: GroupPlan, settling: Plan | None, weight: int, initial: Vector, 
     # Each peer and each parameter has another optimum, so that a wrong summand or a misplaced chunk shows: peer 3 has
     # values from 3 to 4. They wrap around at `CLIP`, the largest value that a masked sum holds.
     optimum = (plan.me % CLIP + np.arange(plan.parameters) / plan.parameters).astype(np.float32)
-    train = partial(_train, optimum, case.clip_norm or math.inf)
+    train = partial(_train, optimum, case)
     step_seconds = STEP_SECONDS
     if case.mix == "unequal":
         step_seconds *= stream(case.seed, f"speed/{plan.me}").uniform(1.0, SLOWEST)
@@ -140,22 +142,25 @@ def _mask_terms(case: Case, place: int) -> MaskTerms:
     sums_changes = case.bits == 16
     change_clip = CHANGE_CLIP if sums_changes else None
     noise = noise_of(charter_of(case)) if case.noise else None
-    return MaskTerms(suite("aes"), bits=32, clip=CLIP, entropy=entropy.randbytes, change_clip=change_clip, noise=noise)
+    halves = half_words_of(charter_of(case), layout_of(case.words)) if case.halved else None
+    return MaskTerms(suite("aes"), 32, CLIP, entropy.randbytes, change_clip, noise=noise, halves=halves)
 
 
 def _train(
-    optimum: Vector, max_norm: float, peer: PeerId, round: Round, vector: Vector, seconds: float, mixed: bool
+    optimum: Vector, case: Case, peer: PeerId, round: Round, vector: Vector, seconds: float, mixed: bool
 ) -> tuple[Vector, float, int]:
     """Make gradient steps towards the peer's own optimum: as many as fit into `seconds`, but at least one.
 
-    Each step covers a tenth of the remaining distance. Together they move the vector by at most `max_norm`.
+    Each step covers a tenth of the remaining distance. Together they move the vector by at most the case's `clip_norm`.
 
     Returns:
         The new vector, the loss before the steps, and the number of steps.
     """
-    del peer, round, mixed
+    del peer, mixed
     steps = LOCAL_STEPS if math.isinf(seconds) else min(LOCAL_STEPS, max(1, int(seconds / STEP_SECONDS)))
     distance = optimum - vector
     squared = float(distance @ distance)
-    share = min(1 - 0.9**steps, max_norm / (math.sqrt(squared) + 1e-9))
+    share = min(1 - 0.9**steps, (case.clip_norm or math.inf) / (math.sqrt(squared) + 1e-9))
+    if case.halved:
+        share *= rate_in(case.seed, round)
     return vector + distance * np.float32(share), squared, steps

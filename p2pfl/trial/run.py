@@ -25,6 +25,7 @@ from p2pfl.gossip.overlay.topology import overlay_of
 from p2pfl.learning.loading.weights import some
 from p2pfl.node.charter.new_charter import INITIAL_FILE
 from p2pfl.node.charter.weighting import weighting_terms
+from p2pfl.node.charter.word_size import with_exact_words, word_size_note
 from p2pfl.node.disk.charter_file import CHARTER_FILE, load_charter
 from p2pfl.node.disk.run_files import MODEL_FILE, PEERS_FOLDER, SOCKET_FILE
 from p2pfl.node.disk.start_file import add_constants, add_tied_names
@@ -252,6 +253,9 @@ class Trial:
         suite = charter.security.suite
         masks = "with" if charter.averaging.masks == "on" else "WITHOUT"
         self._tell(f"starting {self._settings.peers} peers {masks} secure aggregation, cipher suite {suite}")
+        with_exact_words(self._settings.averaging, self._tell)  # for its notes, which come once
+        if note := word_size_note(charter):
+            self._tell(note)
         launcher = launcher_of(federation, debug=self._debug)
         copies = [self._start("federated", index) for index in range(self._settings.peers)]
         self._launcher = launcher

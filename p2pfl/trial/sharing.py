@@ -5,6 +5,7 @@ from typing import Any
 from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.settings import merged
+from p2pfl.node.charter.word_size import with_exact_words
 from p2pfl.node.jobs.training.job_file import SECTIONS
 from p2pfl.script.privacy.rules import NO_SUM
 from p2pfl.trial.copies import Record
@@ -15,7 +16,7 @@ _OF_MONITOR = ("monitor", "monitor_mode", "patience")
 
 def trial_terms(settings: TrialSettings, first: Record) -> dict[str, Any]:
     """Return the tables of the trial's charter. Before the first evaluation, they lack what needs its metrics."""
-    terms = {**settings.sections(), "averaging": settings.averaging}
+    terms = {**settings.sections(), "averaging": with_exact_words(settings.averaging)}
     if first.statistics and "examples" in terms.get("privacy", {}):
         raise InvalidConfig(NO_SUM)
     shared = dict(terms.pop("shared", {}))

@@ -6,8 +6,7 @@ from tests.combinations.values import VALUES
 
 FEATURES = {
     "`training.monitor`": ("monitor", "patience"),
-    "`bits = 16`": ("16bit",),
-    "`bits = 8`": ("8bit",),
+    "`bits = 16`": ("16bit", "8bit"),
     "`privacy.noise`": ("member-dp",),
     "`privacy.examples`": ("dp-sgd",),
     '`topology = "edges"`': ("hub",),
@@ -18,7 +17,6 @@ NEEDS = {
     "`groups`": ("topology", "group", "forwarded", "groups"),
     "`d-psgd`": ("algorithm", "fedavg"),
     "equal weights": ("weights", "equal"),
-    "`bits = 32`": ("bits", "32bit"),
     "no `[privacy]`": ("privacy", "exact"),
     "no `privacy.noise`": ("privacy", "exact", "dp-sgd"),
 }

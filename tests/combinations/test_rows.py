@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import pytest
 
-from tests.combinations.checks import CHECKS, Outcome, best_is_global, equals_fedavg, masked, step_tells_the_truth
+from tests.combinations.checks import CHECKS, Outcome, masked
 from tests.combinations.forks import forking_python
 from tests.combinations.job import Job, consortium_for
 from tests.combinations.rows import (
@@ -35,13 +35,7 @@ MAIN = [
 ]
 """The rows of `make test-combinations`. They have each value, and stay as they are when one is added."""
 FURTHER = further_rows(MAIN)
-KNOWN_FAULTS = [
-    (
-        "words of 8 bits clip changes, and each member's model keeps its own rest",
-        lambda row: "8bit" in row and row.is_one_group,
-        (best_is_global, step_tells_the_truth, equals_fedavg),
-    ),
-]
+KNOWN_FAULTS = []
 """Expected failures: the reason, the rows, and the checks that may fail there. All other checks still count."""
 ASKED = [Row.of(*names.split("+")) for names in os.environ.get("COMBINATIONS", "").split()]
 
@@ -82,14 +76,6 @@ def test_a_main_row_ends_right(row, run):
 @pytest.mark.parametrize("row", FURTHER, ids=str)
 def test_a_further_row_ends_right(row, run):
     verify(run(row))
-
-
-@pytest.mark.long
-@pytest.mark.xfail(raises=AssertionError, reason="the default of change_clip cuts large changes off")
-def test_words_of_16_bits_need_no_further_setting(run):
-    """Once this passes, remove `change_clip` from `VALUES`, and this test."""
-    outcome = run(replace(Row.of("16bit"), settings=("averaging.bits=16",)))
-    assert not list(equals_fedavg(outcome))
 
 
 @pytest.mark.long

@@ -34,8 +34,8 @@ VALUES = {
     "weights": {"equal": value(), "weighted": value(f"weighted={max(ROWS)}")},
     "bits": {
         "32bit": value(),
-        "16bit": value("averaging.bits=16", "averaging.change_clip=2", tolerance=2e-3),
-        "8bit": value("averaging.bits=8", tolerance=2e-3),
+        "16bit": value("averaging.bits=16"),
+        "8bit": value("averaging.bits=8"),
     },
     "monitor": {"last": value(), "monitor": value(*_MONITOR), "patience": value(*_MONITOR, "training.patience=2")},
     "privacy": {

@@ -13,7 +13,7 @@ from p2pfl.core.vector_layout import VectorLayout
 from p2pfl.crypto.masking.ring import Ring
 from p2pfl.learning.seeding import seeded
 from p2pfl.learning.task import Data, Examples, Task
-from p2pfl.learning.trainers.ranges import Conversion, SumTerms, places_for
+from p2pfl.learning.trainers.ranges import Conversion, SumTerms, large_matrices, places_for
 from p2pfl.learning.trainers.trainer import Trainer
 
 TERMS = {32: AveragingTerms(), 16: AveragingTerms(bits=16)}
@@ -147,3 +147,10 @@ def test_parameters_that_start_with_large_values_are_sent_as_differences():
     begun = one.begin(start)
     assert np.abs(begun).max() < 16
     np.testing.assert_array_equal(one.model_after(begun, mixed=True), start)
+
+
+def test_only_large_shared_matrices_among_the_parameters_are_halved() -> None:
+    model = nn.Sequential(nn.Linear(64, 64), nn.LayerNorm(5000), nn.Linear(64, 65), nn.Linear(64, 63))
+    model[3].register_buffer("table", torch.zeros(100, 100))
+    assert large_matrices(model, lambda positions: positions) == ((0, 4096), (14160, 18320))
+    assert large_matrices(model, lambda positions: positions[positions >= 4160] - 4160) == ((10000, 14160),)

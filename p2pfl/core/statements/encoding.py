@@ -13,6 +13,7 @@ import msgpack
 
 from p2pfl.core.canonical import canonical
 from p2pfl.core.errors import Malformed, TooLarge
+from p2pfl.core.statements.enrolling import Advert
 from p2pfl.core.statements.kinds import KIND_BY_NUMBER, Content
 from p2pfl.core.statements.limits import CHECKS, MAX_GROUP
 from p2pfl.core.statements.summing import Result
@@ -25,6 +26,9 @@ MAX_BODY_BYTES = 20 * 1024
 MAX_KEPT_BYTES = 19 * 1024
 """A peer ignores longer bodies, although older versions pass them on. To prove that a signer has contradicted itself,
 two of its statements must fit into one message."""
+
+_OMIT_EMPTY_LAST = (Result, Advert)
+"""Kinds whose last field is not encoded if it is empty, because older releases do not know it."""
 
 # By a kind's number: the names of its fields, and a function that returns (number, *fields) of a content.
 _FIELD_NAMES = {number: [field.name for field in fields(kind)] for number, kind in KIND_BY_NUMBER.items()}
@@ -60,8 +64,8 @@ def message_to_sign(charter: bytes, body: bytes) -> bytes:
 def encode_body(content: Content) -> bytes:
     """Return the body of a statement."""
     values = _GET_VALUES[content.kind](content)
-    if isinstance(content, Result) and not content.summands:
-        values = values[:-1]  # empty summands, the last field, are not encoded
+    if isinstance(content, _OMIT_EMPTY_LAST) and not values[-1]:
+        values = values[:-1]
     body: bytes = msgpack.packb(values)
     return body
 
@@ -85,8 +89,8 @@ def decode_statement(signer: int, body: bytes, signature: bytes) -> Statement:
     number, *given = values
     kind: Any = KIND_BY_NUMBER[number]
     names = _FIELD_NAMES[kind.kind]
-    if kind is Result and len(given) == len(names) - 1:
-        given.append(b"")  # empty summands, the last field, are not encoded
+    if kind in _OMIT_EMPTY_LAST and len(given) == len(names) - 1:
+        given.append(b"")
     if len(given) != len(names):
         raise Malformed(f"the statement has {len(given)} fields, but {kind.__name__} has {len(names)}")
     content: Content = kind(*[CHECKS[name](name, value) for name, value in zip(names, given, strict=True)])

@@ -21,6 +21,7 @@ class Advert:
             `p2pfl.gossip.round.secure_sum`.
         base: the digest (`p2pfl.gossip.round.chunks.digest`) of the average from which the signer would send its
             change; empty if it can only send its whole model.
+        ranges: the hash of that base with its ranges, if the signer's change suits a sum in 16 bits; else empty.
     """
 
     kind: ClassVar[int] = 1
@@ -29,6 +30,7 @@ class Advert:
     seconds: float
     keys: bytes = b""
     base: bytes = b""
+    ranges: bytes = b""
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,6 +42,7 @@ class Enrollment:
         adverts: the SHA-256 of each member's signed advert, in the same order.
         base: the base that all these adverts name, if they name the same. Then members send their changes from it.
             Empty if they send whole models. Members refuse an enrollment that contradicts its adverts.
+            With `averaging.halved`, it is the adverts' `ranges`.
     """
 
     kind: ClassVar[int] = 2

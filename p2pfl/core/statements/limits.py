@@ -89,6 +89,7 @@ CHECKS: dict[str, Check] = {
     "deals": _digest,
     "results": _digest,
     "base": _digest_or_empty,
+    "ranges": _digest_or_empty,
     "summands": _digest_or_empty,
     "digests": _list_of(_digest),
     "adverts": _list_of(_digest),

@@ -72,11 +72,13 @@ class AveragingTerms(Settings):
             member's vector. The default is a guess. `--weighted` sets 0.001.
         clip: with secure aggregation, the largest absolute value of a parameter or buffer that is represented. The
             resolution of a sum is clip / 2^31 times the number of members.
-        bits: with secure aggregation, the size of a word in a sum: 32, to average whole models; or 16 or 8, to average
-            the changes since the last average, which takes a half or a quarter of the traffic. Members with different
-            last averages always use 32.
-        change_clip: with `bits = 16`, the largest absolute change of a parameter that is represented. The rest of a
-            larger change goes into later sums. The default is `CHANGE_CLIP`.
+        bits: with secure aggregation, the bits of a value in a sum. A new job or trial takes 16 and 8 for `halved`.
+            In a stored charter or a scenario they are lossy sums of changes, which carry their errors into later sums.
+        halved: whether the changes of large matrices are summed in 16 bits, within ranges that follow from the last
+            average. Nothing is clipped: a round has 32 bits if a member's change does not suit the ranges, and all
+            members learn whose. Set it with `bits = 16`.
+        change_clip: with a stored `bits = 16`, the largest absolute change of a parameter that is represented. The
+            default is `CHANGE_CLIP`. New jobs ignore it.
         random_parts: into how many random parts the model is divided. Each round averages one of them (rand-k), which
             divides the traffic by that number. None to average the whole model in each round.
         parts: the same with a fixed cycle of parts.
@@ -116,6 +118,7 @@ class AveragingTerms(Settings):
     alpha_min: Annotated[float, Field(ge=1e-3, le=1, allow_inf_nan=False)] = 0.5
     clip: Annotated[float, Field(ge=1e-9, le=1e9, allow_inf_nan=False)] = 64.0
     bits: Literal[32, 16, 8] = 32
+    halved: bool | None = None
     change_clip: Annotated[float, Field(ge=1e-9, le=1e9, allow_inf_nan=False)] | None = None
     random_parts: Annotated[int, Field(ge=2, le=MAX_PARTS)] | None = None
     parts: Annotated[int, Field(ge=2, le=MAX_PARTS)] | None = None
@@ -127,7 +130,7 @@ class AveragingTerms(Settings):
     tolerance: Annotated[float, Field(gt=0, allow_inf_nan=False)] = 1e-6
     settle_rounds: Annotated[int, Field(ge=0, le=100_000)] = 500
 
-    @field_validator("last_sum", "join")
+    @field_validator("last_sum", "join", "halved")
     @classmethod
     def _omit_if_off(cls, is_on: bool | None) -> bool | None:
         return is_on or None  # Older releases refuse the key, whatever its value.
@@ -160,8 +163,11 @@ class AveragingTerms(Settings):
             raise ValueError("samples_max applies only to weights = samples; remove it, or set weights to samples")
 
     def _check_bits(self) -> None:
-        if self.bits != 32 and self.masks == "off":
-            raise ValueError(f"bits = {self.bits} needs secure aggregation; set masks to on, or bits to 32")
+        if self.halved and self.bits != 32:
+            raise ValueError("halved replaces bits; remove bits")
+        bits = 16 if self.halved else self.bits
+        if bits != 32 and self.masks == "off":
+            raise ValueError(f"bits = {bits} needs secure aggregation; set masks to on, or bits to 32")
         if self.bits == 8 and (self.topology != "groups" or self.group_size > MAX_8_BIT_GROUP_SIZE or self.clip < 1):
             raise ValueError(
                 f"bits = 8 needs topology = groups, a group_size of at most {MAX_8_BIT_GROUP_SIZE}, and a clip of at "

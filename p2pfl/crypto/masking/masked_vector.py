@@ -43,7 +43,7 @@ class MaskedVector:
         suite: the charter's suite.
         ring: the encoding of this sum.
         layout: how the vector is cut.
-        values: float32 [layout.values]; or, for a ring with noise, int32 words that already have it.
+        values: float32 [layout.values]; or int32 words that are encoded already, as they must be with noise.
         weight: the member's weight, in units of 1 / WEIGHT_ONE.
         masks: the result of `own_masks`.
         metrics: what the header reports beside the weight.
@@ -68,8 +68,8 @@ class MaskedVector:
             raise LocalError(
                 f"values must be float32 [{self.layout.values}], got {self.values.dtype} {list(self.values.shape)}"
             )
-        if (self.values.dtype == np.int32) != (self.ring.noise > 0):
-            raise LocalError("a ring with noise takes int32 words that have the noise, any other ring takes float32")
+        if self.ring.noise > 0 and self.values.dtype != np.int32:
+            raise LocalError("a ring with noise takes int32 words that have the noise")
         if self.ring.bits != self.layout.bits:
             raise LocalError(f"the ring has {self.ring.bits} bits, but the layout has {self.layout.bits}")
         if not 0 < len(self.masks) <= self.ring.members:

@@ -245,15 +245,39 @@ def decode_into(
     if len(total) != HEADER_BYTES + out.size * ring.word.itemsize:
         raise LocalError(f"a sum of {len(total)} bytes does not hold {out.size} values of {ring.bits} bits")
     words = np.frombuffer(total, ring.signed, offset=HEADER_BYTES)
-    limit = contributors * (ring.largest_noisy if ring.noise else ring.largest)
-    if not cuts_off and _exceeds(words, limit):
+    if not cuts_off:
+        verify_words(ring, words, contributors)
+    return decode_words(ring, words, contributors, divisor, out, own, base, units)
+
+
+def _largest_sum(ring: Ring, contributors: int) -> int:
+    return contributors * (ring.largest_noisy if ring.noise else ring.largest)
+
+
+def verify_words(ring: Ring, words: NDArray[np.signedinteger], contributors: int) -> None:
+    """Raise `RemoteError` if a word is larger than the sum of so many members can be."""
+    if _exceeds(words, _largest_sum(ring, contributors)):
         raise RemoteError(f"a value is larger than the sum of {contributors} members can be")
+
+
+def decode_words(
+    ring: Ring,
+    words: NDArray[np.signedinteger],
+    contributors: int,
+    divisor: float,
+    out: Floats,
+    own: Floats | None = None,
+    base: Floats | None = None,
+    units: Floats | None = None,
+) -> float:
+    """Do `decode_into` with `cuts_off`, for the words of a sum without its header."""
+    limit = _largest_sum(ring, contributors)
     step = ring.step / divisor
     loops = compiled(*(each for each in (out, own, base, units) if each is not None))
     # The C loop needs `own`, and a limit that fits an int32. It clips the words to that limit itself.
     if loops is not None and own is not None and limit < 2**31:
         return loops.decode(words.itemsize, out, words, own, limit, step, base, units)
-    if cuts_off and _exceeds(words, limit):
+    if _exceeds(words, limit):
         words = np.clip(words, -limit, limit)
     return _decode_with_numpy(words, step, out, own, base, units)
 

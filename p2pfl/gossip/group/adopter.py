@@ -74,12 +74,22 @@ class Adopter:
             result = replace(result, average=bounded)
         if patched is not None:
             result = replace(result, patched=bounded)
-        state.carried = after_part(state.carried, result, part, contributed.whole_model)
+        ranges = self._ranges_after(session, result.average)
+        state.carried = replace(after_part(state.carried, result, part, contributed.whole_model), ranges=ranges)
         contributed.whole_model = None  # to free its memory
 
         notes: list[Effect] = [Emit(events.moved_back(state.round))] if self._bounds.has_moved_back else []
         is_suspicious = relative_distance > FAR and self._may_own_group_be_at_fault(session)
         return notes + self._bounds.take_events(), received if is_suspicious else None
+
+    def _ranges_after(self, session: AggregationRound, adopted: Vector | None) -> bytes:
+        """Return the encoded ranges for the next sum in 16 bits. Call it before `adopted` replaces the base."""
+        state = self._state
+        halves = None if state.masks is None else state.masks.halves
+        totals = session.output.totals
+        if halves is None or adopted is None or totals is None or not session.survivors:
+            return state.carried.ranges
+        return halves.ranges_after(adopted, state.carried.base, totals.weight, len(session.survivors)).encode()
 
     def _result_without_average(self, session: AggregationRound, outcome: Outcome) -> SumResult:
         """Return how the round ended for this peer's own update."""

@@ -67,6 +67,7 @@ def round_ended(
         clipped=session.clipped,
         distance=session.output.distance,
         audit=session.findings.audit,
+        halved=session.is_halved,
     )
 
 

@@ -229,7 +229,9 @@ def _longest_payload(state: GroupState) -> int:
     # together with that model, which makes 6.
     has_changes = state.masks is not None and state.masks.change_clip is not None
     bytes_per_value = 6 if has_changes else 4
-    return bytes_per_value * state.plan.parameters + (HEADER_BYTES + 4) * MAX_GROUP
+    halves = None if state.masks is None else state.masks.halves
+    halved_sum = 0 if halves is None else halves.ranges_bytes + 4 * halves.words
+    return bytes_per_value * state.plan.parameters + halved_sum + (HEADER_BYTES + 4) * MAX_GROUP
 
 
 def _refusal(state: GroupState, place: int, chunk: Chunk) -> str | None:

@@ -489,6 +489,8 @@ class GroupMachine:
             state.ending.end_round(round, session)
             if state.ending.common is not None:
                 return effects + self._note_spent_budget() + self._leave(now)
+        if session.lacks_ranges and not state.stop_asked:
+            return effects + self._syncing.begin(now, is_final=False)
         return effects + (self._leave(now) if state.stop_asked else self._begin_round_or_sync(now))
 
     def _go_on_after_training(self, round: Round, session: AggregationRound, now: Seconds) -> list[Effect]:

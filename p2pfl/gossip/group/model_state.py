@@ -24,17 +24,25 @@ class ModelState:
         released: the round whose group released `base`; `NO_ROUND` for the initial model.
         mixed: whether the model is the average of this peer's last trained model with those of others. Training
             algorithms with momentum or corrections need to know if that average has failed.
+        ranges: the encoded ranges for a sum of changes from `base` in 16 bits; empty if there are none.
     """
 
     base: Vector
     update: Vector | None = None
     released: Round = NO_ROUND
     mixed: bool = False
+    ranges: bytes = b""
 
     @classmethod
     def from_checkpoint(cls, checkpoint: Checkpoint) -> "ModelState":
         """Return what a peer held when it wrote this checkpoint."""
-        return cls(read_only(checkpoint.base), checkpoint.update, Round(checkpoint.released), checkpoint.mixed)
+        return cls(
+            read_only(checkpoint.base),
+            checkpoint.update,
+            Round(checkpoint.released),
+            checkpoint.mixed,
+            checkpoint.ranges,
+        )
 
     def checkpoint(
         self, next_round: Round, results: tuple[Payload, ...], join: tuple[bytes | Payload, ...] = ()
@@ -46,7 +54,7 @@ class ModelState:
             results: the signed chunks of the average that the last round released, for peers that catch up.
             join: see `Checkpoint`.
         """
-        return Checkpoint(next_round, self.base, self.update, self.released, results, self.mixed, join)
+        return Checkpoint(next_round, self.base, self.update, self.released, results, self.mixed, join, self.ranges)
 
     @cached_property
     def model(self) -> Vector:

@@ -62,6 +62,7 @@ class Sessions:
             terms = replace(terms, training_timeout=state.waits.longest_lag(plan.diameter))
             suspended = NOBODY  # Only a member's neighbors know of its suspension, and all must propose the same.
         session = self.session_type(terms, state.keyring, state.patience, now, masks, self._weight, base, suspended)
+        session.offer_halving(state.carried.ranges)
         if terms.reconnect:
             session.wait_for_busy(state.transfers)
         session.heard_at = lambda who: state.presence.heard_in_round_at(who, state.round)

@@ -162,7 +162,8 @@ class Syncing:
         adopted, _ = self._bounds.step(average, proof.round, state.carried)
         # A round may average only a part of the model. The other parameters stay as they are.
         base = self._plan.part(proof.round).put(state.carried.base, adopted)
-        state.carried = ModelState(read_only(base), state.carried.update, proof.round)
+        ranges = proof.next_ranges(payload, adopted)
+        state.carried = ModelState(read_only(base), state.carried.update, proof.round, ranges=ranges)
         is_final_average = state.ending.is_common(proof.round)
         state.ending.common = proof if is_final_average else None
         # Keep a committee's average or a last sum, to pass it on to members that ask for it.

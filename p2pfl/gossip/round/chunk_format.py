@@ -9,10 +9,12 @@ import numpy as np
 
 from p2pfl.core.errors import RemoteError
 from p2pfl.core.machine import Block, Bytes, Payload, Vector
+from p2pfl.crypto.masking.half_words import HalfWords, Ranges
 from p2pfl.crypto.masking.layout import Layout
 from p2pfl.crypto.masking.ring import Ring, decode_into
 from p2pfl.crypto.masking.scales import units
 from p2pfl.crypto.masking.sum_header import (
+    HEADER_BYTES,
     WEIGHT_ONE,
     Totals,
     read_header,
@@ -35,6 +37,7 @@ class Format:
             (`p2pfl.crypto.masking.scales`); else 0.
         cuts_off: what happens to a word of a result that is too large for an honest sum. If true, it is clipped. If
             false, the result is refused, so one wrong word loses the chunk, and nobody can tell who sent it.
+        halves: the encoding, if the session is halved. Then `base` is the hash of the base with its ranges.
     """
 
     parameters: int
@@ -44,17 +47,35 @@ class Format:
     base: bytes = b""
     ranges: int = 0
     cuts_off: bool = False
+    halves: HalfWords | None = None
+
+    @property
+    def layout(self) -> Layout:
+        """How the words of a vector are cut into chunks."""
+        words = self.parameters if self.halves is None else self.halves.words
+        return Layout(words, self.chunks, 32 if self.ring is None else self.ring.bits)
+
+    def place(self, chunk: int) -> slice:
+        """Return which values of the vector a chunk has."""
+        if self.halves is None:
+            return slice(*bounds(self.parameters, self.chunks, chunk))
+        return slice(*map(self.halves.value_at, bounds(self.halves.words, self.chunks, chunk)))
 
     def size(self, chunk: int) -> int:
         """Return the size of a chunk or its result, in bytes."""
-        bits = 32 if self.ring is None else self.ring.bits
-        return Layout(self.parameters, self.chunks, bits).chunk(chunk).size
+        return self.layout.chunk(chunk).size
+
+    @property
+    def base_bytes(self) -> int:
+        """The bytes of the base, if changes from it are summed, and of its ranges, if they are halved."""
+        if not self.base:
+            return 0
+        return 4 * self.parameters + (0 if self.halves is None else self.halves.ranges_bytes)
 
     @property
     def length(self) -> int:
-        """The bytes in which a whole average is sent: the base, if changes from it are summed, and all results."""
-        base_bytes = 4 * self.parameters if self.base else 0
-        return base_bytes + sum(map(self.size, range(self.chunks)))
+        """The bytes in which a whole average is sent: `base_bytes`, and all results."""
+        return self.base_bytes + sum(map(self.size, range(self.chunks)))
 
     def units(self, base: Vector | None, chunk: int) -> Vector | None:
         """Return the divisors that scale a chunk's changes for 8 bits, float32 [its values]; None without `ranges`."""
@@ -76,6 +97,7 @@ class Format:
         contributors: int,
         own: Vector | None = None,
         base: Vector | None = None,
+        ranges: bytes = b"",
     ) -> tuple[Totals, float]:
         """Decode a result, and write its part of the average.
 
@@ -86,6 +108,7 @@ class Format:
             contributors: how many members' chunks are in the result.
             own: float32 [parameters], this peer's model or change, to measure its distance. It may be `out` itself.
             base: float32 [parameters], if changes from it are summed; it must have the digest in `self.base`.
+            ranges: the encoded ranges of that base, if the session is halved. `own` is then a model.
 
         Returns:
             What the header says, and the squared L2 distance of this part of `own` to the average; 0 without `own`.
@@ -93,12 +116,18 @@ class Format:
         Raises:
             RemoteError: the result cannot be the sum of so many chunks. `out` is unchanged.
         """
-        place = slice(*bounds(self.parameters, self.chunks, chunk))
+        place = self.place(chunk)
         own_part = None if own is None else own[place]
         if self.ring is None:
             return self._decode_plain(out[place], result, contributors, own_part)
         data = result.data.cast("B")
         totals = read_header(data, contributors, self.ring.members, self.min_weight)
+        if self.halves is not None and base is not None:
+            words = np.frombuffer(data, "<i4", offset=HEADER_BYTES)
+            return totals, self.halves.decode_into(
+                out, words, self.layout.chunk(chunk).first, base, Ranges.decode(ranges), members=self.ring.members,
+                contributors=contributors, total_weight=totals.weight, own=own, cuts_off=self.cuts_off,
+            )  # fmt: skip
         divisor = totals.weight / WEIGHT_ONE
         base_part = None if base is None else base[place]
         scale = self.units(base, chunk)

@@ -17,6 +17,7 @@ from p2pfl.core.statements import (
 )
 from p2pfl.core.terms import Deadlines
 from p2pfl.core.wire import Chunk, Part, StatementMessage
+from p2pfl.crypto.masking.half_words import name_of
 from p2pfl.gossip.round.blame.accusations import convict
 from p2pfl.gossip.round.blame.conviction import Conviction
 from p2pfl.gossip.round.deadlines import REPEATS, RttEstimator, Timeouts, Wait
@@ -52,6 +53,9 @@ class Context:
             changes, prove the length of updates, may stop training, or have finished it. Otherwise None.
         base_digest: the hash of `last_average` for this peer's advert. None until a worker has computed it; empty if
             there is no `last_average`.
+        halves: the encoding of sums in 16 bits; None if the round cannot have one.
+        ranges: the encoded ranges of `base` for such a sum; empty if this peer has none.
+        suits_ranges: whether this peer's update suits them. None while it has ranges, and has not found out yet.
         statements: all signed statements of the round.
         traffic: payloads under way.
         transfers: says which members move bytes or dial again.
@@ -80,11 +84,14 @@ class Context:
         self.masks = masks
         self.is_reveal_stored: bool | None = None
         """Whether the record of `terms.logs_reveal` is on the disk; None until it is asked for."""
-        sums_changes = masks is not None and masks.change_clip is not None
+        sums_changes = masks is not None and masks.sums_changes
         are_bases_compared = sums_changes or terms.max_update or terms.may_stop or terms.after_training
         self.base = base if sums_changes else None
         self.last_average = base if are_bases_compared else None
         self.base_digest: bytes | None = b"" if self.last_average is None else None
+        self.halves = None if masks is None else masks.halves
+        self.ranges = b""
+        self.suits_ranges: bool | None = False
         self.statements = Statements()
         self.traffic = Traffic(now)
         self.transfers = _NOBODY_BUSY
@@ -133,10 +140,17 @@ class Context:
         """Whether sessions leave out `suspended.unready`, the member that has kept earlier ones from beginning."""
         return self.masks is not None and self.terms.guards.suspends_for_failures and not self.terms.after_training
 
+    @property
+    def base_name(self) -> bytes | None:
+        """How an enrollment names this peer's base, with its ranges if sums are halved; None until it is hashed."""
+        if self.halves is None or self.base_digest is None:
+            return self.base_digest
+        return name_of(self.base_digest, self.ranges) if self.ranges else b""
+
     def lacks_base(self, enrolled: Enrolled) -> bool:
         """Return whether a session sums changes from a base that this peer does not have, so it cannot use the sum."""
         sums_changes = enrolled.base != b""
-        return sums_changes and enrolled.base != self.base_digest
+        return sums_changes and enrolled.base != self.base_name
 
     def enrolled(self, enrollment: Enrollment) -> Enrolled:
         """Return the session of an enrollment."""

@@ -103,7 +103,13 @@ class Enrolled:
             ranges=self.masks.ranges if self.base else 0,  # Only changes are scaled by ranges.
             # If false sums can be proven, values out of range are clipped, so that the check can find their sender.
             cuts_off=terms.guards.proves_false_sums and self.masks.audit,
+            halves=self.masks.halves if self.base else None,
         )
+
+    @property
+    def carries_errors(self) -> bool:
+        """Whether the session sums changes with error feedback, as a stored charter's `bits` asks for."""
+        return bool(self.base) and self.format.halves is None
 
     def holders(self, chunk: int) -> tuple[int, int]:
         """Return a chunk's aggregator and its deputy, who may both sign its result."""

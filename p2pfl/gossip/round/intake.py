@@ -92,6 +92,9 @@ def _verify_belongs(context: Context, statement: Statement) -> None:
     # Packed session: a leader brings in colluders from other groups.
     if isinstance(content, Enrollment) and not set(content.members) <= set(terms.group):
         raise Malformed("sent an enrollment of members that are not in this round's group")
+    # An older member cannot read such an advert, and would drop its link to the honest peer that passed it on.
+    if isinstance(content, Advert) and content.ranges and context.halves is None:
+        raise Malformed("sent an advert for a sum in 16 bits, but the round has none")
     if isinstance(content, Enrollment) and content.base and context.base is None:
         raise Malformed("sent an enrollment that averages changes, but the charter averages whole models")
 

@@ -82,7 +82,7 @@ class Output:
             self._reduce.keep_results(data)
 
     def released(self) -> Payload:
-        """Return what `Released.open` reads: the base, if the results are sums of changes, and then all results.
+        """Return what `Released.open` reads: for sums of changes the base and its ranges, and then all results.
 
         Raises:
             OutOfTurn: there is neither a sum nor a common base.
@@ -94,7 +94,7 @@ class Output:
         enrolled = self._reduce.certificate.enrolled
         parts = [result.data.cast("B") for result in self.results()]
         if self._context.base is not None and enrolled.base:
-            parts = [self._context.base.data.cast("B"), *parts]
+            parts = [self._context.base.data.cast("B"), memoryview(self._context.ranges), *parts]
         return enrolled.format.read(b"".join(parts))
 
     def proof(self) -> tuple[Statement, ...]:

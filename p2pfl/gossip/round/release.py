@@ -14,6 +14,8 @@ from p2pfl.core.errors import RemoteError
 from p2pfl.core.ids import Round
 from p2pfl.core.machine import Bytes, Vector
 from p2pfl.core.statements import DIGEST_BYTES, Adopted, Statement
+from p2pfl.crypto.masking.half_words import name_of
+from p2pfl.crypto.masking.sum_header import read_header
 from p2pfl.gossip.round.chunk_format import Format
 from p2pfl.gossip.round.chunks import digest
 from p2pfl.gossip.round.rules import RoundConfig
@@ -62,14 +64,16 @@ class Released:
         """
         average: Vector = np.empty(self.format.parameters, np.float32)
         # The data have the base first, if there is one, and then the results. `end` is how far they are read.
-        end = 0
+        end = self.format.base_bytes
         base = None
+        ranges = b""
         if self.format.base:
-            end = 4 * self.format.parameters
-            base = data[:end].view(np.dtype("<f4"))
-        # A sender could show a true proof, and put another base under the changes.
-        if base is not None and digest(base) != self.format.base:
-            return None
+            base = self._base_in(data)
+            ranges = data[base.nbytes : end].tobytes()
+            name = digest(base) if self.format.halves is None else name_of(digest(base), ranges)
+            # A sender could show a true proof, and put another base or other ranges under the changes.
+            if name != self.format.base:
+                return None
         if base is not None and not self.digests:  # Nothing was summed.
             return base.astype(np.float32, copy=False)
         for chunk, expected in enumerate(self.digests):
@@ -79,10 +83,24 @@ class Released:
             if digest(part) != expected:
                 return None
             try:
-                self.format.decode_into(average, chunk, self.format.read(part), len(self.survivors), base=base)
+                self.format.decode_into(
+                    average, chunk, self.format.read(part), len(self.survivors), base=base, ranges=ranges
+                )
             except RemoteError:
                 return None
         return average
+
+    def _base_in(self, data: Bytes) -> Vector:
+        return data[: 4 * self.format.parameters].view(np.dtype("<f4"))
+
+    def next_ranges(self, data: Bytes, adopted: Vector) -> bytes:
+        """Return the encoded ranges after a halved sum whose data `open` has accepted. Other sums give none."""
+        if self.format.halves is None:
+            return b""
+        totals = read_header(data[self.format.base_bytes :].data, len(self.survivors), len(self.members))
+        return self.format.halves.ranges_after(
+            adopted, self._base_in(data), totals.weight, len(self.survivors)
+        ).encode()
 
 
 def results_digest(digests: Sequence[bytes]) -> bytes:

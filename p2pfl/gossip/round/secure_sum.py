@@ -10,6 +10,7 @@ from p2pfl.core.arrays import empty_bytes
 from p2pfl.core.errors import Malformed
 from p2pfl.core.machine import Bytes
 from p2pfl.core.privacy import Noise
+from p2pfl.crypto.masking.half_words import HalfWords
 from p2pfl.crypto.masking.layout import Layout
 from p2pfl.crypto.masking.masked_vector import MaskedVector, add_chunks, unmask
 from p2pfl.crypto.masking.masks import Mask
@@ -42,6 +43,7 @@ class MaskTerms:
         ranges: 0 if `change_clip` limits all changes. Otherwise each part of the model has a limit of its own, its
             range, and this is the number of ranges. They are the last values of a vector; see
             `p2pfl.crypto.masking.scales`.
+        halves: the encoding of changes under `averaging.halved`, which has neither `change_clip` nor `ranges`.
     """
 
     suite: Suite
@@ -52,6 +54,12 @@ class MaskTerms:
     audit: bool = True
     noise: Noise | None = None
     ranges: int = 0
+    halves: HalfWords | None = None
+
+    @property
+    def sums_changes(self) -> bool:
+        """Whether members with a common base may sum their changes from it."""
+        return self.change_clip is not None or self.halves is not None
 
     def ring(self, members: int) -> Ring:
         """Return the ring in which so many members sum."""
@@ -59,7 +67,7 @@ class MaskTerms:
 
     def for_whole_models(self) -> "MaskTerms":
         """Return these terms for a round that never sums changes."""
-        return replace(self, change_clip=None)
+        return replace(self, change_clip=None, halves=None)
 
     def without_noise(self) -> "MaskTerms":
         """Return these terms for a round in which members add no noise."""
@@ -74,7 +82,7 @@ class MaskTerms:
         Raises:
             Malformed: there is a base, and the charter allows whole models only.
         """
-        if not base:
+        if not base or self.halves is not None:  # Halves are paired, so their words have 32 bits, too.
             return self
         if self.change_clip is None:
             raise Malformed("a session that averages changes, but the charter averages whole models")

@@ -120,6 +120,12 @@ class AggregationRound:
         self._context.transfers = transfers
         self._context.deadlines.busy_until = lambda: max(transfers.busy_until(peer, round) for peer in peers)
 
+    def offer_halving(self, ranges: bytes) -> None:
+        """Take the encoded ranges of the base, before the round advances. Without any, this peer asks for 32 bits."""
+        if ranges and self._context.halves is not None:
+            self._context.ranges = ranges
+            self._context.suits_ranges = None
+
     def hold(self, now: float, *, is_held: bool) -> None:
         """Stop the clock of all waits, or let it run again."""
         deadlines = self._context.deadlines
@@ -233,6 +239,9 @@ class AggregationRound:
         if key.step == Step.BASE and isinstance(result, bytes):
             self._context.base_digest = result
             return []
+        if key.step == Step.SUITS:
+            self._context.suits_ranges = bool(result)
+            return []
         if key.step == Step.MASK and isinstance(result, MaskedVector) and self._enroll.began is not None:
             return self._upload.hide(result, self.id)
         return [] if self._stages is None else self._stages.computed(key, result)
@@ -309,7 +318,7 @@ class AggregationRound:
 
     def _advance_once(self, expected: frozenset[int], lagging: frozenset[int]) -> list[Effect]:
         """Let each stage act once, and set `outcome` if the round has ended."""
-        effects = self._enroll.advertise() + self._enroll.show_suspects()
+        effects = self._upload.test_ranges() + self._enroll.advertise() + self._enroll.show_suspects()
         has_adopted_sum = self._adoption is not None and self._adoption.is_signed
         if self._base_search is not None and not has_adopted_sum:
             effects += self._base_search.advance(expected)
@@ -543,6 +552,17 @@ class AggregationRound:
     def took_part(self, who: int) -> bool:
         """Return whether a member adverted in any attempt so far, or is in the session."""
         return self._enroll.took_part(who)
+
+    @property
+    def is_halved(self) -> bool:
+        """Whether this peer is in a session that sums in 16 bits, or follows one."""
+        enrolled = self._enroll.enrolled
+        return enrolled is not None and enrolled.format.halves is not None
+
+    @property
+    def lacks_ranges(self) -> bool:
+        """Whether the others have made a sum in 16 bits, from a base or with ranges that this peer does not have."""
+        return self.is_halved and self._reduce is not None and self._context.lacks_base(self._reduce.enrolled)
 
     def is_base_of_enough(self, base: bytes) -> bool:
         """Return whether enough members for a sum have named the base with this digest."""

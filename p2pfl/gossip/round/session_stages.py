@@ -437,7 +437,10 @@ class Summation:
         context = self.context
         holdings = self.holdings
         if context.base_digest is not None and context.lacks_base(holdings.enrolled):
-            return False  # These are sums of changes from a model that this peer does not have.
+            # These are sums of changes from a model that this peer does not have. It fetches a halved one together
+            # with that model, which the others can give only once they have ended the round.
+            is_under_way = sum(map(context.is_ahead, holdings.enrolled.members)) <= context.terms.colluders
+            return context.halves is not None and is_under_way and not context.deadlines.is_over(Wait.RESULTS)
         if context.is_checked and (self._is_checking() or holdings.results.decoding):
             return True
         if self.lengths is not None and self.lengths.is_open and holdings.results.unchecked:

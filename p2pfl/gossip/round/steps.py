@@ -13,6 +13,7 @@ class Step(StrEnum):
     """The kinds of background work, in the order in which a round usually meets them."""
 
     BASE = "base"  # hash the base
+    SUITS = "suits"  # find out whether the own update suits the ranges of a sum in 16 bits
     MASK = "hide"  # prepare the masking of the own vector
     UPLOADING = "uploading"  # write to disk that the own vector is about to leave this peer
     CUT = "cut"  # make one chunk of the own vector, to upload it

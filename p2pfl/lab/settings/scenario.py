@@ -40,7 +40,7 @@ from p2pfl.node.charter.noise_terms import DEFAULTS_WITH_NOISE
 OF_REAL_PEERS = (
     *("privacy.examples", "privacy.noise", "training.patience", "training.steps_max", "deadlines"),
     *("averaging.regroup", "averaging.weights", "averaging.bounds", "averaging.combine_groups"),
-    *("averaging.bits", "averaging.change_clip", "averaging.random_parts", "averaging.parts"),
+    *("averaging.bits", "averaging.halved", "averaging.change_clip", "averaging.random_parts", "averaging.parts"),
     *("cost.upload", "cost.download", "faults.unsteady"),
 )
 """Settings that take the code of real peers, and so the engine simnet, unless they have their default."""

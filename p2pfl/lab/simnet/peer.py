@@ -24,6 +24,7 @@ from p2pfl.gossip.contribution import noise_of
 from p2pfl.gossip.group.machine import GroupMachine
 from p2pfl.gossip.group.plan import GroupPlan
 from p2pfl.gossip.group.star_machine import StarMachine
+from p2pfl.gossip.halving import half_words_of
 from p2pfl.gossip.overlay.machine import PeerMachine
 from p2pfl.gossip.overlay.plan import Plan
 from p2pfl.gossip.round.secure_sum import MaskTerms
@@ -171,6 +172,7 @@ class SimulatedPeer:
             audit=averaging.audit == "full",
             noise=noise_of(self._charter),
             ranges=self._trainer.layout.ranges,
+            halves=half_words_of(self._charter, self._trainer.layout),
         )
 
     def spec(self) -> PeerSpec:

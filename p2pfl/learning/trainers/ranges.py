@@ -12,7 +12,7 @@ With 8 bits, the vector ends in the ranges of `p2pfl.crypto.masking.scales`, whi
 """
 
 import math
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from dataclasses import dataclass, replace
 
 import numpy as np
@@ -33,6 +33,8 @@ from p2pfl.learning.vector import Vector, layout
 
 _SMALLEST, _LARGEST = 2.0**-16, 2.0**40
 """The range of absolute values of statistics that the places must cover."""
+MIN_MATRIX = 4096
+"""The fewest values of a parameter that sums in 16 bits halve. Smaller ones are few, and differ most in size."""
 
 
 def is_large(vector: Vector, averaging: AveragingTerms) -> bool:
@@ -200,6 +202,21 @@ def positions_of(model: nn.Module, names: Collection[str]) -> NDArray[np.int64]:
     order = layout(model)
     is_named = np.array([name in names for name in order.names])
     return np.flatnonzero(np.repeat(is_named, [math.prod(shape) for shape in order.shapes]))
+
+
+def large_matrices(model: nn.Module, shared: Callable[[Positions], Positions]) -> tuple[tuple[int, int], ...]:
+    """Return `VectorLayout.matrices`. `shared` is `Rounds.shared_positions`."""
+    order = layout(model)
+    buffers = set(float_buffers(model))
+    first_and_last = []
+    start = 0
+    for name, shape in zip(order.names, order.shapes, strict=True):
+        size = math.prod(shape)
+        if len(shape) > 1 and size >= MIN_MATRIX and name not in buffers:
+            first_and_last += [start, start + size - 1]
+        start += size
+    sent = shared(np.array(first_and_last, np.int64)).reshape(-1, 2)  # A tensor is personal only as a whole.
+    return tuple((first, last + 1) for first, last in sent.tolist())
 
 
 def _largest_at_a_place(averaging: AveragingTerms) -> float:

@@ -37,7 +37,7 @@ from p2pfl.learning.trainers.algorithm_trainer import AlgorithmRounds
 from p2pfl.learning.trainers.local_steps import LocalSteps, MakesSteps
 from p2pfl.learning.trainers.loop_steps import LoopSteps
 from p2pfl.learning.trainers.private_trainer import ExampleNoise, PrivateSteps
-from p2pfl.learning.trainers.ranges import SumEncoding, SumTerms, positions_of
+from p2pfl.learning.trainers.ranges import SumEncoding, SumTerms, large_matrices, positions_of
 from p2pfl.learning.trainers.rounds import Rounds, RoundTerms, Trained
 from p2pfl.learning.trainers.task_steps import TaskSteps
 from p2pfl.learning.vector import Vector, flatten, layout
@@ -170,6 +170,7 @@ class Trainer:
             exempt=positions(self._exempt),
             running=positions([] if may_write_once else running_statistics(self._exempt)),
             variances=positions(running_variances(buffers)),
+            matrices=large_matrices(self.model, self._rounds.shared_positions),
             is_clipped=sections.is_clipped and not writes_statistics,
         )
         return self._encoding.begin(first, unencoded, positions(buffers))

@@ -1,6 +1,6 @@
 """The format of a checkpoint's file, which holds a peer's model before a round.
 
-    magic | length of the head (4 bytes) | head, JSON | base | update | trainer | join | BLAKE3 of all before
+    magic | length of the head (4 bytes) | head, JSON | base | update | trainer | join | ranges | BLAKE3 of all before
 
 `p2pfl.core.upload_log.Checkpoint` describes the parts. Vectors are float32 in little endian. Nothing is unpickled,
 so a file from elsewhere cannot run code. Format 2 has the round's results after the update, and ends with SHA-256.
@@ -77,6 +77,8 @@ def _parts(owner: Owner, checkpoint: Checkpoint, trainer: bytes | None, records:
     join = [piece if isinstance(piece, bytes) else piece.data.cast("B") for piece in checkpoint.join]
     if join:
         head["join"] = sum(map(len, join))
+    if checkpoint.ranges:
+        head["ranges"] = len(checkpoint.ranges)
     encoded = json.dumps(head).encode()
     # Padding aligns the vectors, so that a mapped file can be used as an array.
     encoded += b" " * (-(_PREFIX_BYTES + len(encoded)) % _ALIGNMENT)
@@ -89,6 +91,7 @@ def _parts(owner: Owner, checkpoint: Checkpoint, trainer: bytes | None, records:
     if trainer is not None:
         yield trainer
     yield from join
+    yield checkpoint.ranges
 
 
 def _bytes_of(vector: NDArray[np.float32]) -> memoryview:
@@ -224,6 +227,7 @@ class _Head(NamedTuple):
     trainer_bytes: int | None
     results_bytes: int
     join_bytes: int
+    ranges_bytes: int
     round: int
     records: int
     has_update: bool
@@ -235,7 +239,13 @@ class _Head(NamedTuple):
     def body_bytes(self) -> int:
         """The size of all that lies between the head and the hash."""
         vectors = 2 if self.has_update else 1
-        return 4 * self.parameters * vectors + self.results_bytes + (self.trainer_bytes or 0) + self.join_bytes
+        return (
+            4 * self.parameters * vectors
+            + self.results_bytes
+            + (self.trainer_bytes or 0)
+            + self.join_bytes
+            + self.ranges_bytes
+        )
 
 
 def _parse_head(encoded: bytes) -> _Head:
@@ -248,6 +258,7 @@ def _parse_head(encoded: bytes) -> _Head:
             trainer_bytes=None if head["trainer"] is None else int(head["trainer"]),
             results_bytes=int(head.get("results", 0)),
             join_bytes=int(head.get("join", 0)),
+            ranges_bytes=int(head.get("ranges", 0)),
             round=int(head["round"]),
             records=int(head["records"]),
             has_update=bool(head["update"]),
@@ -272,7 +283,9 @@ def _read(file: _HashingReader, size: int, owner: Owner, parameters: int) -> tup
         file.digest = hashlib.sha256(CHECKPOINT_MAGIC + struct.pack("<I", length) + encoded)
     # Checked before memory is allocated: a damaged head may name any size.
     expected = _PREFIX_BYTES + length + head.body_bytes + file.digest.digest_size
-    has_negative_size = min(head.parameters, head.results_bytes, head.join_bytes, head.trainer_bytes or 0) < 0
+    has_negative_size = (
+        min(head.parameters, head.results_bytes, head.join_bytes, head.ranges_bytes, head.trainer_bytes or 0) < 0
+    )
     if expected != size or has_negative_size:
         raise Unusable(f"has {size} bytes instead of {expected}: it was cut short, or is damaged")
     base = file.vector(head.parameters)
@@ -281,11 +294,12 @@ def _read(file: _HashingReader, size: int, owner: Owner, parameters: int) -> tup
     file.skip(head.results_bytes)
     trainer = None if head.trainer_bytes is None else file.read(head.trainer_bytes)
     join = (file.read(head.join_bytes),) if head.join_bytes else ()
+    ranges = file.read(head.ranges_bytes)
     digest = file.digest.digest()
     if file.read(len(digest)) != digest:
         raise Unusable("is damaged: its hash does not match its content")
     owner.verify(head.owner)
     if head.parameters != parameters:
         raise Foreign(f"is of a model with {head.parameters} parameters, but this model has {parameters}")
-    checkpoint = Checkpoint(Round(head.round), base, update, head.released, mixed=head.mixed, join=join)
+    checkpoint = Checkpoint(Round(head.round), base, update, head.released, mixed=head.mixed, join=join, ranges=ranges)
     return checkpoint, trainer, head.records

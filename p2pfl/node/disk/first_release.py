@@ -18,6 +18,8 @@ LAST_SUM_RELEASE = "0.6.0"
 """The first release that knows `averaging.last_sum`. It is never left out, because settling reveals more."""
 JOIN_RELEASE = "0.7.0"
 """The first release that knows `averaging.join`."""
+HALVED_RELEASE = "0.7.0"
+"""The first release that knows `averaging.halved`."""
 _TOP = ""
 """Stands for the name of the charter's top level, which is in no section."""
 _KEYS = {
@@ -67,6 +69,12 @@ class NewTerm(NamedTuple):
 
 
 NEW_TERMS = (
+    NewTerm(
+        "averaging.halved",
+        HALVED_RELEASE,
+        lambda charter: bool(charter.averaging.halved),
+        "rounds have 32 bits in place of 16, and send twice as much",
+    ),
     NewTerm(  # `without_fallback` keeps the upgraded members' vectors masked.
         "averaging.join",
         JOIN_RELEASE,
@@ -168,6 +176,8 @@ def oldest_release(charter: BaseCharter) -> Requirement:
 def _release_for_terms(charter: BaseCharter) -> Requirement:
     if isinstance(charter, Charter) and charter.averaging.join:
         return Requirement(JOIN_RELEASE, "it has averaging.join")
+    if isinstance(charter, Charter) and charter.averaging.halved:
+        return Requirement(HALVED_RELEASE, "it has averaging.halved")
     if charter.forwarding:
         return Requirement(FORWARDING_RELEASE, "it has forwarding")
     if isinstance(charter, Charter):

@@ -8,13 +8,18 @@ import pytest
 import p2pfl
 from p2pfl.commands.text.charter import describe_charter
 from p2pfl.core.errors import InvalidConfig
+from p2pfl.gossip.halving import is_halved
 from p2pfl.node.charter.draft_settings import with_settings
 from p2pfl.node.charter.new_charter import draft_charter
+from p2pfl.node.charter.word_size import word_size_note
 from p2pfl.node.consortium.peer_state import PeerState, write_peer_state
 from p2pfl.node.disk.charter_file import parse_charter, render_charter
 from p2pfl.node.disk.first_release import is_older, oldest_release
+from p2pfl.node.jobs.training.draft import changed_terms
 from p2pfl.node.jobs.training.draft_releases import fitted_to_releases
+from p2pfl.node.jobs.training.job_file import JobFile
 from p2pfl.node.jobs.training.summary import summarize
+from p2pfl.node.jobs.training.traffic import traffic_of
 from tests.node.homes import TASK
 
 RING = {"topology": "ring", "masks": "off"}
@@ -164,3 +169,45 @@ def test_the_bounds_of_a_script_follow_the_oldest_member(banks, script):
     assert "WARNING: averaging.bounds is left out" in told
     _, charter, _ = propose(banks, {"bank-b": "0.4.0", "bank-c": "0.4.0"}, like=job.id)
     assert charter.averaging.bounds == "agreed"
+
+
+@pytest.mark.parametrize(
+    ("averaging", "note"),
+    [({"bits": 16, "change_clip": 2}, "change_clip is ignored"), ({"bits": 8}, "bits = 8 is taken as 16")],
+)
+def test_a_new_job_gets_the_exact_sum_in_16_bits_and_never_the_lossy_ones(banks, script, averaging, note):
+    job, charter, told = propose(banks, averaging=averaging, training={"rounds": 20}, **script)
+    assert (charter.averaging.bits, charter.averaging.change_clip, is_halved(charter)) == (32, None, True)
+    assert told.count(note) == 1
+    assert oldest_release(charter).release == "0.7.0"
+    assert "suits the ranges" in str(summarize(job.terms()))
+    assert propose(banks, like=job.id)[1].averaging.halved
+    _, whole, _ = propose(banks, like=job.id, averaging={"bits": 32})
+    assert "halved" not in whole.terms()["averaging"]
+    assert traffic_of(charter).training == pytest.approx(traffic_of(whole).training * 10.5 / 20)
+    stored = whole.model_copy(update={"averaging": whole.averaging.model_copy(update=averaging)})
+    assert changed_terms(stored, JobFile())["averaging"] == charter.averaging.model_dump(exclude_none=True)
+
+
+@pytest.mark.parametrize(
+    ("releases", "values", "reason"),
+    [
+        ({"bank-b": "0.6.0"}, {}, "WARNING: averaging.halved is left out"),
+        ({}, {"topology": "ring"}, "on a graph"),
+        ({}, {"deadlines": {"training": 0}}, "without deadlines.training"),
+        ({}, {"training": {"patience": 3}}, "no training.monitor"),
+        ({}, {"training": {"clip_norm": 1}, "privacy": {"noise": 5, "epsilon": 8}}, "with member-level DP"),
+    ],
+)
+def test_a_proposal_says_once_why_its_rounds_keep_32_bits(banks, script, releases, values, reason):
+    _, charter, told = propose(banks, releases, averaging={"bits": 16}, **values, **script)
+    assert not is_halved(charter)
+    assert reason in told
+    assert told.count("rounds have 32 bits") == 1
+
+
+def test_16_bits_are_advised_only_for_a_large_model(banks, script):
+    _, small, told = propose(banks, **script)
+    assert "averaging.bits" not in told
+    large = small.model_copy(update={"model": small.model.model_copy(update={"parameters": 20_000_000})})
+    assert "--set averaging.bits=16" in word_size_note(large)

@@ -146,6 +146,14 @@ def test_a_checkpoint_may_have_no_update_and_no_trainer(tmp_path: Path, update: 
     assert resume.above == 3
 
 
+def test_the_ranges_of_a_sum_in_16_bits_come_back(tmp_path: Path) -> None:
+    store = opened(tmp_path).checkpoints
+    store.persist(Checkpoint(Round(1), np.ones(SIZE, np.float32), None, ranges=b"ranges" * 1000), b"trainer")
+    store.close()
+    resume, found = reopened(tmp_path)
+    assert (resume.checkpoint.ranges, found.trainer) == (b"ranges" * 1000, b"trainer")
+
+
 def test_vectors_of_any_layout_are_written_as_they_are(tmp_path: Path) -> None:
     store = opened(tmp_path).checkpoints
     base = np.arange(2 * SIZE, dtype=np.float32)[::2]

@@ -13,7 +13,6 @@ import numpy as np
 
 from p2pfl.core.machine import Compute, Effect
 from p2pfl.core.statements import DIGEST_BYTES, Adopted, Content, Products, Result
-from p2pfl.crypto.masking.layout import Layout
 from p2pfl.crypto.masking.masked_vector import MaskedVector
 from p2pfl.gossip.round import plain_sum
 from p2pfl.gossip.round.chunks import Checksums
@@ -275,7 +274,7 @@ def _checksum_work(
     ring = holdings.enrolled.format.ring
     if masks is None or ring is None:
         return _plain_work(holdings, chunk, key, signer)
-    layout = Layout(holdings.context.terms.parameters, len(holdings.chunks), ring.bits)
+    layout = holdings.enrolled.format.layout
     result = np.asarray(holdings.results.unchecked[chunk], np.uint8)
     own_upload = None
     signers_upload = None

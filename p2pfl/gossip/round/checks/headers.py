@@ -24,7 +24,6 @@ import numpy as np
 from p2pfl.core.errors import RemoteError
 from p2pfl.core.machine import Effect
 from p2pfl.core.statements import Advert, Deal, Headers, Opening, SecondVote, Statement
-from p2pfl.crypto.masking.layout import Layout
 from p2pfl.crypto.masking.masker import Masker
 from p2pfl.crypto.masking.masks import Mask
 from p2pfl.crypto.masking.sum_header import HEADER_BYTES, HEADER_WORD, read_header
@@ -99,7 +98,7 @@ class HeaderCheck:
         """Return whether each survivor has one header for each chunk, and all their unmasked totals can be read."""
         terms = self.context.terms
         members = len(self.enrolled.members)
-        layout = Layout(terms.parameters, len(self.enrolled.aggregators), self._mask_terms.bits)
+        layout = self.enrolled.format.layout
         masker = Masker(self._mask_terms.suite, masks)
         if any(len(each.headers) != layout.chunks for each in headers):
             return False

@@ -19,7 +19,6 @@ import numpy as np
 from p2pfl.core.machine import Compute, Effect, Send
 from p2pfl.core.statements import DIGEST_BYTES, Adopted, Commitments, FalseSum, Result, Statement
 from p2pfl.core.wire import Part, Want
-from p2pfl.crypto.masking.layout import Layout
 from p2pfl.crypto.masking.masks import Mask
 from p2pfl.gossip.round.blame.conviction import witnesses_needed
 from p2pfl.gossip.round.check_verdicts import CheckResult
@@ -474,7 +473,7 @@ class _Comparisons:
             (uploader,) = missing
             digests = committed[uploader].digests  # one for each chunk, unless the uploader lies
             commitment_to_missing = digests[chunk] if chunk < len(digests) else b""
-        layout = Layout(context.terms.parameters, len(enrolled.aggregators), mask_terms.bits)
+        layout = enrolled.format.layout
         ring = mask_terms.ring(len(enrolled.members))
         result = np.asarray(holdings.results.unchecked[chunk], np.uint8)
         uploaders = [who for who in self.survivors if who not in missing]

@@ -11,7 +11,6 @@ from p2pfl.core.statements import (
     Headers,
     Opening,
 )
-from p2pfl.crypto.masking.layout import Layout
 from p2pfl.crypto.masking.masker import Masker
 from p2pfl.crypto.masking.masks import Mask, pair_masks
 from p2pfl.crypto.masking.session_keys import self_mask_key
@@ -56,7 +55,7 @@ def is_possible(
     """
     terms = enrolled.terms
     members = enrolled.members
-    layout = Layout(terms.parameters, len(enrolled.aggregators), masks.bits)
+    layout = enrolled.format.layout
     if len(headers.headers) != layout.chunks:
         return False
     # A mask is removed by adding it again with the opposite sign. The self mask was added with +1.

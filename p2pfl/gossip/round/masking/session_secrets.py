@@ -210,6 +210,7 @@ class Secrets:
         chunks: int,
         base_digest: bytes = b"",
         base: Vector | None = None,
+        ranges: bytes = b"",
     ) -> MaskedVector:
         """Return the vector under this peer's masks. The masks are computed only when a chunk is read.
 
@@ -221,6 +222,7 @@ class Secrets:
             chunks: how many chunks the vector is cut into.
             base_digest: the digest of the base, if the change from it is summed; empty if whole models are summed.
             base: float32 [n]; needed if changes are summed, or if noise is added to the change.
+            ranges: the encoded ranges of the base; needed if the session is halved.
 
         Raises:
             RoundFailed: a value is NaN or infinite.
@@ -240,6 +242,7 @@ class Secrets:
             chunks=chunks,
             base_digest=base_digest,
             base=base,
+            ranges=ranges,
         )
 
     def _own_masks(self) -> tuple[Mask, ...]:

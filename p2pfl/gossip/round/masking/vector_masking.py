@@ -10,6 +10,7 @@ from p2pfl.core.errors import OutOfTurn
 from p2pfl.core.machine import Vector
 from p2pfl.core.privacy import Noise
 from p2pfl.crypto.masking.gaussian import Gaussian
+from p2pfl.crypto.masking.half_words import Ranges
 from p2pfl.crypto.masking.layout import Layout
 from p2pfl.crypto.masking.masked_vector import MaskedVector
 from p2pfl.crypto.masking.masks import Mask
@@ -43,6 +44,7 @@ class VectorMasking:
         chunks: int,
         base_digest: bytes,
         base: Vector | None,
+        ranges: bytes,
     ) -> MaskedVector:
         """Return a vector, float32 [n], under these masks. Changes are summed unless `base_digest` is empty."""
         terms = self._terms.of(base_digest)
@@ -52,6 +54,10 @@ class VectorMasking:
         if terms.noise is not None:
             words = self._noised(setting.session, ring, vector, base, terms.noise, with_base=not sums_changes)
             return MaskedVector(setting.suite, ring, layout, words, weight, masks)
+        if sums_changes and base is not None and terms.halves is not None:
+            words = terms.halves.encode(vector, base, Ranges.decode(ranges), weight, ring.members)
+            layout = Layout(len(words), chunks, terms.bits)
+            return MaskedVector(setting.suite, ring, layout, words, weight, masks, metrics)
         values = vector
         if sums_changes and base is not None:
             overwritten = vector if vector.flags.writeable else None  # That saves a copy of the model.

@@ -1,7 +1,7 @@
 """Reduce: sum this peer's chunks, send the signed results to all, and decode everybody's into the average.
 
-Changes are rounded to short integers. What that loses of this peer's change is its residual, which it adds to its next
-change (error feedback).
+Under a stored charter's `bits`, what rounding loses of this peer's change is its residual, which it adds to its next
+change (error feedback). A halved session has none.
 
 Methods take this peer's own contribution as `own`. To save memory, decoding overwrites its vector chunk by chunk: a
 model with the average, and a change with its residual.
@@ -17,12 +17,11 @@ from p2pfl.core.errors import RemoteError
 from p2pfl.core.machine import Bytes, Compute, Effect, Payload, Vector
 from p2pfl.core.statements import Commitments, Headers, Result
 from p2pfl.core.wire import Part
-from p2pfl.crypto.masking.layout import Layout
 from p2pfl.crypto.masking.masks import Mask
 from p2pfl.crypto.masking.sum_header import Totals
 from p2pfl.gossip.round.check_verdicts import CheckResult
 from p2pfl.gossip.round.chunk_format import Format
-from p2pfl.gossip.round.chunks import Hashed, bounds, digest
+from p2pfl.gossip.round.chunks import Hashed, digest
 from p2pfl.gossip.round.context import Context
 from p2pfl.gossip.round.contribution import Contribution
 from p2pfl.gossip.round.deadlines import Wait
@@ -172,7 +171,7 @@ class Reduce:
         self, chunk: int, uploads: list[Any], mask_terms: MaskTerms, masks: tuple[Mask, ...]
     ) -> tuple[Payload, bytes] | None:
         """Return the sum of masked uploads and its hash; None if that sum is invalid. This runs in the background."""
-        layout = Layout(self.context.terms.parameters, len(self.enrolled.aggregators), mask_terms.bits)
+        layout = self.enrolled.format.layout
         if self.context.are_uploads_shown:  # This peer may have to show all uploads later, so none is overwritten.
             uploads[0] = uploads[0].copy()
         try:
@@ -289,6 +288,7 @@ class Reduce:
             survivors=len(self.certificate.survivors),
             own=own.vector if self._is_comparable(own) else None,
             base=self.context.base if self.enrolled.base else None,
+            ranges=self.context.ranges,
             residual_weight=own.weight if self._leaves_residual(own) else None,
         )
         return Compute(self.context.key(Step.DECODE, chunk), work, result.nbytes)
@@ -300,7 +300,7 @@ class Reduce:
 
     def _is_comparable(self, own: Contribution) -> bool:
         """Return whether this peer's vector and the sum are both models or both changes, and have no noise."""
-        return self.context.noise is None and own.is_change == bool(self.enrolled.base)
+        return self.context.noise is None and own.is_change == self.enrolled.carries_errors
 
     def _average_array(self, own: Contribution) -> Vector:
         """Return where the average is written: over this peer's model if all of that is sent, else a new array."""
@@ -345,8 +345,7 @@ class Reduce:
 
     def _parts(self) -> list[slice]:
         """Return the ranges of the vector whose results are decoded."""
-        chunks = len(self.enrolled.aggregators)
-        return [slice(*bounds(self.context.terms.parameters, chunks, chunk)) for chunk in self.holdings.results.decoded]
+        return [self.enrolled.format.place(chunk) for chunk in self.holdings.results.decoded]
 
     def residual(self, own: Contribution) -> Vector | None:
         """Return this peer's residual, with zeros for chunks that are not decoded; None if it keeps none."""
@@ -403,6 +402,7 @@ def _decode_chunk(
     survivors: int,
     own: Vector | None,
     base: Vector | None,
+    ranges: bytes,
     residual_weight: int | None,
 ) -> _Decoded | None:
     """Decode a result into its part of the average; return None if it cannot be a sum.
@@ -415,14 +415,15 @@ def _decode_chunk(
         survivors: how many members are in the sum.
         own: float32 [parameters], what this peer contributed; None if it cannot be compared with the average.
         base: float32 [parameters], if the result is a sum of changes from it.
+        ranges: the encoded ranges of that base, if the session is halved.
         residual_weight: the weight with which `own` was rounded, if it is to be replaced by its residual; else None.
     """
     try:
-        totals, distance = form.decode_into(out, chunk, result, survivors, own, base)
+        totals, distance = form.decode_into(out, chunk, result, survivors, own, base, ranges)
     except RemoteError:
         return None
     if residual_weight is not None and own is not None and form.ring is not None:
-        part = own[slice(*bounds(form.parameters, form.chunks, chunk))]
+        part = own[form.place(chunk)]
         form.ring.leave_residual(part, residual_weight)  # `ring` rounds values to integers.
         unit = form.units(base, chunk)
         if unit is not None:  # The change was divided by this before it was rounded.

@@ -13,12 +13,16 @@ Under masks a chunk is masked when it is sent, and may then be forgotten to save
 leaves only if it matches its commitment: other values under the same masks would show the difference.
 """
 
+from functools import partial
+
 import numpy as np
 
+from p2pfl.core.errors import OutOfTurn
 from p2pfl.core.machine import Compute, Effect, Payload, Persist, Vector
 from p2pfl.core.statements import Advert, Commitments, Headers
 from p2pfl.core.upload_log import Uploading
 from p2pfl.core.wire import Part
+from p2pfl.crypto.masking.half_words import Ranges
 from p2pfl.crypto.masking.masked_vector import MaskedVector
 from p2pfl.crypto.masking.sum_header import HEADER_BYTES, Metrics
 from p2pfl.gossip.round.chunks import Hashed, cut, digest
@@ -39,8 +43,8 @@ class Upload:
 
     Attributes:
         vector: float32 [parameters], the result of local training; None before. Its memory is reused once the upload
-            has begun: it then holds the change from the base if the session sums changes. If the session sums whole
-            models, the average is written over it part by part.
+            has begun: it then holds the change from the base if the session `carries_errors`. In other sessions,
+            the average is written over it part by part.
         clipped: how many of its values were too large for masking, and were clipped.
         is_change: whether it is the change from the base.
         is_spent: whether any of it may have left this peer in this round, so that the update must not be used again.
@@ -69,6 +73,7 @@ class Upload:
         self._weight = weight
         self._metrics = Metrics()
         self._public_base = public_base
+        self._is_testing_ranges = False
         self._commitments: dict[int, bytes] = {}
         """By chunk that was sent, its hash."""
         self._headers: dict[int, bytes] = {}
@@ -85,6 +90,18 @@ class Upload:
         """Take what local training gave: float32 [parameters], and its loss and steps."""
         self.vector = vector
         self._metrics = metrics
+
+    def test_ranges(self) -> list[Effect]:
+        """Start to compute `context.suits_ranges`, once the vector is here."""
+        context = self.context
+        if self._is_testing_ranges or self.vector is None or not context.ranges:
+            return []
+        if context.halves is None or context.base is None:
+            raise OutOfTurn("a round has ranges, but no sum in 16 bits")
+        self._is_testing_ranges = True
+        ranges = Ranges.decode(context.ranges)
+        suits = partial(context.halves.suits, self.vector, context.base, ranges, self._weight, len(context.terms.group))
+        return [Compute(context.key(Step.SUITS), suits, self.vector.nbytes)]
 
     def stop(self) -> None:
         """Send no more: this peer follows another session from now on. What was spent stays spent."""
@@ -111,7 +128,7 @@ class Upload:
         if self.is_spent or vector is None or is_late:
             return []
         self.is_spent = True
-        self.is_change = bool(enrolled.base)  # The session names a base only if it sums changes.
+        self.is_change = enrolled.carries_errors
         if secrets is None:
             return [self._persist(enrolled.id)]
         return [self._masking(vector, enrolled, secrets)]
@@ -126,13 +143,15 @@ class Upload:
             vector = last_average.copy()
             self._metrics = Metrics()
         # A sum of changes takes the difference from the base. In a sum of whole models, only the noise needs an origin.
-        origin = context.base if self.is_change else self._public_base
+        origin = context.base if enrolled.base else self._public_base
         chunks = len(enrolled.aggregators)
         max_norm = self.longest
 
         def mask() -> MaskedVector:
             sent = shortened(vector, last_average, max_norm) if max_norm and last_average is not None else vector
-            return secrets.mask(sent, self._weight, self._metrics, chunks, base_digest=enrolled.base, base=origin)
+            return secrets.mask(
+                sent, self._weight, self._metrics, chunks, base_digest=enrolled.base, base=origin, ranges=context.ranges
+            )
 
         return Compute(context.key(Step.MASK), mask, vector.nbytes, is_slow=context.noise is not None)
 
@@ -151,7 +170,8 @@ class Upload:
         self.masked = masked
         self.clipped = masked.clipped
         # Share the masked vector's memory. With noise it holds int32 words, which the view does not convert.
-        self.vector = masked.values.view(np.float32)
+        if masked.layout.values == self.context.terms.parameters:  # Halved words are fewer, and the model stays.
+            self.vector = masked.values.view(np.float32)
         return [self._persist(session)]
 
     def _persist(self, session: bytes) -> Effect:

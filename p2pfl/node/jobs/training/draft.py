@@ -45,6 +45,7 @@ from p2pfl.node.charter.noise_terms import (
     with_script_noise,
 )
 from p2pfl.node.charter.training_deadline import pace_advice, with_start_for_scripts
+from p2pfl.node.charter.word_size import with_exact_words, word_size_note
 from p2pfl.node.disk.charter_file import load_any_charter
 from p2pfl.node.disk.run_files import AVERAGE_FILE
 from p2pfl.node.disk.start_file import metadata_in, write_over
@@ -119,6 +120,8 @@ def finished_draft(draft: Charter, request: Request, given: JobFile, kept: Colle
         request.tell(COST_OF_NOISE.replace("each row", "each person") if has_persons else COST_OF_NOISE)
     if not draft.is_evaluation and (advice := pace_advice(draft)):
         request.tell(advice)
+    if not draft.is_evaluation and (note := word_size_note(draft)):
+        request.tell(note)
     # A version, as in `tabular@2`, is how a proposer asks for terms that older releases read.
     _, version = source_and_version(given.task.source or "")
     *older_versions, _ = BUILT_IN.get(draft.task.source, [None])  # `--like` keeps a version without naming it.
@@ -256,6 +259,7 @@ def changed_terms(before: Charter, given: JobFile) -> dict[str, Any]:
         values.pop(key, None)
     if before.has_last_sum and not before.averaging.settle_rounds:  # `without_fallback` decides that anew.
         del values["averaging"]["settle_rounds"]
+    values["averaging"] = with_exact_words(values["averaging"])
     if (given.averaging or {}).get("topology") not in (None, before.averaging.topology):
         for key in ("edges", "regroup", "combine_groups", "stars"):  # These belong to the earlier topology.
             values["averaging"].pop(key, None)

@@ -12,6 +12,7 @@ from p2pfl.core.terms import Names, SecurityTerms, Sha256
 from p2pfl.node.charter.chosen_topology import are_numbered, for_members, nodes_of, with_topology
 from p2pfl.node.charter.noise_terms import Epsilon, epsilon_from
 from p2pfl.node.charter.weighting import weighting_terms
+from p2pfl.node.charter.word_size import with_exact_words
 from p2pfl.node.disk.charter_file import load_any_charter
 from p2pfl.node.jobs.kind import Request
 
@@ -115,7 +116,7 @@ def job_file_of(request: Request) -> JobFile:
 
 def _averaging_for(request: Request, given: JobFile) -> dict[str, Any]:
     """Return `[averaging]` with the chosen graph among the invited members."""
-    averaging = given.averaging or {}
+    averaging = with_exact_words(given.averaging or {}, request.tell)
     if given.topology is not None:
         averaging = with_topology(averaging, given.topology, request.beside)
     nodes = nodes_of(averaging)

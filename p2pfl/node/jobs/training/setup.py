@@ -24,6 +24,7 @@ from p2pfl.gossip.contribution import noise_of
 from p2pfl.gossip.group.machine import GroupMachine
 from p2pfl.gossip.group.plan import GroupPlan
 from p2pfl.gossip.group.star_machine import StarMachine
+from p2pfl.gossip.halving import half_words_of
 from p2pfl.gossip.last_average import LastAverage
 from p2pfl.gossip.norm_bound import bound_for
 from p2pfl.gossip.overlay.machine import PeerMachine
@@ -240,10 +241,11 @@ class Peer:
             return None
         cipher_suite = suite(charter.security.suite, clock=time.perf_counter)
         audit = averaging.audit == "full"
-        ranges = self.trainer.layout.ranges
+        layout = self.trainer.layout
         return MaskTerms(
-            cipher_suite, RING_BITS, averaging.clip, os.urandom, averaging.max_change, audit, noise_of(charter), ranges
-        )
+            cipher_suite, RING_BITS, averaging.clip, os.urandom, averaging.max_change, audit, noise_of(charter),
+            ranges=layout.ranges, halves=half_words_of(charter, layout),
+        )  # fmt: skip
 
     def chartered_addresses(self) -> dict[PeerId, tuple[str, ...]]:
         """Return the addresses of all other members that the charter gives."""

@@ -8,6 +8,7 @@ from p2pfl.core.terms import AveragingTerms
 from p2pfl.core.terms.series import parameters_text
 from p2pfl.core.verdict import Judgment, Verdict
 from p2pfl.gossip.contribution import min_survivors
+from p2pfl.gossip.halving import is_halved
 from p2pfl.learning.loading.built_in import BUILT_IN
 from p2pfl.learning.starting_point import carried_digest
 from p2pfl.node.disk.charter_file import code_files
@@ -72,6 +73,12 @@ def _disclosures(job: Job[Charter]) -> Iterator[Fact]:
         yield Fact("sends", "it also sends", _PART_OF_TOTALS)
     if (most := charter.averaging.samples_max) is not None:
         yield Fact("sends", "weight", f"your update is weighted by your number of training examples, at most {most}")
+    if is_halved(charter):
+        shown = (
+            "in each round, all members learn whether your update suits the ranges of the last average; colluding "
+            "members can aim that at one tensor"
+        )
+        yield Fact("others_learn", "16 bits", shown, is_prominent=True)
     of_stars = star_price(charter)
     for label, text in (*_of_updates(charter), *of_stars.items(), *_beside_updates(charter, judgment)):
         yield Fact("others_learn", label, text, is_prominent=label in of_stars)

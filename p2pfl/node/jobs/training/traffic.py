@@ -21,6 +21,7 @@ from p2pfl.gossip.group.grouping import (
     is_one_sum,
     stops_together,
 )
+from p2pfl.gossip.halving import is_halved
 from p2pfl.node.jobs.training.star_price import (
     graph_of,
     has_common_model,
@@ -98,6 +99,8 @@ def traffic_of(charter: Charter) -> Traffic:
 
 def _whole_rounds(charter: Charter) -> float:
     """Return the number of rounds, where a compressed one counts by its share of a whole model."""
+    if is_halved(charter):  # The first round with steps has no ranges yet.
+        return (charter.rounds + min(charter.rounds, charter.task.all_member_rounds + 1)) / 2
     averaging = charter.averaging
     word = averaging.bits / 32
     part = 1 / (averaging.random_parts or averaging.parts or 1)

@@ -1,0 +1,36 @@
+"""Decides whether a charter's rounds may be summed in 16 bits, for peers, proposals and estimates alike."""
+
+from p2pfl.core.charter import Charter
+from p2pfl.core.vector_layout import VectorLayout
+from p2pfl.crypto.masking.half_words import HalfWords
+from p2pfl.gossip.group.grouping import group_count, is_one_sum
+
+
+def obstacle_to_halving(charter: Charter) -> str:
+    """Return what keeps a charter's rounds in 32 bits in spite of `averaging.halved`; empty if nothing does."""
+    averaging = charter.averaging
+    training = charter.training
+    obstacles = {
+        "with member-level DP": charter.privacy is not None and charter.privacy.noise is not None,
+        "with averaging.defense": averaging.defense is not None,
+        f"with training.algorithm = {training.traits.name}": training.traits.vectors > 1,
+        f"with averaging.{averaging.parts_key}": averaging.parts_key is not None,
+        "on a graph": averaging.topology != "groups",
+        "in several groups": not is_one_sum(charter) and group_count(max(1, charter.size), averaging) > 1,
+        "with training.patience but no training.monitor": training.patience is not None and training.monitor is None,
+        # A member then adverts before it has trained, and cannot know whether its change will fit.
+        "without deadlines.training": charter.deadlines.training is None,
+    }
+    return next((obstacle for obstacle, applies in obstacles.items() if applies), "")
+
+
+def is_halved(charter: Charter) -> bool:
+    """Return whether the charter asks for sums in 16 bits, and its other terms allow them."""
+    return bool(charter.averaging.halved) and not obstacle_to_halving(charter)
+
+
+def half_words_of(charter: Charter, layout: VectorLayout) -> HalfWords | None:
+    """Return the encoding of sums in 16 bits; None if all rounds have 32."""
+    if not is_halved(charter) or not layout.matrices:
+        return None
+    return HalfWords(layout.size, layout.matrices, charter.averaging.clip)
