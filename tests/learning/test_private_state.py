@@ -210,6 +210,20 @@ def test_no_step_is_released_once_a_row_has_moved_hidden_state(model, place):
     assert model[1].weight.grad is None
 
 
+@pytest.mark.parametrize("label", [0, 7])
+def test_hidden_state_of_any_class_is_found(label):
+    maxima = cache(lambda: [10.0] * 8)
+
+    def loss(outputs, targets):
+        own = int(targets)
+        maxima()[own] = max(maxima()[own], outputs.abs().max().item())
+        return nn.functional.cross_entropy(outputs, targets) / maxima()[own]
+
+    rows = TensorDataset(X * Y, torch.full((6,), label))
+    with pytest.raises(NotIsolated, match="nothing is released"):
+        dataset_gradients(nn.Linear(4, 8), rows, loss, noise=NOISE, batch_size=6).step()
+
+
 def test_hidden_state_with_a_short_warm_up_is_refused_before_the_job(model):
     calls = itertools.count()
     with pytest.raises(NotIsolated, match="keeps state"):

@@ -10,6 +10,7 @@ from torch import Tensor
 
 from p2pfl.learning.nested import Nested, on_tensors, tensors
 from p2pfl.learning.seeding import seeded
+from p2pfl.learning.task import Task
 from p2pfl.learning.trainers.autograd_check import CPU_TOLERANCE, DEVICE_TOLERANCE
 from p2pfl.learning.trainers.isolated_model import Example, IsolatedModel, Loss
 
@@ -20,8 +21,13 @@ HAS_STATE = (
 )
 _WARM_UP_CALLS = 32
 """A guess. State that acts only after more calls is found in the step in which it does."""
+_CLASSES = 10
+"""So many labels are read in a step. If there are more, each step draws others."""
+_STATELESS = (torch.nn.functional.cross_entropy, Task.loss)
+"""The usual losses are spared the labels, which take several milliseconds in each step."""
 _Reading = dict[str, Tensor]
 _OF_MODEL = "loss of the model's outputs"
+_OF_LABEL = "label"
 
 
 class StateProbe:
@@ -34,6 +40,7 @@ class StateProbe:
         self._loss = loss
         self._example: Example | None = None
         self._before: _Reading = {}
+        self._seed = random.getrandbits(64)
         for example in examples:
             # The last fill may keep real values. An outlier among its targets would move the state before any reading.
             for of_inputs, of_targets in [
@@ -42,11 +49,11 @@ class StateProbe:
             ]:
                 self._example = on_tensors(of_inputs, example[0]), on_tensors(of_targets, example[1])
                 self._before = self._read()
-                if any(each.any() for each in self._before.values()):
+                if any(each.any() for name, each in self._before.items() if not name.startswith(_OF_LABEL)):
                     return
 
     def warm_up(self) -> None:
-        """Call the loss many times. State for each class shows only if the synthetic example's class has been seen."""
+        """Call the loss many times. Some state acts only after a warm-up."""
         if self._example is None:
             return
         with suppress(Exception), self._outputs(self._example) as (outputs, targets):
@@ -59,6 +66,8 @@ class StateProbe:
         if after.keys() != self._before.keys():
             return True
         for name, before in self._before.items():
+            if before.equal(after[name]):
+                continue
             tolerance = DEVICE_TOLERANCE if name == _OF_MODEL and not before.is_cpu else CPU_TOLERANCE
             tolerance = max(tolerance, torch.finfo(before.dtype).eps)
             if before.shape != after[name].shape or (before - after[name]).abs().max() > tolerance * before.abs().max():
@@ -73,15 +82,26 @@ class StateProbe:
         with suppress(Exception), self._outputs(self._example) as (outputs, targets):
             # Other members steer the model, and could move its outputs to where the loss shows nothing.
             made_up = on_tensors(_synthetic_output, outputs)
-            with suppress(Exception):
-                loss = self._loss(*on_tensors(torch.clone, (made_up, targets)))
-                reading["loss"] = loss.detach().clone()
-                leaves = [each for each in tensors(made_up) if each.requires_grad]
-                gradients = torch.autograd.grad(loss, leaves, materialize_grads=True)
-                reading["gradient"] = torch.cat([each.flatten() for each in gradients])
+            leaves = [each for each in tensors(made_up) if each.requires_grad]
+            for name, target in {"example": targets, **self._labels(leaves, targets)}.items():
+                with suppress(Exception):
+                    loss = self._loss(*on_tensors(torch.clone, (made_up, target)))
+                    reading[f"{name}: loss"] = loss.detach().clone()
+                    gradients = torch.autograd.grad(loss, leaves, materialize_grads=True)
+                    reading[f"{name}: gradient"] = torch.cat([each.flatten() for each in gradients])
             reading[_OF_MODEL] = self._loss(outputs, targets).detach().clone()
         usable = {name: each for name, each in reading.items() if each.is_floating_point() and each.numel()}
         return {name: each.nan_to_num(0, 0, 0) for name, each in usable.items()}
+
+    def _labels(self, outputs: Sequence[Tensor], targets: Nested) -> dict[str, Tensor]:
+        """Return targets of several classes, if the target is one number. A loss may keep state for each class."""
+        if getattr(self._loss, "__func__", self._loss) in _STATELESS:
+            return {}
+        if not outputs or not isinstance(targets, Tensor) or targets.numel() != 1:
+            return {}
+        classes = 2 if targets.is_floating_point() else max(2, outputs[0].numel())
+        labels = np.random.default_rng(self._seed).choice(classes, min(classes, _CLASSES), replace=False)
+        return {f"{_OF_LABEL} {label}": torch.tensor(label).to(targets).reshape(targets.shape) for label in labels}
 
     @contextmanager
     def _outputs(self, example: Example) -> Iterator[tuple[Nested, Nested]]:
