@@ -42,6 +42,7 @@ from p2pfl.node.jobs.training.script.values import Values
 from p2pfl.node.monitoring.shared_metrics import monitor_lines
 from p2pfl.node.monitoring.status_file import progress_in
 from p2pfl.script.job_peer import JobPeer
+from p2pfl.script.mistakes.saves_log import logging_saves
 from p2pfl.script.mistakes.zero_statistics import check_zeros
 from p2pfl.script.peer_process import PeerProcess
 from p2pfl.script.privacy.rules import statistics_for
@@ -165,6 +166,7 @@ def open_link(folder: Path, job: str | None) -> Iterator["PeerLink"]:
     run = peer.home().run_path.resolve()
     with ExitStack() as cleanup:
         _lock(run, cleanup)
+        cleanup.enter_context(logging_saves(run))
         peer = _awaiting_join.pop(run, peer)
         link = PeerLink(peer)
         try:

@@ -18,8 +18,9 @@ from torch import nn
 import p2pfl
 from p2pfl.script.mistakes import end_check
 from p2pfl.script.mistakes.end_check import check_last_join
+from p2pfl.script.mistakes.saves_log import logging_saves
 from p2pfl.script.mistakes.written_files import WRAPPED
-from tests.script.stand_in import StandIn
+from tests.script.stand_in import Crash, StandIn
 
 
 @pytest.fixture(autouse=True)
@@ -114,6 +115,43 @@ def test_a_local_copy_that_is_saved_after_the_loop_is_found(topology, step, layo
     torch.save(model, "last.pt")
     with pytest.warns(p2pfl.ScriptWarning, match=r"best\.pt .* local weights"):
         check_last_join()
+
+
+@pytest.mark.parametrize("best_step", [0, 1], ids=["local", "global"])
+def test_files_from_before_a_restart_count(tmp_path, best_step):
+    def script():
+        with logging_saves(tmp_path), p2pfl.join("bank", model := network(), total_steps=4) as federation:
+            for step in federation:
+                model.weight.data += 0.1
+                federation.step()
+                torch.save(model, "../best.pt" if step == best_step else "last.pt")
+                yield
+
+    with StandIn(network(), 2, lambda _, trained: trained + 0.03).as_peer():
+        first = script()
+        for _ in range(3):
+            next(first)
+        with pytest.raises(Crash):
+            first.throw(Crash)
+        with (log := tmp_path / "saves.jsonl").open("a") as file:
+            file.write('\n["cut')
+        list(script())
+    with nullcontext() if best_step else pytest.warns(p2pfl.ScriptWarning, match=r"best\.pt \(written .* local"):
+        check_last_join()
+    assert not log.exists()
+
+
+@pytest.mark.parametrize("folder", ["../out", "../out/final"])
+def test_a_result_is_found_although_its_writer_is_no_longer_wrapped(folder):
+    model = network()
+    Path("../out/epochs").mkdir(parents=True)
+    for step, _ in steps(model):
+        if step == 1:
+            SAVES["safetensors"](model, "../out/epochs/1.safetensors")
+    if not Path(folder).exists():
+        Path(folder).mkdir()
+    SAVES["safetensors"](model, f"{folder}/model.safetensors")
+    check_last_join()
 
 
 def test_removed_initial_fine_tuned_and_the_peers_files_are_no_mistake():

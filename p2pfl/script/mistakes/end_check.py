@@ -22,6 +22,7 @@ from p2pfl.core.text import counted, printable, round_text
 from p2pfl.script.arrays.leaves import is_torch_model
 from p2pfl.script.mistakes.excerpts import Excerpts, ExcerptSearch, excerpts_of
 from p2pfl.script.mistakes.samples import arrays_of, bare_model, has_floats
+from p2pfl.script.mistakes.saves_log import SavesLog
 from p2pfl.script.mistakes.written_files import WrittenFiles
 from p2pfl.script.role import own_output
 from p2pfl.script.warning import Mistake, warn
@@ -97,7 +98,13 @@ class EndCheck:
         self._steps = 0
         self._has_result = False
         self._earlier_error = getattr(sys, "last_value", None)
-        self._files = WrittenFiles(self._note_local) if checks_files else None
+        self._log = SavesLog()
+        self._unlogged: dict[Excerpts, _Model] = {}
+        self._files = WrittenFiles(self._note_write) if checks_files else None
+        if self._files is not None:
+            for path, line, models in self._log.read():
+                self._files.lines[path] = line
+                self._models |= {excerpts: _Model(Kind(kind), round) for excerpts, (kind, round) in models.items()}
         _due[threading.get_ident()] = self
 
     def note_evaluated(self) -> None:
@@ -150,6 +157,7 @@ class EndCheck:
         has_result, self._has_result = self._has_result, False
         if not has_result or getattr(sys, "last_value", None) is not self._earlier_error:
             return
+        self._log.remove()
         if self._files is not None and (mistake := self._mistake_in(self._files)):
             warn(mistake)
         if self._final and (model := self._models.get(self._final)) and model.kind is Kind.LOCAL:
@@ -175,6 +183,11 @@ class EndCheck:
             return RESULT_NOT_SAVED.format(file=holders[Kind.GLOBAL][0])
         return None
 
+    def _note_write(self, path: Path, line: str) -> None:
+        self._note_local()
+        self._log.append(path, line, self._unlogged)
+        self._unlogged = {}
+
     def _note_local(self) -> None:
         if self._round is None or _is_compiling():
             return
@@ -185,9 +198,14 @@ class EndCheck:
     def _add(self, kind: Kind, *models: Excerpts) -> None:
         model = _Model(kind, self._round or 0)
         for excerpts in models:
-            self._models[excerpts] = max(model, self._models.pop(excerpts, model))
-            if len(self._models) > MAX_MODELS:
-                del self._models[next(iter(self._models))]
+            known = self._models.pop(excerpts, None)
+            self._models[excerpts] = max(model, known or model)
+            if self._models[excerpts] != known:
+                self._unlogged[excerpts] = model
+            while len(self._models) > MAX_MODELS:
+                oldest = next(iter(self._models))
+                del self._models[oldest]
+                self._unlogged.pop(oldest, None)
 
     def _loaded(self) -> Excerpts:
         # Keep torch's tensors: under FSDP, a `state_dict` amid a round at one rank could make the next step hang.
@@ -213,7 +231,8 @@ class EndCheck:
 
 def _is_compiling() -> bool:
     """Return whether torch's compiler runs. It writes files, and would trace a look at the model."""
-    return "torch" in sys.modules and bool(sys.modules["torch"].compiler.is_compiling())
+    compiler = getattr(sys.modules.get("torch"), "compiler", None)  # It is missing while torch is being imported.
+    return compiler is not None and bool(compiler.is_compiling())
 
 
 def _described(path: Path, line: str | None) -> str:

@@ -36,6 +36,8 @@ _MAX_DEPTH = 4
 _CLOCK_SLACK = 0.02
 """The seconds by which a file's time may lag behind the clock."""
 _NO_MODELS = frozenset((".csv", ".jpeg", ".jpg", ".json", ".jsonl", ".log", ".png", ".py", ".toml", ".txt", ".yaml"))
+_UNSEEN_LATER = frozenset((".h5", ".safetensors"))
+"""The formats whose writers cannot be seen once `join` has closed."""
 _LIBRARIES = ("<frozen", sysconfig.get_path("stdlib") + os.sep, str(Path(__file__).parents[2]) + os.sep)
 _TAGGER_PRIORITY = -2718
 """Before torch's own taggers, which end the search. It must differ from all others."""
@@ -51,9 +53,9 @@ os.register_at_fork(after_in_child=_watches.clear)
 
 
 class WrittenFiles:
-    """Notes what this thread writes until `stop`, and calls `before_write` for each file that may get a model."""
+    """Notes what this thread writes until `stop`. Calls `before_write(path, line)` if a file may get a model."""
 
-    def __init__(self, before_write: Callable[[], None]) -> None:
+    def __init__(self, before_write: Callable[[Path, str], None]) -> None:
         self._before_write = before_write
         self._since = time.time() - _CLOCK_SLACK
         self._thread = threading.get_ident()
@@ -100,17 +102,23 @@ class WrittenFiles:
         finally:
             self._is_noting = False
 
+    def note_folder(self, folder: Any) -> None:
+        with suppress(OSError, TypeError, ValueError):
+            if len(self._folders) < MAX_PATHS and (path := Path(os.fsdecode(folder))).name != "__pycache__":
+                self._folders.setdefault(path.absolute(), 0)
+
     def _note(self, path: Path) -> None:
         if "__pycache__" in path.parts:
             return
-        if len(self._folders) < MAX_PATHS:
-            self._folders.setdefault(path.parent, 0)
+        self.note_folder(path.parent)
+        if path.suffix in _UNSEEN_LATER:  # The result often goes beside the folder of the checkpoints.
+            self.note_folder(path.parent.parent)
         if path.suffix not in _NO_MODELS:
             self.lines.pop(path, None)
             self.lines[path] = _script_line()
             if len(self.lines) > MAX_PATHS:
                 del self.lines[next(iter(self.lines))]
-            self._before_write()
+            self._before_write(path, self.lines[path])
 
     def existing(self) -> dict[Path, int]:
         """Return the size of each written file that still exists and may have a model, the newest first."""
@@ -177,6 +185,8 @@ def _listen_to_python() -> None:
                 _note(arguments[0])
         elif event in {"os.rename", "os.link"}:
             _note(arguments[1])
+        elif event == "os.mkdir" and (watch := _watches.get(threading.get_ident())) is not None:
+            watch.note_folder(arguments[0])
 
     sys.addaudithook(audit)
 
