@@ -102,6 +102,28 @@ def test_the_last_pass_has_the_last_number_and_the_result(total, rounds, expecte
     assert is_global(torch.load("last.pt"), peer)
 
 
+def one_cycle(rank=0):
+    """OneCycleLR raises after more steps than planned."""
+    for rounds in ([0, 1, 2], [0, 3], [1]):
+        model, optimizer = with_optimizer()
+        schedule = lr_scheduler.OneCycleLR(optimizer, 0.1, total_steps=4)
+        with peer_of(4).as_peer() as peer:
+            peer.numbers = list(rounds)
+            federation = p2pfl.join("bank", model, keep=[optimizer, schedule], total_steps=4)
+            seen = [train(model, optimizer) or schedule.step() or (epoch, federation.step()) for epoch in federation]
+        assert seen == [(epoch, True) for epoch in sorted({*rounds, 3})]
+        assert rank or is_global(model.state_dict(), peer)
+
+
+def test_the_last_pass_fits_into_a_schedule():
+    one_cycle()
+
+
+@pytest.mark.long
+def test_ranks_make_the_last_pass_together(tmp_path):
+    verify_success(run_ranks(tmp_path, 2, one_cycle))
+
+
 def test_a_pass_without_step_counts_and_a_new_loop_goes_on():
     model, optimizer = with_optimizer()
     with peer_of(2).as_peer() as peer:

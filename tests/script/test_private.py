@@ -16,6 +16,7 @@ from torch.nn.functional import cross_entropy
 import p2pfl
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.trace import PeerFinished
+from p2pfl.learning.raw_torch import raw_of
 from p2pfl.learning.trainers.noisy_sum import CLIP_UNITS
 from p2pfl.node.disk.upload_log import UPLOAD_LOG_FILE
 from p2pfl.node.jobs.training import run
@@ -27,7 +28,7 @@ from p2pfl.node.jobs.training.script.messages import Hello, Trained, packed
 from p2pfl.script import joined
 from p2pfl.script.alone.plan import plan_for
 from p2pfl.script.callbacks.rounds import TrainerRounds
-from p2pfl.script.peer_link import read_terms
+from p2pfl.script.peer_link import PeerLink, read_terms
 from p2pfl.script.ranks.link import RanksLink
 from tests.script.paying_peer import ROUNDS, STEPS, Paying, make_members, new_model, rows
 from tests.script.stand_in import Crash, StandIn
@@ -91,6 +92,16 @@ def test_the_guards_stay_armed_after_step_and_a_repeated_pass_costs_nothing(peer
     assert peer.paid == 2 * STEPS
     assert stepping(peer, id) == [0.5] * STEPS
     assert [each.steps for each in peer.sent] == [STEPS, STEPS, 0]
+
+
+def test_the_last_pass_after_an_early_end_computes_and_costs_nothing(peer, monkeypatch):
+    result = {name: raw_of(tensor) for name, tensor in new_model().state_dict().items() if name != "seen"}
+    monkeypatch.setattr(PeerLink, "load_last_average", lambda _, load: load(result) or result)
+    peer.rounds = 1
+    seen = []
+    ended = peer.script(lambda federation, _: seen.append((federation.steps_done, federation.step())), total_steps=3)
+    assert (seen, len(peer.computed), peer.paid) == ([(0, True), (2, True)], STEPS, STEPS)
+    assert ended.model.weight.equal(new_model().weight)
 
 
 def test_several_modules_are_refused(peer):

@@ -3,15 +3,17 @@
 import json
 
 import numpy as np
+import pytest
 from safetensors.numpy import load_file, save_file
 
+from p2pfl.core.trace import PeerFinished
 from p2pfl.node.disk.run_files import BEST_FILE
 from p2pfl.node.disk.shared_values import FINAL
-from p2pfl.node.disk.tracefile import TRACE_FILE, TraceReader
+from p2pfl.node.disk.tracefile import TRACE_FILE, TraceReader, TraceWriter
 from p2pfl.node.monitoring.shared_metrics import NOT_MEASURED
 from p2pfl.report.trackers import points_of
 from p2pfl.web.outcomes import of_training
-from tests.node.consortium.sharing import TOTALS, measured_job
+from tests.node.consortium.sharing import TOTALS, finish, measured_job, trial_in
 
 LINE = "over all 3 members, for the model after 2 rounds: auc 0.875  loss 0.125 (mean)"
 
@@ -53,3 +55,22 @@ def test_export(banks, tmp_path, p2pfl):
     assert NOT_MEASURED in p2pfl(*command)
     assert f"the best global model by auc\n{LINE}" in p2pfl(*command, "--best")
     assert load_file(tmp_path / "model.safetensors")["w"].tolist() == [2] * 4
+
+
+@pytest.mark.parametrize("masks", [{}, {"masks": "off"}])
+def test_a_local_best_model_of_0_6_0_is_not_exported(banks, tmp_path, p2pfl, masks):
+    trial = trial_in(tmp_path, training={"rounds": 4}, averaging={"topology": "path", **masks})
+    job = finish(banks, banks["bank-a"].propose(like=trial))
+    own, file = job.finished(), tmp_path / "best.safetensors"
+    trace = TraceWriter(own.folder / "run" / TRACE_FILE, traffic=lambda: (0, 0))
+    trace.write(PeerFinished("done", 4, agreed=True, reason=""))
+    trace.close()
+
+    def export(rounds, code):
+        about = {"rounds": str(rounds), "charter": own.charter.hash().hex()}
+        save_file({"model": np.full(4, 2, np.float32)}, own.folder / "run" / BEST_FILE, about)
+        return p2pfl("export", banks.folders["bank-a"], file, "--best", code=code)
+
+    assert "not global; export without --best" in export(2, code=2)
+    export(own.charter.rounds, code=0)
+    assert load_file(file)["w"].tolist() == [2] * 4
