@@ -67,7 +67,9 @@ def shared_files(folder: Path, phases: Phases, written: Sequence[set[Path]], las
     if saved := [name for name, time_ns in modified.items() if time_ns >= phases.alone]:
         lines.notes.append(f"Last written by {last}, after its training: {_some(saved)}")
     if earlier := [name for name, time_ns in modified.items() if phases.federation <= time_ns < phases.alone]:
-        lines.notes.append(f"Last written by any of the federated copies, before the final model: {_some(earlier)}")
+        lines.notes.append(
+            f"Last written by any of the federated copies, perhaps before the final model: {_some(earlier)}"
+        )
     if stale := [name for name, time_ns in modified.items() if time_ns < phases.federation]:
         lines.warnings.append(
             f"a baseline, and not the federation, has last written {_some(stale)} in the working folder, which all "

@@ -28,7 +28,7 @@ def test_each_shared_file_is_named_with_its_last_writer(tmp_path):
     files = files_in(tmp_path, times, [["best.txt"]] * 4)
     assert files.notes == [
         "Last written by federated-0, after its training: model.pt",
-        "Last written by any of the federated copies, before the final model: epoch.pt",
+        "Last written by any of the federated copies, perhaps before the final model: epoch.pt",
     ]
     [warning] = files.warnings
     assert "a baseline, and not the federation, has last written best.txt in" in warning
