@@ -54,9 +54,10 @@ def _serve(address):
     forks = {}
     while sys.stdin not in (ready := select.select([sys.stdin, listener, *forks], [], [], 0.05)[0]):
         for caller, pid in list(forks.items()):
-            if caller in ready:  # It passes on a signal, or was killed.
-                os.kill(pid, (caller.recv(1) or [signal.SIGKILL])[0])
-            has_ended, status = os.waitpid(pid, os.WNOHANG)
+            number = (caller.recv(1) or [signal.SIGKILL])[0] if caller in ready else 0
+            os.kill(pid, number)
+            # If the caller was killed, its fork must have released its locks before a successor starts.
+            has_ended, status = os.waitpid(pid, 0 if number == signal.SIGKILL else os.WNOHANG)
             if has_ended:
                 del forks[caller]
                 with caller, suppress(OSError):

@@ -95,7 +95,7 @@ class Job(Living):
             self._kill_script(UNLUCKY)
             if with_peer:
                 self.kill(UNLUCKY)
-                self.launch(UNLUCKY)
+                self.start(UNLUCKY)
             self._bring_back(2)
 
     def reboot(self):
@@ -110,7 +110,7 @@ class Job(Living):
                 self._kill_script(UNLUCKY)
                 self.kill(UNLUCKY)
             self._await_round(4, self._others)
-            self.launch(UNLUCKY)
+            self.start(UNLUCKY)
             self._bring_back(4)
 
     def late(self):
@@ -180,6 +180,10 @@ class Job(Living):
             has_begun = len(self.journal(UNLUCKY, "begin")) > before
             return has_begun and self.trace(UNLUCKY, "state")[-1]["round"] >= round
 
+        def has_link(name):
+            return {line["neighbor"]: line["up"] for line in self.trace(name, "link")}.get(UNLUCKY)
+
         before = len(self.journal(UNLUCKY, "begin"))
         self._run_scripts(UNLUCKY)
         self.until(is_back, f"{UNLUCKY} is back")
+        self.until(lambda: all(map(has_link, self._others)), f"all have a link to {UNLUCKY}")
