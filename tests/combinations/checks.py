@@ -104,8 +104,11 @@ def _pays_twice(row):
 def event_has_its_effect(outcome):
     """Only a site that was away misses rounds, and it is back in the last."""
     for name in outcome.names:
-        rounds = {line["round"] for line in outcome.job.trace(name, "round") if line["steps"]}
-        if (len(rounds) <= max(rounds)) != (outcome.row.is_away and name == UNLUCKY):
+        was_away = outcome.row.is_away and name == UNLUCKY
+        trained = [line for line in outcome.job.trace(name, "round") if line["steps"]]
+        # With a single neighbor, it goes through the missed rounds by itself.
+        rounds = {line["round"] for line in trained if line["outcome"] == "full" or not was_away}
+        if (len(rounds) <= max(rounds)) != was_away:
             yield f"{name} has trained in the rounds {sorted(rounds)}"
     if "patience" in outcome.row and len(outcome.attendance) == ROUNDS:
         yield "the job has not stopped early"
