@@ -78,7 +78,7 @@ def test_averaging_begins_while_the_state_for_the_checkpoint_travels(device):
         worker.train(Round(0), INITIAL, 1e9, True)
         assert len(device.under_way) > 2 * 5, "two moments of each parameter"
         with ThreadPoolExecutor() as pool:
-            first, second = pool.map(worker.state_before, [1, 1])
+            first, second = pool.map(lambda round: worker.state_before(round).fetch(), [1, 1])
         assert not device.under_way
         assert first == second == trainer.state()
 

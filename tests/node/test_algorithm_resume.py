@@ -63,7 +63,7 @@ def test_a_killed_peer_goes_on_bit_for_bit(
         trained, _ = worker.train(Round(number), vector, 10.0, was_mixed)
         vector, was_mixed = trained.vector * np.float32(0.9), mixed or number < 2
         record = Checkpoint(Round(number + 1), vector, None, mixed=was_mixed)
-        store.persist(record, worker.state_before(number + 1))
+        worker.persist(store, record)
     expected, _ = worker.train(Round(4), vector, 10.0, was_mixed)
     store.close()  # as a kill would have it: what was begun after the checkpoint is lost
 

@@ -4,6 +4,7 @@
 
 `p2pfl.core.upload_log.Checkpoint` describes the parts. Vectors are float32 in little endian. Nothing is unpickled,
 so a file from elsewhere cannot run code. Format 2 has the round's results after the update, and ends with SHA-256.
+Format 4 is format 3 with the hash of a `KeptFile` in its head, which earlier releases would overlook.
 """
 
 import hashlib
@@ -11,6 +12,7 @@ import json
 import os
 import struct
 from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from io import FileIO
 from pathlib import Path
 from typing import NamedTuple
@@ -33,6 +35,7 @@ from p2pfl.node.disk.state_file import (
 from p2pfl.node.disk.store import store_failed
 
 FORMAT = 3
+FORMAT_WITH_KEPT = 4
 CHECKPOINT_MAGIC = b"p2pfl checkpoint\n"
 HEAD_BYTES = 1 << 12
 """Largest size of a head. It holds a handful of numbers and names."""
@@ -48,7 +51,7 @@ _ALIGNMENT = 64
 
 
 def encode_checkpoint(
-    owner: Owner, checkpoint: Checkpoint, trainer: bytes | None, records: int
+    owner: Owner, checkpoint: Checkpoint, trainer: bytes | None, records: int, kept: str | None = None
 ) -> Iterator[bytes | memoryview]:
     """Yield the content of a checkpoint's file piece by piece, without copying the vectors.
 
@@ -57,11 +60,14 @@ def encode_checkpoint(
         checkpoint: what to write.
         trainer: the trainer's state, if there is any.
         records: how many records the upload log has had so far.
+        kept: the hash of the `KeptFile` that belongs to the trainer's state.
     """
-    return _with_hash(_parts(owner, checkpoint, trainer, records))
+    return _with_hash(_parts(owner, checkpoint, trainer, records, kept))
 
 
-def _parts(owner: Owner, checkpoint: Checkpoint, trainer: bytes | None, records: int) -> Iterator[bytes | memoryview]:
+def _parts(
+    owner: Owner, checkpoint: Checkpoint, trainer: bytes | None, records: int, kept: str | None
+) -> Iterator[bytes | memoryview]:
     head = {
         "format": FORMAT,
         "charter": owner.charter,
@@ -79,6 +85,8 @@ def _parts(owner: Owner, checkpoint: Checkpoint, trainer: bytes | None, records:
         head["join"] = sum(map(len, join))
     if checkpoint.ranges:
         head["ranges"] = len(checkpoint.ranges)
+    if kept is not None:
+        head |= {"format": FORMAT_WITH_KEPT, "kept": kept}
     encoded = json.dumps(head).encode()
     # Padding aligns the vectors, so that a mapped file can be used as an array.
     encoded += b" " * (-(_PREFIX_BYTES + len(encoded)) % _ALIGNMENT)
@@ -182,6 +190,18 @@ def read_checkpoint(path: Path, owner: Owner, parameters: int, number: int) -> t
     return checkpoint, trainer, records
 
 
+def kept_named_by(path: Path) -> str | None:
+    """Return the hash of a checkpoint's `KeptFile`; None if it has none, or its head is damaged.
+
+    Raises:
+        OSError: the file cannot be read.
+    """
+    with path.open("rb") as file, suppress(*INVALID_JSON_VALUE):
+        length = int.from_bytes(file.read(_PREFIX_BYTES)[-4:], "little")
+        return bytes.fromhex(json.loads(file.read(min(length, HEAD_BYTES)))["kept"]).hex()
+    return None
+
+
 class _HashingReader:
     """Reads a file, and hashes what it reads."""
 
@@ -251,7 +271,7 @@ class _Head(NamedTuple):
 def _parse_head(encoded: bytes) -> _Head:
     try:
         head = json.loads(encoded)
-        verify_format(head, FORMAT)
+        verify_format(head, FORMAT_WITH_KEPT)
         return _Head(
             format=head["format"],
             parameters=int(head["parameters"]),

@@ -1,7 +1,8 @@
 """The state folder of a peer: from the upload log and the checkpoints in it, a restarted peer resumes.
 
     state/ledger                every record, such as `Uploading` or `Voted`, since the oldest checkpoint
-    state/round-12.checkpoint   the model and the trainer as they were before round 12; the newest few are kept
+    state/round-12.checkpoint   the model and the trainer as they were before round 12; the newest two are kept
+    state/<hash>.keep           large states of a script's `keep`, which a checkpoint names; see `kept_file.py`
 
 Two guarantees hold. A record survives a crash of the machine once `Checkpoints.persist` has returned. And
 `Checkpoints.open` never accepts damaged state: it finds everything, or says in one line which file is wrong.
@@ -38,7 +39,14 @@ from p2pfl.core.upload_log import (
     Uploading,
     resume,
 )
-from p2pfl.node.disk.checkpoint_file import MappedCheckpoint, encode_checkpoint, map_checkpoint, read_checkpoint
+from p2pfl.node.disk.checkpoint_file import (
+    MappedCheckpoint,
+    encode_checkpoint,
+    kept_named_by,
+    map_checkpoint,
+    read_checkpoint,
+)
+from p2pfl.node.disk.kept_file import SUFFIX, KeptFile
 from p2pfl.node.disk.state_file import Foreign, Owner, Unusable, checkpoint_path, checkpoint_paths, recovery_advice
 from p2pfl.node.disk.store import make_folder, replace_durably, store_failed
 from p2pfl.node.disk.upload_log import (
@@ -52,10 +60,10 @@ from p2pfl.node.disk.upload_log import (
 from p2pfl.node.memory import LARGE, mapped_bytes
 
 NAMED_FAULTS = 3
-"""The most faults that an error names: one for each checkpoint that a peer usually keeps."""
+"""The most faults that an error names: one for each checkpoint that a crash can leave."""
 
-KEEP = 3
-"""Checkpoints to keep: the current one and two spares, in case it is damaged. A guess."""
+KEEP = 2
+"""Checkpoints to keep: the current one and a spare, in case it is damaged."""
 
 
 class Opened(NamedTuple):
@@ -160,7 +168,9 @@ class Checkpoints:
         """The records in the upload log: all since the oldest checkpoint, and in any case the last one of each kind."""
         return self._log.contents.records
 
-    def persist(self, record: Record, trainer: bytes | None = None) -> MappedCheckpoint | None:
+    def persist(
+        self, record: Record, trainer: bytes | None = None, kept: KeptFile | None = None
+    ) -> MappedCheckpoint | None:
         """Write a record or a checkpoint durably: it survives a crash once this returns.
 
         Blocks until the disk has it, so call it in a worker thread.
@@ -168,6 +178,7 @@ class Checkpoints:
         Args:
             record: what to write. Its vectors are not copied, so do not change them until this returns.
             trainer: for a checkpoint, the state of the trainer that belongs to it.
+            kept: the file that this state refers to.
 
         Returns:
             For a checkpoint, its vectors as a read-only mapping of the file; else None.
@@ -180,13 +191,15 @@ class Checkpoints:
         """
         if isinstance(record, Checkpoint):
             with self._writing:
-                return self._write_checkpoint(record, trainer)
+                return self._write_checkpoint(record, trainer, kept)
         if isinstance(record, Answered | NewEntries):
             raise OutOfTurn("a training has no such record")
         self._log.append(record)
         return None
 
-    def _write_checkpoint(self, checkpoint: Checkpoint, trainer: bytes | None) -> MappedCheckpoint:
+    def _write_checkpoint(
+        self, checkpoint: Checkpoint, trainer: bytes | None, kept: KeptFile | None
+    ) -> MappedCheckpoint:
         if self._rounds and checkpoint.round < self._rounds[-1]:
             raise OutOfTurn(f"a checkpoint of round {checkpoint.round} after one of round {self._rounds[-1]}")
         for vector in (checkpoint.base, checkpoint.update):
@@ -194,7 +207,10 @@ class Checkpoints:
                 raise OutOfTurn(f"a checkpoint of shape {list(vector.shape)} for a model of [{self._parameters}]")
         path = checkpoint_path(self._folder, checkpoint.round)
         log = self._log
-        replace_durably(path, encode_checkpoint(log.owner, checkpoint, trainer, log.contents.total))
+        if kept is not None:
+            kept.make_durable()
+        digest = None if kept is None else kept.digest
+        replace_durably(path, encode_checkpoint(log.owner, checkpoint, trainer, log.contents.total, digest))
         rounds = sorted({*self._rounds, checkpoint.round})
         self._rounds = rounds[-self._keep :]
         log.prune(oldest=self._rounds[0], newest=checkpoint.round)
@@ -207,6 +223,7 @@ class Checkpoints:
             except OSError as error:
                 raise store_failed(old, error) from error
         self._damaged = []
+        _remove_unnamed_states(self._folder)
         mapped = map_checkpoint(path, checkpoint)
         if sum(result.nbytes for result in checkpoint.results) < LARGE:
             return mapped
@@ -249,6 +266,15 @@ def _remove_leftovers(folder: Path, rounds: list[int], keep: int) -> None:
     for path in [*folder.glob(".*.tmp"), *surplus]:
         with suppress(OSError):
             path.unlink()
+    _remove_unnamed_states(folder)
+
+
+def _remove_unnamed_states(folder: Path) -> None:
+    """Delete each `KeptFile` that no checkpoint names; none if a checkpoint cannot be read."""
+    with suppress(OSError):
+        for file in list(folder.glob(f"*{SUFFIX}")):
+            if all(kept_named_by(path) != file.stem for _, path in checkpoint_paths(folder)):
+                file.unlink()
 
 
 @dataclass(frozen=True, slots=True)
@@ -283,6 +309,8 @@ def _find_checkpoint(folder: Path, owner: Owner, parameters: int, contents: LogC
     for position, (round, path) in enumerate(paths):
         try:
             checkpoint, trainer, records_then = read_checkpoint(path, owner, parameters, round)
+            if (kept := kept_named_by(path)) is not None:
+                KeptFile(folder, kept).verify()
         except Unusable as error:
             faults.append(f"{path}: {error}")
             if not isinstance(error, Foreign):  # another peer's file is not ours to delete

@@ -217,7 +217,7 @@ class RanksLink:
         return self._group.broadcast_json(None)  # Only rank 0's argument matters.
 
 
-def _kept_states_by_rank(kept: bytes | bytearray, ranks: int) -> list[bytes | bytearray]:
+def _kept_states_by_rank(kept: bytes | bytearray | memoryview, ranks: int) -> list[bytes | bytearray | memoryview]:
     """Return each rank's part of what the peer has stored.
 
     Raises:

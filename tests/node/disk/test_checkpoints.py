@@ -318,7 +318,7 @@ def test_a_damaged_checkpoint_is_named_and_the_one_before_is_used(tmp_path: Path
         ("its hash does not match its content", content[:-1] + bytes([content[-1] ^ 1])),
         ("its hash does not match its content", content[:700] + bytes([content[700] ^ 16]) + content[701:]),
         ("its hash does not match its content", content.replace(b'"round": 5', b'"round": 6')),
-        ("has format 9, but this version of p2pfl reads format 3", content.replace(b'"format": 3', b'"format": 9')),
+        ("has format 9, but this version of p2pfl reads format 4", content.replace(b'"format": 3', b'"format": 9')),
         ("was renamed: it is the checkpoint of round 4", (newest.parent / "round-4.checkpoint").read_bytes()),
     ]
     for number, (reason, damaged) in enumerate(damages):
@@ -341,7 +341,7 @@ def test_a_damaged_checkpoint_goes_when_a_newer_one_is_safe(tmp_path: Path) -> N
     found = opened(tmp_path)
     assert (tmp_path / "round-5.checkpoint").exists()
     found.checkpoints.persist(checkpoint(6))
-    assert names(tmp_path) == [UPLOAD_LOG_FILE, *(f"round-{n}.checkpoint" for n in (3, 4, 6))]
+    assert names(tmp_path) == [UPLOAD_LOG_FILE, *(f"round-{n}.checkpoint" for n in (4, 6))]
     found.checkpoints.close()
     (tmp_path / "round-6.checkpoint").write_bytes(b"damaged")
     found = opened(tmp_path)
@@ -385,7 +385,7 @@ def test_nobody_starts_over_where_no_checkpoint_is_good(tmp_path: Path) -> None:
         opened(tmp_path)
     message = str(caught.value)
     assert "\n" not in message
-    for number in (5, 4, 3):
+    for number in (5, 4):
         assert f"round-{number}.checkpoint: has " in message
     assert "no checkpoint can be used; restore " in message
     assert snapshot(tmp_path) == before
@@ -464,10 +464,9 @@ def test_an_old_update_is_kept_where_nothing_was_uploaded_since(tmp_path: Path) 
     for number in range(1, 9):
         store.persist(checkpoint(number))
     store.close()
-    for number in (7, 8):
-        (tmp_path / f"round-{number}.checkpoint").unlink()
+    (tmp_path / "round-8.checkpoint").unlink()
     resume, _ = reopened(tmp_path)
-    verify_same(resume.checkpoint, checkpoint(6))
+    verify_same(resume.checkpoint, checkpoint(7))
     assert resume.above == 7  # rounds below 8 are over
 
 

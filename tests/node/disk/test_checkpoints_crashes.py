@@ -217,7 +217,7 @@ def test_kill_at_every_call_loses_nothing_acknowledged(tmp_path: Path) -> None:
         persist(found.checkpoints, checkpoint(9))
         found.checkpoints.close()
         assert not list(folder.glob(".*"))
-        assert len(list(folder.iterdir())) == 4
+        assert len(list(folder.iterdir())) == 3
 
 
 def test_a_loss_of_power_at_every_call_loses_nothing_acknowledged(tmp_path: Path) -> None:
@@ -338,7 +338,7 @@ def fill_up(folder: Path, size: int) -> None:
 @pytest.mark.skipif(not Path("/bin/mount").exists(), reason="there is no /bin/mount")
 def test_a_disk_that_is_really_full(tmp_path: Path) -> None:
     size = 10_000
-    with tiny_disk(tmp_path / "disk", "256k"):  # room for three checkpoints of 80 kB, and no fourth
+    with tiny_disk(tmp_path / "disk", "176k"):  # room for two checkpoints of 80 kB, and no third
         fill_up(tmp_path / "disk" / "state", size)
         ballast = tmp_path / "disk" / "ballast"
         with suppress(OSError), ballast.open("wb", buffering=0) as file:
@@ -427,7 +427,7 @@ def test_crashes_before_old_checkpoints_are_deleted_do_not_fill_the_disk(tmp_pat
                 persist(store, record)
         store.close()
     opened(tmp_path).checkpoints.close()
-    assert sorted(each.name for each in tmp_path.glob("*.checkpoint")) == [f"round-{n}.checkpoint" for n in range(5, 9)]
+    assert sorted(each.name for each in tmp_path.glob("*.checkpoint")) == [f"round-{n}.checkpoint" for n in range(6, 9)]
 
 
 def test_resuming_after_a_kill_takes_part_in_no_round_twice(tmp_path: Path) -> None:

@@ -41,12 +41,12 @@ class Counting:
 
 def test_a_checkpoint_takes_the_state_from_before_its_round_though_that_has_begun() -> None:
     worker = LocalTraining(Counting(), 10**9, b"former life")  # type: ignore[arg-type]
-    assert worker.state_before(0) == b"former life"
+    assert worker.state_before(0).fetch() == b"former life"
     for round in range(7, 10):
         worker.train(Round(round), np.zeros(1, np.float32), 1.0, True)
-        assert worker.state_before(round + 1) == bytes([round - 6])
-        assert worker.state_before(round) == (b"former life" if round == 7 else bytes([round - 7]))
-    assert worker.state_before(500) == bytes([3]), "rounds without training leave the state as it was"
+        assert worker.state_before(round + 1).fetch() == bytes([round - 6])
+        assert worker.state_before(round).fetch() == (b"former life" if round == 7 else bytes([round - 7]))
+    assert worker.state_before(500).fetch() == bytes([3]), "rounds without training leave the state as it was"
 
 
 @pytest.mark.parametrize("threads", [1, 2])

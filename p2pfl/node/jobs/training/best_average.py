@@ -13,7 +13,6 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from safetensors import SafetensorError, safe_open
-from safetensors.numpy import save
 
 from p2pfl.core.errors import P2pflError
 from p2pfl.core.machine import Vector
@@ -22,6 +21,7 @@ from p2pfl.crypto.keyring import Signer
 from p2pfl.learning.baselines import Training, alone_models
 from p2pfl.learning.loop_task import LoopTask
 from p2pfl.learning.own_judgment import Losses, losses_of_mean, losses_of_rows
+from p2pfl.learning.raw_tensor import RawTensor, to_safetensors
 from p2pfl.learning.task import make_model
 from p2pfl.learning.tensor_codec import decode
 from p2pfl.learning.trainers.isolated_model import without_traces
@@ -173,7 +173,7 @@ class OwnBest:
         self._best = _Best(losses, rounds)
         tensors = {"model": model, "own": losses.model.numpy(), "blank": losses.blank.numpy()}
         about = {"charter": self._peer.started.charter, "rounds": str(rounds), KNOWN_GLOBAL: "true"}
-        replace_durably(self._path, [save(tensors, about)])
+        replace_durably(self._path, to_safetensors({name: RawTensor.of(each) for name, each in tensors.items()}, about))
 
     def _last_or_best(self, last: Vector, mean_loss: float | None, *, is_done: bool) -> Chosen:
         """Return the last model, or the best if the last is clearly worse. Warn if training alone would beat it."""

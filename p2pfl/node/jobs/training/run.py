@@ -32,6 +32,7 @@ from p2pfl.node.chunk_pool import reusing_chunks
 from p2pfl.node.disk.checkpoint_file import MappedCheckpoint
 from p2pfl.node.disk.checkpoints import Checkpoints, Opened
 from p2pfl.node.disk.count_file import keep_count
+from p2pfl.node.disk.kept_file import KeptFile
 from p2pfl.node.disk.person_file import keep_person
 from p2pfl.node.disk.port_lock import RUNNING
 from p2pfl.node.disk.run_files import CONTRIBUTORS_FILE, FINISHED_FILE, HISTORY_FILE, MODEL_FILE, STATE_FOLDER
@@ -53,7 +54,7 @@ from p2pfl.node.jobs.training.round_log import RoundLog
 from p2pfl.node.jobs.training.run_metrics import metrics_of, traffic
 from p2pfl.node.jobs.training.script.account import SPENT
 from p2pfl.node.jobs.training.script.checks import ScriptChecks
-from p2pfl.node.jobs.training.script.steps import metrics_after, note_start
+from p2pfl.node.jobs.training.script.steps import kept_file_of, metrics_after, note_start
 from p2pfl.node.jobs.training.script.task import link_of, saved_names
 from p2pfl.node.jobs.training.setup import Peer, TrainingMachine
 from p2pfl.node.jobs.training.shared_metrics import SharedMetrics
@@ -313,11 +314,6 @@ class _Run:
             has_outer_step=charter.training.traits.outer_step is not None,
         )
 
-        def persist(record: Record) -> MappedCheckpoint | None:
-            """Store a record that the machine needs after a restart. A checkpoint also gets the trainer's state."""
-            state = worker.state_before(record.round) if isinstance(record, Checkpoint) else None
-            return self.checkpoints.persist(record, state)
-
         def adopt(round: Round, vector: Vector, mixed: bool) -> None:
             """Take a round's result as the latest model. `mixed` says whether this peer's training went into it."""
             last = None if mixed else self.machine.last_average
@@ -330,7 +326,7 @@ class _Run:
             if round < charter.task.all_member_rounds and (statistics := self.machine.last_average) is not None:
                 self.untrained = statistics.vector.copy()
 
-        hooks = Hooks(emit, adopt, persist, recorder.metrics.refused)
+        hooks = Hooks(emit, adopt, partial(worker.persist, self.checkpoints), recorder.metrics.refused)
         try:
             return await drive(
                 peer,
@@ -505,10 +501,12 @@ class _Snapshot(NamedTuple):
     Attributes:
         after_round: that round.
         fetch: returns the state's bytes. It waits for the copy from a GPU, which runs while the peers average.
+        kept: the file that these bytes refer to.
     """
 
     after_round: int
     fetch: Callable[[], bytes | None]
+    kept: KeptFile | None
 
 
 class LocalTraining:
@@ -546,7 +544,7 @@ class LocalTraining:
         self._has_outer_step = has_outer_step
         self._threads = threads
         self._best = best
-        self._snapshots: tuple[_Snapshot, ...] = (_Snapshot(BEFORE_RUN, lambda: state),)
+        self._snapshots: tuple[_Snapshot, ...] = (_Snapshot(BEFORE_RUN, lambda: state, kept_file_of(trainer)),)
         """The trainer's states after the last two rounds with training, the older one first."""
         self._trainer = trainer
         self._evaluate_every = evaluate_every
@@ -600,7 +598,7 @@ class LocalTraining:
         previous = self._snapshots[-1]
         previous.fetch()  # This finishes its copy from the GPU and frees the buffer, before the next copy begins.
         # One assignment, because `state_before` runs in another thread.
-        self._snapshots = (previous, _Snapshot(round, self._trainer.begin_state()))
+        self._snapshots = (previous, _Snapshot(round, self._trainer.begin_state(), kept_file_of(self._trainer)))
 
     def _evaluate(self, round: Round, vector: Vector) -> list[Event]:
         """Evaluate the average before a round, and show it to `best`, if either is due; return events for the trace."""
@@ -616,14 +614,20 @@ class LocalTraining:
             best.see(round, model, metrics.get("loss"))
         return [Evaluated(round, metrics)] if is_due else []
 
-    def state_before(self, round: int) -> bytes | None:
+    def persist(self, checkpoints: Checkpoints, record: Record) -> MappedCheckpoint | None:
+        """Store a record that the machine needs after a restart. A checkpoint also gets the trainer's state."""
+        if not isinstance(record, Checkpoint):
+            return checkpoints.persist(record)
+        state = self.state_before(record.round)
+        return checkpoints.persist(record, state.fetch(), state.kept)
+
+    def state_before(self, round: int) -> _Snapshot:
         """Return the trainer's state at the start of `round`, for a checkpoint that is written while it runs."""
         snapshots = self._snapshots
         for snapshot in reversed(snapshots):
             if snapshot.after_round < round:
-                return snapshot.fetch()
-        oldest = snapshots[0]  # The state before so early a round is no longer kept, and this one is the closest.
-        return oldest.fetch()
+                return snapshot
+        return snapshots[0]  # The state before so early a round is no longer kept, and this one is the closest.
 
 
 def pay_for_steps(budget: ExampleBudget, checkpoints: Checkpoints, round: Round) -> bool:

@@ -4,7 +4,8 @@ The two send in turns. A message of `messages.py` is packed as a dict of JSON va
 
 * `tensors`: a `RawTensor` by name, in shared memory, which spares the copies through the kernel. The memory has no
   name: only a process that gets its descriptor can map it, and it is freed when both have ended.
-* `kept`: the script's kept state. It is sent as a list of parts, which spares a copy, and received in one piece.
+* `kept`: the script's kept state. It is sent as a list of parts, which spares a copy, and received in one piece,
+  or into a file.
 
 On the socket, a message is one zero byte, `_SIZES`, the JSON with the tensors' layout, and `kept`. The zero byte
 carries the descriptor of any new shared memory.
@@ -19,7 +20,7 @@ import socket
 import struct
 import tempfile
 import weakref
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -28,6 +29,7 @@ import numpy as np
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.learning.raw_tensor import RawTensor
+from p2pfl.node.disk.kept_file import KeptFile
 from p2pfl.node.disk.run_files import SOCKET_FILE
 from p2pfl.node.disk.socket_paths import short_address
 
@@ -43,6 +45,8 @@ MAX_MESSAGE = 1 << 37
 """In bytes: a model of 8 billion parameters with the state of Adam."""
 MAX_SAME_KEYS = 64
 """The most values that a script may require to be equal at all members, with `p2pfl.join(same=...)`."""
+KEPT_IN_MEMORY = 1 << 20
+"""In bytes. For a state up to this size, syncing one more file would cost more than its memory."""
 _SIZES = struct.Struct("<QQ")
 """The number of bytes of a message's JSON, and of its `kept`."""
 _NO_SIGNAL = getattr(socket, "MSG_NOSIGNAL", 0)
@@ -85,8 +89,11 @@ class Channel:
             selector.register(self._socket, selectors.EVENT_READ)
             return not selector.select(seconds)
 
-    def receive(self) -> dict[str, Any]:
-        """Wait for the next message. Its tensors are views of the shared memory, and valid until the next `send`."""
+    def receive(self, folder: Path | None = None) -> dict[str, Any]:
+        """Wait for the next message. Its tensors are views of the shared memory, and valid until the next `send`.
+
+        With a `folder`, a large `kept` becomes a `KeptFile` there. That can raise `StoreFailed`.
+        """
         _, descriptors, _, _ = socket.recv_fds(self._socket, 1, 1)  # the zero byte, with one descriptor or none
         for descriptor in descriptors:
             self._shared.map(descriptor)
@@ -96,7 +103,10 @@ class Channel:
             raise ConnectionError(f"a message of {head_size + kept_size} bytes")
         message: dict[str, Any] = json.loads(self._read(head_size))
         message["tensors"] = self._shared.read(message["tensors"])
-        message["kept"] = self._read(kept_size)
+        if folder is None or kept_size <= KEPT_IN_MEMORY:
+            message["kept"] = self._read(kept_size)
+        else:
+            message["kept"] = KeptFile.receive(folder, self._pieces(kept_size))
         return message
 
     def close(self) -> None:
@@ -116,12 +126,22 @@ class Channel:
 
     def _read(self, size: int) -> bytearray:
         content = bytearray(size)
-        rest = memoryview(content)
+        self._fill(memoryview(content))
+        return content
+
+    def _pieces(self, size: int) -> Iterator[memoryview]:
+        """Yield so many bytes in pieces. Each overwrites the last."""
+        buffer = memoryview(bytearray(KEPT_IN_MEMORY))
+        for start in range(0, size, len(buffer)):
+            piece = buffer[: size - start]
+            self._fill(piece)
+            yield piece
+
+    def _fill(self, rest: memoryview) -> None:
         while rest:
             if not (count := self._socket.recv_into(rest)):
                 raise ConnectionError("the other end is gone")
             rest = rest[count:]
-        return content
 
 
 def listen(folder: Path) -> socket.socket:

@@ -10,11 +10,11 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Protocol
 
-from p2pfl.core.errors import InvalidConfig, P2pflError
+from p2pfl.core.errors import InvalidConfig, P2pflError, StoreFailed
 from p2pfl.core.terms import AveragingTerms
 from p2pfl.core.terms.shared import SharedTerms
 from p2pfl.node.charter.weighting import count_fault
-from p2pfl.node.disk.run_files import SOCKET_FILE
+from p2pfl.node.disk.run_files import SOCKET_FILE, STATE_FOLDER
 from p2pfl.node.jobs.training.script.account import NO_STEPS, ScriptAccount, unit_fault
 from p2pfl.node.jobs.training.script.channel import Channel, listen
 from p2pfl.node.jobs.training.script.messages import (
@@ -56,6 +56,7 @@ class ScriptLink:
 
     Attributes:
         hello: what the current script has said of itself.
+        state_folder: where large states of `keep` are written as they arrive.
         summer: answers `p2pfl.secure_sum`, in the thread that accepts the script. It gets only listed statistics.
         account: pays for each request to train; None without DP-SGD.
         checks: those of a running peer; None before it runs.
@@ -76,6 +77,7 @@ class ScriptLink:
         account: ScriptAccount | None = None,
     ) -> None:
         self.account = account
+        self.state_folder = run / STATE_FOLDER
         self._shared = shared
         self.summer = summer
         self._averaging = averaging or AveragingTerms()
@@ -231,7 +233,10 @@ class ScriptLink:
                 self._channel.send(packed(replace(request, warnings=warnings)))
                 if not isinstance(request, Pooled):
                     self.needs_constants = False
-                return unpacked(expected, self._channel.receive())
+                return unpacked(expected, self._channel.receive(self.state_folder if expected is Trained else None))
+            except StoreFailed:
+                self._hang_up()  # The rest of the answer is still on the socket.
+                raise
             except OSError:
                 self._warnings.extend(warnings)  # for the next script
                 self._hang_up()

@@ -69,7 +69,7 @@ class Train:
 
     round: int
     tensors: Mapping[str, RawTensor] = field(default_factory=dict)
-    kept: bytes | bytearray = b""
+    kept: bytes | bytearray | memoryview = b""
     warnings: Sequence[str] = ()
     paid_steps: int = 0
     noisy_count: int | None = None
@@ -82,7 +82,8 @@ class Trained:
 
     Attributes:
         loss: the mean training loss, if the script has reported it.
-        kept: the states of the objects in `keep`, in parts, since joining them would copy them.
+        kept: the states of the objects in `keep`, in parts, since joining them would copy them. The peer gets
+            one part, which is a `KeptFile` if it is large.
         steps: how many steps `federation.batches` or `federation.private` has counted.
         most_steps: an upper bound on the steps of any loop, if its framework tells. It stays with the peer.
     """

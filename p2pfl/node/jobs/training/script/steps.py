@@ -25,6 +25,7 @@ from p2pfl.learning.tensor_codec import encode
 from p2pfl.learning.trainers.local_steps import LocalSteps, Stepped, verify_finite
 from p2pfl.learning.trainers.trainer import Trainer
 from p2pfl.learning.vector import Vector, layout
+from p2pfl.node.disk.kept_file import KeptFile
 from p2pfl.node.jobs.training.script.account import SPENT, BudgetSpent
 from p2pfl.node.jobs.training.script.link import ScriptLink
 from p2pfl.node.jobs.training.script.messages import (
@@ -66,6 +67,12 @@ def note_round(ended: RoundEnded, trainer: Trainer) -> None:
         trainer.steps.round_without_average = ended.round
 
 
+def kept_file_of(trainer: Trainer) -> KeptFile | None:
+    """Return the file that a trainer's present state refers to, if there is one."""
+    steps = trainer.steps
+    return steps.kept if isinstance(steps, ScriptSteps) and isinstance(steps.kept, KeptFile) else None
+
+
 class ScriptSteps(LocalSteps):
     """Lets a script train and evaluate.
 
@@ -89,7 +96,7 @@ class ScriptSteps(LocalSteps):
         """Those of `_held` that a checkpoint needs. A mask never changes, and so never gets here."""
         self._halves: dict[str, torch.dtype] = {}
         """The tensors that the script has last answered in half precision. It gets them in that dtype."""
-        self._kept = bytearray()
+        self.kept: bytearray | KeptFile = bytearray()
         """The states of what the script gave as `keep`, such as its optimizer, after its last round."""
         self._is_spent = False
         self._has_noted_spent = False
@@ -116,9 +123,10 @@ class ScriptSteps(LocalSteps):
             if self._is_spent:
                 return Stepped(start.copy(), math.nan, steps=0)
             link.wait()
-            kept = self._kept if link.needs_kept_state else b""  # Only a newly connected script gets the states.
+            kept = self.kept if link.needs_kept_state else b""  # Only a newly connected script gets the states.
             link.needs_kept_state = False
-            request = Train(round, self._tensors(start, link), kept, is_global=self.starts_global)
+            states = kept.content() if isinstance(kept, KeptFile) else kept
+            request = Train(round, self._tensors(start, link), states, is_global=self.starts_global)
             try:
                 answer = link.ask(request, Trained)
             except BudgetSpent:
@@ -128,7 +136,7 @@ class ScriptSteps(LocalSteps):
                 answer = None
         if answer.loss is not None:
             verify_finite(round, "loss", answer.loss)
-        self._kept = cast("bytearray", answer.kept[0])  # It arrives in one piece.
+        self.kept = cast("bytearray | KeptFile", answer.kept[0])  # It arrives in one piece.
         self._hold({name: tensor_of(raw) for name, raw in answer.tensors.items() if name in self._held})
         self._halves = {name: _HALVES[raw.dtype] for name, raw in answer.tensors.items() if raw.dtype in _HALVES}
         trained = self._vector(start, request.tensors, answer.tensors)
@@ -173,7 +181,11 @@ class ScriptSteps(LocalSteps):
 
     def state(self) -> dict[str, object]:
         """Return what `restore` takes, under the keys of any loop's checkpoint."""
-        loop = {"kept": torch.frombuffer(self._kept, dtype=torch.uint8)} if self._kept else {}
+        loop: dict[str, object] = {}
+        if isinstance(self.kept, KeptFile):
+            loop["kept"] = self.kept.digest
+        elif self.kept:
+            loop["kept"] = torch.frombuffer(self.kept, dtype=torch.uint8)
         held = {name: tensor for name, tensor in self._held.items() if name in self._saved}
         return {"loop": loop, "kept": {}, "set": {}, "held": held, "global_averages": self.global_averages}
 
@@ -188,9 +200,11 @@ class ScriptSteps(LocalSteps):
         self._hold(held)
         self.global_averages = int(values.get("global_averages", 0))  # Checkpoints up to 0.6.0 lack it.
         if isinstance(kept := loop.get("kept"), Tensor):
-            self._kept = bytearray(kept.numpy().data)
+            self.kept = bytearray(kept.numpy().data)
+        elif isinstance(kept, str):
+            self.kept = bytearray() if self._link is None else KeptFile(self._link.state_folder, kept)
         elif loop:  # Version 0.2 stored the states of torch's objects decoded.
-            self._kept = bytearray(encode(dict(loop), "what the script keeps"))
+            self.kept = bytearray(encode(dict(loop), "what the script keeps"))
         return []
 
     def _views(self, vector: Vector) -> dict[str, Vector]:

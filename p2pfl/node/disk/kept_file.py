@@ -1,0 +1,93 @@
+"""Large states of a script's `keep`, in files of the state folder. AdamW's alone is twice as large as the model.
+
+A state arrives in a temporary file. The first checkpoint that needs it makes it durable as `<its BLAKE3>.keep`, and
+names that hash. The file is deleted after the last checkpoint that names it.
+"""
+
+import mmap
+import os
+import tempfile
+import threading
+import weakref
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Self
+
+from blake3 import blake3
+
+from p2pfl.node.disk.state_file import Unusable
+from p2pfl.node.disk.store import make_folder, store_failed, sync_file, sync_folder, write_all
+from p2pfl.node.disk.tensor_file import PIECE_BYTES
+
+SUFFIX = ".keep"
+
+
+class KeptFile:
+    """The state with this hash, in hexadecimal. Any thread may call its methods, which raise `StoreFailed`."""
+
+    def __init__(self, folder: Path, digest: str) -> None:
+        self.digest = digest
+        self._durable = self._path = folder / f"{digest}{SUFFIX}"
+        self._renaming = threading.Lock()
+
+    @classmethod
+    def receive(cls, folder: Path, pieces: Iterable[memoryview]) -> Self:
+        """Write a state to a temporary file, which ends with the returned object. Errors of `pieces` pass unchanged."""
+        make_folder(folder)
+        with _storing(folder):
+            descriptor, name = tempfile.mkstemp(".tmp", SUFFIX, folder)
+        path = Path(name)
+        digest = blake3()
+        try:
+            for piece in pieces:
+                digest.update(piece)
+                with _storing(path):
+                    write_all(descriptor, piece)
+        except BaseException:
+            _remove(path)
+            raise
+        finally:
+            os.close(descriptor)
+        kept = cls(folder, digest.hexdigest())
+        kept._path = path
+        weakref.finalize(kept, _remove, path)
+        return kept
+
+    def make_durable(self) -> None:
+        """Let the file survive a crash, under the name of its hash."""
+        with self._renaming, _storing(self._durable), self._path.open("r+b") as file:
+            sync_file(file.fileno())
+            self._path = self._path.replace(self._durable)
+            sync_folder(self._path.parent)
+
+    def content(self) -> memoryview:
+        """Return the state as a read-only mapping, which takes no memory that the system cannot reclaim."""
+        with self._renaming, _storing(self._path), self._path.open("rb") as file:
+            return memoryview(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ))
+
+    def verify(self) -> None:
+        """Raise `Unusable`, with a reason about the checkpoint, if the file is missing or damaged."""
+        digest = blake3()
+        try:
+            with self._path.open("rb") as file:
+                while piece := file.read(PIECE_BYTES):
+                    digest.update(piece)
+        except OSError as error:
+            raise Unusable(f"needs {self._path.name}, which cannot be read: {error.strerror}") from error
+        if digest.hexdigest() != self.digest:
+            raise Unusable(f"needs {self._path.name}, which is damaged")
+
+
+@contextmanager
+def _storing(path: Path) -> Iterator[None]:
+    """Keep a full disk from passing for a lost connection, after which a peer would wait for another script."""
+    try:
+        yield
+    except OSError as error:
+        raise store_failed(path, error) from error
+
+
+def _remove(path: Path) -> None:
+    with suppress(OSError):  # It has become durable, or the peer's next start removes it.
+        path.unlink()

@@ -1,0 +1,90 @@
+"""Large states of `keep`, from a script's socket into the checkpoints and back."""
+
+import errno
+import socket
+import tracemalloc
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+
+import numpy as np
+import pytest
+
+from p2pfl.core.errors import StoreFailed
+from p2pfl.core.upload_log import Checkpoint
+from p2pfl.node.disk import kept_file
+from p2pfl.node.disk.checkpoints import Checkpoints
+from p2pfl.node.disk.kept_file import KeptFile
+from p2pfl.node.jobs.training.script.channel import KEPT_IN_MEMORY, Channel
+
+MODEL = np.zeros(3, np.float32)
+
+
+def opened(folder):
+    return Checkpoints.open(folder, bytes(32), "one", MODEL)
+
+
+def train(folder, states):
+    with closing(opened(folder).checkpoints) as checkpoints:
+        for round, state in enumerate(states, start=1):
+            if state is not None:  # else the member has missed that round
+                kept = KeptFile.receive(folder, [state])
+            checkpoints.persist(Checkpoint(round, MODEL, None), kept.digest.encode(), kept)
+
+
+def stored(folder):
+    return {path.read_bytes(): path for path in folder.iterdir() if "keep" in path.name}
+
+
+def test_a_large_state_is_never_in_memory_and_leaves_no_file_without_a_checkpoint(tmp_path):
+    state = np.random.default_rng(0).bytes(8 * KEPT_IN_MEMORY + 5)
+    script, peer = map(Channel, socket.socketpair())
+    with ThreadPoolExecutor() as pool:
+        pool.submit(script.send, {"kept": [state[:7], state[7:]]})
+        tracemalloc.start()
+        kept = peer.receive(tmp_path)["kept"]
+        content = kept.content()
+        _, peak = tracemalloc.get_traced_memory()
+        tracemalloc.stop()
+    assert peak < 2 * KEPT_IN_MEMORY
+    assert content == state
+    del kept
+    assert not stored(tmp_path)
+
+
+@pytest.mark.parametrize(
+    ("states", "left"),
+    [([b"a", b"b", b"c"], {b"b", b"c"}), ([b"a", b"b", None, None], {b"b"}), ([b"a", b"b", b"a"], {b"a", b"b"})],
+)
+def test_only_the_states_of_two_checkpoints_stay(tmp_path, states, left):
+    train(tmp_path, states)
+    assert stored(tmp_path).keys() == left
+    KeptFile.receive(tmp_path, [b"the peer crashed before its checkpoint"]).make_durable()
+    opened(tmp_path).checkpoints.close()
+    assert stored(tmp_path).keys() == left
+
+
+@pytest.mark.parametrize("spoil", [lambda path: path.unlink(), lambda path: path.write_bytes(b"x")])
+def test_a_checkpoint_without_its_state_gives_way_to_the_spare(tmp_path, spoil):
+    train(tmp_path, [b"a", b"b"])
+    spoil(stored(tmp_path)[b"b"])
+    found = opened(tmp_path)
+    found.checkpoints.close()
+    assert KeptFile(tmp_path, found.trainer.decode()).content() == b"a"
+    assert found.notes[0].endswith("using round-1.checkpoint")
+
+
+def test_a_lost_script_and_a_full_disk_are_told_apart_and_leave_no_file(tmp_path, monkeypatch):
+    def cut():
+        yield b"a"
+        raise ConnectionError
+
+    def full(*_):
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    with pytest.raises(ConnectionError):
+        KeptFile.receive(tmp_path, cut())
+    monkeypatch.setattr(kept_file, "write_all", full)
+    with pytest.raises(StoreFailed, match="make room") as failure:
+        KeptFile.receive(tmp_path, [b"a"])
+    assert not isinstance(failure.value, OSError)
+    assert not stored(tmp_path)
