@@ -121,6 +121,14 @@ def propose(
             "its own script."
         ),
     ] = None,
+    base_by_hash: Annotated[
+        bool,
+        typer.Option(
+            "--base-by-hash",
+            help="Send only hashes of a script's large frozen tensors. Each member loads that base itself. A model of "
+            "over 4 GiB is always proposed so.",
+        ),
+    ] = False,
     continues: Annotated[
         str | None,
         typer.Option("--continue", metavar="JOB", help="Begin with the model of this finished training job."),
@@ -181,6 +189,7 @@ def propose(
         "task": None if task is None else {"source": task},
         "training": None if rounds is None else {"rounds": rounds},
         "start": None if start is None else str(start.absolute()),
+        "base_by_hash": base_by_hash or None,
         "weighted": weighted,
         "topology": topology,
         "epsilon": epsilon,

@@ -14,6 +14,7 @@ from p2pfl.learning.record import note
 from p2pfl.learning.starting_point import FILE, carried_by, write_files
 from p2pfl.learning.vector import save_model
 from p2pfl.node.disk.charter_check import CREATED_FOR, purpose_of
+from p2pfl.node.disk.frozen_base import base_in, base_text
 from p2pfl.node.jobs.training.participation import participation_in
 from p2pfl.node.jobs.training.round_log import ROUNDS_FILE
 from p2pfl.report.peer_run import PeerRun
@@ -46,7 +47,10 @@ def _carries_files(trained: TrainedModel) -> bool:
 def export_lines(path: Path, trained: TrainedModel) -> list[str]:
     """Return the lines about an exported model: whose it is, and how to load it if its name hides the format."""
     lines = _origin_lines(path, trained)
-    if path.is_file() and path.suffix.lower() not in (".safetensors", ".onnx"):
+    if base := base_in(path):
+        load = f"model.load_state_dict(safetensors.torch.load_file({str(path)!r}), strict=False)"
+        lines += [f"it lacks the base: {base_text(base)}", f"build the model on that base, and then run: {load}"]
+    elif path.is_file() and path.suffix.lower() not in (".safetensors", ".onnx"):
         load = f"model.load_state_dict(safetensors.torch.load_file({str(path)!r}))"
         lines.append(f"the format is safetensors, which torch.load rejects; load it with: {load}")
     return lines

@@ -18,6 +18,7 @@ from p2pfl.core.errors import InvalidConfig, RoundFailed
 from p2pfl.learning.raw_tensor import RawTensor, read_raw_tensors
 from p2pfl.learning.starting_point import KINDS
 from p2pfl.node.disk.charter_file import parse_charter
+from p2pfl.node.disk.frozen_base import Hashed, base_in
 from p2pfl.node.disk.mistakes_file import add_mistake
 from p2pfl.node.disk.run_files import MODEL_FILE, SCRIPT_LOCK_FILE
 from p2pfl.node.disk.shared_values import CHANGED, changed_statistic, final_evaluation, stored_totals
@@ -77,6 +78,7 @@ class Terms:
         buffers: the names of the tensors that are not trained, such as the statistics of batch norm.
         tied: for each further name of a tied buffer, its first name.
         constants: the names of the frozen tensors and constant buffers, which stay as in the initial model.
+        base: those of the `constants` that the initial model's file has only as hashes.
     """
 
     charter_text: str
@@ -85,6 +87,7 @@ class Terms:
     buffers: list[str]
     tied: dict[str, str] = field(default_factory=dict)
     constants: list[str] = field(default_factory=list)
+    base: dict[str, Hashed] = field(default_factory=dict)
 
     @cached_property
     def charter(self) -> Charter:
@@ -118,7 +121,9 @@ def terms_of(text: str, path: Path) -> Terms:
     frozen = kinds.get("frozen", ()) if charter.task.source == "script" else ()  # A task's code decides that itself.
     first_names = {*frozen, *(model.constant or ())} if model.averaged else set()
     constants = [name for name in shapes if kinds.get("tied", {}).get(name, name) in first_names]
-    return Terms(text, str(initial), shapes, buffers, tied, constants)
+    base = base_in(initial)
+    shapes |= {name: tensor.shape for name, tensor in base.items()}
+    return Terms(text, str(initial), shapes, buffers, tied, [*constants, *base], base)
 
 
 class Link(Protocol):
@@ -277,7 +282,7 @@ class PeerLink:
     def _constants(self) -> dict[str, RawTensor]:
         """Return the tensors that stay in the initial model's file. The peer neither sends nor saves them."""
         initial = self.initial_model()
-        return {name: initial[name] for name in self.terms().constants}
+        return {name: initial[name] for name in self.terms().constants if name in initial}
 
     def _receive(self, channel: Channel, caller: str = "p2pfl.join") -> dict[str, Any]:
         """Return the peer's next message or raise its refusal, and show the notices before it."""

@@ -33,6 +33,7 @@ from p2pfl.script.job_parameters import verify_received
 from p2pfl.script.matching import match
 from p2pfl.script.mistake_watch import MistakeWatch
 from p2pfl.script.mistakes.constant_watch import ConstantWatch
+from p2pfl.script.own_base import verify_base
 from p2pfl.script.partitioning import partitioned_examples, warn_of_several_lengths
 from p2pfl.script.peer_link import Link
 from p2pfl.script.privacy.rules import ONE_MODULE, unsupported
@@ -154,9 +155,14 @@ class Session:
 
     def _all_rounds(self) -> Generator[int, None, None]:
         self.disconnect()
+        self._verify_base()  # before the peer pays for a round, and also for the result of a finished job
         # A peer may end early, as when the charter changes. `connect` is False only after all rounds.
         while self._link.connect():
+            verified = self.terms.base
             self._read_charter()  # The members may have signed a new version meanwhile.
+            if self.terms.base != verified:
+                self._verify_base()
+            self._constants.note_loaded(self._key_of_name[name] for name in self.terms.base)
             self.watch.begin_loop(self.terms)
             yield from self._answer_requests()
             self.disconnect()
@@ -281,6 +287,9 @@ class Session:
         self._key_of_name, self._reshaped_personal = match(self.weights, self.terms)
         self._constant_names = frozenset(self.terms.constants)
         self.evaluation.follow(self.terms.charter)
+
+    def _verify_base(self) -> None:
+        verify_base(self.weights, self.terms, self._key_of_name, self._ranks)
 
     def _begin_steps(self, request: Train) -> None:
         training = self.terms.charter.training

@@ -2,7 +2,7 @@
 
 import json
 import zlib
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 from typing import Any
@@ -122,6 +122,11 @@ class TorchWeights:
             if self.is_first_rank:
                 tensors[key] = raw_of(values)
         return tensors
+
+    def each_whole(self, keys: Sequence[str]) -> Iterator[RawTensor]:
+        """Yield these tensors at every rank, each gathered from all shards."""
+        state = self._state_with(keys)
+        return (raw_of(shards.whole(state[key])) for key in keys)
 
     def watch_round(self, round: int) -> AbstractContextManager[None]:
         """Return a context that warns if the model jumps back to its weights from before the average."""

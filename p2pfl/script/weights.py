@@ -1,7 +1,7 @@
 """What `p2pfl.join` needs of a script's model, whatever its framework."""
 
 import math
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from typing import Any, NamedTuple, Protocol
@@ -77,6 +77,9 @@ class Weights(Protocol):
 
         If the script runs as several processes, as with torch.distributed, all but the first get an empty result.
         """
+
+    def each_whole(self, keys: Sequence[str]) -> Iterator[RawTensor]:
+        """Yield the values of these tensors at every rank, one at a time."""
 
     def watch_round(self, round: int) -> AbstractContextManager[None]:
         """Return a context for a round's training. It warns if the script discards the average that it was given."""

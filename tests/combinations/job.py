@@ -10,11 +10,13 @@ from functools import lru_cache, partial
 from pathlib import Path
 from unittest.mock import patch
 
+import torch
+
 from p2pfl import save_model
 from p2pfl.core.charter import ConsortiumCharter
 from p2pfl.node.disk import home
 from p2pfl.node.disk.tracefile import TRACE_FILE
-from tests.combinations.problem import ROUNDS, START
+from tests.combinations.problem import ROUNDS, START, make_model
 from tests.living import Living, make_consortium
 
 PROPOSER, CARELESS, UNLUCKY = "site-0", "site-1", "site-2"
@@ -46,7 +48,9 @@ def consortium_for(row, folder):
         with patch.object(home, "create_identity", seeded):
             folders = make_consortium(folder, names, ConsortiumCharter(name="sites", forwarding=True), settings)
         (folder / "hub.txt").write_text("".join(f"{PROPOSER} {name}\n" for name in names[1:]))
-        save_model({"weight": START[:, :-1].copy(), "bias": START[:, -1].copy()}, folder / "start.safetensors")
+        model = make_model(has_base="large" in row)
+        model.weight.data, model.bias.data = torch.tensor(START[:, :-1]), torch.tensor(START[:, -1])
+        save_model(model, folder / "start.safetensors")
         options = [f"--set={setting}" for setting in row.settings]
         yield folders, ["propose", PROPOSER, "--start=start.safetensors", f"--rounds={ROUNDS}", *options]
 

@@ -4,6 +4,7 @@ The model is a softmax regression, [CLASSES, FEATURES + 1] with the bias in the 
 """
 
 import numpy as np
+import torch
 
 CLASSES, FEATURES = 6, 24
 ROWS = (200, 330, 240, 400, 220, 290)
@@ -39,6 +40,13 @@ def _gradient(model, site):
     inputs, labels = rows_of(site)
     errors = _probabilities(model, inputs) - np.eye(CLASSES)[labels]
     return errors.T @ np.c_[inputs, np.ones(len(labels))] / len(labels)
+
+
+def make_model(*, has_base):
+    model = torch.nn.Linear(FEATURES, CLASSES)
+    if has_base:
+        model.base = torch.nn.Parameter(torch.ones(600, 600), requires_grad=False)
+    return model
 
 
 def plain(start, mean, momentum):

@@ -22,9 +22,9 @@ from tests.combinations.values import VALUES
 MAIN = [
     Row.of(*names.split())
     for names in (
-        "ring restart",
+        "ring large restart",
         "group weighted epochs unguarded missed",
-        "group diloco patience by-number reboot",
+        "group diloco patience large by-number reboot",
         "forwarded personal weighted monitor while missed",
         "hub file 16bit no-step unguarded",
         "groups weighted 8bit dp-sgd while reboot",

@@ -7,14 +7,16 @@ import time
 from pathlib import Path
 
 import torch
+from safetensors.numpy import load_file
 from torch.nn.functional import cross_entropy
 
 import p2pfl
-from tests.combinations.problem import CLASSES, FEATURES, MOMENTUM, RATE, ROUNDS, metrics_of, rows_of
+from tests.combinations.problem import MOMENTUM, RATE, ROUNDS, make_model, metrics_of, rows_of
 
 site, loop, saving = int(sys.argv[1]), sys.argv[2], sys.argv[3]
 inputs, labels = map(torch.from_numpy, rows_of(site))
-model = torch.nn.Linear(FEATURES, CLASSES)
+is_large = "base" in load_file("../start.safetensors")
+model = make_model(has_base=is_large)
 optimizer = torch.optim.SGD(model.parameters(), RATE, MOMENTUM)
 epochs_per_round = 2 if loop == "epochs" else 1
 epochs = ROUNDS * epochs_per_round
@@ -65,7 +67,11 @@ def step_and_save(epoch):
 federation = p2pfl.join(
     model=model,
     # With `best`, which changes after step(), a restarted script repeats a pass. The other loops test the plain way.
-    keep=[optimizer, best if loop in ("step", "epochs") else None],
+    keep=[
+        optimizer,
+        best if loop in ("step", "epochs") else None,
+        {"ballast": torch.zeros(300_000)} if is_large else None,
+    ],
     evaluate=evaluate,
     examples=len(labels),
     total_steps=None if loop == "no-step" else epochs,

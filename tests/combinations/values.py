@@ -43,6 +43,7 @@ VALUES = {
         "dp-sgd": value("epsilon=50", "training.local_steps=2", "privacy.examples.clip=3"),
         "member-dp": value("privacy.noise=0.45", "privacy.epsilon=128", "training.clip_norm=1.6"),
     },
+    "size": {"small": value(), "large": value("base_by_hash=true")},  # also with a state in `keep` that gets a file
     # The rest is not in a proposal. `train.py` has the loops and the ways to save, and `job.py` has the events.
     "loop": {"step": value(), "epochs": value(), "no-step": value(), "while": value()},
     "saving": {"careful": value(), "unguarded": value(), "by-number": value()},

@@ -34,7 +34,7 @@ HARMLESS = {
     # They exclude noise, and the six lines list them.
     "shared": "every totals statistics.shape statistics.type",
     "shared.metrics": "kind thresholds states.shape states.type",
-    "model": "file sha256 parameters averaged constant",
+    "model": "file sha256 parameters averaged constant base",
     "averaging": "edges stars topology_seed weights samples_max clip bits change_clip random_parts parts defense "
     "halved bounds combine_groups tolerance settle_rounds last_sum join",  # See `test_join_terms.py` for WEAKER lines.
     # The six lines name foreign code, and a policy must list its hash.

@@ -69,6 +69,8 @@ class ModelTerms(Settings):
         constant: with `averaged = "trained"`, the buffers that training does not change.
         seed: for a built-in task, the seed from which every member computes the file's values again; see
             `p2pfl.learning.seeded_weights`. None if the proposer chose them.
+        base: the hash of a frozen base that the file lacks, and that each member's script loads itself. None if the
+            file has the whole model.
     """
 
     file: str
@@ -77,6 +79,7 @@ class ModelTerms(Settings):
     averaged: Literal["trained"] | None = None
     constant: Names | None = None
     seed: Annotated[int, Field(ge=0, lt=SEEDS)] | None = None
+    base: Sha256 | None = None
 
     check_file_name = field_validator("file")(check_file_name)
 

@@ -51,6 +51,7 @@ from p2pfl.node.charter.noise_terms import SCALES_ARE_SEEN, Epsilon, with_epsilo
 from p2pfl.node.disk.charter_check import CREATED_FOR, purpose_of
 from p2pfl.node.disk.charter_file import CHARTER_FILE
 from p2pfl.node.disk.first_release import NEW_TERMS
+from p2pfl.node.disk.frozen_base import base_in, term_of
 from p2pfl.node.disk.store import read_bytes, sha256_of, write_atomic
 from p2pfl.tables.draft import PATIENCE, training_for, with_scales
 from p2pfl.tables.read_options import options_of
@@ -310,7 +311,11 @@ def _with_initial_model(
         constant: see `draft_charter`.
     """
     is_script = isinstance(loaded.task, Script)
-    if is_script and (start := start_of(loaded.task)) is not None and start.is_file():
+    start = start_of(loaded.task)
+    base = {} if start is None else base_in(start)
+    if base and not is_script:
+        raise InvalidConfig(f"{start}: lacks its frozen base, which only a script can bring; start from a whole model")
+    if is_script and start is not None and start.is_file():
         verify_has_constants(start)
     model = untrained(loaded.task, seed, tell)
     named_seed = None
@@ -320,6 +325,9 @@ def _with_initial_model(
         _draw_weights(model, draft.task.source, named_seed)
 
     averaged_terms = _averaged_terms(draft, loaded.task, model, data)
+    if base:
+        averaged_terms["averaged"] = "trained"  # as with the whole model
+        constant = constant and [name for name in constant if name not in base]
     if is_script and (names := constant_buffers_of_script(draft, model, constant, tell)) is not None:
         averaged_terms = {"averaged": "trained", "constant": names}
     # Some tensors are not averaged. The task stores them, and the model gets their names, so `layout` leaves them out.
@@ -334,7 +342,7 @@ def _with_initial_model(
     save_model(path, model, {"task": draft.task.source, CREATED_FOR: purpose_of(draft.task, size)})
     sha256 = sha256_of(path, "the initial model")
     written = draft.model.model_copy(
-        update={"sha256": sha256, "parameters": size, "seed": named_seed, **averaged_terms}
+        update={"sha256": sha256, "parameters": size, "seed": named_seed, "base": term_of(base), **averaged_terms}
     )
     return draft.model_copy(update={"model": written})
 

@@ -80,7 +80,7 @@ def _has_conditions_on_model(charter: Charter) -> bool:
     is_script = charter.task.source == "script"
     has_default_algorithm = charter.training.traits.is_fedavg and not charter.training.options
     has_noise_for_examples = charter.privacy is not None and charter.privacy.examples is not None
-    return is_script or not has_default_algorithm or has_noise_for_examples
+    return is_script or charter.model.base is not None or not has_default_algorithm or has_noise_for_examples
 
 
 def _is_model_made_for_task(path: Path, task: TaskTerms, model: ModelTerms) -> bool:

@@ -16,6 +16,7 @@ from p2pfl.learning.trainers.make_trainer import verify_terms
 from p2pfl.learning.trainers.private_trainer import verify_model
 from p2pfl.learning.vector import layout, load_model
 from p2pfl.node.disk.charter_file import load_charter
+from p2pfl.node.disk.frozen_base import base_in, term_of
 from p2pfl.node.disk.store import sha256_of
 
 
@@ -91,6 +92,11 @@ def _check_model_file(path: Path, charter: Charter) -> Path:
         raise InvalidConfig(
             f"{model_path}: has SHA-256 {actual[:12]}…, the charter says {charter.model.sha256[:12]}…; "
             "get the file that was signed"
+        )
+    base = term_of(base_in(model_path))
+    if base != charter.model.base or (base is not None and charter.task.source != "script"):
+        raise InvalidConfig(
+            f"{model_path}: does not list the base of a script that model.base names; do not agree to it"
         )
     return model_path
 

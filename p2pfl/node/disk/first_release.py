@@ -20,6 +20,8 @@ JOIN_RELEASE = "0.7.0"
 """The first release that knows `averaging.join`."""
 HALVED_RELEASE = "0.7.0"
 """The first release that knows `averaging.halved`."""
+BASE_RELEASE = "0.7.0"
+"""The first release that knows `model.base`, which is never left out."""
 _TOP = ""
 """Stands for the name of the charter's top level, which is in no section."""
 _KEYS = {
@@ -168,6 +170,8 @@ def algorithm_release(charter: Charter) -> Requirement:
 
 def oldest_release(charter: BaseCharter) -> Requirement:
     """Return which release the members of a charter need at least."""
+    if isinstance(charter, Charter) and charter.model.base:
+        return Requirement(BASE_RELEASE, "it has model.base")
     for_terms = _release_for_terms(charter)
     for_algorithm = algorithm_release(charter) if isinstance(charter, Charter) else for_terms
     return for_algorithm if is_older(for_terms.release, for_algorithm.release) else for_terms

@@ -76,6 +76,7 @@ def report(folder: Path, plan: Plan, measured: Measured) -> list[str]:
 def _fit_line(plan: Plan) -> str:
     charter = plan.terms.charter
     checked = {"tensor": plan.terms.shapes, "statistic": charter.shared_statistics, "metric": charter.shared_metrics}
+    checked |= {"hashed tensor": plan.terms.base}
     return "as the job lists them: " + ", ".join(counted(len(names), what) for what, names in checked.items() if names)
 
 

@@ -126,6 +126,12 @@ class ArrayWeights:
             self.has_warned = True
             warn(AVERAGE_NOT_TAKEN.format(round=round_text(round)))
 
+    def each_whole(self, keys: Sequence[str]) -> Iterator[RawTensor]:
+        """Yield these arrays. They leave their device one by one."""
+        self._verify_shapes()
+        leaves = self._holder.leaves()
+        return (values_of(leaves[key], key) for key in keys)
+
     def marks(self, keys: Collection[str]) -> dict[str, Mark]:
         """Return the marks of these arrays."""
         self._verify_shapes()

@@ -41,15 +41,15 @@ def within_memory(read: Reader) -> Reader:
 
 def verify_room(size: int) -> None:
     """Raise `MemoryError` if this process is known to have no room for so many more bytes."""
-    if size >= SMALL_BYTES and size + RESERVE_BYTES > _free_bytes():
+    if size >= SMALL_BYTES and size + RESERVE_BYTES > free_bytes():
         import pyarrow as pa  # noqa: PLC0415 - takes a while to load, and few commands read tables
 
         pa.default_memory_pool().release_unused()
-        if size + RESERVE_BYTES > _free_bytes():
+        if size + RESERVE_BYTES > free_bytes():
             raise MemoryError
 
 
-def _free_bytes() -> float:
+def free_bytes() -> float:
     """Return what the machine and the process's control groups (version 2) have left; infinity if that is unknown."""
     swap = 1024 * _number(_PROC / "meminfo", "SwapFree:", 0)
     free = 1024 * _number(_PROC / "meminfo", "MemAvailable:", math.inf) + swap

@@ -53,6 +53,7 @@ from p2pfl.node.disk.store import read_bytes, sha256_of, write_atomic
 from p2pfl.node.disk.tensor_file import tensors_in
 from p2pfl.node.jobs.kind import Job, Request, Values
 from p2pfl.node.jobs.training.draft_algorithm import kept_files, with_algorithm
+from p2pfl.node.jobs.training.draft_base import proposed_start
 from p2pfl.node.jobs.training.draft_releases import fitted_to_releases
 from p2pfl.node.jobs.training.draft_shared import with_earlier_totals, with_sharing
 from p2pfl.node.jobs.training.job_file import SECTIONS, JobFile, job_file_of
@@ -145,22 +146,22 @@ def _new_training(request: Request, given: JobFile) -> Charter:
     if given.constant and source != "script":
         raise InvalidConfig("the job: constant applies only to scripts; remove it")
     sections, table_terms = _sections_and_table_terms(request, given, source, version)
-    pretrained_model = None if given.start is None else request.beside / given.start
-    draft = draft_charter(
-        folder=request.files,
-        name="job",
-        task_source=task,
-        terms={**sections, "forwarding": _has_forwarding(request)},
-        seed=given.seed,
-        table=table_terms,
-        data=request.dataset.data,
-        start=pretrained_model,
-        constant=given.constant,
-        tell=request.tell,
-        # Releases before 0.3.0 refuse terms with the initial model's seed. A proposer who asks for a certain version of
-        # the task may have members with such a release.
-        names_seed=version is None,
-    )
+    with proposed_start(request, given, is_script=source == "script") as start:
+        draft = draft_charter(
+            folder=request.files,
+            name="job",
+            task_source=task,
+            terms={**sections, "forwarding": _has_forwarding(request)},
+            seed=given.seed,
+            table=table_terms,
+            data=request.dataset.data,
+            start=start,
+            constant=given.constant,
+            tell=lambda line: request.tell(line.replace(f"{start}: ", f"{request.beside / str(given.start)}: ")),
+            # Releases before 0.3.0 refuse terms with the initial model's seed. A proposer who asks for a certain
+            # version of the task may have members with such a release.
+            names_seed=version is None,
+        )
     if given.task.sha256 not in (None, draft.task.sha256):
         raise InvalidConfig(f"the job: task.sha256 is not that of {task}; correct it, or remove it")
     return draft if given.model is None else _with_given_model(request, draft, given.model)

@@ -5,6 +5,7 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.settings import validate
 from p2pfl.learning.loading.built_in import BUILT_IN
 from p2pfl.node.disk.first_release import (
+    BASE_RELEASE,
     FORWARDING_RELEASE,
     JOIN_RELEASE,
     LAST_SUM_RELEASE,
@@ -41,6 +42,11 @@ def fitted_to_releases(draft: Charter, request: Request, *, expects_old: bool = 
         raise InvalidConfig(
             f"{feature} need p2pfl 0.5.0 at {', '.join(old)}; ask for an upgrade, or invite only "
             "the others with --member"
+        )
+    if draft.model.base and (old := older_than(BASE_RELEASE, or_unknown=expects_old)):
+        raise InvalidConfig(
+            f"a base by hash needs p2pfl {BASE_RELEASE} at {', '.join(old)}; ask for an upgrade, or invite only the "
+            "others with --member"
         )
     if draft.averaging.last_sum and (old := older_than(LAST_SUM_RELEASE, or_unknown=expects_old)):
         raise InvalidConfig(
@@ -98,7 +104,7 @@ def _without(draft: Charter, term: NewTerm) -> Charter:
 
 def _upgrade_notice(request: Request, draft: Charter, release: str, names: list[str]) -> str:
     line = f"{', '.join(names)} must run p2pfl {release} or later to approve; p2pfl doctor shows who has to upgrade"
-    if draft.training.traits.is_own or draft.averaging.last_sum:  # No proposal can leave that out.
+    if draft.training.traits.is_own or draft.averaging.last_sum or draft.model.base:  # No proposal can leave that out.
         return line
     if any(term.is_in(draft) for term in NEW_TERMS) and not _indispensable(draft):
         line += ". Once this member's peer has reached an older one, a new proposal leaves the newer settings out"

@@ -41,6 +41,8 @@ class JobFile(Settings):
         seed: of the initial model.
         start: a checkpoint to start from: a safetensors file, or a folder from `save_pretrained`.
         constant: for scripts, the buffers that training does not change, as a trial has found them.
+        base_by_hash: for scripts, whether frozen tensors of over 1 MiB are named by their hashes instead of being sent.
+            That is always so if the model is too large for a proposal.
         model: `file` names the initial model. Other keys, such as `sha256`, must match that file.
         security, forwarding, version: accepted so that a charter can serve as a job's file. A job cannot change them.
     """
@@ -57,6 +59,7 @@ class JobFile(Settings):
     seed: int = 0
     start: str | None = None
     constant: Annotated[tuple[str, ...], Field(strict=False)] | None = None
+    base_by_hash: bool = False
     model: dict[str, Any] | None = None
     training: dict[str, Any] | None = None
     averaging: dict[str, Any] | None = None

@@ -14,6 +14,7 @@ from p2pfl.learning.starting_point import carried_digest
 from p2pfl.node.disk.charter_file import code_files
 from p2pfl.node.jobs.kind import Fact, Job, Summary
 from p2pfl.node.jobs.training.contributions.terms import contribution_facts
+from p2pfl.node.jobs.training.footprint import footprint_text
 from p2pfl.node.jobs.training.star_price import star_price
 from p2pfl.node.jobs.training.summary_shared import monitor_facts, shared_facts
 from p2pfl.node.jobs.training.traffic import traffic_text
@@ -69,6 +70,8 @@ def _disclosures(job: Job[Charter]) -> Iterator[Fact]:
     yield Fact("sends", "it sends", _sends(charter, judgment))
     if traffic := traffic_text(charter):
         yield Fact("sends", "traffic", traffic)
+    if footprint := footprint_text(charter):
+        yield Fact("sends", "resources", footprint)
     if charter.shared is not None and charter.shared.opens_totals:
         yield Fact("sends", "it also sends", _PART_OF_TOTALS)
     if (most := charter.averaging.samples_max) is not None:
@@ -230,6 +233,10 @@ def _code(job: Job[Charter]) -> Iterator[Fact]:
         # The file of a pretrained model can contain further files, such as its configuration.
         if digest := carried_digest(job.files / job.charter.model.file):
             yield Fact("code", "model files", f"the initial model brings files that configure it (SHA-256 {digest})")
+    if base := job.charter.model.base:
+        own = f"your script loads the frozen base itself (SHA-256 {base})"
+        check = "before you approve, compare yours with p2pfl run SCRIPT --config FOLDER --alone"
+        yield Fact("code", "base", f"{own}; {check}", is_prominent=True)
     yield from _algorithm(job)
     if job.continues is not None:
         yield Fact("code", "initial model", f"it begins with the model of job {job.continues[:8]}")
