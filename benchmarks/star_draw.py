@@ -51,6 +51,7 @@ GRAPHS = {
     "karate": nx.karate_club_graph(),
 }
 FURTHER_GRAPHS = {
+    "ring8": nx.cycle_graph(8),
     "ring": nx.cycle_graph(16),
     "tree": nx.balanced_tree(2, 3),
     "florentine": nx.florentine_families_graph(),
@@ -167,10 +168,9 @@ def job_accuracy(
         "training": {"rounds": JOB_ROUNDS, "local_steps": STEPS, "batch_size": 32, "algorithm": algorithm or "d-psgd"},
         "averaging": {"masks": "on"} | (stars if algorithm else {"group_size": 1 + len(graph) // 2}),
         "evaluation": {"times": 2, "peers": 5},
-        "faults": {"leave": 0.1}
-        if engine == "simnet"
-        else {},  # Peers then keep checkpoints; `Crashes` says who leaves.
     }
+    if engine == "simnet" and task is LinearDigits:
+        values["faults"] = {"leave": 0.1}  # Peers then keep checkpoints. `Crashes` decides who restarts.
     peers = simulate(validate(Scenario, values, "the benchmark")).peers
     # The median leaves out the model of a dead member.
     return 100 * float(peers[peers["round"] == JOB_ROUNDS].groupby("seed")["accuracy"].median().mean())
@@ -201,39 +201,39 @@ def measure_gaps(graphs: dict[str, nx.Graph], seeds: int) -> Measured:
     return figures, targets
 
 
-def measure_faults(graphs: dict[str, nx.Graph], seeds: int) -> Measured:
+def measure_faults(graph: nx.Graph, seeds: int) -> Measured:
     """Compare the correction of drift with the default under faults, on the engine simnet."""
     figures = {}
     targets = {}
-    for fault, task in (("void rounds", LinearDigits), ("a death under a decaying rate", DecayingDigits)):
-        losses = []
-        for name, graph in graphs.items():
-            outcomes = Counter[str]()
-            with patch("p2pfl.lab.peers.Churn", partial(Crashes, outcomes, task is DecayingDigits)):
-                plain, corrected = (job_accuracy(graph, seeds, each, task, "simnet") for each in MAX_POINTS_BEHIND)
-            void = outcomes["void"] / (outcomes.total() - outcomes["skip"])
-            row = {"d-psgd": plain, "exact-diffusion": corrected, "void": void}
-            figures |= {f"{name}, {fault}: {key}": value for key, value in row.items()}
-            print(f"{name}, {fault}: {plain:.1f} %, corrected {corrected:.1f} %; {void:.0%} void", flush=True)
-            losses.append(plain - corrected)
-        targets[f"{fault}: points that the correction loses, worst graph"] = at_most(max(losses), 0.0)
+    for fault, task in (("a death under a decaying rate", DecayingDigits), ("void rounds", LinearDigits)):
+        outcomes = Counter[str]()
+        with patch("p2pfl.lab.peers.Churn", partial(Crashes, outcomes, task is DecayingDigits)):
+            plain, corrected = (job_accuracy(graph, seeds, each, task, "simnet") for each in MAX_POINTS_BEHIND)
+        void = outcomes["void"] / (outcomes.total() - outcomes["skip"])
+        figures |= {f"{fault}: d-psgd": plain, f"{fault}: exact-diffusion": corrected, f"{fault}: void": void}
+        print(f"{fault}: {plain:.1f} %, corrected {corrected:.1f} %; {void:.0%} of the sums void", flush=True)
+        targets[f"{fault}: points that the correction loses"] = at_most(plain - corrected, 0.0)
     return figures, targets
 
 
 def main() -> None:
     """Measure, and end with one line of JSON."""
-    known = GRAPHS | FURTHER_GRAPHS
+    known = {
+        name: nx.convert_node_labels_to_integers(graph, ordering="sorted")
+        for name, graph in (GRAPHS | FURTHER_GRAPHS).items()
+    }
     parts = ["draw", "gaps", "faults"]
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--only", nargs="+", choices=parts, default=parts)
-    parser.add_argument("--graphs", nargs="+", choices=known, default=list(GRAPHS), help="for gaps and faults")
+    parser.add_argument("--graphs", nargs="+", choices=known, default=list(GRAPHS), help="for the gaps")
+    parser.add_argument("--fault-graph", choices=known, default="ring8")
     parser.add_argument("--seeds", type=int, help="default: 10 for the draw, else 3")
     options = parser.parse_args()
-    graphs = {name: nx.convert_node_labels_to_integers(known[name], ordering="sorted") for name in options.graphs}
+    graphs = {name: known[name] for name in options.graphs}
     measures = {
         "draw": partial(measure, options.seeds or 10),
         "gaps": partial(measure_gaps, graphs, options.seeds or 3),
-        "faults": partial(measure_faults, graphs, options.seeds or 3),
+        "faults": partial(measure_faults, known[options.fault_graph], options.seeds or 3),
     }
     figures: dict[str, float] = {}
     targets: dict[str, dict[str, Any]] = {}

@@ -90,6 +90,7 @@ class DenseRun:
             rejoin=faults.rejoin, parts=faults.parts, split=faults.split, heal=faults.heal,
         )  # fmt: skip
         schedule = _schedule_of(scenario, seed, setup, self._presence)
+        self._schedule = schedule
         sampler = sampler_of(setup.shares(seed), scenario.training.batch_size, derived(seed, "minibatches"))
 
         start = initial(setup.task, seed)
@@ -158,8 +159,16 @@ class DenseRun:
             seeds=(self.curve.seed,),
             own_tests=held_out_parts(scenario, setup.data, self.curve.seed) or (),
             after_round=self._ending,
+            replied=self._replied if scenario.training.traits.corrects_drift else None,
             starts_anew=lambda round: self._ending is not None and self._ending.starts_anew(round),
         )
+
+    def _replied(self, round: int) -> torch.Tensor:
+        """Return which peers average with another one in a round, bool [n]."""
+        steps = self._schedule.steps
+        matrices = map(self._schedule.at, range(round * steps, (round + 1) * steps))
+        own = np.arange(self._scenario.peers)[:, None]
+        return torch.from_numpy(np.hstack([(each.weights != 0) & (each.indices != own) for each in matrices])).any(1)
 
     @property
     def has_ended(self) -> bool:

@@ -110,6 +110,20 @@ def test_on_both_engines_the_last_fifth_of_the_rounds_has_all_peers(name):
         np.testing.assert_allclose(real[column], dense[column], rtol=0.2, err_msg=column)
 
 
+@pytest.mark.long
+def test_the_correction_of_drift_is_stable_if_peers_seldom_average():
+    def distance(algorithm):
+        training = {"algorithm": algorithm, "rounds": 200, "local_steps": 1, "learning_rate": 1e-3}
+        run = simulate(
+            scenario(
+                peers=24, averaging={"topology": "groups", "group_size": 24}, training=training, faults={"missed": 0.9}
+            )
+        )
+        return run.frame["consensus"][100:].mean()
+
+    assert distance("exact-diffusion") < distance("d-psgd")
+
+
 def test_on_dense_a_join_without_its_quorum_comes_later_or_fails():
     def split_until(heal):
         return simulate(masked({}, 6, training={"rounds": 10}, faults={"parts": 2, "split": 8, "heal": heal})).frame
@@ -144,6 +158,7 @@ def test_a_file_becomes_a_charter_with_its_names(tmp_path, links):
     charter, _ = draft_from(scenario(peers=12, averaging=GRAPHS["file"]), tmp_path, 0, told.append)
     assert set(map(frozenset, charter.averaging.edges)) == set(map(frozenset, links))
     assert (charter.averaging.masks, charter.averaging.stars) == ("on", "filled")
+    assert charter.averaging.join
     assert "members named ant, bee" in told[-1]
 
 

@@ -387,7 +387,7 @@ def test_personal_tensors_are_those_of_a_peer_on_its_own(inner):
     alone = play(inner, problem, torch.eye(n, dtype=torch.float64), 20, 0.1)[1]
     together = play(inner, problem, ring(n), 20, 0.1)[1]
     assert set(state) == set(together)
-    for name in state.keys() - {"behind"}:  # That is one number for each peer.
+    for name in state.keys() - {"behind", "missed"}:  # These are one number for each peer.
         torch.testing.assert_close(rows_of(state, name)[:, 4:], rows_of(alone, name)[:, 4:], **NEAR)
         torch.testing.assert_close(rows_of(state, name)[:, :4], rows_of(together, name)[:, :4], **NEAR)
 

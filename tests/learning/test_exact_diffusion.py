@@ -43,6 +43,12 @@ def test_a_correction_only_fades_without_an_average_that_has_the_update(shift):
     assert update(trainer, average + np.float32(shift), 2, mixed=False) == pytest.approx(0.405, abs=1e-5)
 
 
+def test_it_rests_after_two_rounds_without_an_average():
+    trainer, average = corrected()
+    updates = [update(trainer, average, round, mixed=round in (1, 5))[0] for round in range(1, 6)]
+    assert updates == pytest.approx([0.45, 0.405, 0, 0, 0.3645], abs=1e-5)
+
+
 def test_steps_that_outlast_their_round_do_not_move_it():
     trainer, average = corrected()
     assert not update(trainer, average, 2).any()

@@ -32,6 +32,7 @@ from p2pfl.lab.dense.sampling import Shares, derived
 from p2pfl.lab.dense.statistics import Statistics
 from p2pfl.lab.dense.suitability import tier_for
 from p2pfl.lab.dense.threads import one_thread_each
+from p2pfl.learning.algorithms import Algorithm, conclude
 from p2pfl.learning.algorithms.engine import Request
 from p2pfl.learning.seeding import seeded
 from p2pfl.learning.space import Space
@@ -157,12 +158,17 @@ class Engine:
         """Run the round for all peers. Return the new state, and the vectors that went into the exchange."""
         algorithm = self._statistics.algorithm
         space = self._statistics.rest
+        before = state
         with called(algorithm, "propose"):
             state, request = algorithm.propose(state, local, space)
         verify_request(algorithm, request, space)
         averages = self._experiment.exchange(self.round, request, space, self._spare)
         with called(algorithm, "apply"):
-            state = algorithm.apply(state, averages, local, space)
+            if self._experiment.replied is not None and isinstance(algorithm, Algorithm):
+                replied = self._experiment.replied(self.round).to(space.device)
+                state = conclude(algorithm, before, state, request, averages, replied, local, space)
+            else:
+                state = algorithm.apply(state, averages, local, space)
         verify_state(algorithm, "apply", state, space)
         if self.round == self._first_round:  # The values are checked only once.
             verify_numbers(algorithm, averages, state)

@@ -79,6 +79,8 @@ class Experiment:
         own_tests: for each peer of a variant, the positions of its own examples in `test`. Default: none.
         after_round: gets a round's number, the models after it as a flat tensor, and their layout. It returns the
             models that are evaluated, and with which the run goes on. None: they stay.
+        replied: returns which peers get an average in a round, bool [n]; the algorithm's `missed` is for the others.
+            None: a peer that stays alone applies its own vectors.
         starts_anew: returns whether the algorithm forgets all but the models before a round, by its `init`.
     """
 
@@ -107,6 +109,7 @@ class Experiment:
     statistics_exchange: Exchange | None = None
     own_tests: Sequence[Indices] = ()
     after_round: Callable[[int, Tensor, Space], Tensor] | None = None
+    replied: Callable[[int], Tensor] | None = None
     starts_anew: Callable[[int], bool] = lambda _: False
 
 

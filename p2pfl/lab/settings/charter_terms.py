@@ -50,7 +50,7 @@ NOT_SIMULATED: Mapping[str, str] = {
     "security": "ciphers change no model; [cost] has no time for computing them",
 }
 """The keys and tables of a charter that a run does not follow, each with the reason. It follows all others."""
-WITHOUT_DEFAULT = ("averaging.regroup", "averaging.join", "averaging.bounds", "training.steps_max")
+WITHOUT_DEFAULT = ("averaging.regroup", "averaging.bounds", "training.steps_max")
 """These keys are the scenario's, and get no default of a draft: the engine dense reads them, too, and both agree."""
 MAX_PEERS = 256
 """The most peers on the engine simnet: a guess at how long anybody waits."""
@@ -127,7 +127,6 @@ def charter_of(scenario: Scenario, parameters: int, steps: int, seed: int) -> Ch
         InvalidConfig: a charter cannot have these settings.
     """
     tables = _tables(scenario, steps)
-    tables["averaging"].setdefault("join", scenario.has_join)
     tables["training"], _ = pinned(tables["training"])
     # Which of the model's values are averaged: all floats (None) of a built-in task, and else those that are trained.
     averaged = None if scenario.data.task in BUILT_IN else "trained"

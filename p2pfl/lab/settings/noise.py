@@ -61,6 +61,10 @@ class Noised(Algorithm):
         """Adopt the mean."""
         return self.inner.apply(state, reply, local, space)
 
+    def missed(self, before: State, state: State, request: Request, local: LocalWork, space: Space) -> State:
+        """Go on as the inner algorithm does."""
+        return self.inner.missed(before, state, request, local, space)
+
 
 def noise_of_scenario(scenario: Scenario) -> Noise | None:
     """Return the noise with which the whole run stays within the scenario's epsilon; None if it has none.

@@ -9,6 +9,10 @@ from p2pfl.learning.algorithms.algorithm import Algorithm, State, fraction
 from p2pfl.learning.algorithms.engine import LocalWork, Request
 from p2pfl.learning.space import Space
 
+MAX_USES = 2
+"""For how many rounds a correction is added before it waits for the next average. Without a limit it overshoots at a
+peer that is seldom in a sum, and grows exponentially. Measured on stars: 3 and 4 leave models farther apart."""
+
 
 @dataclass(frozen=True)
 class ExactDiffusion(Algorithm):
@@ -23,7 +27,8 @@ class ExactDiffusion(Algorithm):
 
     Between `propose` and `apply`, "x" is s. An engine that clips s must put the clipped vector there.
 
-    Missed round: c only decays.
+    Missed round: c only decays. After `MAX_USES` of these in a row it rests, and is neither added nor decays. So in
+    the end each peer still adds all of it, and the mean model has no bias.
 
     Attributes:
         gain: how fast c follows. The default was measured on stars; see `benchmarks/star_draw.py`.
@@ -44,23 +49,23 @@ class ExactDiffusion(Algorithm):
 
     def init(self, x: Tensor, space: Space) -> State:
         """Start without a correction."""
-        del space
-        return {"x": x, "correction": torch.zeros_like(x)}
+        return {"x": x, "correction": torch.zeros_like(x), "missed": x.new_zeros(space.n)}
 
     def propose(self, state: State, local: LocalWork, space: Space) -> tuple[State, Request]:
         """Make the local steps; request the mean of the corrected models."""
-        del space
-        sent = local.steps(state["x"]).x + state["correction"]
-        return {**state, "x": sent}, Request((sent,))
+        added = space.scale(state["correction"], (state["missed"] < MAX_USES).to(state["x"].dtype))
+        rest = torch.sub(state["correction"], added, alpha=self.decay)
+        sent = added.add_(local.steps(state["x"]).x)
+        return {**state, "x": sent, "correction": rest}, Request((sent,))
 
     def apply(self, state: State, reply: Request, local: LocalWork, space: Space) -> State:
         """Take the mean, and move the correction."""
         del local, space
         average = reply.vectors[0]
-        correction = (average - state["x"]).mul_(self.gain).add_(state["correction"])
-        return {"x": average, "correction": correction.mul_(1 - self.decay)}
+        correction = (average - state["x"]).mul_((1 - self.decay) * self.gain).add_(state["correction"])
+        return {"x": average, "correction": correction, "missed": torch.zeros_like(state["missed"])}
 
     def missed(self, before: State, state: State, request: Request, local: LocalWork, space: Space) -> State:
-        """Let the correction decay. A real peer may have lost its update, which says nothing about its drift."""
+        """Keep the correction. A real peer may have lost its update, which says nothing about its drift."""
         del before, local, space
-        return {"x": request.vectors[0], "correction": state["correction"] * (1 - self.decay)}
+        return {**state, "x": request.vectors[0], "missed": state["missed"] + 1}
