@@ -100,6 +100,7 @@ class Trial:
         self._tell = tell
         self._debug = debug
         self._is_private = "examples" in settings.sections().get("privacy", {})
+        self._is_on_graph = settings.averaging.get("topology", "groups") != "groups"
         self._omits_noise = False
         self._environment = with_hash_seed(os.environ)
         self._cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
@@ -366,7 +367,8 @@ class Trial:
         for copy in self._copies:
             if copy.role.mode == "centralized" or (copy.role.mode == "local-only" and (copy.has_ended or is_quiet)):
                 self._show_round(copy.role.name, [copy.record])
-        if (federated := self._records("federated")) and not self._settings.shares_metrics:
+        is_before_join = ALL_SITES not in self._rounds_shown and self._is_on_graph
+        if (federated := self._records("federated")) and (is_before_join or not self._settings.shares_metrics):
             self._show_round(WITHOUT_NOISE if self._omits_noise else "federated", federated)
 
     def _show_round(self, name: str, records: Sequence[Record]) -> None:

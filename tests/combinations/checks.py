@@ -9,9 +9,9 @@ from safetensors.numpy import load_file
 
 from p2pfl.node.disk.mistakes_file import read_mistakes
 from tests.combinations.job import PROPOSER, UNLUCKY, lines_of
-from tests.combinations.problem import ROUNDS, START, fedavg, metrics_of, plain
+from tests.combinations.problem import START, fedavg, metrics_of, plain
 
-_OF_ABSENCE = r"this member missed [12] of|[12] of \d rounds had no average|was canceled \(site-2: absent"
+_OF_ABSENCE = r"this member missed [12] of|[12] of \d+ rounds had no average|was canceled \(site-2: absent"
 
 
 def _model_in(path):
@@ -93,7 +93,7 @@ def last_pass_has_the_last_number(outcome):
         return
     for name in outcome.names:
         last = outcome.job.journal(name, "begin")[-1]["epoch"]
-        if last != (2 if "epochs" in row else 1) * ROUNDS - 1:
+        if last != (2 if "epochs" in row else 1) * row.rounds - 1:
             yield f"the last pass of {name} has the number {last}"
 
 
@@ -110,7 +110,7 @@ def event_has_its_effect(outcome):
         rounds = {line["round"] for line in trained if line["outcome"] == "full" or not was_away}
         if (len(rounds) <= max(rounds)) != was_away:
             yield f"{name} has trained in the rounds {sorted(rounds)}"
-    if "patience" in outcome.row and len(outcome.attendance) == ROUNDS:
+    if "patience" in outcome.row and max(rounds) == outcome.row.rounds - 1:
         yield "the job has not stopped early"
     if len(outcome.attendance[-1]) < outcome.row.sites:
         yield f"the last average has only the sites {outcome.attendance[-1]}"
@@ -167,6 +167,7 @@ def equals_fedavg(outcome):
         outcome.attendance,
         is_weighted="weighted" in row,
         outer_step=row.outer_step,
+        gain=row.gain,
         has_own_bias=row.has_own_bias,
         given_starts={(line["round"], outcome.names.index(UNLUCKY)): line["model"] for line in reversed(begun)},
     )

@@ -16,7 +16,7 @@ from p2pfl import save_model
 from p2pfl.core.charter import ConsortiumCharter
 from p2pfl.node.disk import home
 from p2pfl.node.disk.tracefile import TRACE_FILE
-from tests.combinations.problem import ROUNDS, START, make_model
+from tests.combinations.problem import START, make_model
 from tests.living import Living, make_consortium
 
 PROPOSER, CARELESS, UNLUCKY = "site-0", "site-1", "site-2"
@@ -52,7 +52,7 @@ def consortium_for(row, folder):
         model.weight.data, model.bias.data = torch.tensor(START[:, :-1]), torch.tensor(START[:, -1])
         save_model(model, folder / "start.safetensors")
         options = [f"--set={setting}" for setting in row.settings]
-        yield folders, ["propose", PROPOSER, "--start=start.safetensors", f"--rounds={ROUNDS}", *options]
+        yield folders, ["propose", PROPOSER, "--start=start.safetensors", f"--rounds={row.rounds}", *options]
 
 
 class Job(Living):
@@ -159,7 +159,7 @@ class Job(Living):
     def _run_scripts(self, *names):
         for name in names:
             command = ("run", Path(__file__).with_name("train.py"), "--config", ".")
-            arguments = (name.removeprefix("site-"), self.row.values["loop"], self.saving(name))
+            arguments = (name.removeprefix("site-"), self.row.values["loop"], self.saving(name), str(self.row.rounds))
             self._scripts[name] = self._spawn(name, f"{name}-script.log", *command, "--", *arguments)
 
     def _kill_script(self, name):

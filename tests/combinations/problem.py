@@ -63,7 +63,7 @@ def heavy_ball(start, mean, momentum):
     return start + momentum, momentum
 
 
-def fedavg(sites, attendance, *, is_weighted, outer_step, has_own_bias, given_starts):
+def fedavg(sites, attendance, *, is_weighted, outer_step, has_own_bias, given_starts, gain=0.0):
     """Return each site's model at the start and after each average, [rounds + 1, sites, CLASSES, FEATURES + 1].
 
     `attendance` has the sites of each round, which make two steps of gradient descent with momentum. The others take
@@ -72,6 +72,7 @@ def fedavg(sites, attendance, *, is_weighted, outer_step, has_own_bias, given_st
     """
     models = np.stack([START.astype(float)] * sites)
     inner, outer = np.zeros_like(models), np.zeros_like(models)
+    corrections = np.zeros_like(models)
     history = [models.copy()]
     shared = slice(-1 if has_own_bias else None)
     for round, present in enumerate(attendance):
@@ -80,8 +81,11 @@ def fedavg(sites, attendance, *, is_weighted, outer_step, has_own_bias, given_st
         for site in present * 2:
             inner[site] = MOMENTUM * inner[site] + _gradient(models[site], site)
             models[site] -= RATE * inner[site]
+        models[present] += corrections[present]
+        sent = models[present]
         weights = [ROWS[site] if is_weighted else 1 for site in present]
         models[..., shared] = np.average(models[present], axis=0, weights=weights)[:, shared]
+        corrections[present] = 0.9 * (corrections[present] + gain * (models[present] - sent))
         history.append(models.copy())
         models[present], outer[present] = outer_step(starts[present], models[present], outer[present])
     return np.array(history)

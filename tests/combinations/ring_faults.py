@@ -5,7 +5,7 @@ import sys
 from importlib import import_module
 from pathlib import Path
 
-from p2pfl.core.wire import Chunk, Part
+from p2pfl.core.wire import Chunk
 from p2pfl.node.network.links import Links
 
 for _name in ("tests.combinations.preloaded", "torchmetrics.classification"):
@@ -23,8 +23,8 @@ def _firewall(event, arguments):
 
 
 def _send_bulk(links, peers, message, payload, send=Links.send_bulk):
-    """Hold an upload back, so that the test can kill its member at that stage, whatever the machine's speed."""
-    if isinstance(message, Chunk) and message.part == Part.UPLOAD and message.round in _listed("stalled-round"):
+    """Hold a chunk back, so that the test can kill its member at that stage, whatever the machine's speed."""
+    if isinstance(message, Chunk) and [message.round, message.part] == _listed("stalls-at"):
         Path("has-stalled").touch()
     else:
         send(links, peers, message, payload)

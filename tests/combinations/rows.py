@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from itertools import combinations
 
 from tests.combinations.manual import refused_pairs
-from tests.combinations.problem import plain
+from tests.combinations.problem import ROUNDS, plain
 from tests.combinations.values import VALUES
 
 DIMENSION_OF = {name: dimension for dimension, values in VALUES.items() for name in values}
@@ -22,6 +22,7 @@ class Row:
 
     Attributes:
         has_hub: whether only the first site accepts connections, and forwards for all others.
+        gain: that of the correction of drift.
         tolerance: by how much a weight may differ from that of `problem.fedavg`.
         is_away: whether some rounds take place without one site.
     """
@@ -32,6 +33,7 @@ class Row:
     is_one_group: bool = True
     has_hub: bool = False
     outer_step: Callable = plain
+    gain: float = 0.0
     has_own_bias: bool = False
     tolerance: float = 1e-4
     is_away: bool = False
@@ -43,6 +45,13 @@ class Row:
         values |= {DIMENSION_OF[name]: name for name in names}
         settings, facts = zip(*(VALUES[dimension][name] for dimension, name in values.items()), strict=True)
         return cls(values, sum(settings, ()), **{key: fact for each in facts for key, fact in each.items()})
+
+    @property
+    def rounds(self):
+        """On a graph, enough that a round follows the join, and that `patience` can run out."""
+        if "ring" not in self and "hub" not in self:
+            return ROUNDS
+        return 20 if "patience" in self else 10
 
     def __iter__(self):
         return iter(self.values.values())

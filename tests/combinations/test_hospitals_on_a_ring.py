@@ -12,15 +12,37 @@ from safetensors.torch import load_file
 from sklearn.datasets import load_diabetes
 from sklearn.metrics import roc_auc_score
 
+from p2pfl.core.wire import Part
 from tests.combinations.checks import masked
 from tests.combinations.forks import forking_python
 from tests.combinations.job import PROPOSER, Job, consortium_for
 from tests.combinations.rows import Row
+from tests.living import Living
 
 ROOT = Path(__file__).parents[2]
 SCRIPT = ROOT / "examples/study/train.py"
 JOIN = 24
 """Of the manual's 30 rounds."""
+
+
+@pytest.fixture(scope="module")
+def python():
+    with forking_python("tests.combinations.ring_faults") as program:
+        yield program
+
+
+def restart_at(job, round, part, *names):
+    """Run all scripts, and restart these members' peers and scripts when they are about to send such a chunk."""
+    for name in names:
+        Path(name, "stalls-at").write_text(f"{round} {part:d}")
+    job._run_scripts(*job.folders)
+    job.until(lambda: all(Path(name, "has-stalled").exists() for name in names), "they have reached that stage")
+    for name in names:
+        job.kill(name)
+        job._kill_script(name)
+        Path(name, "stalls-at").unlink()
+    job.launch(*names)
+    job._run_scripts(*names)
 
 
 class Hospitals(Job):
@@ -31,17 +53,7 @@ class Hospitals(Job):
             (self.folders[name] / "closed-ports").write_text(f"{ports[place - 2]} {ports[place - 3]}")
 
     def restart(self):
-        unlucky = {name: self.folders[name] for name in ("site-1", "site-3")}  # Without them, the ring is split.
-        for folder in unlucky.values():
-            (folder / "stalled-round").write_text(str(JOIN))
-        self._run_scripts(*self.folders)
-        self.until(lambda: all((folder / "has-stalled").exists() for folder in unlucky.values()), "both upload")
-        for name, folder in unlucky.items():
-            self.kill(name)
-            self._kill_script(name)
-            (folder / "stalled-round").unlink()
-        self.launch(*unlucky)
-        self._run_scripts(*unlucky)
+        restart_at(self, JOIN, Part.UPLOAD, "site-1", "site-3")  # Without them, the ring is split.
 
     def _run_scripts(self, *names):
         for name in names:
@@ -67,10 +79,9 @@ def options_in_manual():
 
 @pytest.mark.long
 @pytest.mark.timeout(1800)
-def test_all_end_with_one_model_whose_auc_is_that_of_scikit_learn(p2pfl, tmp_path):
+def test_all_end_with_one_model_whose_auc_is_that_of_scikit_learn(python, p2pfl, tmp_path):
     row = Row.of("ring", "restart")
     with (
-        forking_python("tests.combinations.ring_faults") as python,
         consortium_for(row, tmp_path) as (folders, _),
         Hospitals(row, folders, python, p2pfl) as job,
     ):
@@ -96,3 +107,24 @@ def test_all_end_with_one_model_whose_auc_is_that_of_scikit_learn(p2pfl, tmp_pat
         torch.testing.assert_close(torch.load(saved)["model"], weights, rtol=0, atol=0)
         printed = re.search(r"the final model, over all members: auc ([\d.]+\d)", job.printed(name))
         assert float(printed[1]) == pytest.approx(auc, abs=5e-4)
+
+
+@pytest.mark.long
+@pytest.mark.timeout(1800)
+def test_a_join_that_breaks_after_unmasking_fails_the_job_which_can_be_continued(python, p2pfl, tmp_path):
+    row = Row.of("ring")
+    with consortium_for(row, tmp_path) as (folders, proposal), Job(row, folders, python, p2pfl) as job:
+        job.agree([*proposal, "--set=deadlines.round=20"])
+        restart_at(job, job.proposed.terms().charter.join_round, Part.RESULT, *folders)
+        Living.until(job, lambda: all(script.poll() is not None for script in job._scripts.values()))
+        job._scripts.clear()
+        assert job.finish(job.proposed).state == "failed"
+        assert "--unfinished" in p2pfl("jobs", PROPOSER, job.proposed.id)
+        assert not list(masked(SimpleNamespace(job=job, names=folders)))
+
+        told = []
+        job.proposed = job[PROPOSER].propose(continues=job.proposed, unfinished=True, tell=told.append)
+        assert any("all invited members see site-0's last average" in line for line in told)
+        job.approve(job.proposed, dataset=None, confirm=lambda *_: None)
+        job.run()
+        assert job.proposed.state == "done"

@@ -31,6 +31,7 @@ MAIN = [
         "ring member-dp epochs missed",
         "group file 16bit late",
         "group patience while by-number",
+        "ring diffusion weighted patience reboot",
     )
 ]
 """The rows of `make test-combinations`. They have each value, and stay as they are when one is added."""

@@ -1,4 +1,4 @@
-"""The script of all rows: `train.py SITE LOOP SAVING`. Its journal has each model that it has held."""
+"""The script of all rows: `train.py SITE LOOP SAVING ROUNDS`. Its journal has each model that it has held."""
 
 import json
 import math
@@ -11,7 +11,7 @@ from safetensors.numpy import load_file
 from torch.nn.functional import cross_entropy
 
 import p2pfl
-from tests.combinations.problem import MOMENTUM, RATE, ROUNDS, make_model, metrics_of, rows_of
+from tests.combinations.problem import MOMENTUM, RATE, make_model, metrics_of, rows_of
 
 site, loop, saving = int(sys.argv[1]), sys.argv[2], sys.argv[3]
 inputs, labels = map(torch.from_numpy, rows_of(site))
@@ -19,7 +19,7 @@ is_large = "base" in load_file("../start.safetensors")
 model = make_model(has_base=is_large)
 optimizer = torch.optim.SGD(model.parameters(), RATE, MOMENTUM)
 epochs_per_round = 2 if loop == "epochs" else 1
-epochs = ROUNDS * epochs_per_round
+epochs = int(sys.argv[4]) * epochs_per_round
 best = {"loss": math.inf}
 
 

@@ -26,6 +26,7 @@ VALUES = {
     "algorithm": {
         "fedavg": value(),
         "diloco": value("training.algorithm=diloco", "training.options.beta=0.5", outer_step=nesterov),
+        "diffusion": value("training.algorithm=exact-diffusion", gain=0.5),
         "personal": value(
             "training.algorithm=partial-sharing", 'training.options.personal=["bias"]', has_own_bias=True
         ),

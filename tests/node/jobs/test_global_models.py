@@ -1,5 +1,7 @@
 """Only models that all members are meant to have count as global, and can become a member's best."""
 
+from unittest.mock import Mock
+
 import numpy as np
 import pytest
 from safetensors.numpy import load_file, save_file
@@ -10,6 +12,7 @@ from p2pfl.node.disk.start_file import metadata_in
 from p2pfl.node.jobs.training.best_average import OwnBest
 from p2pfl.node.jobs.training.global_models import holds_global, is_global_after
 from p2pfl.node.jobs.training.run import LocalTraining
+from p2pfl.node.jobs.training.script.steps import ScriptSteps, note_start
 from p2pfl.node.jobs.training.setup import Peer
 from tests.node.jobs.peers import found
 
@@ -58,3 +61,11 @@ def test_a_local_model_never_replaces_the_result(tmp_path):
     assert OwnBest(peer).choose(initial, None, is_done=False).earlier == 2
     save_file(load_file(path), path, {"charter": peer.started.charter, "rounds": "2"})  # as 0.6.0 has kept it
     assert OwnBest(peer).choose(initial, None, is_done=False).earlier is None
+
+
+@pytest.mark.parametrize("has_join", [True, False])
+def test_a_join_gives_all_members_one_outer_momentum_again(has_join):
+    trainer = Mock(steps=Mock(ScriptSteps, global_averages=0))
+    for round, is_global, mixed in ((9, has_join, False), (10, True, True)):
+        note_start(trainer, round, is_global=is_global, mixed=mixed, has_outer_step=True, join_round=8)
+        assert trainer.steps.starts_global == has_join

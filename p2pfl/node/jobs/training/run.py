@@ -312,6 +312,7 @@ class _Run:
             checks,
             self.global_after,
             has_outer_step=charter.training.traits.outer_step is not None,
+            join_round=charter.join_round,
         )
 
         def adopt(round: Round, vector: Vector, mixed: bool) -> None:
@@ -525,6 +526,7 @@ class LocalTraining:
         checks: see each update, if a script makes the steps.
         global_after: the numbers of rounds after which the model is global. The caller adds to it as rounds end.
         has_outer_step: whether the algorithm moves the model after the averaging.
+        join_round: see `Charter.join_round`.
     """
 
     def __init__(
@@ -539,9 +541,11 @@ class LocalTraining:
         checks: ScriptChecks | None = None,
         global_after: Container[int] = (0,),
         has_outer_step: bool = False,
+        join_round: int | None = None,
     ) -> None:
         self._global_after = global_after
         self._has_outer_step = has_outer_step
+        self._join_round = join_round
         self._threads = threads
         self._best = best
         self._snapshots: tuple[_Snapshot, ...] = (_Snapshot(BEFORE_RUN, lambda: state, kept_file_of(trainer)),)
@@ -579,6 +583,7 @@ class LocalTraining:
             is_global=round in self._global_after,
             mixed=mixed,
             has_outer_step=self._has_outer_step,
+            join_round=self._join_round,
         )
         trained = self._trainer.train(vector, round, seconds, mixed)
         if self._checks is not None:
