@@ -4,8 +4,8 @@
 2. A member that is slow, or away for under a minute between sums, is in every sum that it was drawn for.
 3. Without faults, nobody sends over 1.1 times the design's traffic.
 
-Every member must also end `done`, unless an absence of over a minute was in the way. A forwarder that
-throttles or tampers counts as an absence only if no path avoids it.
+Every member must also end `done`, unless an absence of over a minute was in the way, or one has spoiled a join
+that may not be repeated. A forwarder that throttles or tampers counts as an absence only if no path avoids it.
 """
 
 import argparse
@@ -290,6 +290,14 @@ def excess_traffic(run: Run) -> Iterator[str]:
             yield f"{name} sends {run.models_sent(who):.2f} models, and the design has {design_traffic(run, who):.2f}"
 
 
+def lost_opened_join(run: Run) -> bool:
+    """Return whether an absence began in a join that was then unmasked in vain. Such a join must not be repeated."""
+    if not any("begun to unmask" in end.reason for end in run.ends.values()):
+        return False
+    began = min(at for (_, round), at in _first_uploads(run).items() if round >= run.plan.first_of_all)
+    return any(began <= at <= run.network.now for each in _absences(run.job) for at in each.starts)
+
+
 def unfinished(run: Run) -> Iterator[str]:
     """Check the invariants, and that all end.
 
@@ -303,6 +311,8 @@ def unfinished(run: Run) -> Iterator[str]:
     gave_up = tuple(f"{hosts[who].name} ends, " for who in missed_end if "did not come back" in run.failure)
     if run.failure and "after the last fault" not in run.failure and not run.failure.startswith(gave_up):
         yield run.failure
+    if lost_opened_join(run):
+        return
     for who in sorted(set(range(len(hosts))) - done - missed_end):
         yield f"{hosts[who].name} does not end done: {run.ends.get(who) or run.failure}"
 

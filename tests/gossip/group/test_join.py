@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 from link_jobs import FAST, Job, Run
+from link_soak import lost_opened_join
 
 from p2pfl.core.ids import Round
 from p2pfl.core.machine import Persist, Persisted, Send, SendBulk, WorkKey
@@ -104,6 +105,8 @@ def test_a_join_that_may_have_been_opened_is_not_repeated_even_after_restarts() 
     job = Watched([Crash(after(Revealing), who, 10.0) for who in range(5)])
     job.verify_failed("begun to unmask")
     assert not job.written[Uploading, JOIN + 1]
+    assert lost_opened_join(job.run)
+    assert not lost_opened_join(undisturbed().run)
 
 
 def test_holders_pass_the_join_on_after_a_restart() -> None:
