@@ -20,3 +20,20 @@ def test_members_with_different_momenta_make_equal_outer_steps_after_the_join(jo
         models.append(trainer.train(joined + 1, joined_in + 2).vector)
     assert np.array_equal(*models)
     assert not np.allclose(models[0], 1)
+
+
+@pytest.mark.parametrize("is_late", [True, False], ids=["late", "no average"])
+def test_members_stay_in_step_if_one_keeps_its_update_of_the_first_round_after_the_join(is_late):
+    models = []
+    for kept in (0.0, 0.5):
+        trainer, average = corrected({"algorithm": "fedadam"}, join_round=1)
+        trainer.train(average, 1)
+        trainer.note_late_average(1, average)
+        trainer.train(average, 2, mixed=False)
+        if is_late:
+            average = average + 1
+        if is_late and kept:
+            trainer.note_late_average(2, average)
+        trainer.train(average + np.float32(kept), 3, mixed=is_late and not kept)
+        models.append(trainer.train(average + 2, 4).vector)
+    assert np.array_equal(*models)

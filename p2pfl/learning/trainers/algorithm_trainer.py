@@ -190,7 +190,9 @@ class AlgorithmRounds(Rounds):
         self._proposed: _Proposed | None = None
         self._join_round = join_round
         self._is_in_group = False
-        """Whether this peer's update has been in an average after the join."""
+        """Whether the state has been started anew from an average of all members of a graph."""
+        self._last_late = -1
+        """The round of the last average that did not count as `mixed`."""
         traits = traits_of(algorithm.name, algorithm.options())
         self._corrects_drift = traits.corrects_drift
         self._steps_when_late = traits.steps_when_late
@@ -237,6 +239,7 @@ class AlgorithmRounds(Rounds):
 
     def note_late_average(self, round: int, average: Vector) -> None:
         """See `Trainer.note_late_average`."""
+        self._last_late = round
         if self._steps_when_late and len(self._late) < MAX_LATE_AVERAGES:
             self._late[round] = average.copy()
 
@@ -279,6 +282,8 @@ class AlgorithmRounds(Rounds):
             # A join never counts as `mixed`, in whichever round it has succeeded.
             self._is_in_group |= mixed and round > self._join_round + 1
             if not self._is_in_group and self._proposed is not None:
+                # Once is enough. A peer that is late in this round would otherwise lose the others' outer step.
+                self._is_in_group = self._join_round <= self._last_late < round
                 model = self._shared.merge(self._proposed.state["x"], self._split(vector)[0])
                 return self._algorithm.init(model, self._space)
         return self._state_after(vector, mixed, round)

@@ -227,6 +227,9 @@ class _Run:
         checkpoint = Checkpoint(Round(0), initial, None) if opened.resume is None else opened.resume.checkpoint
         vector = _vector_at(checkpoint)
         model = peer.trainer.model_after(vector, checkpoint.mixed)
+        join = peer.federation.charter.join_round
+        if join is not None and checkpoint.released >= join and not checkpoint.mixed:  # The trainer's state is older.
+            peer.trainer.note_late_average(checkpoint.released, checkpoint.base)
         every = config.history_every  # The history keeps the model of one in so many rounds.
         history = files.enter_context(_open_history(run_path / HISTORY_FILE, every, model.nbytes, checkpoint.round))
         status = StatusWriter(run_path / STATUS_FILE)
