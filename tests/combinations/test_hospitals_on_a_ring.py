@@ -119,7 +119,7 @@ def test_a_join_that_breaks_after_unmasking_fails_the_job_which_can_be_continued
         Living.until(job, lambda: all(script.poll() is not None for script in job._scripts.values()))
         job._scripts.clear()
         assert job.finish(job.proposed).state == "failed"
-        assert "--unfinished" in p2pfl("jobs", PROPOSER, job.proposed.id)
+        assert all("--continue JOB --unfinished" in job.printed(name) for name in folders)
         assert not list(masked(SimpleNamespace(job=job, names=folders)))
 
         told = []
