@@ -1,4 +1,4 @@
-"""How a graph's job ends: the traffic of its end over that of its training, its final models, and members' weights.
+"""One last sum on a graph: its traffic over that of the training, the final models, and members' weights.
 
 The protocol runs in virtual time, and members reach only their neighbors. Every hop of every vector counts. Each local
 round adds to a parameter of its own, so the final model shows each member's weight.
@@ -59,6 +59,7 @@ def measure(graph: nx.Graph, rounds: int, seed: int, *, is_weighted: bool, settl
     if is_weighted:
         samples = [int(each) for each in 10 ** np.random.default_rng(seed).uniform(2, 4, len(graph))]
         averaging |= weighting_terms(max(samples))
+    averaging["join"] = False  # `star_draw.py` has the traffic of a job with a join.
     if settles:
         averaging["last_sum"] = False
     job = Job([FAST] * len(graph), 1e5, rounds, seconds=0.1, terms={"averaging": averaging}, samples=samples, seed=seed)

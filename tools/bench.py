@@ -23,6 +23,7 @@ NAMES = (
     "compressed_updates",
     "deaths",
     "sites",
+    "star_draw",
     "last_sum",
     "trial",
     "dense",
