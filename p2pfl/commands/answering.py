@@ -60,27 +60,36 @@ def approve(
 ) -> None:
     """Show what a job reads, sends and reveals, and ask for your approval.
 
-    A script's job then waits until you start the script with p2pfl run. For other jobs, your dataset is checked before
+    A script's job then waits for p2pfl run. If that runs with --follow, you are shown the command that it will start;
+    approve again to start a job that it has passed over. For other jobs, your dataset is checked before
     the approval is signed. If the job brings code, that runs with your permissions from the check on, so read it first.
 
     In a program, write --yes. Without a terminal, the answer is read from standard input, and empty input or 20 seconds
     of silence approve the job.
     """
-    from p2pfl.commands.text.jobs import heading, series_approval_lines, terms_lines
+    from p2pfl.commands.text.jobs import command_lines, heading, series_approval_lines, terms_lines
     from p2pfl.core.settings import settings_from
     from p2pfl.node.consortium.dataset_choice import reads_own_data
+    from p2pfl.node.consortium.following import allow, command_of, to_confirm
 
     handle = _job(folder, job)
     handle.await_files(only_terms=False, tell=say)  # The summary of a task's code needs all files.
     questions = Consent(context, yes=yes)
     terms = terms_lines(handle, dataset)
     say_all([*heading(handle.consortium, handle.view()), *terms])
+    unconfirmed = to_confirm(handle)
+    if unconfirmed and dataset in (None, handle.dataset()):
+        _confirm_command(unconfirmed, questions)
+        if not any(each.waits_for_you for each in (handle.series() if series else [handle])):
+            return
     listed = handle.unanswered(say) if series else [handle]
     if not listed:
         say("no job of this series waits for your answer")
         return
     if len(handle.series()) > 1:
         say_all(series_approval_lines(handle, listed))
+    if command := command_of(handle, dataset):
+        say_all(command_lines(handle, command, dataset))
     what = f"the {counted(len(listed), 'job')} above" if series else "it"
     if reads_own_data(handle.terms(dataset).charter, dataset):
         questions.ask(f"approve {what}, for the data that your script reads?")
@@ -93,6 +102,7 @@ def approve(
         if checked.warnings:
             questions.ask("approve it all the same?")
         questions.verify_no_late_refusal()
+        allow(listed, command)
 
     from_options = {"id": id_columns, "consent": consent, "min_rows": min_rows}
     given = {key: value for key, value in from_options.items() if value is not None}
@@ -109,6 +119,20 @@ def approve(
         )
     say(datasets_text(view.datasets))
     warn_if_peer_is_down(handle)
+
+
+def _confirm_command(jobs: list["JobHandle"], questions: Consent) -> None:
+    """Let `p2pfl run --follow` start jobs of one series that this member has approved already."""
+    from p2pfl.commands.text.jobs import command_lines
+    from p2pfl.node.consortium.following import allow, command_of
+
+    command = command_of(jobs[0])
+    say_all(command_lines(jobs[0], command))
+    ids = ", ".join(job.id[:8] for job in jobs)
+    questions.ask(f"you have approved {ids} already; start this command?")
+    questions.verify_no_late_refusal()
+    allow(jobs, command)
+    say(f"confirmed the command for {ids}")
 
 
 @answering_app.command(epilog="Next: p2pfl jobs.")

@@ -9,6 +9,7 @@ themselves, so that the command line starts quickly.
 """
 
 import json
+from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -40,7 +41,7 @@ from p2pfl.core.text import quoted
 
 if TYPE_CHECKING:
     from p2pfl.node.charter.change_record import Change
-    from p2pfl.node.consortium.client import Consortium
+    from p2pfl.node.consortium.client import Consortium, JobHandle
 
 consortium_app = typer.Typer()
 
@@ -215,6 +216,7 @@ def propose(
         like=like,
         unfinished=unfinished,
     )
+    _allow_command(job, tell)
     if not as_json:
         show_proposed(job)
     if wait and len(series := job.series()) > 1:
@@ -236,6 +238,17 @@ def propose(
             "series": series_json(job),
         }
         emit(job.view().to_json() | {"judgment": job.judgment().to_json()} | results)
+
+
+def _allow_command(job: "JobHandle", tell: Callable[[str], None]) -> None:
+    """Show the proposer what `p2pfl run --follow` will start, since a proposal is an approval."""
+    from p2pfl.commands.text.jobs import command_lines
+    from p2pfl.node.consortium.following import allow, command_of
+
+    command = command_of(job)
+    for line in command_lines(job, command):
+        tell(line)
+    allow(job.series(), command)
 
 
 def _say_on_stderr(line: str) -> None:

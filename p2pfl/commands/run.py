@@ -20,6 +20,10 @@ if TYPE_CHECKING:
 
 run_app = typer.Typer()
 
+FollowedDataset = Annotated[
+    str | None,
+    typer.Option(help="With --follow: the dataset in peer.toml that the script reads. Default: your usual one."),
+]
 USUAL_PEERS = 4
 USUAL_ROUNDS = 10
 MAX_PEERS = 32
@@ -116,6 +120,10 @@ def run(
             help="With --config: train without sending anything, to check the script and get your local-only baseline.",
         ),
     ] = False,
+    follow: Annotated[
+        bool, typer.Option("--follow", help="With --config: stay up, and run the script for each job that you approve.")
+    ] = False,
+    dataset: FollowedDataset = None,
 ) -> None:
     """Federate your training script: in a local trial, or as a real member.
 
@@ -125,9 +133,17 @@ def run(
 
     With --config, the script trains on your own data, in a job that you have approved.
     """
-    script = _module_named(target) if module else _file_named(target)
+    script = script_named(target, is_module=module)
+    if not follow:
+        refuse_options(context, ("dataset",), "applies only with --follow")
     if config is not None:
         refuse_options(context, _OF_TRIALS, "applies only to a trial, and with --config the job has the settings")
+        if follow:
+            from p2pfl.script.follow import Follower
+
+            refuse_options(context, ("job", "alone", "rounds", "folder"), "does not apply with --follow")
+            Follower(config, dataset, script, arguments or (), say).run()
+            return
         if alone:
             environment = _environment_alone(script, config, job, rounds, folder)
         else:
@@ -135,7 +151,7 @@ def run(
             environment = _environment_of_member(script, config, job)
         _run_as_member(script, arguments or (), config, environment)
         return
-    refuse_options(context, ("job", "alone"), "applies only with --config FOLDER")
+    refuse_options(context, ("job", "alone", "follow"), "applies only with --config FOLDER")
     from p2pfl.core.settings import merged, settings_from
     from p2pfl.core.terms.series import combinations, grid_from
     from p2pfl.node.charter.chosen_topology import nodes_of, with_topology
@@ -177,6 +193,10 @@ def run(
     else:
         result, folder = _run_trial(settings, folder, debug=bool(context.obj))
         _show(result, folder, settings)
+
+
+def script_named(name: str, *, is_module: bool) -> "Script":
+    return _module_named(name) if is_module else _file_named(name)
 
 
 def _file_named(name: str) -> Path:
@@ -246,17 +266,23 @@ def _run_as_member(script: "Script", arguments: Sequence[str], config: Path, env
     from p2pfl.node.consortium.client import Consortium
     from p2pfl.script.arguments import filled
     from p2pfl.script.job_choice import parameters_of
+    from p2pfl.script.job_run import output_of, remaining
     from p2pfl.script.opening import JOB
     from p2pfl.script.role import ALONE, OUTPUT, SERIES_OUTPUT
-    from p2pfl.script.series_run import output_of, remaining, run_series
+    from p2pfl.script.series_run import run_series
 
     output = Path(environment.get(OUTPUT, Path.cwd()))
     if environment[JOB] and ALONE not in environment:
         job = Consortium(config).job(environment[JOB])
         if getattr(job.terms().charter, "series", None) is not None:
-            if remaining(job.series()):
+            if own := remaining(job.series()):
                 run_series(config, job.series(), script, arguments, say)
                 say_all(series_table(job.series_results()))
+                if lapsed := [each.id[:8] for each in own if each.state == "lapsed"]:
+                    raise RoundFailed(
+                        f"{counted(len(lapsed), 'job')} of the series lapsed; p2pfl jobs {quoted(config)} {lapsed[0]} "
+                        "says why, and how to go on"
+                    )
                 if not any(each.result for each in job.series()):
                     raise RoundFailed(f"no job of the series has a result; p2pfl jobs {quoted(config)} says why")
                 say(f"next: p2pfl export {quoted(config)} model.safetensors --job JOB")

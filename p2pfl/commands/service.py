@@ -1,4 +1,4 @@
-"""`p2pfl service install`: runs a member's peer as a service of systemd, with its settings as they are."""
+"""`p2pfl service install`: runs a member's peer, or `p2pfl run --follow`, as a service of systemd."""
 
 import getpass
 import os
@@ -11,12 +11,14 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from p2pfl.commands.common import MemberFolder, say
+from p2pfl.commands.common import MemberFolder, refuse_options, say
+from p2pfl.commands.run import FollowedDataset, script_named
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.text import quoted
 
 if TYPE_CHECKING:
     from p2pfl.node.disk.home import Home
+    from p2pfl.script.runner import Script
 
 service_app = typer.Typer(
     help="Run a member's peer as a service.", no_args_is_help=True, epilog="Next: p2pfl service install FOLDER."
@@ -62,6 +64,32 @@ NoNewPrivileges=yes
 [Install]
 WantedBy={target}
 """
+FOLLOW_UNIT = """\
+# Written by p2pfl service install. Run that again after the folder, the script or the program has moved.
+[Unit]
+Description=p2pfl script of {member}
+After=p2pfl-{member}.service remote-fs.target
+
+[Service]
+Type=exec
+{user}UMask=0077
+WorkingDirectory={folder}
+ExecStart={program} {arguments}
+Environment=PYTHONUNBUFFERED=1
+EnvironmentFile=-{environment}
+Restart=always
+RestartSec=30
+# p2pfl passes SIGTERM on, and ends after the script.
+KillMode=mixed
+SuccessExitStatus=143
+OOMPolicy=continue
+NoNewPrivileges=yes
+
+[Install]
+WantedBy={target}
+"""
+"""It has no sandbox, since only the operator knows what the script reads and writes."""
+SCRIPT_VARIABLES = ("PATH", "OMP_NUM_THREADS", "KERAS_BACKEND")
 HARDENING = """\
 CapabilityBoundingSet={capabilities}
 AmbientCapabilities={capabilities}
@@ -105,7 +133,12 @@ def _group() -> None:
 
 @service_app.command("install", epilog="Next: the systemctl command in its last line; then p2pfl status.")
 def install(
+    context: typer.Context,
     folder: MemberFolder = Path(),
+    arguments: Annotated[
+        list[str] | None, typer.Argument(metavar="[-- ARGUMENTS]", help="With --follow: the script's own arguments.")
+    ] = None,
+    *,
     output: Annotated[
         Path | None, typer.Option("--output", "-o", help="Write the unit to this file instead of systemd's folder.")
     ] = None,
@@ -113,6 +146,12 @@ def install(
         bool, typer.Option("--serve", help="Run p2pfl serve, which stays up and takes jobs, instead of p2pfl peer.")
     ] = False,
     with_page: Annotated[bool, typer.Option("--page", help="With --serve: also serve the web UI.")] = False,
+    follow: Annotated[
+        str | None,
+        typer.Option(metavar="SCRIPT", help="Write a second unit, for p2pfl run SCRIPT --follow in this directory."),
+    ] = None,
+    module: Annotated[bool, typer.Option("--module", "-m", help="With --follow: SCRIPT is a module.")] = False,
+    dataset: FollowedDataset = None,
 ) -> None:
     """Write a systemd unit that runs this member's peer: at boot as root's, else while this user is logged in.
 
@@ -121,11 +160,16 @@ def install(
     """
     from p2pfl.node.disk.home import open_home
     from p2pfl.node.disk.key_files import PASSPHRASE_FILE_VARIABLE, is_under_passphrase
-    from p2pfl.node.disk.store import KEY_MODE, write_atomic
     from p2pfl.node.upkeep.privileges import ADVICE, privilege_problem
 
     home = open_home(folder)
     variables = {name: os.environ[name] for name in VARIABLES if os.environ.get(name)}
+    if follow is not None:
+        refuse_options(context, ("serve", "with_page"), "is for the peer's unit, which a command of its own writes")
+        variables.pop(PASSPHRASE_FILE_VARIABLE, None)
+        _install_follower(home, dataset, script_named(follow, is_module=module), arguments or [], output, variables)
+        return
+    refuse_options(context, ("arguments", "module", "dataset"), "applies only with --follow")
     if PASSPHRASE_FILE_VARIABLE in variables:
         variables[PASSPHRASE_FILE_VARIABLE] = str(Path(variables[PASSPHRASE_FILE_VARIABLE]).absolute())
     if with_page and not serve:
@@ -139,32 +183,80 @@ def install(
             "that only you can read, and name that as passphrase_file"
         )
     is_system = os.geteuid() == 0
-    unit_name = f"p2pfl-{home.config.name}.service"
-    unit_folder = SYSTEM_UNITS if is_system else Path.home() / ".config/systemd/user"
-    path = output or unit_folder / unit_name
-    environment = path.absolute().with_name(f"{path.name}.env")
+    path, environment = _paths_of(f"p2pfl-{home.config.name}", output)
     text = unit_for(
         home, is_system=is_system, serve=serve, with_page=with_page, environment=environment, variables=variables
     )
-    try:
-        path.parent.mkdir(parents=True, exist_ok=True)
-        path.write_text(text, encoding="utf-8")
-    except OSError as error:
-        raise InvalidConfig(f"{path}: cannot be written: {error.strerror}") from error
-    say(f"{path}: runs the peer of {home.config.name}")
-    if variables:  # not in the unit, which all users can read: they may hold passwords
-        write_atomic(environment, _environment_text(variables).encode(), KEY_MODE)
-        say(f"{environment}: gives it {', '.join(variables)}")
+    _write(path, text, f"the peer of {home.config.name}", environment, variables)
     if "P2PFL_DATABASE" not in variables and any(file.endswith(".sql") for file in _data_files(home)):
         say(f"warning: a dataset is a query, and P2PFL_DATABASE is not set here; write it into {environment}")
     if not is_system and (ports := _low_ports(home)):
         say(f"warning: a user's service may not listen at port {ports[0]}; run this as root, or choose a higher port")
     if problem := privilege_problem(home):
         say(f"warning: {problem}; {ADVICE}")
+    _show_next(path, output)
+
+
+def _install_follower(
+    home: "Home",
+    dataset: str | None,
+    script: "Script",
+    arguments: list[str],
+    output: Path | None,
+    variables: dict[str, str],
+) -> None:
+    from p2pfl.node.consortium.dataset_choice import usual_dataset
+    from p2pfl.node.consortium.ledger_file import LedgerFile
+    from p2pfl.script.follow import command_text
+
+    command = command_text(script, arguments)
+    dataset = home.dataset(dataset or usual_dataset(LedgerFile(home))).name
+    path, environment = _paths_of(f"p2pfl-{home.config.name}-follow-{dataset}", output)
+    folder = home.path.resolve()
+    target = [str(script.absolute())] if isinstance(script, Path) else ["-m", script]
+    words = ["run", *target, "--config", str(folder / home.file), "--follow", "--dataset", dataset, "--", *arguments]
+    is_system = os.geteuid() == 0
+    text = FOLLOW_UNIT.format(
+        member=home.config.name,
+        user=f"User={folder.owner()}\nGroup={folder.group()}\n" if is_system else "",
+        folder=_escaped(Path.cwd()),
+        program=" ".join(map(_word, _program())),
+        arguments=" ".join(map(_argument, words)),
+        environment=_escaped(environment),
+        target="multi-user.target" if is_system else "default.target",
+    )
+    of_script = {name: os.environ[name] for name in SCRIPT_VARIABLES if os.environ.get(name)}
+    _write(path, text, f"for each approved job on the dataset {dataset}: {command}", environment, variables | of_script)
+    _show_next(path, output)
+
+
+def _paths_of(name: str, output: Path | None) -> tuple[Path, Path]:
+    """Return the files of a unit and of its variables."""
+    unit_folder = SYSTEM_UNITS if os.geteuid() == 0 else Path.home() / ".config/systemd/user"
+    path = output or unit_folder / f"{name}.service"
+    return path, path.absolute().with_name(f"{path.name}.env")
+
+
+def _write(path: Path, text: str, what: str, environment: Path, variables: Mapping[str, str]) -> None:
+    from p2pfl.node.disk.store import KEY_MODE, write_atomic
+
+    try:
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_text(text, encoding="utf-8")
+    except OSError as error:
+        raise InvalidConfig(f"{path}: cannot be written: {error.strerror}") from error
+    say(f"{path}: runs {what}")
+    if variables:  # not in the unit, which all users can read: they may hold passwords
+        write_atomic(environment, _environment_text(variables).encode(), KEY_MODE)
+        say(f"{environment}: gives it {', '.join(variables)}")
+
+
+def _show_next(path: Path, output: Path | None) -> None:
+    is_system = os.geteuid() == 0
     control = "systemctl" if is_system else "systemctl --user"
     if not is_system:
         say(f"to keep it running after you log out: loginctl enable-linger {quoted(getpass.getuser())}")
-    say(f"next: {control} daemon-reload && {control} enable --now {quoted(path.absolute()) if output else unit_name}")
+    say(f"next: {control} daemon-reload && {control} enable --now {quoted(path.absolute()) if output else path.name}")
 
 
 def _environment_text(variables: Mapping[str, str]) -> str:
@@ -283,3 +375,8 @@ def _word(path: Path | str) -> str:
     """Return a path as one word of a unit; see "Quoting" in systemd.syntax(7)."""
     text = _escaped(path).replace("\\", "\\\\").replace('"', '\\"')
     return f'"{text}"' if any(character.isspace() or character in "\"'" for character in text) else text
+
+
+def _argument(text: str) -> str:
+    """Return an argument that systemd passes on as it is; see "Command lines" in systemd.service(5)."""
+    return {"": '""', ";": r"\;"}.get(text) or _word(text).replace("$", "$$")

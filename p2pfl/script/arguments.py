@@ -3,10 +3,11 @@
 import json
 import re
 from collections.abc import Sequence
+from decimal import Decimal
 from pathlib import Path
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.core.terms.series import NAME, Parameters, is_value, value_from, value_text
+from p2pfl.core.terms.series import NAME, Parameters, Value, is_value, value_from, value_text
 
 PARAMETERS = "P2PFL_PARAMETERS"
 """The environment variable with `all` of the job's parameters, and those that are `in_arguments`, as JSON."""
@@ -27,10 +28,17 @@ def filled(arguments: Sequence[str], parameters: Parameters, output: Path) -> tu
     named = named_in(arguments, parameters)
 
     def text_for(match: re.Match[str]) -> str:
-        return str(output) if match[1] is None else value_text(named[match[1]])
+        return str(output) if match[1] is None else _argument_text(named[match[1]])
 
     environment = {PARAMETERS: json.dumps({"all": parameters, "in_arguments": named})}
     return [_PLACEHOLDER.sub(text_for, each) for each in arguments], environment
+
+
+def _argument_text(value: Value) -> str:
+    text = value_text(value)
+    if value < 0 and "e" in text:  # argparse takes -1e-05 for an option, and -0.00001 for a value.
+        return f"{value:.1f}" if value <= -1 else f"{Decimal(text):f}"
+    return text
 
 
 def numbers_in(arguments: Sequence[str]) -> dict[str, str]:

@@ -71,7 +71,7 @@ def job_to_try(folder: Path) -> str | None:
     if jobs:
         return jobs[0]
     for job in (consortium.job(view.id) for view in views if view.state is State.DONE):
-        if _needs_script(job) and not job.terms().charter.is_evaluation:
+        if needs_script(job) and not job.terms().charter.is_evaluation:
             return job.id
     if is_for_scripts(load_any_charter(consortium.file.home.charter_path)):
         return None
@@ -106,10 +106,10 @@ def _one_of_each_series(consortium: Consortium, views: list[JobView]) -> list[st
 
 def _open_script_jobs(consortium: Consortium) -> list[JobView]:
     views = [view for view in consortium.views() if view.state.is_open and consortium.name in view.invited]
-    return [view for view in views if _needs_script(consortium.job(view.id))]
+    return [view for view in views if needs_script(consortium.job(view.id))]
 
 
-def _needs_script(job: JobHandle) -> bool:
+def needs_script(job: JobHandle) -> bool:
     try:
         return is_for_scripts(job.terms().charter)
     except InvalidConfig:  # Another job's missing or wrong terms must not keep this one from running.

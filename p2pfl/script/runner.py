@@ -9,6 +9,7 @@ import threading
 import time
 import traceback
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
@@ -23,7 +24,9 @@ from p2pfl.script.trial.write_watch import WriteWatch
 Script = Path | str
 """A file, or the name of a module."""
 LAUNCHER = "P2PFL_LAUNCHER"
-"""The environment variable with the id of the process that runs a series. The script ends with that."""
+"""The environment variable with the id of the process that runs job after job. The script ends with that."""
+ERROR_FILE = "P2PFL_ERROR_FILE"
+"""The environment variable with the file in which that process looks for the error of p2pfl that ended the script."""
 FORK_SERVER = "P2PFL_FORK_SERVER"
 """The environment variable that makes this process a trial's fork server, with the descriptor of its socket."""
 _WATCH_SECONDS = 0.5
@@ -105,6 +108,9 @@ def _report(role: Role | None, kind: type[BaseException], error: BaseException, 
         frames = frames.tb_next
     if isinstance(error, P2pflError):
         sys.stderr.write(f"error: {error}\n")
+        if path := os.environ.get(ERROR_FILE):
+            with suppress(OSError):
+                Path(path).write_text(str(error), "utf-8", "replace")
         if role is not None:
             role.tell("refused", reason=str(error), code=error.exit_code)
         return

@@ -1,36 +1,16 @@
 """Runs a member's script for each approved job of a series. The ledger has all state, so a new start goes on."""
 
-import os
-import subprocess
 import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from p2pfl.core.errors import RoundFailed
-from p2pfl.core.terms.series import parameters_text
 from p2pfl.core.text import quoted
 from p2pfl.gossip.consortium.status import State
 from p2pfl.node.consortium.client import JobHandle
-from p2pfl.node.consortium.job_folder import JobFolder
-from p2pfl.script.arguments import filled, named_in
-from p2pfl.script.opening import FOLDER, JOB
-from p2pfl.script.role import SERIES_OUTPUT
-from p2pfl.script.runner import LAUNCHER, Script, command_for, with_hash_seed
-
-POLL_SECONDS = 1.0
-
-
-def remaining(jobs: Sequence[JobHandle]) -> list[JobHandle]:
-    """Return the jobs that this member has approved, and that may still need its script."""
-    approved = [job for job in jobs if job.state.is_open and job.consortium.name in job.approved]
-    return [job for job in approved if not JobFolder.of(job.consortium.file.home, job.id).refused_update]
-
-
-def output_of(job: JobHandle) -> Path:
-    """Make and return the `federation.output` of a job in a series."""
-    output = Path("runs", f"{job.consortium.name}-{job.id[:8]}").absolute()
-    output.mkdir(parents=True, exist_ok=True)
-    return output
+from p2pfl.script.arguments import named_in
+from p2pfl.script.job_run import POLL_SECONDS, remaining, run_job
+from p2pfl.script.runner import Script
 
 
 def run_series(
@@ -63,22 +43,11 @@ def run_series(
 def _run_job(
     config: Path, job: JobHandle, script: Script, arguments: Sequence[str], tell: Callable[[str], None]
 ) -> None:
-    charter = job.terms().charter
-    output = output_of(job)
-    tell(
-        f"job {job.id[:8]}, {charter.series.number} of {charter.series.size}: {parameters_text(charter.parameters)}; "
-        f"its output folder is {os.path.relpath(output)}"
-    )
-    words, environment = filled(arguments, charter.parameters, output)
-    home = job.consortium.file.home
-    environment |= {FOLDER: str(config.absolute()), JOB: job.id}
-    environment |= {SERIES_OUTPUT: str(output), LAUNCHER: str(os.getpid())}
-    environment = with_hash_seed(os.environ | environment)
-    code = subprocess.call(command_for(script, words), env=environment)  # noqa: S603 - the user's script
+    code, _ = run_job(config, job, script, arguments, tell)
     if remaining([job]):
         raise RoundFailed(
             f"the script has ended with code {code}, and job {job.id[:8]} still waits for it; run this command again, "
-            f"or skip the job first: p2pfl refuse {quoted(home.path)} {job.id[:8]}"
+            f"or skip the job first: p2pfl refuse {quoted(config)} {job.id[:8]}"
         )
     if job.state is not State.DONE:
         tell(f"job {job.id[:8]} has no result; the series goes on")

@@ -26,6 +26,7 @@ from starlette.responses import Response
 from p2pfl.core.errors import InvalidConfig, P2pflError
 from p2pfl.node.consortium.client import JobHandle
 from p2pfl.node.consortium.dialects import unconfirmed_dialects
+from p2pfl.node.consortium.following import allow, command_of, followed_command, to_confirm
 from p2pfl.node.consortium.job_folder import JobFolder
 from p2pfl.node.jobs.kind import Checked, OwnJob
 from p2pfl.web import content, mere_proposer
@@ -52,12 +53,14 @@ class Unread(Exception):
         verdict: what the job does, and what it can show.
         checked: what the check of the table found.
         code: a hash of all that. The next form sends it back as its field `read`.
+        command: what `p2pfl run --follow` will start for the job; empty if nothing.
         told: the lines that were printed while the job was drafted.
     """
 
     verdict: PlainVerdict
     checked: Checked
     code: str
+    command: str = ""
     told: list[str] = field(default_factory=list)
 
 
@@ -112,8 +115,13 @@ class Buttons:
                 listed = [each for each in job.series() if each.id in visit.filled.get("listed", ())]
                 with self._turn_to_check(visit):
                     job.approve(
-                        approved_dataset(visit, job) or None, series=listed, confirm=partial(_confirm_approval, visit)
+                        approved_dataset(visit, job) or None,
+                        series=listed,
+                        confirm=partial(_confirm_approval, visit, listed),
                     )
+            case "confirm":
+                visit.verify_approver()
+                _allow_if_shown(visit, to_confirm(job), command_of(job))
             case "refuse-series":
                 visit.verify_approver()
                 job.refuse(reason, series=True)
@@ -137,7 +145,7 @@ class Buttons:
             if has_approved and not job.waits_for_you:  # Nothing is left to sign.
                 _verify_same_approval(visit, job, dataset, options)
                 return
-            job.approve(dataset or None, options=options, confirm=partial(_confirm_approval, visit))
+            job.approve(dataset or None, options=options, confirm=partial(_confirm_approval, visit, [job]))
 
     def propose(self, form: Callable[..., Response], arguments: Arguments, visit: Visit) -> Response:
         """Show what a filled form would propose; once that has been read, propose it.
@@ -172,6 +180,7 @@ class Buttons:
         propose = partial(visit.consortium.propose, tell=told.append, confirm=partial(_confirm_proposal, visit))
         if visit.person().may_approve:
             job = propose(**proposal)
+            _allow_if_shown(visit, job.series(), command_of(job))
         else:  # A person who is no approver may propose only harmless jobs, and may not see errors that quote data.
             mere_proposer.verify_request(proposal)
             with mere_proposer.hidden_errors():
@@ -203,13 +212,20 @@ def _verify_same_approval(visit: Visit, job: JobHandle, dataset: str, options: d
         )
 
 
+def _allow_if_shown(visit: Visit, jobs: list[JobHandle], command: str) -> None:
+    """Allow the command unless it has changed since the form was shown. The job's page then asks again."""
+    if visit.get("command") == command:
+        allow(jobs, command)
+
+
 # These two run just before the signature. They ask for the role again, since the check may have taken minutes.
 
 
-def _confirm_approval(visit: Visit, job: OwnJob[Any], checked: Checked) -> None:
+def _confirm_approval(visit: Visit, listed: list[JobHandle], job: OwnJob[Any], checked: Checked) -> None:
     visit.verify_approver()
     if checked.warnings or unconfirmed_dialects(job):
         _verify_read(visit, job, checked)
+    _allow_if_shown(visit, listed, followed_command(job.home, job.charter, job.dataset.name))
 
 
 def _confirm_proposal(visit: Visit, job: OwnJob[Any], checked: Checked) -> None:
@@ -225,4 +241,4 @@ def _verify_read(visit: Visit, job: OwnJob[Any], checked: Checked) -> None:
     verdict = page_of(job.kind).plain_verdict(job)
     code = hashlib.sha256(ascii((verdict, checked.warnings, job.dataset.name)).encode()).hexdigest()
     if visit.get("read") != code:
-        raise Unread(verdict, checked, code)
+        raise Unread(verdict, checked, code, followed_command(job.home, job.charter, job.dataset.name))

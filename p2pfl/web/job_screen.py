@@ -18,6 +18,7 @@ from p2pfl.gossip.consortium.ledger import JobEntries
 from p2pfl.gossip.consortium.results import agreeing_members
 from p2pfl.gossip.consortium.status import State
 from p2pfl.node.consortium.client import JobHandle
+from p2pfl.node.consortium.following import followed_command, is_followed, to_confirm
 from p2pfl.node.consortium.job_folder import JobFolder
 from p2pfl.node.consortium.series import approval_facts, metric_columns, unanswered
 from p2pfl.node.consortium.views import JobView
@@ -48,6 +49,9 @@ class Details:
         outcome: the job's result, or its progress.
         fields, columns: the form of an approval, and the columns of the chosen dataset.
         listed, series_facts: the ids that an approval of the series covers, and what it adds to the verdict.
+        command: what `p2pfl run --follow` starts once the job is approved; empty if nothing.
+        is_followed: whether that is up.
+        needs_confirmation: whether the job is approved, and the command still needs a person's word.
         fault: the error that has stopped the reading; empty if there was none.
     """
 
@@ -61,6 +65,9 @@ class Details:
     columns: tuple[str, ...] = ()
     listed: list[str] = field(default_factory=list)
     series_facts: list[Fact] = field(default_factory=list)
+    command: str = ""
+    is_followed: bool = False
+    needs_confirmation: bool = False
     fault: str = ""
 
 
@@ -128,6 +135,12 @@ def _read_details(details: Details, visit: Visit, job: JobHandle, dataset: str) 
     details.can_repeat = page.can_repeat(terms, me)
     details.proposed = content.proposed_files(terms)
     details.code = content.code_of(terms)
+    if view.state.is_open:
+        home = visit.consortium.file.home
+        given = view.datasets.get(me, dataset)
+        details.command = followed_command(home, terms.charter, given)
+        details.is_followed = is_followed(home, given)
+        details.needs_confirmation = bool(to_confirm(job))
     if view.state is State.DONE and view.result is not None:
         details.helps_to_score = page.helps_to_score(terms, me) and me not in view.refused
         details.outcome = _outcome(visit, job, checks_data=True)

@@ -108,7 +108,7 @@ class Visit:
             "contacts": consortium.contacts,
             "error": "",
             "unread": None,  # warnings that the person must confirm before a button acts
-            "waiting": [view for view in open_job_views(consortium.file) if view.waits_for_you],
+            "waiting": [view for view in open_job_views(consortium.file) if view.waits_for_you or view.passed_over],
             "is_live": is_live,
             "is_paused": is_paused,
             "datasets": content.dataset_names(consortium),

@@ -19,6 +19,7 @@ from p2pfl.gossip.consortium.status import State
 from p2pfl.node.charter.change_record import Change
 from p2pfl.node.consortium.client import Consortium, JobHandle
 from p2pfl.node.consortium.comparison_state import GLOBAL_IS_WORSE
+from p2pfl.node.consortium.following import is_followed
 from p2pfl.node.consortium.job_folder import JobFolder
 from p2pfl.node.consortium.series import approval_facts
 from p2pfl.node.consortium.views import SHORT, JobView, first_job_views, job_views
@@ -46,6 +47,16 @@ def terms_lines(job: JobHandle, dataset: str | None = None) -> list[str]:
     terms = job.terms(dataset)
     facts = [*job.implementation.facts(terms), *forwarder_facts(terms)]
     return [*fact_lines(facts), *verdict_lines(judgment_of(terms))]
+
+
+def command_lines(job: JobHandle, command: str, dataset: str | None = None) -> list[str]:
+    """Return what an approver reads of the command of `p2pfl run --follow`; nothing if that is empty."""
+    if not command:
+        return []
+    lines = [f"your approval starts: {command}"]
+    if not is_followed(job.consortium.file.home, dataset or job.dataset()):
+        lines.append("p2pfl run --follow is not up now, so the job will wait for it")
+    return lines
 
 
 def series_approval_lines(job: JobHandle, listed: list[JobHandle]) -> list[str]:
@@ -116,6 +127,8 @@ def list_jobs(consortium: Consortium, *, every: bool) -> list[str]:
 
 
 def _status(consortium: Consortium, view: JobView) -> str:
+    if view.passed_over:
+        return "PASSED OVER by run --follow"
     if view.warnings:
         return f"WARNING on your table; {_progress(consortium, view)}"
     if view.mistakes:
@@ -188,8 +201,8 @@ def describe_job(job: JobHandle, *, with_terms: bool = True) -> list[str]:
             f"if no answer comes, ask {', '.join(silent)}: a member whose data fails the job's check cannot approve, "
             f"and only it sees why; {view.proposer} can then propose the job with other settings"
         )
-    if view.problem:
-        lines.append(f"problem here: {view.problem}")
+    problems = {"passed over by run --follow": view.passed_over, "problem here": view.problem}
+    lines += [f"{label}: {problem}" for label, problem in problems.items() if problem]
     if view.result is not None and JobFolder.of(job.consortium.file.home, job.id).is_cleaned:
         lines += [f"result: {view.result}; it was cleaned, and is no longer here", *_model_lines(job)]
     elif view.result is not None:
@@ -231,7 +244,7 @@ def _next_step(job: JobHandle, view: JobView) -> str | None:
             f"mend that and run p2pfl approve {folder} {short_id}; the others see only that you have not "
             f'answered, so if the job must change: p2pfl refuse {folder} {short_id} --reason "WHAT TO CHANGE"'
         )
-    if view.waits_for_you:
+    if view.waits_for_you or view.passed_over:
         which = f"{short_id} --series" if len(job.series()) > 1 else short_id
         return f"p2pfl approve {folder} {which}, or p2pfl refuse {folder} {which}"
     if view.step is not None and view.step.lacks_script:

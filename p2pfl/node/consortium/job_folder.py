@@ -5,6 +5,8 @@ It has what only this member needs; what all share is in the ledger.
     files/          the proposal's files
     options.json    what the approver gave beside the dataset
     own-data        is there if a script reads data of its own choice, and the approver has named no dataset
+    command.txt     the command of `p2pfl run --follow` that the approver was shown
+    passed-over.txt why that command is not started; it may quote data
     begun           is there once the job's process has been started
     cleaned         is there once its result has been removed
     progress.json   how far it is
@@ -160,6 +162,31 @@ class JobFolder:
     def note_own_data(self) -> None:
         """Note that nothing ties the job to a dataset, so that no digest claims it."""
         write_atomic(self.path / "own-data", b"", KEY_MODE)
+
+    @property
+    def command(self) -> str:
+        """The command that `p2pfl run --follow` may start for the job; empty if no approval has shown one."""
+        return self._text("command.txt")
+
+    @property
+    def allowed_at(self) -> int:
+        """When a person last allowed a command, in nanoseconds since 1970; 0 if nobody has."""
+        with suppress(FileNotFoundError):
+            return (self.path / "command.txt").stat().st_mtime_ns
+        return 0
+
+    def allow_command(self, command: str) -> None:
+        self.note_passed_over("")
+        write_atomic(self.path / "command.txt", command.encode(), KEY_MODE)
+
+    @property
+    def passed_over(self) -> str:
+        """Why `p2pfl run --follow` does not start the script; empty if it does, or somebody else has."""
+        why = self._text("passed-over.txt")
+        return why if why and ((step := self.step) is None or step.lacks_script) else ""
+
+    def note_passed_over(self, why: str) -> None:
+        self._note("passed-over.txt", why)
 
     @property
     def has_begun(self) -> bool:

@@ -55,6 +55,7 @@ class JobView:
         warnings: what the job has found wrong with this member's table, such as lost rows; they may quote its data.
         mistakes: what p2pfl has found in this member's script, each with its `kind`, `problem`, `advice` and `caller`.
         transfers: the job's files and model data that have been on their way for more than a few seconds.
+        passed_over: why `p2pfl run --follow` does not start the script for this open job; it may quote data.
     """
 
     id: str
@@ -82,6 +83,7 @@ class JobView:
     warnings: tuple[str, ...] = ()
     mistakes: tuple[Mistake, ...] = ()
     transfers: tuple[Transfer, ...] = ()
+    passed_over: str = ""
 
     def receiving(self, me: str) -> set[str]:
         """Return the members that are known to be still receiving the files of a job that waits for answers."""
@@ -170,6 +172,7 @@ def job_view(file: LedgerFile, job: JobEntries, peer: PeerState) -> JobView:
         warnings=tuple(map(str, serious_warnings(folder))),
         mistakes=tuple(read_mistakes(folder / RUN_FOLDER)),
         transfers=(*peer.transfers.get(job.id, ()), *local.transfers),
+        passed_over=JobFolder(folder).passed_over if status.state.is_open else "",
     )
 
 

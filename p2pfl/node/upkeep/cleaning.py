@@ -38,6 +38,7 @@ REMOVED = {
     "notes of the peer": (
         "result.json",
         "cause.txt",
+        "passed-over.txt",
         DUE_FILE,
         MARK_FILE,
         LOCK_FILE,

@@ -99,6 +99,8 @@ class NoticeMonitor:
         me = self._file.me
         if view.waits_for_you and not self._is_left_to_policy(job, view):
             yield notices.job_waits(home, view)
+        if view.passed_over:
+            yield notices.job_passed_over(home, view)
         if view.warnings:
             yield notices.table_warning(home, view)
         if view.state is State.RUNNING:

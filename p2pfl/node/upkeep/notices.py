@@ -76,6 +76,11 @@ def job_waits(home: Home, job: JobView) -> Notice:
     return _about_job(home, "job_waits", job, "waits for you")
 
 
+def job_passed_over(home: Home, job: JobView) -> Notice:
+    """Return the notice of a job for which `p2pfl run --follow` does not start the script."""
+    return _about_job(home, "job_passed_over", job, "is passed over", "Your script does not run for it.")
+
+
 def table_warning(home: Home, job: JobView) -> Notice:
     """Return the notice of a running job that has found something wrong with this member's table."""
     return _about_job(home, "table_warning", job, "is running")

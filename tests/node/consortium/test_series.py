@@ -28,7 +28,7 @@ from p2pfl.node.disk import shared_values
 from p2pfl.node.jobs.training.script.checks import ScriptChecks
 from p2pfl.node.jobs.training.script.messages import Train, Trained
 from p2pfl.node.jobs.training.verdict import judge_training
-from p2pfl.script import job_parameters, series_run
+from p2pfl.script import job_parameters, job_run, series_run
 from p2pfl.script.arguments import filled, numbers_in
 from p2pfl.trial.copies import ScriptFailed
 from p2pfl.trial.results import Result
@@ -229,7 +229,7 @@ def test_a_run_goes_on_after_divergence_and_stops_at_another_failure(banks, tria
     bank = jobs[0].consortium
     started = []
 
-    def script(command, env):
+    def script(command, env, gives_way):
         started.append(command[-2:])
         entries = bank.file.find(env["P2PFL_JOB"])
         if len(started) == 1:
@@ -250,7 +250,7 @@ def test_a_run_goes_on_after_divergence_and_stops_at_another_failure(banks, tria
         return 0
 
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(series_run, "subprocess", SimpleNamespace(call=script))
+    monkeypatch.setattr(job_run, "_call", script)
     monkeypatch.setattr(Consortium, "peer", SimpleNamespace(is_serving=True, received={}, transfers={}))
     command = (banks.folders["bank-a"], jobs, "train", ["{param.lr}", "{job.output}"], print)
     with pytest.raises(RoundFailed, match="still waits"):

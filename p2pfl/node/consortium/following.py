@@ -1,0 +1,71 @@
+"""Records which command `p2pfl run --follow` starts for a dataset, and for which jobs a person has allowed that.
+
+The records are only shown and compared. Nothing ever executes their text, and they never leave the member.
+"""
+
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager, suppress
+from urllib.parse import quote
+
+from p2pfl.core.charter import Charter
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.node.consortium.client import JobHandle
+from p2pfl.node.consortium.job_folder import JobFolder
+from p2pfl.node.disk.home import Home
+from p2pfl.node.disk.store import KEY_MODE, exclusive, is_held, write_atomic
+
+FOLLOW_FOLDER = "follow"
+
+
+@contextmanager
+def following(home: Home, dataset: str, command: str) -> Iterator[None]:
+    """Be the dataset's only follower. The record stays afterwards, so that an approval during a reboot counts."""
+    folder = home.path / FOLLOW_FOLDER
+    refusal = f"another p2pfl run --follow has the dataset {dataset}; stop it, or choose another with --dataset"
+    with exclusive(folder, refusal, _name(dataset, "lock")):
+        write_atomic(folder / _name(dataset, "txt"), command.encode(), KEY_MODE)
+        yield
+
+
+def is_followed(home: Home, dataset: str) -> bool:
+    return is_held(home.path / FOLLOW_FOLDER, _name(dataset, "lock"))
+
+
+def followed_command(home: Home, charter: object, dataset: str) -> str:
+    """Return the command that a job with this charter would start on a dataset; empty if there is none."""
+    if isinstance(charter, Charter) and charter.task.source == "script":
+        with suppress(FileNotFoundError):
+            return (home.path / FOLLOW_FOLDER / _name(dataset, "txt")).read_text("utf-8", "replace")
+    return ""
+
+
+def command_of(job: JobHandle, dataset: str | None = None) -> str:
+    """Return `followed_command` for a job, by default on the dataset that this member gives it."""
+    with suppress(InvalidConfig):  # The approval says what is wrong with the terms or the dataset.
+        return followed_command(job.consortium.file.home, job.terms().charter, dataset or job.dataset())
+    return ""
+
+
+def allow(jobs: Iterable[JobHandle], command: str) -> None:
+    """Record that whoever approves these jobs was shown the command, if there is one."""
+    if command:
+        for job in jobs:
+            JobFolder.of(job.consortium.file.home, job.id).allow_command(command)
+
+
+def to_confirm(job: JobHandle) -> list[JobHandle]:
+    """Return the approved jobs of a job's series, on its dataset, that start only after a person's confirmation."""
+    me = job.consortium.name
+    if me not in job.approved or not (command := command_of(job)):
+        return []
+    jobs = []
+    for each in job.series():
+        folder = JobFolder.of(job.consortium.file.home, each.id)
+        is_own = each.state.is_open and me in each.approved and each.dataset() == job.dataset()
+        if is_own and (folder.command != command or folder.passed_over):
+            jobs.append(each)
+    return jobs
+
+
+def _name(dataset: str, suffix: str) -> str:
+    return f"{quote(dataset, safe='')}.{suffix}"

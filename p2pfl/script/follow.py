@@ -1,0 +1,162 @@
+"""`p2pfl run --follow`: starts the operator's script for one job after the other, as approvals allow it.
+
+The member's folder has all lasting state, so a new start goes on. It also tries again what was passed over.
+"""
+
+import shlex
+import time
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.ledger import Sign
+from p2pfl.core.text import printable, quoted
+from p2pfl.gossip.consortium.status import State
+from p2pfl.node.consortium.client import Consortium, JobHandle
+from p2pfl.node.consortium.dataset_choice import usual_dataset
+from p2pfl.node.consortium.following import following
+from p2pfl.node.consortium.job_folder import JobFolder
+from p2pfl.script.arguments import named_in
+from p2pfl.script.job_choice import needs_script
+from p2pfl.script.job_run import POLL_SECONDS, remaining, run_job
+from p2pfl.script.runner import Script
+
+ATTEMPTS = 3
+RETRY_SECONDS = 20.0
+"""A script that crashes is started so often in one round, with this pause. Both are guesses."""
+
+
+def command_text(script: Script, arguments: Sequence[str]) -> str:
+    """Return the command as approvers read it. Raises `InvalidConfig` if it cannot be shown as it is."""
+    target = [str(script.absolute())] if isinstance(script, Path) else ["-m", script]
+    text = f"cd {shlex.quote(str(Path.cwd()))} && {shlex.join(['python', *target, *arguments])}"
+    if printable(text) != text:
+        raise InvalidConfig("--follow: the command has a control character, which no approval can show; remove it")
+    return text
+
+
+@dataclass
+class _Turn:
+    """What has happened to a job since a person last allowed the command for it.
+
+    Attributes:
+        allowed_at: when that was; see `JobFolder.allowed_at`.
+        problem: why the job is passed over; empty if it is not.
+        crashes, rounds: how often the script has crashed after so many rounds.
+        retry_at: when it may be started again, by the monotonic clock.
+    """
+
+    allowed_at: int
+    problem: str = ""
+    crashes: int = 0
+    rounds: int = 0
+    retry_at: float = 0.0
+
+
+class Follower:
+    """Follows the jobs on one dataset of the member in `config`; with None, on its usual one."""
+
+    def __init__(
+        self, config: Path, dataset: str | None, script: Script, arguments: Sequence[str], tell: Callable[[str], None]
+    ) -> None:
+        self._config = config
+        self._consortium = Consortium(config, saves_memory=True)
+        file = self._consortium.file
+        self._dataset = file.home.dataset(dataset or usual_dataset(file)).name
+        self._script = script
+        self._arguments = arguments
+        self._command = command_text(script, arguments)
+        self._tell = tell
+        self._turns: dict[str, _Turn] = {}
+        self._was_serving = True
+
+    def run(self) -> None:
+        """Stay up until a signal ends the process. Raises `InvalidConfig` if the dataset has a follower."""
+        with following(self._consortium.file.home, self._dataset, self._command):
+            self._tell(f"following {self._consortium.name} on the dataset {self._dataset}, with: {self._command}")
+            while True:
+                self.advance()
+                time.sleep(POLL_SECONDS)
+
+    def advance(self) -> None:
+        """Run the script for the next job, if one is ready."""
+        is_serving = self._consortium.peer.is_serving
+        if self._was_serving and not is_serving:
+            self._tell(f"waiting for this member's peer: p2pfl serve {quoted(self._config)}")
+        self._was_serving = is_serving
+        ready = self._ready()
+        if ready and is_serving and time.monotonic() >= self._turns[ready[0].id].retry_at:
+            self._run(ready[0])
+
+    def _ready(self) -> list[JobHandle]:
+        """Report what is new, and return the jobs for which the script may run now, in their order."""
+        file = self._consortium.file
+        open_jobs = {each.id: JobHandle(self._consortium, each.id) for each in file.open_jobs()}
+        for ended in self._turns.keys() - open_jobs.keys():
+            del self._turns[ended]
+            if state := file.states().get(ended):
+                self._tell(f"job {ended[:8]} has ended: {state}")
+        ready = []
+        for job in remaining(list(open_jobs.values())):
+            view = job.view()
+            if view.datasets.get(file.me) != self._dataset or not (job.id in self._turns or needs_script(job)):
+                continue
+            if not self._turn_of(job).problem and view.state is State.RUNNING and not file.is_restored:
+                ready.append(job)
+        return sorted(ready, key=self._rank)
+
+    def _turn_of(self, job: JobHandle) -> _Turn:
+        folder = self._folder(job)
+        if job.id not in self._turns or self._turns[job.id].allowed_at != folder.allowed_at:
+            self._turns[job.id] = _Turn(folder.allowed_at)
+            folder.note_passed_over("")
+            try:
+                named_in(self._arguments, job.terms().charter.parameters or {})
+            except InvalidConfig as error:
+                self._pass_over(job, str(error))
+            else:
+                if folder.command != self._command:
+                    self._pass_over(job, "its approval has not shown this command")
+        return self._turns[job.id]
+
+    def _rank(self, job: JobHandle) -> tuple[int, str]:
+        """Order jobs by their last signature. With different orders, members would wait for each other's scripts."""
+        signatures = self._consortium.file.find(job.id).of(Sign)
+        return max(entry.body.at for entry, _ in signatures), job.id
+
+    def _run(self, job: JobHandle) -> None:
+        def gives_way() -> bool:
+            # Signatures arrive in any order, so the others may have begun an earlier job, and wait there.
+            ready = [each.id for each in self._ready()]
+            return job.id in ready[1:] and not self._rounds(job)
+
+        code, error = run_job(self._config, job, self._script, self._arguments, self._tell, gives_way)
+        ended = f"the script has ended with code {code}"
+        if code is None:
+            self._tell(f"job {job.id[:8]} waits, because an earlier job comes first")
+        elif not remaining([job]) or not self._consortium.peer.is_serving:
+            if code:
+                self._tell(f"job {job.id[:8]}: {ended}")
+        else:
+            turn = self._turn_of(job)
+            turn.crashes = turn.crashes + 1 if turn.rounds == self._rounds(job) else 1
+            turn.rounds = self._rounds(job)
+            if error or turn.crashes >= ATTEMPTS:
+                self._pass_over(job, error or ended)
+            else:
+                turn.retry_at = time.monotonic() + RETRY_SECONDS
+                self._tell(f"job {job.id[:8]}: {ended}, and starts again in {RETRY_SECONDS:.0f} s")
+
+    def _pass_over(self, job: JobHandle, why: str) -> None:
+        self._turns[job.id].problem = why
+        self._folder(job).note_passed_over(why)
+        again = f"p2pfl approve {quoted(self._config)} {job.id[:8]}"
+        self._tell(f"job {job.id[:8]} is passed over: {why}; to start it: {again}")
+
+    def _rounds(self, job: JobHandle) -> int:
+        status = self._folder(job).training_status
+        return 0 if status is None else status.rounds
+
+    def _folder(self, job: JobHandle) -> JobFolder:
+        return JobFolder.of(self._consortium.file.home, job.id)

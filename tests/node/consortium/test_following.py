@@ -1,0 +1,196 @@
+"""`p2pfl run --follow` and its approvals, among members without peers."""
+
+import argparse
+import os
+import sys
+from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
+
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.ledger import End
+from p2pfl.node.consortium import decisions
+from p2pfl.node.consortium.client import Consortium
+from p2pfl.node.consortium.following import following
+from p2pfl.node.consortium.peer_state import PeerState
+from p2pfl.node.upkeep.notice_monitor import NoticeMonitor
+from p2pfl.script import follow, job_run, series_run
+from p2pfl.script.arguments import filled
+from p2pfl.script.runner import ERROR_FILE
+from tests.node.consortium.sharing import trial_in
+from tests.web.browser import Browser
+
+
+class Site:
+    """bank-b with a follower. `script` stands in for the script's process."""
+
+    def __init__(self, banks, trial):
+        self.banks = banks
+        self.trial = trial
+        self.folder = banks.folders["bank-b"]
+        self.bank = banks["bank-b"]
+        self.script = Mock(return_value=1)
+        self.said = []
+        self.start("{param.lr}")
+
+    def start(self, *arguments, dataset="loans"):
+        self.command = follow.command_text("train", arguments)
+        with following(self.bank.file.home, dataset, self.command):
+            self.advance = follow.Follower(self.folder, dataset, "train", arguments, self.said.append).advance
+
+    def propose(self, **parameters):
+        job = self.banks["bank-a"].propose(like=self.trial, parameters=parameters, tell=print)
+        self.banks.carry()
+        return self.bank.job(job.id)
+
+    def begin(self, job):
+        self.banks["bank-c"].job(job.id).approve(tell=print)
+        self.banks.carry()
+        for name in (job.proposer, *job.invited):
+            self.banks.step(name, job)
+
+
+@pytest.fixture
+def site(banks, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(Consortium, "peer", PeerState(is_serving=True))
+    monkeypatch.setattr(follow, "RETRY_SECONDS", 0)
+    site = Site(banks, trial_in(tmp_path))
+    monkeypatch.setattr(job_run, "_call", site.script)
+    return site
+
+
+def test_only_the_command_that_was_shown_runs(site, p2pfl):
+    job = site.propose(lr=[1, 2])
+    assert site.command in p2pfl("approve", site.folder, job.id, "--series", "--yes")
+    site.advance()
+    site.begin(job)
+    site.start("--other", "{param.lr}")
+    site.advance()
+    assert not site.script.called
+    assert "has not shown" in job.passed_over
+    assert site.command in p2pfl("approve", site.folder, job.id, "--yes")
+    site.advance()
+    assert site.script.call_args.args[0][-2:] == ["--other", "1"]
+    assert not any(each.passed_over for each in job.series())
+
+
+def test_a_follower_has_one_dataset_and_a_dataset_one_follower(site, p2pfl):
+    config = site.folder / "peer.toml"
+    config.write_text(config.read_text() + '\n[datasets.other]\npath = "other.csv"\n')
+    site.start("{param.lr}", dataset="other")
+    job = site.propose(lr=1)
+    p2pfl("approve", site.folder, job.id, "--yes")
+    site.begin(job)
+    site.advance()
+    assert not site.script.called
+    with following(site.bank.file.home, "loans", ""), pytest.raises(InvalidConfig, match="another p2pfl run"):
+        site.start()
+
+
+def test_the_web_ui_asks_again_if_the_command_has_changed(site):
+    job = site.propose(lr=1)
+    page = Browser(site.folder).enter()
+    address = f"en/jobs/{job.id}"
+    form = page.ask(address).fields()
+    site.start("--other")
+    page.ask(address, [*form, ("do", "approve")])
+    site.begin(job)
+    site.advance()
+    assert not site.script.called
+    assert "passed over" in page.ask("en/inbox").text
+    page.ask(address, [*page.ask(address).fields(), ("do", "confirm")])
+    site.advance()
+    assert site.script.called
+
+
+def test_each_way_to_approve_or_propose_allows_the_command(site, p2pfl):
+    job = site.propose(lr=[1, 2])
+    page = Browser(site.folder).enter()
+    page.ask(f"en/jobs/{job.id}", [*page.ask(f"en/jobs/{job.id}").fields(), ("do", "approve-series")])
+    preview = page.ask(f"en/again/{job.id}", {"members": ["bank-a", "bank-c"]})
+    page.ask(f"en/again/{job.id}", preview.fields())
+    assert site.command in p2pfl("propose", site.folder, "--like", job.id)
+    assert [path.read_text() for path in site.folder.glob("jobs/*/command.txt")] == [site.command] * 4
+
+
+@pytest.mark.parametrize(
+    ("name", "error", "starts", "why"),
+    [("wd", "", 0, "no such parameter"), ("lr", "lacks w", 1, "lacks w"), ("lr", "", 3, "code 1")],
+)
+def test_a_job_is_passed_over_with_one_line_and_one_notification(site, p2pfl, name, error, starts, why):
+    def script(command, environment, gives_way):
+        Path(environment[ERROR_FILE]).write_text(error)
+        return 1
+
+    site.script.side_effect = script
+    job = site.propose(**{name: 1})
+    p2pfl("approve", site.folder, job.id, "--yes")
+    site.begin(job)
+    for _ in range(5):
+        site.advance()
+    assert site.script.call_count == starts
+    (line,) = (line for line in site.said if "passed over" in line)
+    file = site.bank.file
+    (notice,) = (each for each in NoticeMonitor(file).news(file.home, PeerState(), 0) if each.about == job.id)
+    assert notice.event == "job_passed_over"
+    assert why in line
+    assert why not in notice.text
+
+
+def test_a_job_gives_way_to_an_earlier_one_until_it_has_made_a_round(site, p2pfl, monkeypatch):
+    jobs = sorted((site.propose(lr=rate).approve(tell=print) for rate in (1, 2)), key=lambda job: job.id)
+    for job in jobs:
+        site.begin(job)
+    p2pfl("approve", site.folder, jobs[1].id, "--yes")
+    site.advance()
+    gives_way = site.script.call_args.args[2]
+    assert not gives_way()
+    p2pfl("approve", site.folder, jobs[0].id, "--yes")
+    assert gives_way()
+    monkeypatch.setattr(follow.Follower, "_rounds", lambda *_: 1)
+    assert not gives_way()
+
+
+def test_a_series_with_a_lapsed_job_exits_with_an_error(site, p2pfl, monkeypatch):
+    first, second = site.propose(lr=[1, 2]).approve(series=True).series()
+    site.begin(first)
+
+    def run_series(*_):
+        site.banks.step("bank-b", first)
+        file = site.banks["bank-a"].file
+        decisions.end(file, site.banks["bank-a"].signer, file.find(second.id), End(job=second.id, outcome="lapsed"))
+        site.banks.carry()
+
+    monkeypatch.setattr(series_run, "run_series", run_series)
+    assert "1 job of the series lapsed" in p2pfl("run", __file__, "--config", site.folder, code=1)
+
+
+def test_a_signal_reaches_the_script_which_may_finish(capfd):
+    script = """if True:
+        import os, signal
+        for number in (signal.SIGUSR1, signal.SIGTERM):
+            signal.pthread_sigmask(signal.SIG_BLOCK, [number])
+            os.kill(os.getppid(), number)
+            signal.sigwait([number])
+        print("saved")
+    """
+    with pytest.raises(SystemExit, match="143"):
+        job_run._call([sys.executable, "-c", script], dict(os.environ), lambda: False)
+    assert capfd.readouterr().out == "saved\n"
+    assert job_run._call(["sleep", "100"], dict(os.environ), lambda: True) is None
+
+
+@pytest.mark.parametrize("value", [-1e-5, -1.25e-300, -3e22, -0.5, -2])
+def test_a_negative_parameter_is_a_value_for_argparse(value):
+    parser = argparse.ArgumentParser()
+    parser.add_argument("--shift", type=type(value))
+    assert parser.parse_args(filled(["--shift", "{param.x}"], {"x": value}, Path())[0]).shift == value
+
+
+def test_the_unit_passes_the_arguments_on_as_they_are(site, p2pfl):
+    install = ("service", "install", site.folder, "-o", "unit", "--follow", __file__, "--")
+    p2pfl(*install, "$HOME 5%", "", ";", "{param.lr}")
+    assert '--follow --dataset loans -- "$$HOME 5%%" "" \\; {param.lr}\n' in Path("unit").read_text()
+    assert "control character" in p2pfl(*install, "a\nUser=root", code=2)
