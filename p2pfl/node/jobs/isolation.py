@@ -1,6 +1,21 @@
 """Finds the members whose own sums follow from the totals of jobs with different members."""
 
+import json
 from collections.abc import Collection, Iterator
+from pathlib import Path
+
+from p2pfl.core.ledger import TERMS_FILE
+
+
+def has_repeatable_updates(folder: Path) -> bool:
+    """Return whether the training in a job's folder is a script's, without DP; True if its terms are not here."""
+    try:
+        terms = json.loads((folder / "files" / TERMS_FILE).read_bytes())["terms"]
+        privacy = terms.get("privacy") or {}
+        has_noise = privacy.get("noise") or privacy.get("examples")
+        return terms["task"]["source"] == "script" and terms.get("training", {}).get("rounds") != 0 and not has_noise
+    except (OSError, ValueError, LookupError, TypeError, AttributeError, RecursionError):
+        return True
 
 
 def isolated_members(groups: list[Collection[str]], colluders: int) -> Iterator[str]:

@@ -13,7 +13,7 @@ from contextlib import suppress
 from pydantic import Field, ValidationError
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.core.ledger import Approve
+from p2pfl.core.ledger import Approve, Sign
 from p2pfl.core.settings import Settings
 from p2pfl.gossip.consortium.ledger import JobEntries
 from p2pfl.gossip.consortium.limits import APPROVAL_SECONDS, DAY
@@ -26,6 +26,8 @@ from p2pfl.node.consortium.policies import policy_for
 from p2pfl.node.consortium.views import JobView, job_view
 from p2pfl.node.disk.home import Home
 from p2pfl.node.disk.store import write_quickly
+from p2pfl.node.jobs.isolation import has_repeatable_updates
+from p2pfl.node.jobs.kind import Family, family_of
 from p2pfl.node.monitoring.status import free_bytes
 from p2pfl.node.upkeep import notices
 from p2pfl.node.upkeep.notices import Notice
@@ -34,6 +36,8 @@ MEMORY_FILE = "announced.json"
 LAPSE_WARNING = 2 * DAY
 """An approval expires if its job does not start in time. The warning comes so many seconds before."""
 HOUR = 3600
+MAX_LEFT_OUT = 1000
+"""How many sets of members are remembered."""
 
 
 class _Memory(Settings):
@@ -43,11 +47,13 @@ class _Memory(Settings):
         entries: how many entries the ledger had.
         open_jobs: the ids of the jobs that were open.
         conditions: for each announced condition, the hour since 1970 in which it last held.
+        left_out: the sets of members whose training without this member has been announced.
     """
 
     entries: int
     open_jobs: list[str]
     conditions: dict[str, int] = Field(default_factory=dict)
+    left_out: list[list[str]] = Field(default_factory=list)
 
 
 class NoticeMonitor:
@@ -74,6 +80,8 @@ class NoticeMonitor:
         """
         jobs = self._jobs_to_look_at()
         views = [job_view(self._file, job, peer) for job in jobs]
+        has_new_entries = len(self._file.ledger.entries) != self._memory.entries
+        omissions = list(self._omissions(home, views)) if has_new_entries else []
         ends = []
         conditions = [*self._waiting_changes(home), *self._absences(home, peer, now), *_low_disk(home)]
         for job, view in zip(jobs, views, strict=True):
@@ -84,7 +92,30 @@ class NoticeMonitor:
         condition_by_key = {f"{notice.event} {notice.about}": notice for notice in conditions}
         new_conditions = [notice for key, notice in condition_by_key.items() if key not in self._memory.conditions]
         self._remember(views, list(condition_by_key), int(now // HOUR))
-        return [*new_conditions, *ends]
+        return [*new_conditions, *omissions, *ends]
+
+    def _omissions(self, home: Home, views: list[JobView]) -> Iterator[Notice]:
+        """Yield a notice for each new set of former partners that trains without this member, who is not asked."""
+        for view in views:
+            members = sorted(view.members or view.invited)
+            if self._file.me in members or members in self._memory.left_out:
+                continue
+            if self._is_repeatable(view.id, view.kind) and (earlier := self._own_training_with(members)):
+                announced = [*self._memory.left_out, members][-MAX_LEFT_OUT:]
+                self._keep(self._memory.model_copy(update={"left_out": announced}))
+                yield notices.left_out(home, view, earlier)
+
+    def _own_training_with(self, members: list[str]) -> str | None:
+        """Return the newest job with repeatable updates that this member and one of these have signed."""
+        newest = None
+        for job in self._file.ledger.jobs_with(Sign, self._file.me):
+            is_shared = any(job.first(Sign, name) for name in members)
+            if is_shared and job.proposal is not None and self._is_repeatable(job.id, job.proposal.kind):
+                newest = job.id
+        return newest
+
+    def _is_repeatable(self, job: str, kind: str) -> bool:
+        return family_of(kind) is Family.TRAINING and has_repeatable_updates(JobFolder.of(self._file.home, job).path)
 
     def _jobs_to_look_at(self) -> list[JobEntries]:
         """Return the jobs that were open at the last look, and those proposed since."""
@@ -142,7 +173,12 @@ class NoticeMonitor:
         """Store what this look has seen, and forget the conditions that have not held for a day."""
         recent = {key: last for key, last in self._memory.conditions.items() if hour - last <= DAY // HOUR}
         conditions = recent | dict.fromkeys(condition_keys, hour)
-        memory = _Memory(entries=len(self._file.ledger.entries), open_jobs=_open_ids(views), conditions=conditions)
+        memory = _Memory(
+            entries=len(self._file.ledger.entries),
+            open_jobs=_open_ids(views),
+            conditions=conditions,
+            left_out=self._memory.left_out,
+        )
         if memory != self._memory:
             self._keep(memory)
 

@@ -81,6 +81,13 @@ def job_passed_over(home: Home, job: JobView) -> Notice:
     return _about_job(home, "job_passed_over", job, "is passed over", "Your script does not run for it.")
 
 
+def left_out(home: Home, job: JobView, earlier: str) -> Notice:
+    """Return the notice of a training without this member, among members of its `earlier` job."""
+    risk = f"If it starts from the same model as your job {earlier[:SHORT]}, the two can show your own update."
+    members = f"Its members are {', '.join(job.members or job.invited)}. Ask them."
+    return _about_job(home, "left_out", job, "leaves you out", risk, members)
+
+
 def table_warning(home: Home, job: JobView) -> Notice:
     """Return the notice of a running job that has found something wrong with this member's table."""
     return _about_job(home, "table_warning", job, "is running")

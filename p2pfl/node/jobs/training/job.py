@@ -73,7 +73,7 @@ from p2pfl.node.jobs.training import ending
 from p2pfl.node.jobs.training.contributions import terms as contributions
 from p2pfl.node.jobs.training.footprint import room_warnings
 from p2pfl.node.jobs.training.improvement import note_continued
-from p2pfl.node.jobs.training.job_shared import check_sharing, unchecked_warning
+from p2pfl.node.jobs.training.job_shared import check_sharing, unchecked_warning, update_warnings
 from p2pfl.node.jobs.training.job_steps import JobSteps
 from p2pfl.node.jobs.training.participation import own_figures
 from p2pfl.node.jobs.training.round_log import begin_log
@@ -232,7 +232,12 @@ class Training(Kind[Charter]):
             contributions.verify(job, charter.contributions)
         warnings = (*_small_weight_warnings(charter), *_initial_model_warnings(job), *start_without_noise(job))
         warnings += (*dropped_bound_warnings(job), *unprotected_persons(charter, job.dataset))
-        warnings += (*graph_warnings(charter), *check_sharing(job), *room_warnings(charter, job.files))
+        warnings += (
+            *graph_warnings(charter),
+            *check_sharing(job),
+            *update_warnings(job),
+            *room_warnings(charter, job.files),
+        )
         # In the signed approval, the unit outlasts restarts, backups and changes of `peer.toml`.
         return Checked(warnings=warnings, conditions={} if job.person is None else {PERSON: job.person})
 

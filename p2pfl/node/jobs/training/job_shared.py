@@ -1,4 +1,4 @@
-"""Checks a proposal's shared values against earlier jobs: the difference of two totals can show what each hides."""
+"""Checks a proposal against earlier jobs: the difference of two totals or averages can show what each hides."""
 
 import json
 from collections.abc import Collection
@@ -14,7 +14,7 @@ from p2pfl.core.terms import SharedTerms
 from p2pfl.node.disk.run_files import AVERAGE_FILE, RUN_FOLDER
 from p2pfl.node.disk.shared_values import stored_totals
 from p2pfl.node.disk.totals_file import carried_totals
-from p2pfl.node.jobs.isolation import isolated_members
+from p2pfl.node.jobs.isolation import has_repeatable_updates, isolated_members
 from p2pfl.node.jobs.kind import EarlierJob, Family, OwnJob, family_of
 from p2pfl.node.monitoring.paths import advice_to_connect
 
@@ -35,6 +35,34 @@ def check_sharing(job: OwnJob[Charter]) -> tuple[str, ...]:
     if unlinked:
         warnings += (unlinked,)
     return (*warnings, *_check_totals(job))
+
+
+def update_warnings(job: OwnJob[Charter]) -> tuple[str, ...]:
+    """Warn if this job's averages, less another's, can show a member's update, since a script seeds itself.
+
+    The initial models are not compared: a proposer can disguise one, for example by permuting its hidden units.
+    """
+    if not has_repeatable_updates(job.folder):
+        return ()
+    members = frozenset(job.charter.names())
+    newest: dict[frozenset[str], EarlierJob] = {}
+    for each in reversed((*job.earlier(), *job.approved())):
+        is_related = family_of(each.kind) is Family.TRAINING and not members.isdisjoint(each.datasets)
+        if is_related and frozenset(each.datasets) not in newest and has_repeatable_updates(each.folder):
+            newest[frozenset(each.datasets)] = each
+    colluders = max(1, job.charter.averaging.colluders)
+    for group, each in newest.items():
+        if group != members and (exposed := sorted(isolated_members([group, members], colluders))):
+            return (
+                f"job {each.id[:8]} has other members; if both jobs start from one model, their averages can show the "
+                f"own update of {', '.join(exposed)}; to prevent that, keep the members, or use differential privacy",
+            )
+    if members in newest and (job.min_members < len(members) or newest[members].may_shrink):
+        return (
+            f"if this job and job {newest[members].id[:8]} start from one model, and one of them without a member, "
+            "their averages can show that member's own update",
+        )
+    return ()
 
 
 def link_warning(charter: Charter, indirect: Collection[str]) -> str:

@@ -186,7 +186,9 @@ def _of_updates(charter: Charter) -> Iterator[tuple[str, str]]:
     if averaging.masks == "off":
         yield "others learn", "the model, and your own update of each round"
         return
-    own_update = f"others learn your own update only if {averaging.colluders + 1} or more of them collude"
+    own_update = (
+        f"from this job alone, others learn your own update only if {averaging.colluders + 1} or more of them collude"
+    )
     is_divided = has_several_groups(charter)
     if is_divided and averaging.regroup == "never":  # A group that stays the same in all rounds is a cohort.
         yield "others learn", f"the model, and each round's average over your cohort of {fewest} or more"
