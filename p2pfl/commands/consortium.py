@@ -262,7 +262,9 @@ def _say_on_stderr(line: str) -> None:
 def jobs(
     folder: MemberFolder = Path(),
     job: Annotated[str | None, typer.Argument(metavar="[JOB]", help="Show this job: its id, or its beginning.")] = None,
-    every: Annotated[bool, typer.Option("--all", help="List all jobs that have ended, not only the last 20.")] = False,
+    every: Annotated[
+        bool, typer.Option("--all", help="List each job of a series, and more than 20 ended ones.")
+    ] = False,
     wait: Annotated[
         bool,
         typer.Option(

@@ -234,6 +234,7 @@ def _overview(folder: Path, state: "Status") -> "Overview | None":
 def _with_jobs(state: "Status", overview: "Overview", folder: Path) -> "Status":
     """Complete the status of the charter's training with the jobs: who is reachable, and what to do next."""
     from p2pfl.commands.text.overview import step_for
+    from p2pfl.node.monitoring.advice import away_step
 
     if overview.serving:
         # `p2pfl serve` knows to whom it is connected. If the training knows a member's presence too, that wins.
@@ -242,4 +243,7 @@ def _with_jobs(state: "Status", overview: "Overview", folder: Path) -> "Status":
         state = replace(state, members=by_links | by_training)
     if step := step_for(overview, str(folder)):
         state = replace(state, next=step if state.is_idle else f"{state.next}; also, {step}")
+    away = [name for name, presence in state.members.items() if presence == "away"]
+    if away and overview.serving and state.is_idle:
+        state = replace(state, next=away_step(away, str(folder)))
     return state

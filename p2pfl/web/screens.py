@@ -8,7 +8,7 @@ from starlette.responses import Response
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.crypto.charter.comparison_code import comparison_code
 from p2pfl.node.consortium.audit_file import ledger_text
-from p2pfl.node.consortium.views import JobView, first_job_views
+from p2pfl.node.consortium.views import JobView, first_job_views, listed_jobs
 from p2pfl.node.monitoring.paths import present_paths
 from p2pfl.web import content, forms, outcomes
 from p2pfl.web.language import translate
@@ -27,7 +27,7 @@ def overview(visit: Visit) -> Response:
     views = first_job_views(consortium.file, ended=LATEST_JOBS)
     running = [(view, outcomes.progress_of(consortium, view.id)) for view in views if view.step]
     budgets = [*content.datasets(consortium)]
-    latest = views[:LATEST_JOBS]
+    latest = listed_jobs(consortium.file, views)[:LATEST_JOBS]
     network: dict[str, Any] = {"peer": consortium.peer, "paths": present_paths(consortium.file.home)}
     return visit.show("overview", is_live=True, latest=latest, running=running, budgets=budgets, **network)
 
@@ -46,7 +46,7 @@ def jobs(visit: Visit) -> Response:
         text = _searched_text(view, visit.language)
         if all(word in text for word in words):
             matches.append(view)
-    return visit.show("jobs", **visit.paged(matches))
+    return visit.show("jobs", **visit.paged(listed_jobs(visit.consortium.file, matches)))
 
 
 def _searched_text(view: JobView, language: str) -> str:

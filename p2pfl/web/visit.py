@@ -15,7 +15,7 @@ from starlette.responses import RedirectResponse, Response
 from p2pfl.core.errors import InvalidConfig, LocalError
 from p2pfl.core.page_roles import Person
 from p2pfl.node.consortium.client import Consortium, JobHandle
-from p2pfl.node.consortium.views import open_job_views
+from p2pfl.node.consortium.views import listed_jobs, open_job_views
 from p2pfl.web import content
 from p2pfl.web.fields import Filled
 from p2pfl.web.guard import Admission
@@ -96,6 +96,7 @@ class Visit:
         """Render the template `screen`. If it `is_live`, the browser reloads it until the reader pauses that."""
         consortium = self.consortium
         is_paused = bool(self.get("paused"))
+        waiting = [view for view in open_job_views(consortium.file) if view.waits_for_you or view.passed_over]
         common = {
             "visit": self,
             "person": self.admission.person,
@@ -108,7 +109,7 @@ class Visit:
             "contacts": consortium.contacts,
             "error": "",
             "unread": None,  # warnings that the person must confirm before a button acts
-            "waiting": [view for view in open_job_views(consortium.file) if view.waits_for_you or view.passed_over],
+            "waiting": listed_jobs(consortium.file, waiting),
             "is_live": is_live,
             "is_paused": is_paused,
             "datasets": content.dataset_names(consortium),

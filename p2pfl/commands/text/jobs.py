@@ -22,7 +22,7 @@ from p2pfl.node.consortium.comparison_state import GLOBAL_IS_WORSE
 from p2pfl.node.consortium.following import is_followed
 from p2pfl.node.consortium.job_folder import JobFolder
 from p2pfl.node.consortium.series import approval_facts
-from p2pfl.node.consortium.views import SHORT, JobView, first_job_views, job_views
+from p2pfl.node.consortium.views import SHORT, JobView, ListedJob, first_job_views, job_views, listed_jobs
 from p2pfl.node.disk.data_digests import notes_on_change, warnings_on_starts
 from p2pfl.node.disk.model_comparison import read_comparison
 from p2pfl.node.disk.run_files import RUN_FOLDER
@@ -109,11 +109,12 @@ def list_jobs(consortium: Consortium, *, every: bool) -> list[str]:
     views = job_views(file) if every else first_job_views(file, ended=ENDED_SHOWN)
     folder = quoted(file.home.path)
     rows = [("JOB", "KIND", "STATE", "BY", "TITLE", "")]
-    for view in views:
+    listed = [ListedJob(**vars(view)) for view in views] if every else listed_jobs(file, views)
+    for view in listed:
         title = " ".join(view.title.split())
         title = title if len(title) <= TITLE_SHOWN else f"{title[: TITLE_SHOWN - 1]}…"
         kind = kind_text(consortium, view)
-        rows.append((view.id[:SHORT], kind, view.state.value, view.proposer, title, _status(consortium, view)))
+        rows.append((view.id[:SHORT], kind, view.state.value, view.proposer, title, _line_status(consortium, view)))
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     lines = ["  ".join(map(str.ljust, row, widths)).rstrip() for row in rows] if views else ["no jobs yet"]
     if not_shown := len(file.ledger.proposals()) - len(views):
@@ -122,8 +123,20 @@ def list_jobs(consortium: Consortium, *, every: bool) -> list[str]:
     lines += [f"a change of the charter: {change_line(each)}" for each in consortium.changes()]
     lines += _peer_warnings(consortium)
     if views and views[0].waits_for_you:  # such jobs are listed first
-        return [*lines, f"next: p2pfl jobs {folder} {views[0].id[:SHORT]}, which shows what that job does"]
+        return [*lines, f"next: p2pfl jobs {folder} {listed[0].id[:SHORT]}, which shows what that job does"]
     return lines if views else [*lines, f"next: p2pfl propose {folder} --target COLUMN"]
+
+
+def _line_status(consortium: Consortium, line: ListedJob) -> str:
+    status = _status(consortium, line)
+    if not line.counts():
+        return status
+    counts = ", ".join(f"{count} {state}" for state, count in line.counts().items())
+    parts = [f"series: {counts}", status]
+    others = [job for job in line.jobs if job.id != line.id]
+    if warned := [job.id[:SHORT] for job in others if _status(consortium, job).startswith("WARNING")]:
+        parts.append(f"WARNING in {', '.join(warned)}")
+    return "; ".join(filter(None, parts))
 
 
 def _status(consortium: Consortium, view: JobView) -> str:

@@ -4,6 +4,7 @@ Titles, notes and reasons come from other members. Show them as plain text, and 
 """
 
 import time
+from collections import Counter
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass, field
 from typing import Any, NamedTuple
@@ -261,11 +262,41 @@ def open_job_views(file: LedgerFile) -> list[JobView]:
 
 
 def first_job_views(file: LedgerFile, ended: int) -> list[JobView]:
-    """Return the beginning of `job_views`: all open jobs, and then at most `ended` of the newest ended ones."""
+    """Return the beginning of `job_views`: all open jobs, and the newest `ended` ended jobs or series."""
     ended_ids = [job for job, state in file.states().items() if not state.is_open]
-    newest_ids = ended_ids[max(0, len(ended_ids) - ended) :]
-    newest = filter(None, map(file.ledger.job, newest_ids))
+    newest: list[JobEntries] = []
+    listed = set()
+    for job in filter(None, map(file.ledger.job, reversed(ended_ids))):
+        listed.add(job.series or job.id)
+        if len(listed) > ended:
+            break
+        newest.insert(0, job)
     return _sorted_views(file, [*newest, *file.open_jobs()])
+
+
+@dataclass(frozen=True)
+class ListedJob(JobView):
+    """A line in a list of jobs. For a series, it is the job that needs attention first, and `jobs` has them all."""
+
+    jobs: tuple[JobView, ...] = ()
+
+    def counts(self) -> dict[str, int]:
+        """Return how many jobs of the series are in each state; nothing for a single job."""
+        return Counter(job.state.value for job in self.jobs) if len(self.jobs) > 1 else {}
+
+
+def listed_jobs(file: LedgerFile, views: Sequence[JobView]) -> list[ListedJob]:
+    """Return one line for each single job and each series among views that are sorted as by `job_views`."""
+    lines: dict[str, list[JobView]] = {}
+    for view in views:
+        job = file.ledger.job(view.id)
+        lines.setdefault(job.series if job and job.series else view.id, []).append(view)
+
+    def urgency(view: JobView) -> tuple[bool, ...]:
+        is_running = view.state is State.RUNNING
+        return view.waits_for_you, bool(view.passed_over), is_running, view.state.is_open, view.result is not None
+
+    return [ListedJob(**vars(max(reversed(jobs), key=urgency)), jobs=tuple(jobs)) for jobs in lines.values()]
 
 
 def _sorted_views(file: LedgerFile, oldest_first: Sequence[JobEntries]) -> list[JobView]:

@@ -31,7 +31,9 @@ def next_step(status: Status, terms: BaseCharter | None) -> str:
         if isinstance(terms, Charter) and terms.deadlines.training and (wait := _patient_wait(status.peer)):
             return f"the peer {wait}"
         absence_limit = terms.deadlines.absent if isinstance(terms, Charter) else None
-        return _while_running(status.peer, absence_limit)
+        step = _while_running(status.peer, absence_limit)
+        away = [name for name, presence in status.members.items() if presence == "away"]
+        return away_step(away, status.folder) if away and step == RUNNING else step
     if status.finished:
         return start if status.takes_jobs else result_step(terms, folder)
     if step := _step_to_sign_draft(charter, status.member, status.folder):
@@ -39,6 +41,10 @@ def next_step(status: Status, terms: BaseCharter | None) -> str:
     if status.peer is None:
         return f"p2pfl doctor {folder}, then {start}"
     return f"{start}, which goes on with {round_text(status.peer.rounds)}"
+
+
+def away_step(away: list[str], folder: str) -> str:
+    return f"the peer runs, but does not reach {', '.join(away)}; p2pfl doctor {quoted(folder)} says why"
 
 
 def start_step(charter: BaseCharter | None, folder: str) -> str:

@@ -6,6 +6,7 @@ Links between others are their own claims. So this changes reports and warnings,
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
+from itertools import combinations
 from pathlib import Path
 from typing import Protocol, runtime_checkable
 
@@ -45,12 +46,23 @@ class Paths(Settings):
         links: the direct links among all members.
         splits: for each member whose loss would split the network, those that would be cut off from this peer; for
             this peer itself, from the largest part.
+        me: this peer's member.
     """
 
     through: dict[str, tuple[str, ...]] = Field(default_factory=dict)
     broken: dict[str, tuple[str, ...]] = Field(default_factory=dict)
     links: frozenset[tuple[str, str]] = frozenset()
     splits: dict[str, tuple[str, ...]] = Field(default_factory=dict)
+    me: str = ""
+
+    def forwarded_pairs(self, members: Collection[str]) -> list[tuple[str, str]]:
+        """Return the pairs of these members that have a shortest path through this peer."""
+        neighbors = _neighbors(self.links)
+        from_me = _distances(neighbors, self.me)
+        hops = {name: _distances(neighbors, name) for name in members if from_me.get(name)}
+        return [
+            (one, other) for one, other in combinations(hops, 2) if hops[one][other] == from_me[one] + from_me[other]
+        ]
 
     def lines_for(self, members: Iterable[str]) -> list[str]:
         """Return the last and the present path to each of these members. The last one has often caused a fault."""
@@ -108,7 +120,7 @@ async def keep_paths(folder: Path, charter: BaseCharter, transport: object) -> N
         links = {(names[one], names[other]) for one, other in transport.member_links()}
         if links != known_links:
             known_links, splits = links, splits_of(links, names[transport.identity])
-        paths = Paths(splits=splits, links=frozenset(links))
+        paths = Paths(splits=splits, links=frozenset(links), me=names[transport.identity])
         for peer, name in names.items():
             hops = tuple(names[hop] for hop in transport.path_to(peer))
             if transport.is_connected(peer):
@@ -144,6 +156,16 @@ def _neighbors(links: Iterable[tuple[str, str]]) -> dict[str, set[str]]:
         neighbors[one].add(other)
         neighbors[other].add(one)
     return neighbors
+
+
+def _distances(neighbors: Mapping[str, set[str]], start: str) -> dict[str, int]:
+    distances = {start: 0}
+    reached = [start]
+    for member in reached:  # The list grows meanwhile.
+        for neighbor in neighbors[member] - distances.keys():
+            distances[neighbor] = distances[member] + 1
+            reached.append(neighbor)
+    return distances
 
 
 def _part_of(neighbors: Mapping[str, set[str]], member: str) -> set[str]:

@@ -16,6 +16,8 @@ QUIET_SECONDS = 3.0
 """A transfer that ends sooner is never shown. A guess."""
 WINDOW_SECONDS = 30.0
 """The rate is the mean over this time, so that it recovers after an outage. A guess."""
+STALLED_SECONDS = 300.0
+"""Bytes are counted in pieces of up to 1 MiB, which take 240 s at 35 kbit/s. Only a longer pause is "no progress"."""
 MAX_SHOWN = 4
 """A line of text names at most this many transfers."""
 
@@ -63,27 +65,40 @@ class Meter:
         self._moved = 0
         """Unlike `done`, this never goes back when a transfer resumes from an earlier byte."""
         self._samples = deque([(now, 0)])
+        self._moved_at = now
+        self._last_piece = 0
 
     def add(self, count: int) -> None:
         self.done += count
         self._moved += count
+        self._last_piece = count
 
     def rate(self, now: float) -> int | None:
         """Return the recent bytes per second; None while the transfer is too young to be shown."""
         if now - self._began < QUIET_SECONDS:
             return None
+        if self._moved != self._samples[-1][1]:
+            self._moved_at = now
         self._samples.append((now, self._moved))
         while self._samples[1][0] <= now - WINDOW_SECONDS:
             self._samples.popleft()
         since, moved_before = self._samples[0]
         return round((self._moved - moved_before) / (now - since))
 
+    def shown_rate(self, now: float) -> int | None:
+        """Return `rate`; while a slow piece may be on its way, the most that it can be, or None for the first piece."""
+        rate = self.rate(now)
+        pause = now - self._moved_at
+        if rate != 0 or pause >= STALLED_SECONDS:
+            return rate
+        return round(self._last_piece / max(pause, WINDOW_SECONDS)) or None
+
 
 def read_meters(meters: Iterable[Meter], names: Mapping[str, str], now: float) -> tuple[Transfer, ...]:
     """Return the transfers that have taken a while, first those with the most bytes left. `names` are by peer id."""
     transfers = []
     for meter in sorted(meters, key=lambda meter: meter.done - meter.size):
-        if meter.done < meter.size and (rate := meter.rate(now)) is not None:
+        if meter.done < meter.size and (rate := meter.shown_rate(now)) is not None:
             member = names.get(meter.peer, meter.peer)
             counts = {"done": meter.done, "size": meter.size, "rate": rate}
             transfers.append(Transfer(member=member, direction=meter.direction, what=meter.what, **counts))

@@ -318,3 +318,15 @@ def test_trials_go_on_after_a_crash_and_can_be_proposed_as_a_series(banks, trial
 def test_a_study_cannot_pass_for_a_series():
     with pytest.raises(InvalidConfig, match="no training"):
         verify_room([], Mock(kind="describe", files={SERIES_FILE: Mock(size=32)}), "bank-a")
+
+
+def test_a_series_is_one_line(banks, trial, p2pfl):
+    jobs = proposed(banks, trial, 3)
+    jobs[0].withdraw()
+    banks.carry()
+    folder = banks.folders["bank-b"]
+    page = Browser(folder).enter()
+    for text in (p2pfl("jobs", folder), *(page.ask(f"en/{name}").text for name in ("", "inbox", "jobs"))):
+        assert [job.id[:8] in text for job in jobs] == [False, True, False]
+        assert "2 waiting" in text
+    assert p2pfl("jobs", folder, "--all").count(" of 3)") == 3

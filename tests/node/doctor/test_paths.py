@@ -56,7 +56,7 @@ def folder(tmp_path):
 
 def test_a_version_without_forwarding_clears_the_paths(folder):
     assert last_paths(folder) == Paths(
-        through={C: (B,)}, broken={D: (B, C)}, splits={B: (C,)}, links=frozenset({(A, B), (B, C)})
+        me=A, through={C: (B,)}, broken={D: (B, C)}, splits={B: (C,)}, links=frozenset({(A, B), (B, C)})
     )
     trio.run(keep_paths, folder, CHARTER.without_forwarding(), None)
     assert last_paths(folder) == Paths()
@@ -103,7 +103,7 @@ def test_earlier_paths_outlast_a_restart_and_a_new_path(folder):
             await keep_paths(folder, CHARTER, transport)
 
     trio.run(keep, clock=MockClock(autojump_threshold=0))
-    assert last_paths(folder) == Paths(through={C: (D,)}, broken={C: (B,), D: (B, C)})
+    assert last_paths(folder) == Paths(me=A, through={C: (D,)}, broken={C: (B,), D: (B, C)})
 
 
 def test_a_ring_splits_only_if_two_members_leave():

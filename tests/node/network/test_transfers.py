@@ -19,7 +19,16 @@ def test_a_transfer_shows_after_a_few_seconds_with_its_recent_rate():
 
 
 def test_a_killed_peer_shows_no_transfers_and_a_line_names_only_a_few():
-    transfers = read_meters([Meter("b", "receiving", "model data", 9, now=0)] * 9, {}, now=5)
+    transfers = read_meters([Meter("b", "receiving", "model data", 9, now=0)] * 9, {}, now=500)
     progress = Progress(written_at=100.0, started_at=0.0, transfers=transfers)
     assert transfers_text(progress.running_transfers(101)).count("receiving") == 4
     assert not progress.running_transfers(200)
+
+
+def test_a_transfer_with_slow_pieces_never_reads_no_progress():
+    meter = Meter("b", "receiving", "model data", 10**7, now=0)
+    for now in range(5, 1000, 5):
+        if now % 200 == 0:
+            meter.add(2**20)
+        text = transfers_text(read_meters([meter], {}, now))
+        assert text.endswith("left") if meter.done else not text

@@ -74,6 +74,32 @@ def traffic_text(charter: Charter) -> str:
     return text
 
 
+def forwarder_text(charter: Charter, pairs: list[tuple[str, str]]) -> str:
+    """Return in words the traffic of a member that forwards between these pairs; empty if they exchange nothing."""
+    try:
+        traffic = traffic_of(charter)
+    except InvalidConfig:
+        return ""
+    names = member_names(charter)
+    own = traffic.training
+    forwarded = 2 * len(pairs) * own / (len(names) - 1)
+    if charter.averaging.topology != "groups":
+        graph = graph_of(charter.averaging, names)
+        edges = sum(graph.has_edge(names.index(one), names.index(other)) for one, other in pairs)
+        to_neighbors = own if traffic.last_sum else own + traffic.settling
+        to_all = joint_rounds(charter) * (2 - 1 / len(names))
+        degree = max(len(graph[node]) for node in graph)
+        own = to_neighbors + to_all
+        forwarded = 2 * (edges * to_neighbors / degree + len(pairs) * to_all / (len(names) - 1))
+    if not forwarded:
+        return ""
+    model_bytes = 4 * charter.model.parameters * charter.training.traits.vectors
+    return (
+        f"your peer forwards up to {size_text(forwarded * model_bytes)} between other members, so it sends and "
+        f"receives up to {size_text((own + forwarded) * model_bytes)} in all"
+    )
+
+
 def traffic_of(charter: Charter) -> Traffic:
     """Return the estimate. Raises `InvalidConfig` if the graph does not exist."""
     averaging = charter.averaging
