@@ -1,4 +1,7 @@
-"""What compression saves and costs on a model of CIFAR's size: `python benchmarks/compressed_updates.py`.
+"""What compression saves and costs: `python benchmarks/compressed_updates.py`.
+
+By default, it measures the sums in 16 bits of new jobs: their error and traffic with `halved_programs.py`, and their
+rounds over a thin uplink. `--ways` compares them with parts and with the lossy sums of stored charters instead:
 
 Eight peers train a small ResNet on pictures of 32 x 32 pixels in three colors. They run the protocol and the trainer of
 real peers over a simulated network, so bytes are counted. The pictures are made from scikit-learn's handwritten digits:
@@ -11,6 +14,8 @@ from typing import Any
 import numpy as np
 import torch
 from calibration import report
+from halved_programs import MEMBERS, PROGRAMS, measure
+from link_jobs import MBIT, Job, Run
 from numpy.typing import NDArray
 from sklearn.datasets import load_digits
 from torch import Tensor, nn
@@ -19,6 +24,7 @@ import p2pfl
 
 WAYS: dict[str, dict[str, Any]] = {
     "32 bits": {},
+    "halved": {"halved": True},
     "16 bits": {"bits": 16},
     "8 bits": {"bits": 8},
     "32 bits, rand-k": {"random_parts": 4},
@@ -86,23 +92,54 @@ def _drawn(images: NDArray[np.float64], draw: np.random.Generator) -> NDArray[np
     return result
 
 
+def _round_over_fedavg(rounds: int, *, is_halved: bool) -> float:
+    """Return a mean round's virtual time, over that of a client that only uploads a model and downloads one."""
+    up, down = 5, 50
+    job = Job([(up, down)] * MEMBERS, rounds=rounds, seconds=0.1, terms={"averaging": {"halved": is_halved}})
+    run = Run(job)
+    if run.failure or any(run.sums_with(member) < rounds for member in range(MEMBERS)):
+        raise SystemExit(f"the job over thin links has lost a round:\n{run}")
+    ended = max(run.rounds[member, rounds - 1][0] for member in range(MEMBERS))
+    return ended / rounds / (4 * job.parameters / MBIT * (1 / up + 1 / down))
+
+
+def _report_halving(programs: list[str], rounds: int) -> None:
+    torch.set_num_threads(1)
+    targets = {}
+    for name in programs:
+        error, sent = measure(name, rounds)
+        print(f"{name:<9} median error {error:.2%}, {sent:.3f} models sent per round", flush=True)
+        targets[f"{name} error"] = {"value": round(error, 5), "target": 0.01, "met": error < 0.01}
+        targets[f"{name} models sent"] = {"value": round(sent, 3), "target": 1, "met": sent < 1}
+    whole = round(_round_over_fedavg(min(rounds, 3), is_halved=False), 3)
+    halved = round(_round_over_fedavg(rounds, is_halved=True), 3)
+    print(f"a round at 5 Mbit/s up and 50 down, over FedAvg's: {halved} in 16 bits, and {whole} in 32")
+    targets["round over FedAvg"] = {"value": halved, "target": 0.9, "met": halved <= 0.9}
+    figures = {name: target["value"] for name, target in targets.items()}
+    report("compressed_updates", figures | {"round over FedAvg in 32 bits": whole}, targets)
+
+
 def main() -> None:
     """Print the table, and its values as JSON."""
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--rounds", type=int, default=50)
-    parser.add_argument("--ways", nargs="*", default=list(WAYS), choices=WAYS)
+    parser.add_argument("--rounds", type=int, help="by default 20, and 50 with --ways")
+    parser.add_argument("--programs", nargs="*", default=list(PROGRAMS), choices=PROGRAMS)
+    parser.add_argument("--ways", nargs="*", choices=WAYS, help="all if none is named")
     parser.add_argument("--seed", type=int, default=0)
     chosen = parser.parse_args()
+    if chosen.ways is None:
+        _report_halving(chosen.programs, chosen.rounds or 20)
+        return
     found: dict[str, dict[str, float]] = {}
     print(f"{'sent':<18} {'MB a peer':>10} {'accuracy':>9} {'loss':>7}", flush=True)
-    for way in chosen.ways:
+    for way in chosen.ways or WAYS:
         scenario = p2pfl.Scenario(
             name="compression",
             peers=8,
             seeds=(chosen.seed,),
             engine="simnet",
             data={"task": f"{__file__}:Pictures", "partition": "dirichlet", "alpha": 1.0},
-            training={"rounds": chosen.rounds, "local_steps": 2, "batch_size": 16},
+            training={"rounds": chosen.rounds or 50, "local_steps": 2, "batch_size": 16},
             averaging={"topology": "groups", "masks": "on", "group_size": 8, **WAYS[way]},
             evaluation={"times": 2, "peers": 1},
         )

@@ -11,7 +11,7 @@ import pytest
 FOLDER = Path(__file__).resolve().parents[1] / "benchmarks"
 TINY = {
     "channel": "--megabytes 2 --repeats 1",
-    "compressed_updates": "--rounds 1 --ways '8 bits'",
+    "compressed_updates": "--rounds 2 --programs cnn",
     "contributions": "--splits 1 --members 3",
     "deaths": "",
     "dense": "--peers 10,100 --repeats 1",
@@ -55,6 +55,7 @@ TINY = {
 }
 """The arguments of each benchmark."""
 PARTS = {
+    "halved_programs",
     "link_jobs",
     "link_soak",
     "numpy_members",

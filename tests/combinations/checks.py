@@ -47,7 +47,7 @@ class Outcome:
     def is_global(self, model):
         """Return whether all members have held a model, apart from one that was away. This asks nothing of p2pfl."""
         distances = {name: abs(held - self.shared(model)).max((1, 2)).min() for name, held in self._held.items()}
-        lacking = {name for name, distance in distances.items() if distance > self.row.tolerance}
+        lacking = {name for name, distance in distances.items() if distance > 1e-4}
         return lacking <= ({UNLUCKY} if self.row.is_away else set())
 
     def has_own_momentum(self, name):
@@ -129,6 +129,17 @@ def masked(outcome):
                 yield f"{name} has sent a vector without masks in round {upload['round']}"
 
 
+def halved(outcome):
+    """Rounds have 16 bits where the manual says so, and no value is clipped."""
+    row = outcome.row
+    rounds = outcome.job.trace(PROPOSER, "round")
+    count = sum(line["halved"] for line in rounds)
+    if bool(count) != ("32bit" not in row and "member-dp" not in row and row.is_one_group):
+        yield f"{count} rounds had 16 bits"
+    if any(line["clipped"] for line in rounds):
+        yield "a value was clipped"
+
+
 def warnings_are_right(outcome):
     """A script is warned if, and only if, a file has other weights than global ones, or none has the result."""
     job = outcome.job
@@ -191,6 +202,7 @@ CHECKS = (
     last_pass_has_the_last_number,
     event_has_its_effect,
     masked,
+    halved,
     warnings_are_right,
     learns,
     equals_fedavg,

@@ -35,8 +35,8 @@ VALUES = {
     "weights": {"equal": value(), "weighted": value(f"weighted={max(ROWS)}")},
     "bits": {
         "32bit": value(),
-        "16bit": value("averaging.bits=16"),
-        "8bit": value("averaging.bits=8"),
+        "16bit": value("averaging.bits=16", tolerance=2e-3),
+        "8bit": value("averaging.bits=8", tolerance=2e-3),
     },
     "monitor": {"last": value(), "monitor": value(*_MONITOR), "patience": value(*_MONITOR, "training.patience=2")},
     "privacy": {
