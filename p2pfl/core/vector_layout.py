@@ -5,6 +5,8 @@
 All but the first may be empty. Members of all releases rely on this order.
 """
 
+import math
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Literal, NamedTuple, get_args
 
@@ -14,6 +16,13 @@ from numpy.typing import NDArray
 Section = Literal["model", "losses", "scales", "tracker", "alarm", "ranges"]
 _ORDER: tuple[Section, ...] = get_args(Section)
 Positions = NDArray[np.int64]
+MIN_MATRIX = 4096
+"""The fewest values of a parameter that sums in 16 bits halve. Smaller ones are few, and differ most in size."""
+
+
+def is_large_matrix(shape: Sequence[int]) -> bool:
+    """Return whether sums in 16 bits halve a parameter of this shape."""
+    return len(shape) > 1 and math.prod(shape) >= MIN_MATRIX
 
 
 def nowhere() -> Positions:

@@ -265,7 +265,7 @@ class Trial:
         masks = "with" if charter.averaging.masks == "on" else "WITHOUT"
         self._tell(f"starting {self._settings.peers} peers {masks} secure aggregation, cipher suite {suite}")
         with_exact_words(self._settings.averaging, self._tell)  # for its notes, which come once
-        if note := word_size_note(charter):
+        if note := word_size_note(charter, self._folder):
             self._tell(note)
         launcher = launcher_of(federation, debug=self._debug)
         copies = [self._start("federated", index) for index in range(self._settings.peers)]

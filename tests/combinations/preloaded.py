@@ -11,11 +11,11 @@ from pathlib import Path
 
 import torch
 
+from p2pfl.core import vector_layout
 from p2pfl.core.wire import Chunk, Part, Update
 from p2pfl.crypto.masking.gaussian import Gaussian
 from p2pfl.gossip.group import plan
 from p2pfl.gossip.round.masking import vector_masking
-from p2pfl.learning.trainers import ranges
 from p2pfl.node.network.links import Links
 
 for _name in ("p2pfl.cli", "numpy.ma", "tests.combinations.problem"):
@@ -49,6 +49,6 @@ Links.send_bulk = _send_bulk
 vector_masking.Gaussian = _seeded_noise
 # A job's id is part of its beacon. Without this, each run of a row would have other stars and groups.
 plan.beacon_of = lambda _: _seed()
-ranges.MIN_MATRIX = 2  # Otherwise the small model would have nothing to halve.
+vector_layout.MIN_MATRIX = 2  # Otherwise the small model would have nothing to halve.
 os.fsync = os.fstat
 gc.set_threshold(20_000)

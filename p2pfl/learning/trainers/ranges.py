@@ -24,7 +24,7 @@ from p2pfl.core.errors import RoundFailed
 from p2pfl.core.terms import AveragingTerms
 from p2pfl.core.terms.averaging import ROOM
 from p2pfl.core.text import round_text
-from p2pfl.core.vector_layout import Places, Positions, VectorLayout, nowhere
+from p2pfl.core.vector_layout import Places, Positions, VectorLayout, is_large_matrix, nowhere
 from p2pfl.crypto.loops import magnitude
 from p2pfl.crypto.masking.scales import INITIAL_STORED_RANGE, ranges_for
 from p2pfl.learning.constants import float_buffers
@@ -33,8 +33,6 @@ from p2pfl.learning.vector import Vector, layout
 
 _SMALLEST, _LARGEST = 2.0**-16, 2.0**40
 """The range of absolute values of statistics that the places must cover."""
-MIN_MATRIX = 4096
-"""The fewest values of a parameter that sums in 16 bits halve. Smaller ones are few, and differ most in size."""
 
 
 def is_large(vector: Vector, averaging: AveragingTerms) -> bool:
@@ -212,7 +210,7 @@ def large_matrices(model: nn.Module, shared: Callable[[Positions], Positions]) -
     start = 0
     for name, shape in zip(order.names, order.shapes, strict=True):
         size = math.prod(shape)
-        if len(shape) > 1 and size >= MIN_MATRIX and name not in buffers:
+        if is_large_matrix(shape) and name not in buffers:
             first_and_last += [start, start + size - 1]
         start += size
     sent = shared(np.array(first_and_last, np.int64)).reshape(-1, 2)  # A tensor is personal only as a whole.

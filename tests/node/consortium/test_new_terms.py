@@ -1,5 +1,6 @@
 """New trainings wait for slow members, unless the topology, the proposer or a member's release rules that out."""
 
+from dataclasses import replace
 from unittest.mock import Mock
 
 import numpy as np
@@ -179,6 +180,7 @@ def test_a_new_job_gets_the_exact_sum_in_16_bits_and_never_the_lossy_ones(banks,
     job, charter, told = propose(banks, averaging=averaging, training={"rounds": 20}, **script)
     assert (charter.averaging.bits, charter.averaging.change_clip, is_halved(charter)) == (32, None, True)
     assert told.count(note) == 1
+    assert "without a large weight matrix" in told
     assert oldest_release(charter).release == "0.7.0"
     assert "suits the ranges" in str(summarize(job.terms()))
     assert propose(banks, like=job.id)[1].averaging.halved
@@ -186,6 +188,7 @@ def test_a_new_job_gets_the_exact_sum_in_16_bits_and_never_the_lossy_ones(banks,
     assert "halved" not in whole.terms()["averaging"]
     assert traffic_of(charter).training == pytest.approx(traffic_of(whole).training * 10.5 / 20)
     stored = whole.model_copy(update={"averaging": whole.averaging.model_copy(update=averaging)})
+    assert "can lose small updates" in str(summarize(replace(job.terms(), charter=stored)))
     assert changed_terms(stored, JobFile())["averaging"] == charter.averaging.model_dump(exclude_none=True)
 
 
@@ -200,14 +203,17 @@ def test_a_new_job_gets_the_exact_sum_in_16_bits_and_never_the_lossy_ones(banks,
     ],
 )
 def test_a_proposal_says_once_why_its_rounds_keep_32_bits(banks, script, releases, values, reason):
+    p2pfl.save_model({"w": np.ones((64, 64), np.float32)}, script["start"])
     _, charter, told = propose(banks, releases, averaging={"bits": 16}, **values, **script)
     assert not is_halved(charter)
     assert reason in told
     assert told.count("rounds have 32 bits") == 1
 
 
-def test_16_bits_are_advised_only_for_a_large_model(banks, script):
+def test_16_bits_are_advised_only_for_a_large_model(banks, script, tmp_path):
     _, small, told = propose(banks, **script)
     assert "averaging.bits" not in told
     large = small.model_copy(update={"model": small.model.model_copy(update={"parameters": 20_000_000})})
-    assert "--set averaging.bits=16" in word_size_note(large)
+    for shape, is_advised in (((64, 64), True), ((4096,), False)):
+        p2pfl.save_model({"w": np.ones(shape, np.float32)}, tmp_path / large.model.file)
+        assert ("--set averaging.bits=16" in word_size_note(large, tmp_path)) == is_advised

@@ -121,7 +121,7 @@ def finished_draft(draft: Charter, request: Request, given: JobFile, kept: Colle
         request.tell(COST_OF_NOISE.replace("each row", "each person") if has_persons else COST_OF_NOISE)
     if not draft.is_evaluation and (advice := pace_advice(draft)):
         request.tell(advice)
-    if not draft.is_evaluation and (note := word_size_note(draft)):
+    if not draft.is_evaluation and (note := word_size_note(draft, request.files)):
         request.tell(note)
     # A version, as in `tabular@2`, is how a proposer asks for terms that older releases read.
     _, version = source_and_version(given.task.source or "")

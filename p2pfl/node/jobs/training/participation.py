@@ -27,8 +27,8 @@ _CLIPPING = {
 }
 CLIPPING_TEXTS = {
     "updates": "training.clip_norm scaled this member's update down in {rounds}",
-    "values": "values of this member were clipped for secure aggregation in {rounds}; raise averaging.clip, or with "
-    "16 bits averaging.change_clip",
+    "values": "values of this member were clipped for secure aggregation in {rounds}; raise averaging.clip, or in an "
+    "older job with 16 bits averaging.change_clip",
     "averages": "the norm bound limited the average in {rounds}, so the model is not the plain average; members' "
     "updates differ widely, or one is malicious",
     "beyond_bound": "in {rounds} the average moved much farther than this member's own updates, and was adopted "

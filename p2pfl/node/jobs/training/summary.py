@@ -93,6 +93,9 @@ def _course(charter: Charter) -> Iterator[Fact]:
     if charter.deadlines.training is None:
         late = "without deadlines.training, members that train slower than the others fall out of rounds"
         yield Fact("members", "slow members", late)
+    if charter.averaging.bits != 32:
+        lossy = "this job's averaging.bits can lose small updates; ask for a proposal from p2pfl 0.7.0 or later"
+        yield Fact("code", "", lossy, is_prominent=True)
     yield from monitor_facts(charter)
     if is_unbounded(charter):
         yield Fact("code", "", missing_bound(charter))
