@@ -136,7 +136,7 @@ def share_and_accuracy(averaging: dict[str, str], seeds: int) -> tuple[float, fl
 
 def measure(seeds: int = 10) -> Measured:
     """Compare stars with unmasked gossip, for members with two classes each."""
-    figures = {}
+    figures: dict[str, float] = {}
     targets = {}
     print(f"{'graph of 16':13}{'averaging':10}{'in a sum':>9}{'accuracy':>10}")
     for graph in ("torus", "exponential"):
@@ -182,7 +182,7 @@ def at_most(value: float, target: float) -> dict[str, Any]:
 
 def measure_gaps(graphs: dict[str, nx.Graph], seeds: int) -> Measured:
     """Compare stars with one group: points of accuracy behind it, and traffic if only neighbors connect."""
-    figures = {}
+    figures: dict[str, float] = {}
     print(f"{'graph':12}{'one group':>10}{'behind':>8}{'corrected':>11}{'traffic':>9}")
     for name, graph in graphs.items():
         in_group = job_accuracy(graph, seeds, None)
@@ -203,7 +203,7 @@ def measure_gaps(graphs: dict[str, nx.Graph], seeds: int) -> Measured:
 
 def measure_faults(graph: nx.Graph, seeds: int) -> Measured:
     """Compare the correction of drift with the default under faults, on the engine simnet."""
-    figures = {}
+    figures: dict[str, float] = {}
     targets = {}
     for fault, task in (("a death under a decaying rate", DecayingDigits), ("void rounds", LinearDigits)):
         outcomes = Counter[str]()
