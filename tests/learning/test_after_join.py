@@ -37,3 +37,16 @@ def test_members_stay_in_step_if_one_keeps_its_update_of_the_first_round_after_t
         trainer.train(average + np.float32(kept), 3, mixed=is_late and not kept)
         models.append(trainer.train(average + 2, 4).vector)
     assert np.array_equal(*models)
+
+
+def test_a_member_that_first_trains_after_the_join_and_is_late_stays_in_step():
+    models = []
+    for is_new in (False, True):
+        trainer, average = corrected({"algorithm": "fedadam"}, join_round=1)
+        if is_new:
+            trainer._rounds.restore({"proposed": None})
+        trainer.note_late_average(1, average)
+        trainer.train(average, 2, mixed=False)
+        trainer.note_late_average(2, average + 1)
+        models.append(trainer.train(average + 1, 3, mixed=False).vector)
+    assert np.array_equal(*models)

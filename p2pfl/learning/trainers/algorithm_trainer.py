@@ -281,11 +281,12 @@ class AlgorithmRounds(Rounds):
         if self._join_round is not None and round > self._join_round:
             # A join never counts as `mixed`, in whichever round it has succeeded.
             self._is_in_group |= mixed and round > self._join_round + 1
-            if not self._is_in_group and self._proposed is not None:
+            if not self._is_in_group:
                 # Once is enough. A peer that is late in this round would otherwise lose the others' outer step.
                 self._is_in_group = self._join_round <= self._last_late < round
-                model = self._shared.merge(self._proposed.state["x"], self._split(vector)[0])
-                return self._algorithm.init(model, self._space)
+                if self._proposed is not None:
+                    model = self._shared.merge(self._proposed.state["x"], self._split(vector)[0])
+                    return self._algorithm.init(model, self._space)
         return self._state_after(vector, mixed, round)
 
     def _signals_false_update(self, vector: Vector, mixed: bool) -> bool:
