@@ -110,16 +110,26 @@ class Bounds:
         adopted, radii_away = self._limited(average, round, before, at_most)
         if adopted is not average:
             self._reached = [Bounded(round, Bounding.AVERAGE)]
-        elif self._plan.joins(round, before.released) and self._is_last_sum_far(average, before):
+        elif self._plan.joins(round, before.released) and self._is_last_sum_far(average, round, before):
             self._reached = [Bounded(round, Bounding.EXCEEDED)]
         return self._without_negative_variances(adopted, round, before), radii_away
 
-    def refuses_last_sum(self, average: Vector, before: ModelState) -> bool:
+    def refuses_last_sum(self, average: Vector, round: Round, before: ModelState) -> bool:
         """Return whether a graph's last sum, float32 [parameters], is beyond a bound that does more than warn."""
         bound = self.steps.bound
-        return bound is not None and not bound.only_warns and self._is_last_sum_far(average, before)
+        return bound is not None and not bound.only_warns and self._is_last_sum_far(average, round, before)
 
-    def _is_last_sum_far(self, average: Vector, before: ModelState) -> bool:
+    def refuses_in_place_of_join(self, average: Vector, round: Round, before: ModelState) -> bool:
+        """Return whether a peer without the join refuses a later training round's average, float32 [parameters].
+
+        Members sign such an average before they clip it, so its proof shows no bound. This peer cannot clip it: that
+        would take a part of its star's average into the group's sums.
+        """
+        plan = self._plan
+        is_later = plan.joins(round, before.released) and plan.first_of_all < round < plan.rounds
+        return is_later and self.refuses_last_sum(average, round, before)
+
+    def _is_last_sum_far(self, average: Vector, round: Round, before: ModelState) -> bool:
         """Apply the radius of settling, since honest bases lie many rounds apart."""
         from p2pfl.gossip.overlay.mixing import mixing_time  # noqa: PLC0415 - groups need no networkx
 
@@ -129,10 +139,10 @@ class Bounds:
             return False
         # Light members pass little on, so with weights, bases can drift apart in all rounds.
         apart = min(plan.rounds, mixing_time(plan.graph) * WEIGHT_ONE / plan.min_weight)
-        rounds = apart + plan.first_of_all - before.released
+        rounds = apart + round - before.released
         radius = bound.radius(rounds)
         base = before.base
-        if self._within_running_bound(average, plan.first_of_all, base, math.ceil(rounds)) is not average:
+        if self._within_running_bound(average, round, base, math.ceil(rounds)) is not average:
             return True
         # `_limited` applies only the charter's bound to buffers, and they count in no norm.
         buffers = bound.buffers if bound is not plan.norm_bound and bound.statistics is None else None

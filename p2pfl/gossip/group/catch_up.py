@@ -43,6 +43,7 @@ class CatchUp:
         self._cut_off: dict[int, float] = {}
         """The members that have lost their link since anybody was last asked, and until when they may dial again."""
         self._among = frozenset[int]()
+        self._asks_all = False
         self._broken: set[int] = set()
         """The members that have lost their link since catching up began."""
         self._queued_until = 0.0
@@ -79,7 +80,14 @@ class CatchUp:
         return bool(self._new_proofs(wanted))
 
     def begin(
-        self, wanted: Round, now: Seconds, step_timeout: float, *, is_final: bool, among: Collection[int] = ()
+        self,
+        wanted: Round,
+        now: Seconds,
+        step_timeout: float,
+        *,
+        is_final: bool,
+        among: Collection[int] = (),
+        asks_all: bool = False,
     ) -> list[Effect]:
         """Begin to catch up: ask some members for the proof of their newest average.
 
@@ -89,7 +97,9 @@ class CatchUp:
             step_timeout: the seconds that a member has for an answer.
             is_final: whether the others have left with their last average.
             among: the members that may be asked; by default, those that can have such an average.
+            asks_all: whether to ask each of them for a proof, because a single one may have the average.
         """
+        self._asks_all = asks_all
         self._among = frozenset(among or (self._plan.neighbors if self._plan.is_group(wanted) else self._plan.adjacent))
         # The time limit allows a stage for the proofs, a stage for each member that is asked, and two transfers.
         stages = 1 + self._members_to_ask
@@ -120,7 +130,9 @@ class CatchUp:
             places_after_first = (place - first) % len(self._plan.roster)
             return has_had_its_turn, -reported_round, places_after_first
 
-        asked = sorted(self._among.intersection(self._members.linked()), key=rank)[: self._members_to_ask]
+        asked = sorted(self._among.intersection(self._members.linked()), key=rank)
+        if not self._asks_all:
+            asked = asked[: self._members_to_ask]
         self._proofs = dict.fromkeys(asked)
         if asked:
             self._cut_off = {}
@@ -219,9 +231,11 @@ class CatchUp:
         never requested, because it may be a liar's.
         """
         self._answered.add(place)
+        # After a stalled transfer all sources are asked at once, so they must stay few.
+        needs_source = len(self._new_proofs(released.round)) < self._members_to_ask
         if self._plan.collects(released.round):
             self.collected_in = max(self.collected_in, released.round)
-        elif released.round >= wanted and place not in self._requests:
+        elif released.round >= wanted and place not in self._requests and needs_source:
             self._proofs[place] = released
 
     def refusal(self, place: int, chunk: Chunk) -> str | None:

@@ -18,6 +18,9 @@ from p2pfl.gossip.round.session import AggregationRound
 
 UNKNOWN_MEMBER = "a member"
 """What a note calls a possible liar whom this peer cannot name."""
+LAST_SUM_ADVICE = (
+    "check forwarding with p2pfl doctor; or end without secure aggregation: --set averaging.last_sum=false"
+)
 UNCONFIRMED = "too few members were left to confirm the last model, so others may have another; compare the results"
 """The warning of a peer that has the last average of the training, but no final one."""
 
@@ -168,7 +171,7 @@ def waits_for(plan: GroupPlan, round: Round, absent: Sequence[int], quorum: int 
 def given_up(waiting: Waiting, *, is_last_sum: bool = False) -> RoundFailed:
     """Return why this peer ends after it waited for members in vain."""
     missing = ", ".join(waiting.missing)
-    advice = "; if they do, check forwarding with p2pfl doctor, or propose with --set averaging.last_sum=false"
+    advice = f"; if they do, {LAST_SUM_ADVICE}"
     return RoundFailed(
         f"{round_text(waiting.round)}: {missing} did not come back within {waiting.seconds:g} s, and a sum needs "
         f"{waiting.needed} members; start this peer again when they run{advice if is_last_sum else ''}"
@@ -303,7 +306,9 @@ def no_join(plan: GroupPlan, next_round: Round, *, is_opened: bool) -> JoinFaile
     )
 
 
-JOINS_AGAIN = Note("the join gave no average, and nobody can unmask it, so members try again")
+JOINS_AGAIN = WarningNote(
+    "the join gave no average, so members try again; the model lacks the local steps that were sent to the failed join"
+)
 LAST_SUM_REFUSED = Note(
     f"the last sum was farther away than the norm bound allows, so this peer has refused it; {UNKNOWN_MEMBER} "
     "contributed a false model, or the members' models are far apart"

@@ -42,7 +42,7 @@ class QuorumWatch:
         missing = ", ".join(plan.names[who] for who in quorum.unlinked)
         text = (
             f"the last sum needs {quorum.needed} members, and will fail here while this peer cannot reach {missing}; "
-            "if they run, check forwarding with p2pfl doctor, or propose with --set averaging.last_sum=false"
+            f"if they run, {events.LAST_SUM_ADVICE}"
         )
         return [Emit(WarningNote(text))]
 

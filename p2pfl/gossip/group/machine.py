@@ -509,6 +509,9 @@ class GroupMachine:
         if self._do_others_have_final_average(session):
             return self._syncing.begin(now, is_final=True)
         if ending.is_over(now, state.gone_at):  # No rounds remain, or too few members for a sum.
+            # Forwarded links return one by one after an outage, so the first to leave may have had a quorum.
+            if self._plan.join is not None and state.members.left_count:
+                return self._syncing.begin(now, is_final=True)
             return self._leave(now)
         return self._begin_round_or_sync(now)
 

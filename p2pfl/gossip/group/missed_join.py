@@ -83,17 +83,20 @@ class MissedJoin:
         return len(left) > self._plan.colluders and not may_answer
 
     def _fetch(self, lacking: set[int], now: Seconds) -> list[Effect]:
-        """Keep asking for a proven average. Members that lacked it come last, as they may have fetched it since."""
+        """Keep asking all members for a proven average. Even one that lacked it may have fetched it since."""
         state = self._state
         catch_up = state.catch_up
         past = {who for who in state.members.linked() if self._plan.is_group(state.members[who].claim)}
-        among = past - lacking or past
-        has_new_source = not among <= self._asked and not catch_up.has_source(state.wanted)
+        likely = past - lacking or past
+        has_new_source = not likely <= self._asked and not catch_up.has_source(state.wanted)
         if self._asked and not has_new_source and not catch_up.is_over(state.wanted, now):
             effects = catch_up.go_on(state.wanted, now)
         else:
-            self._asked = among
-            effects = catch_up.begin(state.wanted, now, state.step_timeout, is_final=False, among=among) if past else []
+            self._asked = likely
+            timeout = state.step_timeout
+            effects = (
+                catch_up.begin(state.wanted, now, timeout, is_final=False, among=past, asks_all=True) if past else []
+            )
         self.wakes_at = catch_up.wakes_at if catch_up.wakes_at > now else None
         return effects
 

@@ -522,7 +522,7 @@ class Rounds:
         if state.plan.is_group(state.round) and isinstance(self._pace, PatientPace):
             self._pace = StarPace(state.plan, state.members, state.presence)
         if state.is_joining:
-            session.objects_to = lambda average: self._bounds.refuses_last_sum(average, state.carried)
+            session.objects_to = lambda average: self._bounds.refuses_last_sum(average, state.round, state.carried)
         state.session = session
         self._current = _RunningRound(
             state, session, self._training, self._pace, self._syncing, self._inbox.announced, now
@@ -717,7 +717,7 @@ class Rounds:
                 self._inbox.past.join = SettledAverage(released, session.output.released())
             return choice
         notes: list[Effect] = []
-        if self._bounds.refuses_last_sum(choice.average, self._state.carried):
+        if self._bounds.refuses_last_sum(choice.average, self._state.round, self._state.carried):
             notes = [Emit(events.LAST_SUM_REFUSED), Emit(Bounded(self._state.round, Bounding.AVERAGE))]
         return _Choice(None, Outcome.VOID, notes)
 

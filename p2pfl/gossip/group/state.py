@@ -93,6 +93,8 @@ class GroupState:
         self.ending = Ending(plan, members)
         self.excluded = Excluded(plan, members)
         self.joins = ClosedJoins(plan, members)
+        self.refused_round = NO_ROUND
+        """The last round whose average was too far away to replace the join. It is not fetched again."""
         self.median = GroupMedian(plan, members, keyring, masks)
 
     @property
@@ -125,7 +127,7 @@ class GroupState:
         finds only its values on the disk, and not the signatures that prove it to others. It fetches that round again.
         """
         if self.has_missed_join:
-            return self.plan.first_of_all
+            return Round(max(self.plan.first_of_all, self.refused_round + 1))
         released = self.carried.released
         has_common_values = self.ending.is_common(released)
         has_common_proof = self.ending.common is not None

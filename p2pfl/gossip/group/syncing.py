@@ -10,7 +10,7 @@ from dataclasses import replace
 from p2pfl.core.errors import RemoteError
 from p2pfl.core.ids import Round, Seconds
 from p2pfl.core.machine import Effect, Emit
-from p2pfl.core.trace import State
+from p2pfl.core.trace import Bounded, Bounding, State
 from p2pfl.gossip.group import events
 from p2pfl.gossip.group.answers import PastRounds, SettledAverage
 from p2pfl.gossip.group.bounds import Bounds
@@ -154,6 +154,9 @@ class Syncing:
         # A true but old average would undo later rounds (a rollback attack).
         if state.phase is not State.SYNCING or proof.round < state.wanted:
             return []
+        if self._bounds.refuses_in_place_of_join(average, proof.round, state.carried):
+            state.refused_round = proof.round
+            return [Emit(events.LAST_SUM_REFUSED), Emit(Bounded(proof.round, Bounding.AVERAGE))]
         if self._plan.joins(proof.round, state.carried.released):
             state.carried = replace(state.carried, update=None)
             if state.lacks_join:

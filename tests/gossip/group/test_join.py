@@ -2,30 +2,38 @@
 
 from collections import defaultdict
 from collections.abc import Sequence
+from dataclasses import replace
 from functools import cache
 from typing import Any
+from unittest.mock import Mock
 
+import link_jobs
 import pytest
-from link_jobs import FAST, Job, Run
+from link_jobs import FAST, WORDS, Job, Run
 from link_soak import lost_opened_join
 
-from p2pfl.core.ids import Round
-from p2pfl.core.machine import Persist, Persisted, Send, SendBulk, WorkKey
+from p2pfl.core.ids import Round, Seconds
+from p2pfl.core.machine import Adopt, Emit, Persist, Persisted, Send, SendBulk, WorkKey
 from p2pfl.core.settings import merged
 from p2pfl.core.statements import Reveal
 from p2pfl.core.upload_log import Checkpoint, Revealing, Uploading
 from p2pfl.core.wire import StatementMessage, Update
+from p2pfl.gossip.group import events
+from p2pfl.gossip.group.catch_up import CatchUp
 from p2pfl.gossip.group.closed_joins import ClosedJoins, needed_to_close
 from p2pfl.gossip.group.members import Members
+from p2pfl.gossip.group.missed_join import MissedJoin
 from p2pfl.gossip.group.plan import GroupPlan
+from p2pfl.gossip.norm_bound import NormBound
 from p2pfl.gossip.round.quorum import Quorum
 from p2pfl.gossip.round.rules import max_colluders, threshold
-from p2pfl.simulation.faults import Crash, Fault
+from p2pfl.simulation.faults import Crash, Fault, Partition
 from p2pfl.simulation.invariants import OnlyEntitled, SpentOnce
 from p2pfl.simulation.log import StepEntry
 
 RING = {"averaging": {"topology": "ring", "last_sum": True, "join": True}, "deadlines": {"absent": 600.0}}
 JOIN = 8
+PATIENT = {"deadlines": {"training": 300.0}}
 
 
 class Watched:
@@ -59,6 +67,10 @@ class Watched:
         done = [who for who, end in self.run.ends.items() if end.outcome == "done" and not end.reason]
         models = {self.run.network.peers[who].last_model.tobytes() for who in done}
         assert (len(done), len(models)) == (members, 1), str(self.run)
+
+    def effects_of(self, place: int) -> list[Any]:
+        steps = [each for each in self.run.network.log if isinstance(each, StepEntry) and each.place == place]
+        return [effect for step in steps for effect in step.effects]
 
     def verify_failed(self, cause: str) -> None:
         reasons = [end.reason for end in self.run.ends.values() if end.outcome == "failed"]
@@ -99,6 +111,7 @@ def test_a_join_that_two_restarts_leave_closed_is_tried_again(rounds: int, join:
     job = Watched([Crash(after(Uploading, join, rounds), who, 10.0) for who in (0, 2)], rounds=rounds)
     job.verify_one_result()
     assert job.opened == [join + 1]
+    assert all(Emit(events.JOINS_AGAIN) in job.effects_of(who) for who in range(5))
 
 
 def test_a_join_that_may_have_been_opened_is_not_repeated_even_after_restarts() -> None:
@@ -150,3 +163,56 @@ def test_a_quorum_of_reports_does_not_close_a_join() -> None:
         joins.note(place, Round(JOIN + 1))
     assert joins.are_closed_before(Round(JOIN + 1))
     assert joins.first_open == JOIN + 1
+
+
+def test_a_member_whose_links_return_last_fetches_the_confirmed_result() -> None:
+    at = (after(Revealing, 1, 2) + after(Checkpoint, 2, 2)) / 2
+    Watched([Partition(at, at + 30, ((0, 1),), silent=False)], rounds=2).verify_one_result()
+
+
+def test_all_members_are_asked_for_the_join_but_few_become_sources() -> None:
+    charter = Job([FAST] * 8, rounds=10, terms=RING).charter()
+    plan = GroupPlan.for_peer(charter, charter.roster()[0])
+    others = range(1, 8)
+    members = Mock(linked=lambda: others, __getitem__=lambda *_: Mock(claim=JOIN + 1))
+    catch_up = CatchUp(plan, members)
+    state = Mock(plan=plan, members=members, catch_up=catch_up, wanted=JOIN, step_timeout=1.0)
+    missed = Mock(_state=state, _plan=plan, _asked=set())
+    assert len(MissedJoin._fetch(missed, {0, 7}, Seconds(0))) == len(others)
+    for who in others:
+        catch_up.on_proven(who, Mock(round=JOIN), Round(JOIN))
+    assert len(catch_up._new_proofs(Round(JOIN))) == plan.colluders + 2
+
+
+@cache
+def end_of_round_after_join() -> float:
+    return Watched([Crash(8.0, 2, None)], rounds=15, terms=PATIENT).run.rounds[0, 13][0]
+
+
+@pytest.mark.parametrize(("value", "refusals"), [(0.0, 0), (50.0, 1)])
+def test_a_member_without_the_join_refuses_a_far_later_average(
+    value: float, refusals: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    away = Crash(8.0, 2, end_of_round_after_join() - 8.0)
+    plan_of, peer_of = GroupPlan.for_peer, link_jobs._peer
+
+    def with_false_update(job: Job, *given: Any) -> Any:
+        spec = peer_of(replace(job, step=0.01), *given)
+
+        def train(*asked: Any) -> Any:
+            vector, *rest = spec.train(*asked)
+            if (spec.name, asked[1]) == ("a", 13):
+                vector[-1] = value
+            return vector, *rest
+
+        return replace(spec, train=train)
+
+    monkeypatch.setattr(link_jobs, "_peer", with_false_update)
+    monkeypatch.setattr(
+        GroupPlan, "for_peer", lambda *given: replace(plan_of(*given), norm_bound=NormBound(0.05, WORDS))
+    )
+    job = Watched([away], rounds=15, terms=PATIENT)
+    job.verify_one_result()
+    assert job.effects_of(2).count(Emit(events.LAST_SUM_REFUSED)) == refusals
+    assert all(abs(each.vector[-1]) < 1 for each in job.effects_of(2) if isinstance(each, Adopt))
+    assert job.run.network.now < end_of_round_after_join() + 100, str(job.run)  # Nobody waits for it to train.

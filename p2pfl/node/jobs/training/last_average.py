@@ -126,6 +126,8 @@ def _is_beyond_norm_bound(peer: Peer, plan: GroupPlan, masks: MaskTerms | None, 
     else:
         own_model = ModelState.from_checkpoint(newest)
         bounds.steps.resume(initial, newest)  # Unless the charter sets the bound, it follows from the training so far.
+    if bounds.refuses_in_place_of_join(average, round, own_model):
+        return True
     _limited_average, distance_over_bound = bounds.step(average, round, own_model)
     return distance_over_bound > 1
 
