@@ -18,7 +18,7 @@ class Traits:
         is_fedavg: whether it only averages whole models, with no options and no state.
         extends_fedavg: whether it is FedAvg under another name unless it has options.
         vectors: how many vectors of the model's size it averages. A second one is a tracker.
-        outer_step: None if local steps begin at the average. Otherwise it takes all options, and returns the step
+        outer_step: None if local steps begin at the average. Otherwise it takes the options, and returns the step
             bound: how many clipped updates a member's model can be away from the last average; 0 if unknown.
         has_global_momentum: whether it takes a momentum from how far each average has moved the model.
         steps_when_late: whether a member makes the outer step also with an average that lacks its update.
@@ -84,12 +84,13 @@ def _unknown_bound(_: Mapping[str, float]) -> float:
 
 
 def _nesterov_bound(options: Mapping[str, float]) -> float:
-    return 1 + options["lr"] / (1 - options["beta"])  # The momentum adds up to 1 / (1 - beta) updates.
+    # The momentum adds up to 1 / (1 - beta) updates.
+    return 1 + options.get("lr", 0.7) / (1 - options.get("beta", 0.9))
 
 
 def _adaptive_bound(options: Mapping[str, float]) -> float:
     # The momentum is a mean of updates, and is divided by at least tau. The step begins one update from the average.
-    return 2 + options["lr"] / options["tau"]
+    return 2 + options.get("lr", 0.01) / options.get("tau", 0.001)
 
 
 _FEDADAM = Traits(

@@ -1,9 +1,14 @@
 """Decides whether a charter's rounds may be summed in 16 bits, for peers, proposals and estimates alike."""
 
 from p2pfl.core.charter import Charter
+from p2pfl.core.terms import TrainingTerms
 from p2pfl.core.vector_layout import VectorLayout
 from p2pfl.crypto.masking.half_words import HalfWords
 from p2pfl.gossip.group.grouping import group_count, is_one_sum
+
+MAX_OUTER_STEP = 40
+"""In updates. A change from the last average contains the outer step, so a long one sets the range, and passes the
+test of rounding while the update is rounded away. FedAdam's step of 100 lost a tenth of four members' mean update."""
 
 
 def obstacle_to_halving(charter: Charter) -> str:
@@ -15,6 +20,7 @@ def obstacle_to_halving(charter: Charter) -> str:
         "with averaging.defense": averaging.defense is not None,
         f"with training.algorithm = {training.traits.name}": training.traits.vectors > 1,
         f"with averaging.{averaging.parts_key}": averaging.parts_key is not None,
+        "with the long outer steps of these training.options": _has_long_outer_steps(training),
         "on a graph": averaging.topology != "groups",
         "in several groups": not is_one_sum(charter) and group_count(max(1, charter.size), averaging) > 1,
         "with training.patience but no training.monitor": training.patience is not None and training.monitor is None,
@@ -22,6 +28,15 @@ def obstacle_to_halving(charter: Charter) -> str:
         "without deadlines.training": charter.deadlines.training is None,
     }
     return next((obstacle for obstacle, applies in obstacles.items() if applies), "")
+
+
+def _has_long_outer_steps(training: TrainingTerms) -> bool:
+    bound = training.traits.outer_step
+    numbers = {name: value for name, value in (training.options or {}).items() if isinstance(value, int | float)}
+    try:
+        return bound is not None and bound(numbers) > MAX_OUTER_STEP
+    except ZeroDivisionError:  # A proposal is shown before its algorithm has checked the options.
+        return True
 
 
 def is_halved(charter: Charter) -> bool:

@@ -5,14 +5,18 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
+from p2pfl.core.algorithm_traits import TRAITS
 from p2pfl.core.errors import Malformed
 from p2pfl.core.statements import Advert, decode_statement, encode_body
 from p2pfl.core.trace import RoundEnded
 from p2pfl.crypto.masking.half_words import HalfWords
 from p2pfl.crypto.masking.ring import Ring
+from p2pfl.gossip.halving import is_halved
 from p2pfl.gossip.round.context import Context
 from p2pfl.gossip.round.release import Released
 from p2pfl.gossip.round.session import AggregationRound
+from p2pfl.learning.algorithms.momentum import DiLoCo, FedAdam, FedYogi
+from p2pfl.simulation.case_plans import charter_of
 from p2pfl.simulation.faults import Crash, Schedule, Slow
 from p2pfl.simulation.soak import PATIENCE, Case, run_case, standard_network
 
@@ -94,3 +98,16 @@ def test_an_advert_with_ranges_is_refused_in_a_job_without_the_term(monkeypatch)
 
     monkeypatch.setattr(Context, "sign", with_ranges)
     assert "16 bits, but the round has none" in run_case(Case(0, "none", peers=4, rounds=1))
+
+
+@pytest.mark.parametrize(
+    ("algorithm", "long"),
+    [(FedAdam, {"tau": 1e-8}), (FedAdam, {"tau": 0}), (FedYogi, {"lr": 1}), (DiLoCo, {"beta": 0.99})],
+)
+def test_an_outer_step_that_dwarfs_the_updates_keeps_32_bits(algorithm, long):
+    charter = charter_of(Case(0, peers=4, halved=True))
+    for options in (None, long):
+        training = charter.training.model_copy(update={"algorithm": algorithm.name, "options": options})
+        assert is_halved(charter.model_copy(update={"training": training})) == (options is None)
+    bound = TRAITS[algorithm.name].outer_step
+    assert bound({}) == bound(algorithm().options())
