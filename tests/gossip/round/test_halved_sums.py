@@ -12,13 +12,16 @@ from p2pfl.core.trace import RoundEnded
 from p2pfl.crypto.masking.half_words import HalfWords
 from p2pfl.crypto.masking.ring import Ring
 from p2pfl.gossip.halving import is_halved
+from p2pfl.gossip.round.blame.accusations import convict
 from p2pfl.gossip.round.context import Context
 from p2pfl.gossip.round.release import Released
 from p2pfl.gossip.round.session import AggregationRound
 from p2pfl.learning.algorithms.momentum import DiLoCo, FedAdam, FedYogi
 from p2pfl.simulation.case_plans import charter_of
 from p2pfl.simulation.faults import Crash, Schedule, Slow
+from p2pfl.simulation.simnet import SimulatedKeyring
 from p2pfl.simulation.soak import PATIENCE, Case, run_case, standard_network
+from p2pfl.simulation.standard import _mask_terms
 
 
 def case_with(monkeypatch, rates, *faults, peers=3, **more):
@@ -111,3 +114,12 @@ def test_an_outer_step_that_dwarfs_the_updates_keeps_32_bits(algorithm, long):
         assert is_halved(charter.model_copy(update={"training": training})) == (options is None)
     bound = TRAITS[algorithm.name].outer_step
     assert bound({}) == bound(algorithm().options())
+
+
+@pytest.mark.parametrize("halved", [False, True])
+def test_an_accusation_cannot_bring_such_an_advert_to_older_members(halved):
+    keyring = SimulatedKeyring(bytes(32), 0, 4)
+    body = encode_body(Advert(0, 0, 0.0, ranges=bytes(32)))
+    proof = [decode_statement(0, body, keyring.sign(body))] * 2
+    with pytest.raises(Malformed, match="do not contradict" if halved else "the round has none"):
+        convict((), keyring, _mask_terms(Case(0, peers=4, halved=halved), 0), proof)

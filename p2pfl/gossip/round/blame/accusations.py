@@ -88,6 +88,11 @@ def convict(
     # A proof that is padded beyond a message's size would convict at this peer alone, which could not pass it on.
     if not fits_proof(proof):
         raise TooLarge("sent a proof that is too long to be passed on")
+    # A liar could accuse itself with an advert that older members cannot read. They would not exclude it, and would
+    # drop their links to the honest peers that passed the proof on.
+    has_ranges = any(isinstance(each.content, Advert) and each.content.ranges for each in proof)
+    if has_ranges and (masks is None or masks.halves is None):
+        raise Malformed("sent an advert for a sum in 16 bits, but the round has none")
     for statement in proof:
         keyring.verify(statement.signer, statement.body, statement.signature)
     try:
