@@ -95,3 +95,19 @@ def test_an_impossible_half_is_refused_before_anything_is_written_or_else_cut_of
     assert not out.any()
     HALVES.decode_into(out, total, 0, ZERO, RANGES, **of_sum, cuts_off=True)
     assert out[70_000] == 0.25
+
+
+@pytest.mark.filterwarnings("error")
+@pytest.mark.parametrize("value", [1.0, 1e38, np.inf])
+def test_the_work_before_an_advert_does_not_show_which_value_is_too_large(monkeypatch, value):
+    read = []
+
+    def noting(values):
+        read.append(len(values))
+        return np.abs(values).max()
+
+    monkeypatch.setattr("p2pfl.crypto.masking.half_words.magnitude", noting)
+    model = ZERO.copy()
+    model[3] = value
+    assert not HALVES.suits(model, ZERO, RANGES, WEIGHT_ONE, 4)
+    assert sum(read) == SIZE

@@ -124,25 +124,27 @@ class HalfWords:
         limits = np.clip(ROOM * total_weight / WEIGHT_ONE * peaks, FLOOR * self.clip, self.clip)
         return Ranges(total_weight // contributors, tuple(limits.tolist()))
 
+    @np.errstate(over="ignore", invalid="ignore")
     def suits(self, model: Floats, base: Floats, ranges: Ranges, weight: int, members: int) -> bool:
         """Return whether a sum of up to so many members clips nothing of a model, and rounds away little of its change.
 
         Without the second test, a round would be lost when the learning rate falls, and a liar could widen a range
         until honest changes round to zero. It takes the mean weight: a light member's error counts as little as it.
         """
+        fits = True
         squared_change = np.zeros(len(self.matrices))
         squared_error = np.zeros(len(self.matrices))
         for block in self._blocks(0, self.words):
             ring = self._ring(block, ranges, members)
             values = _summed_values(block, model, base)
-            if not float(magnitude(values)) * weight / WEIGHT_ONE <= ring.clip:  # NaN fails, too.
-                return False
+            # Go on after a failure. Otherwise the time of the advert would tell the others where the value is.
+            fits &= float(magnitude(values)) * weight / WEIGHT_ONE <= ring.clip  # NaN fails, too.
             if block.matrix is not None and ring.clip > FLOOR * self.clip:
                 values *= ring.factor(ranges.mean_weight)
                 squared_change[block.matrix] += np.einsum("i,i", values, values)
                 values -= np.rint(values)
                 squared_error[block.matrix] += np.einsum("i,i", values, values)
-        return bool((squared_error <= MAX_LOST**2 * squared_change).all())
+        return fits and bool((squared_error <= MAX_LOST**2 * squared_change).all())
 
     def encode(self, model: Floats, base: Floats, ranges: Ranges, weight: int, members: int) -> NDArray[np.int32]:
         """Return what a member adds to a sum of so many members, int32 [words].
