@@ -5,6 +5,7 @@ from dataclasses import replace
 
 from p2pfl.core.ids import Round
 from p2pfl.core.machine import Effect, Emit, Vector
+from p2pfl.crypto.masking.half_words import Ranges
 from p2pfl.gossip.group import events
 from p2pfl.gossip.group.bounds import Bounds
 from p2pfl.gossip.group.contributor import Contributed
@@ -16,6 +17,9 @@ from p2pfl.gossip.group.training import LocalTraining
 from p2pfl.gossip.norm_bound import FAR
 from p2pfl.gossip.round.outcome import Outcome
 from p2pfl.gossip.round.session import AggregationRound
+
+MAX_COARSER = 8
+"""By what factor the mean weight in a sum of 16 bits may fall without a warning. A guess."""
 
 
 class Adopter:
@@ -74,13 +78,23 @@ class Adopter:
             result = replace(result, average=bounded)
         if patched is not None:
             result = replace(result, patched=bounded)
+        notes = self._warn_if_coarse(session)
         ranges = self._ranges_after(session, result.average)
         state.carried = replace(after_part(state.carried, result, part, contributed.whole_model), ranges=ranges)
         contributed.whole_model = None  # to free its memory
 
-        notes: list[Effect] = [Emit(events.moved_back(state.round))] if self._bounds.has_moved_back else []
+        notes += [Emit(events.moved_back(state.round))] if self._bounds.has_moved_back else []
         is_suspicious = relative_distance > FAR and self._may_own_group_be_at_fault(session)
         return notes + self._bounds.take_events(), received if is_suspicious else None
+
+    def _warn_if_coarse(self, session: AggregationRound) -> list[Effect]:
+        """Warn if a halved sum lacks its heavy members. The others have tested their rounding at the mean weight."""
+        totals = session.output.totals
+        ranges = self._state.carried.ranges
+        if not (session.is_halved and ranges and session.survivors) or totals is None:
+            return []
+        coarser = Ranges.decode(ranges).mean_weight * len(session.survivors) / totals.weight
+        return [Emit(events.coarse_sum(self._state.round, coarser))] if coarser > MAX_COARSER else []
 
     def _ranges_after(self, session: AggregationRound, adopted: Vector | None) -> bytes:
         """Return the encoded ranges for the next sum in 16 bits. Call it before `adopted` replaces the base."""

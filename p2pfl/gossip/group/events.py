@@ -205,6 +205,14 @@ def moved_back(round: Round) -> Note:
     )
 
 
+def coarse_sum(round: Round, coarser: float) -> Note:
+    """Return a warning that a sum in 16 bits had only members that are much lighter than its ranges assume."""
+    return WarningNote(
+        f"{round_text(round)}: the members with most of the weight were missing, so 16 bits rounded the others' "
+        f"updates {coarser:.0f} times more coarsely; if this happens often, propose with --set averaging.bits=32"
+    )
+
+
 def unmeasured(round: Round) -> Note:
     """Return a note that a round ran without the check that no member's update is too long."""
     return Note(

@@ -8,16 +8,17 @@ import pytest
 from p2pfl.core.algorithm_traits import TRAITS
 from p2pfl.core.errors import Malformed
 from p2pfl.core.statements import Advert, decode_statement, encode_body
-from p2pfl.core.trace import RoundEnded
+from p2pfl.core.trace import RoundEnded, WarningNote
 from p2pfl.crypto.masking.half_words import HalfWords
 from p2pfl.crypto.masking.ring import Ring
+from p2pfl.crypto.masking.sum_header import WEIGHT_ONE
 from p2pfl.gossip.halving import is_halved
 from p2pfl.gossip.round.blame.accusations import convict
 from p2pfl.gossip.round.context import Context
 from p2pfl.gossip.round.release import Released
 from p2pfl.gossip.round.session import AggregationRound
 from p2pfl.learning.algorithms.momentum import DiLoCo, FedAdam, FedYogi
-from p2pfl.simulation.case_plans import charter_of
+from p2pfl.simulation.case_plans import charter_of, plans_of
 from p2pfl.simulation.faults import Crash, Schedule, Slow
 from p2pfl.simulation.simnet import SimulatedKeyring
 from p2pfl.simulation.soak import PATIENCE, Case, run_case, standard_network
@@ -123,3 +124,17 @@ def test_an_accusation_cannot_bring_such_an_advert_to_older_members(halved):
     proof = [decode_statement(0, body, keyring.sign(body))] * 2
     with pytest.raises(Malformed, match="do not contradict" if halved else "the round has none"):
         convict((), keyring, _mask_terms(Case(0, peers=4, halved=halved), 0), proof)
+
+
+@pytest.mark.parametrize(("lost", "warnings"), [(3, 1), (2, 0)])
+def test_peers_warn_once_if_only_light_members_are_left_in_the_ranges_of_a_heavy_one(monkeypatch, lost, warnings):
+    case = case_with(monkeypatch, [0.1] * 3, peers=4, weighted=True)
+    plans, settling, _ = plans_of(case)
+    uneven = [replace(plan, min_weight=66) for plan in plans], settling, (66, 66, 66, WEIGHT_ONE)
+    monkeypatch.setattr("p2pfl.simulation.standard.plans_of", lambda _: uneven)
+    ended_at = next(at for at, event in run(case)[lost].events if isinstance(event, RoundEnded))
+    network = standard_network(replace(case, faults=Schedule((Crash(ended_at + 0.2, lost, restart_after=None),))))
+    network.run(PATIENCE)
+    host = network.peers[0]
+    assert bits_of(host) == [32, 16, 16]
+    assert sum(isinstance(event, WarningNote) and "coarsely" in event.text for _, event in host.events) == warnings
