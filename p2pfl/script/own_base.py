@@ -16,6 +16,7 @@ def verify_base(weights: Weights, terms: Terms, key_of_name: Mapping[str, str], 
     """Raise `InvalidConfig` at all ranks if one of them has another base. Each reads one whole tensor at a time."""
     if not terms.base:
         return
+    _verify_ties(weights, terms, key_of_name)
     names = sorted(terms.base)
     differs = np.zeros(len(names), np.int64)
     other_dtypes = {}
@@ -34,3 +35,15 @@ def verify_base(weights: Weights, terms: Terms, key_of_name: Mapping[str, str], 
             f"first in {key_of_name[names[first]]}{other_dtypes.get(first, '')}; load the proposer's base, with the "
             "same revision, precision and quantization, and the same seed for any random part"
         )
+
+
+def _verify_ties(weights: Weights, terms: Terms, key_of_name: Mapping[str, str]) -> None:
+    """Refuse a tie through which the job's other tensors would overwrite the base after its check."""
+    tied = weights.tied()
+    of_base = {tied.get(key, key): key for name, key in key_of_name.items() if name in terms.base}
+    for name, key in key_of_name.items():
+        if name not in terms.base and (frozen := of_base.get(tied.get(key, key))):
+            raise InvalidConfig(
+                f"p2pfl.join: the script's frozen base differs from the job's in that {frozen} is tied to {key}; "
+                "untie them, as in the proposer's model"
+            )

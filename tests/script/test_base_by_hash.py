@@ -86,6 +86,15 @@ def test_one_other_value_is_refused_before_the_first_step(job, name):
         train(model, pytest.fail)
 
 
+def test_a_tie_may_not_overwrite_the_checked_base(propose, member, tmp_path, monkeypatch):
+    untied = make_model()
+    untied.output = nn.Parameter(torch.zeros(SIDE, SIDE))
+    for key, value in plan_for(member, propose(untied, base_by_hash=True).id, None).save(tmp_path).items():
+        monkeypatch.setenv(key, value)
+    with pytest.raises(InvalidConfig, match="embedding is tied to output"):
+        train(make_model())
+
+
 def test_a_script_may_not_change_its_base(job):
     with pytest.raises(InvalidConfig, match="has changed embedding"):
         train(make_model(), lambda model: model.embedding[1, 1].add_(1))
