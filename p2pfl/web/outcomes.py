@@ -145,6 +145,8 @@ def of_training(job: JobHandle, own_job: OwnJob[Any]) -> Outcome:
         outcome.files[model.name] = model
         if own_job.charter.task.source == "script":
             outcome.before_download = partial(add_constants, own_job.files / own_job.charter.model.file, model)
+        if own_job.charter.model.base:
+            outcome.warnings.append("The model's file lacks the frozen base, which your script loads itself.")
     outcome.warnings += filter(None, (job.model_warning(), *read_warnings(own_job.folder / RUN_FOLDER)))
     outcome.comparing = job.comparison_state()
     if (participation := job.participation()) is not None:

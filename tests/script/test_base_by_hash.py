@@ -16,9 +16,11 @@ from p2pfl.learning.raw_torch import raw_of
 from p2pfl.node.disk import frozen_base
 from p2pfl.node.disk.federation import task_faults
 from p2pfl.node.disk.frozen_base import BASE, Hashed, base_in, hash_of
+from p2pfl.node.disk.run_files import MODEL_FILE, RUN_FOLDER
 from p2pfl.node.jobs.training import draft_base, footprint
 from p2pfl.node.jobs.training.draft_releases import fitted_to_releases
 from p2pfl.script.alone.plan import plan_for
+from p2pfl.web.outcomes import of_training
 from tests.living import BANKS, make_consortium
 from tests.script.stand_in import StandIn, run_ranks, verify_success
 
@@ -98,6 +100,21 @@ def test_a_tie_may_not_overwrite_the_checked_base(propose, member, tmp_path, mon
 def test_a_script_may_not_change_its_base(job):
     with pytest.raises(InvalidConfig, match="has changed embedding"):
         train(make_model(), lambda model: model.embedding[1, 1].add_(1))
+
+
+def test_the_page_says_that_its_download_lacks_the_base(job, monkeypatch):
+    (run := job.terms().folder / RUN_FOLDER).mkdir(exist_ok=True)
+    (run / MODEL_FILE).touch()
+    for of_finished_job in ("model_warning", "comparison_state", "participation"):
+        monkeypatch.setattr(type(job), of_finished_job, lambda _: None)
+    assert "lacks the frozen base" in of_training(job, job.terms()).warnings[0]
+
+
+def test_the_proposer_learns_that_buffers_travel_unless_they_are_known_as_constant(member, tmp_path):
+    save_model(make_model(), start := tmp_path / "start.safetensors")
+    told = []
+    member.propose({"start": str(start), "base_by_hash": True}, tell=told.append)
+    assert any("sent to all members: 1.2" in line for line in told)
 
 
 def test_later_jobs_of_scripts_inherit_the_hashes(job, member):

@@ -51,6 +51,7 @@ def proposed_start(request: Request, given: JobFile, *, is_script: bool) -> Iter
         copy = Path(folder, start.name)
         write_without(start, names, copy)
         request.tell(f"the base is not sent, so each member's script must load it: {base_text(base_in(copy))}")
+        request.tell(f"the other tensors are sent to all members: {size_text(size)}")
         yield copy
 
 
