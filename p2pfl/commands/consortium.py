@@ -85,7 +85,7 @@ def propose(
         typer.Option(
             metavar="JOB|TRIAL",
             help="The folder of a trial of p2pfl run, or an earlier job's id. The new job gets its settings, except "
-            "those that other options change.",
+            "those that other options change. A series that a change of the charter has ended is proposed as a series.",
         ),
     ] = None,
     rounds: Annotated[

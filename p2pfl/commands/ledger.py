@@ -81,6 +81,7 @@ def _confirm_restored_folder(context: typer.Context, consortium: "Consortium", *
     The backup lacks the ledger's latest entries, so the member may have forgotten jobs that it took part in. Its peer
     fetches those entries from the other members, and does no job until the operator confirms here.
     """
+    from p2pfl.node.charter.moves import advice_to_find
     from p2pfl.node.disk.page_access import Access
 
     file = consortium.file
@@ -90,6 +91,8 @@ def _confirm_restored_folder(context: typer.Context, consortium: "Consortium", *
         return
     incomplete = sorted({*consortium.members} - {consortium.name, *fetched_from})
     say(f"the peer has fetched the entries of: {', '.join(fetched_from) or 'nobody'}")
+    if not fetched_from:
+        say(advice_to_find(file.home))
     if incomplete:
         say(f"entries may be missing from: {', '.join(incomplete)}")
         say("until they have arrived, a privacy budget can show too little as spent")

@@ -58,13 +58,13 @@ class PeerServices:
     def start(self, nursery: trio.Nursery, bound: Sequence[str], hint: Callable[[PeerId, str], None]) -> None:
         """Start the services, once the transport listens at the addresses `bound`.
 
-        `hint` is called with a member and its address whenever mDNS finds one on the local network.
+        `hint` is called with a member and its address whenever mDNS finds one on the local network, or a draft has one.
         """
         doctor = DoctorServer(self._info, self._addresses, self._transport.probe)
         self._transport.set_stream_handler(PROTOCOL, doctor.serve)
         self._transport.set_stream_handler(reach.PROTOCOL, self._reach.serve)
         nursery.start_soon(self._transport.keep_reachable, self._home.config.announce)
-        nursery.start_soon(self.watcher.keep)
+        nursery.start_soon(self.watcher.keep, hint)
         nursery.start_soon(keep_paths, self._home.path, self._charter, self._transport)
         if self._home.config.mdns:
             nursery.start_soon(self._meet_on_lan, bound, hint)

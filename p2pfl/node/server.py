@@ -20,6 +20,7 @@ from p2pfl.core.ids import PeerId
 from p2pfl.core.text import printable
 from p2pfl.crypto.keyring import Signer
 from p2pfl.node.consortium.budgets import charge_own_training
+from p2pfl.node.consortium.charter_history import CharterHistory
 from p2pfl.node.consortium.good_settings import is_wrong
 from p2pfl.node.consortium.ledger_file import LedgerFile
 from p2pfl.node.consortium.metrics import StandingMetrics
@@ -34,6 +35,7 @@ from p2pfl.node.disk.port_lock import RUNNING
 from p2pfl.node.disk.run_owner import has_finished
 from p2pfl.node.disk.store import exclusive
 from p2pfl.node.disk.training_starts import Starts
+from p2pfl.node.disk.versions import with_charter_inside
 from p2pfl.node.libp2p.circuits import Needs
 from p2pfl.node.libp2p.forwarding import ForwardingTerms
 from p2pfl.node.libp2p.host import Libp2pTransport
@@ -70,6 +72,10 @@ def serve(config: Path, tell: Tell, beside: Sequence[Beside] = ()) -> None:
     tell = partial(_with_time, tell)
     with as_peer(config, tell) as home, logging_to(home.config.logging, home.path):
         current_home = take_up_version(config, tell, ())  # This changes to a next version, if one is in force.
+        try:
+            current_home = with_charter_inside(current_home)
+        except (P2pflError, OSError) as error:
+            tell(f"WARNING: the charter stays outside the member's folder, so add it to your backups: {error}")
         # This process sends the ledger's entries to others, and runs too long to hold all of them in memory.
         file = LedgerFile(current_home, is_sent=True, saves_memory=True)
         file.create()
@@ -170,7 +176,8 @@ class _StandingPeer:
         home = self._ledger.home
         signer = self._signer
         charter = load_any_charter(home.charter_path)
-        transport = self._transport_under(charter)
+        history = CharterHistory(self._ledger, self._tell, self._on_refused)
+        transport = self._transport_under(charter, history)
         others = {PeerId(each.peer_id) for each in charter.members} - {signer.identity.peer_id}
         version_ends = self._interruptions.begin_version()
         services = PeerServices(home, charter, signer, transport, others, version_ends.set, self._tell)
@@ -185,6 +192,7 @@ class _StandingPeer:
                         self._neighbors.releases.keep, transport, charter, lambda: self._neighbors.linked
                     )
                     nursery.start_soon(self._neighbors.search.keep, transport, charter)
+                    nursery.start_soon(history.ask_new_members, signer.identity)
                     services.start(nursery, addresses, self._neighbors.hint)
                     listed = ", ".join(addresses)
                     self._tell(f"{self._ledger.me} serves {charter.name}, version {charter.version}, at {listed}")
@@ -196,7 +204,7 @@ class _StandingPeer:
                 self._metrics.connect(None)
         return _NextVersion(services.watcher.absent) if goes_on else None
 
-    def _transport_under(self, charter: BaseCharter) -> Libp2pTransport:
+    def _transport_under(self, charter: BaseCharter, history: CharterHistory) -> Libp2pTransport:
         home = self._ledger.home
         needs = Needs()  # how many bytes and seconds a relay must allow a connection
         if isinstance(charter, Charter):  # A `Charter` has a training, whose model travels as float32.
@@ -205,7 +213,14 @@ class _StandingPeer:
         key = self._signer.identity.seed()
         forwarding = ForwardingTerms.of(charter, home.config)
         return Libp2pTransport.under(
-            charter, key, site, relay=home.config.relay, needs=needs, is_shared=True, forwarding=forwarding
+            charter,
+            key,
+            site,
+            relay=home.config.relay,
+            needs=needs,
+            is_shared=True,
+            forwarding=forwarding,
+            history=history,
         )
 
     async def _until_version_ends(self, charter: BaseCharter, services: PeerServices) -> bool:
@@ -227,7 +242,10 @@ class _StandingPeer:
     async def _train(self, home: Home, charter: Charter, stop: trio.Event) -> None:
         """Run the charter's own training until it is done. Restart it after a failure, with growing pauses."""
         try:  # If an earlier release has finished it, no process below would record that it is paid for.
-            Starts.of_own_training(home, charter).catch_up(home.run_path, charter)
+            starts = Starts.of_own_training(home, charter)
+            starts.catch_up(home.run_path, charter)
+            if self._ledger.is_restored:
+                starts.assume_begun(charter)
         except P2pflError as error:
             self._tell(str(error), logging.ERROR)
         pause = 1.0

@@ -22,7 +22,7 @@ from p2pfl.node.disk.run_files import AVERAGE_FILE, FINISHED_FILE, MODEL_FILE, O
 from p2pfl.node.disk.start_file import carry_over, first_file, metadata_in, never_averaged, write_over, write_start
 from p2pfl.node.disk.state_file import checkpoint_paths
 from p2pfl.node.disk.store import exclusive, is_held, make_folder, privately
-from p2pfl.node.disk.versions import keep_charter
+from p2pfl.node.disk.versions import keep_charter, with_charter_inside
 from p2pfl.node.jobs.training.start_model import agreed_start
 from p2pfl.node.monitoring.logs import log_event, logging_to
 
@@ -88,7 +88,8 @@ def switch_to_next_charter(home: Home) -> Home:
         if isinstance(old_charter, Charter) and isinstance(new_charter, Charter):
             _bring_models(home, old_charter, new_home, new_charter)
         keep_charter(home)  # copies the old charter into the member's folder, since its run still needs it
-        return begin_next(home)  # makes the next version the present one in `peer.toml`
+        home = begin_next(home)  # makes the next version the present one in `peer.toml`
+        return home if new_charter.continues is None else with_charter_inside(home)
 
 
 def _bring_models(old_home: Home, old: Charter, new_home: Home, new: Charter) -> None:

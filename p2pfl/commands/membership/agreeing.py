@@ -14,6 +14,8 @@ A member's *peer* is its long-running process. While that runs, it does all the 
 Functions import what they need themselves, so that the command line starts quickly.
 """
 
+import math
+import time
 from collections.abc import Callable, Sequence
 from datetime import datetime, timedelta
 from pathlib import Path
@@ -34,6 +36,8 @@ if TYPE_CHECKING:
 
 DAY = 86_400.0
 """The default of `--wait`, in seconds."""
+UNHEARD_SECONDS = 15.0
+"""After this time, a draft has usually reached all members that are connected."""
 Wait = Annotated[
     float, typer.Option(min=0, metavar="SECONDS", help="How long to wait for the other members. Default: a day.")
 ]
@@ -108,6 +112,8 @@ def meet(
     from p2pfl.commands.text.change import change_line
     from p2pfl.node.charter.draft_exchange import unwrapped
     from p2pfl.node.charter.meeting import attend
+    from p2pfl.node.charter.moves import unheard_move
+    from p2pfl.node.disk.home import open_home
 
     until = (datetime.now() + timedelta(seconds=wait)).strftime("%Y-%m-%d %H:%M")
 
@@ -115,15 +121,20 @@ def meet(
         say(f"{line} (until {until}; you can interrupt this and run it again)")
 
     had_forwarding = store.read().forwarding
+    advise_at = time.monotonic() + min(wait, UNHEARD_SECONDS)
 
     def awaited_if_open(draft: "BaseCharter") -> Sequence[str]:
-        nonlocal had_forwarding
+        nonlocal had_forwarding, advise_at
         if had_forwarding and not draft.forwarding:
             say(FORWARDING_LEFT_OUT)
         had_forwarding = draft.forwarding
         change = change_at(home, store.path)
         if change is not None and change.state not in ("open", "in force"):
             raise InvalidConfig(f"{change_line(change)}; p2pfl status {quoted(home.path)} lists the open drafts")
+        if change is not None and time.monotonic() >= advise_at:
+            advise_at = math.inf
+            if advice := unheard_move(open_home(home.path / home.file)):
+                say(advice)
         return awaited(draft)
 
     with unwrapped():
@@ -157,6 +168,7 @@ def agree(home: "Home", store: "DraftStore", code: str | None, wait: float) -> N
 def differences(home: "Home", path: Path, draft: "BaseCharter") -> list[str]:
     """Return lines on what signing a draft would change for a member; none if it has no other charter in force."""
     from p2pfl.commands.text.change import describe_change
+    from p2pfl.node.consortium.lapsing import lapsing_warnings
     from p2pfl.node.disk.charter_file import load_any_charter
     from p2pfl.node.monitoring.paths import ADD_A_LINK, last_paths
 
@@ -171,7 +183,7 @@ def differences(home: "Home", path: Path, draft: "BaseCharter") -> list[str]:
     lines = list(describe_change(present, shown))
     if lost := last_paths(home.path).cut_off(home.config.name, {*draft.names(), *draft.awaited()}):
         lines.append(f"WARNING   without those who leave, you no longer reach {', '.join(lost)}; {ADD_A_LINK}")
-    return lines
+    return [*lines, *(f"WARNING   {line}" for line in lapsing_warnings(home))]
 
 
 def compare_and_sign(home: "Home", store: "DraftStore", code: str | None, wait: float) -> None:

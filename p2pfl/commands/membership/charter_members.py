@@ -13,6 +13,7 @@ import typer
 
 from p2pfl.commands.common import AsJson, CharterFile, ConfigFile, charter_file, emit, say
 from p2pfl.commands.membership.agreeing import differences
+from p2pfl.commands.membership.own_charter import is_in_force, is_signed
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.text import quoted
 
@@ -29,11 +30,15 @@ def charter_join(
     config: ConfigFile = Path("peer.toml"),
     as_json: AsJson = False,
 ) -> None:
-    """Add this member to a charter, or update its addresses there. A change removes all signatures."""
+    """Add this member to a charter, or update its addresses there. A change removes all signatures.
+
+    A running peer also dials the addresses in the file. So use this to take the charter of a member that has moved.
+    """
     from p2pfl.node.charter.membership import join_charter, verify_is_draft
     from p2pfl.node.disk.charter_file import load_any_charter, save_charter
     from p2pfl.node.disk.home import open_home
     from p2pfl.node.disk.next_charter import remember_charter
+    from p2pfl.node.disk.port_lock import has_peer
 
     home = open_home(config)
     if not home.config.announce:
@@ -42,6 +47,8 @@ def charter_join(
             f"{config}: announce is empty; write the address at which others reach this peer, e.g. {example}"
         )
     draft = load_any_charter(charter)
+    if _take_later_version(home, charter, draft, as_json=as_json):
+        return
     had_key = home.sm2_key_path.exists()
     member = home.member(draft)
     joined = join_charter(draft, member)
@@ -52,6 +59,8 @@ def charter_join(
     made_key = home.sm2_key_path.exists() and not had_key
     void_signatures = sorted(draft.signatures) if not joined.signatures else []
     next_step = f"when all have joined, every member runs p2pfl charter sign {quoted(charter)} --config THEIR-FOLDER"
+    if joined.continues is not None and has_peer(home):
+        next_step = f"p2pfl sign {quoted(home.path)}; the running peer dials the draft's addresses, and passes it on"
     if as_json:
         emit(
             {
@@ -73,6 +82,47 @@ def charter_join(
     if void_signatures:
         say_removed(void_signatures)
     say(f"next: {next_step}")
+
+
+def _take_later_version(home: "Home", path: Path, charter: "BaseCharter", *, as_json: bool) -> bool:
+    """Keep a charter that this member's folder has fallen behind, and say so. Return False for any other."""
+    from p2pfl.core.charter import Charter
+    from p2pfl.crypto.charter.succession import continues, kept_keys
+    from p2pfl.node.charter.drafts import Drafts
+    from p2pfl.node.charter.moves import LATER_FILE, skips_versions
+    from p2pfl.node.disk.charter_file import save_charter
+    from p2pfl.node.disk.home import open_home
+    from p2pfl.node.disk.port_lock import has_served
+
+    if charter.continues is None or not is_in_force(home):
+        return False
+    drafts = Drafts(home)
+    name = home.config.name
+    has_ledger = has_served(home) or not isinstance(charter, Charter)
+    if has_ledger and skips_versions(charter, drafts.present, name):
+        # Changing to it at once would lose the jobs of the versions between, and the privacy that they have spent.
+        save_charter(home.path / LATER_FILE, charter)
+        does = "dials its addresses, and fetches the versions between"
+    elif continues(charter, drafts.present) and name in kept_keys(charter, drafts.present) and is_signed(path):
+        drafts.keep_signed(charter)
+        drafts.settle()  # names it in `peer.toml` as the next charter
+        does = "changes to it"
+    else:
+        return False
+    next_step = f"let p2pfl serve {quoted(home.path)} run: it {does}"
+    if as_json:
+        unchanged = {
+            "void_signatures": [],
+            "remembered": open_home(home.path / home.file).config != home.config,
+            "made_sm2_key": False,
+        }
+        emit(
+            {**charter_keys(path, charter), "member": name, "members": charter.names(), **unchanged, "next": next_step}
+        )
+    else:
+        say(f"{path}: is version {charter.version}, and {name} is at version {drafts.present.version}")
+        say(f"next: {next_step}")
+    return True
 
 
 @members_app.command("sign", epilog="Next, when all have signed: every member runs p2pfl doctor and p2pfl peer.")

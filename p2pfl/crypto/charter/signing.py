@@ -92,6 +92,13 @@ def member_faults(charter: BaseCharter) -> dict[str, str]:
     return faults
 
 
+def is_signed_by(charter: BaseCharter, name: str) -> bool:
+    """Return whether a charter has the valid signature of the key that it lists under this name."""
+    member = charter.member(name)
+    signature = charter.signatures.get(name)
+    return member is not None and not _signature_fault(charter.security.suite, member, charter.hash(), signature)
+
+
 def _signature_fault(suite: str, member: Member, digest: bytes, text: str | None) -> str:
     """Return what is wrong with a member's keys or with its signature `text`, in base64; empty if nothing is."""
     try:

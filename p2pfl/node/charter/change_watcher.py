@@ -21,6 +21,7 @@ from p2pfl.node.charter.draft_exchange import MissedSignatures
 from p2pfl.node.charter.draft_server import DraftServer
 from p2pfl.node.charter.drafts import SHORT_ID, Drafts
 from p2pfl.node.charter.membership import join_charter
+from p2pfl.node.charter.moves import new_addresses
 from p2pfl.node.charter.protocol import PROTOCOL
 from p2pfl.node.disk.charter_file import save_charter
 from p2pfl.node.disk.home import Home, open_home
@@ -84,8 +85,11 @@ class NextCharterWatcher:
         self.has_next_charter = False
         self.absent: frozenset[str] = frozenset()
 
-    async def keep(self) -> None:
-        """Answer other members, and look at the drafts periodically, until a draft binds this member."""
+    async def keep(self, hint: Callable[[PeerId, str], None] = lambda *_: None) -> None:
+        """Answer other members, and look at the drafts periodically, until a draft binds this member.
+
+        `hint` is called with a member and each new address that a draft has for it.
+        """
         # If the charter has a training, members also ask for this peer's last average, to begin the next version.
         averages = Averages(self._home, self._charter) if isinstance(self._charter, Charter) else None
         server = DraftServer(self._exchange.single_draft, averages, self._charter)
@@ -93,6 +97,9 @@ class NextCharterWatcher:
         self._transport.set_stream_handler(CHANGES, self._exchange.serve)
         while not self._is_over:
             try:
+                for peer, addresses in new_addresses(self._current().home, self._drafts()).items():
+                    for address in addresses:
+                        hint(peer, address)
                 await self._look()
             except (P2pflError, OSError) as error:
                 self._note_once(f"next charter: {error}")

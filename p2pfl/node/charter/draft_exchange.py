@@ -23,6 +23,7 @@ from p2pfl.crypto.identity import Identity
 from p2pfl.node.charter.change_exchange import ChangeExchange
 from p2pfl.node.charter.draft_store import DraftStore
 from p2pfl.node.charter.drafts import Drafts
+from p2pfl.node.charter.moves import new_addresses
 from p2pfl.node.charter.protocol import PROTOCOL, fetch_draft
 from p2pfl.node.disk.charter_file import parse_any_charter
 from p2pfl.node.disk.home import Home
@@ -141,11 +142,13 @@ async def visit_members(home: Home, identity: Identity, tell: Tell) -> list[str]
     drafts = Drafts(home)
     transport = transport_under(home, drafts.present, identity)
     changes = ChangeExchange(lambda: drafts, tell)
+    moved = new_addresses(home, drafts)
 
     async def visit(member: Member) -> None:
         with suppress(RemoteError, TransportError):  # it does not run
-            await transport.connect(PeerId(member.peer_id), member.addresses, DIAL_SECONDS)
-            await changes.visit(transport, PeerId(member.peer_id))
+            peer = PeerId(member.peer_id)
+            await transport.connect(peer, (*member.addresses, *moved[peer]), DIAL_SECONDS)
+            await changes.visit(transport, peer)
 
     async with transport.run((), ignore_lane, ignore_refusal), trio.open_nursery() as nursery:
         for member in drafts.present.members:

@@ -132,6 +132,14 @@ class Drafts:
             store.take(copy, sender)  # merges the signatures
         return self.find(change.id) or change
 
+    def keep_signed(self, charter: BaseCharter) -> None:
+        """Store a later version whose signatures the caller has verified, in place of its draft if that is here."""
+        with locked(self._home.path):
+            store = next((change.store for change in self.all() if change.charter.hash() == charter.hash()), None)
+            store = store or self._create(charter, Record(kept=kept_keys(charter, self.present)))
+        with store.changing():
+            save_charter(store.path, charter)
+
     def _same_draft(self, copy: BaseCharter, kept: Sequence[str] | None) -> Change | None:
         """Return the draft here of which `copy` is a copy; None if it is new."""
         for change in self.all():

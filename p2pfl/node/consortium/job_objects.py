@@ -11,7 +11,7 @@ Each function builds on the one before:
 
 import threading
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import AbstractAsyncContextManager
 from dataclasses import replace
 from functools import cache, partial
@@ -121,7 +121,7 @@ def with_own_part(file: LedgerFile, job: Job[Any], dataset: str, options: Mappin
         home=file.home,
         dataset=given,
         options=chosen,
-        earlier=partial(_earlier_jobs, file, job.id),
+        earlier=partial(_earlier_jobs, file, job.id, job.kind),
         is_open=partial(_is_open, file),
         ask=partial(_ask, file.home, job.charter),
         first_version=file.ledger.first_version,
@@ -237,7 +237,7 @@ def _ask(home: Home, charter: BaseCharter, member: str) -> AbstractAsyncContextM
     return ask(home, charter, member)
 
 
-def _earlier_jobs(file: LedgerFile, present_job_id: str) -> tuple[EarlierJob, ...]:
+def _earlier_jobs(file: LedgerFile, present_job_id: str, present_kind: str) -> tuple[EarlierJob, ...]:
     """Return the jobs beside the present one that somebody has signed, and that have run or still may.
 
     Disclosure controls need them, since two results together can show what neither shows alone.
@@ -258,7 +258,27 @@ def _earlier_jobs(file: LedgerFile, present_job_id: str) -> tuple[EarlierJob, ..
         kind = proposal_of(job).kind
         is_noisy = is_noisy_study(job, file.me)
         earlier.append(EarlierJob(job.id, kind, datasets, is_own, folder.path, result, is_forgotten, is_noisy))
-    return tuple(earlier)
+    return (*earlier, *_forgotten_jobs(file, {present_job_id, *(each.id for each in earlier)}, present_kind))
+
+
+def _forgotten_jobs(file: LedgerFile, known: set[str], present_kind: str) -> Iterator[EarlierJob]:
+    """Yield the jobs that this member has signed and that may have run, although the ledger cannot show that.
+
+    Of an earlier version of the charter, a restored member gets back only the signatures and the ends. A job without
+    its proposal may be of any kind, so it counts as one of the kind that is being checked.
+    """
+    for job in file.ledger.jobs_with(Sign, file.me):
+        sign, end = job.first(Sign, file.me), job.first(End, file.me)
+        if job.id in known or sign is None or (end is not None and end.outcome == "lapsed"):
+            continue
+        has_start = job.proposal is not None and job_status(file.ledger, job, file.me).participants is not None
+        if has_start and (end is None or end.outcome == "left"):
+            continue  # It has never come into force. After a restore, confirming would have ended it as failed.
+        kind = present_kind if job.proposal is None else job.proposal.kind
+        datasets = {name: each.dataset for name, each in job.firsts(Sign).items() if each.start == sign.start}
+        folder = JobFolder.of(file.home, job.id).path
+        is_noisy = bool(sign.cost) and family_of(kind) is Family.STUDY
+        yield EarlierJob(job.id, kind, datasets, True, folder, is_forgotten=True, is_noisy_study=is_noisy)
 
 
 def _approved_jobs(file: LedgerFile, present_job_id: str) -> tuple[EarlierJob, ...]:

@@ -22,13 +22,13 @@ import weakref
 import zlib
 from array import array
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, TypeVar, cast
 
 from p2pfl.core.charter import BaseCharter
-from p2pfl.core.errors import InvalidConfig, RemoteError
+from p2pfl.core.errors import InvalidConfig, P2pflError, RemoteError
 from p2pfl.core.ledger import Body, Content, End, Entry, Sign, read_entry
 from p2pfl.core.text import quoted
 from p2pfl.crypto.charter.signing import charter_faults
@@ -38,9 +38,11 @@ from p2pfl.gossip.consortium.entries import sign_entry
 from p2pfl.gossip.consortium.ledger import JobEntries, Ledger, Version
 from p2pfl.gossip.consortium.status import State, has_other_key, job_states, job_status
 from p2pfl.node.charter.membership import own_membership
+from p2pfl.node.consortium.job_folder import JobFolder
 from p2pfl.node.consortium.ledger_versions import load_versions, write_version
 from p2pfl.node.disk.charter_file import load_any_charter
 from p2pfl.node.disk.home import Home
+from p2pfl.node.disk.run_files import RUN_FOLDER, STATE_FOLDER
 from p2pfl.node.disk.store import (
     KEY_MODE,
     has_record,
@@ -51,6 +53,7 @@ from p2pfl.node.disk.store import (
     write_all,
     write_atomic,
 )
+from p2pfl.node.disk.upload_log import read_owner
 
 BLOCK_BYTES = 1 << 18
 """About so much of the file is read at once."""
@@ -313,7 +316,7 @@ class LedgerFile:
             # This member stores each of its entries before it sends it. If one comes back as new, it was lost here, so
             # the folder is from a backup. That backup may have included the marker: remove it, so `is_restored` holds.
             if any(read_entry(line).author == self.me for line in lines):
-                (self.folder / MARKER_FILE).unlink(missing_ok=True)
+                self.note_restored()
             self._entries.append(lines)
 
     # Backups
@@ -329,6 +332,11 @@ class LedgerFile:
         if not newest_own_entry:  # none has been written since the ledger was created or confirmed
             return False
         return self.ledger.place(newest_own_entry) is None
+
+    def note_restored(self) -> None:
+        """Make `is_restored` hold, because this member has signed something of which the folder has no record."""
+        (self.folder / MARKER_FILE).unlink(missing_ok=True)
+        sync_folder(self.folder)
 
     def verify_not_restored(self) -> None:
         """Raise `InvalidConfig` if `is_restored`."""
@@ -358,18 +366,30 @@ class LedgerFile:
 
         * A study with noise (differential privacy). Its restored journal may lack sums that it has already sent. To
           send these again with new noise would spend privacy that no budget accounts for.
+        * A training with differential privacy whose upload log is missing. It would begin again, with a new noisy count
+          and all its steps, for the epsilon of one start.
+        * A job whose proposal is lost, because the charter has changed since. The others would wait for it in vain.
         * A job that lacks a signature here. It may have run after the backup, with a member that now withholds its
           signature. The job would then lapse, and count as one that has shown nothing.
         """
         doubtful = []
-        for job in self.ledger.unended_with(Sign, self.me):
-            if has_other_key(self.ledger, job.version, self.me):
+        for job in self.ledger.jobs_with(Sign, self.me):
+            if job.first(End, self.me) or has_other_key(self.ledger, job.version, self.me):
                 continue
-            participants = job_status(self.ledger, job, self.me).participants
+            participants = job_status(self.ledger, job, self.me).participants if job.proposal else None
             is_in_force = participants is not None and participants.is_in_force
-            if is_noisy_study(job, self.me) or not is_in_force:
+            if is_noisy_study(job, self.me) or not is_in_force or self._would_spend_again(job):
                 doubtful.append(job)
         return doubtful
+
+    def _would_spend_again(self, job: JobEntries) -> bool:
+        sign = job.first(Sign, self.me)
+        if sign is None or not sign.cost:
+            return False
+        with suppress(P2pflError):  # A damaged log counts as missing.
+            owner = read_owner(JobFolder.of(self.home, job.id).path / RUN_FOLDER / STATE_FOLDER)
+            return owner is None or owner.charter != sign.charter
+        return True
 
 
 class _EntriesFile:

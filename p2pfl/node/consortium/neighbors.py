@@ -216,7 +216,7 @@ class Neighbors:
             self._links.driver.feed(TimerFired(NEWS))  # This timer makes the exchange look for new entries.
 
     def hint(self, peer: PeerId, address: str) -> None:
-        """Take a member's address from the local network."""
+        """Take a member's address from the local network, or from a draft."""
         if self._links is not None:
             self._links.driver.hint(peer, address)
 
@@ -250,6 +250,12 @@ class Neighbors:
     def turned_away_by(self) -> set[str]:
         """The members that answer, and refuse this peer: their charter does not list it, or is another version."""
         peers = set() if self._links is None else self._links.transport.turned_away()
+        return {each.name for each in self._file.charter.members if each.peer_id in peers} - self.linked
+
+    @property
+    def unlisted_by(self) -> set[str]:
+        """Those of `turned_away_by` that say that this peer is no member."""
+        peers = set() if self._links is None else self._links.transport.unlisted_by()
         return {each.name for each in self._file.charter.members if each.peer_id in peers} - self.linked
 
     def holders(self, entry: str) -> set[str]:

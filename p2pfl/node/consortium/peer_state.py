@@ -25,6 +25,7 @@ class PeerState(Settings):
         fetched: those of them whose entries have all arrived.
         received: for each open proposal of a job, the members that are known to have received it.
         turned_away_by: the members that answer, but refuse this peer's connection.
+        unlisted_by: those of them that say that this peer is no member.
         contacts: how each other member last said that it can be contacted; may be empty. It is untrusted text.
         releases: the release of p2pfl that each other member has last named. It is untrusted text.
         transfers: by job, the files that are on their way.
@@ -38,6 +39,7 @@ class PeerState(Settings):
     fetched: tuple[str, ...] = ()
     received: dict[str, tuple[str, ...]] = Field(default_factory=dict)
     turned_away_by: tuple[str, ...] = ()
+    unlisted_by: tuple[str, ...] = ()
     contacts: dict[str, str] = Field(default_factory=dict)
     releases: dict[str, str] = Field(default_factory=dict)
     transfers: dict[str, tuple[Transfer, ...]] = Field(default_factory=dict)
@@ -47,12 +49,17 @@ class PeerState(Settings):
         return PeerState(received=self.received, contacts=self.contacts, releases=self.releases)
 
     def removal_warning(self) -> str:
-        """Return a warning if the others seem to have removed this member while it was away; else an empty text."""
+        """Return what the others say, if all who answer refuse this member; else an empty text."""
         if self.linked or not self.turned_away_by:
             return ""
+        if self.unlisted_by:
+            return (
+                f"turned away by {', '.join(self.unlisted_by)}, according to whom this peer is no member; ask them "
+                "whether that is so, and for a new invitation"
+            )
         return (
-            f"turned away by {', '.join(self.turned_away_by)}, whose charter does not list this member or is another "
-            "version; if that lasts, this member has been removed: ask them, and join again with a new invitation"
+            f"turned away by {', '.join(self.turned_away_by)}, where another charter or key is in use; if that lasts, "
+            "ask them for each later charter.toml, and take these in order with p2pfl charter join"
         )
 
 

@@ -29,6 +29,7 @@ from p2pfl.node.consortium.dataset_names import remember_datasets
 from p2pfl.node.consortium.dialects import unconfirmed_dialects
 from p2pfl.node.consortium.job_folder import JOBS_FOLDER, JobFolder
 from p2pfl.node.consortium.job_objects import finished_job, is_unfinished, open_job, with_own_part
+from p2pfl.node.consortium.lapsing import lapsed_parameters
 from p2pfl.node.consortium.ledger_file import LedgerFile
 from p2pfl.node.consortium.peer_state import read_peer_state
 from p2pfl.node.disk.first_release import PARAMETERS_RELEASE, is_older
@@ -86,6 +87,8 @@ def propose(
     home = file.home
     kind = kind_named(request.kind)
     variants = combinations(request.values.get("parameters", {}))
+    if request.like is not None and not any(variants):
+        variants = lapsed_parameters(file, file.find(request.like)) or variants
     charter_version = file.ledger.present
     file.create()
     file.verify_not_restored()  # from a backup, which may lack this member's latest entries
@@ -182,7 +185,7 @@ def _drafts(
     inherited = terms.get("parameters", {})  # from `--like` or `--continue`
     if inherited or any(variants):
         _verify_releases(kind_request)
-    if inherited and any(variants) and terms["training"].get("clip_norm"):
+    if inherited and request.values.get("parameters") and terms["training"].get("clip_norm"):
         kind_request.tell("WARNING: training.clip_norm may not suit other parameters; choose it anew with --set")
     first = kind_request.files
     if len(variants) > 1:

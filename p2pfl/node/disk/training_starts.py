@@ -89,6 +89,11 @@ class Starts:
             file = run / PERSON_FILE  # Earlier releases have none, and sampled rows.
             self._record(PERSON if has_record(file) and read_text(file, "the column of persons") else ROW)
 
+    def assume_begun(self, charter: Charter) -> None:
+        """Record a start that a restored folder may have forgotten."""
+        if self._is_counted(charter) and charter.rounds and not recorded_start(self.home, self.training):
+            self._record(unit_of(self.limits))
+
     def _is_counted(self, charter: Charter) -> bool:
         has_account = has_record((self.home / STARTS_FOLDER).parent)
         return charter.privacy is not None and has_account

@@ -7,15 +7,16 @@ from pathlib import Path
 
 from p2pfl.core.charter import BaseCharter, Charter
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.node.disk.charter_file import CHARTER_FILE, files_of, load_any_charter
-from p2pfl.node.disk.home import Home
+from p2pfl.crypto.charter.signing import charter_faults
+from p2pfl.node.disk.charter_file import CHARTER_FILE, code_files, files_of, load_any_charter
+from p2pfl.node.disk.home import Home, change_settings
 from p2pfl.node.disk.run_owner import owner_of
 from p2pfl.node.disk.start_file import metadata_in
-from p2pfl.node.disk.store import make_folder
+from p2pfl.node.disk.store import make_folder, read_bytes, sha256_of, write_atomic
 
 
-def keep_charter(home: Home) -> None:
-    """Copy the present charter with its files into the member's folder, if it is elsewhere, for `home_of_run`.
+def keep_charter(home: Home) -> Path:
+    """Copy the present charter with its files into the member's folder, if it is elsewhere; return its path there.
 
     Raises:
         P2pflError: the charter cannot be read, or its copy cannot be written.
@@ -29,7 +30,29 @@ def keep_charter(home: Home) -> None:
         for name in files_of(charter):
             with suppress(OSError):  # Whoever needs a missing file later reports it.
                 shutil.copy(source / name, folder / name)
-        shutil.copy(home.charter_path, folder / CHARTER_FILE)
+        write_atomic(folder / CHARTER_FILE, read_bytes(home.charter_path, "the charter"))
+        return folder / CHARTER_FILE
+    return home.charter_path
+
+
+def with_charter_inside(home: Home) -> Home:
+    """Let `peer.toml` name a copy of the charter in force inside the member's folder, so that a backup has it.
+
+    Raises:
+        P2pflError: the charter cannot be read, or a file cannot be written.
+    """
+    if home.charter_path.resolve().is_relative_to(home.path.resolve()):
+        return home
+    charter = load_any_charter(home.charter_path)
+    may_read_files_beside_it = isinstance(charter, Charter) and code_files(charter)
+    if may_read_files_beside_it or charter_faults(charter):
+        return home
+    copy = keep_charter(home)
+    for name, sha256 in files_of(charter).items():
+        file = copy.parent / name
+        if not file.exists() or sha256_of(file, "a file of the charter") != sha256:
+            return home  # Whoever needs the file reports that, and the operator mends the original.
+    return change_settings(home, {"charter": str(copy.relative_to(home.path))})
 
 
 def earlier_runs(home: Home) -> list[Path]:

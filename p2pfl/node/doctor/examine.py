@@ -8,11 +8,12 @@ from typing import Any
 import trio
 
 from p2pfl.core.charter import BaseCharter, Charter
-from p2pfl.core.errors import InvalidConfig, P2pflError
+from p2pfl.core.errors import InvalidConfig, P2pflError, problem_and_advice
 from p2pfl.core.text import quoted
 from p2pfl.crypto.charter.signing import charter_faults
 from p2pfl.crypto.identity import Identity
 from p2pfl.node.charter.membership import own_membership
+from p2pfl.node.charter.moves import advice_to_find, unheard_move
 from p2pfl.node.disk.charter_file import load_any_charter
 from p2pfl.node.disk.home import Home, open_home
 from p2pfl.node.disk.next_charter import upcoming
@@ -176,7 +177,13 @@ def _visit_members(
             raise KeyboardInterrupt from None
         raise
     in_force = _is_in_force(charter)
-    return member_findings(charter, visits.results, environment, in_force, listened=peer_runs or doctor_listens)
+    findings = member_findings(charter, visits.results, environment, in_force, listened=peer_runs or doctor_listens)
+    if in_force and (move := unheard_move(home)):  # That explains the silence better than a guess about this site.
+        others = [each for each in findings if each.check != "reach" or each.member]
+        return [Finding("reach", Level.WARN, *problem_and_advice(move)), *others]
+    if in_force and has_served(home) and all(visit.answers is None for visit in visits.results.values()):
+        findings.append(Finding("reach", Level.WARN, "no member answers", advice_to_find(home)))
+    return findings
 
 
 def _next_step(home: Home, charter: BaseCharter | None, findings: list[Finding]) -> str:

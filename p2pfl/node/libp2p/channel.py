@@ -10,6 +10,7 @@ Messages 1 to 3 begin with their length in 2 bytes, big endian.
 The dialing peer checks who answers before it reveals its own identity. If another peer answers than the one it dialed,
 message 3 carries only its status, under a static key that does not identify it, and the handshake ends. Otherwise both
 ends finish the handshake, even if one refuses the other, and read each other's status. So both know the reason.
+If the charters differ, standing peers go on with `later_versions`.
 
 For libp2p's standard Noise, `gate` decides who may connect.
 """
@@ -36,6 +37,7 @@ from p2pfl.core.ids import PeerId
 from p2pfl.crypto.handshake import KEY_BYTES, Handshake
 from p2pfl.crypto.suite import Suite
 from p2pfl.node.libp2p.buffers import ReceiveBuffer
+from p2pfl.node.libp2p.later_versions import History, pass_versions
 from p2pfl.node.libp2p.records import Channel, RekeyPolicy
 from p2pfl.node.libp2p.socket_connection import SocketConnection
 from p2pfl.node.libp2p.websocket import WebConnection
@@ -53,6 +55,9 @@ MAX_MESSAGE = 1024
 STATUS_GRACE = 1.0
 """Longest time to wait until a refused peer has read the status, in seconds. A guess."""
 
+VERSIONS_GRACE = 8.0
+"""Takes the place of `STATUS_GRACE` if versions of the charter may follow. It is below `HANDSHAKE_DEADLINE`."""
+
 CHARTER_BYTES = 32
 
 # libp2p specs, noise, "The libp2p Handshake Payload".
@@ -68,6 +73,10 @@ class HandshakeStatus(IntEnum):
     NOT_A_MEMBER = 2
     NOT_EXPECTED = 3
     OWN_IDENTITY = 4
+
+
+class Unlisted(WrongCharter):
+    """The other end has another charter, and says that this peer is not in it. Nothing proves that."""
 
 
 @dataclass(frozen=True)
@@ -90,6 +99,7 @@ class ChannelTransport(ISecureTransport):
         on_refused: called for each handshake that failed because of the other end.
         rekey: when to replace the keys of a connection.
         entropy: returns the given number of random bytes.
+        history: passes later versions of the charter on, and takes them; None to do neither.
 
     Raises:
         InvalidConfig: the charter's hash has the wrong length.
@@ -105,6 +115,7 @@ class ChannelTransport(ISecureTransport):
         *,
         rekey: RekeyPolicy = RekeyPolicy(),  # noqa: B008 - a frozen value
         entropy: Callable[[int], bytes] = os.urandom,
+        history: History | None = None,
     ) -> None:
         if len(charter) != CHARTER_BYTES:
             raise InvalidConfig(f"a charter's hash must have {CHARTER_BYTES} bytes, got {len(charter)}")
@@ -116,6 +127,7 @@ class ChannelTransport(ISecureTransport):
         self._on_refused = on_refused
         self._rekey = rekey
         self._entropy = entropy
+        self._history = history
         self._prologue = canonical([PROTOCOLS[suite.name], suite.name])
 
     @property
@@ -226,6 +238,8 @@ class ChannelTransport(ISecureTransport):
             RemoteError: one end refuses the other.
         """
         status, objection = self._judge(hello)
+        if isinstance(objection, WrongCharter):
+            raise await self._refuse_charter(channel, hello, objection)
         if objection is not None:
             # A refused peer may hang up or send nothing. It is refused and reported all the same.
             with trio.move_on_after(STATUS_GRACE), contextlib.suppress(IOException, RawConnError):
@@ -236,6 +250,22 @@ class ChannelTransport(ISecureTransport):
         answer = await channel.read(1)
         if answer[0] != HandshakeStatus.WELCOME:
             raise _objection_of(hello.peer, answer[0])
+
+    async def _refuse_charter(self, channel: Channel, hello: _Hello, objection: WrongCharter) -> WrongCharter:
+        """Exchange the statuses with a peer under another charter, and then the versions; return the error."""
+        history = self._history
+        offer = b"" if history is None else history.offer(hello.peer, hello.charter)
+        # Only a standing peer has a history. The roster of any other may be that of a draft.
+        is_unlisted = history is not None and hello.peer not in self._roster
+        grace = STATUS_GRACE if history is None else VERSIONS_GRACE
+        with trio.move_on_after(grace), contextlib.suppress(IOException, RawConnError):
+            await channel.write(bytes([HandshakeStatus.NOT_A_MEMBER if is_unlisted else HandshakeStatus.WRONG_CHARTER]))
+            answer = await channel.read(1)
+            if answer[0] == HandshakeStatus.NOT_A_MEMBER and not offer:  # A peer that is behind cannot know.
+                objection = Unlisted(f"{objection.reason}, and says that this peer is no member", hello.peer)
+            if history is not None:
+                await pass_versions(channel, history, hello.peer, offer)
+        return objection
 
     def _judge(self, hello: _Hello) -> tuple[HandshakeStatus, RemoteError | None]:
         """Return the status to send to the other end, and the error to raise here; None if it is welcome."""

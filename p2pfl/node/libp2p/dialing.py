@@ -18,6 +18,7 @@ from libp2p.transport.exceptions import MuxerUpgradeFailure
 from p2pfl.core.errors import InvalidConfig, NotAMember, RemoteError, TurnedAway, Unreachable, WrongCharter
 from p2pfl.core.ids import PeerId, Seconds
 from p2pfl.core.untrusted import MAX_MEMBERS
+from p2pfl.node.libp2p.channel import Unlisted
 from p2pfl.node.libp2p.circuits import Needs, expect_circuits, open_circuit, reserve
 from p2pfl.node.libp2p.reasons import errno_in, explain, objection_in
 from p2pfl.node.libp2p.tcp import TcpTransport
@@ -70,6 +71,8 @@ class Dialer:
         self._roster = roster
         self.turned_away: set[PeerId] = set()
         """The members that have answered the last attempt to connect, and refused this peer or its charter."""
+        self.unlisted_by: set[PeerId] = set()
+        """Those of them that say that this peer is no member."""
         self._relays = relays
         self._needs = needs
         self._is_connected = is_connected
@@ -107,10 +110,13 @@ class Dialer:
         finally:
             attempt.release()
         self.turned_away.discard(peer)
+        self.unlisted_by.discard(peer)
         if connection is not None:
             return
         if any(isinstance(error, TurnedAway | NotAMember | WrongCharter) for error in race.failures().values()):
             self.turned_away.add(peer)
+        if any(isinstance(error, Unlisted) for error in race.failures().values()):
+            self.unlisted_by.add(peer)
         failures = [f"{address}: {_reason(error)}" for address, error in race.failures().items()]
         raise Unreachable(f"{peer} does not answer: {'; '.join(failures) or 'no address is known'}")
 

@@ -26,6 +26,7 @@ from p2pfl.node.libp2p.forwarding import Forwarding, ForwardingTerms
 from p2pfl.node.libp2p.gate import Admitted
 from p2pfl.node.libp2p.host_factory import OPEN_DEADLINE, ChannelTerms, HostFactory
 from p2pfl.node.libp2p.lanes import MuxedDuplexStream, StreamIncomingLane, StreamOutgoingLane
+from p2pfl.node.libp2p.later_versions import History
 from p2pfl.node.libp2p.limits import Limits
 from p2pfl.node.libp2p.reasons import explain
 from p2pfl.node.libp2p.relay import Relay
@@ -126,10 +127,11 @@ class Libp2pTransport:
         needs: Needs,
         is_shared: bool = False,
         forwarding: ForwardingTerms | None = None,
+        history: History | None = None,
     ) -> "Libp2pTransport":
         """Return a member's connections under a charter in force; with `is_shared`, for several jobs at once."""
         own_channel = charter.security.channel == "suite"
-        channel = ChannelTerms(charter.security.suite, charter.hash()) if own_channel else None
+        channel = ChannelTerms(charter.security.suite, charter.hash(), history) if own_channel else None
         muxer = partial(YamuxConnection, limits=Limits(is_shared=True)) if is_shared else YamuxConnection
         relays = relay_ids(charter.relays or ())
         return cls(private_key, charter.roster(), channel, muxer, relay, relays, needs, site, forwarding)
@@ -371,6 +373,10 @@ class Libp2pTransport:
     def turned_away(self) -> set[PeerId]:
         """Return the members that have answered the last attempt to connect, and refused this peer or its charter."""
         return set() if self._dialer is None else set(self._dialer.turned_away)
+
+    def unlisted_by(self) -> set[PeerId]:
+        """Return those of `turned_away` that say that this peer is no member."""
+        return set() if self._dialer is None else set(self._dialer.unlisted_by)
 
     def is_connected(self, peer: PeerId) -> bool:
         """Return whether there is an authenticated connection to a peer, whichever side dialed."""

@@ -22,6 +22,7 @@ from p2pfl.node.libp2p import guard
 from p2pfl.node.libp2p.channel import ChannelTransport
 from p2pfl.node.libp2p.choice import SecurityChoice
 from p2pfl.node.libp2p.gate import Admitted, RosterGate
+from p2pfl.node.libp2p.later_versions import History
 from p2pfl.node.libp2p.tcp import CONNECTIONS_PER_PEER, TcpTransport
 from p2pfl.node.network.transport import RefusalHandler
 
@@ -40,10 +41,12 @@ class ChannelTerms:
     Attributes:
         suite: the cipher suite's name.
         charter: the charter's hash, 32 bytes.
+        history: this end's versions of the charter, with which it helps or follows an end that has another one.
     """
 
     suite: str
     charter: bytes
+    history: History | None = None
 
 
 class HostFactory:
@@ -109,7 +112,9 @@ class HostFactory:
         """Return the one way in which members' connections are encrypted: our channel, or standard Noise."""
         if self._suite is None or self._channel is None:
             return {NOISE: self._noise(admitted, on_refused)}
-        channel = ChannelTransport(self._suite, self._key_pair, self._channel.charter, admitted, on_refused)
+        channel = ChannelTransport(
+            self._suite, self._key_pair, self._channel.charter, admitted, on_refused, history=self._channel.history
+        )
         return {channel.protocol: channel}
 
     def _noise(self, roster: Collection[PeerId], on_refused: RefusalHandler) -> RosterGate:

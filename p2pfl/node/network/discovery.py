@@ -16,7 +16,7 @@ from p2pfl.crypto.identity import Identity, verify_signature
 
 DOMAIN = "p2pfl/whereabouts/1"
 MAX_HINTS = 4
-"""Most addresses from the local network that are tried for one member."""
+"""Most addresses from the local network and from drafts that are tried for one member."""
 MIN_INTERVAL = Seconds(5.0)
 """Shortest time between two new records of a member. Earlier ones are dropped, so that one member cannot flood all."""
 MAX_TOLD = 64
@@ -135,7 +135,7 @@ class Directory:
         return record
 
     def hint(self, peer: PeerId, address: str) -> bool:
-        """Store a member's address from the local network; return whether it is new."""
+        """Store a member's address from the local network or from a draft; return whether it is new."""
         held = self._hints.get(peer, ())
         if peer not in self._in_charter or address in self.addresses(peer):
             return False

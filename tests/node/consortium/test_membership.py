@@ -118,7 +118,7 @@ def test_contacts_reach_the_others_and_a_member_that_was_removed_while_away_is_t
         with Living({"bank-c": folders["bank-c"]}) as removed:
             removed.start()
             removed.until(lambda: "turned away by bank-a" in removed.log("bank-c"))
-            assert "this member has been removed" in p2pfl("jobs", folders["bank-c"])
+            assert "according to whom this peer is no member" in p2pfl("jobs", folders["bank-c"])
 
 
 @pytest.mark.long
