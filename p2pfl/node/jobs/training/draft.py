@@ -146,7 +146,7 @@ def _new_training(request: Request, given: JobFile) -> Charter:
     if given.constant and source != "script":
         raise InvalidConfig("the job: constant applies only to scripts; remove it")
     sections, table_terms = _sections_and_table_terms(request, given, source, version)
-    with proposed_start(request, given, is_script=source == "script") as start:
+    with proposed_start(request, given, is_script=source == "script") as (start, tell):
         draft = draft_charter(
             folder=request.files,
             name="job",
@@ -157,7 +157,7 @@ def _new_training(request: Request, given: JobFile) -> Charter:
             data=request.dataset.data,
             start=start,
             constant=given.constant,
-            tell=lambda line: request.tell(line.replace(f"{start}: ", f"{request.beside / str(given.start)}: ")),
+            tell=tell,
             # Releases before 0.3.0 refuse terms with the initial model's seed. A proposer who asks for a certain
             # version of the task may have members with such a release.
             names_seed=version is None,

@@ -2,7 +2,7 @@
 
 import json
 import math
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -19,8 +19,10 @@ from p2pfl.node.jobs.training.job_file import JobFile
 
 
 @contextmanager
-def proposed_start(request: Request, given: JobFile, *, is_script: bool) -> Iterator[Path | None]:
-    """Yield the proposer's start file, or a temporary copy without its base.
+def proposed_start(
+    request: Request, given: JobFile, *, is_script: bool
+) -> Iterator[tuple[Path | None, Callable[[str], None]]]:
+    """Yield the proposer's start file, or a temporary copy without its base; and a `tell` that names the former.
 
     Raises:
         InvalidConfig: what must travel is too large, or a base by hash does not suit the job.
@@ -29,7 +31,7 @@ def proposed_start(request: Request, given: JobFile, *, is_script: bool) -> Iter
     if start is None or not is_script:  # A task may use only a part of its checkpoint, so the size tells nothing yet.
         if given.base_by_hash:
             raise InvalidConfig("the job: base_by_hash applies only to scripts, with --like TRIAL or --start FILE")
-        yield start
+        yield start, request.tell
         return
     constant = given.constant or ()
     is_wanted = given.base_by_hash or _initial_bytes(start, constant) > MAX_OPEN_BYTES
@@ -45,14 +47,14 @@ def proposed_start(request: Request, given: JobFile, *, is_script: bool) -> Iter
                 f"{start}: has no frozen tensor of over 1 MiB; freeze the base before p2pfl.save_model, or leave "
                 "--base-by-hash out"
             )
-        yield start
+        yield start, request.tell
         return
     with TemporaryDirectory(dir=request.files.parent) as folder:
-        copy = Path(folder, start.name)
+        copy = Path(folder, start.name).absolute()
         write_without(start, names, copy)
         request.tell(f"the base is not sent, so each member's script must load it: {base_text(base_in(copy))}")
         request.tell(f"the other tensors are sent to all members: {size_text(size)}")
-        yield copy
+        yield copy, lambda line: request.tell(line.replace(str(copy), str(start)))
 
 
 def _initial_bytes(start: Path, constant: Collection[str], without: Collection[str] = ()) -> int:
