@@ -17,11 +17,11 @@ from pydantic import Field, NonNegativeInt, TypeAdapter, ValidationError
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.terms import Sha256
-from p2pfl.learning.raw_tensor import DTYPES, RawTensor
+from p2pfl.learning.raw_tensor import DTYPES
 from p2pfl.learning.starting_point import KINDS
 from p2pfl.node.disk.start_file import metadata_in
 from p2pfl.node.disk.store import replace_durably
-from p2pfl.node.disk.tensor_file import file_of_tensors, open_tensors, pieces_of, tensors_in
+from p2pfl.node.disk.tensor_file import PIECE_BYTES, file_of_tensors, open_tensors, pieces_of, tensors_in
 
 BASE = "carried.base"
 SMALL_BYTES = 1 << 20
@@ -45,14 +45,17 @@ _LIST: TypeAdapter[dict[str, Hashed]] = TypeAdapter(Annotated[dict[str, Hashed],
 
 
 def hash_of(dtype: str, pieces: Iterable[bytes | memoryview]) -> str:
-    """Return the BLAKE3 of a tensor's values. Half precision counts as float32, and any other dtype as it is stored."""
+    """Return the BLAKE3 of a tensor's values, in pieces of up to `PIECE_BYTES`. Half precision counts as float32."""
     is_half = dtype in ("float16", "bfloat16")
     digest = blake3(f"{'float32' if is_half else dtype}\n".encode())
+    buffer = np.empty(PIECE_BYTES // 2, np.uint32)  # New memory for each piece would take longer than its hash.
     for piece in pieces:
-        values = RawTensor(dtype, (-1,), np.frombuffer(piece, np.uint8))
-        if is_half:
-            values = RawTensor.of(values.numbers().astype(np.float32, copy=False))
-        digest.update(values.data.data)
+        wide = buffer[: len(piece) // 2]
+        if dtype == "bfloat16":  # the upper half of a float32
+            np.left_shift(np.frombuffer(piece, np.uint16), 16, out=wide, dtype=np.uint32)
+        elif dtype == "float16":
+            wide.view(np.float32)[:] = np.frombuffer(piece, np.float16)
+        digest.update(wide.view(np.uint8).data if is_half else piece)
     return digest.hexdigest()
 
 
