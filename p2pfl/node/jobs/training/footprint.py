@@ -14,8 +14,8 @@ PROCESS_BYTES = 300 * 10**6
 
 # In copies of the trained parameters, as float32.
 _MEMORY_FOR_VECTOR = 5
-_DISK_FOR_VECTOR = 5
-"""Two checkpoints and the one that is written, the first vector, and a round's results."""
+_DISK_FOR_VECTOR = 6
+"""Two checkpoints and the one that is written, and up to three unnamed files that the peer maps."""
 _STATE = 2
 """AdamW's two moments."""
 _TRAINING = 2 + _STATE
