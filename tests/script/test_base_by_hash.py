@@ -122,7 +122,7 @@ def test_later_jobs_of_scripts_inherit_the_hashes(job, member):
     for later in (member.propose(like=job), member.propose({"start": start})):
         assert later.terms().charter.model.base == job.terms().charter.model.base
     with pytest.raises(InvalidConfig, match="only a script can bring"):
-        member.propose({"start": start, "task": "digits"})
+        member.propose({"start": start, "task": "quadratics"})
 
 
 def test_the_limit_decides_before_a_value_is_read(propose, monkeypatch):
@@ -144,7 +144,7 @@ def test_a_request_that_can_have_no_effect_is_refused(propose):
     with pytest.raises(InvalidConfig, match="has no frozen tensor"):
         propose(nn.Linear(2, 2), base_by_hash=True)
     with pytest.raises(InvalidConfig, match="applies only to scripts"):
-        propose(make_model(), base_by_hash=True, task="digits", constant=[])
+        propose(make_model(), base_by_hash=True, task="quadratics", constant=[])
 
 
 def test_the_term_must_be_that_of_the_file_and_needs_a_new_release(job, member):
