@@ -145,6 +145,13 @@ def test_a_member_that_restarts_while_another_is_away_is_in_the_sum(absences):
     assert run.weights() == pytest.approx(1, abs=1e-3)
 
 
+@pytest.mark.parametrize(("rounds", "pause"), [(2, 1), (1, 60)])
+def test_a_member_that_restarts_after_its_upload_goes_on_from_that_rounds_average(rounds, pause):
+    run = flawless(job([FAST] * 5, rounds=rounds, seconds=30, faults=[Crash(41, 4, pause)]))
+    assert (4, 0) not in run.rounds
+    assert run.weights() == pytest.approx(1, abs=1e-3), "a stale base would take back a fifth of the first round"
+
+
 def test_a_deferred_advert_waits_for_a_hung_member_only_once_and_names_it():
     hung = job([FAST] * 4, deadlines={"training": 200}, parameters=1e5, faults=[Slow(0, 1, 3, 1000)])
     run = Run(hung, patience=300)

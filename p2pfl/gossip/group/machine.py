@@ -393,10 +393,13 @@ class GroupMachine:
     def _begin_round_or_sync(self, now: Seconds) -> list[Effect]:
         """Begin the next round, or first catch up if the others are far ahead."""
         state = self._state
+        skips_round = state.round <= state.skip_through
         self._skip_entered_rounds()
         notes = self._skip_training_if_stopped()
         # A peer that is far behind runs the round all the same if its group still waits for it there.
         if not state.is_far_behind(state.round) or state.presence.is_awaited_in(state.round):
+            if skips_round and self._syncing.can_fetch_skipped():
+                return notes + self._syncing.await_skipped(now)
             return notes + self._begin_round(now)
         state.round = state.front  # the round that the others are in
         return notes + (self._begin_round(now) if state.has_missed_join else self._syncing.begin(now, is_final=False))

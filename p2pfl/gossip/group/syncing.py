@@ -17,7 +17,9 @@ from p2pfl.gossip.group.bounds import Bounds
 from p2pfl.gossip.group.model_state import ModelState, read_only
 from p2pfl.gossip.group.state import GroupState
 from p2pfl.gossip.membership import NO_ROUND
+from p2pfl.gossip.round.deadlines import LONGEST_SUM
 from p2pfl.gossip.round.outcome import Outcome
+from p2pfl.gossip.transfers import MIN_RATE
 
 ABSTAINS = 4
 """For how many times `deadlines.round` an outdated member abstains at most. A guess."""
@@ -45,10 +47,14 @@ class Syncing:
         """The latest committee round at whose start this peer has asked for the last mean."""
         self._abstains_until: float | None = None
         """When this peer stops abstaining; None until it first asks for the last mean."""
+        self._awaits_until: float | None = None
+        """Until when this peer waits for the others to end a round that it has skipped; None if it does not."""
 
     @property
     def wakes_at(self) -> float | None:
         """When to call `go_on` if nothing comes in before."""
+        if self._awaits_until is not None:
+            return self._awaits_until
         is_collecting = self._state.median.round is not None
         return self._state.median.wakes_at if is_collecting else self._state.catch_up.wakes_at
 
@@ -66,6 +72,24 @@ class Syncing:
         return state.enter(State.SYNCING) + state.catch_up.begin(
             state.wanted, now, state.step_timeout, is_final=is_final
         )
+
+    def can_fetch_skipped(self) -> bool:
+        """Return whether the previous round was a group's, and the others will wait for this peer's download."""
+        state = self._state
+        plan = self._plan
+        if state.lacks_join or plan.is_last_sum(Round(state.round - 1)) or plan.has_committee(state.round):
+            return False  # These have their own ways to catch up.
+        return bool(plan.deadlines.training) and state.round <= plan.rounds and plan.is_group(Round(state.round - 1))
+
+    def await_skipped(self, now: Seconds) -> list[Effect]:
+        """After a restart, let the others end the round that this peer must skip, and then fetch its average.
+
+        With its older base, it would take its share of that round's progress out of the next average.
+        """
+        state = self._state
+        transfers = 2 * 4 * self._plan.parameters / MIN_RATE  # A sum moves two models of float32.
+        self._awaits_until = now + LONGEST_SUM * self._plan.deadlines.round + transfers
+        return state.enter(State.SYNCING) + state.links.announce(state.round)
 
     def prepare(self, now: Seconds) -> list[Effect] | None:
         """Before a round, begin to collect the last training round's mean if this peer is an outdated committee member.
@@ -87,6 +111,12 @@ class Syncing:
     def go_on(self, now: Seconds) -> tuple[list[Effect], State]:
         """Return what to do, and what follows: still SYNCING, TRAINING for a further round, or LEAVING."""
         state = self._state
+        if self._awaits_until is not None:
+            is_running = any(state.members[who].claim < state.round for who in state.members.linked())
+            if is_running and state.front < state.round and now < self._awaits_until:
+                return [], State.SYNCING
+            self._awaits_until = None
+            return self.begin(now, is_final=False), State.SYNCING
         collected_round = state.median.round
         if collected_round is not None:
             return self._go_on_collecting(collected_round, now)
