@@ -120,10 +120,10 @@ class Follower:
                     self._pass_over(job, "its approval has not shown this command")
         return self._turns[job.id]
 
-    def _rank(self, job: JobHandle) -> tuple[int, str]:
-        """Order jobs by their last signature. With different orders, members would wait for each other's scripts."""
+    def _rank(self, job: JobHandle) -> tuple[bool, int, str]:
+        """Put a begun job first, and order the rest as all members do. Otherwise they would wait for each other."""
         signatures = self._consortium.file.find(job.id).of(Sign)
-        return max(entry.body.at for entry, _ in signatures), job.id
+        return not self._rounds(job), max(entry.body.at for entry, _ in signatures), job.id
 
     def _run(self, job: JobHandle) -> None:
         def gives_way() -> bool:

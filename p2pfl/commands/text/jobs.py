@@ -19,7 +19,7 @@ from p2pfl.gossip.consortium.status import State
 from p2pfl.node.charter.change_record import Change
 from p2pfl.node.consortium.client import Consortium, JobHandle
 from p2pfl.node.consortium.comparison_state import GLOBAL_IS_WORSE
-from p2pfl.node.consortium.following import is_followed
+from p2pfl.node.consortium.following import is_followed, needs_start_by_hand
 from p2pfl.node.consortium.job_folder import JobFolder
 from p2pfl.node.consortium.series import approval_facts
 from p2pfl.node.consortium.views import SHORT, JobView, ListedJob, first_job_views, job_views, listed_jobs
@@ -260,7 +260,7 @@ def _next_step(job: JobHandle, view: JobView) -> str | None:
     if view.waits_for_you or view.passed_over:
         which = f"{short_id} --series" if len(job.series()) > 1 else short_id
         return f"p2pfl approve {folder} {which}, or p2pfl refuse {folder} {which}"
-    if view.step is not None and view.step.lacks_script:
+    if needs_start_by_hand(job.consortium.file.home, view):
         return script_step(str(job.consortium.file.home.path), short_id)
     has_enough_approvals = len(view.approved) >= view.min_members
     if view.state is State.WAITING and view.proposer == own_name and has_enough_approvals and len(job.series()) == 1:

@@ -11,6 +11,7 @@ from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.node.consortium.client import JobHandle
 from p2pfl.node.consortium.job_folder import JobFolder
+from p2pfl.node.consortium.views import JobView
 from p2pfl.node.disk.home import Home
 from p2pfl.node.disk.store import KEY_MODE, exclusive, is_held, write_atomic
 
@@ -29,6 +30,13 @@ def following(home: Home, dataset: str, command: str) -> Iterator[None]:
 
 def is_followed(home: Home, dataset: str) -> bool:
     return is_held(home.path / FOLLOW_FOLDER, _name(dataset, "lock"))
+
+
+def needs_start_by_hand(home: Home, view: JobView) -> bool:
+    """Return whether a job waits for a script that no follower will start."""
+    if view.step is None or not view.step.lacks_script:
+        return False
+    return bool(view.passed_over) or not is_followed(home, view.datasets.get(home.config.name, ""))
 
 
 def followed_command(home: Home, charter: object, dataset: str) -> str:

@@ -6,6 +6,7 @@ from dataclasses import dataclass
 
 from p2pfl.node.consortium.budgets import epsilon_spent_on
 from p2pfl.node.consortium.charges import limits_with_person
+from p2pfl.node.consortium.following import needs_start_by_hand
 from p2pfl.node.consortium.job_folder import JOBS_FOLDER
 from p2pfl.node.consortium.ledger_file import LedgerFile
 from p2pfl.node.consortium.peer_state import read_peer_state
@@ -119,7 +120,7 @@ def overview_of(file: LedgerFile, now: float) -> Overview:
         waiting=[view.id for view in views if view.waits_for_you],
         failed_checks=[view.id for view in views if view.check_failed],
         running={view.id: view.status() for view in running},
-        without_script=[view.id for view in running if view.step is not None and view.step.lacks_script],
+        without_script=[view.id for view in running if needs_start_by_hand(home, view)],
         datasets=[_dataset_status(file, home.dataset(name)) for name in home.dataset_names()],
         policies=_policy_statuses(file, now),
         unsent_notices={target.name: len(queues.get(target.id, ())) for target in targets_of(home)},

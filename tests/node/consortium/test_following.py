@@ -13,7 +13,11 @@ from p2pfl.core.ledger import End
 from p2pfl.node.consortium import decisions
 from p2pfl.node.consortium.client import Consortium
 from p2pfl.node.consortium.following import following
-from p2pfl.node.consortium.peer_state import PeerState
+from p2pfl.node.consortium.job_folder import JobFolder
+from p2pfl.node.consortium.peer_state import SERVE_LOCK, PeerState
+from p2pfl.node.disk.port_lock import peers_turn
+from p2pfl.node.disk.store import exclusive
+from p2pfl.node.monitoring.status_file import WAITS_FOR_SCRIPT
 from p2pfl.node.upkeep.notice_monitor import NoticeMonitor
 from p2pfl.script import follow, job_run, series_run
 from p2pfl.script.arguments import filled
@@ -149,7 +153,7 @@ def test_a_job_gives_way_to_an_earlier_one_until_it_has_made_a_round(site, p2pfl
     assert not gives_way()
     p2pfl("approve", site.folder, jobs[0].id, "--yes")
     assert gives_way()
-    monkeypatch.setattr(follow.Follower, "_rounds", lambda *_: 1)
+    monkeypatch.setattr(follow.Follower, "_rounds", lambda _, job: int(job.id == jobs[1].id))
     assert not gives_way()
 
 
@@ -194,3 +198,14 @@ def test_the_unit_passes_the_arguments_on_as_they_are(site, p2pfl):
     p2pfl(*install, "$HOME 5%", "", ";", "{param.lr}")
     assert '--follow --dataset loans -- "$$HOME 5%%" "" \\; {param.lr}\n' in Path("unit").read_text()
     assert "control character" in p2pfl(*install, "a\nUser=root", code=2)
+
+
+def test_status_names_who_is_away_and_leaves_the_script_to_the_follower(site, p2pfl):
+    job = site.propose(lr=1).approve(tell=print)
+    site.begin(job)
+    file = site.bank.file
+    JobFolder.of(file.home, job.id).progress(WAITS_FOR_SCRIPT)
+    with peers_turn(file.home, print), exclusive(file.folder, "runs", SERVE_LOCK):
+        assert "start the script" in p2pfl("status", site.folder)
+        with following(file.home, "loans", site.command):
+            assert "next: the peer runs, but does not reach bank-a, bank-c" in p2pfl("status", site.folder)
