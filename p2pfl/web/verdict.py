@@ -16,6 +16,7 @@ from p2pfl.core.verdict import Judgment, Verdict
 from p2pfl.node.disk.charter_file import code_files
 from p2pfl.node.jobs.forwarders import forwarder_facts
 from p2pfl.node.jobs.kind import Fact, Job, judgment_of, kind_named
+from p2pfl.node.jobs.training.forwarded_traffic import forwarded_traffic
 from p2pfl.node.jobs.training.verdict import has_local_bound
 
 A_MODEL = "a global model"
@@ -100,7 +101,7 @@ def plain_verdict(job: Job[Any], what: str, limits_of_noise: tuple[str, ...] = (
     columns = None if has_own_code(job) else kind.scope(job).columns
     limits = {Verdict.BOUNDED: limits_of_noise, Verdict.TOTALS: (EXCEPTIONS_OF_TOTALS,), Verdict.PEOPLE: ()}
     verdict = judgment.verdict
-    facts = [*kind.facts(job), *forwarder_facts(job)]
+    facts = [*kind.facts(job), *forwarder_facts(job), *forwarded_traffic(job)]
     if judgment.only_rare_combinations:
         return PlainVerdict(RARE_SENTENCE, what, (EXCEPTIONS_OF_TOTALS,), judgment, facts, columns)
     return PlainVerdict(SENTENCES[verdict], what, limits[verdict], judgment, facts, columns)

@@ -29,6 +29,7 @@ from p2pfl.node.disk.run_files import RUN_FOLDER
 from p2pfl.node.disk.warnings_file import read_warnings
 from p2pfl.node.jobs.forwarders import forwarder_facts
 from p2pfl.node.jobs.kind import Fact, Family, family_of, judgment_of
+from p2pfl.node.jobs.training.forwarded_traffic import forwarded_traffic
 from p2pfl.node.jobs.training.unfinished import may_have_average
 from p2pfl.node.monitoring.advice import script_step
 
@@ -45,7 +46,7 @@ def fact_lines(facts: list[Fact]) -> list[str]:
 def terms_lines(job: JobHandle, dataset: str | None = None) -> list[str]:
     """Return a job's summary and its verdict. Their unit is that of `dataset`, if this member has yet to approve."""
     terms = job.terms(dataset)
-    facts = [*job.implementation.facts(terms), *forwarder_facts(terms)]
+    facts = [*job.implementation.facts(terms), *forwarder_facts(terms), *forwarded_traffic(terms)]
     return [*fact_lines(facts), *verdict_lines(judgment_of(terms))]
 
 

@@ -1,4 +1,4 @@
-"""What a job says of the forwarders on which this member depends, and of what it forwards itself."""
+"""What a job says of the forwarders on which this member depends."""
 
 from pathlib import Path
 from typing import Any
@@ -6,26 +6,12 @@ from typing import Any
 from p2pfl.core.charter import BaseCharter, Charter
 from p2pfl.core.trace import Note, SuspensionNote
 from p2pfl.node.jobs.kind import Fact, Job
-from p2pfl.node.monitoring.paths import FORWARDER_CAN, FORWARDER_CAN_ALWAYS, Paths, last_paths
+from p2pfl.node.monitoring.paths import FORWARDER_CAN, FORWARDER_CAN_ALWAYS, last_paths
 
 
 def forwarder_facts(job: Job[Any]) -> list[Fact]:
-    paths = last_paths(_member_folder(job.folder))
-    return [*_route_facts(job, paths), *_load_facts(job.charter, paths)]
-
-
-def _load_facts(charter: BaseCharter, paths: Paths) -> list[Fact]:
-    """Return a line with this member's traffic in a training, if it forwards between others."""
-    if not isinstance(charter, Charter) or not (pairs := paths.forwarded_pairs(charter.names())):
-        return []
-    from p2pfl.node.jobs.training.traffic import forwarder_text  # noqa: PLC0415 - kinds are loaded on demand
-
-    text = forwarder_text(charter, pairs)
-    return [Fact("sends", "your traffic", text, is_prominent=True)] if text else []
-
-
-def _route_facts(job: Job[Any], paths: Paths) -> list[Fact]:
     """Return a line for the approver if it reaches a member of the job through others, who need not be in the job."""
+    paths = last_paths(member_folder(job.folder))
     known = paths.broken | paths.through
     distant = [name for name in job.charter.names() if name in known]
     if not distant:
@@ -42,11 +28,11 @@ def _route_facts(job: Job[Any], paths: Paths) -> list[Fact]:
 def with_paths(note: SuspensionNote, folder: Path, charter: BaseCharter) -> Note:
     """Add the paths to the suspected members. `folder` is the job's, or the member's in a charter's own training."""
     is_job = charter.name.startswith("job-")
-    lines = last_paths(_member_folder(folder) if is_job else folder).lines_for(note.members)
+    lines = last_paths(member_folder(folder) if is_job else folder).lines_for(note.members)
     if not lines:
         return note
     return Note(f"{note.text}. A forwarder can be the cause, too: {'; '.join(lines)}")
 
 
-def _member_folder(job_folder: Path) -> Path:
+def member_folder(job_folder: Path) -> Path:
     return job_folder.parent.parent

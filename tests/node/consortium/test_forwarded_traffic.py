@@ -2,7 +2,7 @@
 
 import pytest
 
-from p2pfl.node.jobs.forwarders import forwarder_facts
+from p2pfl.node.jobs.training.forwarded_traffic import forwarded_traffic
 from p2pfl.node.monitoring.paths import PATHS_FILE, Paths
 from p2pfl.web.language import reword
 from tests.node.consortium.sharing import trial_in
@@ -14,7 +14,7 @@ def test_the_hub_of_three_members_sends_twice_as_much(banks, tmp_path, topology)
 
     def facts(*links):
         (banks.folders["bank-a"] / PATHS_FILE).write_text(Paths(me="bank-a", links=frozenset(links)).model_dump_json())
-        return forwarder_facts(job.terms())
+        return forwarded_traffic(job.terms())
 
     star = (("bank-a", "bank-b"), ("bank-a", "bank-c"))
     (fact,) = facts(*star)
