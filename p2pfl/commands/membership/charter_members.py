@@ -6,6 +6,8 @@ write its path into the member's settings, `peer.toml`. Each command ends by pri
 """
 
 from collections.abc import Iterable
+from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -47,7 +49,7 @@ def charter_join(
             f"{config}: announce is empty; write the address at which others reach this peer, e.g. {example}"
         )
     draft = load_any_charter(charter)
-    if _take_later_version(home, charter, draft, as_json=as_json):
+    if _take_other_version(home, charter, draft, as_json=as_json):
         return
     had_key = home.sm2_key_path.exists()
     member = home.member(draft)
@@ -84,27 +86,59 @@ def charter_join(
     say(f"next: {next_step}")
 
 
-def _take_later_version(home: "Home", path: Path, charter: "BaseCharter", *, as_json: bool) -> bool:
-    """Keep a charter that this member's folder has fallen behind, and say so. Return False for any other."""
-    from p2pfl.core.charter import Charter
-    from p2pfl.crypto.charter.succession import continues, kept_keys
-    from p2pfl.node.charter.drafts import Drafts
-    from p2pfl.node.charter.moves import LATER_FILE, skips_versions
-    from p2pfl.node.disk.charter_file import save_charter
-    from p2pfl.node.disk.home import open_home
+def _is_outdated(home: "Home", path: Path, charter: "BaseCharter") -> bool:
+    """Return whether a file is no later version than the charter in force, which it must then not replace."""
+    from p2pfl.node.disk.charter_file import load_any_charter
     from p2pfl.node.disk.port_lock import has_served
 
-    if charter.continues is None or not is_in_force(home):
+    if not home.charter_path.exists() or home.charter_path.samefile(path):
+        return False
+    with suppress(InvalidConfig):  # A damaged charter may be replaced.
+        present = load_any_charter(home.charter_path)
+        is_in_use = (present.continues is not None or has_served(home)) and is_in_force(home)
+        return is_in_use and charter.name == present.name and charter.version <= present.version
+    return False
+
+
+def _would_lose_jobs(home: "Home", charter: "BaseCharter") -> bool:
+    """Return whether changing to a charter would skip versions, and so the privacy that their jobs have spent."""
+    from p2pfl.core.charter import Charter
+    from p2pfl.node.charter.moves import skips_versions
+    from p2pfl.node.disk.charter_file import load_any_charter
+    from p2pfl.node.disk.port_lock import has_served
+
+    has_ledger = has_served(home) or not isinstance(charter, Charter)
+    if not has_ledger or charter.continues is None or not is_in_force(home):
+        return False
+    return skips_versions(charter, load_any_charter(home.charter_path), home.config.name)
+
+
+def _take_other_version(home: "Home", path: Path, charter: "BaseCharter", *, as_json: bool) -> bool:
+    """Keep a charter that this member has fallen behind, or pass over an outdated one. Return False for any other."""
+    from p2pfl.crypto.charter.succession import continues, kept_keys
+    from p2pfl.node.charter.drafts import Drafts
+    from p2pfl.node.charter.moves import LATER_FILE
+    from p2pfl.node.disk.charter_file import save_charter
+    from p2pfl.node.disk.home import open_home
+
+    is_outdated = _is_outdated(home, path, charter)
+    if not is_outdated and (charter.continues is None or not is_in_force(home)):
         return False
     drafts = Drafts(home)
     name = home.config.name
-    has_ledger = has_served(home) or not isinstance(charter, Charter)
-    if has_ledger and skips_versions(charter, drafts.present, name):
-        # Changing to it at once would lose the jobs of the versions between, and the privacy that they have spent.
+    if is_outdated:
+        does = "keeps its charter, since this file is not newer"
+    elif _would_lose_jobs(home, charter):
         save_charter(home.path / LATER_FILE, charter)
         does = "dials its addresses, and fetches the versions between"
     elif continues(charter, drafts.present) and name in kept_keys(charter, drafts.present) and is_signed(path):
-        drafts.keep_signed(charter)
+        from p2pfl.node.consortium.charter_history import CharterHistory
+        from p2pfl.node.consortium.ledger_file import LEDGER_FOLDER, LedgerFile
+
+        if (home.path / LEDGER_FOLDER).exists():
+            CharterHistory(LedgerFile(home), partial(typer.echo, err=as_json), lambda *_: None).store([charter])
+        else:
+            drafts.keep_signed(charter)
         drafts.settle()  # names it in `peer.toml` as the next charter
         does = "changes to it"
     else:
@@ -143,6 +177,11 @@ def charter_sign(
 
     home = open_home(config)
     draft = load_any_charter(charter)
+    if _is_outdated(home, charter, draft) or _would_lose_jobs(home, draft):
+        raise InvalidConfig(
+            f"not signed: version {draft.version} does not follow {home.charter_path}; ask for the newest charter, "
+            f"and run p2pfl charter join FILE --config {quoted(home.path)}"
+        )
     changes = differences(home, charter, draft)  # lines that compare the draft with this member's charter in force
     if not as_json:
         for line in changes:

@@ -10,14 +10,23 @@ from typing import Any, NamedTuple
 from p2pfl.core.charter import BaseCharter, Charter
 from p2pfl.core.config import DEFAULT_DATASET, DatasetLimits
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.core.ledger import Approve
+from p2pfl.core.ledger import Approve, Sign
 from p2pfl.core.privacy_account import Account, Charge, epsilon_spent
 from p2pfl.core.text import rounded_up
 from p2pfl.core.verdict import Verdict
+from p2pfl.gossip.consortium.costs import signed_jobs
 from p2pfl.gossip.consortium.exposure import exposure
 from p2pfl.gossip.consortium.ledger import Ledger
 from p2pfl.gossip.consortium.participants import proposal_of
-from p2pfl.node.consortium.charges import Spent, charge_of, own_trainings, recorded_charge, reserved_on, spent_on
+from p2pfl.node.consortium.charges import (
+    Spent,
+    charge_of,
+    own_trainings,
+    recorded_charge,
+    reserved_on,
+    signed_charge,
+    spent_on,
+)
 from p2pfl.node.consortium.dataset_names import names_of, other_budgets, remember_datasets
 from p2pfl.node.consortium.ledger_file import LedgerFile
 from p2pfl.node.disk.dataset import Dataset
@@ -218,4 +227,10 @@ def _approved_by_policies(ledger: Ledger, me: str, names: frozenset[str]) -> Map
         charge = recorded_charge(approval.conditions)
         if charge is not None or family_of(proposal_of(job).kind) is Family.TRAINING:
             charges[job.id] = charge
+    # A restored member does not get its approvals under earlier charters back. A policy may have given each of them.
+    forgotten = {job.id for job in ledger.jobs_with(Sign, me) if job.first(Approve, me) is None}
+    for name in sorted(names):
+        for signed in signed_jobs(ledger, me, name):
+            if signed.cost and signed.id in forgotten:
+                charges[signed.id] = signed_charge(signed.cost)
     return charges

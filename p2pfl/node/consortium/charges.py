@@ -138,11 +138,11 @@ def _spent_by_job(file: LedgerFile, job: SignedJob, limits: DatasetLimits) -> Sp
     if charge is None and (terms := _signed_terms(file, job)) is not None:
         charge = _row_charge(*terms, limits)
         if charge is None:
-            return Spent(name, job.cost, _signed_charge(job.cost), ROW)
+            return Spent(name, job.cost, signed_charge(job.cost), ROW)
     sampled = job.conditions.get(PERSON)  # Another column, such as that of visits, may have named other units.
     bounds_persons = bound["unit"] == PERSON if sampled is None else sampled == limits.person
     lacks = PERSON if unit_of(limits) == PERSON and not bounds_persons else ""
-    return Spent(name, job.cost, charge or _signed_charge(job.cost), lacks)
+    return Spent(name, job.cost, charge or signed_charge(job.cost), lacks)
 
 
 def _spent_by_version(file: LedgerFile, digest: str, charter: Charter, limits: DatasetLimits) -> Spent:
@@ -155,7 +155,7 @@ def _spent_by_version(file: LedgerFile, digest: str, charter: Charter, limits: D
     if (unit == PERSON or is_to_come) and (charge := charge_of(kind, charter, limits)) is not None:
         return Spent(name, cost, charge)
     if (charge := _row_charge(kind, charter, limits)) is None:
-        return Spent(name, cost, _signed_charge(cost), ROW)
+        return Spent(name, cost, signed_charge(cost), ROW)
     return Spent(name, cost, charge, PERSON if unit_of(limits) == PERSON else "")
 
 
@@ -174,7 +174,7 @@ def _signed_terms(file: LedgerFile, signed: SignedJob) -> tuple[Kind[Any], BaseC
     return None
 
 
-def _signed_charge(cost: Cost) -> Charge:
+def signed_charge(cost: Cost) -> Charge:
     """Return the charge of a job of which only the signed epsilon is known, with a member's converted to a row's."""
     if "example" in cost:
         return Charge(cost["example"])

@@ -100,7 +100,7 @@ class CharterHistory:
             return
         if versions and versions[-1].version > self._newest:
             try:
-                self._store(versions)
+                self.store(versions)
             except (P2pflError, OSError) as error:
                 self._tell(f"next charter: {error}")
 
@@ -123,8 +123,8 @@ class CharterHistory:
             versions.append(charter)
         return versions[1:]
 
-    def _store(self, versions: Sequence[BaseCharter]) -> None:
-        """Write the versions. The one that binds this member comes last, so that a crash skips none."""
+    def store(self, versions: Sequence[BaseCharter]) -> None:
+        """Write verified versions. The one that binds this member comes last, so that a crash skips none."""
         file = self._file
         home = open_home(file.home.path / file.home.file)
         newest = versions[-1]

@@ -22,13 +22,13 @@ import weakref
 import zlib
 from array import array
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, TypeVar, cast
 
 from p2pfl.core.charter import BaseCharter
-from p2pfl.core.errors import InvalidConfig, P2pflError, RemoteError
+from p2pfl.core.errors import InvalidConfig, RemoteError
 from p2pfl.core.ledger import Body, Content, End, Entry, Sign, read_entry
 from p2pfl.core.text import quoted
 from p2pfl.crypto.charter.signing import charter_faults
@@ -38,11 +38,9 @@ from p2pfl.gossip.consortium.entries import sign_entry
 from p2pfl.gossip.consortium.ledger import JobEntries, Ledger, Version
 from p2pfl.gossip.consortium.status import State, has_other_key, job_states, job_status
 from p2pfl.node.charter.membership import own_membership
-from p2pfl.node.consortium.job_folder import JobFolder
 from p2pfl.node.consortium.ledger_versions import load_versions, write_version
 from p2pfl.node.disk.charter_file import load_any_charter
 from p2pfl.node.disk.home import Home
-from p2pfl.node.disk.run_files import RUN_FOLDER, STATE_FOLDER
 from p2pfl.node.disk.store import (
     KEY_MODE,
     has_record,
@@ -53,7 +51,6 @@ from p2pfl.node.disk.store import (
     write_all,
     write_atomic,
 )
-from p2pfl.node.disk.upload_log import read_owner
 
 BLOCK_BYTES = 1 << 18
 """About so much of the file is read at once."""
@@ -366,8 +363,8 @@ class LedgerFile:
 
         * A study with noise (differential privacy). Its restored journal may lack sums that it has already sent. To
           send these again with new noise would spend privacy that no budget accounts for.
-        * A training with differential privacy whose upload log is missing. It would begin again, with a new noisy count
-          and all its steps, for the epsilon of one start.
+        * A training with differential privacy. Its upload log is missing, or as old as the backup. So it could repeat
+          rounds with new noise, for the epsilon of one run.
         * A job whose proposal is lost, because the charter has changed since. The others would wait for it in vain.
         * A job that lacks a signature here. It may have run after the backup, with a member that now withholds its
           signature. The job would then lapse, and count as one that has shown nothing.
@@ -378,18 +375,10 @@ class LedgerFile:
                 continue
             participants = job_status(self.ledger, job, self.me).participants if job.proposal else None
             is_in_force = participants is not None and participants.is_in_force
-            if is_noisy_study(job, self.me) or not is_in_force or self._would_spend_again(job):
+            has_cost = any(sign.cost for _, sign in job.of(Sign, self.me))
+            if has_cost or is_noisy_study(job, self.me) or not is_in_force:
                 doubtful.append(job)
         return doubtful
-
-    def _would_spend_again(self, job: JobEntries) -> bool:
-        sign = job.first(Sign, self.me)
-        if sign is None or not sign.cost:
-            return False
-        with suppress(P2pflError):  # A damaged log counts as missing.
-            owner = read_owner(JobFolder.of(self.home, job.id).path / RUN_FOLDER / STATE_FOLDER)
-            return owner is None or owner.charter != sign.charter
-        return True
 
 
 class _EntriesFile:

@@ -17,7 +17,7 @@ from p2pfl.node.charter.drafts import Drafts
 from p2pfl.node.charter.membership import unused_version
 from p2pfl.node.charter.moves import new_addresses, unheard_move
 from p2pfl.node.consortium import job_folder
-from p2pfl.node.consortium.budgets import epsilon_spent_on
+from p2pfl.node.consortium.budgets import epsilon_spent_on, policy_total
 from p2pfl.node.consortium.charter_history import MAX_OFFER, PAUSE, CharterHistory
 from p2pfl.node.consortium.job_objects import own_job
 from p2pfl.node.consortium.ledger_file import LedgerFile
@@ -25,6 +25,8 @@ from p2pfl.node.consortium.scheduler import JobScheduler
 from p2pfl.node.disk.charter_file import save_charter
 from p2pfl.node.disk.home import change_settings, open_home
 from p2pfl.node.disk.next_charter import remember_charter
+from p2pfl.node.disk.state_file import Owner
+from p2pfl.node.disk.upload_log import UPLOAD_LOG_FILE, LogContents, UploadLog
 from p2pfl.node.libp2p.channel import ChannelTransport, Unlisted
 from p2pfl.node.switch import switch_to_next_charter
 from p2pfl.studies.job.history import _has_lost_record
@@ -157,6 +159,33 @@ def test_confirming_ends_a_job_with_dp_that_would_begin_again(banks, keys, state
     assert file.states()[job.id] == state
 
 
+def test_confirming_ends_a_job_with_dp_whose_upload_log_is_as_old_as_the_backup(banks):
+    job = banks.propose(approvers=[B, C], epsilon=1.0)
+    for name in (A, A, B, C):
+        banks.step(name, job)
+    file = ledger_of(backup(banks))
+    state = job_folder.JobFolder.of(file.home, job.id).path / "run/state"
+    state.mkdir(parents=True)
+    owner = Owner(file.find(job.id).first(Sign, B).charter, file.home.identity().peer_id)
+    UploadLog(state / UPLOAD_LOG_FILE, owner, LogContents()).close()
+    file.confirm()
+    assert file.states()[job.id] == "failed"
+
+
+def test_a_job_whose_approval_is_lost_counts_for_the_total_of_policies(banks):
+    with (banks.folders[B] / "peer.toml").open("a") as settings:
+        settings.write(
+            f'\n[[approve]]\nkinds = ["training"]\ndataset = "loans"\nproposers = {[A]}\nmembers = {[A, C]}\n'
+        )
+    old = backup(banks)
+    banks.run(banks.propose(approvers=[B, C], epsilon=1.0))
+    file = ledger_of(old)
+    file.keep([each.line for each in banks[A].file.ledger.entries if isinstance(each.body.content, Sign | End)])
+    file.refresh()
+    assert policy_total(file, "loans").account.used > 0
+    assert policy_total(ledger_of(banks.folders[B]), "loans").account.used == 0  # A person has approved it.
+
+
 def test_signatures_without_their_proposals_count_for_budgets_and_guards(banks):
     old = backup(banks)
     change(banks)
@@ -198,12 +227,32 @@ def test_a_mailed_charter_comes_into_force_inside_the_folder(banks, tmp_path):
 
 
 def test_mailed_charters_skip_no_version(banks, p2pfl, tmp_path):
-    old = backup(banks)
+    old = backup(banks, left_out=())
     second, third = change(banks), change(banks)
     for charter, version in ((third, 1), (second, 2), (third, 3)):
         save_charter(tmp_path / "charter.toml", charter)
         p2pfl("charter", "join", tmp_path, "--config", old)
         assert ledger_of(old).charter.version == version
+    file = ledger_of(old)
+    assert (len(file.ledger.versions), unused_version(file.home, "banks"), file.is_restored) == (3, 4, True)
+
+
+def test_a_signature_skips_no_version(banks, p2pfl, tmp_path):
+    old = backup(banks)
+    change(banks)
+    save_charter(tmp_path / "charter.toml", change(banks))
+    assert "p2pfl charter join" in p2pfl("charter", "sign", tmp_path, "--config", old, code=2)
+    assert ledger_of(old).charter.version == 1
+
+
+def test_a_late_mail_does_not_replace_the_charter_in_force(banks, p2pfl, tmp_path):
+    first = banks[A].file.charter
+    second = change(banks, without=[C])
+    for late in (second.model_copy(update={"signatures": {}, "salts": {}}), first):
+        save_charter(tmp_path / "charter.toml", late)
+        p2pfl("charter", "join", tmp_path, "--config", banks.folders[B])
+        assert open_home(banks.folders[B]).config.charter == "charter-2/charter.toml"
+        p2pfl("charter", "sign", tmp_path, "--config", banks.folders[B], code=2)
 
 
 def test_a_series_that_will_lapse_is_named_and_is_proposed_again_as_a_series(banks, p2pfl, tmp_path, monkeypatch):
