@@ -250,6 +250,9 @@ class _StandingPeer:
             self._tell(str(error), logging.ERROR)
         pause = 1.0
         while not stop.is_set() and not has_finished(home.run_path, charter):
+            if self._ledger.is_restored:  # The backup's charter may list members that have been removed since.
+                await trio.sleep(1)
+                continue
             try:
                 charge_own_training(self._ledger)  # to the privacy budget of this member's data
             except P2pflError as error:

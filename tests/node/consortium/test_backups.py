@@ -3,6 +3,7 @@
 import json
 import shutil
 from types import SimpleNamespace
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 import trio
@@ -12,6 +13,7 @@ from libp2p.crypto.ed25519 import create_new_key_pair
 from p2pfl.core.errors import WrongCharter
 from p2pfl.core.ledger import End, Sign
 from p2pfl.crypto.suite import suite
+from p2pfl.node import server
 from p2pfl.node.charter.change import draft_change
 from p2pfl.node.charter.drafts import Drafts
 from p2pfl.node.charter.membership import unused_version
@@ -170,6 +172,23 @@ def test_confirming_ends_a_job_with_dp_whose_upload_log_is_as_old_as_the_backup(
     UploadLog(state / UPLOAD_LOG_FILE, owner, LogContents()).close()
     file.confirm()
     assert file.states()[job.id] == "failed"
+
+
+def test_the_charters_own_training_waits_for_the_confirmation(banks, monkeypatch):
+    file = ledger_of(backup(banks))
+    process = AsyncMock(return_value=server.FINAL)
+    monkeypatch.setattr(server, "run_process", process)
+    monkeypatch.setattr(server, "Starts", Mock())
+
+    async def main():
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(server._StandingPeer(file, print)._train, file.home, file.charter, trio.Event())
+            await trio.sleep(3)
+            assert not process.called
+            file.confirm()
+
+    trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
+    assert process.called
 
 
 def test_a_job_whose_approval_is_lost_counts_for_the_total_of_policies(banks):
