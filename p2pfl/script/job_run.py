@@ -39,7 +39,10 @@ def remaining(jobs: Sequence[JobHandle]) -> list[JobHandle]:
 
 def output_of(job: JobHandle) -> Path:
     """Make and return the job's own `federation.output`."""
-    output = Path("runs", f"{job.consortium.name}-{job.id[:8]}").absolute()
+    # A proposer can search for an id that begins like another. Only the first in the ledger gets the short name.
+    short = job.id[:8]
+    first = next(key.id for key in job.consortium.file.ledger.index.jobs if key.id.startswith(short))
+    output = Path("runs", f"{job.consortium.name}-{short if first == job.id else job.id}").absolute()
     output.mkdir(parents=True, exist_ok=True)
     return output
 

@@ -80,6 +80,14 @@ def test_only_the_command_that_was_shown_runs(site, p2pfl):
     assert not any(each.passed_over for each in job.series())
 
 
+def test_jobs_whose_ids_begin_alike_have_their_own_output_folders(site):
+    job = site.propose(lr=1)
+    twin = Mock(id=job.id[:8].ljust(len(job.id), "0"), consortium=job.consortium)
+    known = job.consortium.file.ledger.index.jobs
+    known[next(iter(known))._replace(id=twin.id)] = []
+    assert [job_run.output_of(each).name for each in (twin, job)] == [f"bank-b-{twin.id}", f"bank-b-{job.id[:8]}"]
+
+
 def test_a_follower_has_one_dataset_and_a_dataset_one_follower(site, p2pfl):
     config = site.folder / "peer.toml"
     config.write_text(config.read_text() + '\n[datasets.other]\npath = "other.csv"\n')
