@@ -99,6 +99,8 @@ def _confirm_restored_folder(context: typer.Context, consortium: "Consortium", *
     say("a job that only silent or dishonest members know of stays unknown: it is not charged to any privacy budget")
     for job in file.doubtful_jobs():
         say(f"job {job.id[:8]} will end as failed, and counts as run: it is signed, and may have run after the backup")
+    if file.ledger.present in file.doubtful_trainings():
+        say("the charter's own training has DP and could repeat rounds, so it ends here; p2pfl change drafts a new one")
     access = Access(file.home.path)  # who may log in to this member's web page
     if access.folder.exists():
         say("all access to the web UI will end, since the backup may predate a revocation; p2pfl page gives it anew")

@@ -242,10 +242,7 @@ class _StandingPeer:
     async def _train(self, home: Home, charter: Charter, stop: trio.Event) -> None:
         """Run the charter's own training until it is done. Restart it after a failure, with growing pauses."""
         try:  # If an earlier release has finished it, no process below would record that it is paid for.
-            starts = Starts.of_own_training(home, charter)
-            starts.catch_up(home.run_path, charter)
-            if self._ledger.is_restored:
-                starts.assume_begun(charter)
+            Starts.of_own_training(home, charter).catch_up(home.run_path, charter)
         except P2pflError as error:
             self._tell(str(error), logging.ERROR)
         pause = 1.0

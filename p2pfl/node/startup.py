@@ -7,11 +7,11 @@ from pathlib import Path
 from p2pfl.core.config import DEFAULT_DATASET
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.node.consortium.budgets import charge_own_training
-from p2pfl.node.consortium.ledger_file import LedgerFile
+from p2pfl.node.consortium.ledger_file import ENTRIES_FILE, LEDGER_FOLDER, LedgerFile
 from p2pfl.node.consortium.policies import verify_policies
 from p2pfl.node.disk.home import Home, open_home
 from p2pfl.node.disk.port_lock import peers_turn
-from p2pfl.node.disk.store import privately
+from p2pfl.node.disk.store import has_record, privately
 from p2pfl.node.monitoring.status import lost_key
 from p2pfl.node.switch import begin_charter
 
@@ -42,9 +42,11 @@ def begin_training(config: Path, tell: Tell, absent: Collection[str]) -> Home:
     """Take up the version for `p2pfl peer`, and charge its training to the dataset's privacy budget.
 
     Raises:
-        InvalidConfig: the privacy budget does not cover the training.
+        InvalidConfig: the privacy budget does not cover the training, or a restore is not confirmed.
     """
     home = take_up_version(config, tell, absent)
+    if has_record(home.path / LEDGER_FOLDER / ENTRIES_FILE):
+        LedgerFile(home).verify_not_restored()
     if DEFAULT_DATASET in home.config.datasets:
         charge_own_training(LedgerFile(home))
     return home

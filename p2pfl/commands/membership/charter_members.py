@@ -110,6 +110,11 @@ def _would_lose_jobs(home: "Home", charter: "BaseCharter") -> bool:
     has_ledger = has_served(home) or not isinstance(charter, Charter)
     if not has_ledger or charter.continues is None or not is_in_force(home):
         return False
+    if home.config.next:
+        with suppress(InvalidConfig):
+            # A member that had left, and has joined again, was in no version between. Nobody would send them to it.
+            if load_any_charter(home.path / home.config.next).continues == charter.continues:
+                return False
     return skips_versions(charter, load_any_charter(home.charter_path), home.config.name)
 
 
@@ -130,7 +135,11 @@ def _take_other_version(home: "Home", path: Path, charter: "BaseCharter", *, as_
         does = "keeps its charter, since this file is not newer"
     elif _would_lose_jobs(home, charter):
         save_charter(home.path / LATER_FILE, charter)
-        does = "dials its addresses, and fetches the versions between"
+        does = (
+            "dials its addresses, and fetches the versions between. Members that have joined since may lack them: "
+            f"then ask an earlier member for the charter.toml of each version after {drafts.present.version}, and run "
+            "this command on each, the oldest first, once the peer has changed to the one before"
+        )
     elif continues(charter, drafts.present) and name in kept_keys(charter, drafts.present) and is_signed(path):
         from p2pfl.node.consortium.charter_history import CharterHistory
         from p2pfl.node.consortium.ledger_file import LEDGER_FOLDER, LedgerFile
@@ -180,7 +189,7 @@ def charter_sign(
     if _is_outdated(home, charter, draft) or _would_lose_jobs(home, draft):
         raise InvalidConfig(
             f"not signed: version {draft.version} does not follow {home.charter_path}; ask for the newest charter, "
-            f"and run p2pfl charter join FILE --config {quoted(home.path)}"
+            f"and run p2pfl charter join FILE --config {quoted(home.path)}; new terms need a higher version"
         )
     changes = differences(home, charter, draft)  # lines that compare the draft with this member's charter in force
     if not as_json:

@@ -27,7 +27,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, TypeVar, cast
 
-from p2pfl.core.charter import BaseCharter
+from p2pfl.core.charter import BaseCharter, Charter
 from p2pfl.core.errors import InvalidConfig, RemoteError
 from p2pfl.core.ledger import Body, Content, End, Entry, Sign, read_entry
 from p2pfl.core.text import quoted
@@ -51,6 +51,7 @@ from p2pfl.node.disk.store import (
     write_all,
     write_atomic,
 )
+from p2pfl.node.disk.training_starts import end_training
 
 BLOCK_BYTES = 1 << 18
 """About so much of the file is read at once."""
@@ -346,7 +347,8 @@ class LedgerFile:
     def confirm(self) -> None:
         """Record the operator's word that a restored ledger is complete again, so that this member may write to it.
 
-        The `doubtful_jobs` are ended as failed, and so count against their datasets as if they had run.
+        The `doubtful_jobs` are ended as failed, and so count against their datasets as if they had run. The
+        `doubtful_trainings` end too.
         """
         with self.locked():
             signer = None
@@ -356,7 +358,17 @@ class LedgerFile:
                 signer = signer or self.signer()
                 self._entries.append([self.entry(End(job=job.id, outcome="failed"), signer, job.version).line])
                 self.refresh()
+            for digest in self.doubtful_trainings():
+                end_training(self.home.path, digest)
             write_atomic(self.folder / MARKER_FILE, b"", KEY_MODE)
+
+    def doubtful_trainings(self) -> list[str]:
+        """Return the hashes of the versions whose own training has DP, and so must not go on after a restore."""
+        return [
+            digest
+            for digest, each in self.ledger.versions.items()
+            if isinstance(each.charter, Charter) and each.charter.rounds and each.charter.privacy is not None
+        ]
 
     def doubtful_jobs(self) -> list[JobEntries]:
         """Return the jobs, signed with this member's present key and not ended, that must not go on after a restore.

@@ -1,6 +1,7 @@
 """Records that a training with noise has begun. A second start from scratch would spend its epsilon again.
 
-    ledger/starts/ID    the unit that the noise protects: `row` or `person`
+    ledger/starts/ID          the unit that the noise protects: `row` or `person`
+    ledger/starts/ID.ended    empty: the training must not go on, because the folder was restored
 
 ID is the job's, or the hash of a charter that trains by itself. The record lies beside the ledger, so it survives the
 removal of the run folder, which has the noisy count and the steps.
@@ -36,6 +37,12 @@ def recorded_start(home: Path, training: str) -> str | None:
     return read_text(path, "the record of a training's start").strip() if has_record(path) else None
 
 
+def end_training(home: Path, training: str) -> None:
+    """Record that a training must neither begin nor go on: a restored folder may have forgotten rounds of it."""
+    make_folder(home / STARTS_FOLDER)
+    replace_durably(home / STARTS_FOLDER / f"{training}.ended", [])
+
+
 def has_begun(run: Path, charter: Charter) -> bool:
     """Return whether a run folder has the upload log of a charter, without which a peer sends nothing."""
     owner = read_owner(run / STATE_FOLDER)
@@ -69,8 +76,13 @@ class Starts:
         `has_persons` says whether the training samples persons.
 
         Raises:
-            InvalidConfig: the training has begun before in a folder that is gone.
+            InvalidConfig: the training has begun before in a folder that is gone, or a restore has ended it.
         """
+        if has_record(self.home / STARTS_FOLDER / f"{self.training}.ended"):
+            raise InvalidConfig(
+                f"{run}: after a restore, this training could repeat rounds and spend its epsilon twice; "
+                "agree on a new version with p2pfl change"
+            )
         if not self._is_counted(charter) or has_begun(run, charter):
             self.catch_up(run, charter)
             yield

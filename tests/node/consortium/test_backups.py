@@ -10,7 +10,7 @@ import trio
 import trio.testing
 from libp2p.crypto.ed25519 import create_new_key_pair
 
-from p2pfl.core.errors import WrongCharter
+from p2pfl.core.errors import InvalidConfig, WrongCharter
 from p2pfl.core.ledger import End, Sign
 from p2pfl.crypto.suite import suite
 from p2pfl.node import server
@@ -30,6 +30,7 @@ from p2pfl.node.disk.next_charter import remember_charter
 from p2pfl.node.disk.state_file import Owner
 from p2pfl.node.disk.upload_log import UPLOAD_LOG_FILE, LogContents, UploadLog
 from p2pfl.node.libp2p.channel import ChannelTransport, Unlisted
+from p2pfl.node.startup import begin_training
 from p2pfl.node.switch import switch_to_next_charter
 from p2pfl.studies.job.history import _has_lost_record
 from tests.living import Living, free_ports
@@ -191,6 +192,14 @@ def test_the_charters_own_training_waits_for_the_confirmation(banks, monkeypatch
     assert process.called
 
 
+def test_a_peer_that_only_trains_needs_the_confirmation_too(banks):
+    old = backup(banks)
+    with pytest.raises(InvalidConfig, match="--confirm"):
+        begin_training(old, print, ())
+    ledger_of(old).confirm()
+    assert begin_training(old, print, ()).path == old
+
+
 def test_a_job_whose_approval_is_lost_counts_for_the_total_of_policies(banks):
     with (banks.folders[B] / "peer.toml").open("a") as settings:
         settings.write(
@@ -250,7 +259,8 @@ def test_mailed_charters_skip_no_version(banks, p2pfl, tmp_path):
     second, third = change(banks), change(banks)
     for charter, version in ((third, 1), (second, 2), (third, 3)):
         save_charter(tmp_path / "charter.toml", charter)
-        p2pfl("charter", "join", tmp_path, "--config", old)
+        said = p2pfl("charter", "join", tmp_path, "--config", old)
+        assert ("each version after 1" in said) == (version == 1)
         assert ledger_of(old).charter.version == version
     file = ledger_of(old)
     assert (len(file.ledger.versions), unused_version(file.home, "banks"), file.is_restored) == (3, 4, True)
@@ -262,6 +272,17 @@ def test_a_signature_skips_no_version(banks, p2pfl, tmp_path):
     save_charter(tmp_path / "charter.toml", change(banks))
     assert "p2pfl charter join" in p2pfl("charter", "sign", tmp_path, "--config", old, code=2)
     assert ledger_of(old).charter.version == 1
+
+
+@pytest.mark.parametrize("has_trained", [True, False])
+def test_a_member_that_had_left_joins_and_signs_with_its_old_folder(banks, p2pfl, tmp_path, monkeypatch, has_trained):
+    change(banks, without=[C])
+    monkeypatch.setattr("p2pfl.node.disk.next_charter.has_run", lambda _: has_trained)
+    save_charter(tmp_path / "charter.toml", draft_change(open_home(banks.folders[A]), invite=[C]))
+    for verb in ("join", "sign"):
+        for name in (A, B, C):
+            said = p2pfl("charter", verb, tmp_path, "--config", banks.folders[name])
+    assert "the charter is in force" in said
 
 
 def test_a_late_mail_does_not_replace_the_charter_in_force(banks, p2pfl, tmp_path):

@@ -253,6 +253,22 @@ def test_a_second_start_is_refused_with_and_without_a_budget(banks, monkeypatch)
     assert len(spent_on(file, "default")) == 1
 
 
+@pytest.mark.parametrize("has_state", [True, False])
+def test_confirming_a_restore_ends_the_charters_own_training_only_with_dp(banks, monkeypatch, has_state):
+    file = banks["bank-a"].file
+    monkeypatch.setattr(training_starts, "has_begun", lambda *_: has_state)
+
+    def start_after_restore(charter):
+        put_version(file, charter)
+        file.confirm()
+        with Starts.of_own_training(file.home, charter).beginning(file.home.run_path, charter, has_persons=False):
+            pass
+
+    with pytest.raises(InvalidConfig, match="spend its epsilon twice"):
+        start_after_restore(charter_of(DEFAULT))
+    start_after_restore(charter_of(PLAIN))
+
+
 @pytest.mark.long
 def test_a_peer_restarts_a_training_but_does_not_begin_it_again(tmp_path, monkeypatch):
     home = noisy(tmp_path, [50, 50, 50])[0]
