@@ -88,8 +88,8 @@ def approve(
         return
     if len(handle.series()) > 1:
         say_all(series_approval_lines(handle, listed))
-    if command := command_of(handle, dataset):
-        say_all(command_lines(handle, command, dataset))
+    command = command_of(handle, dataset)
+    say_all(command_lines(handle, command, dataset))
     what = f"the {counted(len(listed), 'job')} above" if series else "it"
     if reads_own_data(handle.terms(dataset).charter, dataset):
         questions.ask(f"approve {what}, for the data that your script reads?")

@@ -13,6 +13,7 @@ from p2pfl.commands.text.change import change_line
 from p2pfl.commands.text.series import series_table
 from p2pfl.commands.text.verdict import verdict_lines
 from p2pfl.core.causes import Cause
+from p2pfl.core.charter import Charter
 from p2pfl.core.errors import P2pflError
 from p2pfl.core.text import datasets_text, quoted, time_text
 from p2pfl.gossip.consortium.status import State
@@ -51,9 +52,12 @@ def terms_lines(job: JobHandle, dataset: str | None = None) -> list[str]:
 
 
 def command_lines(job: JobHandle, command: str, dataset: str | None = None) -> list[str]:
-    """Return what an approver reads of the command of `p2pfl run --follow`; nothing if that is empty."""
+    """Return how a job's script starts: with this command of `p2pfl run --follow`, or by hand if that is empty."""
     if not command:
-        return []
+        charter = job.terms(dataset).charter
+        if not isinstance(charter, Charter) or charter.task.source != "script":
+            return []
+        return [f"you start the script yourself: p2pfl run SCRIPT --config {quoted(job.consortium.file.home.path)}"]
     lines = [f"your approval starts: {command}"]
     if not is_followed(job.consortium.file.home, dataset or job.dataset()):
         lines.append("p2pfl run --follow is not up now, so the job will wait for it")

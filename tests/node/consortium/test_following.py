@@ -88,6 +88,13 @@ def test_jobs_whose_ids_begin_alike_have_their_own_output_folders(site):
     assert [job_run.output_of(each).name for each in (twin, job)] == [f"bank-b-{twin.id}", f"bank-b-{job.id[:8]}"]
 
 
+def test_only_a_member_without_a_follower_is_told_to_start_the_script(site, p2pfl):
+    job = site.propose(lr=1)
+    assert "p2pfl run SCRIPT" not in p2pfl("approve", site.folder, job.id, "--yes")
+    other = site.banks.folders["bank-c"]
+    assert f"p2pfl run SCRIPT --config {other}" in p2pfl("approve", other, job.id, "--yes")
+
+
 def test_a_follower_has_one_dataset_and_a_dataset_one_follower(site, p2pfl):
     config = site.folder / "peer.toml"
     config.write_text(config.read_text() + '\n[datasets.other]\npath = "other.csv"\n')
