@@ -205,12 +205,12 @@ def _install_follower(
     output: Path | None,
     variables: dict[str, str],
 ) -> None:
-    from p2pfl.node.consortium.dataset_choice import usual_dataset
+    from p2pfl.node.consortium.following import dataset_to_follow
     from p2pfl.node.consortium.ledger_file import LedgerFile
     from p2pfl.script.follow import command_text
 
     command = command_text(script, arguments)
-    dataset = home.dataset(dataset or usual_dataset(LedgerFile(home))).name
+    dataset = dataset_to_follow(LedgerFile(home), dataset)
     path, environment = _paths_of(f"p2pfl-{home.config.name}-follow-{dataset}", output)
     folder = home.path.resolve()
     target = [str(script.absolute())] if isinstance(script, Path) else ["-m", script]

@@ -14,8 +14,7 @@ from p2pfl.core.ledger import Sign
 from p2pfl.core.text import printable, quoted
 from p2pfl.gossip.consortium.status import State
 from p2pfl.node.consortium.client import Consortium, JobHandle
-from p2pfl.node.consortium.dataset_choice import usual_dataset
-from p2pfl.node.consortium.following import following
+from p2pfl.node.consortium.following import dataset_to_follow, following
 from p2pfl.node.consortium.job_folder import JobFolder
 from p2pfl.script.arguments import named_in
 from p2pfl.script.job_choice import needs_script
@@ -62,8 +61,7 @@ class Follower:
     ) -> None:
         self._config = config
         self._consortium = Consortium(config, saves_memory=True)
-        file = self._consortium.file
-        self._dataset = file.home.dataset(dataset or usual_dataset(file)).name
+        self._dataset = dataset_to_follow(self._consortium.file, dataset)
         self._script = script
         self._arguments = arguments
         self._command = command_text(script, arguments)

@@ -8,14 +8,30 @@ from contextlib import contextmanager, suppress
 from urllib.parse import quote
 
 from p2pfl.core.charter import Charter
+from p2pfl.core.config import DEFAULT_DATASET
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.node.consortium.client import JobHandle
+from p2pfl.node.consortium.dataset_choice import usual_dataset
 from p2pfl.node.consortium.job_folder import JobFolder
+from p2pfl.node.consortium.ledger_file import LedgerFile
 from p2pfl.node.consortium.views import JobView
 from p2pfl.node.disk.home import Home
 from p2pfl.node.disk.store import KEY_MODE, exclusive, is_held, write_atomic
 
 FOLLOW_FOLDER = "follow"
+
+
+def dataset_to_follow(file: LedgerFile, named: str | None) -> str:
+    """Return the named dataset, or else the usual one. Raises `InvalidConfig` if that is unknown, or has changed."""
+    dataset = file.home.dataset(named or usual_dataset(file)).name
+    # A member without a table loses `default` when it adds a dataset. Its script would then spend that one's budget.
+    had_default = (file.home.path / FOLLOW_FOLDER / _name(DEFAULT_DATASET, "txt")).exists()
+    if not named and dataset != DEFAULT_DATASET and had_default:
+        raise InvalidConfig(
+            f"--follow had the dataset default, but peer.toml now has only {dataset}; "
+            f"add the line [datasets.default] there, or give --dataset {dataset}"
+        )
+    return dataset
 
 
 @contextmanager

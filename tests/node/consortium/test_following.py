@@ -95,6 +95,17 @@ def test_only_a_member_without_a_follower_is_told_to_start_the_script(site, p2pf
     assert f"p2pfl run SCRIPT --config {other}" in p2pfl("approve", other, job.id, "--yes")
 
 
+def test_a_follower_does_not_move_to_an_added_dataset(site):
+    follow.Follower(site.folder, None, "train", [], print)
+    site.start(dataset="default")
+    with pytest.raises(InvalidConfig, match="now has only loans"):
+        follow.Follower(site.folder, None, "train", [], print)
+    site.start(dataset="loans")
+    config = site.folder / "peer.toml"
+    config.write_text(config.read_text() + "\n[datasets.default]\n")
+    follow.Follower(site.folder, None, "train", [], print)
+
+
 def test_a_follower_has_one_dataset_and_a_dataset_one_follower(site, p2pfl):
     config = site.folder / "peer.toml"
     config.write_text(config.read_text() + '\n[datasets.other]\npath = "other.csv"\n')
