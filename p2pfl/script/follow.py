@@ -67,7 +67,7 @@ class Follower:
         self._command = command_text(script, arguments)
         self._tell = tell
         self._turns: dict[str, _Turn] = {}
-        self._was_serving = True
+        self._waited_for = ""
 
     def run(self) -> None:
         """Stay up until a signal ends the process. Raises `InvalidConfig` if the dataset has a follower."""
@@ -79,13 +79,21 @@ class Follower:
 
     def advance(self) -> None:
         """Run the script for the next job, if one is ready."""
-        is_serving = self._consortium.peer.is_serving
-        if self._was_serving and not is_serving:
-            self._tell(f"waiting for this member's peer: p2pfl serve {quoted(self._config)}")
-        self._was_serving = is_serving
+        waits_for = self._waits_for()
+        if waits_for != self._waited_for:
+            self._tell(f"waiting for {waits_for or 'approved jobs'}")
+        self._waited_for = waits_for
         ready = self._ready()
-        if ready and is_serving and time.monotonic() >= self._turns[ready[0].id].retry_at:
+        if ready and not waits_for and time.monotonic() >= self._turns[ready[0].id].retry_at:
             self._run(ready[0])
+
+    def _waits_for(self) -> str:
+        """Return what keeps every job from starting, with the step; empty if nothing does."""
+        if not self._consortium.peer.is_serving:
+            return f"this member's peer: p2pfl serve {quoted(self._config)}"
+        if self._consortium.file.is_restored:
+            return f"you to confirm this restored folder: p2pfl ledger {quoted(self._config)} --confirm"
+        return ""
 
     def _ready(self) -> list[JobHandle]:
         """Report what is new, and return the jobs for which the script may run now, in their order."""

@@ -14,6 +14,7 @@ from p2pfl.node.consortium import decisions
 from p2pfl.node.consortium.client import Consortium
 from p2pfl.node.consortium.following import following
 from p2pfl.node.consortium.job_folder import JobFolder
+from p2pfl.node.consortium.ledger_file import LedgerFile
 from p2pfl.node.consortium.peer_state import SERVE_LOCK, PeerState
 from p2pfl.node.disk.port_lock import peers_turn
 from p2pfl.node.disk.store import exclusive
@@ -104,6 +105,17 @@ def test_a_follower_does_not_move_to_an_added_dataset(site):
     config = site.folder / "peer.toml"
     config.write_text(config.read_text() + "\n[datasets.default]\n")
     follow.Follower(site.folder, None, "train", [], print)
+
+
+def test_a_follower_says_once_what_it_waits_for(site, monkeypatch):
+    for is_serving, is_restored in ((False, True), (True, True), (True, True), (True, False), (True, False)):
+        monkeypatch.setattr(Consortium, "peer", PeerState(is_serving=is_serving))
+        monkeypatch.setattr(LedgerFile, "is_restored", is_restored)
+        site.advance()
+    down, restored, ready = site.said
+    assert "p2pfl serve" in down
+    assert "--confirm" in restored
+    assert ready == "waiting for approved jobs"
 
 
 def test_a_follower_has_one_dataset_and_a_dataset_one_follower(site, p2pfl):
