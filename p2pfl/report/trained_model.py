@@ -125,6 +125,8 @@ def choose_peer(run: Run, member: str | None) -> PeerRun:
         advice = "let the run finish, or choose another run"
         if any(peer.outcome.kind != "running" and may_have_average(peer.home.run_path) for peer in candidates):
             advice += "; p2pfl export --unfinished takes its last average"
+        elif all(peer.outcome.kind == "missing" for peer in candidates):
+            advice += "; if it has ended, and this is an older backup, ask another member to export the model"
         raise InvalidConfig(f"{run.path}: has no trained model: {ends}; {advice}")
     # Prefer a model that is known to match the others' models, then one whose peer has finished, then the first.
     return max(with_model, key=lambda peer: (peer.outcome.agreed, peer.outcome.kind == "done"))

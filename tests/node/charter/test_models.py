@@ -306,7 +306,7 @@ def test_a_late_member_fetches_the_result_that_enough_members_name(homes, monkey
         return in_memory(main)
 
     assert fetch(homes[1]) == (Start(), ["m1"])
-    with pytest.raises(InvalidConfig, match="has no trained model"):
+    with pytest.raises(InvalidConfig, match=r"has no trained model.*ask another member"):
         load_trained(late.path, None)
     assert fetch(*homes[1:3])[1] == ["m1", "m2"]
     assert np.array_equal(load_trained(late.path, None).model.state_dict()[SHARED], tensor(homes[1], AVERAGE_FILE))
