@@ -40,7 +40,7 @@ def test_a_lie_beside_a_death_harms_nobody(lie: str) -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize(
-    ("role", "lie"), list(zip(LIARS_ROLES, ("few", "select", "two sets", "rival", "hoard"), strict=True))
+    ("role", "lie"), list(zip(LIARS_ROLES, ("omit", "dodge", "two sets", "rival", "hoard"), strict=True))
 )
 def test_each_role_lies_among_eight(role: str, lie: str) -> None:
     assert any(is_told_and_harmless(draw_lie(seed, 8, lie, role)) for seed in range(5))
