@@ -120,7 +120,7 @@ def _spec(plan: GroupPlan, settling: Plan | None, weight: int, initial: Vector, 
         """Return the peer's machine at its start, or after a crash from what its disk holds."""
         last = disk.checkpoint or Checkpoint(Round(0), initial, None)
         resumed = resume(last, disk.records) if disk.checkpoint or disk.records else None
-        if settling is not None and plan.join is None:
+        if settling is not None:
             return StarMachine(plan, settling, keyring, initial, resumed, masks, weight)
         return GroupMachine(plan, keyring, initial, resumed, masks, weight)
 

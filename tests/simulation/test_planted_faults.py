@@ -51,7 +51,8 @@ def test_a_graph_that_ends_with_several_models_is_found(monkeypatch):
         return [Adopt(99, np.full(64, next(values), np.float32)), effect] if is_end else [effect]
 
     rewrite(monkeypatch, with_own_model)
-    assert "end with different models" in run_case(RING)
+    assert "never had its model" in run_case(RING)
+    assert "end with different models" in run_case(replace(RING, release="0.6.0"))
 
 
 def test_an_upload_without_masks_is_found(monkeypatch):

@@ -45,6 +45,7 @@ from p2pfl.gossip.overlay.machine import PeerMachine
 from p2pfl.gossip.overlay.plan import Plan
 from p2pfl.gossip.round.keyring import Keyring
 from p2pfl.gossip.round.secure_sum import MaskTerms
+from p2pfl.gossip.round.session import AggregationRound
 
 SETTLING = "settle/"
 """Timers, computations and writes have keys, which come back in the input that reports their end. The keys of the
@@ -131,6 +132,11 @@ class StarMachine:
     def round(self) -> Round:
         """The round this peer is in, while it is in stars."""
         return self._rounds.round
+
+    @property
+    def session(self) -> AggregationRound | None:
+        """The sum that this peer is in, if any."""
+        return self._rounds.session
 
     @property
     def last_average(self) -> LastAverage | None:
