@@ -386,13 +386,13 @@ class FakeLauncher:
     looks = 3
     stopped_after = -1
 
-    def __init__(self, federation: LocalFederation, debug: bool, lies: object = None) -> None:
-        del federation, debug, lies
+    def __init__(self, federation: LocalFederation, debug: bool, target: object) -> None:
+        del federation, debug, target
         FakeLauncher.looks, FakeLauncher.stopped_after = 3, -1
 
     def start(self) -> None: ...
 
-    def is_running(self) -> bool:
+    def is_running(self, *liars: object, **named: object) -> bool:
         FakeLauncher.looks -= 1
         return FakeLauncher.looks >= 0
 

@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from tests.learning.test_exact_diffusion import corrected
+from tests.learning.corrected_trainer import corrected
 
 DILOCO = {"algorithm": "diloco"}
 

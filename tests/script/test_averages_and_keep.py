@@ -17,8 +17,8 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.learning.starting_point import KINDS
 from p2pfl.script.frameworks import as_one_model, weights_of
 from p2pfl.script.mistakes.kept_copy import CopyWatch
+from tests.script.small_loop import network, own_folder, peer_of, train, with_optimizer  # noqa: F401
 from tests.script.stand_in import Crash
-from tests.script.test_own_loop import network, own_folder, peer_of, train, with_optimizer  # noqa: F401
 
 
 class Shadow:

@@ -20,36 +20,8 @@ from p2pfl.learning.starting_point import KINDS
 from p2pfl.script import frameworks, lifetime, window
 from p2pfl.script.callbacks.rounds import TrainerRounds
 from p2pfl.trial.settings import TrialSettings
-from tests.script.stand_in import Crash, StandIn, run_ranks, verify_success
-
-INPUTS = torch.linspace(-1, 2, 12).reshape(4, 3)
-
-
-@pytest.fixture(autouse=True)
-def own_folder(tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
-    yield
-    lifetime._abandon_all()
-
-
-def network():
-    torch.manual_seed(0)
-    return nn.Linear(3, 2)
-
-
-def with_optimizer():
-    model = network()
-    return model, torch.optim.Adam(model.parameters(), 0.1)
-
-
-def peer_of(rounds, model=None, **options):
-    return StandIn(model or network(), rounds, lambda _, trained: trained + 1, **options)
-
-
-def train(model, optimizer):
-    optimizer.zero_grad()
-    model(INPUTS).square().mean().backward()
-    optimizer.step()
+from tests.script.small_loop import INPUTS, network, own_folder, peer_of, train, with_optimizer  # noqa: F401
+from tests.script.stand_in import Crash, run_ranks, verify_success
 
 
 def is_global(state, peer):

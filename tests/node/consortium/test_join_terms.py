@@ -14,10 +14,10 @@ from p2pfl.node.disk.start_file import write_over
 from p2pfl.node.jobs.training.star_price import drift_advice, star_price
 from p2pfl.web.language import reword
 from tests.living import make_consortium
+from tests.node.consortium.beside_releases import propose
 from tests.node.consortium.offline import Offline
+from tests.node.consortium.ring_drafts import ring_draft
 from tests.node.consortium.sharing import BOTH, finish, trial_in
-from tests.node.consortium.test_new_terms import propose
-from tests.node.consortium.test_star_terms import ring_draft
 
 OLD = {"bank-c": "0.6.0"}
 MONITOR = {"share_metrics": True, "training": {"monitor": "auc", "patience": 2}}

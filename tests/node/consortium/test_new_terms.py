@@ -13,7 +13,6 @@ from p2pfl.gossip.halving import is_halved
 from p2pfl.node.charter.draft_settings import with_settings
 from p2pfl.node.charter.new_charter import draft_charter
 from p2pfl.node.charter.word_size import word_size_note
-from p2pfl.node.consortium.peer_state import PeerState, write_peer_state
 from p2pfl.node.disk.charter_file import parse_charter, render_charter
 from p2pfl.node.disk.first_release import is_older, oldest_release
 from p2pfl.node.jobs.training.draft import changed_terms
@@ -21,19 +20,10 @@ from p2pfl.node.jobs.training.draft_releases import fitted_to_releases
 from p2pfl.node.jobs.training.job_file import JobFile
 from p2pfl.node.jobs.training.summary import summarize
 from p2pfl.node.jobs.training.traffic import traffic_of
+from tests.node.consortium.beside_releases import propose
 from tests.node.homes import TASK
 
 RING = {"topology": "ring", "masks": "off"}
-
-
-def propose(banks, releases=None, **values):
-    """Return the job, its terms, and what the proposer was told."""
-    bank = banks["bank-a"]
-    bank.file.create()
-    write_peer_state(bank.file, PeerState(releases=releases or {}))
-    told = []
-    job = bank.propose(tell=told.append, **values)
-    return job, job.terms().charter, "\n".join(told)
 
 
 @pytest.fixture

@@ -20,6 +20,7 @@ from p2pfl.web.language import reword
 from p2pfl.web.verdict import training_verdict
 from tests.living import BANKS, make_consortium
 from tests.node.consortium.offline import Offline
+from tests.node.consortium.ring_drafts import ring_draft
 from tests.pump import charter_for
 
 
@@ -136,11 +137,6 @@ def test_groups_are_advised_for_weights(topology, masks, count):
 
 def test_a_job_that_does_not_settle_is_not_said_to_leak_by_it():
     assert "at the end" not in star_price(on_graph(8, topology="ring", settle_rounds=0))
-
-
-def ring_draft(folder, *, forwarding=True, **averaging):
-    terms = {"forwarding": forwarding, "averaging": {"topology": "ring", **averaging}}
-    return draft_charter(folder, "x", "quadratics", terms)
 
 
 def test_a_draft_has_the_last_sum_under_forwarding_or_on_request(tmp_path):
