@@ -98,8 +98,12 @@ class Training:
         )
         return member.machine
 
+    def _machine_on_graph(self, plan, _settling, *rest):
+        return self._machine(plan, *rest)
+
     def run(self, director=None):
-        with patch.object(standard, "GroupMachine", self._machine), patch("os.fsync"):
+        machines = patch.multiple(standard, GroupMachine=self._machine, StarMachine=self._machine_on_graph)
+        with machines, patch("os.fsync"):
             self.network = standard.standard_network(self.case, director=director)
             if not self.case.rounds:  # An evaluation job may fail, which the invariants of a training forbid.
                 self.network._machines.checks = ()
