@@ -33,7 +33,7 @@ from p2pfl.node.disk.store import link, write_atomic
 from p2pfl.node.disk.trial_files import JOB_FILE, START_FILE
 from p2pfl.node.jobs.training.ending import result_warnings
 from p2pfl.node.jobs.training.footprint import footprint_text, room_warnings
-from p2pfl.node.jobs.training.star_price import drift_advice
+from p2pfl.node.jobs.training.star_price import drift_advice, graph_warnings
 from p2pfl.node.monitoring.shared_metrics import means_of
 from p2pfl.script.arguments import filled
 from p2pfl.script.comparison import ALL_SITES, Comparison, Curve, until
@@ -130,7 +130,7 @@ class Trial:
             self._settings = self._settings.for_steps(first.record.total_steps)
             self._rounds = self._settings.rounds
             federation = self._look_at_script(first)
-            self._tell_footprint()
+            self._tell_costs()
             warnings = self._run_sites_alone() if self._settings.sites else self._run_baselines(first)
             baselines = [first.record, *self._records("local-only")]
             unchanged = sorted(set.intersection(*(record.unchanged for record in baselines)))
@@ -186,12 +186,12 @@ class Trial:
             first.role.open("train")
         return federation
 
-    def _tell_footprint(self) -> None:
-        """Say what a large model needs now, since a lack of memory would end the trial before its report."""
+    def _tell_costs(self) -> None:
+        """Say before any training what a large model needs, and whom the graph gives too little weight."""
         charter = load_charter(self._folder / CHARTER_FILE)
         if footprint := footprint_text(charter):
             self._tell(footprint)
-        for warning in room_warnings(charter, self._folder, self._settings.peers):
+        for warning in (*room_warnings(charter, self._folder, self._settings.peers), *graph_warnings(charter)):
             self._tell(f"warning: {warning}")
 
     def _nameable(self, constant: list[str]) -> list[str] | None:

@@ -21,6 +21,8 @@ from p2pfl.trial.gossip import Gossip, distances_of
 from p2pfl.trial.peers import create_peers
 from p2pfl.trial.report import PLOT_FILE, write_report
 from p2pfl.trial.results import Result, each_once, federated_curve, finishers, is_clipping_safe
+from p2pfl.trial.run import Trial
+from p2pfl.trial.settings import TrialSettings
 from tests.living import BANKS, make_consortium
 
 
@@ -82,6 +84,20 @@ def test_a_graph_is_reported_also_without_metrics(tmp_path):
     write_report(tmp_path, Result({"federated": {2: {}}}, 1, {}, (), gossip=gossip))
     assert json.loads((tmp_path / RESULT_FILE).read_text())["graph"]["edges"] == [["a", "$b^$"], ["$b^$", "银行"]]
     assert (tmp_path / PLOT_FILE).read_bytes().startswith(b"\x89PNG")
+
+
+@pytest.mark.parametrize(("topology", "is_warned"), [("ring", False), ("path", True)])
+def test_a_trial_warns_if_its_graph_gives_unequal_weights_under_member_dp(tmp_path, topology, is_warned):
+    terms = {
+        "training": {"rounds": 20, "clip_norm": 1.0},
+        "averaging": {"topology": topology},
+        "privacy": {"noise": 2.0, "epsilon": 100.0},
+    }
+    p2pfl.save_model({"w": np.ones(4, np.float32)}, tmp_path / START_FILE)
+    create_peers(tmp_path, 4, terms, seed=0)
+    told = []
+    Trial(tmp_path, TrialSettings("train", terms), told.append, debug=False)._tell_costs()
+    assert ["counts less" in line for line in told] == ([True] if is_warned else [])
 
 
 @pytest.fixture(scope="module")
