@@ -15,6 +15,9 @@ from typing import Any
 from p2pfl.script.role import Role
 from p2pfl.script.runner import FORK_SERVER
 
+NO_FORK = "P2PFL_NO_FORK"
+"""With this environment variable at 1, all copies are fresh processes."""
+
 
 class Starter:
     """Starts each copy in a process group of its own. The first is a fresh process, and shows what to preload.
@@ -41,7 +44,7 @@ class Starter:
                 with suppress(json.JSONDecodeError, OSError):  # The server has refused to fork.
                     pid = server.ask(do="fork", role=of_fork, command=command, log=str(log), variables=self.variables)
                     return Fork(pid, server)
-        elif role.is_first and sys.platform == "linux":  # The system libraries of macOS can crash after a fork.
+        elif role.is_first and _may_fork(environment):
             self._server = _Server(role, command, environment)
         return _start(command, {**environment, **role.environment()}, log)
 
@@ -106,6 +109,11 @@ class Fork:
             except (json.JSONDecodeError, OSError):  # A fork kills itself when its server is gone.
                 self._code = -signal.SIGKILL
         return self._code
+
+
+def _may_fork(environment: Mapping[str, str]) -> bool:
+    # The system libraries of macOS can crash after a fork.
+    return sys.platform == "linux" and environment.get(NO_FORK, "") in ("", "0")
 
 
 def _start(

@@ -190,6 +190,11 @@ def test_a_copy_on_another_gpu_is_a_fresh_process(copies):
     assert forks == [False, False, True]
 
 
+def test_without_forks_a_patch_reaches_the_library_that_is_imported_after_it(copies):
+    copies.write("import numpy\nnumpy.pi = 3\nshow()", library="from numpy import pi as MODE")
+    assert [copies.run(P2PFL_NO_FORK="1")["mode"] for _ in range(2)] == [3, 3]
+
+
 def test_a_mac_never_forks(copies, monkeypatch):
     monkeypatch.setattr(sys, "platform", "darwin")
     copies.write("show()")
