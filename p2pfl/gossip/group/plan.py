@@ -70,8 +70,8 @@ class GroupPlan:
         graph: the overlay, if members average in its stars; None if they average in groups.
         min_weight: the smallest weight that a member may have in a sum, in units of 1 / WEIGHT_ONE.
         charter_rounds: the number of rounds with local training that the charter asks for; 0 if that is `rounds`.
-        tail_length: see `p2pfl.core.vector_layout.VectorLayout.tail_length`.
-            They stay as they are when an update is moved to a newer base.
+        tail_length: how many values at the vector's end belong to one round only. These values stay as they are
+            when an update is moved to a newer base.
         max_step: the largest L2 norm by which a round's local steps move the vector; 0 if nothing limits it.
         protection: the level of protection against dishonest members, from 1; see `guards`.
         has_median: whether the charter asks for the median over all groups' averages.
