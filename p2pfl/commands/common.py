@@ -11,6 +11,7 @@ import typer
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.text import printable
+from p2pfl.core.topology_names import NAMED_GRAPHS
 
 
 def page(name: str) -> str:
@@ -65,10 +66,7 @@ EpsilonOption = Annotated[
 ]
 AsJson = Annotated[bool, typer.Option("--json", help=f"Print one JSON object; see {page('reference/json.md')}.")]
 
-TOPOLOGIES_HELP = (
-    "groups (new ones are drawn in each round), or a fixed graph: exponential, ring, complete, random-regular, torus, "
-    "hypercube or path"
-)
+TOPOLOGIES_HELP = f"groups (new ones are drawn in each round), or a fixed graph: {', '.join(NAMED_GRAPHS)}"
 TopologyOption = Annotated[
     str | None,
     typer.Option(

@@ -19,13 +19,13 @@ from p2pfl.core.terms.averaging import (
     PROTECTION,
     WEIGHT_CLASSES,
     AveragingTerms,
-    Topology,
 )
 from p2pfl.core.terms.network import ABSENT, Deadlines, SecurityTerms
 from p2pfl.core.terms.privacy import MAX_EPSILON, ExampleTerms, PrivacyTerms
 from p2pfl.core.terms.shared import SharedMetric, SharedTerms, SharedValue
 from p2pfl.core.terms.task import SEEDS, TABULAR_3, ModelTerms, Names, Sha256, TaskTerms
 from p2pfl.core.terms.training import MAX_WITH_PATIENCE, NOT_FOR_PEERS, TrainingTerms, can_stop
+from p2pfl.core.topology_names import Topology
 
 __all__ = [
     "ABSENT", "CHANGE_CLIP", "LARGE", "MAX_EPSILON", "MAX_IN_GROUPS", "MAX_WITH_PATIENCE", "NOT_FOR_PEERS",

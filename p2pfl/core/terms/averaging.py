@@ -9,8 +9,8 @@ from typing import Annotated, Literal
 from pydantic import Field, field_validator, model_validator
 
 from p2pfl.core.settings import Settings
+from p2pfl.core.topology_names import Topology
 
-Topology = Literal["groups", "exponential", "ring", "complete", "random-regular", "torus", "hypercube", "path", "edges"]
 Edge = Annotated[tuple[str, str], Field(strict=False)]
 WEIGHT_CLASSES = 4
 """The `averaging.weight_classes` of new charters. Rounding a member's weight to one of 4 values reveals 2 bits about

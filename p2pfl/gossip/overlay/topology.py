@@ -108,6 +108,7 @@ TOPOLOGIES: Mapping[str, Callable[[int, int], nx.Graph]] = {
     "hypercube": hypercube,
     "path": path,
 }
+"""The builders for the names of `p2pfl.core.topology_names`, which says where a new graph belongs."""
 
 
 def overlay(name: str, n: int, seed: int) -> nx.Graph:

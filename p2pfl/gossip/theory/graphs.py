@@ -1,4 +1,4 @@
-"""Static graphs for analysis, by name or from a file. `p2pfl.gossip.overlay.topology` has the overlays of charters.
+"""Static graphs, by name or from a file. `GRAPHS` is the table from which trials, jobs and the simulator take them.
 
 All graphs are connected, on nodes 0 to n-1, and undirected except for those from files. Random graphs depend on a seed.
 The first line of each builder's docstring is what `p2pfl topology` prints.
@@ -135,6 +135,14 @@ def draw(name: str, n: int, seed: int, /, **options: Any) -> nx.Graph:
     if name != "groups" and name not in GRAPHS:
         raise InvalidConfig(f"topology: {name!r} is neither a file nor one of groups, {', '.join(GRAPHS)}")
     return _plain(GRAPHS["complete" if name == "groups" else name](n, seed, **options))
+
+
+def is_random(name: str) -> bool:
+    """Return whether the seed changes a graph of `GRAPHS`, judged by two small draws; True if there are none."""
+    try:
+        return not nx.utils.graphs_equal(draw(name, 64, 0), draw(name, 64, 1))
+    except InvalidConfig:
+        return True
 
 
 def parse(

@@ -8,6 +8,7 @@ import logging
 from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple
 
+from p2pfl.gossip.theory.graphs import GRAPHS, is_random
 from p2pfl.lab.attacks import ATTACKS
 from p2pfl.lab.settings.dotted import get
 from p2pfl.lab.settings.scenario import Scenario
@@ -17,11 +18,8 @@ from p2pfl.learning.loading.class_files import is_own
 
 logger = logging.getLogger(__name__)
 
-NOT_RANDOM = (
-    "base", "clusters", "complete", "exponential", "graph", "grid", "hypercube", "matrix", "one-peer-exponential",
-    "path", "ring", "star", "static-exponential", "torus",
-)  # fmt: skip
-"""The topologies that no seed changes."""
+NOT_RANDOM = ("base", "graph", "matrix", "one-peer-exponential", "static-exponential")
+"""The topologies outside `GRAPHS` that no seed changes."""
 
 
 class Need(NamedTuple):
@@ -80,7 +78,8 @@ def _divides_by_owners(scenario: Scenario) -> bool:
 
 
 def _draws_topology(scenario: Scenario) -> bool:
-    return scenario.averaging.topology not in NOT_RANDOM
+    name = scenario.averaging.topology
+    return is_random(name) if name in GRAPHS else name not in NOT_RANDOM
 
 
 _ATTACK = Need("attackers.attack", lambda scenario: scenario.attackers.attack != "none")

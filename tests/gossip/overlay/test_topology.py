@@ -6,8 +6,27 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.topology_names import NAMED_GRAPHS
+from p2pfl.gossip.overlay.topology import TOPOLOGIES
 from p2pfl.gossip.theory.consensus import consensus_rounds
-from p2pfl.gossip.theory.graphs import GRAPHS, MAX_PEERS, draw, parse
+from p2pfl.gossip.theory.graphs import GRAPHS, MAX_PEERS, draw, is_random, parse
+from p2pfl.node.charter.chosen_topology import for_members, with_topology
+
+
+def test_charters_name_the_graphs_that_peers_can_build() -> None:
+    assert list(TOPOLOGIES) == ["groups", *NAMED_GRAPHS]
+
+
+@pytest.mark.parametrize("name", GRAPHS)
+def test_a_graph_is_random_if_a_seed_changes_it(name: str) -> None:
+    drawn = {frozenset(draw(name, 16, seed).edges) for seed in range(5)}
+    assert is_random(name) == (len(drawn) > 1)
+
+
+def test_a_new_graph_reaches_a_charter_as_its_edges(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(GRAPHS, "chain", lambda n, _: nx.path_graph(n))
+    averaging = for_members(with_topology({}, "chain"), ["a", "b", "c"])
+    assert averaging == {"topology": "edges", "edges": [("a", "b"), ("b", "c")]}
 
 
 @settings(max_examples=150, deadline=None)

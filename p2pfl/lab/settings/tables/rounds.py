@@ -8,14 +8,14 @@ The classes' docstrings are also the user's reference: `p2pfl scenario explain` 
 """
 
 from collections.abc import Mapping
-from typing import Annotated, Any, Literal, get_args
+from typing import Annotated, Any, Literal
 
 from pydantic import Field, ValidationInfo, field_validator, model_validator
 
 from p2pfl.core.algorithm_traits import stored_algorithm
 from p2pfl.core.settings import Settings
 from p2pfl.core.terms import MAX_EPSILON, PROTECTION, AveragingTerms, Deadlines, ExampleTerms, TrainingTerms
-from p2pfl.core.terms.averaging import Topology
+from p2pfl.core.topology_names import NAMED_GRAPHS
 from p2pfl.gossip.theory.graphs import GRAPHS
 from p2pfl.lab.settings.rates import RATES
 from p2pfl.lab.settings.tables.defaults import set_default
@@ -25,7 +25,7 @@ from p2pfl.node.charter.noise_terms import EPSILON, PRIVACY_DEFAULTS
 
 FIXED_GRAPHS = (*GRAPHS, "graph", "edges", "stars")
 """Topologies that name a fixed graph. With masks, peers average in its stars, whose sums do not overlap."""
-GRAPHS_OF_PEERS = tuple(name for name in get_args(Topology) if name != "groups")
+GRAPHS_OF_PEERS = (*NAMED_GRAPHS, "edges")
 """The fixed graphs that a charter has a name for."""
 FORMER_COMPRESSORS: Mapping[str, str] = {"quantise": "quantize"}
 """Compressors that had another name in release 0.1.0, with their present name."""
