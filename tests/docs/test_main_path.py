@@ -19,7 +19,7 @@ from tests.docs.session import ROOT, follow_page, text_of
 PATH = ("index.md", "install.md", "quickstart.md", "how-it-works.md", "train.md", "deploy.md")
 RUN_BY = {
     "../README.md": "docs/test_main_path.py",
-    "index.md": None,
+    "index.md": "docs/test_main_path.py",
     "install.md": "packaging/test_install_page.py",
     "quickstart.md": "docs/test_quickstart.py",
     "how-it-works.md": None,
@@ -78,6 +78,11 @@ def test_no_block_has_commands_that_nothing_runs(page):
 
 def test_the_guide_to_training_begins_with_the_script_of_the_readme():
     assert next(blocks_of(text_of("train.md"))).text == next(blocks_of(text_of("../README.md"))).text
+
+
+def test_the_home_page_has_the_script_and_the_commands_of_the_readme():
+    home, readme = ([block.text for block in blocks_of(text_of(page))] for page in ("index.md", "../README.md"))
+    assert home == readme
 
 
 def test_the_manual_shows_the_script_of_the_hospitals():
