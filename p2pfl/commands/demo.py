@@ -72,8 +72,7 @@ def demo(
     bits: Annotated[
         int,
         typer.Option(
-            help="Bits of a value in secure aggregation: 32; or 16 or 8, which save traffic if all peers are in one "
-            "group."
+            help="Bits of a value in secure aggregation: 32, or 16, which saves traffic if all peers are in one group."
         ),
     ] = 32,
     parts: Annotated[

@@ -41,6 +41,7 @@ from p2pfl.gossip.overlay.topology import overlay
 from p2pfl.learning.credit import TABLE
 from p2pfl.learning.task import load_task, read_data
 from p2pfl.node.charter.noise_terms import with_noise
+from p2pfl.node.charter.word_size import with_exact_words, word_size_note
 from p2pfl.node.disk.charter_file import CHARTER_FILE, load_charter
 from p2pfl.node.disk.new_folder import first_free, make_if_missing
 from p2pfl.node.disk.run_files import PEERS_FOLDER
@@ -89,7 +90,7 @@ def prepare_demo(path: Path, settings: DemoSettings, numbered: bool = False) -> 
     verify_settings(settings)
     if settings.topology != "groups":
         graph = overlay(settings.topology, settings.peers, settings.seed)
-        averaging = AveragingTerms.model_validate(averaging_terms(settings))
+        averaging = AveragingTerms.model_validate(with_exact_words(averaging_terms(settings)))
         if faults := list(averaging_faults(settings.peers, averaging, graph)):
             raise InvalidConfig(faults[0])
     path.parent.mkdir(parents=True, exist_ok=True)
@@ -118,6 +119,8 @@ def _prepare(path: Path, settings: DemoSettings) -> LocalFederation:
     data_changes = changes.pop("data", {})
     data_changes.pop("alpha", None)  # It is in the settings by now.
     terms = merged(basic_terms(settings), changes)
+    notes_on_bits: list[str] = []
+    terms["averaging"] = with_exact_words(terms["averaging"], notes_on_bits.append)
     if settings.task == "tabular":
         table, data, notes = _write_tables(path, settings)
         data = [merged(each, data_changes) for each in data]
@@ -136,12 +139,15 @@ def _prepare(path: Path, settings: DemoSettings) -> LocalFederation:
     federation = create_federation(
         path, source, terms, data, settings.seed, addresses=addresses, table=table, salts=salts
     )
+    charter = load_charter(path / CHARTER_FILE)
     if settings.chaos:
-        verify_chaos(load_charter(path / CHARTER_FILE))
+        verify_chaos(charter)
+    if note := word_size_note(charter, path):
+        notes_on_bits.append(note)
     chosen = {name: value for name, value in asdict(settings).items() if value not in (None, ())}
     del chosen["is_alpha_given"]
     write_atomic(path / "settings.toml", tomlkit.dumps({"p2pfl": __version__, **chosen}).encode())
-    return replace(federation, notes=notes)
+    return replace(federation, notes=(*notes, *notes_on_bits))
 
 
 def _shared_data(path: Path, source: str, settings: DemoSettings, changes: Mapping[str, Any]) -> _DemoData:

@@ -35,7 +35,7 @@ class DemoSettings:
         group_size: intended number of members in a group. Half of the demo's peers, so that there are two groups; the
             charter's default, 8, would put all peers into one.
         masks: whether the members' updates are masked.
-        bits: bits of a masked value. With 16 or 8, members that have the same model send their changes to it.
+        bits: bits of a masked value. As in a new job, 16 and 8 stand for `averaging.halved`.
         parts: into how many random parts the model is divided, of which each round averages one.
         alpha: the Dirichlet concentration of the peers' shares of data; smaller values make them differ more.
         noise: the deviation of the noise in sums, as a multiple of the largest norm of an update; 0 if not given.

@@ -75,6 +75,12 @@ def test_words_of_16_bits_are_told() -> None:
     assert told not in described(8, topology="groups")
 
 
+def test_only_the_lossy_sums_get_a_warning() -> None:
+    for averaging in ({"bits": 16}, {"bits": 8}, {"halved": True}, {}):
+        lines = described(8, topology="groups", **averaging)
+        assert any("can lose small updates" in line for line in lines) == ("bits" in averaging)
+
+
 def test_an_algorithm_is_told_with_all_its_options_and_what_it_sends() -> None:
     charter = charter_for(8, 1000, topology="ring")
     training = TrainingTerms(algorithm="diloco", options={"beta": 0.5})

@@ -105,3 +105,18 @@ def test_a_wrong_setting_is_named_and_leaves_nothing(tmp_path, change):
 @pytest.mark.parametrize("arguments", ["train.py --peers 4", "--task train.py"])
 def test_a_script_is_sent_to_run(arguments):
     assert "p2pfl run train.py" in str(CliRunner().invoke(app, ["demo", *arguments.split()]).exception)
+
+
+@pytest.mark.parametrize(
+    ("settings", "note"),
+    [
+        ({"bits": 16}, "without a large weight matrix"),
+        ({"bits": 8, "topology": "complete"}, "is taken as 16"),
+        ({"changes": ("averaging.bits=16", "averaging.change_clip=2")}, "change_clip is ignored"),
+    ],
+)
+def test_bits_mean_what_they_mean_in_a_new_job(tmp_path, settings, note):
+    federation = prepare(tmp_path, **settings)
+    averaging = load_charter(federation.path / "charter.toml").averaging
+    assert (averaging.bits, averaging.halved) == (32, True)
+    assert sum(note in line for line in federation.notes) == 1

@@ -25,7 +25,8 @@ from tests.pump import charter_for
     ],
     ids=str,
 )
-def test_a_peer_limits_its_model_and_nothing_behind_it(tmp_path, settings, step):
+def test_a_peer_limits_its_model_and_nothing_behind_it(tmp_path, monkeypatch, settings, step):
+    monkeypatch.setattr("p2pfl.demo.run.with_exact_words", lambda averaging, *_: averaging)  # as in a stored charter
     federation = prepare_demo(tmp_path / "run", DemoSettings(peers=4, liar="none", **settings))
     peer = Peer.prepare(federation.homes[0])
     limit = peer.plan.norm_bound

@@ -127,6 +127,7 @@ def _describe_masks(averaging: AveragingTerms) -> Iterator[str]:
         if (limit := averaging.max_change) is not None:
             most = f", up to {limit:g}" if averaging.bits == 16 else ""
             yield f"          changes of a model that all members have are sent in {averaging.bits} bits a value{most}"
+            yield "          WARNING: that can lose small updates; set averaging.bits = 32 and averaging.halved = true"
         if averaging.halved:
             yield "          large matrices may be summed in 16 bits; all learn whose update does not suit the ranges"
         checked = "are checked before members use them" if averaging.audit == "full" else "are NOT CHECKED"

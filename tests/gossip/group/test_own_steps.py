@@ -71,6 +71,7 @@ def test_the_bound_that_saves_measuring_an_average_is_never_too_low(tmp_path, mo
         return step(self, average, round, before, at_most)
 
     monkeypatch.setattr(Bounds, "step", compared)
+    monkeypatch.setattr("p2pfl.demo.run.with_exact_words", lambda averaging, *_: averaging)  # as in a stored charter
     Demo(tmp_path / "run", lies_from, peers=4, rounds=4, **settings)
     assert {1, 2} <= set(bounded)
 

@@ -179,7 +179,12 @@ def test_a_new_job_gets_the_exact_sum_in_16_bits_and_never_the_lossy_ones(banks,
     assert traffic_of(charter).training == pytest.approx(traffic_of(whole).training * 10.5 / 20)
     stored = whole.model_copy(update={"averaging": whole.averaging.model_copy(update=averaging)})
     assert "can lose small updates" in str(summarize(replace(job.terms(), charter=stored)))
-    assert changed_terms(stored, JobFile())["averaging"] == charter.averaging.model_dump(exclude_none=True)
+    notes = []
+    assert changed_terms(stored, JobFile(), notes.append)["averaging"] == charter.averaging.model_dump(
+        exclude_none=True
+    )
+    assert [note in line for line in notes] == [True]
+    changed_terms(stored, JobFile(averaging={"bits": 32}), tell=pytest.fail)
 
 
 @pytest.mark.parametrize(

@@ -8,7 +8,7 @@ excludes noise is an error if the proposer asked for noise; else the training ge
 """
 
 import shutil
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
@@ -221,7 +221,7 @@ def continued_training(request: Request, earlier: Job[Charter], given: JobFile) 
     if fixed := sorted(given.model_fields_set - changeable):
         raise InvalidConfig(f"the job: {fixed[0]} does not apply with --continue, which keeps the task and the model")
     before = earlier.charter
-    values = changed_terms(before, given)
+    values = changed_terms(before, given, request.tell)
     draft = with_algorithm(with_earlier_totals(values, earlier, request.files), request, given, earlier)
     for name in kept_files(before, draft):
         shutil.copyfile(earlier.files / name, request.files / name)
@@ -243,7 +243,7 @@ def continued_training(request: Request, earlier: Job[Charter], given: JobFile) 
     return with_spared_buffers(draft, before, request.files, request.tell)
 
 
-def changed_terms(before: Charter, given: JobFile) -> dict[str, Any]:
+def changed_terms(before: Charter, given: JobFile, tell: Callable[[str], None]) -> dict[str, Any]:
     """Return an earlier job's terms with the new settings. Its noise, or lack of it, stays unless they change it."""
     if before.is_evaluation and (given.training or {}).get("rounds"):  # It has lost the training's noise and bounds.
         raise InvalidConfig("the earlier job is an evaluation, and has no settings for training; name a training job")
@@ -260,7 +260,8 @@ def changed_terms(before: Charter, given: JobFile) -> dict[str, Any]:
         values.pop(key, None)
     if before.has_last_sum and not before.averaging.settle_rounds:  # `without_fallback` decides that anew.
         del values["averaging"]["settle_rounds"]
-    values["averaging"] = with_exact_words(values["averaging"])
+    inherits_bits = "bits" not in (given.averaging or {})
+    values["averaging"] = with_exact_words(values["averaging"], tell if inherits_bits else lambda _: None)
     if (given.averaging or {}).get("topology") not in (None, before.averaging.topology):
         for key in ("edges", "regroup", "combine_groups", "stars"):  # These belong to the earlier topology.
             values["averaging"].pop(key, None)

@@ -30,7 +30,7 @@ def draft_training_again(request: Request, earlier: Job[Charter]) -> tuple[str, 
     given = job_file_of(request)
     before = earlier.charter
     _verify_changeable(given, before)
-    values = changed_terms(before, given)
+    values = changed_terms(before, given, request.tell)
     if given.task.table is not None:
         values = merged(values, {"task": {"table": given.task.table}})
     draft = with_algorithm(values, request, given, earlier)
