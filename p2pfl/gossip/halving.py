@@ -20,6 +20,8 @@ def obstacle_to_halving(charter: Charter) -> str:
         "with averaging.defense": averaging.defense is not None,
         f"with training.algorithm = {training.traits.name}": training.traits.vectors > 1,
         f"with averaging.{averaging.parts_key}": averaging.parts_key is not None,
+        # Nothing says how long that step is, so it may exceed `MAX_OUTER_STEP`.
+        "with the outer step of your own algorithm": training.traits.is_own and training.traits.outer_step is not None,
         "with the long outer steps of these training.options": _has_long_outer_steps(training),
         "on a graph": averaging.topology != "groups",
         "in several groups": not is_one_sum(charter) and group_count(max(1, charter.size), averaging) > 1,

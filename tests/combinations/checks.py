@@ -134,7 +134,7 @@ def halved(outcome):
     row = outcome.row
     rounds = outcome.job.trace(PROPOSER, "round")
     count = sum(line["halved"] for line in rounds)
-    if bool(count) != ("32bit" not in row and "member-dp" not in row and row.is_one_group):
+    if bool(count) != (row.is_one_group and not any(name in row for name in ("32bit", "member-dp", "file"))):
         yield f"{count} rounds had 16 bits"
     if any(line["clipped"] for line in rounds):
         yield "a value was clipped"

@@ -5,12 +5,13 @@ import os
 import numpy as np
 import pytest
 
-from p2pfl.core.algorithm_traits import TRAITS
+from p2pfl.core.algorithm_traits import TRAITS, traits_of
 from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.settings import validate
 from p2pfl.gossip.group.feasibility import length_faults
 from p2pfl.learning.algorithms import ALGORITHMS
+from p2pfl.learning.algorithms.factory import make_algorithm
 from p2pfl.learning.trainers import private_trainer
 from p2pfl.learning.trainers.make_trainer import make_trainer
 from p2pfl.learning.trainers.private_trainer import ExampleNoise
@@ -31,6 +32,15 @@ def test_each_algorithm_has_a_row_that_agrees_with_its_class():
     assert TRAITS.keys() == {"d-psgd", *ALGORITHMS}
     for name, algorithm in ALGORITHMS.items():
         assert (algorithm.vectors, algorithm.outer) == (TRAITS[name].vectors, TRAITS[name].outer_step is not None)
+
+
+def test_the_traits_assume_the_default_options_of_the_classes():
+    for name, traits in TRAITS.items():
+        if bound := traits.outer_step:
+            assert bound({}) == bound(ALGORITHMS[name]().options())
+    given = {"personal": ["head"]}
+    completed = make_algorithm("partial-sharing", given).options()
+    assert traits_of("partial-sharing", given) == traits_of("partial-sharing", completed)
 
 
 @pytest.mark.parametrize("inner", ["k-gt", "gradient-tracking"])

@@ -5,9 +5,9 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from p2pfl.core.algorithm_traits import TRAITS
 from p2pfl.core.errors import Malformed
 from p2pfl.core.statements import Advert, decode_statement, encode_body
+from p2pfl.core.terms.training import AlgorithmFile
 from p2pfl.core.trace import RoundEnded, WarningNote
 from p2pfl.crypto.masking.half_words import HalfWords
 from p2pfl.crypto.masking.ring import Ring
@@ -113,8 +113,14 @@ def test_an_outer_step_that_dwarfs_the_updates_keeps_32_bits(algorithm, long):
     for options in (None, long):
         training = charter.training.model_copy(update={"algorithm": algorithm.name, "options": options})
         assert is_halved(charter.model_copy(update={"training": training})) == (options is None)
-    bound = TRAITS[algorithm.name].outer_step
-    assert bound({}) == bound(algorithm().options())
+
+
+@pytest.mark.parametrize("outer", [False, True])
+def test_an_outer_step_of_unknown_length_keeps_32_bits(outer):
+    charter = charter_of(Case(0, peers=4, halved=True))
+    file = AlgorithmFile(sha256="0" * 64, vectors=1, outer=outer, in_own_loop=True)
+    training = charter.training.model_copy(update={"algorithm": "mine.py:Mine", "algorithm_file": file})
+    assert is_halved(charter.model_copy(update={"training": training})) != outer
 
 
 @pytest.mark.parametrize("halved", [False, True])
