@@ -48,8 +48,14 @@ def export_lines(path: Path, trained: TrainedModel) -> list[str]:
     """Return the lines about an exported model: whose it is, and how to load it if its name hides the format."""
     lines = _origin_lines(path, trained)
     if base := base_in(path):
-        load = f"model.load_state_dict(safetensors.torch.load_file({str(path)!r}), strict=False)"
-        lines += [f"it lacks the base: {base_text(base)}", f"build the model on that base, and then run: {load}"]
+        lines += [
+            f"it lacks the base: {base_text(base)}",
+            "build the model on that base as your script does, and then run:",
+            f"    tensors = safetensors.torch.load_file({str(path)!r})",
+            # Without this line, a model that lacks its adapters, or is wrapped, would load nothing in silence.
+            "    assert tensors.keys() <= model.state_dict().keys(), 'the model lacks tensors of the file'",
+            "    model.load_state_dict(tensors, strict=False)",
+        ]
     elif path.is_file() and path.suffix.lower() not in (".safetensors", ".onnx"):
         load = f"model.load_state_dict(safetensors.torch.load_file({str(path)!r}))"
         lines.append(f"the format is safetensors, which torch.load rejects; load it with: {load}")

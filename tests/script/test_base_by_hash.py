@@ -4,8 +4,10 @@ import json
 from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
+import safetensors
 import torch
 from safetensors.torch import load_file, save_file
 from torch import nn
@@ -13,6 +15,7 @@ from torch import nn
 from p2pfl import Consortium, join, save_model
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.learning.raw_torch import raw_of
+from p2pfl.models.training_export import export_lines
 from p2pfl.node.disk import frozen_base
 from p2pfl.node.disk.federation import task_faults
 from p2pfl.node.disk.frozen_base import BASE, Hashed, base_in, hash_of
@@ -20,6 +23,7 @@ from p2pfl.node.disk.run_files import MODEL_FILE, RUN_FOLDER
 from p2pfl.node.jobs.training import draft_base, footprint
 from p2pfl.node.jobs.training.draft_releases import fitted_to_releases
 from p2pfl.script.alone.plan import plan_for
+from p2pfl.script.trial.buffer_watch import BufferWatch
 from p2pfl.web.outcomes import of_training
 from tests.living import BANKS, make_consortium
 from tests.script.stand_in import StandIn, run_ranks, verify_success
@@ -97,9 +101,10 @@ def test_a_tie_may_not_overwrite_the_checked_base(propose, member, tmp_path, mon
         train(make_model())
 
 
-def test_a_script_may_not_change_its_base(job):
-    with pytest.raises(InvalidConfig, match="has changed embedding"):
-        train(make_model(), lambda model: model.embedding[1, 1].add_(1))
+@pytest.mark.parametrize("name", ["embedding", "packed"])
+def test_a_script_may_not_change_its_base(job, name):
+    with pytest.raises(InvalidConfig, match=f"has changed {name}"):
+        train(make_model(), lambda model: getattr(model, name)[1, 1].add_(1))
 
 
 def test_the_page_says_that_its_download_lacks_the_base(job, monkeypatch):
@@ -110,11 +115,32 @@ def test_the_page_says_that_its_download_lacks_the_base(job, monkeypatch):
     assert "lacks the frozen base" in of_training(job, job.terms()).warnings[0]
 
 
-def test_the_proposer_learns_that_buffers_travel_unless_they_are_known_as_constant(member, tmp_path):
-    save_model(make_model(), start := tmp_path / "start.safetensors")
+def test_the_code_that_export_prints_loads_all_tensors_or_fails(job):
+    lines = export_lines(initial_of(job), Mock(is_finetuned=True))
+    code = "\n".join(line.strip() for line in lines if line.startswith(" "))
+
+    def load_into(model):
+        exec(code, {"model": model, "safetensors": safetensors})  # noqa: S102 - our own hint
+
+    load_into(model := make_model())
+    assert torch.equal(model["adapter"].weight, load_file(initial_of(job))["adapter.weight"])
+    with pytest.raises(AssertionError, match="lacks tensors"):
+        load_into(nn.Sequential(model))
+
+
+@pytest.mark.parametrize(("settings", "megabytes"), [({}, "2.0"), ({"constant": []}, "3.2")])
+def test_without_a_list_of_constants_only_buffers_of_floats_travel(member, tmp_path, settings, megabytes):
+    model = make_model()
+    model.register_buffer("queue", torch.zeros(500_000))
+    save_model(model, start := tmp_path / "start.safetensors")
     told = []
-    member.propose({"start": str(start), "base_by_hash": True}, tell=told.append)
-    assert any("sent to all members: 1.2" in line for line in told)
+    member.propose({"start": str(start), "base_by_hash": True, **settings}, tell=told.append)
+    assert any(f"sent to all members: {megabytes}" in line for line in told)
+
+
+def test_a_trial_names_flat_quantized_weights_but_no_counters(job):
+    buffers = {"packed": raw_of(make_model().packed.flatten()), "counts": raw_of(torch.arange(9))}
+    assert BufferWatch(Mock(buffers=buffers, charter=job.terms().charter), buffers).unchanged == ["packed"]
 
 
 def test_later_jobs_of_scripts_inherit_the_hashes(job, member):

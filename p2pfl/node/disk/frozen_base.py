@@ -87,13 +87,20 @@ def base_text(base: Mapping[str, Hashed]) -> str:
     return f"{values:,} frozen values, such as {min(base)} (SHA-256 {term_of(base)})"
 
 
-def large_frozen(model: Path, constant: Collection[str]) -> set[str]:
-    """Return the first names of the tensors that a hash can replace. Some quantized weights are `constant` buffers."""
+def large_frozen(model: Path, constant: Collection[str] | None) -> set[str]:
+    """Return the first names of the tensors that a hash can replace.
+
+    Some quantized weights are `constant` buffers. If nobody has named those, all buffers of integers count, since they
+    are never averaged. A wrong guess ends the script with the buffer's name.
+    """
+    tensors = tensors_in(model)
+    if constant is None:
+        constant = [name for name, tensor in tensors.items() if tensor.dtype.startswith(("I", "U"))]
     kinds = json.loads(metadata_in(model).get(KINDS, "{}"))
     frozen = {*kinds.get("frozen", ()), *set(kinds.get("buffers", ())).intersection(constant)}
     large = (
         name
-        for name, tensor in tensors_in(model).items()
+        for name, tensor in tensors.items()
         if tensor.end - tensor.start > SMALL_BYTES and tensor.dtype in _DTYPE_OF
     )
     return {name for name in large if name in frozen and _UNUSED_HEAD not in name}

@@ -5,6 +5,7 @@ from collections.abc import Mapping
 import numpy as np
 
 from p2pfl.learning.raw_tensor import RawTensor
+from p2pfl.node.disk.frozen_base import SMALL_BYTES
 from p2pfl.script.matching import is_personal
 from p2pfl.script.peer_link import Terms
 
@@ -15,14 +16,18 @@ class BufferWatch:
     def __init__(self, terms: Terms, initial: Mapping[str, RawTensor]) -> None:
         self._initial = initial
         shared = [name for name in terms.buffers if name in initial and not is_personal(terms.charter, name)]
-        # Integers are never averaged. Naming them pays for quantized weights, and not for counters.
-        self.unchanged = [name for name in shared if initial[name].is_floating or len(initial[name].shape) > 1]
+        self.unchanged = [name for name in shared if _is_worth_naming(initial[name])]
 
     def see(self, trained: Mapping[str, RawTensor]) -> None:
         """Take in the result of a round. It lacks the tensors that are known to be constant."""
         self.unchanged = [
             name for name in self.unchanged if name not in trained or _are_equal(trained[name], self._initial[name])
         ]
+
+
+def _is_worth_naming(buffer: RawTensor) -> bool:
+    # Integers are never averaged. Naming them pays for quantized weights, which may be flat, and not for counters.
+    return buffer.is_floating or len(buffer.shape) > 1 or buffer.data.nbytes > SMALL_BYTES
 
 
 def _are_equal(one: RawTensor, other: RawTensor) -> bool:

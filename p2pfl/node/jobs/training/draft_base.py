@@ -35,7 +35,7 @@ def proposed_start(
         return
     constant = given.constant or ()
     is_wanted = given.base_by_hash or _initial_bytes(start, constant) > MAX_OPEN_BYTES
-    names = large_frozen(start, constant) if is_wanted and start.is_file() else set()
+    names = large_frozen(start, given.constant) if is_wanted and start.is_file() else set()
     if (size := _initial_bytes(start, constant, without=names)) > MAX_OPEN_BYTES:
         raise InvalidConfig(
             f"{start}: {size_text(size)} of it would travel with the job, and a member's open proposals may have "
