@@ -28,18 +28,21 @@ save_file(model.state_dict(), "trained.safetensors")
 """
 
 
-def verify_script_job(folder, environments):
+def verify_script_job(folder, environments, propose=None):
     """Check that all three scripts, and the export of the proposer bank-a, end with the weights of FedAvg.
 
     `environments` has, by member, the variables of a `checkout` under which its peer, commands and script run.
     """
-    _, weights = run_script_job(folder, environments, TARGETS)
+    _, weights = run_script_job(folder, environments, TARGETS, propose=propose)
     mean = np.mean(list(TARGETS.values()))
     np.testing.assert_allclose(weights, mean + 0.9**ROUNDS * (START - mean), atol=1e-3)
 
 
-def run_script_job(folder, environments, targets, *options, forwarding=None):
-    """Return the job with these further options of `propose`, and the weights with which all members have ended."""
+def run_script_job(folder, environments, targets, *options, forwarding=None, propose=None):
+    """Return the job with these further options of `propose`, and the weights with which all members have ended.
+
+    A function `propose` replaces that command. It gets the proposer's `Consortium` and the start file.
+    """
     homes = make_consortium(folder, tuple(targets), ConsortiumCharter(name="banks", forwarding=forwarding))
     script, start, exported = folder / "train.py", folder / "start.safetensors", folder / "model.safetensors"
     script.write_text(SCRIPT)
@@ -54,7 +57,10 @@ def run_script_job(folder, environments, targets, *options, forwarding=None):
     with Living(homes, environments) as living, ExitStack() as cleanup:
         proposer = living.start()["bank-a"]
         living.until(lambda: len(proposer.peer.releases) == len(targets) - 1, "the releases are known")
-        command("bank-a", "propose", "--start", start, "--rounds", str(ROUNDS), *options)
+        if propose is None:
+            command("bank-a", "propose", "--start", start, "--rounds", str(ROUNDS), *options)
+        else:
+            propose(proposer, start)
         (job,) = proposer.jobs()
         for name in list(targets)[1:]:
             command(name, "approve", living.job(name, job).id, "--yes")

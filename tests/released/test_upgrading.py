@@ -1,7 +1,10 @@
 """A consortium upgrades one member at a time, and trains with default terms throughout."""
 
 import pytest
+from torch import nn
 
+from p2pfl import save_model
+from p2pfl.core.errors import InvalidConfig
 from tests.living import Living, make_consortium
 from tests.released.checkouts import checkout, python
 from tests.script_job import ROUNDS, START, TARGETS, run_script_job, verify_script_job
@@ -39,7 +42,21 @@ def test_propose_leaves_the_new_terms_out_until_the_last_member_has_upgraded(tmp
 @pytest.mark.parametrize("old", ["bank-a", "bank-c"], ids=["proposes", "approves"])
 @pytest.mark.parametrize("commit", ["282977f9", "cda3dfa4"])
 def test_scripts_train_beside_a_member_on_an_older_release(commit, old, tmp_path, tmp_path_factory):
-    verify_script_job(tmp_path, {old: checkout(commit, tmp_path_factory.mktemp("release"))})
+    propose = propose_as_for_a_large_model if (commit, old) == ("cda3dfa4", "bank-c") else None
+    verify_script_job(tmp_path, {old: checkout(commit, tmp_path_factory.mktemp("release"))}, propose)
+
+
+def propose_as_for_a_large_model(bank, start):
+    """Beside bank-c on 0.6.0, a base by hash is refused, and 16 bits become 32."""
+    with_base = start.with_name("with-base.safetensors")
+    save_model(nn.Sequential(nn.Linear(600, 600).requires_grad_(False), nn.Linear(600, 1)), with_base)
+    with pytest.raises(InvalidConfig, match=r"a base by hash needs p2pfl 0\.7\.0 at bank-c;"):
+        bank.propose(start=str(with_base), base_by_hash=True)
+    told = []
+    job = bank.propose(start=str(start), training={"rounds": ROUNDS}, averaging={"bits": 16}, tell=told.append)
+    averaging = job.terms().charter.averaging
+    assert (averaging.bits, averaging.halved) == (32, None)
+    assert any("WARNING: averaging.halved is left out" in line and "at bank-c:" in line for line in told)
 
 
 @pytest.mark.long
