@@ -113,13 +113,17 @@ class Switches:
 
 
 def tripped_without_faults(switches):
-    """Return the conditions that hold in rounds in which nothing goes wrong."""
+    """Return the conditions that hold in rounds in which nothing goes wrong.
+
+    The terms are fixed. Each new term would change the course of these runs, and with it which guards are counted.
+    """
+    from p2pfl.simulation.generations import OLDEST
     from p2pfl.simulation.soak import Case, run_case
 
     switches.tripped = set()
     for settings in ({}, {"masked": False}, {"topology": "ring"}, {"protection": 1}, {"bits": 16}):
-        assert not run_case(Case(1, "none", peers=5, group=5, rounds=2, **settings))
-    assert not run_case(Case(1, "none", peers=4, rounds=2, measured=True, clip_norm=1.0))
+        assert not run_case(Case(1, "none", peers=5, group=5, rounds=2, release=OLDEST, **settings))
+    assert not run_case(Case(1, "none", peers=4, rounds=2, release=OLDEST, measured=True, clip_norm=1.0))
     return switches.tripped
 
 

@@ -1,7 +1,7 @@
 """Members with and without coincurve compute the same points of secp256k1, and refuse the same bytes."""
 
-import runpy
 import sys
+from importlib.util import module_from_spec
 
 import pytest
 from cryptography.hazmat.primitives.asymmetric import ec
@@ -17,7 +17,9 @@ def curve(request, monkeypatch):
     if request.param == "as installed":
         return curves.SECP256K1
     monkeypatch.setitem(sys.modules, "coincurve", None)
-    return runpy.run_path(curves.__file__)["SECP256K1"]
+    copy = module_from_spec(curves.__spec__)
+    copy.__loader__.exec_module(copy)  # The module's own loader has the switches of `make guards`.
+    return copy.SECP256K1
 
 
 def point(scalar):

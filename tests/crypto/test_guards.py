@@ -48,7 +48,7 @@ def test_noise_needs_a_whole_context():
 
 def test_values_without_noise_are_not_masked_where_the_ring_has_noise():
     ring = Ring(32, 4, 8.0)
-    with pytest.raises(LocalError):
+    with pytest.raises(LocalError, match="words that have the noise"):
         MaskedVector(suite("aes"), replace(ring, noise=0.1), Layout(8, 1, 32), np.zeros(8, np.float32), WEIGHT_ONE, ())
 
 

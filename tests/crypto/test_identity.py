@@ -20,7 +20,7 @@ from p2pfl.core.errors import BadSignature, InvalidConfig
 from p2pfl.core.ids import PeerId
 from p2pfl.core.settings import validate
 from p2pfl.crypto import sm2
-from p2pfl.crypto.charter.signing import charter_faults, sign_charter
+from p2pfl.crypto.charter.signing import charter_faults, is_signed_by, sign_charter
 from p2pfl.crypto.identity import SEED_BYTES, Identity, public_key, verify_signature
 from p2pfl.crypto.keyring import Signer, signature_bytes, verify_statement
 from p2pfl.crypto.sm2_signatures import Sm2SigningKey, verify_sm2_signature
@@ -283,6 +283,12 @@ def test_a_change_after_signing_voids_every_signature() -> None:
     faults = charter_faults(changed)
     assert [fault.split("'")[0] for fault in faults] == list(IDENTITIES)
     assert all("changed after signing" in fault for fault in faults)
+
+
+def test_a_single_signature_counts_only_under_its_member_s_name() -> None:
+    signed = signed_by(charter(), "ant")
+    copied = with_signatures(signed, **dict.fromkeys(("ant", "bee", "stranger"), signed.signatures["ant"]))
+    assert [name for name in copied.signatures if is_signed_by(copied, name)] == ["ant"]
 
 
 def test_signatures_cannot_be_swapped() -> None:

@@ -6,6 +6,7 @@ import pytest
 
 from p2pfl.core.errors import OutOfTurn, RemoteError
 from p2pfl.core.statements import Reveal
+from p2pfl.core.upload_log import Revealing
 from p2pfl.crypto.masking.envelope import seal
 from p2pfl.gossip.round.stages.unmask import Unmask
 from tests.gossip.round.dealt import MEMBERS, OTHER, OUTSIDER, TERMS, Dealt
@@ -18,6 +19,15 @@ def test_a_member_that_voted_for_other_survivors_reveals_nothing(voted, reveals)
     dealt = Dealt()
     sent = Unmask(dealt.context, dealt.certificate(), dealt.secrets[0]).advance(voted)
     assert [type(each.message.statement.content) for each in sent] == [Reveal] * 3 * reveals
+
+
+def test_the_record_of_a_reveal_is_asked_for_once_and_no_secret_leaves_before_it_is_stored():
+    dealt = Dealt(logs_reveal=True)
+    unmask = Unmask(dealt.context, dealt.certificate(), dealt.secrets[0])
+    assert [each.record for each in unmask.advance(MEMBERS)] == [Revealing(TERMS.round)]
+    assert not unmask.advance(MEMBERS)
+    dealt.context.is_reveal_stored = True
+    assert [type(each.message.statement.content) for each in unmask.advance(MEMBERS)] == [Reveal] * 3
 
 
 def test_nothing_is_masked_with_keys_that_a_complaint_has_shown():

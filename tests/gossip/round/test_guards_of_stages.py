@@ -32,9 +32,11 @@ from p2pfl.gossip.round.payloads.incoming_chunks import receive, refusal, take_r
 from p2pfl.gossip.round.second_vote import vote_again
 from p2pfl.gossip.round.session import AggregationRound
 from p2pfl.gossip.round.stages.agree import Agree
+from p2pfl.gossip.round.stages.enroll import Enroll
 from p2pfl.gossip.round.stages.pull import Pull
 from p2pfl.gossip.round.stages.upload import Upload
 from p2pfl.gossip.round.statement_store import MAX_SESSIONS, Statements
+from p2pfl.gossip.round.suspended import Suspended
 from tests.gossip.round.dealt import MEMBERS, OTHER, OUTSIDER, ROUND, TERMS, Dealt, changed, signed
 from tests.pump import FastKeyring
 
@@ -87,6 +89,22 @@ def test_only_members_of_the_group_are_sent_its_statements(dealt):
     have, pull = Have(TERMS.charter, ROUND, 0, dealt.id, (0,)), Pull(dealt.context)
     assert pull.answer_have(1, have, 0.0, 0, dealt.id)
     assert not pull.answer_have(OUTSIDER, have, 0.0, 0, dealt.id)
+
+
+# Enrollments
+
+
+@pytest.mark.parametrize(("came", "proposes"), [(3, True), (2, False)])
+def test_a_leader_proposes_no_session_of_too_few(dealt, came, proposes):
+    dealt.hold(*dealt.adverts[:came])
+    assert bool(Enroll(dealt.context)._sign_enrollment()) == proposes
+
+
+@pytest.mark.parametrize(("linked", "waits"), [({1, 2, 3}, True), ({1, 2}, False)])
+def test_a_replacement_for_a_suspended_member_is_awaited_only_if_one_is_linked(dealt, linked, waits):
+    dealt.hold(*dealt.adverts[:3])
+    dealt.context.linked, dealt.context.suspended = frozenset(linked), Suspended(for_standstill=1)
+    assert Enroll(dealt.context).attendance._awaits_replacement() == waits
 
 
 # Votes
