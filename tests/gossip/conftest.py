@@ -3,7 +3,15 @@
 import pytest
 
 from p2pfl.core.terms import PROTECTION
+from tests.gossip.tampering import AWAITED
 from tests.pump import GroupPump
+
+
+@pytest.fixture(autouse=True)
+def _lies_are_told():
+    AWAITED.clear()
+    yield
+    assert not AWAITED, f"a lie or fault never happened: {[getattr(each, '__code__', each) for each in AWAITED]}"
 
 
 @pytest.fixture

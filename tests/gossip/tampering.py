@@ -1,4 +1,7 @@
-"""Picks, signs and drops the messages of a `GroupPump`, and computes the average to expect."""
+"""Picks, signs and drops the messages of a `GroupPump`, and computes the average to expect.
+
+A lie that is never told would pass most tests. So a test fails at its end if one of its hooks has never acted.
+"""
 
 from collections.abc import Callable
 
@@ -9,6 +12,42 @@ from p2pfl.core.machine import Vector
 from p2pfl.core.statements import Content, Statement, decode_statement, encode_body
 from p2pfl.core.wire import Message, StatementMessage
 from tests.pump import FastKeyring, GroupPump
+
+AWAITED: set[object] = set()
+"""The lies and faults of the running test that have not happened yet. `conftest.py` checks that none is left."""
+
+
+def expect(what: object) -> None:
+    """Let the test fail unless `happened` is called with this hook or description."""
+    AWAITED.add(what)
+
+
+def happened(what: object) -> None:
+    AWAITED.discard(what)
+
+
+def must_change(lie: Callable) -> Callable:
+    """Wrap a hook that must, at least once, return something else than its last argument."""
+    expect(lie)
+
+    def noting(*given):
+        told = lie(*given)
+        if told != given[-1]:
+            happened(lie)
+        return told
+
+    return noting
+
+
+def expect_statement(pump: GroupPump, liar: int, kind: type, is_false: Callable[[Content], bool]) -> None:
+    """Let the test fail unless the liar sends such a statement of its own."""
+    expect(is_false)
+
+    def see(sender: int, _: int, message: Message) -> None:
+        if says(message, kind) and sender == message.statement.signer == liar and is_false(message.statement.content):
+            happened(is_false)
+
+    observe(pump, see)
 
 
 def says(message: Message, kind: type) -> bool:
@@ -27,9 +66,32 @@ def die_at(pump: GroupPump, place: int, kind: type, round: int = 0) -> None:
     chain(pump, drop)
 
 
-def chain(pump: GroupPump, drop: Callable[[int, int, Message], bool]) -> None:
+def chain(pump: GroupPump, drop: Callable[[int, int, Message], bool], *, required: bool = True) -> None:
+    """Also drop the messages for which `drop` is true. Unless it is only a precaution, one is required."""
     before = pump.drop
-    pump.drop = lambda sender, receiver, message: before(sender, receiver, message) or drop(sender, receiver, message)
+    if required:
+        expect(drop)
+
+    def either(*sent) -> bool:
+        if before(*sent):
+            return True
+        if is_dropped := drop(*sent):
+            happened(drop)
+        return is_dropped
+
+    pump.drop = either
+
+
+def observe(pump: GroupPump, see: Callable[[int, int, Message], object]) -> None:
+    """Show `see` the messages that no earlier hook drops."""
+    before = pump.drop
+
+    def seeing(*sent) -> bool:
+        if not (is_dropped := before(*sent)):
+            see(*sent)
+        return is_dropped
+
+    pump.drop = seeing
 
 
 def mean(pump: GroupPump, places: tuple[int, ...], start: Vector, round: int = 0) -> Vector:

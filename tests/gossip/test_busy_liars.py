@@ -10,6 +10,7 @@ from p2pfl.core.statements import Advert
 from p2pfl.core.wire import Chunk, LinkReport, Part, Ping, StatementMessage
 from p2pfl.gossip.group.machine import GroupMachine
 from p2pfl.simulation.faults import Lie
+from tests.gossip.tampering import expect, happened
 
 DEADLINES = {"round": 12.0, "heartbeat": 1.0, "silence": 4.0, "training": 20.0}
 VICTIM = "peer-b"
@@ -21,8 +22,12 @@ def run_with_liar(monkeypatch, tell, job):
 
     def handle(machine, input, now):
         effects = honest(machine, input, now)
-        return list(tell(machine, input, effects)) if machine._plan.me == 0 else effects
+        told = list(tell(machine, input, effects)) if machine._plan.me == 0 else effects
+        if list(map(id, told)) != list(map(id, effects)):
+            happened(tell)
+        return told
 
+    expect(tell)
     monkeypatch.setattr(GroupMachine, "handle", handle)
     return Run(job, patience=200)
 

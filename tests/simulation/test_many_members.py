@@ -186,7 +186,8 @@ def test_a_false_update_in_another_group_is_held_by_the_norm_bound(median, monke
     )
     network._machines.checks = ()  # They know only the limit of `clip_norm`.
     network.run(PATIENCE)
-    assert max(np.linalg.norm(peer.adopted[0][1]) for peer in network.peers if not peer.lying) <= 4 * 256
+    longest = max(np.linalg.norm(peer.adopted[0][1]) for peer in network.peers if not peer.lying)
+    assert longest == pytest.approx(4 * 256 / 16, rel=1e-3), "a far average is cut to a sixteenth of the bound"
 
 
 def test_colluders_alone_do_not_back_a_last_average():

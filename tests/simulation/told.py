@@ -3,10 +3,12 @@
 from unittest.mock import patch
 
 from p2pfl.core.machine import Send, SendBulk
+from p2pfl.simulation.faults import Lie
 from p2pfl.simulation.invariants import Check
 from p2pfl.simulation.liars import LIES
 from p2pfl.simulation.lies.liar import Way
 from p2pfl.simulation.matrix import PATIENCE, matrix_network
+from p2pfl.simulation.standard import standard_network
 
 TOLD_IN_A_GROUP = sorted(LIES.keys() - {"salts", "overwrite"})
 """The other two need the signing of a charter (`test_lies.py`), and a sum without masks (`test_all_sums.py`)."""
@@ -46,6 +48,34 @@ class Transcript(Check):
             except _Differs:
                 return True
         return honest.sent != self.sent
+
+
+def run_told(case, seconds, **options):
+    """Run a case, assert that each of its lies was told, and return its network."""
+
+    def run(check):
+        network = standard_network(case, checks=[check], **options)
+        network.run(seconds)
+        return network
+
+    transcript = Transcript()
+    network = run(transcript)
+    for lie in {fault.how for fault in case.schedule().faults if isinstance(fault, Lie)}:
+        assert transcript.shows(lie, run), f"the lie {lie} was never told"
+    return network
+
+
+def is_told(plan, seconds):
+    """Return whether the lie of a case of the matrix is told within so many virtual seconds."""
+
+    def run(check):
+        network, _ = matrix_network(plan, strict=False, checks=[check])
+        network._events.add(seconds, network.halt)
+        network.run(PATIENCE)
+
+    transcript = Transcript()
+    run(transcript)
+    return transcript.shows(plan.lie, run)
 
 
 def is_told_and_harmless(plan):

@@ -17,6 +17,7 @@ from p2pfl.gossip.round.outcome import Outcome
 from p2pfl.gossip.round.output import Output
 from p2pfl.gossip.round.release import released_base
 from p2pfl.gossip.transfers import MIN_RATE
+from tests.gossip.tampering import chain
 from tests.pump import GroupPump, Node
 
 
@@ -86,7 +87,7 @@ def test_a_member_that_proves_the_last_average_and_keeps_it_costs_a_stage_howeve
     """400,000 parameters against `deadlines.round` = 10 s are like 2.4 million against the default of 60 s."""
     pump = type("Protected", (GroupPump,), {"protection": 4})(4, 400_000, rounds=3)
     pump.step = lambda place, round, vector: vector + np.float32(place + 1)
-    pump.drop = lambda sender, _, said: sender == 0 and isinstance(said, Chunk) and said.part is Part.AVERAGE
+    chain(pump, lambda sender, _, said: sender == 0 and isinstance(said, Chunk) and said.part is Part.AVERAGE)
     pump.start()
     pump.run(until=lambda: pump.nodes[3].machine.round == 1)
     pump.kill(3)

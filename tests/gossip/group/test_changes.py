@@ -16,6 +16,7 @@ from p2pfl.gossip.round.outcome import Outcome
 from p2pfl.gossip.round.release_proof import verified_release
 from p2pfl.simulation.soak import Case, run_case
 from tests.gossip.group.compressed import CLIP, Changing, checkpoint, outcomes
+from tests.gossip.tampering import expect, happened
 from tests.pump import FastKeyring, GroupPump
 
 
@@ -168,9 +169,12 @@ def test_an_enrollment_that_names_another_base_than_the_adverts_begins_nothing()
                 body = encode_body(replace(message.statement.content, base=b""))
                 signer = message.statement.signer
                 told = decode_statement(signer, body, FastKeyring(signer).sign(body))
+                if told.body != message.statement.body:
+                    happened(Lying)
                 message = replace(message, statement=told)
             super().transmit(sender, receiver, message, payload)
 
+    expect(Lying)
     pump = Lying(4, rounds=1)
     pump.start()
     pump.run(until=lambda: all(node.rounds for node in pump.nodes.values()))

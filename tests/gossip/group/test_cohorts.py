@@ -3,20 +3,17 @@
 import pytest
 
 from p2pfl.core.statements import Ready, Vote
-from p2pfl.core.wire import StatementMessage
 from p2pfl.simulation.lies.agreeing import Shunning
 from p2pfl.simulation.lies.enrolling import NeverReady
 from tests.gossip.group.cohorts import LIAR, ROUNDS, Cohorts
-from tests.gossip.tampering import says
+from tests.gossip.tampering import chain, says
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("train_seconds", [1.0, 5.0])
 def test_a_member_that_never_gets_ready_costs_its_cohort_no_round_that_it_has_begun(train_seconds):
     pump = Cohorts(train_seconds)
-    pump.drop = lambda sender, _, said: (
-        sender == LIAR and isinstance(said, StatementMessage) and isinstance(said.statement.content, Ready)
-    )
+    chain(pump, lambda sender, _, said: sender == LIAR and says(said, Ready))
     pump.start()
     pump.run()
     honest = {who: node for who, node in pump.nodes.items() if who != LIAR}
@@ -35,6 +32,7 @@ def test_a_cohort_whose_member_never_gets_ready_has_sums_in_most_rounds():
     pump.run()
     for who in next(set(each) for each in pump.plan(0).cohorts if LIAR in each) - {LIAR}:
         assert sum(record.outcome == "full" and record.round >= 33 for record in pump.nodes[who].rounds) > 67 / 2
+        assert f"m{LIAR}" not in pump.nodes[who].rounds[0].heard
 
 
 @pytest.mark.long
@@ -53,7 +51,7 @@ def test_members_that_wait_for_a_liars_vote_do_not_miss_the_last_average():
     """One member of the cohort is dead, so that the other two need that vote."""
     pump = Cohorts(1.0, rounds=5)
     dead = max(next(set(each) for each in pump.plan(0).cohorts if LIAR in each) - {LIAR})
-    pump.drop = lambda sender, _, said: sender == LIAR and said.round == 0 and says(said, Vote)
+    chain(pump, lambda sender, _, said: sender == LIAR and said.round == 0 and says(said, Vote))
     pump.start()
     pump.kill(dead)
     pump.run()

@@ -15,7 +15,7 @@ from p2pfl.gossip.round.stages.upload import Upload
 from p2pfl.gossip.round.suspended import Suspended
 from p2pfl.learning.trainers.shared_losses import CAN_LEAVE, VETO
 from tests.gossip.round.liars import LIAR, is_upload, send_wrong_header
-from tests.gossip.tampering import chain, says
+from tests.gossip.tampering import observe, says
 from tests.learning.overfitting import PATIENCE, trainers
 from tests.pump import GroupPump
 
@@ -243,7 +243,7 @@ def test_a_suspension_uncovers_no_update_and_costs_no_round(monkeypatch, members
 def test_a_second_vote_uncovers_no_update(monkeypatch):
     send_wrong_header(monkeypatch, 0, lambda index: True)
     pump, votes = TwoBases(4), []
-    chain(pump, lambda sender, _, message: sender != LIAR and says(message, SecondVote) and votes.append(message))
+    observe(pump, lambda sender, _, message: sender != LIAR and says(message, SecondVote) and votes.append(message))
     assert pump.first_round()[0] == "void"
     assert not votes
 

@@ -12,7 +12,7 @@ from p2pfl.core.upload_log import Checkpoint, Resume, Uploading, Voted
 from p2pfl.core.wire import Chunk, Message, Part, StatementMessage
 from p2pfl.gossip.round import secure_sum
 from p2pfl.gossip.round.outcome import Outcome
-from tests.gossip.tampering import chain, die_at, mean, says
+from tests.gossip.tampering import chain, die_at, mean, observe, says
 from tests.pump import GroupPump, Node
 
 
@@ -380,9 +380,8 @@ def test_a_session_is_set_up_while_its_members_train() -> None:
             ready.setdefault(message.round, pump.now)
         if sender == 0 and says(message, Commitments):
             began.setdefault(message.round, pump.now)
-        return False
 
-    chain(pump, note)
+    observe(pump, note)
     pump.start()
     pump.run()
     trained = {record.round: record for record in pump.nodes[0].rounds}

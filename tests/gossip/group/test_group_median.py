@@ -17,7 +17,7 @@ from p2pfl.gossip.group.plan import GroupPlan
 from p2pfl.gossip.round.outcome import Outcome
 from p2pfl.gossip.total_bound import TotalBound
 from p2pfl.gossip.vectors import write_median
-from tests.gossip.tampering import chain, says
+from tests.gossip.tampering import chain, expect, happened, says
 from tests.pump import GroupPump, Node
 
 CLIP = 2.0**16
@@ -348,6 +348,7 @@ class Offering(Medians):
         if sender != 1 or not isinstance(message, Chunk) or message.part is not Part.ANNOUNCED:
             super().transmit(sender, receiver, message, payload)
         elif message.chunk == 0:
+            happened(Offering)
             offer, node = BulkOffered(self.peers[sender], message), self.nodes[receiver]
             for seconds in np.arange(0.0, 60.0, 0.5):
                 heapq.heappush(self.later, (self.now + seconds, next(self.numbers), receiver, node, offer))
@@ -355,6 +356,7 @@ class Offering(Medians):
 
 @pytest.mark.long
 def test_a_member_that_offers_a_part_again_and_again_gets_the_time_for_it_once() -> None:
+    expect(Offering)
     pump = Offering()
     pump.run(until=lambda: pump.now > 10)
     for node in pump.nodes.values():

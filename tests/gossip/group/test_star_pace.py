@@ -11,8 +11,9 @@ from p2pfl.gossip.group.presence import Presence
 from p2pfl.gossip.group.star_pace import StarPace
 from p2pfl.simulation.case_plans import plans_of
 from p2pfl.simulation.faults import Crash, Lie, Schedule, Slow
-from p2pfl.simulation.standard import Case, standard_network
+from p2pfl.simulation.standard import Case
 from tests.gossip.group.unready import forget_as_liar
+from tests.simulation.told import run_told
 
 
 @pytest.mark.long
@@ -27,8 +28,7 @@ from tests.gossip.group.unready import forget_as_liar
 )
 def test_stars_go_on_after_a_round_whose_center_is_gone(topology, peers, faults):
     case = Case(4, "none", Schedule(faults), peers, 4, 13, topology=topology, release="0.3.0")
-    network = standard_network(case)
-    network.run(1000)
+    network = run_told(case, 1000)
     outcomes = [event.outcome for _, event in network.peers[0].events if isinstance(event, RoundEnded)]
     assert outcomes[8:13] == ["full"] * 5
 
@@ -43,8 +43,7 @@ def ring(*faults):
 )
 def test_on_a_ring_the_stars_without_a_faulty_member_have_sums_and_all_finish(fault, share):
     case = ring(fault)
-    network, plan = standard_network(case), plans_of(case)[0][0]
-    network.run(2000)
+    network, plan = run_told(case, 2000), plans_of(case)[0][0]
     stars = [(round, star) for round in range(10, case.rounds) for star in plan.groups(Round(round)) if 1 not in star]
     for who in (0, *range(2, 8)):
         events = [event for _, event in network.peers[who].events]
@@ -59,8 +58,7 @@ def test_on_a_ring_the_stars_without_a_faulty_member_have_sums_and_all_finish(fa
 def test_on_a_ring_the_neighbors_of_a_member_that_never_gets_ready_have_sums_in_their_other_stars(monkeypatch, lie):
     forget_as_liar(monkeypatch)
     case = replace(ring(Lie(0.0, 1, lie, ())), rounds=80)
-    network, plan = standard_network(case), plans_of(case)[0][0]
-    network.run(2000)
+    network, plan = run_told(case, 2000), plans_of(case)[0][0]
     stars = [(round, star) for round in range(10, case.rounds) for star in plan.groups(Round(round)) if 1 not in star]
     for who in (0, *range(2, 8)):
         ended = [event for _, event in network.peers[who].events if isinstance(event, RoundEnded)]

@@ -19,6 +19,7 @@ from p2pfl.simulation.lies.liar import Way, each_message, each_own
 from p2pfl.simulation.standard import Case, standard_network
 from tests.gossip.group.unready import LIAR, forget_as_liar
 from tests.gossip.round.simulated import events, outcomes, run
+from tests.simulation.told import run_told
 
 
 @pytest.fixture
@@ -105,8 +106,7 @@ def test_a_leader_that_tells_one_member_another_enrollment_does_not_get_it_left_
     forget_as_liar(monkeypatch)
     monkeypatch.setitem(LIES, "two enrollments", Way("", lambda liar, sent: each_own(liar, sent, without_first)))
     faults = Schedule((Lie(0.0, LIAR, "two enrollments", (0,)),))
-    network = standard_network(Case(1, "none", faults, 4, 4, 16, release="0.3.0"))
-    network.run(1000)
+    network = run_told(Case(1, "none", faults, 4, 4, 16, release="0.3.0"), 1000)
     assert outcomes(network.peers[0])[:16] == ["full"] * 16
 
 

@@ -15,7 +15,7 @@ from p2pfl.crypto.masking.sum_header import MAX_LOSS, WEIGHT_ONE, Metrics, heade
 from p2pfl.gossip.contribution import weight_for
 from p2pfl.gossip.round.chunks import digest
 from p2pfl.gossip.round.outcome import Outcome
-from tests.gossip.tampering import mean
+from tests.gossip.tampering import expect, happened, mean
 from tests.pump import GroupPump, Node, OverlayPump, charter_for
 
 SAMPLES = (100, 10, 75, 60)
@@ -96,10 +96,16 @@ class Forging(GroupPump):
 
     wrong = staticmethod(lambda result: result)
 
+    def start(self) -> None:
+        expect(Forging)
+        super().start()
+
     def carry_out(self, place: int, node: Node, effect: Effect) -> None:
         if place == 1 and isinstance(effect, Compute) and str(effect.key).endswith("/reduce/1"):
             result, _ = effect.work()  # type: ignore[misc]
             forged = type(self).wrong(result.copy())
+            if forged.tobytes() != result.tobytes():
+                happened(Forging)
             effect = replace(effect, work=lambda: (forged, digest(forged)))
         super().carry_out(place, node, effect)
 

@@ -11,6 +11,7 @@ from p2pfl.core.trace import PeerFinished, RoundEnded
 from p2pfl.gossip.overlay.machine import PeerMachine
 from p2pfl.gossip.overlay.settle import MAY_DIFFER
 from p2pfl.simulation.faults import Crash
+from tests.gossip.tampering import expect, happened
 
 SHORT = Deadlines(start=10.0, round=8.0, heartbeat=20.0, silence=60.0, training=100.0, absent=600.0)
 RING = ("ring", 6, "off")
@@ -77,8 +78,10 @@ def test_a_false_count_makes_nobody_leave_early(monkeypatch):
         update = send(self, peers)
         if self._pick is None or self._plan.me != "peer-2":
             return update
+        happened(inflated)
         return replace(update, message=replace(update.message, same_hops=1000))
 
     round_ends(RING)
+    expect(inflated)
     monkeypatch.setattr(PeerMachine, "_send_update", inflated)
     check_crash(RING, -8, 0, None)

@@ -16,7 +16,7 @@ from p2pfl.crypto.suite import suite
 from p2pfl.gossip.group.machine import GroupMachine
 from p2pfl.gossip.round.chunks import digest
 from p2pfl.gossip.round.secure_sum import MaskTerms
-from tests.gossip.tampering import mean
+from tests.gossip.tampering import expect, happened, mean
 from tests.pump import GroupPump, Node
 
 LIAR, DEPUTY, OTHER = 1, 2, 3
@@ -63,6 +63,11 @@ class Audited(GroupPump):
         self.errors: dict[int, Bytes] = {}
         super().__init__(*arguments, **options)
 
+    def start(self) -> None:
+        if self.lies:
+            expect("a covering checksum" if self.covers else "a false sum")
+        super().start()
+
     def masks(self, place: int) -> MaskTerms | None:
         masks = super().masks(place)
         return None if masks is None else replace(masks, suite=suite(self.suite_name), audit=self.audit)
@@ -72,6 +77,8 @@ class Audited(GroupPump):
             right, _ = effect.work()  # type: ignore[misc]
             wrong = self.lies[place](right.copy())
             self.errors[place] = (wrong.view("<u4") - right.view("<u4")).view(np.uint8)
+            assert self.errors[place].any(), "the lie changes nothing"
+            happened("a false sum")
             effect = replace(effect, work=lambda: (wrong, digest(wrong)))
         if isinstance(effect, Compute) and "/multiply/" in str(effect.key):
             effect = replace(effect, work=partial(self.told, place, effect))
@@ -85,6 +92,7 @@ class Audited(GroupPump):
         if self.covers and place in self.errors and str(effect.key).endswith(self.covered):
             cipher, layout, chunk, key, *_ = effect.work.args  # type: ignore[attr-defined]
             own = add_up(32, [own, *checksums(cipher, layout, chunk, key, [words_of(self.errors[place])])])
+            happened("a covering checksum")
         return own, vouched, result
 
     def finish_round(self) -> None:

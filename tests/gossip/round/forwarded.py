@@ -2,7 +2,7 @@
 
 from p2pfl.core.wire import Chunk, Message, Part, Want, Withheld
 from tests.gossip.round.liars import LIAR, letters
-from tests.gossip.tampering import chain
+from tests.gossip.tampering import observe
 from tests.pump import GroupPump
 
 ROUNDS = 6
@@ -16,7 +16,7 @@ def is_forwarding(message: Message) -> bool:
 def watch(pump: GroupPump) -> Sent:
     """Return a list that grows by each message of forwarding."""
     sent: Sent = []
-    chain(pump, lambda *each: bool(is_forwarding(each[2]) and sent.append(each)))
+    observe(pump, lambda *each: is_forwarding(each[2]) and sent.append(each))
     return sent
 
 

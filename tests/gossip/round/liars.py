@@ -19,7 +19,7 @@ from p2pfl.gossip.group.plan import GroupPlan
 from p2pfl.gossip.round.masking.session_secrets import Secrets
 from p2pfl.gossip.round.secure_sum import masked_chunk
 from tests.gossip.round.false_sums import Audited, Star
-from tests.gossip.tampering import chain, mean, signed
+from tests.gossip.tampering import chain, mean, must_change, signed
 from tests.pump import FastKeyring, GroupPump, Node
 
 LIAR = 1
@@ -33,6 +33,10 @@ class Federation(Audited):
     def __init__(self, members: int, **charter: object) -> None:
         self.lies_told = {}
         super().__init__(members, 2 * members, group_size=members, **charter)
+
+    def start(self) -> None:
+        self.lies_told = {place: must_change(lie) for place, lie in self.lies_told.items()}
+        super().start()
 
     def carry_out(self, place: int, node: Node, effect: Effect) -> None:
         message = effect.message if isinstance(effect, Send) else None
@@ -108,6 +112,7 @@ def tell(pump: Protected, receiver: int, content: Content, signer: int = LIAR) -
 
 def tell_apart(pump: GroupPump, told: Callable[[int, Content], Content | None]) -> None:
     """Let the liar sign for each receiver what `told` makes of its statement, or send nothing."""
+    told = must_change(told)
 
     def drop(sender: int, receiver: int, message: Message) -> bool:
         if not isinstance(message, StatementMessage) or not message.statement.signer == sender == LIAR:

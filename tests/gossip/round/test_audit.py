@@ -139,16 +139,15 @@ def test_a_wrong_checksum_costs_a_repetition_and_no_chunk(place: int) -> None:
         assert all("another member got the same sum" in note for note in pump.notes(node_place))
 
 
-def test_a_deputy_cannot_slander_a_sum_to_put_its_own_in_its_place(protection) -> None:
+@pytest.mark.usefixtures("first_release")
+def test_a_deputy_cannot_slander_a_sum_to_put_its_own_in_its_place() -> None:
+    """With protection, this deputy would sign no sum. The simulator's lie `rival` does."""
     pump = Audited(4, rounds=1, lies={DEPUTY: added(4, 12345)})
     pump.slanders, pump.covers, pump.covered = frozenset({DEPUTY}), True, "/multiply/1/1"
     pump.finish_round()
     for place in (0, 1, 3):
         record = pump.nodes[place].rounds[0]
-        if protection:
-            assert (record.outcome, pump.is_right(place)) == (Outcome.FULL, True)
-        else:
-            assert (record.outcome, record.audit) == (Outcome.PARTIAL, "refuted, lost")
+        assert (record.outcome, record.audit) == (Outcome.PARTIAL, "refuted, lost")
         wrong = pump.nodes[place].adopted[Round(0)] - mean(pump, (0, 1, 2, 3), pump.initial)
         assert np.abs(np.delete(wrong, range(2, 5))).max() < 1e-2, "only that chunk is lost"
 

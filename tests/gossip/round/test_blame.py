@@ -39,7 +39,7 @@ from p2pfl.gossip.round.masking.session_secrets import Secrets
 from p2pfl.gossip.round.outcome import Outcome
 from p2pfl.gossip.round.stages.enroll import Enroll
 from tests.gossip.round.liars import LIAR, Protected, ProtectedStar, is_upload, send_wrong_header
-from tests.gossip.tampering import chain, die_at, says
+from tests.gossip.tampering import chain, die_at, observe, says
 from tests.pump import FastKeyring
 
 MEMBERS = [(4, None), (8, None), (8, 2)]
@@ -69,7 +69,7 @@ def check(pump: Protected, members: int, dead: int | None, lie: Lie) -> None:
 @pytest.mark.parametrize(("members", "dead"), MEMBERS)
 def test_without_a_lie_nothing_is_opened(members: int, dead: int | None) -> None:
     pump, opened = Protected(members, rounds=2), []
-    chain(pump, lambda s, r, m: bool(says(m, Opening) and opened.append(m)))
+    observe(pump, lambda s, r, m: says(m, Opening) and opened.append(m))
     pump.start()
     if dead is not None:
         pump.kill(dead)
@@ -263,7 +263,7 @@ def test_two_different_headers_convict_whoever_signed_both(members: int) -> None
         return replace(said, headers=(bytes(16),) * len(said.headers))
 
     pump.lies_told[LIAR] = other
-    chain(pump, lambda s, r, m: bool(s == LIAR and says(m, Headers) and told.add(len(told))))
+    observe(pump, lambda s, r, m: s == LIAR and says(m, Headers) and told.add(len(told)))
     pump.start()
     pump.run_rounds(3, LIAR)
     assert {lie for _, lie in pump.convicted(LIAR)} <= {str(Lie.TWICE), str(Lie.HEADER)}
@@ -329,7 +329,6 @@ def test_a_silent_member_that_returns_no_share_of_its_own_seed_is_convicted_all_
     deal_another(monkeypatch, "_seed")
     pump = Protected(8, rounds=2)
     pump.lies_told[LIAR] = lambda said: (
-        replace(said, owners=(LIAR,), shares=(b"none",)) if isinstance(said, ReturnedShares) else said
+        ReturnedShares(said.round, said.session, (LIAR,), (b"none",)) if isinstance(said, Reveal) else said
     )
-    chain(pump, lambda s, r, m: s == LIAR and says(m, Reveal))
     check(pump, 8, None, Lie.SHARES)

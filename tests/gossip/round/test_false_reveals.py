@@ -8,8 +8,9 @@ from p2pfl.core.statements import Reveal
 from p2pfl.simulation.faults import Lie, Schedule
 from p2pfl.simulation.liars import LIES
 from p2pfl.simulation.lies.liar import Way, each_own
-from p2pfl.simulation.standard import Case, standard_network
+from p2pfl.simulation.standard import Case
 from tests.gossip.round.simulated import outcomes
+from tests.simulation.told import run_told
 
 
 def tell(liar, sent):
@@ -22,7 +23,6 @@ def tell(liar, sent):
 def test_members_get_the_true_seed_from_those_that_have_it(monkeypatch, topology, deceived):
     monkeypatch.setitem(LIES, "seed", Way("", tell))
     faults = Schedule((Lie(0.0, 1, "seed", deceived),))
-    network = standard_network(Case(1, "none", faults, 5, 5, 4, topology=topology, release="0.3.0"))
-    network.run(1000)
+    network = run_told(Case(1, "none", faults, 5, 5, 4, topology=topology, release="0.3.0"), 1000)
     for who in (0, 2, 3, 4):
         assert outcomes(network.peers[who])[:4] == ["full"] * 4

@@ -17,7 +17,7 @@ from p2pfl.simulation import faults
 from p2pfl.simulation.liars import LyingMachine
 from tests.gossip.round.false_sums import added
 from tests.gossip.round.liars import LIAR, Federation, Protected, is_upload, send_wrong_header
-from tests.gossip.tampering import chain, says, signed
+from tests.gossip.tampering import chain, observe, says, signed
 from tests.pump import FastKeyring
 
 RESULT = Result(Round(0), bytes(32), 0, b"d" * 32, b"s" * 32)
@@ -46,7 +46,7 @@ def test_the_signer_is_excluded_and_the_round_is_full(members: int, colluders: i
 
 def test_under_an_earlier_charter_nobody_says_what_an_earlier_program_would_refuse() -> None:
     pump, sent = type("Sums", (Federation,), {"protection": 2})(4, rounds=1, lies={LIAR: added(4, 1)}), []
-    chain(pump, lambda s, r, m: bool(sent.append(m)))
+    observe(pump, lambda s, r, m: sent.append(m))
     pump.finish_round()
     said = [each.statement.content for each in sent if isinstance(each, StatementMessage)]
     assert {each.summands for each in said if isinstance(each, Result)} == {b""}
@@ -79,7 +79,7 @@ def test_false_witnesses_take_nobody_out_of_a_certified_sum(monkeypatch: pytest.
     """That would show its vector. More members collude here than the charter tolerates."""
     send_wrong_header(monkeypatch, 0, lambda index: True)
     pump, votes = Protected(8, rounds=1), set()
-    chain(pump, lambda s, r, m: bool(says(m, SecondVote) and votes.add(m.statement.content.survivors)))
+    observe(pump, lambda s, r, m: says(m, SecondVote) and votes.add(m.statement.content.survivors))
     pump.start()
     machines = [node.machine for node in pump.nodes.values()]
     pump.run(until=lambda: all(each.session is not None and each.session.survivors for each in machines))

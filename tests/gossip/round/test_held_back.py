@@ -18,8 +18,9 @@ from p2pfl.simulation.faults import Lie, Schedule
 from p2pfl.simulation.liars import LIES
 from p2pfl.simulation.lies.liar import Way, each_message, each_own
 from p2pfl.simulation.lies.summing import abandon
-from p2pfl.simulation.standard import Case, standard_network
+from p2pfl.simulation.standard import Case
 from tests.gossip.round.simulated import events, run
+from tests.simulation.told import run_told
 
 CHOSEN = 2, 3
 
@@ -73,8 +74,7 @@ def tell_other_deals(liar, sent):
 def test_members_that_were_told_another_ready_do_not_sum_alone(monkeypatch):
     monkeypatch.setitem(LIES, "two readies", Way("", tell_other_deals))
     faults = Schedule((Lie(0.0, 1, "two readies", (2, 3, 4)),))
-    network = standard_network(Case(1, "none", faults, 8, 8, 2, release="0.3.0"))
-    network.run(1000)
+    network = run_told(Case(1, "none", faults, 8, 8, 2, release="0.3.0"), 1000)
     for who in (0, 2):
         assert len(found := sizes(network.peers[who])) == 3
         assert min(found) >= 7

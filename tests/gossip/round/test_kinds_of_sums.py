@@ -12,7 +12,7 @@ from tests.gossip.group.cohorts import Cohorts
 from tests.gossip.group.compressed import VALUES, Compressed
 from tests.gossip.round.forwarded import watch
 from tests.gossip.round.liars import is_upload
-from tests.gossip.tampering import chain, says
+from tests.gossip.tampering import chain, observe, says
 
 LIAR, ROUNDS = 1, 5
 
@@ -91,12 +91,11 @@ def test_a_first_leader_omits_nobody(monkeypatch, kind):
     def note(sender, _, said):
         if sender == LIAR and says(said, Enrollment) and len(said.statement.content.members) < len(group):
             proposed.add(said.round)
-        return False
 
     monkeypatch.setattr(RoundConfig, "leader_rank", liar_first)
     pump = PUMPS[kind]()
     group = group_of(pump)
     pump.nodes[LIAR].machine.session_type = Omitting
-    chain(pump, note)
+    observe(pump, note)
     run(pump)
     assert proposed

@@ -27,16 +27,16 @@ from p2pfl.simulation.liars import LIES
 from p2pfl.simulation.lies.enrolling import WithoutPolynomial, _in_place_of_advert
 from p2pfl.simulation.lies.liar import Way, each_own
 from p2pfl.simulation.network import lanes
-from p2pfl.simulation.standard import Case, standard_network
+from p2pfl.simulation.standard import Case
 from tests.gossip.round.simulated import events, outcomes
+from tests.simulation.told import run_told
 
 
 def run(monkeypatch, way, members=4):
     """Return the honest peers. The network raises an error if one of them sends what does not fit the wire."""
     monkeypatch.setitem(LIES, "long", way)
     case = Case(1, "none", Schedule((Lie(0.0, 1, "long", ()),)), members, members, 1, release="0.3.0")
-    network = standard_network(case, strict=True)
-    network.run(1000)
+    network = run_told(case, 1000, strict=True)
     return [peer for peer in network.peers if not peer.lying]
 
 

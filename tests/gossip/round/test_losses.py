@@ -5,16 +5,15 @@ import pytest
 from p2pfl.core.trace import MemberConvicted, Note
 from p2pfl.gossip.round.blame.losses import FORGIVEN, Losses
 from p2pfl.simulation.faults import Lie, Schedule
-from p2pfl.simulation.standard import Case, standard_network
+from p2pfl.simulation.standard import Case
 from tests.gossip.round.liars import ProtectedStar
 from tests.gossip.round.simulated import outcomes_at
+from tests.simulation.told import run_told
 
 
 def run(lie: str, members: int, rounds: int):
     faults = Schedule((Lie(0.0, 1, lie),))
-    network = standard_network(Case(1, "none", faults, members, members, rounds, protection=3, release="0.3.0"))
-    network.run(1000)
-    return network
+    return run_told(Case(1, "none", faults, members, members, rounds, protection=3, release="0.3.0"), 1000)
 
 
 @pytest.mark.long

@@ -18,7 +18,7 @@ from p2pfl.gossip.round.stages.agree import Agree
 from p2pfl.gossip.round.survivors import largest
 from tests.gossip.round.forwarded import ROUNDS, assert_all_stay, is_forwarding, watch
 from tests.gossip.round.liars import LIAR, is_upload, letters, tell_apart
-from tests.gossip.tampering import chain, says
+from tests.gossip.tampering import chain, expect, happened, observe, says
 from tests.pump import GroupPump
 
 ITS_DEPUTY, ITS_AGGREGATOR = LIAR + 1, LIAR - 1
@@ -43,6 +43,7 @@ def deny(monkeypatch: pytest.MonkeyPatch, members: int, victim: int, leads: bool
     def lying(context, said):
         if context.terms.me == LIAR and isinstance(said, Acknowledged):
             said = replace(said, uploaders=(*others, 60, 61))  # Two invented members make it the longest.
+            happened(lying)
         return state(context, said)
 
     def at_once(agree):
@@ -54,11 +55,14 @@ def deny(monkeypatch: pytest.MonkeyPatch, members: int, victim: int, leads: bool
         agree.voted = others
         return context.publish(Proposal(round, session, others, others)) + context.publish(Vote(round, session, others))
 
+    expect(lying)
     monkeypatch.setattr(Context, "publish", lying)
     monkeypatch.setattr(Agree, "propose", at_once)
 
 
-def withhold(pump: GroupPump, victim: int, gives: Callable[[int], bool] = lambda receiver: False) -> None:
+def withhold(
+    pump: GroupPump, victim: int, gives: Callable[[int], bool] = lambda receiver: False, **options: bool
+) -> None:
     """Let the liar give the chunks that the victim is to hold only to some, until the victim has acknowledged."""
 
     def is_withheld(sender: int, receiver: int, message: Message) -> bool:
@@ -68,7 +72,7 @@ def withhold(pump: GroupPump, victim: int, gives: Callable[[int], bool] = lambda
         is_meant = message.chunk == victim or (message.chunk == LIAR and victim == ITS_DEPUTY)
         return is_meant and victim not in session._context.statements.of(Acknowledged, session.id)
 
-    chain(pump, is_withheld)
+    chain(pump, is_withheld, **options)
 
 
 def of_liar(pump: GroupPump) -> str:
@@ -116,7 +120,7 @@ def test_changes_in_short_words_are_forwarded(monkeypatch):
 def test_a_liar_that_closes_its_link_keeps_nobody_out(monkeypatch, members, victim, masked, gives):
     pump = group(members, masked)
     deny(monkeypatch, members, victim)
-    withhold(pump, victim, lambda receiver: gives and receiver != victim)
+    withhold(pump, victim, lambda receiver: gives and receiver != victim, required=not gives)
 
     def closes(sender, receiver, message):
         if is_upload(message) and {sender, receiver} == {LIAR, victim}:
@@ -185,8 +189,10 @@ def test_a_false_upload_is_as_good_as_none(monkeypatch, masked, receivers):
     def falsely(self, sender, receiver, message, payload):
         if sender == LIAR and receiver in receivers and is_upload(message) and message.chunk == ITS_DEPUTY:
             payload = np.concatenate([payload[:-1], payload[-1:] ^ 1 if masked else payload[-1:] + 1])
+            happened(falsely)
         transmit(self, sender, receiver, message, payload)
 
+    expect(falsely)
     monkeypatch.setattr(GroupPump, "transmit", falsely)
     assert_all_stay(pump)
 
@@ -222,9 +228,8 @@ def test_asking_for_the_victims_upload_while_it_trains_casts_no_doubt_on_it(monk
         watched = pump.nodes[3].machine.session
         if watched is not None and watched._stages is not None:
             noted.update(watched._stages.holdings.forwarding.withholders)
-        return False
 
-    chain(pump, asks)
+    observe(pump, asks)
     assert_all_stay(pump)
     assert any(isinstance(message, Chunk) and receiver == LIAR for _, receiver, message in sent)
     assert noted == {LIAR}
@@ -293,10 +298,12 @@ def test_a_false_forwarded_copy_blames_nobody_and_blocks_no_right_one(masked):
             copy = Chunk(message.charter, message.round, message.session, Part.FORWARDED, message.chunk, size)
             forged = BulkReceived(pump.roster[LIAR], replace(copy, uploader=message.uploader), bytearray(size))
             pump.queue.append((sender, forged))
+            happened("a forged copy")
             return True
         suspects.update(getattr(pump.nodes[sender].machine.session, "suspects", ()))
         return is_upload(message) and {sender, receiver} == {0, 2}
 
+    expect("a forged copy")
     chain(pump, forges)
     assert_all_stay(pump)
     assert not suspects

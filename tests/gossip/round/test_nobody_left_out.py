@@ -10,7 +10,7 @@ from p2pfl.gossip.round.rules import RoundConfig
 from p2pfl.gossip.round.stages.enroll import Enroll
 from p2pfl.simulation.lies.enrolling import _Omits, _ProposesFew
 from tests.gossip.round.uneven import LIAR, ROUNDS, VICTIM, Group, Seldom
-from tests.gossip.tampering import chain, says
+from tests.gossip.tampering import chain, expect_statement, observe, says
 
 masked_or_plain = pytest.mark.parametrize("masked", [True, False], ids=["masked", "plain"])
 
@@ -78,6 +78,7 @@ def test_a_leader_leaves_out_nobody(blamed, members, colluders, victims, masked,
     """It adverts last, or proposes while its victims still train."""
     pump = Group(members, masked, dict.fromkeys(victims, 7.0), rounds=2, colluders=colluders)
     pump.let(LIAR, leaving_out(victims, kind, attempt, joins))
+    expect_statement(pump, LIAR, Enrollment, lambda said: set(victims).isdisjoint(said.members))
     pump.start()
     records = pump.records(LIAR)
     assert outcomes(records) == {"full"}
@@ -90,6 +91,7 @@ def test_a_leader_leaves_out_nobody(blamed, members, colluders, victims, masked,
 def test_a_leader_cannot_claim_that_a_member_never_gets_ready(monkeypatch, members):
     monkeypatch.setattr(Unready, "left_out", lambda _, terms: VICTIM if terms.me == LIAR else None)
     pump = Group(members, masked=True)
+    expect_statement(pump, LIAR, Enrollment, lambda said: VICTIM not in said.members)
     pump.start()
     records = pump.records()
     assert outcomes(records) == {"full"}
@@ -103,6 +105,7 @@ def test_a_member_that_missed_a_round_is_not_kept_out_of_the_next_ones(members, 
     """Nobody waits for it at first. But its advert shows that it is back, even if it comes too late for a session."""
     pump = Group(members, masked, {VICTIM: 0.5}, rounds=6)
     pump.let(LIAR, leaving_out((VICTIM,), _ProposesFew, joins=False))
+    expect_statement(pump, LIAR, Enrollment, lambda said: VICTIM not in said.members and said.round > 0)
     chain(pump, lambda _, __, said: says(said, Advert) and said.round == 0 and said.statement.signer == VICTIM)
     pump.start()
     pump.records(LIAR)
@@ -205,9 +208,8 @@ def test_a_refused_leader_waits_with_the_others_and_joins_them(members, colluder
     def note(sender, _, said):
         if says(said, Enrollment) and sender == leader and VICTIM not in said.statement.content.members:
             proposed.add(said.round)
-        return False
 
-    chain(pump, note)
+    observe(pump, note)
     pump.start()
     records = pump.records()
     assert proposed

@@ -38,7 +38,7 @@ from p2pfl.gossip.round.stages.enroll import Enroll
 from p2pfl.gossip.round.survivors import acknowledged, shared
 from tests.gossip.round.false_sums import Star, added
 from tests.gossip.round.liars import Federation, is_upload
-from tests.gossip.tampering import chain, die_at, mean, says
+from tests.gossip.tampering import chain, die_at, expect_statement, mean, observe, says
 from tests.pump import Node
 
 # Keys
@@ -156,8 +156,9 @@ def test_nobody_chooses_a_session_of_a_few(
     liar, victims = members - 1, (0, 1)
     monkeypatch.setattr("p2pfl.gossip.round.session.Enroll", chooses_session(liar, lambda round: victims))
     pump = type("Drawn", (kind,), {"masked": masked, "early": (*victims, liar)})(members, rounds=2)
+    expect_statement(pump, liar, Enrollment, lambda said: len(said.members) == 3)
     # Nobody else learns in time that the liar takes part.
-    chain(pump, lambda s, r, m: s == liar and says(m, Advert) and m.round < 2 and r not in victims and pump.now < 0.5)
+    chain(pump, lambda s, r, m: s == liar and says(m, Advert) and m.round < 2 and r not in victims and pump.now < 1.5)
     pump.start()
     if dead is not None:
         pump.kill(dead)
@@ -191,6 +192,7 @@ def test_an_enrollment_by_one_that_takes_no_part_counts_as_absent(monkeypatch: p
 
     monkeypatch.setattr("p2pfl.gossip.round.session.Enroll", Outside)
     pump = Federation(4, rounds=1)
+    expect_statement(pump, 3, Enrollment, lambda said: 3 not in said.members)
     pump.start()
     pump.run(until=lambda: all(node.rounds for node in pump.honest(3)), limit=1000)
     for node in pump.honest(3):
@@ -226,6 +228,7 @@ def test_nobody_chooses_a_few_survivors(monkeypatch: pytest.MonkeyPatch, members
     chosen = (0, 1, liar)
     monkeypatch.setattr("p2pfl.gossip.round.session_stages.Agree", chooses_survivors(liar, chosen))
     pump = Federation(members, rounds=2)
+    expect_statement(pump, liar, Proposal, lambda said: set(said.survivors) <= set(chosen))
     pump.lies_told[liar] = lambda said: replace(said, uploaders=chosen) if isinstance(said, Acknowledged) else said
     if dead is not None:
         die_at(pump, dead, Commitments)
@@ -250,6 +253,7 @@ def test_the_center_of_a_star_cannot_sum_with_a_few_of_its_leaves(
     stage = chooses_session(center, lambda round: (leaves[0], leaves[1]))
     monkeypatch.setattr("p2pfl.gossip.round.session.Enroll", stage)
     pump = Star(8, rounds=1)
+    expect_statement(pump, center, Enrollment, lambda said: len(said.members) == 3)
     pump.start()
     if dead is not None and dead != center:
         pump.kill(dead)
@@ -294,14 +298,13 @@ def test_an_aggregator_that_keeps_its_upload_from_its_deputy_has_no_sum_adopted(
     keeps_own_part(pump)
     signed = set()
 
-    def leave(sender: int, receiver: int, message: Message) -> bool:
+    def leave(sender: int, receiver: int, message: Message) -> None:
         if leaves and says(message, Challenge) and pump.nodes[1].alive:
             signed.add(sender)
             if len(signed) == members - 1 - (dead is not None):
                 pump.kill(1)
-        return False
 
-    chain(pump, leave)
+    observe(pump, leave)
     pump.start()
     if dead is not None:
         pump.kill(dead)

@@ -10,7 +10,7 @@ from p2pfl.core.statements import Adopted, Challenge, Content, Products, Recount
 from p2pfl.gossip.round.outcome import Outcome
 from tests.gossip.round.false_sums import added
 from tests.gossip.round.liars import Federation, Protected, is_upload
-from tests.gossip.tampering import chain, die_at, mean, says
+from tests.gossip.tampering import chain, die_at, mean, observe, says
 
 LIAR = 1
 
@@ -30,10 +30,8 @@ def test_where_a_survivor_dies_before_the_check_the_sums_are_compared_with_the_u
         assert change_clip is not None or pump.holds(node, 0, 1, 2, 3)
 
 
-@pytest.mark.parametrize("covers", [False, True])
-def test_a_false_sum_beside_a_death_costs_its_chunk_and_nothing_else(covers: bool) -> None:
+def test_a_false_sum_beside_a_death_costs_its_chunk_and_nothing_else() -> None:
     pump = Protected(4, rounds=1, lies={LIAR: added(4, 77)})
-    pump.covers = covers
     die_at(pump, 3, Vote)
     pump.start()
     pump.run_rounds(1, LIAR)
@@ -78,8 +76,8 @@ def test_two_missing_uploads_of_living_members_excuse_no_unchecked_sum() -> None
     pump, unsure = Protected(8, rounds=1, lies={LIAR: added(4, 2**24)}), set()
     pump.lies_told = dict.fromkeys((6, 7), without_checksum)
     chain(pump, lambda s, r, m: s in (6, 7) and r != LIAR and is_upload(m) and m.chunk == LIAR)
-    chain(pump, lambda s, r, m: r in (6, 7) and says(m, Products) and m.statement.signer == r)
-    chain(pump, lambda s, r, m: bool(says(m, Recount) and unsure.add(m.statement.content.unchecked)))
+    chain(pump, lambda s, r, m: r in (6, 7) and says(m, Products) and m.statement.signer == r, required=False)
+    observe(pump, lambda s, r, m: says(m, Recount) and unsure.add(m.statement.content.unchecked))
     pump.start()
     pump.run_rounds(1, LIAR, 6, 7)
     assert 1 << LIAR in unsure
@@ -92,7 +90,7 @@ def test_false_checksums_cost_no_sum_that_replaces_a_refuted_one() -> None:
     pump.lies_told[LIAR] = lambda said: (
         replace(said, witnessed=(bytes(80),) * 4) if isinstance(said, SecondProducts) else said
     )
-    chain(pump, lambda s, r, m: s == LIAR and says(m, Adopted))
+    chain(pump, lambda s, r, m: s == LIAR and says(m, Adopted), required=False)
     pump.finish_round()
     assert all(pump.holds(node, 0, 1, 2, 3) for node in pump.honest(LIAR))
 

@@ -11,7 +11,7 @@ from p2pfl.core.statements import Content, Deal, ReturnedShares, Reveal, decode_
 from p2pfl.core.wire import Chunk, Part, StatementMessage
 from p2pfl.gossip.group.plan import GroupPlan
 from p2pfl.gossip.round.outcome import Outcome
-from tests.gossip.tampering import chain, die_at, mean, says
+from tests.gossip.tampering import chain, die_at, mean, must_change, observe, says
 from tests.pump import FastKeyring, GroupPump, Node, charter_for
 
 
@@ -34,7 +34,7 @@ def test_two_survivors_of_a_masked_session_give_nothing_away() -> None:
     # Nobody gets a chunk of two members, so the other two are all that could be in the sum.
     chain(pump, lambda s, r, m: isinstance(m, Chunk) and m.part is Part.UPLOAD and s in (2, 3))
     revealed = []
-    chain(pump, lambda s, r, m: says(m, Reveal) and bool(revealed.append(s)))  # type: ignore[func-returns-value]
+    observe(pump, lambda s, r, m: says(m, Reveal) and revealed.append(s))
     pump.start()
     pump.run(until=lambda: all(node.rounds for node in pump.nodes.values()), limit=1000)
     assert not revealed
@@ -85,6 +85,10 @@ class Lying(GroupPump):
 
     def lie(self, content: Content) -> Content:
         return content
+
+    def start(self) -> None:
+        self.lie = must_change(self.lie)
+        super().start()
 
     def carry_out(self, place: int, node: Node, effect: Effect) -> None:
         if isinstance(effect, Send) and isinstance(effect.message, StatementMessage) and place == self.liar:

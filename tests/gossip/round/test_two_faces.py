@@ -42,8 +42,8 @@ def until_challenged(pump: Protected) -> Challenge:
         return replace(said, witnessed=(bytes(80),)) if isinstance(said, Products) else said
 
     pump.lies_told[LIAR] = lie
-    chain(pump, lambda s, r, m: s == LIAR and (says(m, Adopted) or says(m, Recount)))
-    chain(pump, lambda s, r, m: s == LIAR and says(m, Result) and m.statement.content.chunk == 0)
+    chain(pump, lambda s, r, m: s == LIAR and (says(m, Adopted) or says(m, Recount)), required=False)
+    chain(pump, lambda s, r, m: s == LIAR and says(m, Result) and m.statement.content.chunk == 0, required=False)
     pump.start()
     pump.run(until=lambda: bool(challenges))
     return challenges[0]
@@ -84,7 +84,8 @@ def test_only_equal_mismatches_void_a_round_and_no_confirmation_undoes_that(name
     said = until_challenged(pump)
     session = pump.nodes[4].machine.session
     pump.run(until=lambda: bool(session._stages.summation.check.rulings.doubts))
-    chain(pump, lambda s, r, m: bool(named) and r == 4 and says(m, Adopted))
+    if named:
+        chain(pump, lambda s, r, m: r == 4 and says(m, Adopted))
     tell(pump, 4, Mismatch(said.round, said.session, (0, 1, 2, 3, 4)), signer=3)
     tell(pump, 4, Mismatch(said.round, said.session, named))
     tell(pump, 4, Recount(said.round, said.session, said.digests, 0))

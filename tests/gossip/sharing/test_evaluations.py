@@ -140,7 +140,7 @@ def test_a_mute_member_is_awaited_ever_more_rarely(tmp_path):
     ]
     training.run()
     waits = [each.rounds for each in training.events(0, EvaluationCanceled) if "in time" in each.reason]
-    assert len(waits) <= 4
+    assert 1 <= len(waits) <= 4
     assert [each.outcome for each in training.events(0, RoundEnded)][:6] == ["full"] * 6
 
 
