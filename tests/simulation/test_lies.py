@@ -12,7 +12,7 @@ import pytest
 from p2pfl.core.errors import RemoteError, RoundFailed
 from p2pfl.core.ids import PeerId, Round
 from p2pfl.core.machine import Disconnect, Effect, Emit, Finish, Persist, Started
-from p2pfl.core.statements import Acknowledged, Enrollment, Proposal
+from p2pfl.core.statements import Enrollment, Proposal
 from p2pfl.core.trace import MemberConvicted, Refused, RoundEnded
 from p2pfl.core.upload_log import Checkpoint, Uploading
 from p2pfl.simulation.case_plans import charter_of
@@ -22,8 +22,8 @@ from p2pfl.simulation.faults import Lie, Schedule
 from p2pfl.simulation.generations import RELEASES
 from p2pfl.simulation.invariants import Check, HonestUnharmed, InvariantViolated, LeastSizes, Step
 from p2pfl.simulation.liars import LIES
-from p2pfl.simulation.lies import agreeing, enrolling, salts
-from p2pfl.simulation.matrix import LIARS_OUTCOMES, LIARS_ROLES, draw_lie, matrix_network, votes_needed
+from p2pfl.simulation.lies import salts
+from p2pfl.simulation.matrix import LIARS_OUTCOMES, LIARS_ROLES, draw_lie, matrix_network
 from p2pfl.simulation.matrix.outcomes import integer_average
 from p2pfl.simulation.promise import Promise
 from p2pfl.simulation.soak import PATIENCE
@@ -48,31 +48,11 @@ def test_each_role_lies_among_eight(role: str, lie: str) -> None:
     assert any(is_told_and_harmless(draw_lie(seed, 8, lie, role)) for seed in range(5))
 
 
-@pytest.fixture
-def fit_for_eight(monkeypatch):
-    """Adapt two lies that get no chance among eight.
-
-    `few` chooses three members, and then keeps to the quorum, which is five. `select` needs five acknowledgements
-    before its own is due, and does not wait for them.
-    """
-    select = agreeing._SelectsFew.acknowledge
-
-    def after_the_others(stage):
-        others = stage.context.statements.of(Acknowledged, stage.enrolled.id)
-        return select(stage) if len(others) + 1 >= votes_needed(len(stage.enrolled.members)) else []
-
-    def a_quorum(stage, adverted):
-        return adverted[: stage.context.terms.quorum.needed - 1]
-
-    monkeypatch.setattr(agreeing._SelectsFew, "acknowledge", after_the_others)
-    monkeypatch.setattr(enrolling._ProposesFew, "_chosen", a_quorum)
-
-
 @pytest.mark.sampled
 @pytest.mark.long
 @pytest.mark.parametrize("role", LIARS_ROLES)
 @pytest.mark.parametrize("lie", ["few", "select"])
-def test_a_proposal_of_a_few_among_eight_harms_nobody(fit_for_eight, lie: str, role: str) -> None:
+def test_a_proposal_of_a_few_among_eight_harms_nobody(lie: str, role: str) -> None:
     transcript = Transcript()
     matrix_network(draw_lie(0, 8, lie, role), checks=[transcript])[1].run()
     sent = [message for _, message, *_ in transcript.sent]
@@ -84,8 +64,8 @@ def test_a_proposal_of_a_few_among_eight_harms_nobody(fit_for_eight, lie: str, r
 
 @pytest.mark.long
 @pytest.mark.sweep
-@pytest.mark.parametrize("lie", sorted(set(TOLD_IN_A_GROUP) - {"few", "select"}))
-def test_each_other_lie_is_told_among_eight(lie: str) -> None:
+@pytest.mark.parametrize("lie", TOLD_IN_A_GROUP)
+def test_each_lie_is_told_among_eight(lie: str) -> None:
     """`make matrix` judges such cases, and would also pass those in which nobody lies."""
     turns = enumerate(in_turn(LIARS_ROLES, lie) * 6)
     plans = [draw_lie(seed, 8, lie, role) for seed, role in turns]

@@ -120,12 +120,12 @@ class _SelectsFew(_LyingAgree):
     """Acknowledges and proposes as few survivors as a sum may have, before any other leader can propose more."""
 
     def acknowledge(self) -> list[Effect]:
-        """Lie as soon as enough others have acknowledged for a proposal. Until then, be honest."""
+        """Lie as soon as enough others have acknowledged for a proposal. Until then, say nothing."""
         terms = self.context.terms
         acknowledgements = acknowledged(self.context.statements, self.enrolled.id)
         others_needed = threshold(len(self.enrolled.members)) - 1
         if self.holdings.is_closed or len(acknowledgements) < others_needed:
-            return super().acknowledge()
+            return []
         super().acknowledge()  # only for its side effects
         self.holdings.is_closed = True  # even if an honest member would still wait for uploads
         others = sorted(acknowledgements.keys() - {terms.me})

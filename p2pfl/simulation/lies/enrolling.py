@@ -81,7 +81,9 @@ class _ProposesFew(Enroll):
 
     def _chosen(self, adverted: list[int]) -> list[int]:
         """Return which of the others to propose, given in the order of their adverts."""
-        return adverted[: self.context.terms.min_survivors - 1]
+        terms = self.context.terms
+        choices = (adverted[:count] for count in range(len(adverted)))
+        return next((each for each in choices if terms.may_begin((terms.me, *each))), adverted)
 
     def _may_be_refused(self, enrollment: Enrollment) -> bool:
         """Join the own proposal at once. An honest leader that leaves members out first waits for others to agree."""
