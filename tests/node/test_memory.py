@@ -62,6 +62,8 @@ def faults():
     return resource.getrusage(resource.RUSAGE_SELF).ru_minflt
 
 class Steps:
+    steps = None
+
     def train(self, vector, *_):
         np.ones(8 << 20, np.uint8)
         before = faults()
