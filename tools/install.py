@@ -13,6 +13,7 @@ import shlex
 import shutil
 import subprocess
 import sys
+import sysconfig
 import tempfile
 from importlib import metadata
 from pathlib import Path
@@ -43,6 +44,7 @@ def install(arguments: list[str], torch_build: str, versions: str = "kept") -> b
     torch = "torch" if versions == "newest" else pinned("torch")
     if own_torch:
         print(f"PyTorch {own_torch} is installed, and stays")
+        may_use_uv = may_use_uv and not is_inherited("torch")  # uv would miss it, and hide it behind a second one.
     elif not install_torch(torch, torch_build, has_uv, may_use_uv):
         return False
     if not succeeds(*PIP, "--no-deps", "--only-binary", "fastecdsa", pinned("libp2p"), f"fastecdsa=={FASTECDSA}"):
@@ -143,6 +145,11 @@ def version_of(name: str) -> str | None:
         return metadata.version(name)
     except metadata.PackageNotFoundError:
         return None
+
+
+def is_inherited(name: str) -> bool:
+    """Return whether an installed package lies outside this environment, as with a cluster's modules."""
+    return not any(metadata.distributions(name=name, path=[sysconfig.get_path("platlib")]))
 
 
 def succeeds(*command: str, may_fail: bool = False) -> bool:

@@ -106,6 +106,17 @@ def test_an_installed_torch_stays_and_other_packages_are_pinned_only_on_request(
         tool.install(["."], "auto", versions)
 
 
+@pytest.mark.parametrize(("package", "installer"), [("torch", "uv"), ("torchvision", "pip")])
+def test_uv_is_used_only_if_it_can_see_the_installed_torch(tmp_path, package, installer):
+    (tmp_path / f"{package}-2.9.0.dist-info").mkdir()
+    tool = load_tool("install")
+    tool.sysconfig = SimpleNamespace(get_path=lambda _: str(tmp_path))
+    tool.succeeds = Mock(return_value=True)
+    tool.output_of = tool.loosen_requirements = lambda *_: ""
+    assert tool.install(["."], "auto")
+    assert step_of(tool.succeeds.call_args.args) == f"{installer}:."
+
+
 def test_the_requirements_agree_with_the_installer_and_the_peer():
     tool = load_tool("install")
     tool.sys = SimpleNamespace(version_info=(3, 11))
