@@ -280,7 +280,7 @@ class Joined:
 
     @property
     def output(self) -> Path:
-        """The folder for the script's files: the working folder, or its own in a trial, a series or `--alone`."""
+        """The script's output folder: the working folder, or its own in a trial, a series, `--follow` or `--alone`."""
         self._session.watch.note_output()
         return own_output() or Path.cwd()
 
