@@ -376,7 +376,8 @@ class LedgerFile:
         * A study with noise (differential privacy). Its restored journal may lack sums that it has already sent. To
           send these again with new noise would spend privacy that no budget accounts for.
         * A training with differential privacy. Its upload log is missing, or as old as the backup. So it could repeat
-          rounds with new noise, for the epsilon of one run.
+          rounds with new noise, for the epsilon of one run. Once all others have ended it, `Runner` can only fetch
+          the result, for which this member has paid.
         * A job whose proposal is lost, because the charter has changed since. The others would wait for it in vain.
         * A job that lacks a signature here. It may have run after the backup, with a member that now withholds its
           signature. The job would then lapse, and count as one that has shown nothing.
@@ -386,9 +387,10 @@ class LedgerFile:
             if job.first(End, self.me) or has_other_key(self.ledger, job.version, self.me):
                 continue
             participants = job_status(self.ledger, job, self.me).participants if job.proposal else None
-            is_in_force = participants is not None and participants.is_in_force
+            members = participants.members if participants is not None and participants.is_in_force else {}
             has_cost = any(sign.cost for _, sign in job.of(Sign, self.me))
-            if has_cost or is_noisy_study(job, self.me) or not is_in_force:
+            can_train = any(name != self.me and not job.first(End, name) for name in members)
+            if not members or (has_cost and can_train) or is_noisy_study(job, self.me):
                 doubtful.append(job)
         return doubtful
 

@@ -13,16 +13,18 @@ from libp2p.crypto.ed25519 import create_new_key_pair
 from p2pfl.core.errors import InvalidConfig, WrongCharter
 from p2pfl.core.ledger import End, Sign
 from p2pfl.crypto.suite import suite
+from p2pfl.gossip.consortium.status import job_status
 from p2pfl.node import server
 from p2pfl.node.charter.change import draft_change
 from p2pfl.node.charter.drafts import Drafts
 from p2pfl.node.charter.membership import unused_version
 from p2pfl.node.charter.moves import new_addresses, unheard_move
-from p2pfl.node.consortium import job_folder
+from p2pfl.node.consortium import decisions, job_folder
 from p2pfl.node.consortium.budgets import epsilon_spent_on, policy_total
 from p2pfl.node.consortium.charter_history import MAX_OFFER, PAUSE, CharterHistory
-from p2pfl.node.consortium.job_objects import own_job
+from p2pfl.node.consortium.job_objects import job_in_force, own_job
 from p2pfl.node.consortium.ledger_file import LedgerFile
+from p2pfl.node.consortium.runner import Runner
 from p2pfl.node.consortium.scheduler import JobScheduler
 from p2pfl.node.disk.charter_file import save_charter
 from p2pfl.node.disk.home import change_settings, open_home
@@ -160,6 +162,34 @@ def test_confirming_ends_a_job_with_dp_that_would_begin_again(banks, keys, state
     file = ledger_of(backup(banks))
     file.confirm()
     assert file.states()[job.id] == state
+
+
+@pytest.mark.parametrize(
+    ("outcomes", "state", "fetches"),
+    [({A: "done"}, "failed", False), ({A: "done", C: "done"}, "running", True)]
+    + [({A: "done", C: outcome}, "running", False) for outcome in ("failed", "lapsed")],
+)
+def test_a_job_with_dp_that_all_others_have_ended_is_fetched_and_never_run(banks, outcomes, state, fetches):
+    job = banks.propose(approvers=[B, C], epsilon=1.0)
+    for name in (A, A, B, C):
+        banks.step(name, job)
+    for name, outcome in outcomes.items():
+        end = End(job=job.id, outcome=outcome, result="ab" * 32 if outcome == "done" else None)
+        decisions.end(banks[name].file, banks[name].signer, banks[name].file.find(job.id), end)
+    banks.carry()
+    file = ledger_of(backup(banks))
+    file.confirm()
+    assert file.states()[job.id] == state
+    assert epsilon_spent_on(file, "loans") == epsilon_spent_on(banks[B].file, "loans")
+    if state == "running":
+        entries = file.find(job.id)
+        members = job_status(file.ledger, entries, B).participants
+        runner = Runner(job_in_force(file, entries), entries, members, None, SimpleNamespace(linked={A, C}), print)
+        runner._attempt = AsyncMock(side_effect=AssertionError("it trains again"))
+        runner._fetch = AsyncMock(side_effect=lambda *_: setattr(runner, "stopping", True))
+        runner._kind = Mock(shared_result="average", colluders=lambda _: 1)
+        trio.run(runner.run, clock=trio.testing.MockClock(autojump_threshold=0))
+        assert runner._fetch.called == fetches
 
 
 def test_confirming_ends_a_job_with_dp_whose_upload_log_is_as_old_as_the_backup(banks):
