@@ -108,7 +108,8 @@ def _charter(local_steps=2, shared_metrics=None, topology="groups", **training):
 def run_ranks(path, size, function, *arguments):
     """Call `function(rank, *arguments)` in so many ranks. Return each one's exit code and what it wrote to stderr."""
     context = multiprocessing.get_context("forkserver")
-    context.set_forkserver_preload([__name__, "torch._dynamo", "torch.distributed.fsdp"])
+    # No module of the tests: the server lacks pytest's path, and some packages install a `tests` of their own.
+    context.set_forkserver_preload([frameworks.__name__, meeting.__name__, "torch._dynamo", "torch.distributed.fsdp"])
     (path / "store").unlink(missing_ok=True)
     ranks = [context.Process(target=_rank, args=(path, rank, size, function, arguments)) for rank in range(size)]
     try:
