@@ -175,10 +175,11 @@ def rehearse(banks: Sequence[Bank], run: Path, seed: int) -> None:
     d.types("p2pfl", "jobs", d.name)
     chapter(f"All approve the first. {REFUSES} refuses the second, and the other three run it")
     d.types("p2pfl", "refuse", d.name, second, "--reason", "we do not share what we know about jobs")
-    approve([b, c, d], first)
+    approve([b, d], first)
     a.types("p2pfl", "approve", a.name, second, "--dataset", "credits")
     b.types("p2pfl", "jobs", b.name, second)
     approve([c], second)
+    approve([c], first)  # The job starts now. Any earlier, it could end before the peer is killed.
 
     chapter(f"The peer of {KILLED} is killed, and comes back")
     kill(named[KILLED], first)
