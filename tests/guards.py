@@ -201,6 +201,7 @@ class Mutation:
             faulthandler.disable()  # a crash counts as a failure, and needs no report
             resource.setrlimit(resource.RLIMIT_AS, (MAX_MEMORY, MAX_MEMORY))
             signal.setitimer(signal.ITIMER_PROF, 3 + 5 * seconds)  # ends a test that no longer ends
+            item._initrequest()  # pytest drops the fixtures of a test that has run, so it would always fail
             for step in (item.ihook.pytest_runtest_setup, item.ihook.pytest_runtest_call):
                 step(item=item)
             os._exit(0)
