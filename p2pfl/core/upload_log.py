@@ -86,6 +86,10 @@ class Checkpoint:
     join: "tuple[bytes | NDArray[np.float32] | NDArray[np.uint8], ...]" = ()
     ranges: bytes = b""
 
+    def vector(self) -> "NDArray[np.float32]":
+        """Return the last average plus the update of local training since then."""
+        return self.base if self.update is None else self.base + self.update
+
 
 @dataclass(frozen=True, slots=True)
 class Answered:

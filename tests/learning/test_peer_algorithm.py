@@ -121,14 +121,19 @@ def test_steps_steered_by_a_momentum_are_those_of_torchs_own():
 
 
 @pytest.mark.parametrize("algorithm", ["k-gt", "gradient-tracking"])
-def test_what_corrections_keep_is_kept_whoever_misses_rounds(algorithm):
+@pytest.mark.parametrize("restarts", [False, True], ids=["late", "restarted"])
+def test_what_corrections_keep_is_kept_whoever_misses_rounds(algorithm, restarts):
     """The sum of the corrections is 0, or that of y is the sum of the gradients, by the last exchange of each."""
     peers = [trainer(algorithm, seed=seed, data=seed) for seed in range(4)]
     start = initial(Small(), 0)
     vectors, mixed = [one.begin(start) for one in peers], [False] * 4
     for number in range(12):
+        stored = peers[0].state()
         sent = [one.train(vectors[i], number, mixed=mixed[i]).vector for i, one in enumerate(peers)]
         here = [i for i in range(4) if (number + i) % 4 or number < 2]
+        if restarts and 0 not in here:
+            peers[0].restore(stored)
+            peers[0].note_stored_average(number - 1, vectors[0])
         mean = np.mean([sent[i] for i in here], axis=0, dtype=np.float64).astype(np.float32)
         mixed = [i in here for i in range(4)]
         # Whoever missed it goes on from the others' mean, and its own update; the rest of the vector means nothing.

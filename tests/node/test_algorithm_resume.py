@@ -9,13 +9,13 @@ from torch import nn
 
 from p2pfl.core.ids import PeerId, Round
 from p2pfl.core.terms import AveragingTerms, TrainingTerms
-from p2pfl.core.upload_log import Checkpoint
+from p2pfl.core.upload_log import Checkpoint, Uploading, resume
 from p2pfl.learning.task import Data, Examples, Task
 from p2pfl.learning.trainers.make_trainer import make_trainer
 from p2pfl.learning.trainers.trainer import Trainer
 from p2pfl.learning.vector import initial
 from p2pfl.node.disk.checkpoints import Checkpoints
-from p2pfl.node.jobs.training.run import LocalTraining
+from p2pfl.node.jobs.training.run import LocalTraining, _lost_correction
 
 INPUTS = torch.randn(40, 6, generator=torch.Generator().manual_seed(1))
 EXAMPLES = Examples(INPUTS, INPUTS[:, :3].argmax(1))
@@ -77,6 +77,21 @@ def test_a_killed_peer_goes_on_bit_for_bit(
     found, _ = LocalTraining(other, 100, state).train(checkpoint.round, checkpoint.base, 10.0, checkpoint.mixed)
     store.close()
     np.testing.assert_array_equal(found.vector, expected.vector)
+
+
+@pytest.mark.parametrize(
+    ("algorithm", "options", "uploaded_in", "warns"),
+    [
+        ("k-gt", None, 4, True),
+        ("partial-sharing", {"personal": ["bias"], "inner": "k-gt"}, 4, True),
+        ("k-gt", None, 3, False),
+        ("k-gt", {"decay": 0.1}, 4, False),
+        ("diloco", None, 4, False),
+    ],
+)
+def test_a_restart_warns_only_of_a_correction_that_may_be_lost_for_good(algorithm, options, uploaded_in, warns):
+    resumed = resume(Checkpoint(Round(4), np.zeros(1, np.float32), None), [Uploading(Round(uploaded_in), bytes(32), 0)])
+    assert ("decay" in _lost_correction(TrainingTerms(algorithm=algorithm, options=options), resumed)) == warns
 
 
 @pytest.mark.parametrize("algorithm", ["fedadam", "diloco", "qg-dsgdm", "k-gt", "gradient-tracking"])

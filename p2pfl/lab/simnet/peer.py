@@ -213,6 +213,8 @@ class SimulatedPeer:
         if self._checkpoint_state is not None:
             self._trainer.restore(self._checkpoint_state)
         last = disk.checkpoint or Checkpoint(Round(0), self._first_vector, None)
+        if last.mixed:
+            self._trainer.note_stored_average(last.round - 1, last.vector())
         self._machine = self._make_machine(resume(last, disk.records))
         return self._machine
 

@@ -22,8 +22,9 @@ from p2pfl.core.errors import InvalidConfig, P2pflError, StoreFailed
 from p2pfl.core.example_privacy import ExampleBudget
 from p2pfl.core.ids import PeerId, Round
 from p2pfl.core.machine import Trained, Vector
+from p2pfl.core.terms import TrainingTerms
 from p2pfl.core.trace import Bounded, Bounding, Evaluated, Event, Note, PeerFinished, Refused
-from p2pfl.core.upload_log import Checkpoint, Record, Stepped
+from p2pfl.core.upload_log import Checkpoint, Record, Resume, Stepped
 from p2pfl.gossip.group.plan import GroupPlan
 from p2pfl.learning.task import make_model
 from p2pfl.learning.trainers.trainer import Trainer
@@ -225,8 +226,13 @@ class _Run:
         if trainer_state is not None:
             remarks += peer.trainer.restore(trainer_state)
         checkpoint = Checkpoint(Round(0), initial, None) if opened.resume is None else opened.resume.checkpoint
-        vector = _vector_at(checkpoint)
+        vector = checkpoint.vector()
         model = peer.trainer.model_after(vector, checkpoint.mixed)
+        if checkpoint.mixed:
+            peer.trainer.note_stored_average(checkpoint.round - 1, vector)
+        if opened.resume is not None and (warning := _lost_correction(peer.federation.charter.training, opened.resume)):
+            remarks.append(warning)
+            add_warning(run_path, warning)
         join = peer.federation.charter.join_round
         if join is not None and checkpoint.released >= join and not checkpoint.mixed:  # The trainer's state is older.
             peer.trainer.note_late_average(checkpoint.released, checkpoint.base)
@@ -445,9 +451,16 @@ class _Run:
         )
 
 
-def _vector_at(checkpoint: Checkpoint) -> Vector:
-    """Return the vector of a checkpoint: the last average, `base`, plus the `update` of local training since then."""
-    return checkpoint.base if checkpoint.update is None else checkpoint.base + checkpoint.update
+def _lost_correction(training: TrainingTerms, resume: Resume) -> str:
+    """Return a warning if a sum may have a tracker of this peer that its checkpoint lacks, and the error would stay."""
+    traits = training.traits
+    keeps_errors = traits.vectors > 1 and not traits.is_own and not (training.options or {}).get("decay")
+    if not keeps_errors or resume.above < resume.checkpoint.round:
+        return ""
+    return (
+        f"this peer restarted during a sum; if that sum has its update, the corrections of {training.algorithm} bias "
+        "all later rounds; check the loss, or repeat the job with --set training.options.decay=0.1"
+    )
 
 
 def _open_checkpoints(peer: Peer, initial: Vector) -> Opened:
