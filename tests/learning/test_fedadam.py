@@ -46,21 +46,15 @@ def server(name, late):
     return x
 
 
-def members(training, late=(), failed=(), skipped=()):
-    """Return each member's model before the last round. The rounds `failed` have no average at all.
-
-    In those of the rounds `late` that are `skipped`, member 0 restarts and makes no steps.
-    """
+def members(training, late=(), failed=()):
+    """Return each member's model before the last round. The rounds `failed` have no average at all."""
     trainers = [
         make_trainer(Halfway(), read_data(Halfway(), {"member": each}), training, AveragingTerms(), 0)
         for each in range(3)
     ]
     given = [(trainer.begin(np.zeros(4, np.float32)), False) for trainer in trainers]
     for round in range(ROUNDS):
-        is_still_training = round in late and (round - 1 in late or round in skipped)
-        if round in skipped:
-            trainers[0].restore(trainers[0].state())
-            trainers[0].note_stored_average(round - 1, given[0][0])
+        is_still_training = round in late and round - 1 in late
         sent = [
             trainers[each].train(given[each][0], round, mixed=given[each][1]).vector
             for each in ((1, 2) if is_still_training else (0, 1, 2))
@@ -81,11 +75,6 @@ def test_all_members_have_the_servers_model(name, late, is_inner):
     if is_inner:
         training = TrainingTerms(algorithm="partial-sharing", options=OPTIONS | {"inner": name, "personal": ("bias",)})
     np.testing.assert_allclose(members(training, late), [server(name, late)] * 3, atol=1e-5)
-
-
-def test_a_member_that_restarts_and_catches_up_has_the_servers_model():
-    models = members(TrainingTerms(algorithm="fedadam", options=OPTIONS), late=[4], skipped=[4])
-    np.testing.assert_allclose(models, [server("fedadam", [4])] * 3, atol=1e-5)
 
 
 def test_members_agree_again_after_a_round_without_an_average():

@@ -133,7 +133,7 @@ def test_what_corrections_keep_is_kept_whoever_misses_rounds(algorithm, restarts
         here = [i for i in range(4) if (number + i) % 4 or number < 2]
         if restarts and 0 not in here:
             peers[0].restore(stored)
-            peers[0].note_stored_average(number - 1, vectors[0])
+            peers[0].note_stored_average(vectors[0])
         mean = np.mean([sent[i] for i in here], axis=0, dtype=np.float64).astype(np.float32)
         mixed = [i in here for i in range(4)]
         # Whoever missed it goes on from the others' mean, and its own update; the rest of the vector means nothing.

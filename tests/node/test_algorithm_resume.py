@@ -79,19 +79,31 @@ def test_a_killed_peer_goes_on_bit_for_bit(
     np.testing.assert_array_equal(found.vector, expected.vector)
 
 
-@pytest.mark.parametrize(
-    ("algorithm", "options", "uploaded_in", "warns"),
-    [
-        ("k-gt", None, 4, True),
-        ("partial-sharing", {"personal": ["bias"], "inner": "k-gt"}, 4, True),
-        ("k-gt", None, 3, False),
-        ("k-gt", {"decay": 0.1}, 4, False),
-        ("diloco", None, 4, False),
-    ],
-)
-def test_a_restart_warns_only_of_a_correction_that_may_be_lost_for_good(algorithm, options, uploaded_in, warns):
-    resumed = resume(Checkpoint(Round(4), np.zeros(1, np.float32), None), [Uploading(Round(uploaded_in), bytes(32), 0)])
-    assert ("decay" in _lost_correction(TrainingTerms(algorithm=algorithm, options=options), resumed)) == warns
+def test_a_restart_warns_only_of_a_correction_that_may_be_lost_for_good():
+    def warning(algorithm="k-gt", uploaded_in=4, logs_uploads=True, **terms):
+        resumed = resume(Checkpoint(4, np.zeros(1, np.float32), None), [Uploading(uploaded_in, bytes(32), 0)])
+        return _lost_correction(TrainingTerms(algorithm=algorithm, **terms), resumed, logs_uploads=logs_uploads)
+
+    assert "decay" in warning(rounds=6)
+    assert warning("partial-sharing", options={"personal": ["bias"], "inner": "k-gt"})
+    assert warning(uploaded_in=3, logs_uploads=False)
+    assert not warning(uploaded_in=3)
+    assert not warning(rounds=5)
+    assert not warning(options={"decay": 0.1})
+    assert not warning("diloco")
+
+
+def test_fedadam_catches_up_without_the_stored_average():
+    """Its stored steps may have begun several outer steps before that average."""
+    sent = []
+    for is_told in (False, True):
+        one = trainer("fedadam", None)
+        average = one.train(one.begin(initial(Small(), 0)), 0).vector * np.float32(0.9)
+        one.restore(one.state())
+        if is_told:
+            one.note_stored_average(average)
+        sent.append(one.train(one.train(average / 2, 2, mixed=False).vector, 3).vector)
+    np.testing.assert_array_equal(*sent)
 
 
 @pytest.mark.parametrize("algorithm", ["fedadam", "diloco", "qg-dsgdm", "k-gt", "gradient-tracking"])

@@ -213,9 +213,10 @@ class SimulatedPeer:
         if self._checkpoint_state is not None:
             self._trainer.restore(self._checkpoint_state)
         last = disk.checkpoint or Checkpoint(Round(0), self._first_vector, None)
+        resumed = resume(last, disk.records)
         if last.mixed:
-            self._trainer.note_stored_average(last.round - 1, last.vector())
-        self._machine = self._make_machine(resume(last, disk.records))
+            self._trainer.note_stored_average(resumed.checkpoint.vector())
+        self._machine = self._make_machine(resumed)
         return self._machine
 
     def _train(

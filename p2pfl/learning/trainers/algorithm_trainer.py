@@ -54,7 +54,7 @@ class _Proposed:
         count: the number of steps; 0 if the round only wrote statistics.
         round: that of the steps; None after a restart.
         before: the state before the proposal; None if the algorithm does not read it.
-        stored: after a restart, the round and the average that this proposal went into; else None.
+        stored: after a restart, the average that this proposal went into; else None.
     """
 
     state: State
@@ -63,7 +63,7 @@ class _Proposed:
     count: int
     round: int | None = None
     before: State | None = None
-    stored: tuple[int, Vector] | None = None
+    stored: Vector | None = None
 
 
 _Trainable = list[tuple[nn.Parameter, slice]]
@@ -245,10 +245,10 @@ class AlgorithmRounds(Rounds):
         if self._steps_when_late and len(self._late) < MAX_LATE_AVERAGES:
             self._late[round] = average.copy()
 
-    def note_stored_average(self, round: int, average: Vector) -> None:
-        """See `Trainer.note_stored_average`. A plug-in's `missed` decides what follows an absence."""
-        if self._proposed is not None and not isinstance(self._algorithm, Plugin):
-            self._proposed = replace(self._proposed, stored=(round, average.copy()))
+    def note_stored_average(self, average: Vector) -> None:
+        """See `Trainer.note_stored_average`. A plug-in and FedAdam make up for lost averages in their `missed`."""
+        if self._proposed is not None and not isinstance(self._algorithm, Plugin) and not self._steps_when_late:
+            self._proposed = replace(self._proposed, stored=average.copy())
 
     def train(self, vector: Vector, terms: RoundTerms, mixed: bool) -> Trained:
         """Apply the result of the last round, do the local work of this one, and return the vector to average.
@@ -296,12 +296,8 @@ class AlgorithmRounds(Rounds):
                     return self._algorithm.init(model, self._space)
         if not mixed and self._proposed is not None and self._proposed.stored is not None:
             # The peer has caught up after a restart. The others have applied the stored average, and so must it.
-            stored_round, average = self._proposed.stored
-            if not self._steps_when_late:
-                state = self._state_after(average, mixed=True)
-                return {**state, "x": self._shared.merge(state["x"], self._split(vector)[0])}
-            self._late[stored_round] = average
-            self._proposed = replace(self._proposed, round=stored_round)
+            state = self._state_after(self._proposed.stored, mixed=True)
+            return {**state, "x": self._shared.merge(state["x"], self._split(vector)[0])}
         return self._state_after(vector, mixed, round)
 
     def _signals_false_update(self, vector: Vector, mixed: bool) -> bool:

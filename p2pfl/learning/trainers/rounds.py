@@ -105,7 +105,7 @@ class Rounds:
     def note_late_average(self, round: int, average: Vector) -> None:
         """Take note of an average that lacks this peer's update."""
 
-    def note_stored_average(self, round: int, average: Vector) -> None:
+    def note_stored_average(self, average: Vector) -> None:
         """Take note of a checkpoint's average, which has this peer's last update."""
 
     def state(self) -> dict[str, object]:

@@ -193,12 +193,12 @@ class Trainer:
         """
         self._rounds.note_late_average(round, self._encoding.received(average))
 
-    def note_stored_average(self, round: int, average: Vector) -> None:
+    def note_stored_average(self, average: Vector) -> None:
         """After `restore`, take note of the average into which the stored round's update went.
 
         A peer that catches up passes a later average to `train`. Its algorithm must still learn from this one.
         """
-        self._rounds.note_stored_average(round, self._encoding.received(average))
+        self._rounds.note_stored_average(self._encoding.received(average))
 
     def train(self, vector: Vector, round: int, seconds: float = math.inf, mixed: bool = True) -> Trained:
         """Make `local_steps` optimizer steps from `vector`, float32 [layout.size], which is not changed.

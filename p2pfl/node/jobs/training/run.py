@@ -229,8 +229,9 @@ class _Run:
         vector = checkpoint.vector()
         model = peer.trainer.model_after(vector, checkpoint.mixed)
         if checkpoint.mixed:
-            peer.trainer.note_stored_average(checkpoint.round - 1, vector)
-        if opened.resume is not None and (warning := _lost_correction(peer.federation.charter.training, opened.resume)):
+            peer.trainer.note_stored_average(vector)
+        training = peer.federation.charter.training
+        if warning := _lost_correction(training, opened.resume, logs_uploads=isinstance(peer.plan, GroupPlan)):
             remarks.append(warning)
             add_warning(run_path, warning)
         join = peer.federation.charter.join_round
@@ -451,15 +452,18 @@ class _Run:
         )
 
 
-def _lost_correction(training: TrainingTerms, resume: Resume) -> str:
+def _lost_correction(training: TrainingTerms, resume: Resume | None, *, logs_uploads: bool) -> str:
     """Return a warning if a sum may have a tracker of this peer that its checkpoint lacks, and the error would stay."""
     traits = training.traits
     keeps_errors = traits.vectors > 1 and not traits.is_own and not (training.options or {}).get("decay")
-    if not keeps_errors or resume.above < resume.checkpoint.round:
+    if not keeps_errors or resume is None or resume.checkpoint.round >= training.rounds - 1:
+        return ""
+    if logs_uploads and resume.above < resume.checkpoint.round:
         return ""
     return (
-        f"this peer restarted during a sum; if that sum has its update, the corrections of {training.algorithm} bias "
-        "all later rounds; check the loss, or repeat the job with --set training.options.decay=0.1"
+        "this peer has restarted; if the others averaged an update that it had not stored, the corrections of "
+        f"{training.algorithm} bias all later rounds; check the loss, or repeat the job with "
+        "--set training.options.decay=0.1"
     )
 
 
