@@ -372,7 +372,7 @@ def test_a_killed_process_goes_on_with_its_algorithms_state(tmp_path: Path) -> N
     other = next(peer for peer in run.peers if peer is not again)
     was_summed = any(name in each.heard for _, each in other.rounds_ended() if each.round == began[1].resumed_at)
     has_lost_correction = was_summed and "decay" in "".join(read_warnings(again.home.run_path))
-    assert has_lost_correction or np.mean(losses[-20:]) < 0.3, "a lost correction gives 0.5, and no kill 0.16"
+    assert np.mean(losses[-20:]) < (0.5 if has_lost_correction else 0.3), "its corrections have led it astray"
 
 
 def test_dense_estimates_the_bytes_of_settling_that_simnet_counts():
