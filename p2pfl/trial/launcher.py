@@ -19,7 +19,7 @@ from p2pfl.core.trace import Entry
 from p2pfl.node.disk.tracefile import TRACE_FILE, TraceReader
 from p2pfl.trial.local_federation import LocalFederation
 from p2pfl.trial.peer_process import run_process
-from p2pfl.trial.signals import ignored
+from p2pfl.trial.signals import deferred, ignored
 
 PRELOADED = [
     "p2pfl.node.jobs.training.run",
@@ -35,6 +35,8 @@ STOP_SECONDS = 10.0
 """How long a peer may take to stop before it is killed. A round of a demo takes much less than a second."""
 _ASK_AGAIN_SECONDS = 1.0
 """Time until the next request to stop. A peer that has just been forked may miss the first one."""
+_REQUEST_SECONDS = 1.0
+"""How long signals wait at most, so that this process does not end in the middle of its first request to fork."""
 _LAUNCHERS_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 """Signals that a terminal or `timeout` sends to all processes at once. Only the launcher reacts to them."""
 
@@ -118,21 +120,22 @@ class Launcher:
         # Wait here for the preloading, while Ctrl-C still works. After it, each peer's process id is known at once.
         # A thread asks, because the server prints a traceback for a request that Ctrl-C cuts off.
         first = threading.Thread(target=_fork_once, daemon=True)
-        first.start()
+        with deferred(_LAUNCHERS_SIGNALS):
+            first.start()
+            first.join(_REQUEST_SECONDS)
         first.join()
         self._start(self.processes)
 
     def _start(self, names: Iterable[str]) -> None:
         """Start these peers. Signals wait meanwhile, so that none leaves a process running without a known id."""
-        previous_mask = signal.pthread_sigmask(signal.SIG_BLOCK, _LAUNCHERS_SIGNALS)
-        try:
-            for name in names:
-                self.processes[name].start()
-        finally:
-            for writer in self._error_writers:
-                writer.close()
-            self._error_writers.clear()
-            signal.pthread_sigmask(signal.SIG_SETMASK, previous_mask)
+        with deferred(_LAUNCHERS_SIGNALS):
+            try:
+                for name in names:
+                    self.processes[name].start()
+            finally:
+                for writer in self._error_writers:
+                    writer.close()
+                self._error_writers.clear()
 
     def pid(self, name: str) -> int | None:
         """Return the id of a peer's latest process; None before its first start."""

@@ -2,18 +2,36 @@
 
 import signal
 import threading
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager
 from types import FrameType
 
 
-@contextmanager
-def ignored(signals: Sequence[signal.Signals]) -> Iterator[None]:
+def ignored(signals: Sequence[signal.Signals]) -> AbstractContextManager[None]:
     """Make processes that start in this context ignore signals from their first instruction on."""
+    return _handled(signals, signal.SIG_IGN)
+
+
+@contextmanager
+def deferred(signals: Sequence[signal.Signals]) -> Iterator[None]:
+    """Handle signals only when this context ends. A signal mask would not do, since any other thread can take them."""
+    received: list[int] = []
+    try:
+        with _handled(signals, lambda number, _: received.append(number)):
+            yield
+    finally:
+        for number in received:
+            signal.raise_signal(number)
+
+
+@contextmanager
+def _handled(
+    signals: Sequence[signal.Signals], by: signal.Handlers | Callable[[int, FrameType | None], None]
+) -> Iterator[None]:
     if threading.current_thread() is not threading.main_thread():
         yield  # Python allows only the main thread to set handlers
         return
-    before = {each: signal.signal(each, signal.SIG_IGN) for each in signals}
+    before = {each: signal.signal(each, by) for each in signals}
     try:
         yield
     finally:

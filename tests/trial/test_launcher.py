@@ -105,26 +105,43 @@ def test_peers_that_have_only_just_been_started_are_stopped_too(tmp_path: Path) 
 
 
 INTERRUPTED = """
-import signal, threading, types
+import multiprocessing, signal, sys, threading, types
 from multiprocessing import forkserver
 from p2pfl.trial import launcher
 
+def interrupt():
+    # The system gives a signal to any thread that does not block it.
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGINT])
+    signal.raise_signal(signal.SIGINT)
+
 def connect_and_interrupt(fds, connect=forkserver.connect_to_new_process):
     ends = connect(fds)
-    signal.pthread_kill(threading.main_thread().ident, signal.SIGINT)
+    is_first = threading.current_thread() is not threading.main_thread()
+    if is_first and sys.argv[1] == "first":
+        signal.pthread_kill(threading.main_thread().ident, signal.SIGINT)
+        if signal.getsignal(signal.SIGINT) is signal.default_int_handler:
+            threading.Event().wait()  # The worst order: the interpreter ends before this thread's next turn.
+    elif not is_first:
+        other = threading.Thread(target=interrupt)
+        other.start()
+        other.join()
     return ends
 
 signal.signal(signal.SIGINT, signal.default_int_handler)
 forkserver.connect_to_new_process = connect_and_interrupt
 launcher.preload(())
+peers = launcher.Launcher(types.SimpleNamespace(homes=[]))
+peers.processes["a"] = multiprocessing.get_context("forkserver").Process(target=bool)
 try:
-    launcher.Launcher.start(types.SimpleNamespace())
+    peers.start()
 except KeyboardInterrupt:
-    print("stopped")
+    print("stopped", peers.pid("a") is not None)
 """
 
 
 @pytest.mark.long
-def test_ctrl_c_within_the_first_request_to_fork_leaves_no_traceback() -> None:
-    ended = subprocess.run([sys.executable, "-c", INTERRUPTED], capture_output=True, text=True, check=False)
-    assert (ended.stdout, ended.stderr) == ("stopped\n", "")
+@pytest.mark.parametrize("request_to_fork", ["first", "peer"])
+def test_ctrl_c_within_a_request_to_fork_leaves_no_traceback(request_to_fork: str) -> None:
+    command = [sys.executable, "-c", INTERRUPTED, request_to_fork]
+    ended = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert (ended.stdout, ended.stderr) == (f"stopped {request_to_fork == 'peer'}\n", "")
