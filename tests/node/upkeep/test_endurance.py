@@ -44,7 +44,8 @@ PER_JOB = {
     # allocator's rounding, with the spare room of tables that have just doubled.
     "memory": 2600 + 1100 + 800,
     # An entry has 720 bytes on average. The job's folder keeps its terms, and what the guards remember of its rows.
-    "disk": 720 * ENTRIES_PER_JOB + 1100,
+    # `ledger/index` has a row of 52 bytes for each entry, and a brief of the job.
+    "disk": (720 + 52) * ENTRIES_PER_JOB + 1100 + 350,
 }
 """What must stay of a job: blocks that Python has allocated, resident bytes, and bytes of files."""
 NOISE = {
