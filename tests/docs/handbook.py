@@ -181,7 +181,8 @@ class Federation:
             if self._peers and "serve" in self._peers[0].text:
                 return len(Consortium(home).peer.linked) == len(MEMBERS) - 1
             trace = upcoming(open_home(home)).run_path / TRACE_FILE
-            return trace.exists() and '"event":"round"' in trace.read_text()
+            # A table's first round only averages statistics, and leaves nothing to export.
+            return trace.exists() and trace.read_text().count('"event":"round"') > 1
 
         wait_until(lambda: all(map(trains, self.members)))
 

@@ -3,6 +3,7 @@
 import pytest
 
 from p2pfl.commands.text.privacy import describe_spent
+from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.trace import PeerFinished, RoundEnded
 from p2pfl.learning.task import make_model
 from p2pfl.learning.vector import save_model
@@ -13,6 +14,7 @@ from p2pfl.node.disk.charter_file import load_charter
 from p2pfl.node.disk.federation import open_federation
 from p2pfl.node.disk.tracefile import TRACE_FILE, TraceWriter
 from p2pfl.node.disk.upload_log import Owner, Spent
+from p2pfl.node.jobs.training.unfinished import write_unfinished
 from p2pfl.node.switch import switch_to_next_charter
 from p2pfl.report.trained_model import load_trained
 from tests.commands.running import run
@@ -51,6 +53,18 @@ def test_the_own_model_has_the_rounds_of_all_versions_and_each_version_has_its_m
     assert train_own(home.path, None, lambda *_: None).rounds == 25
     assert train_own(home.path / "run", None, lambda *_: None).rounds == 20
     assert [load_trained(home.path / name, None).run.charter.version for name in ("run", "run-2", "")] == [1, 2, 2]
+
+
+@pytest.mark.parametrize("has_trained", [True, False])
+def test_a_stop_right_after_a_change_names_the_earlier_version_that_has_the_model(tmp_path, has_trained):
+    home = second_version(found(tmp_path, 3, "quadratics", data=[{}] * 3), 5)
+    earlier = home.path / "run"
+    if not has_trained:
+        (earlier / "average.safetensors").unlink()
+    with pytest.raises(InvalidConfig, match="no training round") as refusal:
+        write_unfinished(home)
+    assert (f"name {earlier} instead" in str(refusal.value)) == has_trained
+    assert ("train anew" in str(refusal.value)) != has_trained
 
 
 def test_export_names_who_never_took_part(tmp_path, capsys):

@@ -12,6 +12,7 @@ from p2pfl.node.disk.home import Home
 from p2pfl.node.disk.run_files import AVERAGE_FILE, BEST_FILE, MODEL_FILE
 from p2pfl.node.disk.start_file import metadata_in, write_over
 from p2pfl.node.disk.store import is_held, privately
+from p2pfl.node.disk.versions import runs_before
 from p2pfl.node.jobs.training.personal_layers import checkpoint_round, last_layers, put_layers
 from p2pfl.node.jobs.training.round_log import AVERAGED, read_log
 
@@ -54,7 +55,11 @@ def write_unfinished(home: Home, signer: Signer | None = None) -> Path:
     first = charter.task.all_member_rounds  # Earlier rounds average only a table's statistics.
     may_be_untrained = average_rounds(run) > charter.rounds and _lacks_average(run, first)  # It is from settling.
     if rounds <= first or may_be_untrained:
-        raise InvalidConfig(f"{run}: no training round gave this member an average; ask another member, or train anew")
+        step = "ask another member, or train anew"
+        for earlier, its_home in runs_before(home, charter):  # The newest comes last.
+            if its_home and trained_rounds(earlier, first):
+                step = f"name {earlier} instead, which has the model of an earlier version of the charter"
+        raise InvalidConfig(f"{run}: no training round gave this member an average; {step}")
     remarks.append(_held_out_verdict(run))
     if (run / BEST_FILE).exists():
         remarks.append("p2pfl export --unfinished --best takes the best evaluated model")
