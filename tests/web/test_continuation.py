@@ -66,6 +66,13 @@ def test_a_new_member_is_warned_about_itself_and_no_code_runs_for_that(chain):
         training.warnings_without_data(replace(own, charter=own.charter.model_copy(update={"task": task})))
 
 
+def test_the_warning_about_a_full_batch_is_chinese(chain):
+    _, _, job, _ = chain
+    charter = job.terms().charter
+    [warning] = training._full_batch_warnings(charter, charter.training.batch_size)
+    assert is_chinese(for_people("zh", warning))
+
+
 def test_adams_moments_are_a_technical_detail(page, tmp_path):
     job = page.bank.propose(like=trial_in(tmp_path), training={"share_moments": True}, tell=print)
     assert [fact.is_prominent for fact in training_verdict(job.terms()).facts if fact.label == "Adam"] == [False]
