@@ -1,6 +1,7 @@
 """Large states of `keep`, from a script's socket into the checkpoints and back."""
 
 import errno
+import os
 import socket
 import tracemalloc
 from concurrent.futures import ThreadPoolExecutor
@@ -88,3 +89,15 @@ def test_a_lost_script_and_a_full_disk_are_told_apart_and_leave_no_file(tmp_path
         KeptFile.receive(tmp_path, [b"a"])
     assert not isinstance(failure.value, OSError)
     assert not stored(tmp_path)
+
+
+def test_the_descriptor_that_wrote_a_state_syncs_it(tmp_path, monkeypatch):
+    used = []
+    monkeypatch.setattr(kept_file, "write_all", lambda descriptor, _: used.append(descriptor))
+    monkeypatch.setattr(kept_file, "sync_file", used.append)
+    kept = KeptFile.receive(tmp_path, [b"a"])
+    with (tmp_path / "other").open("wb"):  # It would get the number of a closed descriptor.
+        kept.make_durable()
+    assert used[0] == used[1]
+    with pytest.raises(OSError, match="Bad file descriptor"):
+        os.fstat(used[0])

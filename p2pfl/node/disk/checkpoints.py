@@ -49,7 +49,7 @@ from p2pfl.node.disk.checkpoint_file import (
 from p2pfl.node.disk.kept_file import SUFFIX, KeptFile
 from p2pfl.node.disk.locks import try_lock
 from p2pfl.node.disk.state_file import Foreign, Owner, Unusable, checkpoint_path, checkpoint_paths, recovery_advice
-from p2pfl.node.disk.store import make_folder, replace_durably, store_failed
+from p2pfl.node.disk.store import make_folder, remove_file, replace_durably, store_failed
 from p2pfl.node.disk.upload_log import (
     NO_CHECKPOINT,
     UPLOAD_LOG_FILE,
@@ -220,7 +220,7 @@ class Checkpoints:
         surplus = [checkpoint_path(self._folder, number) for number in rounds[: -self._keep]]
         for old in [*damaged, *surplus]:
             try:
-                old.unlink(missing_ok=True)
+                remove_file(old)
             except OSError as error:
                 raise store_failed(old, error) from error
         self._damaged = []
@@ -275,7 +275,7 @@ def _remove_unnamed_states(folder: Path) -> None:
     with suppress(OSError):
         for file in list(folder.glob(f"*{SUFFIX}")):
             if all(kept_named_by(path) != file.stem for _, path in checkpoint_paths(folder)):
-                file.unlink()
+                remove_file(file)
 
 
 @dataclass(frozen=True, slots=True)

@@ -5,19 +5,19 @@ names that hash. The file is deleted after the last checkpoint that names it.
 """
 
 import mmap
-import os
 import tempfile
 import threading
 import weakref
 from collections.abc import Iterable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
+from io import FileIO
 from pathlib import Path
 from typing import Self
 
 from blake3 import blake3
 
 from p2pfl.node.disk.state_file import Unusable
-from p2pfl.node.disk.store import make_folder, store_failed, sync_file, sync_folder, write_all
+from p2pfl.node.disk.store import make_folder, store_failed, sync_file, sync_folder, with_writeback, write_all
 from p2pfl.node.disk.tensor_file import PIECE_BYTES
 
 SUFFIX = ".keep"
@@ -30,6 +30,8 @@ class KeptFile:
         self.digest = digest
         self._durable = self._path = folder / f"{digest}{SUFFIX}"
         self._renaming = threading.Lock()
+        self._writer: FileIO | None = None
+        """Stays open until the sync, which could otherwise miss an error of the disk's earlier writes."""
 
     @classmethod
     def receive(cls, folder: Path, pieces: Iterable[memoryview]) -> Self:
@@ -38,25 +40,25 @@ class KeptFile:
         with _storing(folder):
             descriptor, name = tempfile.mkstemp(".tmp", SUFFIX, folder)
         path = Path(name)
+        writer = FileIO(descriptor, "w")
         digest = blake3()
         try:
-            for piece in pieces:
+            for piece in with_writeback(descriptor, pieces):
                 digest.update(piece)
                 with _storing(path):
                     write_all(descriptor, piece)
         except BaseException:
-            _remove(path)
+            _discard(writer, path)
             raise
-        finally:
-            os.close(descriptor)
         kept = cls(folder, digest.hexdigest())
-        kept._path = path
-        weakref.finalize(kept, _remove, path)
+        kept._path, kept._writer = path, writer
+        weakref.finalize(kept, _discard, writer, path)
         return kept
 
     def make_durable(self) -> None:
         """Let the file survive a crash, under the name of its hash."""
-        with self._renaming, _storing(self._durable), self._path.open("r+b") as file:
+        with self._renaming, _storing(self._durable), self._writer or self._path.open("r+b") as file:
+            self._writer = None
             sync_file(file.fileno())
             self._path = self._path.replace(self._durable)
             sync_folder(self._path.parent)
@@ -88,6 +90,6 @@ def _storing(path: Path) -> Iterator[None]:
         raise store_failed(path, error) from error
 
 
-def _remove(path: Path) -> None:
-    with suppress(OSError):  # It has become durable, or the peer's next start removes it.
+def _discard(writer: FileIO, path: Path) -> None:
+    with suppress(OSError), closing(writer):  # It has become durable, or the peer's next start removes it.
         path.unlink()

@@ -8,11 +8,13 @@ Three functions replace a file atomically:
 """
 
 import codecs
+import ctypes
 import errno
 import fcntl
 import hashlib
 import os
 import shutil
+import threading
 import time
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
@@ -29,6 +31,9 @@ GROUP_AND_OTHERS = 0o077
 LOCK_FILE = ".lock"
 LOCK_SECONDS = 5.0
 """How long `exclusive` waits for processes that only look at the lock. A guess: each takes microseconds."""
+LARGE_FILE = 4 << 20
+"""In bytes. From this size on, the disk writes and frees a file while the peer does other work. A guess."""
+_SYNC_FILE_RANGE_WRITE = 2  # Linux's fs.h
 
 
 def has_record(path: Path) -> bool:
@@ -129,7 +134,7 @@ def replace_durably(path: Path, parts: Iterable[bytes | memoryview]) -> None:
         temporary.unlink(missing_ok=True)
         descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, KEY_MODE)
         try:
-            for part in parts:
+            for part in with_writeback(descriptor, parts):
                 write_all(descriptor, part)
             sync_file(descriptor)
         finally:
@@ -167,6 +172,43 @@ def write_all(descriptor: int, content: bytes | memoryview) -> None:
     rest = memoryview(content)
     while rest:
         rest = rest[os.write(descriptor, rest) :]
+
+
+def with_writeback(descriptor: int, parts: Iterable[bytes | memoryview]) -> Iterator[bytes | memoryview]:
+    """Yield parts that the caller writes to a file, and let the disk begin with those that are written.
+
+    Linux otherwise begins only at `sync_file`, which then waits for the whole file. Nothing is durable before that.
+    """
+    waiting = 0
+    for part in parts:
+        yield part
+        waiting += len(part)
+        if waiting >= LARGE_FILE:
+            _begin_writeback(descriptor)
+            waiting = 0
+
+
+def _begin_writeback(descriptor: int) -> None:
+    # Without its flags for waiting, this call leaves the disk's errors for fsync to report; see sync_file_range(2).
+    if sync_range := getattr(ctypes.CDLL(None), "sync_file_range", None):
+        sync_range(descriptor, ctypes.c_int64(0), ctypes.c_int64(0), _SYNC_FILE_RANGE_WRITE)
+
+
+def remove_file(path: Path) -> None:
+    """Remove a file's name, if it exists. A thread frees the blocks of a large one, which can wait for the disk.
+
+    Raises:
+        OSError: the name cannot be removed.
+    """
+    held = None
+    with suppress(OSError):
+        if path.stat().st_size >= LARGE_FILE:
+            held = path.open("rb", buffering=0)
+    try:
+        path.unlink(missing_ok=True)
+    finally:
+        if held is not None:
+            threading.Thread(target=held.close, daemon=True).start()
 
 
 def store_failed(path: Path, error: OSError) -> StoreFailed:

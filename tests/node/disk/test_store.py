@@ -354,3 +354,32 @@ def test_a_file_is_hashed_without_holding_it_in_memory(tmp_path):
         tracemalloc.stop()
     assert digest == hashlib.sha256(content).hexdigest()
     assert peak < len(content) / 8
+
+
+def test_a_large_file_is_written_behind_and_still_synced_at_its_end(tmp_path, monkeypatch):
+    calls = []
+    begin = store._begin_writeback
+
+    def noting(descriptor):
+        begin(descriptor)
+        calls.append(("begin", os.fstat(descriptor).st_size))
+
+    monkeypatch.setattr(store, "_begin_writeback", noting)
+    monkeypatch.setattr(store, "sync_file", lambda descriptor: calls.append(("sync", os.fstat(descriptor).st_size)))
+    parts = [bytes([number]) * (store.LARGE_FILE // 2) for number in range(5)]
+    store.replace_durably(tmp_path / "large", parts)
+    content = b"".join(parts)
+    assert (tmp_path / "large").read_bytes() == content
+    assert calls[:3] == [("begin", store.LARGE_FILE), ("begin", 2 * store.LARGE_FILE), ("sync", len(content))]
+
+
+@pytest.mark.parametrize("size", [1, store.LARGE_FILE])
+def test_a_removed_file_loses_its_name_at_once_and_is_not_kept_open(tmp_path, size):
+    (tmp_path / "old").write_bytes(bytes(size))
+    descriptors, threads = len(list(Path("/dev/fd").iterdir())), set(threading.enumerate())
+    store.remove_file(tmp_path / "old")
+    assert not list(tmp_path.iterdir())
+    for thread in set(threading.enumerate()) - threads:
+        thread.join()
+    assert len(list(Path("/dev/fd").iterdir())) <= descriptors
+    store.remove_file(tmp_path / "old")
