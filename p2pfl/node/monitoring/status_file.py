@@ -4,6 +4,7 @@ Of the other members it holds names, whether they are reachable and the running 
 """
 
 import json
+import threading
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -210,6 +211,7 @@ class StatusWriter:
         self._path, self._now = path, now
         self._progress = Progress(written_at=now(), started_at=now())
         self._has_news = True
+        self._writing = threading.Lock()
 
     @property
     def progress(self) -> Progress:
@@ -229,9 +231,16 @@ class StatusWriter:
 
     def write(self) -> None:
         """Write the file now."""
+        self._stamp()
+        self._store()
+
+    def _stamp(self) -> None:
         self._progress = self._progress.model_copy(update={"written_at": self._now()})
         self._has_news = False
-        write_quickly(self._path, self._progress.model_dump_json(indent=1).encode())
+
+    def _store(self) -> None:
+        with self._writing:  # The content is read under the lock, so an older one never replaces a newer one.
+            write_quickly(self._path, self._progress.model_dump_json(indent=1).encode())
 
     async def keep(self, transfers: Callable[[], tuple[Transfer, ...]] = tuple) -> None:
         """Write the file after news, and at least every `LONGEST_PERIOD` seconds, until cancelled."""
@@ -242,7 +251,9 @@ class StatusWriter:
                 self._progress = self._progress.model_copy(update={"transfers": running})
                 self._has_news = True
             if self._has_news or self._now() - self._progress.written_at >= LONGEST_PERIOD:
-                self.write()
+                self._stamp()
+                # Behind a checkpoint on a busy disk, a rename can take half a second, and would stall all links.
+                await trio.to_thread.run_sync(self._store)
             await trio.sleep(PERIOD)
 
 

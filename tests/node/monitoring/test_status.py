@@ -2,6 +2,7 @@
 
 import json
 import re
+import threading
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -111,8 +112,38 @@ def test_a_link_says_whether_a_member_is_there_and_who_left_stays_gone() -> None
     assert folded(MemberChanged("bee", "left"), LinkChanged("bee", False)).members == {"bee": "left"}
 
 
-def test_the_file_is_written_when_there_is_news_and_read_back(tmp_path: Path) -> None:
+def test_a_slow_disk_neither_stalls_the_peer_nor_hides_its_end(tmp_path, monkeypatch):
     path = tmp_path / STATUS_FILE
+    has_begun, may_end = threading.Event(), threading.Event()
+
+    def slow(path, content):
+        if not has_begun.is_set():
+            has_begun.set()
+            assert may_end.wait(10), "the network loop has waited for the disk"
+        path.write_bytes(content)
+
+    async def run():
+        writer = StatusWriter(path)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(writer.keep)
+            await trio.to_thread.run_sync(has_begun.wait)
+            writer.note(PeerFinished("failed", 5, agreed=False, reason="no disk"))
+            may_end.set()
+            writer.write()
+            nursery.cancel_scope.cancel()
+
+    monkeypatch.setattr("p2pfl.node.monitoring.status_file.write_quickly", slow)
+    trio.run(run)
+    assert read_progress(path).state == "failed"
+
+
+def test_the_file_is_written_when_there_is_news_and_read_back(tmp_path: Path, monkeypatch) -> None:
+    path = tmp_path / STATUS_FILE
+
+    async def at_once(work):
+        work()
+
+    monkeypatch.setattr(trio.to_thread, "run_sync", at_once)  # The mock clock would jump while a thread writes.
 
     async def run() -> list[float]:
         stamps = []
