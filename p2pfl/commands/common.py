@@ -89,17 +89,15 @@ PHASES = {
 
 
 def say(text: str) -> None:
-    """Print a line for people. Markup and a terminal's control codes in it have no effect."""
-    from rich.console import Console
-
-    Console(highlight=False, soft_wrap=True).print(printable(text), markup=False)
+    """Print a line for people. A terminal's control codes in it have no effect."""
+    typer.echo(printable(text))
 
 
 def show(renderable: object) -> None:
     """Print a table or another object that rich can draw."""
     from rich.console import Console
 
-    Console(highlight=False).print(renderable)
+    Console(highlight=False, emoji=False).print(renderable)
 
 
 def emit(values: dict[str, Any]) -> None:
