@@ -157,12 +157,14 @@ def compare_releases(commit: str, repeats: int) -> None:
     targets = {}
     with tempfile.TemporaryDirectory() as source, tempfile.TemporaryDirectory() as work:
         releases = environments(commit or LAST_RELEASE, Path(source))
-        folder = Path(work)
-        (folder / "train.py").write_text(script)
-        found_consortium(folder, "aes", {name: ("rows", {"x": ["1"]}) for name in "abc"})
+        # Each release reads its own trial, which has its own default algorithm.
+        turns = [(releases[name], Path(work, name)) for name in ("now", "earlier")]
+        for _, folder in turns:
+            folder.mkdir()
+            (folder / "train.py").write_text(script)
+            found_consortium(folder, "aes", {name: ("rows", {"x": ["1"]}) for name in "abc"})
         for name, (seconds, runs) in cases.items():
-            # The earlier release comes last, so both can read the trial that stays.
-            pairs = [(seconds(releases["now"], folder), seconds(releases["earlier"], folder)) for _ in range(runs)]
+            pairs = [[seconds(*turn) for turn in turns] for _ in range(runs)]
             now, before = map(statistics.median, zip(*pairs, strict=True))
             worst = max(one / other for one, other in pairs)
             print(f"{name:<30}{now:6.2f} s, earlier {before:6.2f} s: {now / before:.2f}, worst {worst:.2f}", flush=True)

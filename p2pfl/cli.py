@@ -1,8 +1,10 @@
 """The command line: puts the groups of commands together, and turns every error into one line and an exit code."""
 
+import copy
 import re
 import sys
 from collections.abc import Iterator, Sequence
+from functools import cache
 from importlib.util import find_spec
 from typing import Annotated, Any, NoReturn
 
@@ -193,7 +195,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     debug = "--debug" in given[:end]
     given[:end] = _with_values([argument for argument in given[:end] if argument != "--debug"])
     try:
-        code = app(given, prog_name="p2pfl", standalone_mode=False, obj=debug)
+        code = _app_for(given[0] if given else "")(given, prog_name="p2pfl", standalone_mode=False, obj=debug)
     except (KeyboardInterrupt, typer.Abort):
         code = INTERRUPTED
     except Exception as error:
@@ -203,6 +205,18 @@ def main(arguments: Sequence[str] | None = None) -> None:
     if code == INTERRUPTED:  # typer returns this for a KeyboardInterrupt inside a command
         sys.stderr.write("stopped\n")
     sys.exit(code if isinstance(code, int) else 0)
+
+
+@cache
+def _app_for(word: str) -> typer.Typer:
+    """Return `app` with only the group of this command, if there is one. typer builds all its commands at each call."""
+    for group, name, _ in GROUPS:
+        if word in (_commands_of(group) if name is None else [name]):
+            part = copy.copy(app)
+            part.registered_commands = group.registered_commands if name is None else []
+            part.registered_groups = [each for each in app.registered_groups if each.typer_instance is group]
+            return part
+    return app
 
 
 def _with_values(arguments: Sequence[str]) -> Iterator[str]:

@@ -30,7 +30,7 @@ def algorithm_of(training: TrainingTerms, averaging: AveragingTerms) -> Algorith
             raise InvalidConfig("training.options: d-psgd has no options; local-sgd is the same algorithm with options")
         return None
     if traits.is_own:
-        _verify_traits(training, averaging)
+        verify_traits(training, averaging)
         return None
     from p2pfl.learning.algorithms.factory import make_algorithm  # noqa: PLC0415 - loads torch
 
@@ -56,10 +56,11 @@ def fitting(algorithm: Algorithm, training: TrainingTerms, averaging: AveragingT
         )
     if traits.is_own and algorithm.needs != "row" and averaging.weights != "equal":
         raise InvalidConfig(f"averaging.weights: {name} needs mixing whose columns sum to 1; set equal weights")
-    _verify_traits(training, averaging)
+    verify_traits(training, averaging)
     return algorithm
 
 
-def _verify_traits(training: TrainingTerms, averaging: AveragingTerms) -> None:
+def verify_traits(training: TrainingTerms, averaging: AveragingTerms) -> None:
+    """Raise `InvalidConfig` if the algorithm's traits conflict with other terms. This needs no torch."""
     if refusal := refusal_of(sketch({"training": training, "averaging": averaging}), Refused.TRAINING):
         raise InvalidConfig(refusal)

@@ -101,6 +101,14 @@ def test_commands_that_train_nothing_do_not_load_torch(folder: Path) -> None:
     assert ended.returncode == 0, ended.stderr
 
 
+def test_the_default_algorithm_of_scripts_is_shown_without_torch(folder: Path) -> None:
+    text = (folder / CHARTER).read_text()
+    (folder / "spectral.toml").write_text(text.replace('"d-psgd"', '"spectral"'))
+    ended = python(LOADED, "torch", "charter show spectral.toml", folder=folder)
+    assert ended.returncode == 0, ended.stderr
+    assert "rounds of spectral" in ended.stdout
+
+
 def test_status_needs_no_numpy_and_a_trial_starts_its_first_copy_before_torch(folder: Path) -> None:
     program = f"{LOADED}import p2pfl.trial.report, p2pfl.trial.run\nassert 'torch' not in sys.modules"
     ended = python(program, "numpy", "status ant", folder=folder)

@@ -22,7 +22,7 @@ from p2pfl.gossip.group.grouping import cohort_size, combines_groups, group_coun
 from p2pfl.gossip.group.plan import GroupPlan
 from p2pfl.gossip.round.longest_update import SLACK
 from p2pfl.gossip.round.rules import MIN_MASKED, max_colluders, threshold, tolerates
-from p2pfl.learning.training_terms import algorithm_of
+from p2pfl.learning.training_terms import algorithm_of, verify_traits
 from p2pfl.node.charter.training_deadline import pace_advice
 from p2pfl.node.jobs.training.star_price import graph_warnings, star_price, sums_of
 from p2pfl.node.jobs.training.summary import what_script_losses_show
@@ -127,6 +127,9 @@ def _describe_algorithm(charter: Charter) -> Iterator[str]:
         if charter.training.options:
             yield f"          its options: {charter.training.options}"
     try:
+        if charter.training.traits.extrapolates and not charter.training.options:
+            verify_traits(charter.training, charter.averaging)
+            return  # The default of scripts has nothing to add, and its class would load torch.
         algorithm = algorithm_of(charter.training, charter.averaging)
     except InvalidConfig as error:
         yield f"          {error}"
