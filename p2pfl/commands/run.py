@@ -12,6 +12,7 @@ import typer
 
 from p2pfl.commands.common import SUITES_HELP, Changes, ParameterOptions, TopologyOption, refuse_options, say
 from p2pfl.core.errors import InvalidConfig, RoundFailed
+from p2pfl.core.imports import without_collection
 from p2pfl.core.text import counted, quoted
 
 if TYPE_CHECKING:
@@ -160,11 +161,12 @@ def run(
         return
     refuse_options(context, ("job", "alone", "follow"), "applies only with --config FOLDER")
     script = script_named(target, is_module=module)
-    from p2pfl.core.settings import merged, settings_from
-    from p2pfl.core.terms.series import combinations, grid_from
-    from p2pfl.node.charter.chosen_topology import nodes_of, with_topology
-    from p2pfl.node.charter.noise_terms import epsilon_from
-    from p2pfl.trial.settings import TrialSettings
+    with without_collection():
+        from p2pfl.core.settings import merged, settings_from
+        from p2pfl.core.terms.series import combinations, grid_from
+        from p2pfl.node.charter.chosen_topology import nodes_of, with_topology
+        from p2pfl.node.charter.noise_terms import epsilon_from
+        from p2pfl.trial.settings import TrialSettings
 
     terms: dict[str, Any] = {"training": {"rounds": rounds or USUAL_ROUNDS}}
     if topology is not None:
@@ -372,12 +374,16 @@ def _run_trials(settings: "TrialSettings", grid: dict[str, Any], wanted: Path | 
 
 
 def _run_trial(settings: "TrialSettings", wanted: Path | None, *, debug: bool) -> tuple["Result", Path]:
-    from p2pfl.trial.copies import LOG_FILE, ScriptFailed
     from p2pfl.trial.folder import trial_folder
-    from p2pfl.trial.report import write_report
-    from p2pfl.trial.run import Trial
+    from p2pfl.trial.peers import start_fork_server
 
     with trial_folder(wanted) as folder:
+        start_fork_server()  # Its imports take another core while this process does its own.
+        with without_collection():
+            from p2pfl.trial.copies import LOG_FILE, ScriptFailed
+            from p2pfl.trial.report import write_report
+            from p2pfl.trial.run import Trial
+
         say(f"trial of {quoted(settings.script)}; the script's output goes to {quoted(folder)}/*/{LOG_FILE}")
         try:
             result = Trial(folder, settings, say, debug=debug).run()

@@ -64,11 +64,16 @@ def create_peers(
     return federation
 
 
-def preload_peers() -> None:
-    """Let the process from which the peers are forked import its libraries, and import those of `create_peers`."""
+def start_fork_server() -> None:
+    """Let the process from which the peers are forked import its libraries. Returns at once."""
     with _restoring_environment():
         os.environ["PYTHONSAFEPATH"] = "1"  # No file of the user's project may take the place of a module there.
         preload(PRELOADED)
+
+
+def preload_peers() -> None:
+    """Start the peers' fork server if it does not run yet, and import the libraries of `create_peers`."""
+    start_fork_server()
     with without_collection():
         import_module("p2pfl.trial.local_federation")
 
