@@ -118,6 +118,11 @@ def _value_in_help(option: TyperOption, ctx: Any) -> str | None:
 class _Root(TyperGroup):
     """The root command. Its help has only `MAIN_COMMANDS`, and `--help-all` begins with them."""
 
+    @property
+    def all_names(self) -> list[str]:
+        """The first words of all commands, including those that `_app_for` has left out."""
+        return [word for group, name, _ in GROUPS for word in _first_words(group, name)]
+
     def format_help(self, ctx: Any, formatter: Any) -> None:
         if ctx.meta.get("help_all"):
             super().format_help(ctx, formatter)
@@ -211,7 +216,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
 def _app_for(word: str) -> typer.Typer:
     """Return `app` with only the group of this command, if there is one. typer builds all its commands at each call."""
     for group, name, _ in GROUPS:
-        if word in (_commands_of(group) if name is None else [name]):
+        if word in _first_words(group, name):
             part = copy.copy(app)
             part.registered_commands = group.registered_commands if name is None else []
             part.registered_groups = [each for each in app.registered_groups if each.typer_instance is group]
@@ -291,7 +296,11 @@ def _names() -> Iterator[str]:
 def _left_out_commands() -> Iterator[str]:
     for group, name, _ in ALL_GROUPS:
         if group in LEFT_OUT:
-            yield from _commands_of(group) if name is None else [name]
+            yield from _first_words(group, name)
+
+
+def _first_words(group: typer.Typer, name: str | None) -> list[str]:
+    return list(_commands_of(group)) if name is None else [name]
 
 
 def _commands_of(group: typer.Typer) -> Iterator[str]:

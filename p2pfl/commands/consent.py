@@ -30,7 +30,7 @@ class Consent:
     """
 
     def __init__(self, context: typer.Context, *, yes: bool) -> None:
-        self._commands = {"--version", *getattr(context.find_root().command, "commands", ())}
+        self._commands = {"--version", *getattr(context.find_root().command, "all_names", ())}
         self.is_given = yes
         self._asks = not yes
         self._seconds = ANSWER_SECONDS

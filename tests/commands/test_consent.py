@@ -6,12 +6,12 @@ import sys
 import pytest
 import typer
 
-from p2pfl.cli import app
+from p2pfl.cli import _app_for
 from p2pfl.commands import consent
 from p2pfl.commands.consent import Consent
 from p2pfl.core.errors import InvalidConfig
 
-CONTEXT = typer.Context(typer.main.get_command(app))
+CONTEXT = typer.Context(typer.main.get_command(_app_for("approve")))
 
 
 @pytest.fixture

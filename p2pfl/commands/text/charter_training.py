@@ -127,7 +127,7 @@ def _describe_algorithm(charter: Charter) -> Iterator[str]:
         if charter.training.options:
             yield f"          its options: {charter.training.options}"
     try:
-        if charter.training.traits.extrapolates and not charter.training.options:
+        if charter.training.traits.starts_ahead and not charter.training.options:
             verify_traits(charter.training, charter.averaging)
             return  # The default of scripts has nothing to add, and its class would load torch.
         algorithm = algorithm_of(charter.training, charter.averaging)

@@ -208,7 +208,14 @@ def remove_file(path: Path) -> None:
         path.unlink(missing_ok=True)
     finally:
         if held is not None:
-            threading.Thread(target=held.close, daemon=True).start()
+            _close_in_background(held)
+
+
+def _close_in_background(file: BinaryIO) -> None:
+    try:
+        threading.Thread(target=file.close, daemon=True).start()
+    except RuntimeError:  # The system allows no further thread.
+        file.close()
 
 
 def store_failed(path: Path, error: OSError) -> StoreFailed:
