@@ -80,7 +80,7 @@ from p2pfl.node.jobs.training.participation import own_figures
 from p2pfl.node.jobs.training.round_log import begin_log
 from p2pfl.node.jobs.training.settled_model import agrees_with_result
 from p2pfl.node.jobs.training.star_price import graph_warnings
-from p2pfl.node.jobs.training.summary import SCRIPT, summarize, training_facts
+from p2pfl.node.jobs.training.summary import summarize, training_facts
 from p2pfl.node.jobs.training.unfinished import average_rounds
 from p2pfl.node.jobs.training.verdict import (
     has_local_bound,
@@ -152,7 +152,7 @@ class Training(Kind[Charter]):
         scope = Scope(rounds=charter.rounds, steps=steps, parameters=charter.model.parameters)
         if charter.contributions is not None:
             return replace(scope, needs_person="it tells all members how good this member's data is")
-        if charter.task.source == SCRIPT:
+        if charter.is_script:
             return replace(scope, needs_person="somebody has to run a script for it")
         if hashes := tuple(code_files(charter).values()):
             # The configuration in the initial model decides what the task builds from `Task.pretrained`.
@@ -266,7 +266,7 @@ class Training(Kind[Charter]):
         home = home_of(job)
         charter = job.charter
         if not has_finished(home.run_path, charter):
-            runtime.progress(WAITS_FOR_SCRIPT if charter.task.source == SCRIPT else "loading the data")
+            runtime.progress(WAITS_FOR_SCRIPT if charter.is_script else "loading the data")
             from p2pfl.gossip.group.events import JoinFailed  # noqa: PLC0415 - only a running job needs it
             from p2pfl.gossip.sharing.machine import NotEvaluated  # noqa: PLC0415 - only a running job needs it
             from p2pfl.node.jobs.training.run import run_charter  # noqa: PLC0415 - loads torch
@@ -518,7 +518,7 @@ def dropped_bound_warnings(job: Job[Charter]) -> tuple[str, ...]:
     This imports a task's file, to see whether it is a loop. A policy gets here only if it lists that file's hash.
     """
     charter = job.charter
-    if not is_unbounded(charter) or charter.task.source == SCRIPT:
+    if not is_unbounded(charter) or charter.is_script:
         return ()
     if charter.task.source not in BUILT_IN:
         from p2pfl.learning.task import LoopTask, load_agreed_task  # noqa: PLC0415 - loads torch
@@ -636,7 +636,7 @@ def _data_report(job: OwnJob[Charter]) -> _DataReport:
         InvalidConfig: the data does not fit.
     """
     charter = job.charter
-    if charter.task.source == SCRIPT:
+    if charter.is_script:
         return _DataReport(0, tuple(_private_script_notes(job)))
     table = _table_of(charter)
     if table is None:

@@ -20,7 +20,6 @@ from p2pfl.node.jobs.training.summary_shared import monitor_facts, shared_facts
 from p2pfl.node.jobs.training.traffic import traffic_text
 from p2pfl.node.jobs.training.verdict import has_several_groups, is_unbounded, judge_training, missing_bound
 
-SCRIPT = "script"
 """The built-in task under which each member trains with a script of its own."""
 _CODE_HASHES = "others learn hashes of your script and its local modules, unless you pass compare_code=False"
 _PART_OF_TOTALS = "your part of each shared total, with secure aggregation"
@@ -125,7 +124,7 @@ def _reads(charter: Charter) -> str:
 
 def _task_reads(charter: Charter) -> str:
     task = charter.task
-    if task.source == SCRIPT:
+    if charter.is_script:
         return "the data that the training script loads"
     if task.source != "tabular" or task.table is None:
         return f"the examples of the built-in task {task.source}"
@@ -175,7 +174,7 @@ def _beside_updates(charter: Charter, judgment: Judgment) -> Iterator[tuple[str,
 
 def what_script_losses_show(charter: Charter) -> list[str]:
     """Return what the others learn from early stopping among scripts; nothing for any other training."""
-    if charter.task.source != SCRIPT or charter.training.loss_patience is None:
+    if not charter.is_script or charter.training.loss_patience is None:
         return []
     is_divided = has_several_groups(charter) or charter.averaging.combine_groups
     whom = "all members and over each group" if is_divided else "all members"
@@ -229,7 +228,7 @@ def _noise(charter: Charter, *, has_persons: bool) -> str:
 def _code(job: Job[Charter]) -> Iterator[Fact]:
     task = job.charter.task
     has_own_algorithm = job.charter.training.traits.is_own
-    if task.source == SCRIPT:
+    if job.charter.is_script:
         own = "your own script, which calls p2pfl.join"
         if not has_own_algorithm:
             own += f"; you run no code from {job.proposer}"
@@ -263,6 +262,6 @@ def _algorithm(job: Job[Charter]) -> Iterator[Fact]:
         yield Fact("code", "its file", f"read it first: {job.files / name} (SHA-256 {sha256})")
     if not training.files and training.rounds:
         name = "fedavg" if training.traits.is_fedavg else training.algorithm
-        yield Fact("code", "algorithm", name, is_prominent=job.charter.task.source == SCRIPT)
+        yield Fact("code", "algorithm", name, is_prominent=job.charter.is_script)
     if training.options:
         yield Fact("code", "its options", json.dumps(training.options))
