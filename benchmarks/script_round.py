@@ -214,6 +214,7 @@ def trial(
     *,
     adam: bool = False,
     bits: int = 32,
+    algorithm: str | None = None,
     interval: float = 1,
 ) -> dict[str, float]:
     """Run a trial; return a round's time, and the peaks of a peer's memory and of the disk, sampled at an interval.
@@ -223,6 +224,8 @@ def trial(
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name) / "trial"
         options = ["--peers", peers, "--rounds", rounds, "--run", folder, "--set", f"averaging.bits={bits}"]
+        if algorithm is not None:
+            options += ["--set", f"training.algorithm={algorithm}"]
         if auc == "shared":
             options.append("--share-metrics")
         options += ["--", "--member", weights, base_bytes, int(auc is not None), int(adam)]
@@ -338,6 +341,7 @@ def parsed_options() -> argparse.Namespace:
     parser.add_argument("--adam", action="store_true", help="in the part weights, also store AdamW's state each round")
     parser.add_argument("--peers", type=int, default=4, help="in the part peak")
     parser.add_argument("--bits", type=int, choices=(32, 16), default=32, help="in the part peak")
+    parser.add_argument("--algorithm", help="in the part peak, in place of the default")
     parser.add_argument("--repeats", type=int, default=3, help="in the part release")
     parser.add_argument("--member", type=int, nargs=4, help=argparse.SUPPRESS)
     parser.add_argument("--compared-member", type=int, nargs=2, help=argparse.SUPPRESS)
@@ -373,7 +377,13 @@ def main() -> None:
         weights = int(options.millions * 1e6)
         tiny = trial(3, 4, ADAPTER_WEIGHTS, interval=0.2)
         peak = figures["peak"] = trial(
-            options.peers, options.rounds, weights, adam=True, bits=options.bits, interval=0.1
+            options.peers,
+            options.rounds,
+            weights,
+            adam=True,
+            bits=options.bits,
+            algorithm=options.algorithm,
+            interval=0.1,
         )
         name = "copies_in_memory" if options.bits == 32 else "copies_in_memory_16"
         values[name] = (peak["peer_bytes"] - tiny["peer_bytes"]) / (4 * weights)
