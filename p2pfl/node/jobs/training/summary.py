@@ -20,7 +20,6 @@ from p2pfl.node.jobs.training.summary_shared import monitor_facts, shared_facts
 from p2pfl.node.jobs.training.traffic import traffic_text
 from p2pfl.node.jobs.training.verdict import has_several_groups, is_unbounded, judge_training, missing_bound
 
-"""The built-in task under which each member trains with a script of its own."""
 _CODE_HASHES = "others learn hashes of your script and its local modules, unless you pass compare_code=False"
 _PART_OF_TOTALS = "your part of each shared total, with secure aggregation"
 MAX_NAMED = 40
