@@ -122,9 +122,9 @@ ALONE = $(sort $(shell grep -rl --include='test_*.py' 'mark\.alone' tests))
 MAIN_ALONE = $(filter $(MAIN) $(MAIN:=/%),$(ALONE))
 KEEP_GOING := --no-print-directory --keep-going
 
-# Runs the quick tests that are `alone` in the files $(1). Then, also after a failure, it runs the others of $(2).
+# Runs the quick tests that are `alone` in the files $(1), if any. Then, also after a failure, it runs the others of $(2).
 define quick_tests
-$(BIN)/python -m pytest -m "alone and not long" $(1); alone=$$?; \
+$(if $(1),$(BIN)/python -m pytest -m "alone and not long" $(1),true); alone=$$?; \
     $(BIN)/python -m pytest -m "not alone and not long" -n 2 --dist worksteal $(2) && exit $$alone
 endef
 

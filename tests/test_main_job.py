@@ -8,7 +8,7 @@ from tests.docs.handbook import blocks_of
 from tests.docs.session import run_in_one_shell, text_of
 from tests.script_job import verify_script_job
 
-pytestmark = [pytest.mark.alone, pytest.mark.timeout(900)]
+pytestmark = pytest.mark.timeout(900)
 
 
 def test_the_script_of_the_readme_gains_from_gossip_on_a_ring(tmp_path):
