@@ -64,13 +64,14 @@ def faults():
 class Steps:
     steps = None
 
-    def train(self, vector, *_, members):
+    def train(self, vector, *_, members, has_average):
         np.ones(8 << 20, np.uint8)
         before = faults()
         for _ in range(16):
             np.ones(8 << 20, np.uint8)
         self.faults = faults() - before
-        return types.SimpleNamespace(vector=vector, loss=0.0, steps=16, note="", ended_in=None, clipped=False)
+        unused = {"note": "", "ended_in": None, "reach": None, "clipped": False}
+        return types.SimpleNamespace(vector=vector, loss=0.0, steps=16, **unused)
 
     def begin_state(self):
         return bytes
