@@ -158,9 +158,10 @@ class Copy:
         code = self._process.poll()  # first, so that the last events of an ended copy are read
         with (self.role.folder / EVENTS_FILE).open("rb") as file:
             file.seek(self._bytes_read)
-            lines = [line for line in file if line.endswith(b"\n")]
+            # The copy may be writing the last line. Read line by line, its rest could come as a line of its own.
+            *lines, _ = file.read().split(b"\n")
         for line in lines:
-            self._bytes_read += len(line)
+            self._bytes_read += len(line) + 1
             self._note(json.loads(line))
         if code is None:
             return

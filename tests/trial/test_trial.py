@@ -1,15 +1,17 @@
 """A trial's options, folder and result, without peers."""
 
+import io
 import math
 import os
 import sys
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
 from p2pfl.core.errors import InvalidConfig, RoundFailed
 from p2pfl.node.consortium.like_trial import names_trial, settings_like
-from p2pfl.script.role import Role
+from p2pfl.script.role import EVENTS_FILE, Role
 from p2pfl.script.runner import command_for
 from p2pfl.trial.copies import Copy, Record, ScriptFailed, Split
 from p2pfl.trial.folder import trial_folder
@@ -94,6 +96,35 @@ def test_a_copy_that_ends_too_soon_fails_with_its_last_lines(tmp_path, code, gat
     with pytest.raises(ScriptFailed, match=message) as raised:
         copy.poll()
     assert raised.value.output == "usage\n"
+
+
+def test_an_event_that_is_completed_while_the_launcher_reads_it_comes_whole(tmp_path, monkeypatch):
+    role = Role(str(tmp_path), "local-only", 0, peers=3, alpha=None, seed=0, launcher=0)
+    copy = Copy(role, [], {}, SimpleNamespace(start=lambda *_: SimpleNamespace(poll=lambda: None)))
+    events = role.folder / EVENTS_FILE
+    events.write_bytes(b'{"event": "planned", "total_steps": 1')
+    rest = [b"20}\n"]
+
+    class Growing(io.RawIOBase):
+        """A write that crosses a page shows in two parts."""
+
+        def __init__(self, file):
+            self.file, self.seek = file, file.seek
+
+        readable = seekable = lambda _: True
+
+        def readinto(self, buffer):
+            if not (count := self.file.readinto(buffer)) and rest:
+                self.file.write(rest[0])
+                self.file.seek(-len(rest.pop()), os.SEEK_CUR)
+            return count
+
+    with events.open("r+b", buffering=0) as file, monkeypatch.context() as patch:
+        patch.setattr(Path, "open", lambda *_: io.BufferedReader(Growing(file)))
+        copy.poll()
+    assert (rest, copy.record.total_steps) == ([], None)
+    copy.poll()
+    assert copy.record.total_steps == 120
 
 
 def test_the_table_has_the_last_and_the_best_mean():
