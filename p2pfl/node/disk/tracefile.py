@@ -3,6 +3,7 @@
 It is rotated over two files, so a long run lacks its first rounds; `trace_begins` says from where it is complete.
 """
 
+import os
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
@@ -15,6 +16,7 @@ from p2pfl.core.trace import Entry, Event, PeerStarted, RoundEnded, decode_entry
 TRACE_FILE = "trace.jsonl"
 _STARTED_PREFIX = f'{{"event":"{PeerStarted.name}",'.encode()
 _ROUND_PREFIX = f'{{"event":"{RoundEnded.name}",'.encode()
+_TAIL_BYTES = 4096
 MAX_BYTES = LoggingConfig().trace_bytes
 
 
@@ -48,7 +50,10 @@ class TraceWriter:
 
     def _open(self, path: Path) -> None:
         self._file = path.open("a", buffering=1, encoding="utf-8")
-        self._size = path.stat().st_size
+        self._size = _whole_bytes(path)
+        # A full disk or a crash can leave half a line, which would spoil the next one.
+        if self._size < path.stat().st_size:
+            self._file.truncate(self._size)
 
     def write(self, event: Event) -> None:
         """Append an event.
@@ -90,9 +95,8 @@ class TraceReader:
         self._offset = 0
         self._starts_at_older_file = not skip
         if skip and path.exists():
-            status = path.stat()
-            self._offset = status.st_size
-            self._inode = status.st_ino
+            self._offset = _whole_bytes(path)
+            self._inode = path.stat().st_ino
 
     def read_new(self) -> Iterator[Entry]:
         """Yield the entries written since the last call, without a line that is still being written.
@@ -124,6 +128,18 @@ class TraceReader:
                 self._offset += len(line)
                 # Invalid UTF-8 is tolerated inside a JSON string. Elsewhere, it makes the line `Malformed`.
                 yield decode_entry(line.decode(errors="replace"))
+
+
+def _whole_bytes(path: Path) -> int:
+    """Return a file's size without an unfinished last line."""
+    with path.open("rb") as file:
+        end = file.seek(0, os.SEEK_END)
+        while end:
+            start = file.seek(max(0, end - _TAIL_BYTES))
+            if (last := file.read(end - start).rfind(b"\n")) >= 0:
+                return start + last + 1
+            end = start
+    return 0
 
 
 def _inode(path: Path) -> int | None:

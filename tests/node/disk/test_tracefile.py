@@ -182,3 +182,17 @@ def test_a_trace_that_was_put_aside_twice_speaks_from_its_oldest_file_on(tmp_pat
     with path.open("a") as file:
         file.write('{"event":"round","at":half a line\n')
     assert kept[0] == trace_begins(path)
+
+
+@pytest.mark.parametrize("before", [[], ["first"]])
+@pytest.mark.parametrize("torn", [10, 9000])
+def test_half_a_line_from_a_full_disk_spoils_no_later_one(tmp_path, before, torn):
+    path = tmp_path / TRACE_FILE
+    lines = [encode_entry(Entry(1.0, 0, 0, Note(text))) + "\n" for text in (*before, "x" * 9000)]
+    path.write_text("".join(lines[:-1]) + lines[-1][:torn])
+    live = TraceReader(path, skip=True)
+    writer = TraceWriter(path, lambda: (0, 0))
+    writer.write(Note("again"))
+    writer.close()
+    assert notes(read_trace(path)) == [*before, "again"]
+    assert notes(list(live.read_new())) == ["again"]
