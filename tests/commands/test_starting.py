@@ -109,6 +109,13 @@ def test_the_default_algorithm_of_scripts_is_shown_without_torch(folder: Path) -
     assert "rounds of spectral" in ended.stdout
 
 
+def test_the_default_algorithm_on_a_graph_is_shown_with_its_options(folder, capsys):
+    path = folder / "diffusion.toml"
+    path.write_text((folder / CHARTER).read_text().replace('"d-psgd"', '"spectral-diffusion"'))
+    run("charter", "show", str(path))
+    assert "spectral-diffusion: gain 0.5, decay 0.1" in capsys.readouterr().out
+
+
 def test_status_needs_no_numpy_and_a_trial_starts_its_first_copy_before_torch(folder: Path) -> None:
     program = f"{LOADED}import p2pfl.trial.report, p2pfl.trial.run\nassert 'torch' not in sys.modules"
     ended = python(program, "numpy", "status ant", folder=folder)

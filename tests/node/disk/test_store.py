@@ -383,3 +383,13 @@ def test_a_removed_file_loses_its_name_at_once_and_is_not_kept_open(tmp_path, si
         thread.join()
     assert len(list(Path("/dev/fd").iterdir())) <= descriptors
     store.remove_file(tmp_path / "old")
+
+
+def test_a_large_file_is_removed_even_if_no_thread_can_start(tmp_path, monkeypatch):
+    def refuse(_):
+        raise RuntimeError("can't start new thread")
+
+    monkeypatch.setattr(threading.Thread, "start", refuse)
+    (tmp_path / "old").write_bytes(bytes(store.LARGE_FILE))
+    store.remove_file(tmp_path / "old")
+    assert not list(tmp_path.iterdir())
