@@ -62,10 +62,10 @@ $(PLAIN_STAMP): $(INSTALLED_FROM)
 	$(FIRST_GPU_CHECK)
 	@touch $@
 
-# Its tests import few of the installed modules, and store the bytecode of those.
+# Its tests import few of the installed modules, and store the bytecode of those. An earlier installation has checked the GPU.
 $(TEST_STAMP): $(INSTALLED_FROM)
 	$(call install_editable,.[test])
-	$(FIRST_GPU_CHECK)
+	$(if $(wildcard $(PLAIN_STAMP)),,$(FIRST_GPU_CHECK))
 	@touch $@
 
 $(STAMP): $(INSTALLED_FROM)
