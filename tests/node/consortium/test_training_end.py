@@ -1,5 +1,6 @@
 """The model with which a member ends a training job, if it has fetched the result, or the job continues another."""
 
+from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
@@ -8,6 +9,7 @@ import trio
 
 from p2pfl.commands.text.jobs import list_jobs, result_lines
 from p2pfl.core.ledger import End
+from p2pfl.core.trace import RoundEnded
 from p2pfl.gossip.consortium.results import ReportedModels
 from p2pfl.gossip.consortium.status import job_status
 from p2pfl.gossip.overlay.settle import why_unproven
@@ -16,9 +18,11 @@ from p2pfl.node.consortium import decisions, process, runner
 from p2pfl.node.consortium.files import RESULT, path_for
 from p2pfl.node.disk.run_files import AVERAGE_FILE, BEST_FILE, MODEL_FILE
 from p2pfl.node.disk.start_file import metadata_in, write_over
+from p2pfl.node.disk.tracefile import MAX_BYTES, TRACE_FILE, TraceWriter, older_of
 from p2pfl.node.jobs.kind import Result
 from p2pfl.node.jobs.training.best_average import OwnBest
-from p2pfl.node.jobs.training.ending import model_warning
+from p2pfl.node.jobs.training.contributions.terms import published
+from p2pfl.node.jobs.training.ending import end_trace_of_fetched, model_warning
 from p2pfl.node.jobs.training.job import KIND, home_of
 from p2pfl.node.jobs.training.setup import Peer
 from p2pfl.web.outcomes import of_training
@@ -87,6 +91,36 @@ def fetch(banks, spoiled, monkeypatch, *, dies=False):
     assert end == spoiled.end
     decisions.end(bank.file, bank.signer, entries, end)
     banks.carry()
+
+
+def with_trace_bytes(job, size):
+    config = job.home.config
+    config = config.model_copy(update={"logging": config.logging.model_copy(update={"trace_bytes": size})})
+    return home_of(replace(job, home=replace(job.home, config=config)))
+
+
+def test_a_small_trace_limit_loses_no_round_that_is_paid_for(banks):
+    job = in_force(banks, target="default", epsilon="none", contributions=True, training={"rounds": 200})
+    home = with_trace_bytes(job, 10_000)
+    path = home.run_path / TRACE_FILE
+    trace = TraceWriter(path, lambda: (0, 0), home.config.logging.trace_bytes)
+    for number in range(200):
+        trace.write(RoundEnded(number, 1.0, (), {}, None, 0.0, False, outcome="full"))
+    trace.close()
+    assert published(job, path, Result("", 200)).figures["summed"] == 200
+
+
+def test_a_member_that_fetches_the_result_keeps_a_trace_above_the_default_limit(banks):
+    home = with_trace_bytes(in_force(banks, target="default", epsilon="none"), 2 * MAX_BYTES)
+    path = home.run_path / TRACE_FILE
+    home.run_path.mkdir(exist_ok=True)
+    save_model(home.run_path / MODEL_FILE, torch.nn.Linear(1, 1), {})
+    older_of(path).write_text("older\n")
+    with path.open("wb") as file:  # a sparse file
+        file.seek(MAX_BYTES)
+        file.write(b"\n")
+    end_trace_of_fetched(home, rounds=1)
+    assert older_of(path).stat().st_size == len("older\n")
 
 
 def test_a_fetched_average_is_judged_and_so_is_a_job_that_continues_it(banks, spoiled, monkeypatch):

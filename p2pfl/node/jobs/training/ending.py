@@ -79,7 +79,7 @@ def mark_unjudged(home: Home, reason: str) -> str:
 def end_trace_of_fetched(home: Home, rounds: int) -> None:
     """End the trace of a member that has fetched a job's result, so that the commands for a run's model work."""
     has_last_average = "best_rounds" not in metadata_in(home.run_path / MODEL_FILE)
-    trace = TraceWriter(home.run_path / TRACE_FILE, traffic=lambda: (0, 0))  # no bytes received or sent
+    trace = TraceWriter(home.run_path / TRACE_FILE, traffic=lambda: (0, 0), max_bytes=home.config.logging.trace_bytes)
     trace.write(Note("the others ended this training without this member, and it has fetched their last average"))
     trace.write(PeerFinished("done", rounds, agreed=has_last_average, reason=model_warning(home.run_path)))
     trace.close()
