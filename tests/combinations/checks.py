@@ -65,7 +65,13 @@ class Outcome:
         lacking = {name for name, distance in distances.items() if distance > 1e-4}
         # A script whose budget is spent gets no further start, and only a start has the outer step.
         lacks_a_start = _pays_twice(self.row) and self.row.outer_step is not plain
-        return lacking <= ({UNLUCKY} if self.row.is_away or lacks_a_start else set())
+        return lacking <= ({UNLUCKY} if self.row.is_away or lacks_a_start else self._late_after_split)
+
+    @cached_property
+    def _late_after_split(self):
+        """The sites whose last link returned after `deadlines.reconnect`, as dials come at random times."""
+        names = self.names if "split" in self.row else []
+        return {name for name in names if any(line["outcome"] == "late" for line in self.job.trace(name, "round"))}
 
     def has_own_momentum(self, name):
         """Return whether a member's outer optimizer has missed averages. No reference says how it is to go on."""
@@ -84,10 +90,13 @@ class Outcome:
             if ended["event"] == "trained":  # A pass that a restarted script repeats does not count.
                 passes.setdefault(begun["epoch"], begun | {"gradients": ended["gradients"]})
         noises = {line["round"]: line["noise"] for line in lines_of(self.job.folders[name] / "uploads.jsonl")}
-        for line in self.job.trace(name, "round"):
-            if line["settling"]:
-                continue
-            own = [each for each in passes.values() if each["round"] == line["round"] and line["steps"]]
+        lines = [line for line in self.job.trace(name, "round") if not line["settling"]]
+        # A peer may end a round without its slow script, and count those steps in the next, which then has no pass.
+        with_pass = {each["round"] for each in passes.values()}
+        counted = [line["round"] for line in lines if line["steps"]]
+        trained = {round if round in with_pass else round - 1 for round in counted}
+        for line in lines:
+            own = [each for each in passes.values() if each["round"] == line["round"] and line["round"] in trained]
             members = [*line["heard"], name] if line["outcome"] == "full" else line["heard"]
             noise = np.array(noises.get(line["round"]) or np.zeros(START.size))
             turn = Turn(
