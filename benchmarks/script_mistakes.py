@@ -37,6 +37,7 @@ from learning.numpy_members import HIDDEN, STATISTICS, STEPS, Learner, Model, Se
 
 import p2pfl
 from p2pfl.core.charter import Charter
+from p2pfl.core.machine import Trained
 from p2pfl.core.trace import Evaluated
 from p2pfl.core.vector_layout import VectorLayout
 from p2pfl.gossip.norm_bound import NormBound
@@ -126,11 +127,11 @@ def _kind_of(setting: Setting) -> str:
 
 @cache
 def charter_of(rounds: int) -> Charter:
-    """Return the default terms of a script's job."""
+    """Return the default terms of a script's job, but for the algorithm: members take a plain mean here."""
     with tempfile.TemporaryDirectory() as folder:
         start = Path(folder, "start.safetensors")
         p2pfl.save_model({"weight": np.zeros(1)}, start)
-        terms = {"training": {"rounds": rounds, "local_steps": STEPS}}
+        terms = {"training": {"rounds": rounds, "local_steps": STEPS, "algorithm": "fedavg"}}
         return draft_charter(Path(folder, "draft"), "members", "script", terms, start=start)
 
 
@@ -233,7 +234,7 @@ class Member:
 
     def check_bound(self, number: int, before: Model, average: Model) -> None:
         """Compare an average with the norm bound that a peer derives from its own updates."""
-        self._steps.note(SimpleNamespace(round=number, vector=_vector(self.model), steps=STEPS), _vector(before))
+        self._steps.note(Trained(number, _vector(self.model), None, STEPS), _vector(before))
         if (bound := self._steps.bound) is not None:
             radii_away = _distance(before, average) / bound.radius(1)
             self._steps.note_average(radii_away)
