@@ -18,7 +18,7 @@ import sys
 import tempfile
 from collections import defaultdict
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from statistics import fmean
 from typing import Any
@@ -56,6 +56,7 @@ class Selection:
     results: Results
     programs: Sequence[str] | None
     cells: int | None
+    epochs: int | None
     further_ways: Sequence[str]
 
     def runs(self, part: str, suite: Suite, *ways: str) -> list[Run]:
@@ -63,9 +64,10 @@ class Selection:
         ways = tuple(dict.fromkeys((*ways, *self.further_ways)))
         print(f"\n{part + ': members, alpha, seed':34}" + "".join(f"{way:>16}" for way in ways))
         runs = []
-        for name, (program, cells) in suite.items():
+        for name, (usual, cells) in suite.items():
             if self.programs and name not in self.programs:
                 continue
+            program = replace(usual, epochs=self.epochs or usual.epochs)
             for cell in cells[: self.cells]:
                 found = {way: self.results.score(f"{part}/{name}", program, cell, way) for way in ways}
                 diverged = [way for way, score in found.items() if score is None or score < 0]
@@ -215,6 +217,7 @@ def parse_options(parts: Sequence[str]) -> argparse.Namespace:
     parser.add_argument("--only", nargs="+", choices=parts, default=parts)
     parser.add_argument("--programs", nargs="+", metavar="NAME", help="only these programs, as the tables name them")
     parser.add_argument("--cells", type=int, help="only so many runs of each program")
+    parser.add_argument("--epochs", type=int, help="in place of each program's own; the targets are for those")
     parser.add_argument("--also", nargs="+", choices=WAYS, default=[], help="further ways to train")
     parser.add_argument("--seeds", type=int, default=3, help="for harm")
     parser.add_argument("--banking77", type=Path, metavar="FOLDER", help="has that dataset's train.csv and test.csv")
@@ -248,7 +251,9 @@ def main() -> None:
         "trial": check_trial,
     }
     options: argparse.Namespace = parse_options(list(parts))
-    selection: Selection = Selection(Results(options.results), options.programs, options.cells, options.also)
+    selection: Selection = Selection(
+        Results(options.results), options.programs, options.cells, options.epochs, options.also
+    )
     torch.set_num_threads(1)
     torch.set_flush_denormal(True)
     figures: dict[str, Any] = {}

@@ -87,7 +87,7 @@ class Results:
     def score(self, name: str, program: Program, cell: Cell, way: str) -> float | None:
         if way == "centralized":
             cell = Cell(1, None, cell.seed)
-        key = " ".join(map(str, (name, *cell, way)))
+        key = " ".join(map(str, (name, program.epochs, *cell, way)))
         if key not in self._scores:
             began = time.process_time()
             self._scores[key] = run(program, cell, WAYS[way])
