@@ -110,6 +110,17 @@ def test_a_small_trace_limit_loses_no_round_that_is_paid_for(banks):
     assert published(job, path, Result("", 200)).figures["summed"] == 200
 
 
+def test_the_trace_has_room_for_all_rounds_of_a_long_job_that_is_paid_for(banks):
+    job = in_force(banks, target="default", epsilon="none", contributions=True, training={"rounds": 300_000})
+    home = home_of(job)
+    path = home.run_path / TRACE_FILE
+    trace = TraceWriter(path, lambda: (0, 0))
+    absent = tuple(f"member-with-a-long-name-{number}" for number in range(63))
+    trace.write(RoundEnded(0, 1.0, absent, {}, None, 0.0, False, outcome="partial"))
+    trace.close()
+    assert home.config.logging.trace_bytes > 300_000 * path.stat().st_size
+
+
 def test_a_member_that_fetches_the_result_keeps_a_trace_above_the_default_limit(banks):
     home = with_trace_bytes(in_force(banks, target="default", epsilon="none"), 2 * MAX_BYTES)
     path = home.run_path / TRACE_FILE

@@ -50,7 +50,7 @@ from p2pfl.node.disk.shared_values import TOTALS, final_evaluation
 from p2pfl.node.disk.store import KEY_MODE, sha256_of, write_atomic
 from p2pfl.node.disk.table_warnings import keep_table_warnings
 from p2pfl.node.disk.tensor_file import tensors_digest, tensors_in
-from p2pfl.node.disk.tracefile import MAX_BYTES, TRACE_FILE
+from p2pfl.node.disk.tracefile import TRACE_FILE
 from p2pfl.node.disk.training_starts import Starts
 from p2pfl.node.disk.warnings_file import add_warning, read_warnings
 from p2pfl.node.jobs.kind import (
@@ -364,8 +364,8 @@ def home_of(job: OwnJob[Charter]) -> Home:
     config = job.home.config
     seed = 0  # a secret one for each job, whatever the member has set; see `p2pfl.node.disk.seed_file`
     log = config.logging.model_copy(update={"file": Path(config.logging.file).name})
-    if job.charter.contributions is not None:  # The rounds that are paid for are counted from the trace.
-        log = log.model_copy(update={"trace_bytes": max(log.trace_bytes, MAX_BYTES)})
+    if job.charter.contributions is not None:
+        log = log.model_copy(update={"trace_bytes": max(log.trace_bytes, contributions.trace_bytes(job.charter))})
     data = _task_settings(job)
     if job.charter.task.is_tabular_3:
         data = with_kept_answers(job.home.path, data, has_noise=job.charter.privacy is not None)

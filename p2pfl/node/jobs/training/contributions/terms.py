@@ -15,7 +15,7 @@ from p2pfl.core.contribution_terms import ContributionTerms, cost_of_rounds, hun
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.trace import RoundEnded
 from p2pfl.node.disk.store import sha256_of
-from p2pfl.node.disk.tracefile import TraceReader
+from p2pfl.node.disk.tracefile import MAX_BYTES, TraceReader
 from p2pfl.node.jobs.kind import Fact, OwnJob, Result, data_valuation
 from p2pfl.node.jobs.training.contributions.record import BASIS_FILE, FOLDER, note, read_record
 
@@ -25,6 +25,7 @@ MAX_WIDTH = 256
 """The most inputs and classes. With `MAX_TESTS`, it keeps a masked sum below its largest size."""
 MAX_TESTS = 1 << 23
 """The most private tests of whether a sum has too few rows to be shown; see `_verify_size`."""
+_TRACE_BYTES_PER_ROUND = 64_000  # A round's last event takes about 1,100 bytes among `MAX_MEMBERS`.
 
 
 def contribution_facts(charter: Charter) -> Iterator[Fact]:
@@ -128,6 +129,11 @@ def published(job: OwnJob[Charter], trace: Path, result: Result, **costs: float)
     note(job.folder, absent=dict(absences))  # This stays in the member's own record.
     basis = sha256_of(job.folder / FOLDER / BASIS_FILE, "the basis of the contributions")
     return replace(result, figures={"value": value, "summed": len(summed), **costs}, digests={"basis": basis})
+
+
+def trace_bytes(charter: Charter) -> int:
+    """Return a limit under which the trace keeps all of a job's rounds, since those paid for are counted from it."""
+    return max(MAX_BYTES, charter.rounds * _TRACE_BYTES_PER_ROUND)
 
 
 def _rounds_in_a_sum(trace: Path, training_rounds: int) -> list[RoundEnded]:
