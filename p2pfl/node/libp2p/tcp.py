@@ -153,6 +153,8 @@ class TcpListener(IListener):
                 while True:
                     try:
                         stream = await listener.accept()
+                    except trio.ClosedResourceError:
+                        return  # A connection had woken this task just before `abort`, too late to be cancelled.
                     except OSError as error:
                         # Probably there are no file descriptors left. Closing an unidentified connection frees one.
                         if not self._transport.make_room(error):

@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 import trio
 import trio.testing
+from multiaddr import Multiaddr
 
 from p2pfl.core.ids import PeerId
 from p2pfl.node.libp2p import tcp
@@ -194,6 +195,30 @@ def test_the_accept_loop_outlives_every_shortage() -> None:
             end[0].close()
 
     trio.run(run, clock=trio.testing.MockClock(autojump_threshold=0))
+
+
+@trio_test
+async def test_a_listener_closes_while_a_connection_arrives() -> None:
+    handled: list[Any] = []
+
+    async def handler(connection: Any) -> None:
+        handled.append(connection)
+
+    class AbortsOnceWoken(trio.abc.Instrument):
+        def before_task_step(self, task: trio.lowlevel.Task) -> None:
+            if task.name.endswith("TcpListener._serve"):
+                listener.abort()
+
+    listener = TcpListener(handler, TcpTransport(ByteCount()))
+    with socket.socket() as caller:
+        async with trio.open_nursery() as listener.background_nursery:
+            await listener.listen(Multiaddr("/ip4/127.0.0.1/tcp/0"))
+            await trio.testing.wait_all_tasks_blocked()
+            caller.connect(("127.0.0.1", int(listener.get_addrs()[0].value_for_protocol("tcp"))))
+            trio.lowlevel.add_instrument(AbortsOnceWoken())
+        assert not handled
+        with pytest.raises(ConnectionResetError):
+            caller.recv(1)
 
 
 @trio_test
