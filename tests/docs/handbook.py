@@ -177,8 +177,6 @@ class Federation:
 
     def _wait_for_rounds(self) -> None:
         def trains(member: Organization) -> bool:
-            if self._peers and (peer := self._peers[1][member]).poll():
-                raise AssertionError(f"the peer of {member.name} has failed: {peer.communicate()[0]}")
             home = member.folder / member.name
             if self._peers and "serve" in self._peers[0].text:
                 return len(Consortium(home).peer.linked) == len(MEMBERS) - 1
@@ -186,7 +184,12 @@ class Federation:
             # A table's first round only averages statistics, and leaves nothing to export.
             return trace.exists() and trace.read_text().count('"event":"round"') > 1
 
-        wait_until(lambda: sum(map(trains, self.members)) == len(self.members))
+        def all_train() -> bool:
+            for member, peer in self._peers[1].items() if self._peers else ():
+                assert not peer.poll(), f"the peer of {member.name} has failed: {peer.communicate()[0]}"
+            return all(map(trains, self.members))
+
+        wait_until(all_train)
 
 
 def wait_until(seen: Callable[[], bool]) -> None:
