@@ -25,7 +25,7 @@ from harness.calibration import report
 from sklearn.datasets import load_breast_cancer, load_diabetes, load_digits
 from sklearn.preprocessing import scale
 
-from p2pfl.learning.raw_tensor import RawTensor
+from p2pfl.learning.tensors.raw_tensor import RawTensor
 from p2pfl.script.mistakes.progress_watch import ProgressWatch
 
 MODELS = ("network", "softmax", "logistic", "linear")

@@ -30,9 +30,9 @@ from p2pfl.crypto.masking.gaussian import Gaussian
 from p2pfl.crypto.masking.noisy_words import private_words
 from p2pfl.crypto.masking.ring import Ring
 from p2pfl.crypto.suite import suite
+from p2pfl.learning.dp_sgd.steps import ExampleNoise
 from p2pfl.learning.task import Data, Examples
 from p2pfl.learning.tasks.tabular_3 import Tabular3
-from p2pfl.learning.trainers.private_trainer import ExampleNoise
 from p2pfl.learning.trainers.trainer import Trainer
 
 TARGET = 5.0

@@ -74,7 +74,7 @@ def measure(path: Path, megabytes: int, rounds: int, ranks: int, is_sharded: boo
     """Return the medians over the rounds of one federation."""
     first, *others = members(path, megabytes, WARM_ROUNDS + rounds + 1)
     context = multiprocessing.get_context("forkserver")
-    context.set_forkserver_preload(["torch._dynamo", "torch.distributed.fsdp", "p2pfl.script.ranks.meeting"])
+    context.set_forkserver_preload(["torch._dynamo", "torch.distributed.fsdp", "p2pfl.script.links.ranks.meeting"])
     scripts = [(first, megabytes, rank, ranks, is_sharded) for rank in range(ranks)]
     scripts += [(folder, megabytes, 0, 1, False) for folder in others]
     with context.Pool(len(scripts)) as pool:

@@ -42,7 +42,7 @@ from p2pfl.core.trace import Evaluated
 from p2pfl.core.vector_layout import VectorLayout
 from p2pfl.gossip.norm_bound import NormBound
 from p2pfl.gossip.own_steps import OwnSteps
-from p2pfl.learning.raw_tensor import RawTensor
+from p2pfl.learning.tensors.raw_tensor import RawTensor
 from p2pfl.node.charter.new_charter import draft_charter
 from p2pfl.node.jobs.training.improvement import no_improvement, note_loss
 from p2pfl.node.jobs.training.script.messages import Train, TrainAnswer

@@ -43,7 +43,7 @@ from p2pfl.node.jobs.training.script.messages import (
 from p2pfl.node.jobs.training.script.task import JoinedScript, ScriptLink
 from p2pfl.script.frameworks import weights_of
 from p2pfl.script.joined import Joined
-from p2pfl.script.peer_link import PeerLink
+from p2pfl.script.links.peer_link import PeerLink
 
 TENSORS = 50
 TARGETS = {"copies_in_time": 3.0, "copies_in_memory": 1.0}

@@ -15,8 +15,8 @@ from p2pfl.core.terms import AveragingTerms, TrainingTerms
 from p2pfl.core.terms.averaging import join_round
 from p2pfl.gossip.group.grouping import stars_in_order
 from p2pfl.learning.adam_moments import SharedMoments
+from p2pfl.learning.steps.local_steps import LocalSteps, Stepped
 from p2pfl.learning.trainers.algorithm_trainer import AlgorithmRounds
-from p2pfl.learning.trainers.local_steps import LocalSteps, Stepped
 from p2pfl.learning.trainers.rounds import Rounds, RoundTerms
 from p2pfl.learning.training_terms import algorithm_of
 from p2pfl.learning.vector import Vector, assign, flatten, lost_by_rounding

@@ -23,7 +23,7 @@ from p2pfl.crypto.masking.half_words import HalfWords, Ranges
 from p2pfl.crypto.masking.sum_header import WEIGHT_ONE
 from p2pfl.gossip.round.chunks import digest
 from p2pfl.learning.constants import float_buffers
-from p2pfl.learning.trainers.ranges import large_matrices, positions_of
+from p2pfl.learning.trainers.sum_encoding import large_matrices, positions_of
 from p2pfl.learning.vector import assign, flatten, layout
 
 MEMBERS = 4

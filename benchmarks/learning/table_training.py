@@ -8,9 +8,9 @@ import numpy as np
 import torch
 
 from p2pfl.core.charter import Charter
+from p2pfl.learning.dp_sgd.steps import ExampleNoise
 from p2pfl.learning.task import Data, Examples, Task, load_agreed_task, make_model, read_data
 from p2pfl.learning.trainers.make_trainer import make_trainer
-from p2pfl.learning.trainers.private_trainer import ExampleNoise
 from p2pfl.learning.vector import assign, flatten, load_model
 from p2pfl.node.jobs.kind import Job
 

@@ -23,8 +23,8 @@ from torch.utils.data import DataLoader, TensorDataset
 
 from p2pfl.core.terms import ExampleTerms
 from p2pfl.crypto.suite import suite
-from p2pfl.learning.trainers.dataset_gradients import dataset_gradients
-from p2pfl.learning.trainers.private_trainer import ExampleNoise
+from p2pfl.learning.dp_sgd.dataset_gradients import dataset_gradients
+from p2pfl.learning.dp_sgd.steps import ExampleNoise
 
 MAX_RATIO, MAX_GAP = 1.2, 0.01
 TERMS = ExampleTerms(noise=4.29, clip=1.0, epsilon=3.0, rate=0.25)

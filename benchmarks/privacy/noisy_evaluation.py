@@ -25,9 +25,9 @@ from p2pfl.core.terms import ExampleTerms
 from p2pfl.core.terms.shared import INTERVAL_SUFFIX
 from p2pfl.core.verdict import SAFE_DELTA
 from p2pfl.crypto.suite import suite
-from p2pfl.learning.held_out_counts import metrics_of, noisy_counts
-from p2pfl.learning.trainers.noisy_sum import DEVIATION
-from p2pfl.learning.trainers.private_trainer import ExampleNoise
+from p2pfl.learning.dp_sgd.held_out_counts import metrics_of, noisy_counts
+from p2pfl.learning.dp_sgd.noisy_sum import DEVIATION
+from p2pfl.learning.dp_sgd.steps import ExampleNoise
 from p2pfl.script.privacy.held_out import HeldOutRows
 
 EVALUATIONS, MEMBERS, EPSILON, TARGET = 200, 4, 1.0, 0.92

@@ -23,8 +23,8 @@ from numpy.typing import NDArray
 from scipy.stats import norm
 
 from p2pfl.core.charter import Charter
+from p2pfl.learning.dp_sgd.table_gradients import TableGradients
 from p2pfl.learning.tasks.tabular_2 import LEARNING_RATE, MOMENTUM
-from p2pfl.learning.trainers.table_gradients import TableGradients
 from p2pfl.learning.vector import assign, flatten
 from p2pfl.node.disk.home import Home
 from p2pfl.node.jobs.training.job import home_of

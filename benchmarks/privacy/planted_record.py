@@ -25,8 +25,8 @@ from p2pfl.core.example_privacy import least_noise
 from p2pfl.core.terms import ExampleTerms
 from p2pfl.core.verdict import SAFE_DELTA
 from p2pfl.crypto.suite import suite
-from p2pfl.learning.trainers.dataset_gradients import dataset_gradients
-from p2pfl.learning.trainers.private_trainer import ExampleNoise
+from p2pfl.learning.dp_sgd.dataset_gradients import dataset_gradients
+from p2pfl.learning.dp_sgd.steps import ExampleNoise
 
 EPSILON, STEPS, ROWS = 3.0, 2, 3
 TRAININGS_PER_SEED = 200

@@ -32,9 +32,9 @@ from torch.utils.data import TensorDataset
 
 from p2pfl.core.sketch import sketch
 from p2pfl.core.terms import ModelTerms
-from p2pfl.learning.trainers.binary_loss import BinaryLoss
-from p2pfl.learning.trainers.dataset_gradients import dataset_gradients
-from p2pfl.learning.trainers.private_trainer import ExampleNoise
+from p2pfl.learning.dp_sgd.binary_loss import BinaryLoss
+from p2pfl.learning.dp_sgd.dataset_gradients import dataset_gradients
+from p2pfl.learning.dp_sgd.steps import ExampleNoise
 from p2pfl.trial.settings import TrialSettings
 
 MEMBERS, SEEDS = 3, 3

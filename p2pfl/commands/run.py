@@ -214,7 +214,7 @@ def _follow(
     command: str | None,
     is_module: bool,
 ) -> None:
-    from p2pfl.script.follow import Follower, command_words
+    from p2pfl.script.launch.follow import Follower, command_words
 
     if command is None:
         Follower(config, dataset, script_named(target, is_module=is_module), arguments, say).run()
@@ -263,8 +263,8 @@ def _site_names(context: typer.Context, sites: str) -> tuple[str, ...]:
 def _environment_of_member(script: "Script", config: Path, job: str | None) -> dict[str, str]:
     from p2pfl.commands.job_common import arrived_job
     from p2pfl.node.consortium.client import Consortium
-    from p2pfl.script.job_choice import waiting_job
-    from p2pfl.script.opening import FOLDER, JOB
+    from p2pfl.script.links.job_choice import waiting_job
+    from p2pfl.script.links.opening import FOLDER, JOB
 
     consortium = Consortium(config)
     job_id = waiting_job(config) if job is None else arrived_job(consortium, job).id
@@ -279,9 +279,9 @@ def _environment_alone(
     from p2pfl.commands.job_common import arrived_job
     from p2pfl.node.consortium.client import Consortium
     from p2pfl.node.disk.new_folder import empty_folder
-    from p2pfl.script.alone.plan import plan_for
-    from p2pfl.script.job_choice import job_to_try
-    from p2pfl.script.opening import FOLDER, JOB
+    from p2pfl.script.links.alone.plan import plan_for
+    from p2pfl.script.links.job_choice import job_to_try
+    from p2pfl.script.links.opening import FOLDER, JOB
 
     consortium = Consortium(config)
     job_id = job_to_try(config) if job is None else arrived_job(consortium, job).id
@@ -299,11 +299,11 @@ def _run_as_member(script: "Script", arguments: Sequence[str], config: Path, env
     from p2pfl.node.consortium.script_client import LastingConsortium
     from p2pfl.node.consortium.script_runs import note_start_by_hand
     from p2pfl.script.arguments import filled
-    from p2pfl.script.job_choice import parameters_of
-    from p2pfl.script.job_run import output_of, remaining
-    from p2pfl.script.opening import JOB
+    from p2pfl.script.launch.job_run import output_of, remaining
+    from p2pfl.script.launch.series_run import run_series
+    from p2pfl.script.links.job_choice import parameters_of
+    from p2pfl.script.links.opening import JOB
     from p2pfl.script.role import ALONE, OUTPUT, SERIES_OUTPUT
-    from p2pfl.script.series_run import run_series
 
     output = Path(environment.get(OUTPUT, Path.cwd()))
     if environment[JOB] and ALONE not in environment:

@@ -1,4 +1,4 @@
-"""`p2pfl script-link`: the peer's end of `P2PFL_VIA`. See `p2pfl.script.remote`."""
+"""`p2pfl script-link`: the peer's end of `P2PFL_VIA`. See `p2pfl.script.links.remote`."""
 
 import os
 import sys
@@ -29,8 +29,8 @@ def script_link(
     The script starts this command itself, if it has P2PFL_VIA="ssh HOST /PATH/TO/p2pfl script-link FOLDER JOB".
     """
     from p2pfl.node.disk.installation import via_setting
-    from p2pfl.script.remote.server import open_followed_job, open_job, serve
-    from p2pfl.script.remote.wire import Wire
+    from p2pfl.script.links.remote.server import open_followed_job, open_job, serve
+    from p2pfl.script.links.remote.wire import Wire
 
     if job is not None and dataset is None:
         opener = partial(open_job, folder, job)

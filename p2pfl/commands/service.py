@@ -218,7 +218,7 @@ def _install_follower(
 ) -> None:
     from p2pfl.node.consortium.followed_commands import dataset_to_follow
     from p2pfl.node.consortium.ledger_file import LedgerFile
-    from p2pfl.script.follow import command_text, command_words
+    from p2pfl.script.launch.follow import command_text, command_words
 
     shown = command_text(script, arguments if command is None else command_words(command))
     dataset = dataset_to_follow(LedgerFile(home), dataset)

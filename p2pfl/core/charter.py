@@ -316,7 +316,7 @@ class Charter(BaseCharter):
     def has_own_ranges(self) -> bool:
         """Whether values that are too large for a masked sum, such as running variances, are rescaled to fit into it.
 
-        `p2pfl.learning.trainers.ranges` does that, for charters that set `model.averaged`. It is off if
+        `p2pfl.learning.trainers.sum_encoding` does that, for charters that set `model.averaged`. It is off if
         `training.clip_norm` covers the statistics, because a norm assumes that all values have the same unit.
         """
         clips_statistics = bool(self.training.clip_norm) and not self.exempts_statistics

@@ -1,8 +1,8 @@
 """Limits how far one average may move a model's statistics.
 
 The norm bound does not protect them. Masked sums have a small range, so each statistic is spread over several places of
-the vector, like digits, with factors of up to 2^36 (`p2pfl.learning.trainers.ranges`). A step that is tiny as an L2
-norm could thus move a statistic by millions.
+the vector, like digits, with factors of up to 2^36 (`p2pfl.learning.trainers.sum_encoding`). A step that is tiny as an
+L2 norm could thus move a statistic by millions.
 """
 
 from dataclasses import dataclass

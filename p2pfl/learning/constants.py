@@ -9,10 +9,10 @@ from collections.abc import Iterable, Mapping
 from torch import Tensor, nn
 
 from p2pfl.core.terms import ModelTerms
-from p2pfl.learning.pieces import checksum, is_finite, widened
 from p2pfl.learning.record import note, record_of
-from p2pfl.learning.subclasses import plain_state
 from p2pfl.learning.task_contract import Task
+from p2pfl.learning.tensors.pieces import checksum, is_finite, widened
+from p2pfl.learning.tensors.subclasses import plain_state
 
 _HUGE = 1e30
 """A buffer with a value of this size is a mask or the like, and no running statistic that should be averaged."""

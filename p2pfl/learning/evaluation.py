@@ -12,7 +12,6 @@ from numpy.typing import NDArray
 from torch import Tensor, nn
 
 from p2pfl.core.errors import InvalidConfig, P2pflError, RoundFailed
-from p2pfl.learning.copies import send
 from p2pfl.learning.examples import classes_in
 from p2pfl.learning.metrics import IGNORED, evaluation_of
 from p2pfl.learning.metrics import Evaluation as Evaluation  # noqa: PLC0414 - programs import it from here
@@ -21,6 +20,7 @@ from p2pfl.learning.metrics import ranking as ranking  # noqa: PLC0414 - release
 from p2pfl.learning.nested import Nested, call, each, on_tensors, scores_in, tensors
 from p2pfl.learning.record import note, record_of
 from p2pfl.learning.task import Examples, Task, blame
+from p2pfl.learning.tensors.copies import send
 
 CHUNK = 1024
 """Examples per forward pass of a task without `evaluation_batch`. A guess: a layer of 32 filters on 32 by 32 pixels

@@ -16,10 +16,10 @@ from torch import Tensor, nn
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.learning.constants import names_not_in_vector, tensors_of
-from p2pfl.learning.pieces import pieces
-from p2pfl.learning.raw_torch import raw_of
 from p2pfl.learning.record import record_of
-from p2pfl.learning.subclasses import plain_state
+from p2pfl.learning.tensors.pieces import pieces
+from p2pfl.learning.tensors.raw_torch import raw_of
+from p2pfl.learning.tensors.subclasses import plain_state
 
 
 def save_model(

@@ -7,9 +7,9 @@ Scripts save after their last step, when `join` is closed. So the report waits f
 from contextlib import suppress
 from pathlib import Path
 
+from p2pfl.script.links.peer_link import Resumable
 from p2pfl.script.mistakes.end_check import EndCheck
 from p2pfl.script.mistakes.written_files import NO_MODELS, entries_in
-from p2pfl.script.peer_link import Resumable
 from p2pfl.script.role import own_output
 from p2pfl.script.warning import Mistake, warn
 

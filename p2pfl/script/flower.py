@@ -6,7 +6,7 @@ from types import MappingProxyType
 from typing import Any
 
 from p2pfl.learning.flower_app import PARTITION_ID, Arrays, FlowerApp
-from p2pfl.learning.raw_tensor import RawTensor
+from p2pfl.learning.tensors.raw_tensor import RawTensor
 from p2pfl.script.frameworks import weights_of
 from p2pfl.script.joined import join
 from p2pfl.script.role import Role, own_role

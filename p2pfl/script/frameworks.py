@@ -6,11 +6,11 @@ from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 
-from p2pfl.script.arrays.leaves import is_instance, is_torch_model
 from p2pfl.script.arrays.weights import ArrayWeights
-from p2pfl.script.opening import open_link
-from p2pfl.script.peer_link import Link
-from p2pfl.script.weights import Weights
+from p2pfl.script.links.opening import open_link
+from p2pfl.script.links.peer_link import Link
+from p2pfl.script.model.leaves import is_instance, is_torch_model
+from p2pfl.script.model.weights import Weights
 
 if TYPE_CHECKING:
     from p2pfl.script.torch_weights import TorchWeights
@@ -35,20 +35,20 @@ def as_one_model(model: Any) -> Any:
     entries = list(model.values()) if isinstance(model, Mapping) else model
     if not isinstance(entries, list | tuple) or not any(map(is_torch_model, entries)):
         return model
-    from p2pfl.script.modules import Modules  # noqa: PLC0415 - imports torch
+    from p2pfl.script.model.modules import Modules  # noqa: PLC0415 - imports torch
 
     return Modules(model)
 
 
 def as_given(model: Any) -> Any:
     """Undo `as_one_model`."""
-    return model.given if is_instance(model, "p2pfl.script.modules", "Modules") else model
+    return model.given if is_instance(model, "p2pfl.script.model.modules", "Modules") else model
 
 
 def link_for(weights: Weights, folder: Path, job: str | None) -> AbstractContextManager[Link]:
     """Return the context of the link to a member's peer. The ranks of `torch.distributed` share one."""
     if is_torch_model(weights.model) and has_several_ranks():
-        from p2pfl.script.ranks.meeting import open_ranks_link  # noqa: PLC0415 - imports torch
+        from p2pfl.script.links.ranks.meeting import open_ranks_link  # noqa: PLC0415 - imports torch
 
         return open_ranks_link(folder, job, cast("TorchWeights", weights))
     return open_link(folder, job)

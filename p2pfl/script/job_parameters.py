@@ -7,9 +7,9 @@ from pathlib import Path
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.terms.series import Parameters, value_text
 from p2pfl.script.arguments import PARAMETERS
-from p2pfl.script.job_choice import job_to_join, parameters_of
-from p2pfl.script.opening import folder_and_job, open_link
-from p2pfl.script.remote.command import via
+from p2pfl.script.links.job_choice import job_to_join, parameters_of
+from p2pfl.script.links.opening import folder_and_job, open_link
+from p2pfl.script.links.remote.command import via
 from p2pfl.script.role import ALONE, TRIAL
 
 _read: Parameters = {}

@@ -1,7 +1,7 @@
 """`p2pfl.join`, and what a script can call on its result.
 
-Three layers do the work: `loop.py` follows the user's loop, `steps.py` says when a round is due, and `session.py`
-exchanges the model with the peer. The trainers' callbacks use the lower two.
+Three layers do the work: `loop/own_loop.py` follows the user's loop, `loop/steps.py` says when a round is due, and
+`session.py` exchanges the model with the peer. The trainers' callbacks use the lower two.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -17,12 +17,13 @@ from p2pfl.script.code_digests import code_digests
 from p2pfl.script.digests import digests_of
 from p2pfl.script.frameworks import as_given, as_one_model, link_for, weights_of
 from p2pfl.script.job_parameters import from_launcher, verify_received
-from p2pfl.script.lifetime import Lifetime
-from p2pfl.script.loop import Loop
+from p2pfl.script.links.opening import folder_and_job
+from p2pfl.script.links.peer_link import Link
+from p2pfl.script.loop.lifetime import Lifetime
+from p2pfl.script.loop.own_loop import Loop
 from p2pfl.script.mistakes.end_check import check_last_join
-from p2pfl.script.opening import folder_and_job
+from p2pfl.script.model.weights import Evaluate, Weights
 from p2pfl.script.partitioning import partitioned_examples
-from p2pfl.script.peer_link import Link
 from p2pfl.script.privacy.rules import BOTH_PERSONS, NO_BATCHES, NO_DP, ONLY_ONCE, SAME_STAYS_LOCAL
 from p2pfl.script.role import own_output, own_role
 from p2pfl.script.session import Session
@@ -30,7 +31,6 @@ from p2pfl.script.sharing.numbers import number_of
 from p2pfl.script.sharing.statistics import Member, joining
 from p2pfl.script.trial.link import open_trial_link
 from p2pfl.script.warning import warn
-from p2pfl.script.weights import Evaluate, Weights
 
 if TYPE_CHECKING:
     from p2pfl.script.privacy.steps import Private

@@ -8,11 +8,12 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from p2pfl.core.text import round_text
-from p2pfl.learning.raw_tensor import RawTensor
+from p2pfl.learning.tensors.raw_tensor import RawTensor
 from p2pfl.node.jobs.training.script.messages import Request, Train, TrainAnswer
-from p2pfl.script.arrays.leaves import is_torch_model
 from p2pfl.script.arrays.weights import ArrayWeights
-from p2pfl.script.matching import is_personal
+from p2pfl.script.links.opening import FOLDER
+from p2pfl.script.links.peer_link import Link, Terms
+from p2pfl.script.links.tensor_keys import is_personal
 from p2pfl.script.mistakes.end_check import EndCheck
 from p2pfl.script.mistakes.overwritten import SAMPLE_SIZE, differing_keys, overwrite_warning
 from p2pfl.script.mistakes.progress_watch import FALLEN_BACK, TRAINS_ALONE, ProgressWatch, Samples
@@ -22,11 +23,10 @@ from p2pfl.script.mistakes.schedule_length import ScheduleLengths
 from p2pfl.script.mistakes.shared_folder import SHARED_OUTPUT, WorkingFolder
 from p2pfl.script.mistakes.unchanged import NO_LONGER_CHANGED, UNCHANGED, ZERO_RATE, has_zero_rate, is_unchanged
 from p2pfl.script.mistakes.written_files import listen
-from p2pfl.script.opening import FOLDER
-from p2pfl.script.peer_link import Link, Terms
+from p2pfl.script.model.leaves import is_torch_model
+from p2pfl.script.model.weights import Weights
 from p2pfl.script.role import own_output, own_role
 from p2pfl.script.warning import Mistake, some, warn
-from p2pfl.script.weights import Weights
 
 NEVER_CHANGED = Mistake(
     "array-not-averaged",

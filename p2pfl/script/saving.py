@@ -5,11 +5,11 @@ from pathlib import Path
 from typing import Any
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.learning.raw_tensor import to_safetensors
 from p2pfl.learning.starting_point import KINDS
+from p2pfl.learning.tensors.raw_tensor import to_safetensors
 from p2pfl.script.arrays.holders import holder_of, tensors_in
-from p2pfl.script.arrays.leaves import is_torch_model
 from p2pfl.script.frameworks import as_one_model
+from p2pfl.script.model.leaves import is_torch_model
 
 
 def save_model(model: Any, path: str | Path) -> None:
@@ -24,7 +24,7 @@ def save_model(model: Any, path: str | Path) -> None:
     """
     model = as_one_model(model)
     if is_torch_model(model):
-        from p2pfl.script.modules import followers_in, unfrozen  # noqa: PLC0415 - imports torch
+        from p2pfl.script.model.modules import followers_in, unfrozen  # noqa: PLC0415 - imports torch
         from p2pfl.script.torch_weights import save_module  # noqa: PLC0415 - imports torch
 
         with unfrozen(followers_in(model)):

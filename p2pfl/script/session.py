@@ -13,7 +13,7 @@ import numpy as np
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.terms import TrainingTerms
 from p2pfl.core.text import round_text
-from p2pfl.learning.raw_tensor import RawTensor
+from p2pfl.learning.tensors.raw_tensor import RawTensor
 from p2pfl.node.jobs.training.script.account import NOT_PRIVATE
 from p2pfl.node.jobs.training.script.messages import (
     Answer,
@@ -25,27 +25,27 @@ from p2pfl.node.jobs.training.script.messages import (
 from p2pfl.node.jobs.training.script.messages import (
     Evaluate as EvaluateRequest,
 )
-from p2pfl.script.arrays.leaves import is_torch_model
-from p2pfl.script.batches import Batches
 from p2pfl.script.code_digests import script_name
 from p2pfl.script.end_report import EndReport
 from p2pfl.script.frameworks import as_given
 from p2pfl.script.job_parameters import verify_received
-from p2pfl.script.matching import match
+from p2pfl.script.links.base_hashes import verify_base
+from p2pfl.script.links.peer_link import Link, Resumable
+from p2pfl.script.links.tensor_keys import match
+from p2pfl.script.loaders.batches import Batches
 from p2pfl.script.mistake_watch import MistakeWatch
 from p2pfl.script.mistakes.constant_watch import ConstantWatch
-from p2pfl.script.own_base import verify_base
+from p2pfl.script.model.leaves import is_torch_model
+from p2pfl.script.model.weights import Evaluate, Weights
 from p2pfl.script.partitioning import partitioned_examples, warn_of_several_lengths
-from p2pfl.script.peer_link import Link, Resumable
 from p2pfl.script.privacy.rules import NO_HELD_OUT, ONE_MODULE, unsupported
 from p2pfl.script.sharing.evaluation import Evaluation
 from p2pfl.script.sharing.replaced_buffers import ReplacedBuffers
 from p2pfl.script.warning import show, warn
-from p2pfl.script.weights import Evaluate, Weights
 from p2pfl.script.window import IGNORES_WINDOW, Ranks, Window
 
 if TYPE_CHECKING:
-    from p2pfl.script.moments import ScriptMoments
+    from p2pfl.script.optimizers.moments import ScriptMoments
     from p2pfl.script.privacy.steps import PrivateRounds
 
 
@@ -95,7 +95,7 @@ class Session:
         self._constants = ConstantWatch(weights)
         self._moments: ScriptMoments | None = None
         if is_torch_model(weights.model):
-            from p2pfl.script import moments  # noqa: PLC0415 - other frameworks need no torch
+            from p2pfl.script.optimizers import moments  # noqa: PLC0415 - other frameworks need no torch
 
             self._moments = moments.ScriptMoments(weights)
         self._ranks = link if isinstance(link, Ranks) else None
@@ -413,7 +413,7 @@ class Session:
     def _untrained(self) -> list[str]:
         if not (self.training.traits.extrapolates and is_torch_model(self.weights.model)):
             return []
-        from p2pfl.script.untrained import untrained_keys  # noqa: PLC0415 - other frameworks need no torch
+        from p2pfl.script.optimizers.untrained import untrained_keys  # noqa: PLC0415 - other frameworks need no torch
 
         keys = untrained_keys(self.weights)
         return [name for name, key in self._key_of_name.items() if key in keys and name not in self._constant_names]

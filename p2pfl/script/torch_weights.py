@@ -14,22 +14,24 @@ from torch import Tensor, nn
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.learning import safetensors_file
 from p2pfl.learning.loading.weights import unwrapped
-from p2pfl.learning.pieces import checksum, widened
-from p2pfl.learning.raw_tensor import RawTensor
-from p2pfl.learning.raw_torch import raw_of, tensor_of
 from p2pfl.learning.starting_point import KINDS
-from p2pfl.learning.subclasses import is_wrapper, plain_state
+from p2pfl.learning.steps.kept_state import load_into, state_of
 from p2pfl.learning.tasks.script import kinds_of, save_model
-from p2pfl.learning.tensor_codec import decode, encode_in_parts
-from p2pfl.learning.trainers.kept_state import load_into, state_of
-from p2pfl.script import shards
-from p2pfl.script.held_weights import HeldWeights, from_distances, set_train_mode, train_mode_of
-from p2pfl.script.kept_places import Label, places_in_keep
+from p2pfl.learning.tensors.pieces import checksum, widened
+from p2pfl.learning.tensors.raw_tensor import RawTensor
+from p2pfl.learning.tensors.raw_torch import raw_of, tensor_of
+from p2pfl.learning.tensors.subclasses import is_wrapper, plain_state
+from p2pfl.learning.tensors.tensor_codec import decode, encode_in_parts
 from p2pfl.script.mistakes.incomplete_keep import KeepWatch
 from p2pfl.script.mistakes.jump_watch import JumpWatch
-from p2pfl.script.modules import Modules, parts_of, plain_averages_in
-from p2pfl.script.observers import size_observers, watching_ranges
-from p2pfl.script.optimizers import (
+from p2pfl.script.model import shards
+from p2pfl.script.model.modules import Modules, parts_of, plain_averages_in
+from p2pfl.script.model.quantization import size_observers, watching_ranges
+from p2pfl.script.model.weights import Evaluate, Mark, Parts, grid_of
+from p2pfl.script.optimizers.held_weights import HeldWeights, from_distances, set_train_mode, train_mode_of
+from p2pfl.script.optimizers.kept_places import Label, places_in_keep
+from p2pfl.script.optimizers.schedules import is_loader
+from p2pfl.script.optimizers.state import (
     correct_rates,
     first_rates,
     groups_of,
@@ -40,15 +42,13 @@ from p2pfl.script.optimizers import (
     storable,
     warn_of_lost_accountant,
 )
-from p2pfl.script.schedules import is_loader
-from p2pfl.script.weights import Evaluate, Mark, Parts, grid_of
 
 OF_RANKS = "ranks"
-"""If the ranks' kept states differ, `ranks/link.py` stores them as a list under this key."""
+"""If the ranks' kept states differ, `links/ranks/link.py` stores them as a list under this key."""
 
 
 class TorchWeights:
-    """Reads and writes a module's tensors in place; see `p2pfl.script.weights.Weights`.
+    """Reads and writes a module's tensors in place; see `p2pfl.script.model.weights.Weights`.
 
     If the model is sharded, all ranks call each method together.
 

@@ -16,7 +16,7 @@ from p2pfl.core.imports import without_collection
 from p2pfl.node.disk.charter_file import CHARTER_FILE, INITIAL_FILE
 from p2pfl.node.disk.run_files import PEERS_FOLDER
 from p2pfl.node.disk.trial_files import START_FILE
-from p2pfl.script.peer_process import OUTPUT_FILE
+from p2pfl.script.links.peer_process import OUTPUT_FILE
 from p2pfl.trial.launcher import Launcher, preload
 from p2pfl.trial.peer_process import run_process
 

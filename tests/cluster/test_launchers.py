@@ -119,7 +119,7 @@ def queue(field="%i"):
 def test_srun_and_its_job_end_with_the_follower(cluster, name):
     program = """if True:
         import os, signal
-        from p2pfl.script.child_process import call
+        from p2pfl.script.launch.child_process import call
         for number in (signal.SIGINT, signal.SIGQUIT):  # A shell ignores them for tests in its background.
             signal.signal(number, signal.SIG_DFL)
         call(["srun", "sh", "-c", "echo runs; exec sleep 300"], dict(os.environ), lambda: False, ends_with_caller=True)

@@ -23,7 +23,8 @@ from tests.combinations.problem import MIN_STEPS, START
 
 for _name in ("p2pfl.cli", "numpy.ma", "tests.combinations.firewall"):
     import_module(_name)
-for _package in map(import_module, ("p2pfl.node", "p2pfl.script", "p2pfl.gossip", "p2pfl.learning.trainers")):
+_LEARNING = [f"p2pfl.learning.{_name}" for _name in ("trainers", "steps", "dp_sgd")]
+for _package in map(import_module, ("p2pfl.node", "p2pfl.script", "p2pfl.gossip", *_LEARNING)):
     for _module in pkgutil.walk_packages(_package.__path__, f"{_package.__name__}."):
         if not _module.name.startswith(("p2pfl.script.callbacks.", "p2pfl.script.arrays.")):
             import_module(_module.name)

@@ -10,7 +10,7 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.example_privacy import ORDERS, ExampleBudget, conversion_cost, least_noise
 from p2pfl.core.terms import ExampleTerms, TrainingTerms
 from p2pfl.crypto.suite import suite
-from p2pfl.learning.trainers.private_trainer import ExampleNoise
+from p2pfl.learning.dp_sgd.steps import ExampleNoise
 from p2pfl.node.disk.spending import total_epsilon
 
 DELTA = 1e-5

@@ -11,9 +11,9 @@ from torch.utils.data import Subset, TensorDataset
 
 from p2pfl.core.terms import ExampleTerms
 from p2pfl.crypto.suite import suite
-from p2pfl.learning.trainers.dataset_gradients import dataset_gradients
-from p2pfl.learning.trainers.noisy_sum import CLIP_UNITS
-from p2pfl.learning.trainers.private_trainer import ExampleNoise
+from p2pfl.learning.dp_sgd.dataset_gradients import dataset_gradients
+from p2pfl.learning.dp_sgd.noisy_sum import CLIP_UNITS
+from p2pfl.learning.dp_sgd.steps import ExampleNoise
 from tests.device import simulated
 from tests.device.chosen import DEVICE
 

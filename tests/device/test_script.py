@@ -12,7 +12,7 @@ from torch import nn
 from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn
 
 import p2pfl
-from p2pfl.learning.raw_tensor import RawTensor
+from p2pfl.learning.tensors.raw_tensor import RawTensor
 from tests.script.pooling_peer import Pooling, evaluated
 from tests.script.small_loop import INPUTS, network, own_folder, peer_of  # noqa: F401
 from tests.script.stand_in import Crash, StandIn

@@ -3,7 +3,7 @@
 import tests.combinations.preloaded
 import tests.histories.problem  # noqa: F401
 from p2pfl.node.upkeep import maintenance, outbox
-from p2pfl.script import child_process, follow, job_run
+from p2pfl.script.launch import child_process, follow, job_run
 
 maintenance.LOOK_SECONDS = 1
 outbox.FIRST_PAUSE = 0.5

@@ -20,7 +20,7 @@ from p2pfl.lab.results.outdated import faults_of
 from p2pfl.lab.results.runs import SUMMARY_FILE, UNFINISHED_FILE, open_simulated
 from p2pfl.lab.simulate import simulate
 from p2pfl.lab.sweep import sweep
-from p2pfl.learning.tensor_codec import decode, encode
+from p2pfl.learning.tensors.tensor_codec import decode, encode
 from tests.lab.scenarios import scenario
 
 LIARS = {"attackers": {"attack": "sign-flip", "count": 1}}

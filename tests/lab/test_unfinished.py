@@ -14,7 +14,7 @@ from p2pfl.lab.results import unfinished
 from p2pfl.lab.results.runs import UNFINISHED_FILE
 from p2pfl.lab.simulate import simulate
 from p2pfl.lab.sweep import sweep
-from p2pfl.learning.tensor_codec import decode, encode
+from p2pfl.learning.tensors.tensor_codec import decode, encode
 from tests.lab.scenarios import scenario, swept
 
 REMEMBERING = {

@@ -4,7 +4,7 @@ import torch
 
 from p2pfl.core.terms import AveragingTerms, TrainingTerms
 from p2pfl.learning.trainers.make_trainer import make_trainer
-from p2pfl.learning.trainers.ranges import SumTerms
+from p2pfl.learning.trainers.sum_encoding import SumTerms
 from tests.learning.pinned import Small
 
 DIFFUSION = {"algorithm": "exact-diffusion"}

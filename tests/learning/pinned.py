@@ -14,12 +14,12 @@ import torch
 from torch import nn
 
 from p2pfl.core.terms import AveragingTerms, PrivacyTerms, TrainingTerms
+from p2pfl.learning.dp_sgd.steps import ExampleNoise
 from p2pfl.learning.loading.task_loader import read_data
 from p2pfl.learning.loop_task import LoopTask
 from p2pfl.learning.task import Data, Examples, Task
 from p2pfl.learning.trainers.make_trainer import make_trainer
-from p2pfl.learning.trainers.private_trainer import ExampleNoise
-from p2pfl.learning.trainers.ranges import SumTerms
+from p2pfl.learning.trainers.sum_encoding import SumTerms
 from p2pfl.learning.vector import flatten
 from p2pfl.node.jobs.training.setup import plan_for
 from tests.pump import charter_for

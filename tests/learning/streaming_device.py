@@ -13,7 +13,7 @@ from torch import Tensor
 from torch.utils._python_dispatch import _disable_current_modes
 from torch.utils._pytree import tree_leaves
 
-from p2pfl.learning import copies
+from p2pfl.learning.tensors import copies
 from tests.lab.other_device import ACROSS, Held, OtherDevice
 
 DEVICE = torch.device("meta")

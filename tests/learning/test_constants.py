@@ -11,8 +11,8 @@ from torch import nn
 from p2pfl.core.errors import RoundFailed
 from p2pfl.learning.constants import float_buffers, huge_buffers, store_constants
 from p2pfl.learning.task import Data, Examples, Task, make_model
+from p2pfl.learning.trainers.task_probe import constant_buffers
 from p2pfl.learning.trainers.trainer import Trainer
-from p2pfl.learning.trainers.trial import constant_buffers
 from p2pfl.learning.vector import flatten, initial, layout, load_model, save_model
 
 

@@ -8,7 +8,7 @@ import torch
 from torch import nn
 
 from p2pfl.learning.task import Data, Examples, Task
-from p2pfl.learning.tensor_codec import decode, encode
+from p2pfl.learning.tensors.tensor_codec import decode, encode
 from p2pfl.learning.trainers.shared_losses import VETO
 from p2pfl.learning.trainers.stopping_rule import Stopping
 from p2pfl.learning.trainers.stopping_trainer import OBJECTS, VETOED, StoppingTrainer, Veto

@@ -5,8 +5,8 @@ from functools import partial
 import numpy as np
 import pytest
 
-from p2pfl.learning.tensor_codec import decode
-from p2pfl.learning.trainers.binary_loss import BinaryLoss
+from p2pfl.learning.dp_sgd.binary_loss import BinaryLoss
+from p2pfl.learning.tensors.tensor_codec import decode
 from tests.learning.pinned import CASES, ROUNDS, STORED_BEFORE, Member, read_pins, record
 
 PINNED = read_pins()

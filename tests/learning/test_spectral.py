@@ -11,9 +11,9 @@ from p2pfl.gossip.norm_bound import NormBound
 from p2pfl.gossip.own_steps import OwnSteps
 from p2pfl.learning.algorithms import ExactDiffusion, PartialSharing, Spectral, SpectralDiffusion
 from p2pfl.learning.algorithms.extrapolation import extrapolate
-from p2pfl.learning.tensor_codec import Encoding, decode
+from p2pfl.learning.steps.local_steps import LocalSteps, Stepped
+from p2pfl.learning.tensors.tensor_codec import Encoding, decode
 from p2pfl.learning.trainers.algorithm_trainer import AlgorithmRounds
-from p2pfl.learning.trainers.local_steps import LocalSteps, Stepped
 from p2pfl.learning.trainers.rounds import RoundTerms
 from p2pfl.node.jobs.training.update_watch import UpdateWatch
 from p2pfl.trial.results import Result, clip_margin

@@ -11,13 +11,13 @@ import torch
 from p2pfl.core.table_terms import TableTerms
 from p2pfl.core.terms import AveragingTerms, ExampleTerms, TrainingTerms
 from p2pfl.crypto.suite import suite
+from p2pfl.learning.dp_sgd import steps as private_steps
+from p2pfl.learning.dp_sgd.steps import ExampleNoise
 from p2pfl.learning.evaluation import forward
 from p2pfl.learning.metrics import ranking
 from p2pfl.learning.task import Data, Examples, load_task, read_data
 from p2pfl.learning.tasks.tabular_guards import GuardedReLU, with_guards
-from p2pfl.learning.trainers import private_trainer
 from p2pfl.learning.trainers.make_trainer import make_trainer
-from p2pfl.learning.trainers.private_trainer import ExampleNoise
 from p2pfl.learning.vector import assign, initial
 from p2pfl.node.disk.kept_answers import with_kept_answers
 from p2pfl.tables.reading_context import reading_of
@@ -69,7 +69,7 @@ def released(task, settings, content, monkeypatch):
     with reading_of(settings) as rest:
         data = task.data(rest)
     sums = []
-    monkeypatch.setattr(private_trainer, "with_noise", lambda total, *_: sums.append(total) or np.ones(len(total)))
+    monkeypatch.setattr(private_steps, "with_noise", lambda total, *_: sums.append(total) or np.ones(len(total)))
     noise = ExampleNoise(DEFAULT.model_copy(update={"rate": 1.0}), suite("aes"), os.urandom, count=300)
     trainer = make_trainer(task, data, TrainingTerms(local_steps=1, batch_size=1024), AveragingTerms(), 0, noise)
     trainer.train(initial(task, 0), 0)
@@ -170,7 +170,7 @@ def test_a_unit_goes_on_learning_but_never_tells_few_rows_from_the_others(rows, 
 
 def test_a_member_has_the_guards_without_noise_and_never_with_it(rare, monkeypatch):
     task, data = rare
-    monkeypatch.setattr(private_trainer, "with_noise", lambda total, *_: total / 2.0**36)
+    monkeypatch.setattr(private_steps, "with_noise", lambda total, *_: total / 2.0**36)
     noise = ExampleNoise(DEFAULT.model_copy(update={"rate": 1.0}), suite("aes"), os.urandom, count=60)
     for example_noise in (None, noise):
         trainer = make_trainer(task, data, TRAINING, AveragingTerms(), 0, example_noise)

@@ -14,7 +14,7 @@ from torch.optim import lr_scheduler
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.learning.task import Data, Examples, Task
-from p2pfl.learning.tensor_codec import decode, encode
+from p2pfl.learning.tensors.tensor_codec import decode, encode
 from p2pfl.learning.trainers.trainer import Trainer
 from p2pfl.learning.vector import initial
 

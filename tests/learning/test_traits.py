@@ -12,9 +12,9 @@ from p2pfl.core.settings import validate
 from p2pfl.gossip.group.feasibility import topology_faults
 from p2pfl.learning.algorithms import ALGORITHMS
 from p2pfl.learning.algorithms.factory import make_algorithm
-from p2pfl.learning.trainers import private_trainer
+from p2pfl.learning.dp_sgd import steps as private_steps
+from p2pfl.learning.dp_sgd.steps import ExampleNoise
 from p2pfl.learning.trainers.make_trainer import make_trainer
-from p2pfl.learning.trainers.private_trainer import ExampleNoise
 from p2pfl.node.disk.charter_check import terms_faults
 from p2pfl.node.disk.first_release import oldest_release
 from tests.learning.pinned import Member, Small, around
@@ -104,7 +104,7 @@ def test_what_reads_only_private_output_is_allowed_under_record_level_dp_alone(t
         charter_with(training | {"clip_norm": 1.0}, privacy=DP_SGD | {"noise": 9.0, "epsilon": 9.0})
     charter = charter_with(training | {"batch_size": 4}, privacy=DP_SGD)
     assert oldest_release(charter).release == "0.9.0"
-    monkeypatch.setattr(private_trainer, "with_noise", lambda total, *_: np.zeros(len(total)))
+    monkeypatch.setattr(private_steps, "with_noise", lambda total, *_: np.zeros(len(total)))
     task, noise = Small(has_buffers=False), ExampleNoise.of(charter, os.urandom)
     trainer = make_trainer(task, task.data({}), charter.training, charter.averaging, 0, noise)
     start = trainer.start()
@@ -117,7 +117,7 @@ def test_what_reads_only_private_output_is_allowed_under_record_level_dp_alone(t
 def test_fedprox_with_dp_sgd_sees_only_the_noisy_gradients(monkeypatch):
     charter = charter_with({"algorithm": "fedprox", "options": {"mu": 2.0}, "batch_size": 4}, privacy=DP_SGD)
     assert oldest_release(charter).release == "0.5.0"
-    monkeypatch.setattr(private_trainer, "with_noise", lambda total, *_: np.full(len(total), 4.0))
+    monkeypatch.setattr(private_steps, "with_noise", lambda total, *_: np.full(len(total), 4.0))
     task, noise = Small(has_buffers=False), ExampleNoise.of(charter, os.urandom)
     trainer = make_trainer(task, task.data({}), charter.training, charter.averaging, 0, noise)
     start = trainer.begin(trainer.start())

@@ -1,6 +1,6 @@
 import pytest
 
-from p2pfl.script import peer_link
+from p2pfl.script.links import peer_link
 from tests.models.joining import InThread
 
 

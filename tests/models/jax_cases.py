@@ -11,11 +11,11 @@ from flax.core import freeze
 
 import p2pfl
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.learning.raw_tensor import RawTensor
+from p2pfl.learning.tensors.raw_tensor import RawTensor
 from p2pfl.script.arrays.holders import holder_of
-from p2pfl.script.arrays.leaves import new_array
 from p2pfl.script.frameworks import weights_of
 from p2pfl.script.mistakes.end_check import check_last_join
+from p2pfl.script.model.leaves import new_array
 from tests.docs.pages import run_recipe
 from tests.models.joining import banks, rounds_that_add
 from tests.script.stand_in import StandIn

@@ -8,7 +8,7 @@ import p2pfl
 from p2pfl.node.charter.new_charter import draft_charter
 from p2pfl.node.jobs.training.script.channel import connect
 from p2pfl.node.jobs.training.setup import Peer
-from p2pfl.script import peer_link
+from p2pfl.script.links import peer_link
 from tests.living import make_consortium
 from tests.models.members import EXAMPLES
 

@@ -12,7 +12,7 @@ from safetensors.torch import load_file
 
 import p2pfl
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.learning.raw_torch import raw_of
+from p2pfl.learning.tensors.raw_torch import raw_of
 from p2pfl.script.arrays.holders import KerasModel
 from p2pfl.script.frameworks import weights_of
 from tests.models.joining import banks, rounds_that_add

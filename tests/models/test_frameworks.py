@@ -17,9 +17,9 @@ from safetensors.torch import load_file
 import p2pfl
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.trace import LinkChanged
-from p2pfl.learning.raw_torch import raw_of
 from p2pfl.learning.starting_point import start_from
 from p2pfl.learning.tasks.script import Script
+from p2pfl.learning.tensors.raw_torch import raw_of
 from p2pfl.node.charter.new_charter import draft_charter
 from p2pfl.node.disk.tracefile import TRACE_FILE, TraceReader
 from p2pfl.node.disk.warnings_file import read_warnings

@@ -18,9 +18,9 @@ from p2pfl.crypto.suite import suite
 from p2pfl.learning import evaluation
 from p2pfl.learning.baselines import Training, alone, central
 from p2pfl.learning.devices import moved
+from p2pfl.learning.dp_sgd.steps import ExampleNoise
 from p2pfl.learning.nested import call
 from p2pfl.learning.task import make_model, read_data
-from p2pfl.learning.trainers.private_trainer import ExampleNoise
 from p2pfl.learning.trainers.trainer import Trainer
 from p2pfl.learning.vector import initial, layout
 from tests.models.unusual import Around, Dicts, InDataset, Plain, TwoOutputs, clouds

@@ -9,9 +9,9 @@ import torch
 
 import p2pfl
 from p2pfl.core.algorithm_traits import TRAITS
-from p2pfl.learning.raw_tensor import RawTensor
 from p2pfl.learning.starting_point import start_from
 from p2pfl.learning.tasks.script import Script
+from p2pfl.learning.tensors.raw_tensor import RawTensor
 from p2pfl.node.jobs.training.script.channel import Channel
 from p2pfl.node.jobs.training.script.messages import (
     Evaluate,

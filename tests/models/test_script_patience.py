@@ -11,7 +11,7 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.learning.trainers.shared_losses import SharedLosses
 from p2pfl.node.disk.run_files import MODEL_FILE
 from p2pfl.node.disk.warnings_file import add_warning
-from p2pfl.script.peer_link import open_link
+from p2pfl.script.links.peer_link import open_link
 from tests.models.joining import banks
 
 

@@ -8,8 +8,8 @@ import torch
 from safetensors.torch import load_file
 from torch import nn
 
-from p2pfl.learning.raw_torch import raw_of, tensor_of
 from p2pfl.learning.task import make_model, read_data
+from p2pfl.learning.tensors.raw_torch import raw_of, tensor_of
 from p2pfl.learning.vector import load_model, save_model
 from p2pfl.node.disk.federation import open_federation
 from p2pfl.node.disk.home import open_home
@@ -20,7 +20,7 @@ from p2pfl.node.jobs.training.script.link import ScriptLink
 from p2pfl.node.jobs.training.script.messages import Hello, TrainAnswer
 from p2pfl.node.jobs.training.script.task import JoinedScript, saved_names
 from p2pfl.report.peer_run import task_of
-from p2pfl.script.peer_link import PeerLink
+from p2pfl.script.links.peer_link import PeerLink
 from tests.models.joining import banks
 
 CONSTANTS = ["base", "packed"]

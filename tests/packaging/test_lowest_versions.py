@@ -19,7 +19,7 @@ TESTS = (
     "tests/test_cli.py",
     "tests/core",
     "tests/crypto/test_vectors.py",
-    "tests/learning/test_private_trainer.py",
+    "tests/learning/dp_sgd/test_private_trainer.py",
     "tests/node/consortium/test_living.py",
     "tests/node/upkeep/test_chats.py",
     "tests/report/test_report.py",

@@ -18,7 +18,7 @@ from p2pfl.node.jobs.training import run
 from p2pfl.node.jobs.training.script.channel import connect
 from p2pfl.node.jobs.training.script.task import link_of
 from p2pfl.node.jobs.training.setup import Peer
-from p2pfl.script import peer_link
+from p2pfl.script.links import peer_link
 from tests.living import BANKS, make_consortium
 
 ROUNDS = 3

@@ -5,8 +5,8 @@ import threading
 from contextlib import closing, contextmanager
 from io import FileIO
 
-from p2pfl.script.remote import server
-from p2pfl.script.remote.wire import Wire
+from p2pfl.script.links.remote import server
+from p2pfl.script.links.remote.wire import Wire
 
 
 def pipe():

@@ -4,7 +4,7 @@ import pytest
 import torch
 from torch import nn
 
-from p2pfl.script import lifetime
+from p2pfl.script.loop import lifetime
 from tests.script.stand_in import StandIn
 
 INPUTS = torch.linspace(-1, 2, 12).reshape(4, 3)

@@ -13,13 +13,14 @@ import torch.distributed as dist
 
 from p2pfl.core.terms import AveragingTerms, TrainingTerms
 from p2pfl.core.vector_layout import moments_length
-from p2pfl.learning.raw_torch import raw_of, tensor_of
+from p2pfl.learning.tensors.raw_torch import raw_of, tensor_of
 from p2pfl.node.jobs.training.script.messages import (
     Train,
     TrainAnswer,
 )
-from p2pfl.script import frameworks, peer_link
-from p2pfl.script.ranks import meeting
+from p2pfl.script import frameworks
+from p2pfl.script.links import peer_link
+from p2pfl.script.links.ranks import meeting
 
 
 class Crash(Exception):

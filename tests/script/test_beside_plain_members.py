@@ -19,7 +19,7 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(1800)]
 SAVING = """
 import os, runpy, sys, torch, p2pfl
 from p2pfl.script import joined
-from p2pfl.script.shards import whole
+from p2pfl.script.model.shards import whole
 
 def saving(lifetime, folder, model, *arguments, **options):
     @lifetime.contexts.callback

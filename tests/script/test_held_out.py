@@ -14,8 +14,8 @@ from torch.utils.data import TensorDataset
 
 from p2pfl.core.terms import ExampleTerms
 from p2pfl.core.terms.shared import HELD_OUT_CELLS
-from p2pfl.learning.held_out_counts import SENSITIVITY, binary_cells, class_cells, loss_cells, metrics_of
-from p2pfl.learning.trainers.autograd_check import NotIsolated
+from p2pfl.learning.dp_sgd.autograd_check import NotIsolated
+from p2pfl.learning.dp_sgd.held_out_counts import SENSITIVITY, binary_cells, class_cells, loss_cells, metrics_of
 from p2pfl.node.monitoring.shared_metrics import MIXED, noise_notes
 from p2pfl.script.privacy.held_out import HeldOutRows
 

@@ -14,7 +14,7 @@ from torch import nn
 from torch.optim import lr_scheduler, swa_utils
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.learning.tensor_codec import encode
+from p2pfl.learning.tensors.tensor_codec import encode
 from p2pfl.script.frameworks import weights_of
 from tests.script.small_loop import network
 

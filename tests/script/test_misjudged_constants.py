@@ -10,13 +10,13 @@ from torch import nn
 import p2pfl
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.vector_layout import VectorLayout
-from p2pfl.learning.raw_torch import raw_of
+from p2pfl.learning.tensors.raw_torch import raw_of
 from p2pfl.learning.vector import save_model
 from p2pfl.node.charter.new_charter import draft_charter
 from p2pfl.node.disk.start_file import metadata_in
 from p2pfl.node.jobs.training.script import checks as script_checks
 from p2pfl.node.jobs.training.script.messages import Train, TrainAnswer
-from p2pfl.script import peer_link
+from p2pfl.script.links import peer_link
 
 
 @pytest.fixture

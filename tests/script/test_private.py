@@ -16,8 +16,8 @@ from torch.nn.functional import cross_entropy
 import p2pfl
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.trace import PeerFinished
-from p2pfl.learning.raw_torch import raw_of
-from p2pfl.learning.trainers.noisy_sum import CLIP_UNITS
+from p2pfl.learning.dp_sgd.noisy_sum import CLIP_UNITS
+from p2pfl.learning.tensors.raw_torch import raw_of
 from p2pfl.node.disk.upload_log import UPLOAD_LOG_FILE
 from p2pfl.node.jobs.training import run
 from p2pfl.node.jobs.training.best_average import Chosen
@@ -26,10 +26,10 @@ from p2pfl.node.jobs.training.script.account import ScriptAccount
 from p2pfl.node.jobs.training.script.checks import ScriptChecks
 from p2pfl.node.jobs.training.script.messages import Hello, TrainAnswer, packed
 from p2pfl.script import joined
-from p2pfl.script.alone.plan import plan_for
 from p2pfl.script.callbacks.rounds import TrainerRounds
-from p2pfl.script.peer_link import PeerLink, read_terms
-from p2pfl.script.ranks.link import RanksLink
+from p2pfl.script.links.alone.plan import plan_for
+from p2pfl.script.links.peer_link import PeerLink, read_terms
+from p2pfl.script.links.ranks.link import RanksLink
 from tests.script.paying_peer import ROUNDS, STEPS, Paying, make_members, new_model, rows
 from tests.script.stand_in import Crash, StandIn
 

@@ -9,8 +9,8 @@ from torch.nn.functional import cross_entropy
 
 import p2pfl
 from p2pfl.core.example_privacy import log_moment
-from p2pfl.learning.raw_torch import raw_of
-from p2pfl.learning.trainers.private_trainer import ExampleNoise, PrivateGradients
+from p2pfl.learning.dp_sgd.steps import ExampleNoise, PrivateGradients
+from p2pfl.learning.tensors.raw_torch import raw_of
 from p2pfl.node.disk.charter_file import load_charter
 from p2pfl.node.jobs.training.script.messages import Hello, packed
 from tests.script.paying_peer import ROUNDS, STEPS, Paying, make_members, new_model, rows

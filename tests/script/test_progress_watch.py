@@ -7,7 +7,7 @@ import pytest
 import torch
 
 import p2pfl
-from p2pfl.learning.raw_torch import raw_of
+from p2pfl.learning.tensors.raw_torch import raw_of
 from p2pfl.script.mistakes.progress_watch import ProgressWatch
 from tests.models.joining import banks
 from tests.script.linear_members import SIZE, Member, model_of_zeros, peer_with_others

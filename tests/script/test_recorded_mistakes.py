@@ -11,8 +11,9 @@ import torch
 from p2pfl import Consortium, ScriptWarning, join, save_model
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.node.disk.mistakes_file import MAX_CHARACTERS, MAX_OF_KIND, Mistake, add_mistake, read_mistakes
-from p2pfl.script import peer_link, warning
-from p2pfl.script.opening import open_link
+from p2pfl.script import warning
+from p2pfl.script.links import peer_link
+from p2pfl.script.links.opening import open_link
 from tests.living import BANKS, PATIENCE, Living, make_consortium
 from tests.script.stand_in import StandIn
 

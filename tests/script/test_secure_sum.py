@@ -22,10 +22,10 @@ from p2pfl.node.jobs.training.script import link as script_link
 from p2pfl.node.jobs.training.script.channel import connect, listen
 from p2pfl.node.jobs.training.script.messages import Evaluate, Evaluated, Hello, Sum, Totals, packed, unpacked
 from p2pfl.node.jobs.training.script.values import checked_statistics, describe_statistics
+from p2pfl.script.links.peer_link import PeerLink
+from p2pfl.script.links.ranks.link import RanksLink
+from p2pfl.script.links.ranks.meeting import connected_ranks
 from p2pfl.script.mistakes.zero_statistics import CONSENT_FILE, check_zeros
-from p2pfl.script.peer_link import PeerLink
-from p2pfl.script.ranks.link import RanksLink
-from p2pfl.script.ranks.meeting import connected_ranks
 from tests.script.pooling_peer import Pooling
 
 

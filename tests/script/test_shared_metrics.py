@@ -20,9 +20,9 @@ from p2pfl.script.callbacks import lightning_validation
 from p2pfl.script.callbacks.evaluation import plain_metrics
 from p2pfl.script.frameworks import weights_of
 from p2pfl.script.joined import Joined
-from p2pfl.script.local_link import LocalLink
-from p2pfl.script.ranks.link import RanksLink
-from p2pfl.script.ranks.meeting import connected_ranks
+from p2pfl.script.links.local_link import LocalLink
+from p2pfl.script.links.ranks.link import RanksLink
+from p2pfl.script.links.ranks.meeting import connected_ranks
 from p2pfl.script.sharing.metric_kinds import CountedExamples
 from p2pfl.script.sharing.returned import Returned
 from p2pfl.script.sharing.torch_metrics import read_metric

@@ -14,7 +14,7 @@ from torch.utils.data import DataLoader
 
 import p2pfl
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.learning.tensor_codec import decode, encode
+from p2pfl.learning.tensors.tensor_codec import decode, encode
 from p2pfl.node.jobs.training.script.messages import (
     Evaluate,
     Evaluated,

@@ -12,8 +12,9 @@ from torch.utils.data import DataLoader, IterableDataset
 
 import p2pfl
 from p2pfl.core.errors import InvalidConfig, RoundFailed
-from p2pfl.script import frameworks, lifetime
+from p2pfl.script import frameworks
 from p2pfl.script.callbacks.rounds import TrainerRounds
+from p2pfl.script.loop import lifetime
 from p2pfl.script.role import SERIES_OUTPUT
 from tests.models.members import EXAMPLES
 from tests.script.stand_in import Crash, ResumableStandIn, StandIn, run_ranks, verify_success

@@ -13,7 +13,7 @@ from torch.utils.data import ConcatDataset, DataLoader, Dataset, Subset, TensorD
 
 import p2pfl
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.learning.raw_tensor import RawTensor
+from p2pfl.learning.tensors.raw_tensor import RawTensor
 from p2pfl.node.disk.trial_files import START_FILE
 from p2pfl.node.jobs.training.script.messages import (
     Hello,
@@ -21,8 +21,8 @@ from p2pfl.node.jobs.training.script.messages import (
     TrainAnswer,
 )
 from p2pfl.script import partitioning
-from p2pfl.script.opening import FOLDER, JOB, folder_and_job
-from p2pfl.script.peer_link import read_terms
+from p2pfl.script.links.opening import FOLDER, JOB, folder_and_job
+from p2pfl.script.links.peer_link import read_terms
 from p2pfl.script.role import EVENTS_FILE, TRIAL, Role
 from p2pfl.script.trial.baseline import BaselineLink
 from p2pfl.script.trial.link import TrialLink

@@ -10,7 +10,7 @@ from p2pfl.core.config import PeerConfig
 from p2pfl.core.terms import TrainingTerms
 from p2pfl.node.disk.config_text import render_config
 from p2pfl.node.jobs.training.script.messages import Evaluate, Evaluated, Hello, TrainAnswer
-from p2pfl.script.local_link import LocalLink
+from p2pfl.script.links.local_link import LocalLink
 from p2pfl.trial.pace import Pace
 
 

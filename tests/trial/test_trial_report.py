@@ -9,7 +9,7 @@ import pytest
 import p2pfl
 from p2pfl.core.terms import Deadlines
 from p2pfl.core.trace import Evaluated, PeerFinished
-from p2pfl.learning.raw_tensor import RawTensor
+from p2pfl.learning.tensors.raw_tensor import RawTensor
 from p2pfl.node.consortium.like_trial import settings_like
 from p2pfl.node.disk.charter_file import CHARTER_FILE, load_charter
 from p2pfl.node.disk.trial_files import JOB_FILE, RESULT_FILE, START_FILE

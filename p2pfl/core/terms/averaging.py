@@ -198,7 +198,7 @@ class AveragingTerms(Settings):
         """The largest absolute change of a parameter that is represented; None if whole models are averaged.
 
         With `bits = 8`, the range of a sum adapts to the changes. This value then only scales buffers, such as those of
-        batch norm; see `p2pfl.learning.trainers.ranges`.
+        batch norm; see `p2pfl.learning.trainers.sum_encoding`.
         """
         if self.bits == 32:
             return None

@@ -116,7 +116,7 @@ HELD_OUT_COUNTS = "held_out.counts"
 HELD_OUT_METRICS = {
     "held_out": SharedMetric(kind="HeldOut", states={"counts": SharedValue(shape=(HELD_OUT_CELLS,), type="int64")})
 }
-"""All that an evaluation with DP shares; see `p2pfl.learning.held_out_counts`."""
+"""All that an evaluation with DP shares; see `p2pfl.learning.dp_sgd.held_out_counts`."""
 INTERVAL_SUFFIX = "_ci95"
 """Follows a metric's name in that of its 95% interval."""
 

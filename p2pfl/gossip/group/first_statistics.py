@@ -3,9 +3,10 @@
 They are the same in every round. So they follow from two sums that differ only by this member, or from one sum whose
 other terms are known. A liar can bring about either by spoiling the first sum.
 
-A member measures them only while its base is the initial model, bit for bit (`p2pfl.learning.trainers.ranges`). To stop
-that, `guard` *marks* the base: it changes one value a little. The others then see that its base differs, and no longer
-rely on its statistics to hide their own. If no average with statistics ever arrives, it trains without scaling.
+A member measures them only while its base is the initial model, bit for bit
+(`p2pfl.learning.trainers.sum_encoding`). To stop that, `guard` *marks* the base: it changes one value a little. The
+others then see that its base differs, and no longer rely on its statistics to hide their own. If no average with
+statistics ever arrives, it trains without scaling.
 """
 
 import numpy as np

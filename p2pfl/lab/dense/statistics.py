@@ -18,7 +18,7 @@ from p2pfl.lab.dense.mixing import Exchange
 from p2pfl.learning import algorithms
 from p2pfl.learning.algorithms.engine import Request
 from p2pfl.learning.space import Space
-from p2pfl.learning.tensor_names import is_within, running_variances
+from p2pfl.learning.tensors.tensor_names import is_within, running_variances
 
 Values = dict[str, Tensor]
 """The statistics of all peers by name, [n, *shape] each."""

@@ -26,7 +26,7 @@ from p2pfl.lab.results.fingerprint import fingerprint
 from p2pfl.lab.results.outdated import MENDED, faults_of
 from p2pfl.lab.results.runs import UNFINISHED_FILE, made_folder
 from p2pfl.lab.settings.scenario import Scenario
-from p2pfl.learning.tensor_codec import DECODE_ERRORS, decode, encode
+from p2pfl.learning.tensors.tensor_codec import DECODE_ERRORS, decode, encode
 from p2pfl.node.disk.store import write_atomic
 
 logger = logging.getLogger(__name__)

@@ -31,11 +31,11 @@ from p2pfl.gossip.overlay.plan import Plan
 from p2pfl.gossip.round.secure_sum import MaskTerms
 from p2pfl.lab.attacks import LoneLiar
 from p2pfl.lab.dense.sampling import derived
+from p2pfl.learning.dp_sgd.steps import ExampleNoise
 from p2pfl.learning.loading.task_loader import copy_of
 from p2pfl.learning.task import Data, Task
 from p2pfl.learning.trainers.make_trainer import make_trainer
-from p2pfl.learning.trainers.private_trainer import ExampleNoise
-from p2pfl.learning.trainers.ranges import SumTerms
+from p2pfl.learning.trainers.sum_encoding import SumTerms
 from p2pfl.learning.trainers.trainer import Trainer
 from p2pfl.node.jobs.training.global_models import holds_global
 from p2pfl.node.jobs.training.member_data import member_weight

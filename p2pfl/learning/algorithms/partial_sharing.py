@@ -11,7 +11,7 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.learning.algorithms.algorithm import Algorithm, State
 from p2pfl.learning.algorithms.engine import LocalWork, Request
 from p2pfl.learning.space import Space
-from p2pfl.learning.tensor_names import is_within
+from p2pfl.learning.tensors.tensor_names import is_within
 
 _REQUEST_PREFIX = "own."
 """From `propose` to `apply`, the vectors of the inner algorithm's complete request wait in the state, under the names

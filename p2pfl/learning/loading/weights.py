@@ -13,10 +13,10 @@ from safetensors import SafetensorError, safe_open
 from torch import Tensor, nn
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.learning.pieces import is_finite
 from p2pfl.learning.record import note, record_of
 from p2pfl.learning.starting_point import STARTED, weight_files
-from p2pfl.learning.tensor_names import bare
+from p2pfl.learning.tensors.pieces import is_finite
+from p2pfl.learning.tensors.tensor_names import bare
 
 _COPIES = re.compile(r"\.(original_module|modules_to_save\.[^.]+)(?=\.)")
 """`peft` has two copies of a head that it trains. This matches the part that it adds to the name of either."""

@@ -12,9 +12,9 @@ from p2pfl.learning import vector
 from p2pfl.learning.constants import constants_of, tensors_of
 from p2pfl.learning.loading.weights import read_weights, unwrapped
 from p2pfl.learning.loop_task import ScriptLoop
-from p2pfl.learning.pieces import is_finite, widened
 from p2pfl.learning.record import note
 from p2pfl.learning.starting_point import KINDS, carried_by, start_of
+from p2pfl.learning.tensors.pieces import is_finite, widened
 
 ONLY_THERE = (
     "this model's code is in your script with p2pfl.join, so only that can run it; to evaluate or use the model, "

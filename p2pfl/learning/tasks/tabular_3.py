@@ -4,7 +4,7 @@ The model, the loss and the optimizer are those of version 2. What differs is th
 which noise for single rows needs: each row is translated by the terms alone (`p2pfl.tables.translate`), and held out by
 its own hash (`p2pfl.tables.held_out`). If a column names persons, the hash of the id holds out all rows of a person.
 
-With noise, `p2pfl.learning.trainers.table_gradients` computes the gradients. Without it, a member trains with the
+With noise, `p2pfl.learning.dp_sgd.table_gradients` computes the gradients. Without it, a member trains with the
 guards of `p2pfl.learning.tasks.tabular_guards`.
 """
 

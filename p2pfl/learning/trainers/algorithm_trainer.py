@@ -24,7 +24,7 @@ from p2pfl.learning.algorithms.engine import Request, RoundContext, Steps
 from p2pfl.learning.algorithms.tracking import faded
 from p2pfl.learning.seeding import seeded
 from p2pfl.learning.space import Block, Space
-from p2pfl.learning.trainers.local_steps import LocalSteps, Stepped, verify_finite
+from p2pfl.learning.steps.local_steps import LocalSteps, Stepped, verify_finite
 from p2pfl.learning.trainers.plugin import Plugin
 from p2pfl.learning.trainers.rounds import LocalResult, Rounds, RoundTerms
 from p2pfl.learning.vector import Vector, layout

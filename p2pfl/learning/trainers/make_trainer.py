@@ -21,20 +21,20 @@ from p2pfl.core.sketch import sketch
 from p2pfl.core.terms import AveragingTerms, TrainingTerms
 from p2pfl.learning.algorithms import Algorithm
 from p2pfl.learning.devices import CPU
+from p2pfl.learning.dp_sgd.steps import ExampleNoise
 from p2pfl.learning.loading.task_loader import copy_of
 from p2pfl.learning.loop_task import LoopTask, ScriptLoop
+from p2pfl.learning.steps.loop_steps import refusal
 from p2pfl.learning.task import Data, Task, blame, make_model, with_learning_rate
 from p2pfl.learning.tasks.tabular_3 import Tabular3
 from p2pfl.learning.tasks.tabular_guards import with_guards
 from p2pfl.learning.trainers.algorithm_trainer import verify_algorithm
-from p2pfl.learning.trainers.loop_steps import refusal
 from p2pfl.learning.trainers.own_algorithm import agreed_algorithm
 from p2pfl.learning.trainers.plugin import Plugin
-from p2pfl.learning.trainers.private_trainer import ExampleNoise
-from p2pfl.learning.trainers.ranges import SumTerms
 from p2pfl.learning.trainers.script_stopping import ScriptStoppingTrainer
 from p2pfl.learning.trainers.stopping_rule import Stopping
 from p2pfl.learning.trainers.stopping_trainer import StoppingTrainer
+from p2pfl.learning.trainers.sum_encoding import SumTerms
 from p2pfl.learning.trainers.trainer import Trainer
 from p2pfl.learning.training_terms import algorithm_of
 

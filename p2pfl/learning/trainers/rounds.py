@@ -10,7 +10,7 @@ from torch import Tensor
 
 from p2pfl.core.vector_layout import Positions, VectorLayout
 from p2pfl.crypto.loops import compiled
-from p2pfl.learning.trainers.local_steps import LocalSteps, Stepped, verify_finite
+from p2pfl.learning.steps.local_steps import LocalSteps, Stepped, verify_finite
 from p2pfl.learning.vector import Vector, layout
 
 _BLOCK = 1 << 16

@@ -19,8 +19,8 @@ from p2pfl.learning.algorithms import Algorithm, conclude
 from p2pfl.learning.algorithms.engine import Request, RoundContext, Steps
 from p2pfl.learning.seeding import seeded
 from p2pfl.learning.space import Block, Space
+from p2pfl.learning.steps.local_steps import LocalSteps, Stepped
 from p2pfl.learning.trainers.algorithm_trainer import AlgorithmRounds, RoundWork
-from p2pfl.learning.trainers.local_steps import LocalSteps, Stepped
 from p2pfl.learning.trainers.plugin import ONLY_DENSE
 from p2pfl.learning.trainers.rounds import RoundTerms
 from p2pfl.learning.vector import Vector

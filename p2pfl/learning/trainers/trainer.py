@@ -29,18 +29,18 @@ from p2pfl.core.vector_layout import Positions, VectorLayout
 from p2pfl.learning.algorithms import Algorithm
 from p2pfl.learning.constants import float_buffers
 from p2pfl.learning.devices import CPU
+from p2pfl.learning.dp_sgd.steps import ExampleNoise, PrivateSteps
 from p2pfl.learning.loop_task import LoopData, LoopTask, ScriptLoop
+from p2pfl.learning.steps.local_steps import LocalSteps, MakesSteps, RoundMoments
+from p2pfl.learning.steps.loop_steps import LoopSteps
+from p2pfl.learning.steps.task_steps import TaskSteps
 from p2pfl.learning.task import Data, Task
-from p2pfl.learning.tensor_codec import DECODE_ERRORS, Encoding, decode
-from p2pfl.learning.tensor_names import running_statistics, running_variances
+from p2pfl.learning.tensors.tensor_codec import DECODE_ERRORS, Encoding, decode
+from p2pfl.learning.tensors.tensor_names import running_statistics, running_variances
 from p2pfl.learning.trainers.algorithm_trainer import AlgorithmRounds
-from p2pfl.learning.trainers.local_steps import LocalSteps, MakesSteps, RoundMoments
-from p2pfl.learning.trainers.loop_steps import LoopSteps
 from p2pfl.learning.trainers.moments_section import MomentsSection
-from p2pfl.learning.trainers.private_trainer import ExampleNoise, PrivateSteps
-from p2pfl.learning.trainers.ranges import SumEncoding, SumTerms, large_matrices, moment_lengths, positions_of
 from p2pfl.learning.trainers.rounds import LocalResult, Rounds, RoundTerms
-from p2pfl.learning.trainers.task_steps import TaskSteps
+from p2pfl.learning.trainers.sum_encoding import SumEncoding, SumTerms, large_matrices, moment_lengths, positions_of
 from p2pfl.learning.vector import Vector, flatten, layout
 
 __all__ = ["LocalResult", "Trainer"]

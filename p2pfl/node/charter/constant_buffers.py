@@ -13,7 +13,7 @@ from p2pfl.learning.constants import apply_constants, float_buffers, huge_buffer
 from p2pfl.learning.loading.weights import read_weights, some
 from p2pfl.learning.starting_point import KINDS
 from p2pfl.learning.task import load_agreed_task, make_model
-from p2pfl.learning.tensor_names import running_statistics
+from p2pfl.learning.tensors.tensor_names import running_statistics
 from p2pfl.learning.vector import layout, names_of
 from p2pfl.node.disk.start_file import metadata_in
 

@@ -40,8 +40,8 @@ from p2pfl.learning.task import (
 from p2pfl.learning.tasks.script import Script, widen_averaged
 from p2pfl.learning.trainers.make_trainer import verify_terms
 from p2pfl.learning.trainers.own_algorithm import pinned
-from p2pfl.learning.trainers.ranges import is_large
-from p2pfl.learning.trainers.trial import constant_buffers
+from p2pfl.learning.trainers.sum_encoding import is_large
+from p2pfl.learning.trainers.task_probe import constant_buffers
 from p2pfl.learning.vector import flatten, layout, save_model, untrained
 from p2pfl.node.charter.cohorts import with_cohorts
 from p2pfl.node.charter.constant_buffers import constant_buffers_of_script, verify_has_constants, with_spared_buffers

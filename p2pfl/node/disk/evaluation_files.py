@@ -12,7 +12,7 @@ from typing import Any
 from p2pfl.core.errors import StoreFailed
 from p2pfl.core.machine import Vector
 from p2pfl.gossip.sharing.history import Evaluation, History
-from p2pfl.learning.raw_tensor import read_raw_tensors
+from p2pfl.learning.tensors.raw_tensor import read_raw_tensors
 from p2pfl.node.disk.run_files import BEST_FILE, SHARED_FOLDER
 from p2pfl.node.disk.shared_values import (
     EVALUATIONS,

@@ -10,10 +10,10 @@ from p2pfl.core.text import quoted
 from p2pfl.crypto.charter.signing import charter_faults
 from p2pfl.gossip.group.feasibility import topology_faults
 from p2pfl.learning.constants import apply_constants, store_agreed_constants
+from p2pfl.learning.dp_sgd.steps import verify_model
 from p2pfl.learning.loading.members import task_of_member
 from p2pfl.learning.task import LoadedTask, Task, load_agreed_task, make_model
 from p2pfl.learning.trainers.make_trainer import verify_terms
-from p2pfl.learning.trainers.private_trainer import verify_model
 from p2pfl.learning.vector import layout, load_model
 from p2pfl.node.disk.charter_file import load_charter
 from p2pfl.node.disk.frozen_base import base_in, term_of

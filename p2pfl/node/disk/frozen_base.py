@@ -17,8 +17,8 @@ from pydantic import Field, NonNegativeInt, TypeAdapter, ValidationError
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.terms import Sha256
-from p2pfl.learning.raw_tensor import DTYPES
 from p2pfl.learning.starting_point import KINDS
+from p2pfl.learning.tensors.raw_tensor import DTYPES
 from p2pfl.node.disk.start_file import metadata_in
 from p2pfl.node.disk.store import replace_durably
 from p2pfl.node.disk.tensor_file import PIECE_BYTES, file_of_tensors, open_tensors, pieces_of, tensors_in

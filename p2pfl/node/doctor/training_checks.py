@@ -20,10 +20,10 @@ from p2pfl.core.text import size_text
 from p2pfl.crypto.identity import Identity
 from p2pfl.crypto.masking.sum_header import WEIGHT_ONE
 from p2pfl.learning.devices import accelerators, device_of
+from p2pfl.learning.dp_sgd.steps import ExampleNoise
 from p2pfl.learning.loading.members import task_of_member
 from p2pfl.learning.task import Data, LoopTask, Task, load_agreed_task
 from p2pfl.learning.tasks.script import Script
-from p2pfl.learning.trainers.private_trainer import ExampleNoise
 from p2pfl.learning.trainers.trainer import Trainer
 from p2pfl.learning.vector import flatten, load_model
 from p2pfl.node.charter.membership import has_signed

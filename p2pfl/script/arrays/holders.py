@@ -11,9 +11,9 @@ from typing import Any
 import numpy as np
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.learning.raw_tensor import RawTensor
-from p2pfl.script.arrays.leaves import is_instance, is_leaf, new_array, values_of
+from p2pfl.learning.tensors.raw_tensor import RawTensor
 from p2pfl.script.arrays.nests import leaves_of, with_tensors
+from p2pfl.script.model.leaves import is_instance, is_leaf, new_array, values_of
 
 
 class Nest:

@@ -12,12 +12,12 @@ from typing import Any
 import numpy as np
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.learning.raw_tensor import RawTensor, from_safetensors, to_safetensors
-from p2pfl.learning.state_types import with_types, without_types
+from p2pfl.learning.tensors.raw_tensor import RawTensor, from_safetensors, to_safetensors
+from p2pfl.learning.tensors.state_types import with_types, without_types
 from p2pfl.script.arrays.holders import FlaxObject, KerasOptimizer, Nest, tensors_in
-from p2pfl.script.arrays.leaves import is_instance, shape_of, values_of
-from p2pfl.script.corrected_rate import correction
-from p2pfl.script.kept_places import Label, places_in_keep
+from p2pfl.script.model.leaves import is_instance, shape_of, values_of
+from p2pfl.script.optimizers.corrected_rate import correction
+from p2pfl.script.optimizers.kept_places import Label, places_in_keep
 
 _Holder = Nest | FlaxObject | KerasOptimizer
 

@@ -8,8 +8,8 @@ from collections.abc import Callable, Iterator, Mapping, MutableMapping
 from typing import Any, NamedTuple
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.learning.raw_tensor import RawTensor
-from p2pfl.script.arrays.leaves import is_leaf, is_writable, with_values
+from p2pfl.learning.tensors.raw_tensor import RawTensor
+from p2pfl.script.model.leaves import is_leaf, is_writable, with_values
 
 
 class _Container(NamedTuple):

@@ -9,13 +9,13 @@ from typing import Any
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.text import round_text
-from p2pfl.learning.raw_tensor import RawTensor
+from p2pfl.learning.tensors.raw_tensor import RawTensor
 from p2pfl.script.arrays.holders import KerasModel, Nest, holder_of
 from p2pfl.script.arrays.kept import Kept
 from p2pfl.script.arrays.keras_fit import KerasFit
-from p2pfl.script.arrays.leaves import has_fractions, is_instance, shape_of, values_of
+from p2pfl.script.model.leaves import has_fractions, is_instance, shape_of, values_of
+from p2pfl.script.model.weights import Evaluate, Mark, Parts, grid_of
 from p2pfl.script.warning import Mistake, warn
-from p2pfl.script.weights import Evaluate, Mark, Parts, grid_of
 
 AVERAGE_NOT_TAKEN = Mistake(
     "average-not-read",
@@ -44,7 +44,7 @@ class _Average(Enum):
 
 
 class ArrayWeights:
-    """Reads and writes a model's arrays; see `p2pfl.script.weights.Weights`.
+    """Reads and writes a model's arrays; see `p2pfl.script.model.weights.Weights`.
 
     Raises:
         InvalidConfig: the model or an object in `keep` is of no known kind.

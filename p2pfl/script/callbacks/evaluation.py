@@ -7,9 +7,9 @@ from typing import Any
 
 from torch import Tensor
 
+from p2pfl.script.model.weights import DefaultEvaluate, Evaluate
 from p2pfl.script.sharing.metric_kinds import Additive, CountedExamples, Local
 from p2pfl.script.warning import Mistake, warn
-from p2pfl.script.weights import DefaultEvaluate, Evaluate
 
 _STAGE = re.compile(r"^(val|valid|validation|eval)[_/ .-]|[_/](val|valid|validation)$", re.IGNORECASE)
 

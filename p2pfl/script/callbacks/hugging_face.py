@@ -37,10 +37,10 @@ from p2pfl.core.terms.shared import EXAMPLES
 from p2pfl.script.callbacks.evaluation import default_evaluate, plain_metrics
 from p2pfl.script.callbacks.replacing import replacing
 from p2pfl.script.callbacks.rounds import LOCAL_CHECKPOINT, STOPS_ALONE, TrainerRounds
+from p2pfl.script.model.weights import Evaluate
 from p2pfl.script.sharing.metric_kinds import CountedExamples, weighted_mean
 from p2pfl.script.sharing.torch_metrics import is_metric
 from p2pfl.script.warning import Mistake, warn
-from p2pfl.script.weights import Evaluate
 
 _NO_METRICS = ("_runtime", "_per_second", "_preparation_time", "epoch", "num_input_tokens_seen")
 """The endings of what `Trainer.evaluate` returns beside metrics."""

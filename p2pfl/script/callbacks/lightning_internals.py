@@ -5,7 +5,7 @@ import math
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from p2pfl.script.passes import Passes, fresh_draws_afterwards, set_generators, states_of_generators
+from p2pfl.script.loaders.loader_place import Passes, fresh_draws_afterwards, set_generators, states_of_generators
 
 
 class Counters:

@@ -8,7 +8,7 @@ from typing import Any
 
 from torch import Size, Tensor, nn
 
-from p2pfl.script.shards import sample_of, shard_of
+from p2pfl.script.model.shards import sample_of, shard_of
 from p2pfl.script.warning import Mistake, warn
 
 _FAR = 0.25

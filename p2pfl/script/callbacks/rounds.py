@@ -13,13 +13,13 @@ from typing import Any
 from p2pfl.core.errors import InvalidConfig, RoundFailed
 from p2pfl.core.text import round_text
 from p2pfl.script.callbacks.overwrite_watch import OverwriteWatch
-from p2pfl.script.held_weights import train_mode_of
 from p2pfl.script.joined import kept_objects, open_session
-from p2pfl.script.lifetime import Lifetime
-from p2pfl.script.modules import unfrozen
-from p2pfl.script.optimizers import optimizers_of
+from p2pfl.script.loop.lifetime import Lifetime
+from p2pfl.script.loop.steps import Steps
+from p2pfl.script.model.modules import unfrozen
+from p2pfl.script.optimizers.held_weights import train_mode_of
+from p2pfl.script.optimizers.state import optimizers_of
 from p2pfl.script.role import own_output, own_role
-from p2pfl.script.steps import Steps
 from p2pfl.script.warning import Mistake, warn
 
 STOPS_ALONE = Mistake(

@@ -8,7 +8,7 @@ from collections.abc import Iterable
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.node.jobs.training.script.messages import changed_constant
-from p2pfl.script.weights import Mark, Weights
+from p2pfl.script.model.weights import Mark, Weights
 
 
 class ConstantWatch:

@@ -20,14 +20,14 @@ from typing import Any, NamedTuple
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.text import counted, printable, round_text
-from p2pfl.script.arrays.leaves import is_torch_model
 from p2pfl.script.mistakes.excerpts import Excerpts, ExcerptSearch, are_among, excerpts_of, has_floats_named, is_telling
 from p2pfl.script.mistakes.samples import arrays_of, bare_model, has_floats
 from p2pfl.script.mistakes.saves_log import SavesLog
 from p2pfl.script.mistakes.written_files import MAX_PATHS, WrittenFiles
+from p2pfl.script.model.leaves import is_torch_model
+from p2pfl.script.model.weights import Weights
 from p2pfl.script.role import own_output
 from p2pfl.script.warning import Mistake, warn
-from p2pfl.script.weights import Weights
 
 _ONLY_IF_GLOBAL = "validate, copy and save the model only after federation.step() has returned True"
 SAVES_LOCAL = Mistake(
@@ -297,8 +297,8 @@ def _names_in_files(weights: Weights, keys: Sequence[str]) -> list[str]:
     """
     if not is_torch_model(weights.model):
         return []
-    from p2pfl.script.modules import Modules  # noqa: PLC0415 - imports torch
-    from p2pfl.script.plain_average import own_weights  # noqa: PLC0415 - imports torch
+    from p2pfl.script.model.modules import Modules  # noqa: PLC0415 - imports torch
+    from p2pfl.script.model.plain_ema import own_weights  # noqa: PLC0415 - imports torch
 
     if any(own_weights([each] if is_torch_model(each) else each, [weights.model]) for each in weights.keep):
         return []

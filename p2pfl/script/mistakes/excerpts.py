@@ -15,7 +15,7 @@ from typing import IO, Any
 import numpy as np
 from numpy.typing import NDArray
 
-from p2pfl.script.arrays.leaves import is_instance, shape_of
+from p2pfl.script.model.leaves import is_instance, shape_of
 
 Excerpts = frozenset[bytes]
 """Those of one model, each as the bytes of float64 values."""
@@ -39,7 +39,7 @@ def _middles(array: Any) -> Iterator[Any]:
         values = array if is_instance(array, "jax", "Array") else np.asarray(array)
         yield values.reshape(-1)[_middle(math.prod(shape_of(array)))]
         return
-    from p2pfl.script.shards import shard_of  # noqa: PLC0415 - imports torch
+    from p2pfl.script.model.shards import shard_of  # noqa: PLC0415 - imports torch
 
     orders = [shard := shard_of(array)]
     if not shard.is_contiguous():  # torch.save keeps the order in memory, as with `channels_last`.

@@ -20,8 +20,8 @@ from torch import nn
 from torch.optim.lr_scheduler import LRScheduler
 
 from p2pfl.script.code_digests import code_files
-from p2pfl.script.optimizers import optimizers_of, steps_of
-from p2pfl.script.schedules import bare_schedule, is_schedule, rates_in
+from p2pfl.script.optimizers.schedules import bare_schedule, is_schedule, rates_in
+from p2pfl.script.optimizers.state import optimizers_of, steps_of
 from p2pfl.script.warning import Mistake, some, warn
 
 INCOMPLETE_KEEP = Mistake(

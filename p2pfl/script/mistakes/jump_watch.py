@@ -25,7 +25,7 @@ from torch import Tensor, nn
 
 from p2pfl.core.text import round_text
 from p2pfl.script.mistakes.stale_gradients import StaleGradients
-from p2pfl.script.shards import sample_of
+from p2pfl.script.model.shards import sample_of
 from p2pfl.script.warning import Mistake, warn
 
 TAKES_BACK = Mistake(

@@ -12,9 +12,9 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from p2pfl.script.modules import parts_of, plain_averages_in
-from p2pfl.script.plain_average import own_weights
-from p2pfl.script.shards import sample_of
+from p2pfl.script.model.modules import parts_of, plain_averages_in
+from p2pfl.script.model.plain_ema import own_weights
+from p2pfl.script.model.shards import sample_of
 from p2pfl.script.warning import Mistake
 
 KEPT_COPY = Mistake(

@@ -3,9 +3,9 @@
 import sys
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.script.arrays.leaves import is_torch_model
+from p2pfl.script.model.leaves import is_torch_model
+from p2pfl.script.model.weights import Weights
 from p2pfl.script.warning import Mistake, warn
-from p2pfl.script.weights import Weights
 
 _OUTSIDE = "put federation.epoch outside any prefetcher or list(), as in federation.epoch(prefetch(loader))"
 OTHER_THREAD = f"federation.epoch is read by another thread, so rounds would end amid the training; {_OUTSIDE}"

@@ -4,10 +4,10 @@ from typing import Any
 
 from p2pfl.core.terms import TrainingTerms
 from p2pfl.core.text import counted
-from p2pfl.script.arrays.leaves import is_torch_model
 from p2pfl.script.mistakes.samples import step_counter
+from p2pfl.script.model.leaves import is_torch_model
+from p2pfl.script.model.weights import Weights
 from p2pfl.script.warning import Mistake
-from p2pfl.script.weights import Weights
 
 RESONATES = Mistake(
     "momentum-resonates",
@@ -61,7 +61,7 @@ class ResonanceWatch:
             optimizer = getattr(model, "optimizer", None)
             has_momentum = getattr(optimizer, "momentum", 0) or getattr(optimizer, "beta_1", 0)
             return [(optimizer, step_counter(model, ()))] if has_momentum else []
-        from p2pfl.script.optimizers import optimizers_of, steps_of  # noqa: PLC0415 - imports torch
+        from p2pfl.script.optimizers.state import optimizers_of, steps_of  # noqa: PLC0415 - imports torch
 
         return [
             (optimizer, steps_of(optimizer))

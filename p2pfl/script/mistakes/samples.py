@@ -8,8 +8,8 @@ from typing import Any
 import numpy as np
 
 from p2pfl.script.arrays.holders import holder_of
-from p2pfl.script.arrays.leaves import is_instance, is_torch_model, shape_of, values_of
 from p2pfl.script.mistakes.progress_watch import Samples, Vector
+from p2pfl.script.model.leaves import is_instance, is_torch_model, shape_of, values_of
 
 
 def bare_model(model: Any) -> Any:
@@ -25,7 +25,7 @@ def frozen_keys(model: Any) -> set[str]:
     """Return the keys of the parameters that the script does not train."""
     if not is_torch_model(model):
         return set(holder_of(model).frozen())
-    from p2pfl.script.modules import followers_in  # noqa: PLC0415 - imports torch
+    from p2pfl.script.model.modules import followers_in  # noqa: PLC0415 - imports torch
 
     followers = followers_in(model)
     parameters = {key: each for key, each in arrays_of(model).items() if is_instance(each, "torch.nn", "Parameter")}
@@ -53,7 +53,7 @@ def step_counter(model: Any, keys: Collection[str]) -> int:
 def arrays_of(model: Any) -> dict[str, Any]:
     if not is_torch_model(model):
         return holder_of(model).leaves()
-    from p2pfl.learning.subclasses import plain_state  # noqa: PLC0415 - imports torch
+    from p2pfl.learning.tensors.subclasses import plain_state  # noqa: PLC0415 - imports torch
 
     return plain_state(bare_model(model))
 
@@ -64,7 +64,7 @@ def has_floats(array: Any) -> bool:
 
 def sample(array: Any, key: str, size: int) -> Vector:
     if is_instance(array, "torch", "Tensor"):
-        from p2pfl.script.shards import sample_of  # noqa: PLC0415 - imports torch
+        from p2pfl.script.model.shards import sample_of  # noqa: PLC0415 - imports torch
 
         return sample_of(array, size).numpy()
     stride = (math.prod(shape_of(array)) // size) | 1  # odd, so that the sample does not stay in one column

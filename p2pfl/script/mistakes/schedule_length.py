@@ -4,8 +4,8 @@ from collections.abc import Sequence
 from typing import Any
 
 from p2pfl.core.text import counted
-from p2pfl.script.arrays.leaves import is_instance
-from p2pfl.script.schedules import bare_schedule
+from p2pfl.script.model.leaves import is_instance
+from p2pfl.script.optimizers.schedules import bare_schedule
 from p2pfl.script.warning import Mistake
 
 OTHER_LENGTH = Mistake(

@@ -10,9 +10,9 @@ from typing import Any
 
 import numpy as np
 
-from p2pfl.script.arrays.leaves import is_instance
-from p2pfl.script.passes import parts_of
-from p2pfl.script.schedules import checksum_of, counters_in, is_schedule, rates_in
+from p2pfl.script.loaders.loader_place import parts_of
+from p2pfl.script.model.leaves import is_instance
+from p2pfl.script.optimizers.schedules import checksum_of, counters_in, is_schedule, rates_in
 from p2pfl.script.warning import Mistake, is_library, warn
 
 SHIFTED_PAIRS = Mistake(

@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 from torch.utils.hooks import unserializable_hook
 
-from p2pfl.script.shards import sample_of, shard_of
+from p2pfl.script.model.shards import sample_of, shard_of
 from p2pfl.script.warning import Mistake, warn
 
 NEVER_CLEARED = Mistake(

@@ -17,16 +17,16 @@ from torch import Tensor, nn
 
 from p2pfl.core.terms.shared import HELD_OUT_CELLS, HELD_OUT_CLASSES
 from p2pfl.crypto.masking.gaussian import Integers
-from p2pfl.learning.copies import send
-from p2pfl.learning.held_out_counts import Cells, binary_cells, class_cells, loss_cells
+from p2pfl.learning.dp_sgd.autograd_check import NotIsolated
+from p2pfl.learning.dp_sgd.dataset_gradients import Collate, held_out_units, own_loss
+from p2pfl.learning.dp_sgd.held_out_counts import Cells, binary_cells, class_cells, loss_cells
+from p2pfl.learning.dp_sgd.isolated_model import Example, IsolatedModel, Loss, in_mode
+from p2pfl.learning.dp_sgd.state_probe import FILLS, HAS_STATE, StateProbe
 from p2pfl.learning.loading.task_errors import reason_of
 from p2pfl.learning.loading.weights import unwrapped
 from p2pfl.learning.nested import Nested, on_tensors, tensors
 from p2pfl.learning.seeding import secretly_seeded
-from p2pfl.learning.trainers.autograd_check import NotIsolated
-from p2pfl.learning.trainers.dataset_gradients import Collate, held_out_units, own_loss
-from p2pfl.learning.trainers.isolated_model import Example, IsolatedModel, Loss, in_mode
-from p2pfl.learning.trainers.state_probe import FILLS, HAS_STATE, StateProbe
+from p2pfl.learning.tensors.copies import send
 from p2pfl.script.privacy.rules import ROWS_NOT_COUNTED, warn_of_data
 
 _PROBED_ROWS = 8

@@ -14,8 +14,8 @@ from torch.optim.optimizer import Optimizer, register_optimizer_step_pre_hook
 from torch.utils.hooks import unserializable_hook
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.learning.pieces import checksum
-from p2pfl.learning.trainers.spectral_norms import iterates, one_power_iteration
+from p2pfl.learning.dp_sgd.spectral_norms import iterates, one_power_iteration
+from p2pfl.learning.tensors.pieces import checksum
 from p2pfl.script.warning import Mistake, warn
 
 OTHER_BACKWARD = (

@@ -9,12 +9,12 @@ from typing import Any, cast
 
 from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig, RoundFailed, problem_and_advice
+from p2pfl.learning.dp_sgd.autograd_check import NotIsolated
+from p2pfl.learning.dp_sgd.dataset_gradients import count_units, dataset_gradients
+from p2pfl.learning.dp_sgd.example_gradients import ExampleGradients
+from p2pfl.learning.dp_sgd.private_layers import held_still
+from p2pfl.learning.dp_sgd.steps import ExampleNoise, PrivateGradients
 from p2pfl.learning.loading.weights import unwrapped
-from p2pfl.learning.trainers.autograd_check import NotIsolated
-from p2pfl.learning.trainers.dataset_gradients import count_units, dataset_gradients
-from p2pfl.learning.trainers.example_gradients import ExampleGradients
-from p2pfl.learning.trainers.private_layers import held_still
-from p2pfl.learning.trainers.private_trainer import ExampleNoise, PrivateGradients
 from p2pfl.node.jobs.training.script.account import NO_STEPS
 from p2pfl.node.jobs.training.script.messages import Train, Unit
 from p2pfl.script.privacy.gradient_watch import GradientWatch, without_grad_scalers

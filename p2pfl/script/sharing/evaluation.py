@@ -9,13 +9,13 @@ from typing import TYPE_CHECKING, Any, NoReturn
 from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig, problem_and_advice
 from p2pfl.core.terms.shared import EXAMPLES, HELD_OUT_COUNTS, HELD_OUT_METRICS
-from p2pfl.learning.held_out_counts import metrics_of
+from p2pfl.learning.dp_sgd.held_out_counts import metrics_of
 from p2pfl.node.jobs.training.script.messages import Computed, Evaluate, Evaluated, Pooled
 from p2pfl.node.jobs.training.script.values import Values, difference, encode_values
 from p2pfl.node.monitoring.shared_metrics import means_of, metrics_text, noise_notes
-from p2pfl.script import weights as model_access
-from p2pfl.script.opening import FOLDER
-from p2pfl.script.peer_link import Link
+from p2pfl.script.links.opening import FOLDER
+from p2pfl.script.links.peer_link import Link
+from p2pfl.script.model import weights as model_access
 from p2pfl.script.privacy.rules import EVALUATION_UNDONE, warn_of_data
 from p2pfl.script.role import ALONE, own_role
 from p2pfl.script.sharing.returned import CALLER, Returned, single_numbers
@@ -115,7 +115,7 @@ class Evaluation:
         return Evaluated(local.metrics, dict(HELD_OUT_METRICS), {HELD_OUT_COUNTS: counts})
 
     def _without_traces(self, request: Evaluate, stage: str) -> Evaluated:
-        from p2pfl.learning.trainers.isolated_model import without_traces  # noqa: PLC0415 - imports torch
+        from p2pfl.learning.dp_sgd.isolated_model import without_traces  # noqa: PLC0415 - imports torch
 
         try:
             # What the model or the loss kept of these rows would steer later steps.

@@ -15,7 +15,7 @@ from numpy.typing import NDArray
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.terms.shared import MAX_SHARED_NAMES
 from p2pfl.node.jobs.training.script.values import Values, range_fault
-from p2pfl.script.arrays.leaves import is_instance
+from p2pfl.script.model.leaves import is_instance
 from p2pfl.script.sharing.numbers import array_of, is_tensor, too_many_names, verify_names, verify_shapes
 
 CALLER = "p2pfl.secure_sum"

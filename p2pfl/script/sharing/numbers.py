@@ -11,7 +11,7 @@ from numpy.typing import NDArray
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.terms.shared import MAX_NAME_LENGTH, MAX_SHARED_NAMES, MAX_SHARED_NUMBERS
 from p2pfl.node.jobs.training.script.values import LARGEST_COUNT
-from p2pfl.script.arrays.leaves import is_instance
+from p2pfl.script.model.leaves import is_instance
 
 _MAX_DIMENSIONS = 8
 

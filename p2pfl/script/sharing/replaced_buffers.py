@@ -5,10 +5,10 @@ from collections.abc import Callable, Mapping, Sequence
 import numpy as np
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.learning.raw_tensor import RawTensor
-from p2pfl.learning.tensor_names import running_statistics
+from p2pfl.learning.tensors.raw_tensor import RawTensor
+from p2pfl.learning.tensors.tensor_names import running_statistics
 from p2pfl.node.jobs.training.script.messages import Train, TrainAnswer
-from p2pfl.script.peer_link import Link, Terms
+from p2pfl.script.links.peer_link import Link, Terms
 from p2pfl.script.warning import Mistake, warn
 
 _REPLACED = Mistake(

@@ -12,8 +12,8 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.node.jobs.training.script.values import Values, encode_values
 from p2pfl.script.frameworks import has_several_ranks
 from p2pfl.script.job_parameters import from_launcher, verify_received
-from p2pfl.script.opening import folder_and_job, open_link
-from p2pfl.script.peer_link import Link
+from p2pfl.script.links.opening import folder_and_job, open_link
+from p2pfl.script.links.peer_link import Link
 from p2pfl.script.role import Role, own_role
 from p2pfl.script.sharing.labeled import CALLER, in_form_of, values_in
 from p2pfl.script.trial.link import trial_sum
@@ -104,7 +104,7 @@ def _totals(member: Member, job: str | None, own: Values) -> Values:
 
 def _link_for(folder: Path, job: str | None) -> AbstractContextManager[Link]:
     if "torch" in sys.modules and has_several_ranks():
-        from p2pfl.script.ranks.meeting import open_ranks_sum_link  # noqa: PLC0415 - imports torch
+        from p2pfl.script.links.ranks.meeting import open_ranks_sum_link  # noqa: PLC0415 - imports torch
 
         return open_ranks_sum_link(folder, job)
     if os.environ.get("WORLD_SIZE", "1") != "1" and "LOCAL_RANK" in os.environ:

@@ -22,7 +22,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.node.jobs.training.script.values import Values
-from p2pfl.script.arrays.leaves import is_instance
+from p2pfl.script.model.leaves import is_instance
 from p2pfl.script.sharing.binned_curves import closed, extreme
 from p2pfl.script.sharing.metric_kinds import Additive, Local, results_of
 from p2pfl.script.sharing.numbers import array_of, is_tensor

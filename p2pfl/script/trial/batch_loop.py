@@ -12,7 +12,7 @@ from pathlib import Path
 from traceback import walk_stack
 from types import FrameType
 
-from p2pfl.script.arrays.leaves import is_instance
+from p2pfl.script.model.leaves import is_instance
 from p2pfl.script.warning import is_library
 
 _WRAPPERS = ("enumerate", "tqdm")

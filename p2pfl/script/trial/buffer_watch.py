@@ -4,10 +4,10 @@ from collections.abc import Mapping
 
 import numpy as np
 
-from p2pfl.learning.raw_tensor import RawTensor
+from p2pfl.learning.tensors.raw_tensor import RawTensor
 from p2pfl.node.disk.frozen_base import SMALL_BYTES
-from p2pfl.script.matching import is_personal
-from p2pfl.script.peer_link import Terms
+from p2pfl.script.links.peer_link import Terms
+from p2pfl.script.links.tensor_keys import is_personal
 
 
 class BufferWatch:

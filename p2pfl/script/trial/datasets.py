@@ -10,7 +10,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.script.arrays.leaves import is_instance
+from p2pfl.script.model.leaves import is_instance
 
 MAX_CLASSES = 50_000
 _TORCH = "torch.utils.data"

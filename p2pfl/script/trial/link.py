@@ -14,8 +14,8 @@ from pathlib import Path
 import numpy as np
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.learning.raw_tensor import RawTensor
-from p2pfl.learning.tensor_names import running_statistics
+from p2pfl.learning.tensors.raw_tensor import RawTensor
+from p2pfl.learning.tensors.tensor_names import running_statistics
 from p2pfl.node.disk.charter_file import CHARTER_FILE
 from p2pfl.node.disk.run_files import PEERS_FOLDER
 from p2pfl.node.disk.shared_values import Values
@@ -26,12 +26,13 @@ from p2pfl.node.jobs.training.script.messages import (
     Train,
     TrainAnswer,
 )
-from p2pfl.script.arrays.leaves import is_instance, is_torch_model
 from p2pfl.script.frameworks import has_several_ranks
-from p2pfl.script.matching import is_personal
+from p2pfl.script.links.peer_link import Link, Load, Terms, open_link, read_terms
+from p2pfl.script.links.tensor_keys import is_personal
 from p2pfl.script.mistakes.resonance import uses_momentum
 from p2pfl.script.mistakes.unchanged import is_unchanged
-from p2pfl.script.peer_link import Link, Load, Terms, open_link, read_terms
+from p2pfl.script.model.leaves import is_instance, is_torch_model
+from p2pfl.script.model.weights import Weights
 from p2pfl.script.role import Role
 from p2pfl.script.saving import save_model
 from p2pfl.script.trial.baseline import BaselineLink, baseline_sum
@@ -39,7 +40,6 @@ from p2pfl.script.trial.batch_loop import batch_loop
 from p2pfl.script.trial.buffer_watch import BufferWatch
 from p2pfl.script.trial.seeding import seed_generators
 from p2pfl.script.trial.sketch import sketch_of
-from p2pfl.script.weights import Weights
 
 
 @contextmanager

@@ -9,7 +9,7 @@ from collections.abc import Iterable
 import numpy as np
 from numpy.typing import NDArray
 
-from p2pfl.learning.raw_tensor import RawTensor
+from p2pfl.learning.tensors.raw_tensor import RawTensor
 
 BUCKETS = 1021
 """A prime, so that the rows of a weight matrix, which often change alike, do not line up."""

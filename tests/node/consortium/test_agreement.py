@@ -19,8 +19,8 @@ from p2pfl.node.disk.tensor_file import tensors_digest
 from p2pfl.node.jobs.training.ending import end_trace_of_fetched
 from p2pfl.node.jobs.training.job import home_of
 from p2pfl.node.jobs.training.settled_model import agrees_with_result
-from p2pfl.script.job_peer import JobPeer
-from p2pfl.script.peer_link import PeerLink
+from p2pfl.script.links.job_peer import JobPeer
+from p2pfl.script.links.peer_link import PeerLink
 from tests.web.browser import Browser
 
 

@@ -20,7 +20,7 @@ from p2pfl.core.causes import Cause
 from p2pfl.core.trace import PeerFinished, PeerStarted, ScriptBack, ScriptLost, State, StateChanged, Waiting
 from p2pfl.gossip.consortium.endings import named_cause
 from p2pfl.gossip.consortium.status import job_status
-from p2pfl.learning.tensor_codec import encode
+from p2pfl.learning.tensors.tensor_codec import encode
 from p2pfl.node.consortium import runner
 from p2pfl.node.consortium.job_folder import JobFolder
 from p2pfl.node.consortium.peer_state import SERVE_LOCK, PeerState

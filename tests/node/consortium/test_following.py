@@ -28,12 +28,12 @@ from p2pfl.node.disk.script_stage import Stage, read_stage, write_stage
 from p2pfl.node.disk.store import exclusive
 from p2pfl.node.monitoring.status_file import WAITS_FOR_SCRIPT
 from p2pfl.node.upkeep.notice_monitor import NoticeMonitor
-from p2pfl.script import child_process, follow, job_run, series_run
 from p2pfl.script.arguments import filled
-from p2pfl.script.job_choice import parameters_of
-from p2pfl.script.job_peer import JobPeer
-from p2pfl.script.opening import folder_and_job
-from p2pfl.script.remote import server
+from p2pfl.script.launch import child_process, follow, job_run, series_run
+from p2pfl.script.links.job_choice import parameters_of
+from p2pfl.script.links.job_peer import JobPeer
+from p2pfl.script.links.opening import folder_and_job
+from p2pfl.script.links.remote import server
 from p2pfl.script.runner import ERROR_FILE, LAUNCHER
 from tests.node.consortium.dishonest import scheduler_of
 from tests.node.consortium.sharing import trial_in
@@ -148,7 +148,7 @@ def test_a_command_that_does_not_train_is_passed_over(site, p2pfl, monkeypatch, 
 def test_a_command_ends_with_a_follower_that_is_killed():
     follower = """
 import os
-from p2pfl.script.child_process import call
+from p2pfl.script.launch.child_process import call
 call(["sh", "-c", "sleep 20; echo orphan"], dict(os.environ), lambda: os._exit(0), ends_with_caller=True)
 """
     assert not subprocess.check_output([sys.executable, "-c", follower])

@@ -22,7 +22,7 @@ from p2pfl.core.settings import merged, validate
 from p2pfl.core.terms.shared import HELD_OUT_CELLS, HELD_OUT_COUNTS, HELD_OUT_METRICS
 from p2pfl.core.text import rounded_up
 from p2pfl.core.verdict import Verdict
-from p2pfl.learning.held_out_counts import SENSITIVITY, binary_cells, metrics_of
+from p2pfl.learning.dp_sgd.held_out_counts import SENSITIVITY, binary_cells, metrics_of
 from p2pfl.node.consortium import chain_epsilon
 from p2pfl.node.consortium.audit import audit
 from p2pfl.node.consortium.budgets import epsilon_spent_on
@@ -31,7 +31,7 @@ from p2pfl.node.disk.noise_journal import NoiseJournal
 from p2pfl.node.disk.shared_values import FINAL, write_values
 from p2pfl.node.jobs.training import shared_metrics
 from p2pfl.node.jobs.training.script.messages import Evaluate, Evaluated
-from p2pfl.script import peer_link
+from p2pfl.script.links import peer_link
 from p2pfl.web.language import reword
 from p2pfl.web.outcomes import of_training
 from tests.living import BANKS, PATIENCE, Living, make_consortium

@@ -28,8 +28,9 @@ from p2pfl.node.disk import shared_values
 from p2pfl.node.jobs.training.script.checks import ScriptChecks
 from p2pfl.node.jobs.training.script.messages import Train, TrainAnswer
 from p2pfl.node.jobs.training.verdict import judge_training
-from p2pfl.script import job_parameters, job_run, series_run
+from p2pfl.script import job_parameters
 from p2pfl.script.arguments import filled, numbers_in
+from p2pfl.script.launch import job_run, series_run
 from p2pfl.trial.copies import ScriptFailed
 from p2pfl.trial.results import Result
 from tests.living import BANKS, make_consortium

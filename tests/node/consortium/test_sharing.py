@@ -14,8 +14,8 @@ from p2pfl.node.consortium.peer_state import SERVE_LOCK, PeerState, write_peer_s
 from p2pfl.node.disk import shared_values
 from p2pfl.node.disk.charter_file import parse_charter, render_charter
 from p2pfl.node.disk.store import exclusive
-from p2pfl.script.job_peer import JobPeer
-from p2pfl.script.peer_link import PeerLink
+from p2pfl.script.links.job_peer import JobPeer
+from p2pfl.script.links.peer_link import PeerLink
 from p2pfl.studies import Describe
 from p2pfl.web.language import reword
 from tests.living import BANKS, make_consortium

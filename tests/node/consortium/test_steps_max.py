@@ -10,11 +10,11 @@ from p2pfl.core.config import DatasetLimits
 from p2pfl.core.example_privacy import log_moment
 from p2pfl.core.privacy_account import CHARGED_ORDERS
 from p2pfl.learning.baselines import Training, alone_models
+from p2pfl.learning.dp_sgd import steps as private_steps
+from p2pfl.learning.dp_sgd.noisy_sum import CLIP_UNITS, DEVIATION, with_noise
+from p2pfl.learning.dp_sgd.steps import ExampleNoise
 from p2pfl.learning.task import Data, Examples, load_agreed_task, read_data
-from p2pfl.learning.trainers import private_trainer
 from p2pfl.learning.trainers.make_trainer import make_trainer
-from p2pfl.learning.trainers.noisy_sum import CLIP_UNITS, DEVIATION, with_noise
-from p2pfl.learning.trainers.private_trainer import ExampleNoise
 from p2pfl.node.consortium.peer_state import PeerState, write_peer_state
 from p2pfl.node.jobs.training.job import KIND
 from p2pfl.tables.input_layout import InputLayout
@@ -108,7 +108,7 @@ def test_the_steps_that_are_made_cost_no_more_than_the_journal_says(banks, monke
     """The stored count decides, whatever the table has by now. Rate and noise are read off the samplers."""
     job, _ = propose(banks, target="default")
     budget = job.terms().charter.example_budget
-    rates, noises, coins = [], [], private_trainer.Coins
+    rates, noises, coins = [], [], private_steps.Coins
 
     def noted_coins(suite, seed, rate):
         rates.append(int(rate * 2**64) / 2**64)
@@ -125,8 +125,8 @@ def test_the_steps_that_are_made_cost_no_more_than_the_journal_says(banks, monke
         noises.append(DEVIATION * unit / np.linalg.norm(move))
         return with_noise(total, terms, gaussian)
 
-    monkeypatch.setattr(private_trainer, "Coins", noted_coins)
-    monkeypatch.setattr(private_trainer, "with_noise", noted_noise)
+    monkeypatch.setattr(private_steps, "Coins", noted_coins)
+    monkeypatch.setattr(private_steps, "with_noise", noted_noise)
     trainer = trainer_with(banks, job, 300, count)
     assert trainer.train(trainer.start(), 0).steps == len(noises) == steps
     shares = [

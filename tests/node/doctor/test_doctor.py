@@ -23,7 +23,7 @@ from p2pfl.core.errors import NotAMember, Unreachable
 from p2pfl.core.ids import PeerId
 from p2pfl.core.wire import Versions
 from p2pfl.crypto.charter.signing import sign_charter
-from p2pfl.learning.trainers import model_steps, task_steps
+from p2pfl.learning.steps import model_steps, task_steps
 from p2pfl.node.charter.membership import join_charter
 from p2pfl.node.charter.new_charter import draft_charter
 from p2pfl.node.disk.charter_file import CHARTER_FILE, load_charter, save_charter

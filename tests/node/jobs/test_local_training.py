@@ -18,7 +18,7 @@ from p2pfl.core.ids import PeerId, Round
 from p2pfl.core.machine import Vector
 from p2pfl.core.trace import Event, Note
 from p2pfl.core.upload_log import Checkpoint
-from p2pfl.learning.tensor_codec import Encoding, decode
+from p2pfl.learning.tensors.tensor_codec import Encoding, decode
 from p2pfl.node.disk.checkpoints import Checkpoints
 from p2pfl.node.jobs.training.run import SPENT, LocalTraining, pay_for_steps
 

@@ -53,7 +53,7 @@ def test_the_first_count_serves_all_starts_and_gives_the_weight(tmp_path, monkey
 WATCHED_PEER = """
 import os, signal, sys
 from pathlib import Path
-from p2pfl.learning.trainers.private_trainer import PrivateGradients
+from p2pfl.learning.dp_sgd.steps import PrivateGradients
 from p2pfl.node.disk.home import open_home
 from p2pfl.node.jobs.training.run import run_peer
 from p2pfl.node.jobs.training.setup import Peer

@@ -18,7 +18,7 @@ from p2pfl.gossip.norm_bound import NormBound
 from p2pfl.gossip.round.secure_sum import MaskTerms
 from p2pfl.gossip.statistics_bound import RunningBound, Statistics
 from p2pfl.learning.credit import TABLE
-from p2pfl.learning.tensor_names import running_statistics, running_variances
+from p2pfl.learning.tensors.tensor_names import running_statistics, running_variances
 from p2pfl.learning.vector import assign
 from p2pfl.node.charter.new_charter import draft_charter
 from p2pfl.node.disk.charter_file import load_charter

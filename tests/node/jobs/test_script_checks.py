@@ -16,7 +16,7 @@ from p2pfl.core.errors import InvalidConfig, RoundFailed
 from p2pfl.core.terms import AveragingTerms, TrainingTerms
 from p2pfl.core.trace import RoundEnded
 from p2pfl.core.vector_layout import VectorLayout
-from p2pfl.learning.raw_tensor import RawTensor
+from p2pfl.learning.tensors.raw_tensor import RawTensor
 from p2pfl.node.jobs.training.run import LocalTraining
 from p2pfl.node.jobs.training.script.checks import ScriptChecks
 from p2pfl.node.jobs.training.script.messages import MAIN, Train, TrainAnswer
@@ -24,7 +24,7 @@ from p2pfl.node.jobs.training.script.same_code import SameCode
 from p2pfl.node.jobs.training.script.task import link_of
 from p2pfl.node.jobs.training.script.update_fault import update_fault
 from p2pfl.node.jobs.training.update_watch import UpdateWatch
-from p2pfl.script import peer_link
+from p2pfl.script.links import peer_link
 from tests.living import BANKS, Living, make_consortium
 from tests.models.joining import InThread, banks
 from tests.node.charter.wires import in_memory

@@ -14,12 +14,12 @@ from p2pfl.crypto.masking.sum_header import WEIGHT_ONE
 from p2pfl.gossip.group.bounds import Bounds
 from p2pfl.gossip.group.model_state import ModelState
 from p2pfl.gossip.norm_bound import NormBound
-from p2pfl.learning.raw_tensor import RawTensor
+from p2pfl.learning.tensors.raw_tensor import RawTensor
 from p2pfl.node.jobs.training.round_log import RoundLog
 from p2pfl.node.jobs.training.script.messages import Train, TrainAnswer
 from p2pfl.node.jobs.training.script.update_fault import update_fault
 from p2pfl.node.jobs.training.setup import Peer, plan_for
-from p2pfl.script import opening, peer_link
+from p2pfl.script.links import opening, peer_link
 from tests.models.joining import InThread, banks
 from tests.node.jobs.peers import found
 from tests.pump import GroupPump

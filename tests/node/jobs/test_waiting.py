@@ -16,7 +16,7 @@ from p2pfl.node.jobs.training.driving import AwaitedNeighbors
 from p2pfl.node.jobs.training.script.absence import watch_script
 from p2pfl.node.jobs.training.script.messages import Evaluated
 from p2pfl.node.monitoring.status_file import STATUS_FILE, StatusWriter
-from p2pfl.script.peer_link import PeerLink
+from p2pfl.script.links.peer_link import PeerLink
 from tests.memory import MemoryNetwork, MemoryTransport
 from tests.node.drivers import AddOne, nowhere
 from tests.pump import charter_for

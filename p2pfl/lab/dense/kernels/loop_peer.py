@@ -21,9 +21,9 @@ from p2pfl.learning.evaluation import forward
 from p2pfl.learning.loading.task_loader import copy_of
 from p2pfl.learning.nested import Nested, call, on_tensors
 from p2pfl.learning.safetensors_file import overwrite
+from p2pfl.learning.steps.kept_state import HeldTensors, restore_task, task_state
 from p2pfl.learning.task import Examples, Task, blame, make_model
-from p2pfl.learning.tensor_codec import decode, encode
-from p2pfl.learning.trainers.kept_state import HeldTensors, restore_task, task_state
+from p2pfl.learning.tensors.tensor_codec import decode, encode
 
 MakeModel = Callable[[Task], nn.Module]
 

@@ -19,12 +19,12 @@ from p2pfl.core.machine import Vector
 from p2pfl.core.text import printable
 from p2pfl.crypto.keyring import Signer
 from p2pfl.learning.baselines import Training, alone_models
+from p2pfl.learning.dp_sgd.isolated_model import without_traces
 from p2pfl.learning.loop_task import LoopTask
 from p2pfl.learning.own_judgment import Losses, losses_of_mean, losses_of_rows
-from p2pfl.learning.raw_tensor import RawTensor, to_safetensors
 from p2pfl.learning.task import make_model
-from p2pfl.learning.tensor_codec import decode
-from p2pfl.learning.trainers.isolated_model import without_traces
+from p2pfl.learning.tensors.raw_tensor import RawTensor, to_safetensors
+from p2pfl.learning.tensors.tensor_codec import decode
 from p2pfl.learning.vector import assign, flatten, load_model, save_model
 from p2pfl.node.disk.charter_file import load_charter
 from p2pfl.node.disk.due_comparison import read_due

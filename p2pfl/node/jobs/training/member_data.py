@@ -8,13 +8,13 @@ from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.gossip.contribution import weight_for
 from p2pfl.learning.devices import CPU, device_of
+from p2pfl.learning.dp_sgd.steps import ExampleNoise
 from p2pfl.learning.loop_task import ScriptLoop
 from p2pfl.learning.task import Data, Task, read_data
 from p2pfl.learning.trainers.make_trainer import make_trainer
-from p2pfl.learning.trainers.private_trainer import ExampleNoise
-from p2pfl.learning.trainers.ranges import SumTerms
+from p2pfl.learning.trainers.sum_encoding import SumTerms
+from p2pfl.learning.trainers.task_probe import verify_copies
 from p2pfl.learning.trainers.trainer import Trainer
-from p2pfl.learning.trainers.trial import verify_copies
 from p2pfl.node.disk.count_file import kept_count
 from p2pfl.node.disk.home import Home
 from p2pfl.node.disk.kept_answers import notes_on_answers, with_kept_answers

@@ -11,7 +11,7 @@ from typing import NamedTuple
 from p2pfl.core.charter import Charter
 from p2pfl.core.errors import P2pflError
 from p2pfl.crypto.keyring import Signer
-from p2pfl.learning.tensor_names import is_within
+from p2pfl.learning.tensors.tensor_names import is_within
 from p2pfl.node.disk.charter_file import load_charter
 from p2pfl.node.disk.home import Home
 from p2pfl.node.disk.run_files import FIRST_LAYERS_FILE, LAST_LAYERS_FILE, MODEL_FILE, RUN_FOLDER, STATE_FOLDER

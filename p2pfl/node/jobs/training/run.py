@@ -28,7 +28,7 @@ from p2pfl.core.trace import Bounded, Bounding, Evaluated, Event, Note, PeerFini
 from p2pfl.core.upload_log import Checkpoint, Record, Resume, Stepped
 from p2pfl.gossip.group.plan import GroupPlan
 from p2pfl.learning.task import make_model
-from p2pfl.learning.tensor_codec import Encoding
+from p2pfl.learning.tensors.tensor_codec import Encoding
 from p2pfl.learning.trainers.trainer import Trainer
 from p2pfl.learning.vector import assign, save_model, share_the_rest
 from p2pfl.node.chunk_pool import reusing_chunks

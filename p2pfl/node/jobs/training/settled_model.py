@@ -10,7 +10,7 @@ import numpy as np
 
 from p2pfl.core.ledger import TERMS_FILE
 from p2pfl.core.terms import AveragingTerms
-from p2pfl.learning.raw_tensor import DTYPES, RawTensor
+from p2pfl.learning.tensors.raw_tensor import DTYPES, RawTensor
 from p2pfl.node.disk.run_files import AVERAGE_FILE, RUN_FOLDER
 from p2pfl.node.disk.tensor_file import open_tensors, pieces_of
 

@@ -24,9 +24,9 @@ from p2pfl.gossip.sharing.history import Evaluation, History
 from p2pfl.gossip.sharing.machine import Sharing
 from p2pfl.gossip.sharing.named_sum import Withheld
 from p2pfl.learning.constants import tensors_of
-from p2pfl.learning.held_out_counts import noisy_counts
-from p2pfl.learning.trainers.noisy_sum import DEVIATION
-from p2pfl.learning.trainers.private_trainer import ExampleNoise
+from p2pfl.learning.dp_sgd.held_out_counts import noisy_counts
+from p2pfl.learning.dp_sgd.noisy_sum import DEVIATION
+from p2pfl.learning.dp_sgd.steps import ExampleNoise
 from p2pfl.learning.vector import assign
 from p2pfl.node.disk.evaluation_files import EvaluationFiles
 from p2pfl.node.disk.noise_journal import NoiseJournal

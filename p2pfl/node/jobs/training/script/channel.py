@@ -28,7 +28,7 @@ from typing import Any
 import numpy as np
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.learning.raw_tensor import RawTensor
+from p2pfl.learning.tensors.raw_tensor import RawTensor
 from p2pfl.node.disk.kept_file import KeptFile
 from p2pfl.node.disk.run_files import SOCKET_FILE
 from p2pfl.node.disk.socket_paths import short_address

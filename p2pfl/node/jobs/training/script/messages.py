@@ -14,7 +14,7 @@ from typing import Annotated, Any, Literal, TypeVar
 from pydantic import Field, PositiveInt, TypeAdapter
 
 from p2pfl.core.terms.shared import SharedMetric
-from p2pfl.learning.raw_tensor import RawTensor
+from p2pfl.learning.tensors.raw_tensor import RawTensor
 from p2pfl.node.jobs.training.script.channel import MAX_SAME_KEYS
 from p2pfl.node.jobs.training.script.values import Values, decode_values, encode_values
 

@@ -17,11 +17,11 @@ from torch import Tensor, nn
 from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.learning.constants import constants_of, tensors_of
-from p2pfl.learning.raw_torch import raw_of, tensor_of
 from p2pfl.learning.record import note, record_of
 from p2pfl.learning.task import Task
 from p2pfl.learning.tasks.script import Script
-from p2pfl.learning.tensor_codec import decode, encode
+from p2pfl.learning.tensors.raw_torch import raw_of, tensor_of
+from p2pfl.learning.tensors.tensor_codec import decode, encode
 from p2pfl.learning.trainers.make_trainer import verify_terms
 from p2pfl.node.disk.run_owner import has_finished
 from p2pfl.node.disk.store import KEY_MODE, is_held, make_folder, read_bytes, write_atomic

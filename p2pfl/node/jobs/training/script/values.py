@@ -12,7 +12,7 @@ from numpy.typing import NDArray
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.terms.shared import EXAMPLES, SharedMetric, SharedValue
-from p2pfl.learning.raw_tensor import RawTensor, from_safetensors, to_safetensors
+from p2pfl.learning.tensors.raw_tensor import RawTensor, from_safetensors, to_safetensors
 
 Values = dict[str, NDArray[Any]]
 """Arrays of int64 or float64, by name."""

@@ -1,0 +1,104 @@
+"""Chooses how many examples of one shape DP-SGD differentiates at once: the *width* of their batches.
+
+Each example draws its place in a batch, so wide batches have many empty places, and narrow ones need many calls. The
+choice counts the work for a blank example. It must depend on no example's values, and so on no clock.
+"""
+
+import math
+import random
+import warnings
+from contextlib import suppress
+from functools import partial
+from typing import Any
+
+import numpy as np
+import torch
+from torch.utils._python_dispatch import TorchDispatchMode
+
+from p2pfl.learning.dp_sgd.clipped_sum import MAX_PLACES
+from p2pfl.learning.dp_sgd.isolated_model import Example, IsolatedModel
+from p2pfl.learning.nested import on_tensors, tensors
+
+MAX_VALUES = 1 << 26
+"""The most values that a batch of several examples computes, activations and gradients together: 256 MiB in float32. A
+guess at what fits into memory beside everything else."""
+_MAX_DEVICE_VALUES = 1 << 28
+"""The same on another device, where only batches keep it busy: 1 GiB, of which a part is held at a time. A guess."""
+_VALUES_PER_OPERATION = 20_000
+"""Calling an operation under `vmap` takes as long as computing so many values. Fitted to benchmarks/private_step.py."""
+_PLAIN_CALL = 0.5
+"""What a call costs without `vmap`, as a share of that."""
+_ACCELERATION = 30
+"""How many times faster than a CPU another device computes a value. A guess."""
+
+
+class _Work(TorchDispatchMode):
+    """Counts operations, and the values that they write."""
+
+    operations = 0
+    values = 0
+
+    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        result = func(*args, **(kwargs or {}))
+        self.operations += 1
+        if not func.is_view:
+            self.values += sum(tensor.numel() for tensor in tensors(result))
+        return result
+
+
+def batch_width(model: IsolatedModel, blank: Example, expected: int, device: torch.device) -> int:
+    """Return the fastest width for steps of about `expected` examples; 1 if `vmap` cannot compute the model."""
+    work = _Work()
+    before = _generator_states()
+    try:
+        with warnings.catch_warnings():
+            warnings.filterwarnings("error", "There is a performance drop")  # `vmap` would loop over the places.
+            model.gradients(on_tensors(lambda tensor: tensor[None], blank), work)
+    except Exception:  # noqa: BLE001 - plain autograd will tell whether the model is at fault
+        return 1
+    # A batch would share these draws, and one example more changes which others are in a batch together.
+    if _generator_states() != before:
+        return 1
+    call = work.operations * _VALUES_PER_OPERATION * (1 if device.type == "cpu" else _ACCELERATION)
+
+    def cost(width: int) -> float:
+        if width == 1:
+            return expected * (_PLAIN_CALL * call + work.values)
+        mean = expected / width
+        batches = mean + math.sqrt(2 * mean * math.log(width))  # about the most examples that draw one place
+        return batches * (call + width * work.values)
+
+    room = MAX_VALUES if device.type == "cpu" else _MAX_DEVICE_VALUES
+    widest = max(1, min(MAX_PLACES, expected, room // work.values))
+    return min(range(1, widest + 1), key=cost)
+
+
+def takes_other_lengths(model: IsolatedModel, blank: Example) -> bool:
+    """Return whether the model also computes an example that is half or twice as long, in some dimension.
+
+    Its examples may then be unpadded, and each would be alone in a wide batch. Whether they really are must not
+    matter: one example of another length would change how all others are rounded.
+    """
+
+    def resized(old: int, new: int, tensor: torch.Tensor) -> torch.Tensor:
+        return tensor.new_zeros([new if size == old else size for size in tensor.shape])
+
+    for length in {size for tensor in tensors(blank[0]) for size in tensor.shape if size > 1}:
+        for other in (length // 2, 2 * length):
+            if other == 1:  # It would be broadcast.
+                continue
+            with (
+                suppress(Exception),
+                warnings.catch_warnings(action="ignore"),
+                model.state.protected(),
+                torch.no_grad(),
+            ):
+                model.loss_of(on_tensors(partial(resized, length, other), blank))
+                return True
+    return False
+
+
+def _generator_states() -> tuple[object, ...]:
+    """Return the states of the global generators that `vmap` does not know."""
+    of_numpy: Any = np.random.get_state()
+    return random.getstate(), [np.asarray(part).tolist() for part in of_numpy]

@@ -1,0 +1,1 @@
+"""Local steps, on which both `dp_sgd` and `trainers` build. Read `local_steps.py` first."""

@@ -1,0 +1,97 @@
+"""Runs a member's script for one job as a child process, for a series and for `p2pfl run --follow`."""
+
+import os
+import tempfile
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import NamedTuple
+
+from p2pfl.core.errors import P2pflError
+from p2pfl.core.terms.series import parameters_text
+from p2pfl.gossip.consortium.status import State
+from p2pfl.node.consortium.client import JobHandle
+from p2pfl.node.consortium.job_folder import JobFolder
+from p2pfl.node.disk.key_files import PASSPHRASE_VARIABLE
+from p2pfl.script.arguments import filled
+from p2pfl.script.launch.child_process import CannotStart, call
+from p2pfl.script.links.opening import FOLDER, JOB
+from p2pfl.script.role import OUTPUT, SERIES_OUTPUT
+from p2pfl.script.runner import ERROR_FILE, LAUNCHER, Script, command_for, with_hash_seed
+
+
+class Exit(NamedTuple):
+    """A script's exit code, which is None if it was stopped, and the error of p2pfl that has ended it, if any."""
+
+    code: int | None
+    error: str
+
+
+def remaining(jobs: Sequence[JobHandle]) -> list[JobHandle]:
+    """Return the jobs that this member has approved, and that may still need its script."""
+    approved = [job for job in jobs if job.state.is_open and job.consortium.name in job.approved]
+    return [job for job in approved if not JobFolder.of(job.consortium.file.home, job.id).refused_update]
+
+
+def output_of(job: JobHandle) -> Path:
+    """Make and return the job's own `federation.output`."""
+    # A proposer can search for an id that begins like another. Only the first in the ledger gets the short name.
+    short = job.id[:8]
+    first = next(key.id for key in job.consortium.file.ledger.index.jobs if key.id.startswith(short))
+    output = Path("runs", f"{job.consortium.name}-{short if first == job.id else job.id}").absolute()
+    output.mkdir(parents=True, exist_ok=True)
+    return output
+
+
+def run_job(
+    config: Path,
+    job: JobHandle,
+    script: Script | None,
+    arguments: Sequence[str],
+    tell: Callable[[str], None],
+    gives_way: Callable[[], bool] = lambda: False,
+) -> Exit:
+    """Run the script until it ends, or stop it once its job has ended without a result, or `gives_way` says so.
+
+    Without a `script`, the `arguments` are the operator's whole command.
+
+    Raises:
+        SystemExit: a signal has asked this process to stop. The script has got it too, and has ended.
+    """
+
+    def must_stop() -> bool:
+        with suppress(P2pflError, OSError):  # A folder that cannot be read for a while is no reason to lose a round.
+            return _is_lost(job) or gives_way()
+        return False
+
+    charter = job.terms().charter
+    output = output_of(job)
+    place = f", {charter.series.number} of {charter.series.size}" if charter.series else ""
+    values = f": {parameters_text(charter.parameters)}" if charter.parameters else ""
+    tell(f"job {job.id[:8]}{place}{values}; its output folder is {os.path.relpath(output)}")
+    words, environment = filled(arguments, charter.parameters or {}, output)
+    environment |= {FOLDER: str(config.absolute()), JOB: job.id, SERIES_OUTPUT: str(output)}
+    if script is None:
+        return _run_command(words, environment | {OUTPUT: str(output)}, must_stop)
+    with tempfile.TemporaryDirectory(prefix="p2pfl-", ignore_cleanup_errors=True) as temporary:
+        error = Path(temporary, "error")
+        environment |= {ERROR_FILE: str(error), LAUNCHER: str(os.getpid())}
+        code = call(command_for(script, words), with_hash_seed(os.environ | environment), must_stop)
+        return Exit(code, error.read_text("utf-8") if error.exists() else "")
+
+
+def _run_command(words: list[str], of_job: dict[str, str], must_stop: Callable[[], bool]) -> Exit:
+    # A scheduler stores the environment, and copies it to machines that have neither this process nor the member's key.
+    inherited = {name: value for name, value in os.environ.items() if name not in (LAUNCHER, PASSPHRASE_VARIABLE)}
+    try:
+        return Exit(call(words, with_hash_seed(inherited | of_job), must_stop, ends_with_caller=True), "")
+    except CannotStart as error:
+        return Exit(error.exit_code, str(error))
+
+
+def _is_lost(job: JobHandle) -> bool:
+    view = job.view()
+    if view.state.is_open or view.state is State.DONE:
+        return False
+    # After this member's refusal, its peer still tries to finish the round, for which it needs the script.
+    return view.state is not State.REFUSED or job.consortium.name in view.ended or not job.consortium.peer.is_serving

@@ -1,0 +1,398 @@
+"""Connects a script to its member's peer and folder. Of several ranks, only the first has a `PeerLink`."""
+
+import json
+import sys
+import time
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import ExitStack, closing, contextmanager, suppress
+from dataclasses import dataclass, field, replace
+from functools import cached_property, partial
+from pathlib import Path
+from typing import Any, Protocol, runtime_checkable
+
+from safetensors import SafetensorError, safe_open
+
+from p2pfl.core.charter import Charter
+from p2pfl.core.errors import InvalidConfig, RoundFailed
+from p2pfl.learning.starting_point import KINDS
+from p2pfl.learning.tensors.raw_tensor import RawTensor, read_raw_tensors
+from p2pfl.node.disk.charter_file import parse_charter
+from p2pfl.node.disk.frozen_base import Hashed, base_in
+from p2pfl.node.disk.locks import try_process_lock
+from p2pfl.node.disk.mistakes_file import add_mistake
+from p2pfl.node.disk.run_files import MODEL_FILE, SCRIPT_LOCK_FILE
+from p2pfl.node.disk.script_stage import Stage, read_stage, write_stage
+from p2pfl.node.disk.shared_values import CHANGED, changed_statistic, final_evaluation, stored_totals
+from p2pfl.node.disk.store import make_folder, read_text
+from p2pfl.node.disk.warnings_file import read_warnings
+from p2pfl.node.jobs.training.ending import model_warning
+from p2pfl.node.jobs.training.participation import participation_in
+from p2pfl.node.jobs.training.script.channel import Channel
+from p2pfl.node.jobs.training.script.messages import (
+    Answer,
+    Hello,
+    Notice,
+    Refusal,
+    Request,
+    Sum,
+    Totals,
+    Train,
+    packed,
+    request_in,
+    unpacked,
+)
+from p2pfl.node.jobs.training.script.values import Values
+from p2pfl.node.monitoring.shared_metrics import monitor_lines
+from p2pfl.node.monitoring.status_file import progress_in
+from p2pfl.script.links.job_peer import JobPeer
+from p2pfl.script.links.peer_process import PeerProcess
+from p2pfl.script.links.stored_keep import stored_keep
+from p2pfl.script.links.transfer_lines import TransferLines
+from p2pfl.script.mistakes.saves_log import logging_saves
+from p2pfl.script.mistakes.zero_statistics import check_zeros
+from p2pfl.script.privacy.rules import statistics_for
+from p2pfl.script.role import own_role
+from p2pfl.script.warning import record_with, show
+
+LOOK_SECONDS = 2
+"""How often a waiting script reads its peer's status."""
+SILENT_SECONDS = 60
+"""After waiting so long for a peer that names nobody, a script says so, once."""
+
+Load = Callable[[Mapping[str, RawTensor]], None]
+"""Copies tensors into the script's model, by their names in the charter. A model may come in several calls."""
+
+_awaiting_join: dict[Path, PeerProcess | JobPeer] = {}
+"""By run folder, the peers that have summed for this process. One that it has started runs on until it has joined."""
+
+
+class AnotherScript(InvalidConfig):
+    """Another script holds `SCRIPT_LOCK_FILE`."""
+
+
+@dataclass(frozen=True)
+class Terms:
+    """The current charter, and the layout of its initial model. JSON can hold each field.
+
+    Attributes:
+        charter_text: the charter's TOML.
+        initial: the path of the initial model, for messages.
+        shapes: the shapes of its tensors, by name.
+        buffers: the names of the tensors that are not trained, such as the statistics of batch norm.
+        tied: for each further name of a tied buffer, its first name.
+        constants: the names of the frozen tensors and constant buffers, which stay as in the initial model.
+        base: those of the `constants` that the initial model's file has only as hashes.
+    """
+
+    charter_text: str
+    initial: str
+    shapes: dict[str, list[int]]
+    buffers: list[str]
+    tied: dict[str, str] = field(default_factory=dict)
+    constants: list[str] = field(default_factory=list)
+    base: dict[str, Hashed] = field(default_factory=dict)
+
+    @cached_property
+    def charter(self) -> Charter:
+        """The charter."""
+        return parse_charter(self.charter_text, "the charter")
+
+
+def read_terms(path: Path) -> Terms:
+    """Return the terms of a charter's file. Raises `InvalidConfig` if it or its initial model cannot be read."""
+    return terms_of(read_text(path, "the charter"), path)
+
+
+def terms_of(text: str, path: Path) -> Terms:
+    """Return the terms of a charter as if it were stored at `path`. Raises as `read_terms` does."""
+    charter = parse_charter(text, str(path))
+    model = charter.model
+    initial = path.parent / model.file
+    try:
+        with safe_open(initial, "np") as file:
+            shapes = {name: file.get_slice(name).get_shape() for name in file.keys()}  # noqa: SIM118 - no mapping
+            metadata = file.metadata() or {}
+    except (OSError, SafetensorError) as error:
+        raise InvalidConfig(f"{initial}: cannot read the charter's initial model; p2pfl doctor says why") from error
+    kinds = json.loads(metadata.get(KINDS, "{}"))
+    buffers = kinds.get("buffers", [])
+    tied: dict[str, str] = {}
+    for name, first in sorted(kinds.get("tied", {}).items()):  # The peer treats what is tied to a buffer as one.
+        if first in buffers:
+            buffers.append(name)
+            tied[name] = tied.get(first, first)
+    frozen = kinds.get("frozen", ()) if charter.is_script else ()  # A task's code decides that itself.
+    first_names = {*frozen, *(model.constant or ())} if model.averaged else set()
+    constants = [name for name in shapes if kinds.get("tied", {}).get(name, name) in first_names]
+    base = base_in(initial)
+    shapes |= {name: tensor.shape for name, tensor in base.items()}
+    return Terms(text, str(initial), shapes, buffers, tied, [*constants, *base], base)
+
+
+class Link(Protocol):
+    """A script's connection to its peer: a `PeerLink`, a `RemoteLink`, or with several ranks a `RanksLink`."""
+
+    def terms(self) -> Terms:
+        """Return the current terms, which change if the members sign a new charter."""
+
+    def secure_sum(self, values: Values) -> Values:
+        """Return the totals over all members. A link that does this is used for nothing else."""
+
+    def final_metrics(self) -> Values:
+        """Return the shared metrics of the model with which the peer has ended; none if that was not evaluated."""
+
+    def connect(self) -> bool:
+        """Connect to the peer. Return False if it has completed all rounds."""
+
+    def exchange(self, answer: Answer, load: Load) -> Request | None:
+        """Send the greeting, or the answer to the last request. Return the next request; None if the peer has ended.
+
+        The request's tensors are first copied into the script's model with `load`.
+        """
+
+    def load_last_average(self, load: Load) -> Mapping[str, RawTensor]:
+        """Load the model with which the peer has ended, and return it. Of several ranks, only the first returns it."""
+
+    def initial_model(self) -> Mapping[str, RawTensor]:
+        """Return the charter's initial model. Of several ranks, only the first gets it."""
+
+    def disconnect(self) -> None:
+        """End the connection, if there is one."""
+
+
+@runtime_checkable
+class Resumable(Protocol):
+    """A `Link` to a member's folder, to which a script can return after the job's end."""
+
+    def begin_repeat(self) -> bool:
+        """Note that the script repeats the last step. Return False instead if a script has run to its end."""
+
+    def stored_keep(self) -> bytes:
+        """Return the last `TrainAnswer.kept` that the peer has stored; empty if there is none."""
+
+    def note_end(self) -> None:
+        """Note that the script has run to its end. The first rank calls it alone, after the link is closed."""
+
+
+@contextmanager
+def open_link(folder: Path, job: str | None) -> Iterator["PeerLink"]:
+    """Yield the link of the one process that trains for a member. Afterwards stop the peer, if it was started for that.
+
+    With the id of a `job`, the script trains for that job of a running `p2pfl serve`. With None, it trains for the
+    folder's own charter, and starts a peer if none runs.
+
+    Raises:
+        InvalidConfig: the folder or the job does not fit, or another script trains for this member.
+    """
+    peer = PeerProcess(folder) if job is None else JobPeer(folder, job)
+    run = peer.home().run_path.resolve()
+    with ExitStack() as cleanup:
+        _lock(run, cleanup)
+        cleanup.enter_context(logging_saves(run))
+        peer = _awaiting_join.pop(run, peer)
+        link = PeerLink(peer)
+        try:
+            yield link
+        finally:
+            link.disconnect()
+            if link.has_summed:
+                _awaiting_join[run] = peer
+            else:
+                peer.close()
+
+
+def _lock(run: Path, cleanup: ExitStack) -> None:
+    make_folder(run)
+    file = cleanup.enter_context((run / SCRIPT_LOCK_FILE).open("w"))
+    if not try_process_lock(file.fileno(), run):
+        raise AnotherScript(
+            f"{run}: another script trains for this member; stop it, or under torchrun call "
+            "torch.distributed.init_process_group before p2pfl.join"
+        )
+
+
+class PeerLink:
+    """The `Link` of the process that has the member's folder."""
+
+    def __init__(self, peer: PeerProcess | JobPeer) -> None:
+        self._peer = peer
+        self._run = peer.home().run_path
+        self._channel: Channel | None = None
+        self._has_told_of_waiting = False
+        self._has_told_of_end = False
+        self.has_summed = False
+        record_with(partial(add_mistake, self._run.absolute()))
+
+    def terms(self) -> Terms:
+        """Return the current terms, which change if the members sign a new charter.
+
+        Raises:
+            InvalidConfig: the charter or its initial model cannot be read.
+        """
+        return read_terms(self._peer.home().charter_path)
+
+    def secure_sum(self, values: Values) -> Values:
+        """See `Link.secure_sum`.
+
+        Raises:
+            InvalidConfig: the values are not those of the job's list, or have changed.
+            RoundFailed: a member is missing.
+        """
+        charter = self.terms().charter
+        values = statistics_for(charter, values)  # The peer may take long to come.
+        check_zeros(charter, values, self._run if own_role() is None else None)
+        totals = self._ask_for_totals(values) or self._stored_totals(values)
+        for warning in totals.warnings:
+            show(warning, "p2pfl.secure_sum")
+        self.has_summed = True
+        return totals.values
+
+    def _ask_for_totals(self, values: Values) -> Totals | None:
+        """Return None if the peer has completed all rounds."""
+        while (channel := self._peer.connect()) is not None:
+            with closing(channel), suppress(OSError):  # `serve` starts a failed peer again.
+                channel.send(packed(Sum(values)))
+                return unpacked(Totals, self._receive(channel, "p2pfl.secure_sum"))
+        return None
+
+    def _stored_totals(self, values: Values) -> Totals:
+        totals = stored_totals(self._run)
+        if totals is None:
+            raise InvalidConfig(f"{self._run}: the finished job's totals are gone; ask another member for its export")
+        changed = changed_statistic(self._run, values)
+        return Totals(dict(totals), [] if changed is None else [CHANGED.format(name=changed)])
+
+    def final_metrics(self) -> Values:
+        """See `Link.final_metrics`."""
+        final = final_evaluation(self._peer.home().run_path)
+        return {} if final is None else dict(final.results)
+
+    def connect(self) -> bool:
+        """Connect to the peer. Return False if it has completed all rounds."""
+        self._channel = self._peer.connect()
+        if self._channel is not None:  # More rounds follow, and so another end.
+            self._has_told_of_end = False
+        self._run = self._peer.home().run_path  # A new charter has another.
+        record_with(partial(add_mistake, self._run.absolute()))
+        return self._channel is not None
+
+    def exchange(self, answer: Answer, load: Load) -> Request | None:
+        """See `Link.exchange`."""
+        if self._channel is None:
+            return None
+        constants = {}
+        if isinstance(answer, Hello):
+            constants = {name: raw for name, raw in self._constants().items() if name not in answer.tensors}
+            answer = replace(answer, constants=list(constants))
+        try:
+            self._channel.send(packed(answer))
+            received = self._receive(self._channel)
+        except OSError:
+            return None
+        request = request_in(received)
+        if isinstance(request, Train):
+            write_stage(self._run, Stage.TRAINING)
+        request.tensors = {**constants, **request.tensors}
+        load(request.tensors)
+        return request
+
+    def begin_repeat(self) -> bool:
+        """See `Resumable.begin_repeat`."""
+        if read_stage(self._run) is Stage.ENDED:
+            return False
+        write_stage(self._run, Stage.REPEATING)
+        return True
+
+    def stored_keep(self) -> bytes:
+        """See `Resumable.stored_keep`."""
+        return stored_keep(self._run)
+
+    def note_end(self) -> None:
+        """See `Resumable.note_end`."""
+        write_stage(self._run, Stage.ENDED)
+
+    def _constants(self) -> dict[str, RawTensor]:
+        """Return the tensors that stay in the initial model's file. The peer neither sends nor saves them."""
+        initial = self.initial_model()
+        return {name: initial[name] for name in self.terms().constants if name in initial}
+
+    def _receive(self, channel: Channel, caller: str = "p2pfl.join") -> dict[str, Any]:
+        """Return the peer's next message or raise its refusal, and show the notices before it."""
+        while True:
+            self._tell_if_waiting(channel, caller)
+            received = channel.receive()
+            if "refusal" in received:
+                refusal = unpacked(Refusal, received)
+                raise RoundFailed(refusal.refusal) if refusal.of_update else InvalidConfig(refusal.refusal)
+            if "notice" not in received:
+                return received
+            show(unpacked(Notice, received).notice)
+
+    def _tell_if_waiting(self, channel: Channel, caller: str) -> None:
+        """Until the peer's next request, say whom it waits for. A script that waits in silence would seem to hang."""
+        told = ""
+        waited = 0
+        lines = TransferLines(caller)
+        while channel.is_silent_for(LOOK_SECONDS):
+            waited += LOOK_SECONDS
+            status = progress_in(self._run)
+            if status is not None and (transfers := status.running_transfers(time.time())):
+                lines.show(transfers)
+                self._has_told_of_waiting = True
+            wait = "" if status is None or status.lacks_script else status.wait_text()
+            if self._channel is None and isinstance(self._peer, JobPeer):  # in `secure_sum`
+                wait = self._peer.link_warning() or wait
+            if not wait and waited >= SILENT_SECONDS and not self._has_told_of_waiting:
+                awaited = "the other members" if self._channel is None else "the next round"
+                wait = f"has waited {waited} s for {awaited}, and waits on; p2pfl status says more"
+            if wait and wait != told:
+                told = wait
+                self._has_told_of_waiting = True
+                sys.stderr.write(f"{caller}: {wait}\n")
+
+    def load_last_average(self, load: Load) -> Mapping[str, RawTensor]:
+        """Load the model with which the peer has ended, show the peer's warning about it, and return it.
+
+        Raises:
+            InvalidConfig: its file cannot be read.
+        """
+        run = self._peer.home().run_path
+        path = run / MODEL_FILE
+        try:
+            tensors = self._constants() | read_raw_tensors(path)
+        except (OSError, SafetensorError) as error:
+            raise InvalidConfig(
+                f"{path}: cannot read the last average; p2pfl status says what became of the run"
+            ) from error
+        load(tensors)
+        if read_stage(run) is Stage.TRAINING:
+            write_stage(run, Stage.SAVING)
+        if self._has_told_of_end:  # A trainer's callback loads the last average again when the trainer ends.
+            return tensors
+        self._has_told_of_end = True
+        warning = self._peer.model_warning() if isinstance(self._peer, JobPeer) else model_warning(run)
+        if warning:  # Such as that it is an earlier average, which the others do not have.
+            show(warning)
+        training = self.terms().charter.training
+        for line in monitor_lines(training, run):
+            sys.stderr.write(f"p2pfl.join: {line}\n")
+        if training.patience is not None:
+            for note in read_warnings(run):  # why the loop has ended early, or a veto has prevented that
+                sys.stderr.write(f"p2pfl.join: {note}\n")
+        participation = self._peer.participation() if isinstance(self._peer, JobPeer) else participation_in(run)
+        if participation is not None:
+            for line in participation.lines():
+                sys.stderr.write(f"p2pfl.join: {line}\n")
+            for warning in participation.warnings:
+                show(warning)
+        return tensors
+
+    def initial_model(self) -> Mapping[str, RawTensor]:
+        """Return the charter's initial model. Its file is mapped, and so takes no memory."""
+        return read_raw_tensors(Path(self.terms().initial))
+
+    def disconnect(self) -> None:
+        """End the connection, if there is one."""
+        if self._channel is not None:
+            self._channel.close()
+            self._channel = None

@@ -1,0 +1,1 @@
+"""Where the user's loop stands, and when a round ends. Read `steps.py` first."""

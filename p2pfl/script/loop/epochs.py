@@ -1,0 +1,344 @@
+"""Ends rounds between the batches of `federation.epoch`, in a job with several rounds for each of a script's steps.
+
+The job's round decides the place: `epoch, part = divmod(round, parts)`. The script's own `step()` ends an epoch's last
+part. Each round stores the place in the loader and the states of the random generators beside `keep`.
+
+A script that was killed inside an epoch runs the code before its pass a second time, which may step a scheduler. So
+`keep` is restored once more when the pass begins. If the job has left that epoch meanwhile, the pass is a short one,
+whose training is discarded: the code after it must still run once, and often fails after a pass without batches.
+"""
+
+import threading
+import weakref
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager, nullcontext
+from enum import Enum, auto
+from itertools import islice
+from typing import Any, NotRequired, TypedDict
+
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.text import counted
+from p2pfl.script.loaders.batches import of_each_rank, of_own_rank
+from p2pfl.script.loaders.enumerate_skip import CountedPass
+from p2pfl.script.loaders.loader_place import (
+    END,
+    Passes,
+    Place,
+    fresh_draws_afterwards,
+    has_own_generator,
+    length_of,
+    set_generators,
+    set_kept_generators,
+    states_of_generators,
+    states_of_kept_generators,
+)
+from p2pfl.script.loaders.sized_zip import OnePass
+from p2pfl.script.loop.steps import IN_EPOCH, Steps, with_rounds
+from p2pfl.script.mistakes.read_ahead import OTHER_THREAD, ReadAheadWatch
+from p2pfl.script.mistakes.skipped_batches import OTHER_ORDER, SHIFTED_END, SkipWatch, order_of
+from p2pfl.script.model.leaves import is_torch_model
+from p2pfl.script.model.weights import Mark
+from p2pfl.script.optimizers.schedules import allow_another_step
+from p2pfl.script.session import Session
+from p2pfl.script.warning import warn
+
+_STORED = "epoch"
+"""The key of each rank's `_Stored` in `Session.progress`."""
+_TWICE = (
+    "federation.epoch has a second pass in one epoch; wrap only the training's pass, read the plain loader elsewhere, "
+    "and call federation.step() after each epoch"
+)
+
+
+class _Stored(TypedDict):
+    """The end of a round. `before` has the generators' states at the top of the script's loop, and `now` at the end."""
+
+    round: int
+    place: Place
+    before: dict[str, Any]
+    now: dict[str, Any]
+    order: NotRequired[int]
+
+
+class _Pass(Enum):
+    """How far an epoch's pass is, and so what `step()` has to do."""
+
+    AWAITED = auto()
+    OPEN = auto()
+    COMPLETE = auto()
+    OVERTAKEN = auto()
+    """The job is in a later epoch, or has ended. There is no update to send."""
+    DISCARDED = auto()
+    """The stored state is from before this pass, and has to be loaded again."""
+
+
+class Epoch:
+    """A loader whose passes end rounds. It has the attributes of the loader inside, such as `dataset`."""
+
+    _epochs: "Epochs"
+
+    def __init__(self, epochs: "Epochs", loader: Any, accumulate: int) -> None:
+        vars(self).update(_epochs=epochs, _loader=loader, _accumulate=accumulate)
+
+    def __iter__(self) -> Iterator[Any]:
+        return self._epochs.batches(self._loader, self._accumulate)
+
+    def __len__(self) -> int:
+        return len(self._loader)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(super().__getattribute__("_loader"), name)
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        setattr(self._loader, name, value)
+
+
+class Epochs:
+    """A script's place inside its epochs. All ranks call each method together."""
+
+    def __init__(self, session: Session, steps: Steps) -> None:
+        self._session = session
+        self._steps = steps
+        self._state = _Pass.AWAITED
+        self._is_discarded = False
+        self._thread = threading.get_ident()
+        self._loader: Iterable[Any] = ()
+        self._passes = Passes((), 0)
+        self._before: dict[str, Any] = {}
+        self._marks: dict[str, Mark] = {}
+        self._read_ahead: ReadAheadWatch | None = None
+        self._iterator: Callable[[], CountedPass | None] = lambda: None
+        self._order = 0
+
+    @property
+    def has_own_generator(self) -> bool:
+        """Whether the loader has a generator, which a restart can restore only after a pass has shown the loader."""
+        return has_own_generator(self._loader)
+
+    @property
+    def is_overtaken(self) -> bool:
+        return self._state is _Pass.OVERTAKEN
+
+    def go_on(self, *, is_discarded: bool) -> None:
+        """Note that `join` or `step()` returns. A loop over a range of its own shows no later beginning."""
+        self._restore_generators()
+        self.begin(is_discarded=is_discarded)
+
+    def begin(self, *, is_discarded: bool) -> None:
+        """Note the top of the script's loop. It may draw its order of batches from here on, as with `randperm`."""
+        self._state = _Pass.AWAITED
+        self._is_discarded = is_discarded
+        self._thread = threading.get_ident()
+        keep = self._session.weights.keep
+        if self._steps.is_in_epoch and not self._has_job_ended():  # The pass will restore `keep` again.
+            before = self._stored()["before"]
+            set_generators((), before)
+            set_kept_generators(keep, before)
+            allow_another_step(keep)
+        self._before = states_of_generators(()) | states_of_kept_generators(keep)
+
+    def batches(self, loader: Iterable[Any], accumulate: int) -> Iterator[Any]:
+        """Yield the rest of the epoch."""
+        iterator = CountedPass(self._batches(loader, accumulate))
+        self._iterator = weakref.ref(iterator)
+        return iterator
+
+    def _batches(self, loader: Iterable[Any], accumulate: int) -> Iterator[Any]:
+        steps = self._steps
+        if steps.is_finished:
+            yield from loader
+            return
+        if threading.get_ident() != self._thread:
+            raise InvalidConfig(OTHER_THREAD)
+        if self._state is not _Pass.AWAITED:
+            raise InvalidConfig(_TWICE)
+        cuts = self._cuts(loader, accumulate)
+        self._loader = loader
+        if self._is_discarded or self._session.is_in_last_pass:
+            self._state = _Pass.DISCARDED if self._is_discarded else _Pass.OVERTAKEN
+            yield from islice(loader, cuts[1])
+            return
+        self._state = _Pass.OPEN
+        self._session.owes_last_pass = True  # If the job ends inside the pass, the script's `step()` is still to come.
+        epoch = steps.done
+        is_resumed = steps.is_in_epoch
+        self._passes = Passes(loader, epoch, sets_epoch=False)
+        self._order = order_of(loader)
+        if is_resumed:
+            # To put a list back into its order could part it from another one, such as that of its labels.
+            if steps.part is not None and self._stored().get("order", self._order) != self._order:
+                warn(OTHER_ORDER)
+            with self._evaluated_weights():
+                steps.start()
+            if steps.part is None:
+                yield from islice(loader, cuts[1])
+                with self._evaluated_weights():
+                    steps.start()
+        else:
+            self._passes.begin_pass()
+        yield from self._parts(epoch, cuts, accumulate, is_resumed=is_resumed)
+
+    def end(self) -> bool:
+        """Carry out the script's `step()`. Return whether the model is as the peer has sent it."""
+        steps = self._steps
+        session = self._session
+        self._verify_pass_is_over()
+        is_changed = False
+        if self.is_overtaken:
+            session.progress[IN_EPOCH] = False
+            if session.is_in_last_pass and not session.owes_last_pass:
+                steps.next_round()
+            else:
+                steps.find_place()
+                if self._has_job_ended():
+                    session.load_result()
+                else:  # The code after the pass may have updated an EMA.
+                    is_changed = session.at_any_rank(session.weights.marks(self._marks) != self._marks)
+        elif self._state is _Pass.DISCARDED:
+            steps.start()
+        else:
+            self._store(is_in_epoch=False)
+            steps.done += 1
+            steps.next_round()
+        self.go_on(is_discarded=False)
+        return not is_changed
+
+    def _verify_pass_is_over(self) -> None:
+        """Refuse a `step()` that would send a whole epoch, or a piece of a part, as a round."""
+        total = self._steps.total or 0
+        if self._state is _Pass.AWAITED:
+            raise InvalidConfig(
+                f"federation.step(): the script plans {counted(total, 'step')}, and the job has "
+                f"{self._session.training.rounds} rounds; train each epoch in `for batch in federation.epoch(loader)`, "
+                f"or {with_rounds(total)} or fewer"
+            )
+        if self._state is _Pass.OPEN:
+            raise InvalidConfig(
+                "federation.epoch: the script has left the pass before its last batch; remove the break and give a "
+                f"shorter loader, or {with_rounds(total)}"
+            )
+
+    def _store(self, *, is_in_epoch: bool) -> None:
+        """Put the place into the state that goes with this round's update."""
+        now = states_of_generators(self._loader)
+        own = _Stored(round=self._steps.round or 0, place=self._passes.place(), before=self._before, now=now)
+        own["order"] = self._order
+        self._session.progress |= {_STORED: of_each_rank(own, self._session.ranks), IN_EPOCH: is_in_epoch}
+
+    def _restore_generators(self) -> None:
+        """Let the random numbers go on from the last round's end, whatever `evaluate=` or a restart has drawn.
+
+        If other rounds lie between, one of them may have used these numbers for a script's own noise.
+        """
+        if _STORED in self._session.progress and (round := self._steps.round) is not None:
+            stored = self._stored()
+            with nullcontext() if round == stored["round"] + 1 else fresh_draws_afterwards(str(round)):
+                set_generators(self._loader, stored["now"])
+
+    def _parts(self, epoch: int, cuts: list[int], accumulate: int, *, is_resumed: bool) -> Iterator[Any]:
+        steps = self._steps
+        while not is_resumed or (steps.is_in_epoch and steps.done == epoch) or self._has_job_ended():
+            if (part := steps.part) is None:
+                self._state = _Pass.OVERTAKEN
+                self._marks = self._session.weights.marks(self._session.weights.shapes())
+                return
+            skip = self._watch_of_skip(cuts[part])
+            if skip is not None and cuts[-1] % accumulate:
+                warn(SHIFTED_END)
+            self._go_to(cuts[part], is_resumed=is_resumed)
+            self._read_ahead = watch = self._read_ahead or ReadAheadWatch(self._session.weights)
+            for count in range(cuts[part] + 1, cuts[part + 1] + 1):
+                if (batch := self._passes.draw_in_pass()) is END:
+                    raise self._wrong_length(f"only {count - 1}")
+                if count == cuts[-1]:  # A script that counts its batches need not ask for another.
+                    self._state = _Pass.COMPLETE
+                yield batch
+                if count % accumulate == 0:
+                    watch.note_step()
+                    if skip is not None:
+                        skip.note_step()
+            if part == steps.parts - 1:
+                if self._passes.place()["drawn"] == cuts[-1] and self._passes.draw_in_pass() is not END:
+                    raise self._wrong_length("more")
+                return
+            watch.end_round()
+            self._store(is_in_epoch=True)
+            with self._evaluated_weights():
+                steps.next_round()
+            is_resumed = True
+        self._state = _Pass.DISCARDED  # A restarted peer has gone back to an earlier epoch's state.
+
+    def _watch_of_skip(self, count: int) -> SkipWatch | None:
+        """Return a watch if the pass is not at that batch, unless the script can be told its place."""
+        if self._passes.place()["drawn"] == count or isinstance(self._loader, OnePass | range):
+            return None
+        if (iterator := self._iterator()) is None or iterator.advance_enumerate(count):
+            return None
+        return SkipWatch(iterator, self._session.weights.keep) if self._session.is_first_rank else None
+
+    def _has_job_ended(self) -> bool:
+        return self._steps.is_finished or self._session.is_in_last_pass
+
+    def _go_to(self, count: int, *, is_resumed: bool) -> None:
+        """Go to the place after so many batches, with this epoch's shuffle."""
+        drawn = self._passes.place()["drawn"]
+        if is_resumed and not 0 < drawn <= count:
+            place = self._stored()["place"]
+            if count and place["length"] == self._passes.length:
+                place["drawn"] = min(place["drawn"], count)
+                # A kept loader gets its state only before the script's first round.
+                self._passes.go_to(place, self._session.weights.keep if self._read_ahead is None else ())
+            else:
+                self._passes.begin_pass()
+        self._passes.skip_to(count)
+        if is_resumed:
+            self._restore_generators()
+
+    def _cuts(self, loader: Iterable[Any], accumulate: int) -> list[int]:
+        """Return the number of batches before each part, and at last their total."""
+        parts = self._steps.parts
+        total = self._steps.total or 0
+        length = length_of(loader)
+        if len(lengths := set(of_each_rank(length, self._session.ranks))) > 1:
+            raise InvalidConfig(
+                f"federation.epoch: the ranks have {' and '.join(sorted(lengths))} batches; make them equal, as "
+                f"DistributedSampler does, or {with_rounds(total)}"
+            )
+        if length is None:
+            raise InvalidConfig(
+                f"federation.epoch: the {type(loader).__name__} has no len, so it cannot be cut into {parts} rounds; "
+                f"give it a loader with one, as in enumerate(federation.epoch(loader)), or {with_rounds(total)}"
+            )
+        if (whole_steps := length // accumulate) < parts:
+            raise InvalidConfig(
+                f"federation.epoch: an epoch has {counted(whole_steps, 'step')} here, too few for {parts} rounds; "
+                f"use smaller batches, or {with_rounds(total * max(whole_steps, 1))}"
+            )
+        return [*(part * whole_steps // parts * accumulate for part in range(parts)), length]
+
+    def _wrong_length(self, given: str) -> InvalidConfig:
+        self._state = _Pass.OPEN
+        return InvalidConfig(
+            f"federation.epoch: the loader has a len of {self._passes.length}, but gave {given} batches; correct its "
+            "len, or give evaluate= a loader of its own, since reading one with persistent workers resets its pass"
+        )
+
+    def _stored(self) -> _Stored:
+        stored: _Stored = of_own_rank(self._session.progress[_STORED], self._session.ranks)
+        return stored
+
+    @contextmanager
+    def _evaluated_weights(self) -> Iterator[None]:
+        """Put a schedule-free optimizer into the mode whose weights are averaged."""
+        weights = self._session.weights
+        training = []
+        if is_torch_model(weights.model):
+            from p2pfl.script.optimizers.held_weights import train_mode_of  # noqa: PLC0415 - imports torch
+            from p2pfl.script.optimizers.state import optimizers_of  # noqa: PLC0415 - imports torch
+
+            training = list(filter(train_mode_of, optimizers_of(weights.model, weights.keep)))
+        for optimizer in training:
+            optimizer.eval()
+        yield
+        for optimizer in training:
+            optimizer.train()

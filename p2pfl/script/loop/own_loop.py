@@ -1,0 +1,216 @@
+"""A loop of the user's: its passes, its calls of `federation.step()`, and where it goes on after a restart.
+
+The peer stores `keep` as it is during `step()`. But many programs step their scheduler later, after the validation, and
+would be one step behind after each restart. Only the program's own code can make up for that. So such a program gets
+its last step once more: `step()` discards what it has trained and restores the stored state, and the rest of the pass
+then runs as it did before. That also holds for a script that was killed inside `step()` or while it validated, when no
+later state existed.
+"""
+
+import sys
+from collections.abc import Hashable, Iterable, Iterator, Sequence
+from typing import Any
+
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.text import counted
+from p2pfl.script.loaders.batches import verify_arguments
+from p2pfl.script.loaders.loader_place import length_of
+from p2pfl.script.loaders.sized_zip import with_length
+from p2pfl.script.loop.epochs import Epoch, Epochs
+from p2pfl.script.loop.lifetime import Lifetime
+from p2pfl.script.loop.steps import Steps
+from p2pfl.script.optimizers.schedules import counters_in, is_schedule, marks_of, rates_in
+from p2pfl.script.role import own_role
+from p2pfl.script.session import Session
+
+_TWICE = (
+    "federation.step() is called twice in one pass of the loop over federation; call it once, or count batches in "
+    "total_steps and loop over your own range"
+)
+_AFTER_THE_END = (
+    "federation.step() is called after the last round, so the model is no longer the global one; end the loop when "
+    "federation.is_finished"
+)
+_NO_ROUND = (
+    "federation.step(): no round is under way; call it inside `for epoch in federation`, or give p2pfl.join total_steps"
+)
+_CLOSED = "p2pfl.join: the federation is closed; call p2pfl.join again to go on"
+_REPEATS = (
+    "p2pfl.join: step {step} comes again, since the script may change keep after federation.step(); that call discards "
+    "the repeated training, so a range of your own must begin at federation.steps_done\n"
+)
+_CHANGES_LATE = "changes_late"
+"""In `Session.progress`, this key marks a script that may change `keep` after `step()`."""
+
+
+class Loop:
+    """Carries out `Joined.step` and `Joined.__iter__`, which state the contract."""
+
+    def __init__(self, session: Session, lifetime: Lifetime, total_steps: int | None) -> None:
+        self._session = session
+        self._lifetime = lifetime
+        self._keep: Sequence[Any] = session.weights.keep
+        self.steps = Steps(session, lifetime, total_steps)
+        self._epochs = Epochs(session, self.steps) if self.steps.parts > 1 else None
+        session.has_own_length = total_steps is not None
+        self.has_iterated = False
+        self._is_in_pass = False
+        self._awaits_step = False
+        """Whether the latest pass has not counted its step. That outlasts a `break`."""
+        self._is_repeating = False
+        self._repeated_steps = 1
+        """How many steps a script has made that joined after the job's end."""
+        self._first_counters: dict[object, Hashable] = {}
+        self._after_round: object = None
+        """The marks of `keep` when this pass's `step()` had ended a round."""
+        self._rates: object = None
+        """In a loop without passes, the learning rates at the end of the last round."""
+
+    @property
+    def steps_done(self) -> int:
+        return self.steps.done - 1 if self._is_repeating else self.steps.done
+
+    def verify_steps_are_rounds(self, caller: str) -> None:
+        rounds = self._session.training.rounds
+        if rounds and not self.steps.are_rounds:
+            raise InvalidConfig(
+                f"{caller} makes a whole round in each step, but total_steps is {self.steps.total}, and the job has "
+                f"{counted(rounds, 'round')}; make them equal, or leave total_steps out"
+            )
+
+    def start(self) -> None:
+        """Load the model, the count and `keep`."""
+        session = self._session
+        self._is_repeating = False
+        self.steps.start()
+        self._first_counters = counters_in(self._keep)
+        is_after_step = self.steps.done and not (self.steps.is_finished or self.steps.is_in_epoch)
+        if is_after_step and session.at_any_rank(_CHANGES_LATE in session.progress):
+            self._is_repeating = True
+            session.pause_round()
+            session.batches.is_repeating = True
+            if session.is_first_rank:
+                sys.stderr.write(_REPEATS.format(step=self.steps_done))
+        if self._epochs is not None:
+            self._epochs.go_on(is_discarded=self._is_repeating)
+        self._close_if_finished()
+
+    def epoch(self, loader: Iterable[Any], accumulate: int) -> Iterable[Any]:
+        verify_arguments("federation.epoch", loader, accumulate)
+        sized = with_length(loader)
+        if (role := own_role()) is not None:
+            length = length_of(sized)
+            role.tell("epoch", steps=None if length is None else length // accumulate)
+        return loader if self._epochs is None else Epoch(self._epochs, sized, accumulate)
+
+    def passes(self) -> Iterator[int]:
+        self.has_iterated = True
+        has_left_round = self._awaits_step and (self.steps.are_rounds or self._epochs is not None)
+        if (self.steps.round is None or has_left_round) and not self._lifetime.is_closed:
+            self.start()
+        while not self.steps.is_finished:
+            self._verify_open()
+            self._session.window.begin()
+            if self._epochs is not None:
+                self._epochs.begin(is_discarded=self._is_repeating)
+            self._is_in_pass = self._awaits_step = True
+            self._after_round = None
+            self._session.watch.note_pass(is_under_way=True)
+            self._session.end_report.has_open_pass = True
+            try:
+                yield self.steps_done
+                self._session.end_report.has_open_pass = False
+            finally:
+                self._is_in_pass = False
+                self._session.watch.note_pass(is_under_way=False)
+            if self._lifetime.is_closed:
+                return
+            self._end_pass()
+
+    def step(self) -> bool:
+        if self._is_in_pass and not self._awaits_step:
+            raise InvalidConfig(_TWICE)
+        if self.steps.is_finished:
+            has_ended_in_pass = self._epochs is not None and self._epochs.is_overtaken
+            return self._count() if has_ended_in_pass else self._step_after_end()
+        self._verify_open()
+        if self._first_counters:  # What the whole first step has left alone may change later.
+            if counters_in(self._keep).items() & self._first_counters.items():
+                self._session.progress[_CHANGES_LATE] = True
+            self._first_counters = {}
+        if self._rates is not None and self._rates != rates_in(self._keep):
+            self._session.progress[_CHANGES_LATE] = True  # Nothing tells when the rate was changed by hand.
+        self._session.owes_last_pass = self._is_in_pass and self.steps_done + 1 < (self.steps.total or 0)
+        if not self._count():
+            return False
+        if self._is_in_pass and _CHANGES_LATE not in self._session.progress:
+            self._after_round = marks_of(self._keep)
+        elif not any(map(is_schedule, self._keep)):
+            self._rates = rates_in(self._keep)
+        return self._session.is_global
+
+    def _step_after_end(self) -> bool:
+        """Discard a further step of a loop that cannot begin at the last one, as one over whole epochs of batches."""
+        total = self.steps.total or 0
+        self._repeated_steps += 1
+        if not self._may_overrun or self._lifetime.is_closed or self._repeated_steps > total:
+            raise InvalidConfig(_AFTER_THE_END)
+        self.steps.start()
+        # Not after each batch, since the script may then validate.
+        return (
+            self._repeated_steps == total or self._repeated_steps % max(total // self._session.training.rounds, 1) == 0
+        )
+
+    @property
+    def _may_overrun(self) -> bool:
+        return self.steps.is_repeat and not self.has_iterated
+
+    def _end_pass(self) -> None:
+        if self.steps.total is None:
+            self._session.watch.compare_schedules()
+        if self._awaits_step:
+            self._session.owes_last_pass = False  # It could only save local weights.
+            self._count()
+        elif self._after_round is not None and self._after_round != marks_of(self._keep):
+            self._session.progress[_CHANGES_LATE] = True
+
+    def _count(self) -> bool:
+        """Count a step, and return whether it has ended a round."""
+        self._session.watch.note_step()
+        self._awaits_step = False
+        if self._epochs is not None:
+            return self._end_epoch(self._epochs)
+        if self._is_repeating:
+            self._is_repeating = False
+            if not self._session.resume_round():
+                self.steps.start()
+        else:
+            self.steps.done += 1
+            if not self.steps.is_round_due():
+                return False
+            self.steps.next_round()
+        self._close_if_finished()
+        return True
+
+    def _end_epoch(self, epochs: Epochs) -> bool:
+        self._is_repeating = False
+        # The random generators are kept too, and a validation's loader draws from them.
+        if self.has_iterated or epochs.has_own_generator:
+            self._session.progress[_CHANGES_LATE] = True
+        has_average = epochs.end()
+        self._close_if_finished()
+        return has_average
+
+    def _verify_open(self) -> None:
+        if self._lifetime.is_closed:
+            raise InvalidConfig(_CLOSED)
+        if self.steps.round is None:
+            self._session.verify_is_private()
+            raise InvalidConfig(_NO_ROUND)
+
+    def _close_if_finished(self) -> None:
+        if not self.steps.is_finished:
+            return
+        self.steps.done = self.steps.total or self._session.training.rounds  # A loop on `steps_done` must end.
+        if not (self._lifetime.has_with or self._may_overrun):
+            self._lifetime.close()
