@@ -4,28 +4,28 @@ import csv
 import importlib
 import inspect
 import json
-import os
 import re
-import runpy
 import subprocess
 import sys
-import tempfile
-from contextlib import chdir
+from functools import cache
 from operator import attrgetter
 from pathlib import Path
 
 import pytest
+import typer
 
 from p2pfl import Consortium
+from p2pfl.cli import app
 from p2pfl.core.errors import InvalidConfig
 from tests.docs.python_reference import NOT_IMPORTED, STABLE
 from tests.living import Living, make_consortium
 from tests.released.answers import output, unpack
 from tests.released.checkouts import checkout, python
+from tests.released.stored_consortium import answers_with_peers, answers_without_peers
 from tests.vertical.customers import write_tables
 
 COMMIT = "e08661f"
-RELEASED = sorted(path.parent for path in Path(__file__).parent.glob("*/check.py"))
+RELEASED = sorted(path.parent for path in Path(__file__).parent.glob("*/python.json"))
 BANKS = ("bank-a", "bank-b", "bank-c")
 OLD = "bank-c"
 """The member that has not upgraded."""
@@ -39,10 +39,41 @@ def test_the_stable_names_are_still_listed_and_have_their_parameters(released):
     for entry, parameters in json.loads((released / "python.json").read_text()).items():
         module, name = entry.split(":")
         assert name in STABLE[module]
-        if parameters and name not in NOT_IMPORTED:  # check.py compares those too.
-            today = inspect.signature(attrgetter(name)(importlib.import_module(module))).parameters
-            takes_any = any(each.kind == each.VAR_KEYWORD for each in today.values())
-            assert takes_any or set(parameters) <= today.keys(), entry
+        if name not in NOT_IMPORTED:
+            verify_name(module, name, parameters)
+
+
+@pytest.mark.long_except("51199546")
+@each_release
+def test_the_names_that_import_other_libraries_have_their_parameters(released):
+    for entry, parameters in json.loads((released / "python.json").read_text()).items():
+        module, name = entry.split(":")
+        if name in NOT_IMPORTED:
+            verify_name(module, name, parameters)
+
+
+def verify_name(module, name, parameters):
+    named = attrgetter(name)(importlib.import_module(module))
+    if parameters:
+        today = inspect.signature(named).parameters
+        takes_any = any(each.kind == each.VAR_KEYWORD for each in today.values())
+        assert takes_any or set(parameters) <= today.keys(), f"{module}:{name}"
+
+
+@each_release
+def test_all_commands_and_options_are_still_offered(released):
+    for name, options in json.loads((released / "commands.json").read_text()).items():
+        command = all_commands()
+        for word in name.split():
+            command = command.commands[word]
+        assert set(options) <= {option for each in command.params for option in (*each.opts, *each.secondary_opts)}, (
+            name
+        )
+
+
+@cache
+def all_commands():
+    return typer.main.get_command(app)
 
 
 @each_release
@@ -61,32 +92,25 @@ def test_the_stored_jobs_open_and_predict_without_peers(released, tmp_path, monk
         assert json.loads(output("verify", file, "--json"))["verified"]
 
 
-@pytest.fixture
-def commands_in_process(monkeypatch):
-    """Let `subprocess.run` call p2pfl's commands in this process. Most of a command's time goes to its imports."""
-    in_new_process = subprocess.run
-
-    def run(command, **options):
-        if command[0] != "p2pfl":
-            return in_new_process(command, **options)
-        with chdir(options["cwd"]):
-            return subprocess.CompletedProcess(command, 0, output(*command[1:]), "")
-
-    monkeypatch.setattr(subprocess, "run", run)
+def approximately(answer):
+    if isinstance(answer, list):
+        return [approximately(each) for each in answer]
+    return pytest.approx(answer, rel=1e-4, abs=1e-6) if isinstance(answer, float) else answer
 
 
-@pytest.mark.long_except("0e57cc2b")
+@pytest.mark.long_except("51199546")
 @pytest.mark.alone
 @pytest.mark.timeout(600)
-@pytest.mark.filterwarnings("ignore::ResourceWarning")  # check.py does not close its files.
-@pytest.mark.usefixtures("commands_in_process")
 @each_release
-def test_the_stored_consortium_gives_the_same_answers_and_goes_on(released, tmp_path, monkeypatch, capsys):
-    monkeypatch.setenv("PATH", str(Path(sys.executable).parent), prepend=os.pathsep)
-    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
-    with pytest.raises(SystemExit) as ended:
-        runpy.run_path(str(released / "check.py"))
-    assert (ended.value.code, capsys.readouterr().out) == (0, "kept: all checks passed\n")
+def test_the_stored_consortium_gives_the_same_answers_and_goes_on(released, tmp_path, monkeypatch):
+    unpack(released, tmp_path)
+    monkeypatch.chdir(tmp_path / "consortium")
+    recorded = json.loads((released / "answers.json").read_text())
+    answers = answers_without_peers(recorded)
+    for run in Path().glob("runs/hospital*"):
+        output("report", str(run))
+    answers |= answers_with_peers()
+    assert answers == {question: approximately(answer) for question, answer in recorded.items()}
 
 
 @pytest.fixture(scope="module")

@@ -128,7 +128,7 @@ def test_the_script_of_release_0_4_runs_as_a_trial(tmp_path):
 @pytest.mark.long
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize(("example", "options"), [("train.py", []), ("private.py", ["--epsilon", "3"])])
-@pytest.mark.parametrize("commit", ["282977f9", "cda3dfa4", "297df3dc", "0e57cc2b"])
+@pytest.mark.parametrize("commit", ["282977f9", "cda3dfa4", "297df3dc", "0e57cc2b", "51199546"])
 def test_the_scripts_of_later_releases_run_as_trials(commit, example, options, tmp_path):
     script = Path(__file__).parent / commit / "examples" / example
     run_together(tmp_path, [[sys.executable, "-m", "p2pfl", "run", script, "--peers", "3", "--run", "trial", *options]])

@@ -41,7 +41,7 @@ def test_propose_leaves_the_new_terms_out_until_the_last_member_has_upgraded(tmp
 @pytest.mark.long
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("old", ["bank-a", "bank-c"], ids=["proposes", "approves"])
-@pytest.mark.parametrize("commit", ["282977f9", "cda3dfa4", "297df3dc", "0e57cc2b"])
+@pytest.mark.parametrize("commit", ["282977f9", "cda3dfa4", "297df3dc", "0e57cc2b", "51199546"])
 def test_scripts_train_beside_a_member_on_an_older_release(commit, old, tmp_path, tmp_path_factory):
     propose = propose_as_for_a_large_model if (commit, old) == ("cda3dfa4", "bank-c") else None
     verify_script_job(tmp_path, {old: checkout(commit, tmp_path_factory.mktemp("release"))}, propose)
