@@ -1,23 +1,55 @@
-"""Which of two values of a metric is better."""
+"""Which of two values of a metric is better, as far as its name tells."""
 
-from collections.abc import Collection
+import re
+from collections.abc import Collection, Mapping
+from typing import Literal
 
+Mode = Literal["min", "max"]
 OWN = "own_"
 """In simulations, the prefix of a metric of peers' own models on their own test data."""
 
-_LESS = frozenset({
-    "loss", "train_loss", "consensus", "distance", "backdoor", "error", "perplexity", "nll", "brier", "wer", "cer",
-    "mse", "rmse", "mae", "mape", "rmsle",
-})  # fmt: skip
-"""Usual names of metrics that fall as a model gets better."""
+_IN_CHARTERS: Mapping[Mode, str] = {
+    "min": "loss|error|err|mse|rmse|mae|mape|nll|logloss|bce|perplexity|ppl|wer|cer|brier|ece",
+    "max": "accuracy|acc|auc|auroc|auprc|ap|map|f1|dice|iou|miou|jaccard|precision|recall|sensitivity|specificity|r2|"
+    "mcc|kappa|bleu|rouge|psnr|ssim",
+}
+"""Never change these words: a signed charter without `monitor_mode` takes its direction from them, in each release."""
+_USUAL: Mapping[Mode, str] = {
+    "min": rf"{_IN_CHARTERS['min']}|\w*(loss(es)?|errors?|entropy|perplexity|distances?|residuals?)\d*|"
+    r"(err|mse|mae)\d+|rmsle|smape|divergence|hausdorff|hd95|consensus|backdoor",
+    "max": rf"{_IN_CHARTERS['max']}|\w*(accuracy|precision|recall|bleu|rouge)\w*|(acc|auc|map|ap|m?iou|dice)\d+|reward",
+}
+
+
+def words_of(name: str) -> set[str]:
+    """Return the words of a name such as `val/BinaryAUROC`, in lower case."""
+    spaced = re.sub(r"(?<=[a-z0-9])(?=[A-Z])", " ", name)
+    return set(re.findall(r"[a-z0-9]+", f"{name} {spaced}".lower()))
+
+
+def usual_mode(name: str, *, in_charter: bool = False) -> Mode | None:
+    """Return whether a metric such as `val_loss` or `BinaryAUROC` is best when low or high; None if that is unknown.
+
+    With `in_charter`, only those words count that members on all releases know.
+    """
+    words = words_of(name)
+    if words & {"neg", "negative", "minus", "gap", "drop"} or name.startswith(("-", "1-")):
+        return None
+    if "loss" in words:  # as in dice_loss
+        return "min"
+    known = _IN_CHARTERS if in_charter else _USUAL
+    modes = [mode for mode, pattern in known.items() if any(re.fullmatch(pattern, word) for word in words)]
+    if not modes and not in_charter and name.lower().endswith("norm"):  # In acc_norm it means "normalized".
+        return "min"
+    return modes[0] if len(modes) == 1 else None
 
 
 def less_is_better(metric: str, declared: Collection[str] = ()) -> bool:
-    """Return whether lower values of a metric are better.
+    """Return whether lower values of a metric are known to be better.
 
     Args:
         metric: its name. A prefix `peer_` or `own_` stands for the same metric of peers' own models.
         declared: the names for which a task says so, `Task.lower_is_better`.
     """
     name = metric.removeprefix("peer_")
-    return any(each in declared or each.lower() in _LESS for each in (name, name.removeprefix(OWN)))
+    return name in declared or name.removeprefix(OWN) in declared or usual_mode(name) == "min"

@@ -1,11 +1,13 @@
 """Metrics of local-only, federated and centralized training side by side, for trials and for `p2pfl run --alone`."""
 
 import math
-import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
+from p2pfl.core.gain import Gain, gain_of, modes_of
+from p2pfl.core.metrics import usual_mode
+from p2pfl.core.terms import TrainingTerms
 from p2pfl.core.terms.shared import EXAMPLES
 from p2pfl.core.text import printable
 
@@ -13,20 +15,10 @@ Curve = dict[int, dict[str, float]]
 """Metrics by name, after each number of rounds."""
 ALL_SITES = "all sites"
 """Leads the row of the shared metrics. No member can have this name."""
-_LOWER_IS_BETTER = re.compile(
-    r"loss|error|perplexity|entropy|(?<![a-z])(err|ppl|nll|r?mse|map?e|wer|cer|brier)(?![a-z])"
-)
-_HIGHER_IS_BETTER = re.compile(
-    r"accuracy|precision|recall|rouge|bleu|(?<![a-z])(acc|auc|auroc|f1|r2|m?iou|dice|map)(?![a-z])"
-)
 
 
 def until(curve: Curve, last: int) -> Curve:
     return {rounds: metrics for rounds, metrics in curve.items() if rounds <= last}
-
-
-def is_best_when_low(metric: str) -> bool:
-    return _LOWER_IS_BETTER.search(metric.lower()) is not None
 
 
 @dataclass(frozen=True)
@@ -57,18 +49,31 @@ class Comparison:
 
     def last(self, row: str, metric: str) -> float:
         """Return a metric of the final model; NaN if it has none."""
+        return self.final(row).get(metric, math.nan)
+
+    def final(self, row: str) -> Mapping[str, float]:
+        """Return all metrics of the final model."""
         curve = self.curves[row]
-        metrics = self.kept[row] if row in self.kept else curve[max(curve)]
-        return metrics.get(metric, math.nan)
+        return self.kept[row] if row in self.kept else curve[max(curve)]
+
+    def gain(self, training: TrainingTerms, comparisons: int = 1) -> Gain | None:
+        """Return what one site's federated model gains over its local-only one; None if that cannot be judged."""
+        if not (self.curves.get("local-only") and self.curves.get("federated")):
+            return None
+        modes = modes_of(self.metrics, training.monitor, training.mode)
+        initial = self.curves["local-only"].get(0)
+        return gain_of(
+            self.final("local-only"), self.final("federated"), modes, initial=initial, comparisons=comparisons
+        )
 
     def best(self, row: str, metric: str) -> float | None:
         """Return the best value after any round; None if the metric's name does not say which way is better."""
         values = [value for rounds, value in self.series(row, metric).items() if rounds and math.isfinite(value)]
         if math.isfinite(kept := self.kept.get(row, {}).get(metric, math.nan)):
             values.append(kept)  # Baselines keep different rounds, so their mean can beat that of each round.
-        if is_best_when_low(metric):
-            return min(values, default=None)
-        return max(values, default=None) if _HIGHER_IS_BETTER.search(metric.lower()) else None
+        if (mode := usual_mode(metric)) is None:
+            return None
+        return min(values, default=None) if mode == "min" else max(values, default=None)
 
     def beside(self, other: "Comparison") -> "Comparison":
         """Return the rows of both."""

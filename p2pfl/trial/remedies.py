@@ -7,12 +7,13 @@ from itertools import pairwise
 
 from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.metrics import less_is_better
 from p2pfl.core.settings import merged, settings_from, validate
 from p2pfl.core.text import counted, printable
 from p2pfl.gossip.group.grouping import group_count, is_one_sum
 from p2pfl.node.charter.noise_terms import ROUNDS_WITH_NOISE, script_steps
 from p2pfl.node.jobs.training.traffic import traffic_text
-from p2pfl.script.comparison import Comparison, is_best_when_low
+from p2pfl.script.comparison import Comparison
 from p2pfl.script.mistakes.resonance import RESONATES, SAFE_STEPS, without_outer_momentum
 from p2pfl.trial.copies import Record
 from p2pfl.trial.settings import FEWEST_STEPS
@@ -91,13 +92,13 @@ def _on_gap(
 
 
 def _gain(metric: str, before: float, after: float) -> float:
-    return before - after if is_best_when_low(metric) else after - before
+    return before - after if less_is_better(metric) else after - before
 
 
 def _main_metric(rows: Comparison, row: str) -> str:
     """Return the metric to judge by, if any. A loss counts only if there is no score such as accuracy."""
     judged = (name for name in rows.metrics if rows.best(row, name) is not None)
-    return min(judged, key=is_best_when_low, default="")
+    return min(judged, key=less_is_better, default="")
 
 
 def _scale(metric: str, curve: Mapping[int, float], reached: float) -> float:

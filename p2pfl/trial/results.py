@@ -9,10 +9,11 @@ from pathlib import Path
 from p2pfl.core.algorithm_traits import Traits
 from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig, RoundFailed
+from p2pfl.core.metrics import less_is_better
 from p2pfl.core.terms import TrainingTerms
 from p2pfl.node.disk.mistakes_file import Mistake
 from p2pfl.node.jobs.training.improvement import LEAST_GAIN
-from p2pfl.script.comparison import Comparison, Curve, is_best_when_low, local_only, monitor_doubts
+from p2pfl.script.comparison import Comparison, Curve, local_only, monitor_doubts
 from p2pfl.script.federated_metrics import own_metrics_in
 from p2pfl.trial.copies import Record
 from p2pfl.trial.gossip import Gossip
@@ -82,7 +83,7 @@ class Result(Comparison):
             return ""
         for name in judged:
             change = self.last("federated", name) - initial[name]
-            gain = -change if is_best_when_low(name) else change
+            gain = -change if less_is_better(name) else change
             if gain > LEAST_GAIN * abs(initial[name]):
                 return ""
         return f"The model is little or no better than the initial one, with {judged[0]} {initial[judged[0]]:.4g}."

@@ -4,8 +4,8 @@ import pytest
 
 from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.metrics import usual_mode
 from p2pfl.core.settings import merged, settings_from, validate
-from p2pfl.core.terms.shared import usual_mode
 from p2pfl.gossip.group.feasibility import sharing_faults
 
 SHARING = {
@@ -59,6 +59,24 @@ def test_a_confusion_matrix_of_a_thousand_classes_fits_and_names_are_sorted():
 )
 def test_usual_names_tell_the_mode(mode, names):
     assert {usual_mode(name) for name in names.split()} == {mode}
+    assert {usual_mode(name, in_charter=True) for name in names.split()} == {mode}
+
+
+@pytest.mark.parametrize(
+    ("name", "mode", "in_charter"),
+    [
+        ("grad_norm", "min", None),
+        ("HausdorffDistance", "min", None),
+        ("pde_residual", "min", None),
+        ("cross_entropy", "min", None),
+        ("rouge1", "max", None),
+        ("acc_norm", "max", "max"),
+        ("jaccard_distance", None, "max"),
+        ("norm_score", None, None),
+    ],
+)
+def test_further_words_do_not_change_what_a_charter_means(name, mode, in_charter):
+    assert (usual_mode(name), usual_mode(name, in_charter=True)) == (mode, in_charter)
 
 
 def test_only_metrics_during_training_need_one_group():

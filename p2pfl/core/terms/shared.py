@@ -4,8 +4,6 @@ The hash of a charter does not cover the order of a table's keys, so all tables 
 """
 
 import math
-import re
-from collections.abc import Mapping
 from typing import Annotated, Any, Literal
 
 from pydantic import Field, field_validator, model_validator
@@ -28,24 +26,6 @@ TOTALS_FILE = "totals.safetensors"
 """The totals of the statistics by name, beside a charter that has `shared.totals`."""
 
 TotalType = Literal["int64", "float64"]
-Mode = Literal["min", "max"]
-_USUAL_WORDS: Mapping[Mode, str] = {
-    "min": "loss error err mse rmse mae mape nll logloss bce perplexity ppl wer cer brier ece",
-    "max": "accuracy acc auc auroc auprc ap map f1 dice iou miou jaccard precision recall sensitivity specificity r2 "
-    "mcc kappa bleu rouge psnr ssim",
-}
-
-
-def usual_mode(name: str) -> Mode | None:
-    """Return whether a metric such as `val_loss` or `BinaryAUROC` is best when low or high; None if that is unclear."""
-    spaced = re.sub(r"(?<=[a-z0-9])(?=[A-Z])", " ", name)
-    words = set(re.findall(r"[a-z0-9]+", f"{name} {spaced}".lower()))
-    if words & {"neg", "negative", "minus", "gap", "drop"} or name.startswith(("-", "1-")):
-        return None
-    if "loss" in words:  # as in dice_loss
-        return "min"
-    modes = [mode for mode, usual in _USUAL_WORDS.items() if words & set(usual.split())]
-    return modes[0] if len(modes) == 1 else None
 
 
 def _sorted_by_name(table: dict[str, Any]) -> dict[str, Any]:

@@ -7,8 +7,9 @@ from typing import Annotated, Any
 from pydantic import Field, field_validator, model_validator
 
 from p2pfl.core.algorithm_traits import TRAITS, Traits, is_own, own_traits, stored_algorithm, traits_of
+from p2pfl.core.metrics import Mode, usual_mode
 from p2pfl.core.settings import Settings
-from p2pfl.core.terms.shared import MAX_NAME_LENGTH, Mode, usual_mode
+from p2pfl.core.terms.shared import MAX_NAME_LENGTH
 from p2pfl.core.terms.task import Names, Sha256
 
 NOT_FOR_PEERS: Mapping[str, str] = MappingProxyType(
@@ -123,7 +124,7 @@ class TrainingTerms(Settings):
         """Whether the best value of `monitor` is the lowest or the highest; None without `monitor`."""
         if self.monitor is None:
             return None
-        return self.monitor_mode or usual_mode(self.monitor)
+        return self.monitor_mode or usual_mode(self.monitor, in_charter=True)
 
     @property
     def loss_patience(self) -> int | None:

@@ -1,0 +1,164 @@
+"""Tells a real difference between two models from one that a small validation set gives by chance.
+
+A script reports only each metric and its number of examples. So the standard error is a bound that follows from the
+kind of metric, and it treats the two models' errors as independent. `benchmarks/verdicts.py` measures the false alarms.
+"""
+
+import math
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass
+from statistics import NormalDist
+from typing import Literal
+
+from p2pfl.core.metrics import Mode, usual_mode, words_of
+from p2pfl.core.terms.shared import EXAMPLES
+from p2pfl.core.text import counted, printable
+
+Outcome = Literal["gains", "loses", "unclear"]
+
+FALSE_ALARMS = 0.05
+"""The most probability that any of the comparisons that are made together is clear by chance."""
+ASSUMED_EXAMPLES = 16
+"""Stands in for a number of examples that the script does not return. A guess."""
+LEAST_POINTS = 1
+LEAST_SHARE = 0.02
+"""A smaller difference, in points or as a share of the value, is not called clear on any number of examples."""
+_OF_RARE_CLASS = frozenset({
+    "auc", "auroc", "auprc", "ap", "f1", "precision", "recall", "sensitivity", "specificity", "mcc", "kappa",
+    "balanced",
+})  # fmt: skip
+_RARE_SHARE = 0.25
+"""Those metrics rest on the examples of the rarer class, so only this share of all counts."""
+_RATES = frozenset(("error", "err", "wer", "cer", "brier", "ece"))
+_NO_RATES = frozenset(("loss", "squared", "absolute", "reward", "psnr", "r2"))
+_MOST_SPREAD = 4
+"""The largest standard deviation of the examples' losses, over their mean."""
+
+
+@dataclass(frozen=True)
+class Gain:
+    """How a metric differs between two models, on the same examples.
+
+    Attributes:
+        before, after: its values for the baseline, and for the model that is judged.
+        examples: None if the script does not tell.
+        full: the value of 100 points, which is 1 or 100; None if the metric is no rate.
+        errors: the difference in standard errors; positive if `after` is better.
+        needed: so many make it clear.
+    """
+
+    metric: str
+    mode: Mode
+    before: float
+    after: float
+    examples: int | None
+    full: float | None
+    errors: float
+    needed: float
+
+    @property
+    def size(self) -> float:
+        """The difference as a share of `full`, or else of the larger value; positive if `after` is better."""
+        if not (math.isfinite(self.before) and math.isfinite(self.after)):
+            return math.copysign(1, self.errors)
+        change = self.after - self.before if self.mode == "max" else self.before - self.after
+        return change / (self.full or max(abs(self.before), abs(self.after)) or 1)
+
+    @property
+    def outcome(self) -> Outcome:
+        least = LEAST_POINTS / 100 if self.full else LEAST_SHARE
+        if abs(self.errors) < self.needed or abs(self.size) < least:
+            return "unclear"
+        return "gains" if self.errors > 0 else "loses"
+
+    def text(self, baseline: str = "alone") -> str:
+        """Return a sentence without its subject, such as `gains: dice 0.8 against 0.7 alone (+10.0 points), ...`."""
+        verdict = "shows no clear difference" if self.outcome == "unclear" else self.outcome
+        change = f"{100 * self.size:+.1f} points" if self.full else f"{self.after - self.before:+.3g}"
+        examples = "an unknown number of examples" if self.examples is None else counted(self.examples, "example")
+        figures = f"{printable(self.metric)} {self.after:#.4g} against {self.before:#.4g} {baseline}"
+        return f"{verdict}: {figures} ({change}), on {examples}"
+
+
+def modes_of(names: Collection[str], monitor: str | None = None, mode: Mode | None = None) -> dict[str, Mode]:
+    """Return the directions that are known, the main metric's first: the monitored one, or else a score, or a loss."""
+    modes = {name: known for name in names if (known := mode if name == monitor else usual_mode(name))}
+    return dict(sorted(modes.items(), key=lambda each: (each[0] != monitor, each[1] == "min")))
+
+
+def gain_of(
+    before: Mapping[str, float],
+    after: Mapping[str, float],
+    modes: Mapping[str, Mode],
+    *,
+    initial: Mapping[str, float] | None = None,
+    comparisons: int = 1,
+) -> Gain | None:
+    """Return the gain in the main metric, unless another score clearly loses; None if no metric can be judged.
+
+    Args:
+        before: the baseline's metrics, with `examples` if that is known.
+        after: those of the model that is judged.
+        modes: as `modes_of` returns them.
+        initial: the untrained model's metrics, which show the scale of a loss.
+        comparisons: how many are made together, as for the sites of a trial.
+    """
+    names = [
+        name
+        for name in modes
+        if name in before and name in after and (math.isfinite(before[name]) or math.isfinite(after[name]))
+    ]
+    if not names:
+        return None
+    counts = [int(each[EXAMPLES]) for each in (before, after) if 1 <= each.get(EXAMPLES, 0) < math.inf]
+    examples = min(counts, default=None)
+
+    def gain(name: str, among: int) -> Gain:
+        start = (initial or {}).get(name, math.nan)
+        full = _full_value(name, modes[name], before[name], after[name])
+        errors = _in_errors(name, before[name], after[name], start, examples or ASSUMED_EXAMPLES, full)
+        if not math.isfinite(before[name] + after[name]):  # One of the two models has diverged.
+            errors = math.inf if math.isfinite(after[name]) else -math.inf
+        elif modes[name] == "min":
+            errors = -errors
+        needed = NormalDist().inv_cdf(1 - FALSE_ALARMS / (2 * among))
+        return Gain(name, modes[name], before[name], after[name], examples, full, errors, needed)
+
+    main = gain(names[0], comparisons)
+    scores = [gain(name, comparisons * len(names)) for name in names[1:] if modes[name] == "max"]
+    return next((each for each in (main, *scores) if each.outcome == "loses"), main)
+
+
+def _full_value(name: str, mode: Mode, before: float, after: float) -> float | None:
+    words = words_of(name)
+    is_rate = usual_mode(name) == "max" or (mode == "min" and bool(words & _RATES))
+    if not is_rate or words & _NO_RATES or not (-1 <= before <= 100 and -1 <= after <= 100):
+        return None
+    if max(before, after) <= 1:
+        return 1
+    return 100 if mode == "max" else None
+
+
+def _in_errors(name: str, before: float, after: float, start: float, examples: float, full: float | None) -> float:
+    """Return by how many standard errors `after` is higher."""
+    words = words_of(name)
+    if full is not None:
+        if words & _OF_RARE_CLASS:
+            examples *= _RARE_SHARE
+        # No mean of values from 0 to 1 varies more than a proportion. Two more examples keep 0 and 1 uncertain.
+        one, other = ((max(value, 0) / full * examples + 1) / (examples + 2) for value in (before, after))
+        return (other - one) / math.sqrt((one * (1 - one) + other * (1 - other)) / (examples + 2))
+    if "r2" in words:  # Its distance from 1 is a squared error.
+        deviation = math.hypot(1 - before, 1 - after)
+    elif "psnr" in words:  # A squared error in decibels.
+        deviation = math.sqrt(2) * 10 / math.log(10)
+    else:
+        deviation = math.hypot(_deviation(before, start), _deviation(after, start))
+    return (after - before) * math.sqrt(examples) / deviation if deviation else 0.0
+
+
+def _deviation(mean: float, start: float) -> float:
+    """Return the standard deviation of the examples' losses. A small mean comes from a few with the initial loss."""
+    if not mean or not abs(start) > abs(mean):
+        return abs(mean)
+    return abs(mean) * min(math.sqrt(abs(start / mean)), _MOST_SPREAD)
