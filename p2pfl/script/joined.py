@@ -22,9 +22,11 @@ from p2pfl.script.links.peer_link import Link
 from p2pfl.script.loop.lifetime import Lifetime
 from p2pfl.script.loop.own_loop import Loop
 from p2pfl.script.mistakes.end_check import check_last_join
+from p2pfl.script.mistakes.local_inputs import local_inputs
+from p2pfl.script.model.description import description_of
 from p2pfl.script.model.weights import Evaluate, Weights
 from p2pfl.script.partitioning import partitioned_examples
-from p2pfl.script.privacy.rules import BOTH_PERSONS, NO_BATCHES, NO_DP, ONLY_ONCE, SAME_STAYS_LOCAL
+from p2pfl.script.privacy.rules import BOTH_PERSONS, NO_BATCHES, NO_DP, ONLY_ONCE, SAME_STAYS_LOCAL, warn_of_data
 from p2pfl.script.role import own_output, own_role
 from p2pfl.script.session import Session
 from p2pfl.script.sharing.numbers import number_of
@@ -84,7 +86,9 @@ def join(
             or else the charter's own training, for which a peer is started, or the one approved job that waits.
         same: what must be equal at all members, by name, such as the list of classes. Before its first round the peer
             compares hashes with the other members, and ends the script if its value is not that of most.
-            Under DP-SGD it is not compared, because a hash can show a single row.
+            Under DP-SGD it is not compared, because a hash can show a single row. A model of transformers or PEFT
+            adds its labels and its adapters' scaling. `{}` compares nothing, and turns off the warning about a table
+            that the script prepares without `p2pfl.fit`.
         compare_code: whether to compare hashes of the script and its local modules with the other members, and to
             warn if they differ.
         total_steps: the length of your loop, in epochs, batches or whatever `Joined.step` counts. The steps are divided
@@ -135,8 +139,12 @@ def open_session(
     job: str | None = None,
     same: Mapping[str, Any] | None = None,
     compare_code: bool = True,
+    tokenizer: Any = None,
 ) -> Session:
-    """Reach the member's peer or the trial, until `lifetime` is closed. The other arguments are those of `join`."""
+    """Reach the member's peer or the trial, until `lifetime` is closed.
+
+    `tokenizer` is a trainer's. The other arguments are those of `join`.
+    """
     if model is None:
         raise InvalidConfig("p2pfl.join: the model is missing; write p2pfl.join(model=model)")
     weights = weights_of(model, kept_objects(keep))
@@ -159,7 +167,14 @@ def open_session(
     code = code_digests() if compare_code and role is None else {}  # The copies in a trial run one file.
     session = Session(link, weights, evaluate, examples, digests, code, has_summed=has_summed, total_steps=total_steps)
     lifetime.at_success = session.end_report.send
-    return lifetime.contexts.enter_context(session)
+    lifetime.contexts.enter_context(session)
+    if same is None or same:
+        session.described = digests_of(description_of(weights, session.personal_keys, tokenizer))
+    charter = session.terms.charter
+    if same is None and session.is_first_rank and (mistake := local_inputs(weights, charter)):
+        tell = warn if charter.privacy is None else warn_of_data
+        tell(mistake)
+    return session
 
 
 def kept_objects(keep: Any) -> list[Any]:

@@ -31,7 +31,7 @@ from p2pfl.script.frameworks import as_given
 from p2pfl.script.job_parameters import verify_received
 from p2pfl.script.links.base_hashes import verify_base
 from p2pfl.script.links.peer_link import Link, Resumable
-from p2pfl.script.links.tensor_keys import match
+from p2pfl.script.links.tensor_keys import is_personal, match
 from p2pfl.script.loaders.batches import Batches
 from p2pfl.script.mistake_watch import MistakeWatch
 from p2pfl.script.mistakes.constant_watch import ConstantWatch
@@ -59,6 +59,7 @@ class Session:
         owes_last_pass: whether the loop is to get its last step, if the job ends before that.
         is_in_last_pass: whether that step is under way.
         is_global: whether the model with which `next_round` has last returned is a global one.
+        described: see `Hello`.
         progress: the loop's counts and places, which are stored and restored with the kept state.
     """
 
@@ -90,6 +91,7 @@ class Session:
         self.private: PrivateRounds | None = None
         self._examples = examples
         self.digests = digests
+        self.described: Mapping[str, str] = {}
         self._code = code or {}
         self.loss: float | None = None
         self._constants = ConstantWatch(weights)
@@ -119,6 +121,10 @@ class Session:
     @property
     def ranks(self) -> Ranks | None:
         return self._ranks
+
+    @property
+    def personal_keys(self) -> list[str]:
+        return [key for name, key in self._key_of_name.items() if is_personal(self.terms.charter, name)]
 
     @property
     def _is_on_graph(self) -> bool:
@@ -383,6 +389,7 @@ class Session:
             has_summed=self._has_summed,
             unit=None if self.private is None else self.private.unit,
             total_steps=self.total_steps,
+            described=self.described,
         )
 
     def _load(self, tensors: Mapping[str, RawTensor]) -> None:

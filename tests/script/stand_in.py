@@ -129,6 +129,7 @@ def _charter(local_steps=2, shared_metrics=None, topology="groups", **training):
         task=SimpleNamespace(source="script"),
         exempts_statistics=False,
         parameters=None,
+        privacy=None,
         is_script=True,
         is_private_script=False,
         is_evaluation=not training["rounds"],

@@ -87,6 +87,7 @@ class HuggingFaceCallback(TrainerCallback):
         if any(isinstance(each, EarlyStoppingCallback) for each in handler.callbacks):
             warn(STOPS_ALONE.format(name="EarlyStoppingCallback"))
         options = self._options | {"evaluate": _evaluate_for(trainer, self._options)}
+        options["tokenizer"] = parts.get("processing_class") or getattr(trainer.data_collator, "tokenizer", None)
         in_epoch = _steps_per_epoch(parts["train_dataloader"], args)
         self._rounds = TrainerRounds(
             self._folder, parts["model"], keep, state.max_steps, options, steps_in_epoch=in_epoch

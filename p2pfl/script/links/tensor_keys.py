@@ -9,6 +9,11 @@ from p2pfl.learning.tensors.tensor_names import bare, is_within, running_statist
 from p2pfl.script.links.peer_link import Terms
 from p2pfl.script.model.weights import Weights
 
+_SIZE_FROM_DATA = (
+    "If the script takes this size from its data, a likely cause is a category or class that is missing at one member; "
+    "p2pfl.fit gives all members the same"
+)
+
 
 def match(weights: Weights, terms: Terms) -> tuple[dict[str, str], list[str]]:
     """Compare a script's model with the charter's initial one.
@@ -34,7 +39,8 @@ def match(weights: Weights, terms: Terms) -> tuple[dict[str, str], list[str]]:
         name = names.get(key)  # None for a further key of a tied tensor
         if name is not None and list(shape) != charter_shapes[name]:
             if not charter.is_script or not is_personal(charter, name):
-                raise _differs(terms, f"has {key} of shape {list(shape)}, the charter's {charter_shapes[name]}")
+                how = f"has {key} of shape {list(shape)}, the charter's {charter_shapes[name]}"
+                raise InvalidConfig(f"{_differs(terms, how)}. {_SIZE_FROM_DATA}")
             other_shapes.append(name)
     if unmatched_names:
         name = unmatched_names[0]

@@ -193,7 +193,7 @@ class ScriptChecks:
         self._has_compared = False
         self._was_clipped = False
         self._updates = UpdateWatch(self._peer.trainer.layout)
-        self._same.give(hello.same)
+        self._same.give(hello.same, hello.described)
         self._code.give(hello.code, hello.script)
 
     async def _compare(self) -> Refusal | None:

@@ -17,6 +17,7 @@ from p2pfl.node.charter.weighting import count_fault
 from p2pfl.node.disk.run_files import SOCKET_FILE, STATE_FOLDER
 from p2pfl.node.jobs.training.script.account import NO_STEPS, ScriptAccount, unit_fault
 from p2pfl.node.jobs.training.script.channel import Channel, listen
+from p2pfl.node.jobs.training.script.described import change_between
 from p2pfl.node.jobs.training.script.messages import (
     Evaluate,
     Evaluated,
@@ -137,6 +138,9 @@ class ScriptLink:
             key, _ = min(differences)
             refusal = f"p2pfl.join: same[{key!r}] is not as when this training began; give what the first script gave"
             channel.send(packed(Refusal(refusal)))
+            return
+        if self.has_trained and (change := change_between(self.hello.described, hello.described)):
+            channel.send(packed(Refusal(f"p2pfl.join: {change}")))
             return
         copies = {name: replace(raw, data=raw.data.copy()) for name, raw in hello.tensors.items()}
         self.hello = replace(hello, tensors=copies)

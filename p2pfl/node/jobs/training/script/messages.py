@@ -16,6 +16,7 @@ from pydantic import Field, PositiveInt, TypeAdapter
 from p2pfl.core.terms.shared import SharedMetric
 from p2pfl.learning.tensors.raw_tensor import RawTensor
 from p2pfl.node.jobs.training.script.channel import MAX_SAME_KEYS
+from p2pfl.node.jobs.training.script.described import MAX_DESCRIBED
 from p2pfl.node.jobs.training.script.values import Values, decode_values, encode_values
 
 Digest = Annotated[str, Field(pattern="^[0-9a-f]{64}$")]
@@ -43,6 +44,7 @@ class Hello:
         has_summed: whether it has got the totals of `p2pfl.secure_sum`.
         unit: what `federation.private` samples, and `examples` then counts; None without it.
         total_steps: that argument of `p2pfl.join`, or a trainer's epochs. It stays with the peer.
+        described: by key, the digests of what the model says of itself; see `described.py`.
     """
 
     examples: int | None
@@ -56,6 +58,7 @@ class Hello:
     has_summed: bool = False
     unit: Unit | None = None
     total_steps: PositiveInt | None = None
+    described: Annotated[Mapping[str, Digest], Field(max_length=MAX_DESCRIBED)] = field(default_factory=dict)
 
 
 @dataclass

@@ -7,6 +7,8 @@ that starts later does the same. A hash hides only a value that cannot be guesse
 A peer is *outvoted* if its value has no majority among the members who declare the key. Its script then ends, so that
 none of its updates is averaged, and it waits for a corrected one; the others warn. There is one exception: while some
 members are silent, a single differing member outvotes nobody. Otherwise a liar could end the scripts one by one.
+
+What a model says of itself (`described.py`) travels in the same message. Nobody is expected to give it.
 """
 
 from collections.abc import Callable, Collection, Mapping
@@ -21,6 +23,7 @@ from p2pfl.core.charter import Charter
 from p2pfl.core.ids import PeerId
 from p2pfl.node.jobs.training.hash_exchange import HashExchange, salted
 from p2pfl.node.jobs.training.script.channel import MAX_SAME_KEYS
+from p2pfl.node.jobs.training.script.described import Described, described_in, sendable
 from p2pfl.node.network.requests import Hash
 from p2pfl.node.network.transport import DuplexStream, PeerTransport
 
@@ -58,20 +61,26 @@ class SameValues:
     """Exchanges hashes with the other members, and counts their votes. Only trio's thread uses it."""
 
     def __init__(self, charter: Charter, transport: PeerTransport, neighbors: Collection[PeerId]) -> None:
+        self._charter = charter
         self._salted = partial(salted, charter, PROTOCOL)
         self._exchange = HashExchange(transport, PROTOCOL, SameHashes, self._message, self._take)
         self._members = {PeerId(each.peer_id): each for each in charter.members if each.peer_id != transport.identity}
         self._neighbors = {peer: self._members[peer].name for peer in neighbors}
-        self._own: dict[str, tuple[bytes, bytes]] = {}
+        self._own: dict[str | Described, tuple[bytes, bytes]] = {}
         """For each key its hash, and that of its value."""
         self._received: dict[PeerId, dict[bytes, bytes]] = {}
         """For each member that has answered or asked, the hashes of its values by those of their keys."""
         self._has_asked = False
         """Whether `ask_all` has returned. Until then, votes are missing."""
 
-    def give(self, digests: Mapping[str, str]) -> None:
+    def give(self, digests: Mapping[str, str], described: Mapping[str, str] | None = None) -> None:
         """Take a script's digest of each value, by key; see `p2pfl.script.digests`. New values need new votes."""
-        own = {key: (self._salted(key), self._salted(key, digest)) for key, digest in digests.items()}
+        own: dict[str | Described, tuple[bytes, bytes]] = {
+            key: (self._salted(key), self._salted(key, digest)) for key, digest in digests.items()
+        }
+        # Members would drop a longer message, and with it the values that the script has asked for.
+        for each in described_in(sendable(described or {}, self._charter))[: MAX_SAME_KEYS - len(own)]:
+            own[each] = (self._salted(*each.key), self._salted(*each.key, each.digest))
         if own != self._own:
             self._own = own
             self._received = {}
@@ -100,11 +109,16 @@ class SameValues:
         """Return why the script has to end if this peer is outvoted; else None."""
         for key in self._own:
             votes = self._votes(key)
-            if votes.is_outvoted:
+            if not votes.is_outvoted:
+                continue
+            differing = ", ".join(votes.differing)
+            if isinstance(key, str):
                 return (
-                    f"same[{key!r}] differs from that of {', '.join(votes.differing)}; agree on one value, in one "
-                    "order, and start the script again"
+                    f"same[{key!r}] differs from that of {differing}; agree on one value, in one order, and start the "
+                    "script again"
                 )
+            if key.ends_script:
+                return f"{key.difference} {differing}; {key.advice}, and start the script again"
         return None
 
     def warnings(self) -> list[str]:
@@ -113,15 +127,19 @@ class SameValues:
         for key in self._own:
             votes = self._votes(key)
             differing = ", ".join(votes.differing)
-            if differing and votes.has_majority:
-                lines.append(f"same[{key!r}] differs at {differing}, whose script ends until it is corrected")
+            difference = f"same[{key!r}] differs at" if isinstance(key, str) else key.difference
+            if differing and isinstance(key, Described) and not key.ends_script:
+                lines.append(f"{difference} {differing}; {key.advice}")
+            elif differing and votes.has_majority:
+                lines.append(f"{difference} {differing}, whose script ends until it is corrected")
             elif differing:
-                lines.append(f"same[{key!r}] differs at {differing}; one of you is wrong, so compare the values now")
-            if silent := [name for name in votes.silent if name in self._neighbors.values()]:
+                lines.append(f"{difference} {differing}; one of you is wrong, so compare the values now")
+            silent = [name for name in votes.silent if name in self._neighbors.values()]
+            if silent and isinstance(key, str):
                 lines.append(f"same[{key!r}] was not compared with {', '.join(silent)}: not given there, or away")
         return lines
 
-    def _votes(self, key: str) -> _Votes:
+    def _votes(self, key: str | Described) -> _Votes:
         key_hash, own_value = self._own[key]
         votes = _Votes(agreeing=[], differing=[], silent=[])
         for peer, member in self._members.items():

@@ -1,0 +1,156 @@
+"""Notices a script that prepares a table by itself, so that the model's inputs may differ between members.
+
+It reads the variables of the script's frames and of `__main__`, and what the script's own objects hold. It imports
+neither pandas nor scikit-learn.
+"""
+
+import inspect
+import sys
+from collections import deque
+from collections.abc import Iterator, Mapping
+from dataclasses import replace
+from itertools import islice
+from traceback import walk_stack
+from typing import Any
+
+from p2pfl.core.charter import Charter
+from p2pfl.script.model.leaves import is_torch_model
+from p2pfl.script.model.weights import Weights
+from p2pfl.script.warning import Mistake, is_library
+
+OWN_TRANSFORMER = Mistake(
+    "local-inputs",
+    "the script has fitted its own {kind}, in the variable {name}, so the same row may give other inputs at each "
+    "member, which spoils the average",
+    "fit it on all members' rows with p2pfl.fit(transformer, rows); if it is meant to be local, pass same={{}}",
+)
+OWN_TABLE = replace(
+    OWN_TRANSFORMER,
+    problem="the model's inputs seem to come from the DataFrame {name}, and nothing checks that its columns have the "
+    "same order, categories and scale at each member",
+    advice="prepare them with p2pfl.fit(transformer, rows), or compare them with "
+    "same={{'columns': list(frame.columns)}}; same={{}} turns this warning off",
+)
+_ADVICE_UNDER_DP = (
+    "under differential privacy, select the columns by a written list, scale by constants, and give p2pfl.fit only "
+    "encoders with written categories; same={} turns this warning off"
+)
+_STATELESS = {"Binarizer", "FunctionTransformer", "Normalizer", "PolynomialFeatures"}
+_MAX_OBJECTS = 20_000
+_MAX_ITEMS = 64
+"""Of a list or dict. A long one holds data, and a dict with an encoder for each column shows in its first items."""
+_MAX_DEPTH = 8
+_MAX_ROWS = 100_000
+"""In which categories are counted."""
+
+
+def local_inputs(weights: Weights, charter: Charter) -> Mistake | None:
+    """Return the mistake if the script holds a fitted transformer, or a DataFrame as wide as the model's input."""
+    if "sklearn" not in sys.modules and "pandas" not in sys.modules:
+        return None
+    mistake = _finding(weights)
+    return mistake if mistake is None or charter.privacy is None else replace(mistake, advice=_ADVICE_UNDER_DP)
+
+
+def _finding(weights: Weights) -> Mistake | None:
+    width = _input_width(weights)
+    table = None
+    for name, value in _held_objects():
+        if _depends_on_rows(value):
+            return OWN_TRANSFORMER.format(kind=type(value).__name__, name=name)
+        if table is None and width > 1 and _is_a(value, "pandas", "DataFrame") and _gives_inputs(value, width):
+            table = name
+    return None if table is None else OWN_TABLE.format(name=table)
+
+
+def _held_objects() -> Iterator[tuple[str, Any]]:
+    """Yield the script's variables and then what they hold, each with the name of its variable."""
+    waiting = deque((name, value, 0) for scope in _scopes() for name, value in list(scope.items()))
+    seen = set()
+    while waiting and len(seen) < _MAX_OBJECTS:
+        name, value, depth = waiting.popleft()
+        if id(value) in seen or str(name).startswith("__"):
+            continue
+        seen.add(id(value))
+        yield name, value
+        if depth < _MAX_DEPTH:
+            waiting.extend((name, part, depth + 1) for part in _parts_of(value))
+
+
+def _scopes() -> Iterator[Mapping[str, Any]]:
+    for frame, _ in walk_stack(inspect.currentframe()):
+        if not is_library(frame.f_code.co_filename):
+            yield frame.f_locals
+            yield frame.f_globals
+    yield getattr(sys.modules.get("__main__"), "__dict__", {})
+
+
+def _parts_of(value: Any) -> list[Any]:
+    """Return what a container, a pipeline, a loader, a dataset or an object of the script's own class holds."""
+    kind = type(value)
+    if issubclass(kind, dict):
+        return list(islice(dict.values(value), _MAX_ITEMS))
+    if kind in (list, tuple):
+        return list(value[:_MAX_ITEMS])
+    module = str(kind.__module__)
+    is_own = module == "__main__" or not is_library(getattr(sys.modules.get(module), "__file__", None) or "<frozen")
+    if kind.__dictoffset__ and (
+        is_own or module.startswith(("sklearn.pipeline", "sklearn.compose", "torch.utils.data"))
+    ):
+        return list(object.__getattribute__(value, "__dict__").values())
+    return []
+
+
+def _is_a(value: Any, module: str, name: str) -> bool:
+    """Unlike `isinstance`, this runs no code of a lazy proxy."""
+    return issubclass(type(value), getattr(sys.modules.get(module), name, ()))
+
+
+def _depends_on_rows(value: Any) -> bool:
+    """Return whether a value is a fitted scaler, encoder or imputer of scikit-learn that has learned from rows."""
+    kinds = {
+        kind.__name__
+        for kind in type(value).__mro__
+        if str(kind.__module__).startswith(("sklearn.preprocessing.", "sklearn.impute."))
+    }
+    if not kinds or kinds & _STATELESS:
+        return False
+    state = vars(value)
+    has_written_categories = any(not isinstance(state.get(key), str | None) for key in ("categories", "classes"))
+    if (has_written_categories and "TargetEncoder" not in kinds) or state.get("strategy") == "constant":
+        return False
+    return any(key.endswith("_") and not key.startswith("_") for key in state)
+
+
+def _input_width(weights: Weights) -> int:
+    """Return the number of columns that the first layer takes; 0 for a model of images or tokens."""
+    if is_torch_model(weights.model):
+        for layer in weights.model.modules():
+            if shapes := [each.shape for each in layer.parameters(recurse=False) if each.ndim > 1]:
+                return int(shapes[0][1]) if len(shapes[0]) == 2 and not hasattr(layer, "num_embeddings") else 0
+        return 0
+    shapes = list(weights.shapes().values())
+    if kernel := next((shape for shape in shapes if len(shape) > 1), None):
+        return kernel[0] if len(kernel) == 2 else 0  # Keras and Flax have the inputs first.
+    return max((shape[0] for shape in shapes if shape), default=0)
+
+
+def _gives_inputs(frame: Any, width: int) -> bool:
+    """Return whether a frame has that many inputs, as it is or with its texts encoded. It may still have the target."""
+    is_number = [dtype.kind in "biuf" for dtype in frame.dtypes]
+    numbers = sum(is_number)
+    if numbers > width + 1:
+        return False
+    counts = [_categories(frame.iloc[:_MAX_ROWS, place]) for place, is_one in enumerate(is_number) if not is_one]
+    counts = [count for count in counts if count]
+    encoded = (numbers, numbers + len(counts), numbers + sum(counts), numbers + sum(counts) - len(counts))
+    return any(columns - width in (0, 1) for columns in encoded)
+
+
+def _categories(column: Any) -> int:
+    """Return a column's number of categories; 0 if most rows have a value of their own, such as a path."""
+    try:
+        count = int(column.nunique())
+    except TypeError:  # Its cells are lists or arrays.
+        return 0
+    return count if 2 * count <= len(column) else 0

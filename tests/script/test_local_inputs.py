@@ -1,0 +1,104 @@
+"""The warning for a script that prepares a table by itself."""
+
+import warnings
+
+import numpy as np
+import pandas as pd
+import pytest
+import torch
+from sklearn.compose import make_column_transformer
+from sklearn.impute import SimpleImputer
+from sklearn.pipeline import make_pipeline
+from sklearn.preprocessing import LabelEncoder, Normalizer, OneHotEncoder, StandardScaler
+from torch import nn
+from torch.utils.data import DataLoader, Dataset
+
+import p2pfl
+from p2pfl.core.errors import InvalidConfig
+from tests.script.small_loop import own_folder  # noqa: F401 - a fixture
+from tests.script.stand_in import StandIn
+
+
+def numbers(columns=3):
+    return np.arange(12.0 * columns).reshape(12, columns)
+
+
+def loans():
+    return pd.DataFrame({"income": range(12), "debt": range(12), "product": ["card", "loan", "lease"] * 4})
+
+
+def paths():
+    return pd.DataFrame({"path": [f"{row}.png" for row in range(12)], "label": [0, 1] * 6, "fold": [0, 1, 2] * 4})
+
+
+class Rows(Dataset):
+    def __init__(self):
+        self.scaler = StandardScaler().fit(numbers())
+
+
+class Proxy:
+    def __getattribute__(self, name):
+        raise RuntimeError("used outside its context")
+
+
+def warnings_with(held, model, peer=None, **options):
+    """Join as a script does that has the variable `held`."""
+    peer = peer or StandIn(model, 1)
+    with warnings.catch_warnings(record=True) as caught, peer.as_peer():
+        warnings.simplefilter("always")
+        p2pfl.join("bank", model, **options).close()
+    return [str(each.message) for each in caught]
+
+
+@pytest.mark.parametrize(
+    ("prepare", "named"),
+    [
+        (lambda: StandardScaler().fit(numbers()), "StandardScaler"),
+        (lambda: {"product": LabelEncoder().fit(["card"])}, "LabelEncoder"),
+        (lambda: make_pipeline(Normalizer(), SimpleImputer()).fit(numbers()), "SimpleImputer"),
+        (lambda: make_column_transformer((make_pipeline(OneHotEncoder()), ["product"])).fit(loans()), "OneHotEncoder"),
+        (lambda: DataLoader(Rows()), "StandardScaler"),
+        (lambda: pd.get_dummies(loans()), "DataFrame"),
+        (lambda: pd.get_dummies(loans()).assign(target=1, name=list("abcdefghijkl")), "DataFrame"),
+        (loans, "DataFrame"),
+        (lambda: (pd.get_dummies(loans()), StandardScaler().fit(numbers())), "StandardScaler"),
+    ],
+)
+def test_a_table_that_the_script_prepares_gets_one_warning(prepare, named):
+    (warning,) = warnings_with(prepare(), nn.Sequential(nn.BatchNorm1d(5), nn.Linear(5, 9)))
+    assert all(word in warning for word in (named, " held", "p2pfl.fit(", "same={}"))
+
+
+@pytest.mark.parametrize(
+    ("prepare", "model"),
+    [
+        (StandardScaler, lambda: nn.Linear(3, 1)),
+        (lambda: Normalizer().fit(numbers()), lambda: nn.Linear(3, 1)),
+        (lambda: OneHotEncoder(categories=[["a", "b"]]).fit([["a"]]), lambda: nn.Linear(2, 1)),
+        (lambda: SimpleImputer(strategy="constant").fit(numbers()), lambda: nn.Linear(3, 1)),
+        (paths, lambda: nn.Sequential(nn.Conv2d(3, 3, 1), nn.Linear(3, 2))),
+        (paths, lambda: nn.Linear(3, 2)),
+        (lambda: pd.DataFrame(numbers()), lambda: nn.Embedding(9, 3)),
+        (lambda: pd.DataFrame(numbers()), lambda: nn.Linear(9, 3)),
+        (lambda: pd.DataFrame({"tokens": [[1, 2], [3]], "label": [0, 1]}), lambda: nn.Linear(2, 1)),
+        (lambda: [Proxy()], lambda: nn.Linear(2, 1)),
+    ],
+)
+def test_other_scripts_get_none(prepare, model):
+    assert warnings_with(prepare(), model()) == []
+
+
+@pytest.mark.parametrize("same", [{}, {"columns": ["income"]}])
+def test_same_turns_the_warning_off(same):
+    assert warnings_with(StandardScaler().fit(numbers()), nn.Linear(3, 1), same=same) == []
+
+
+def test_a_model_of_arrays_has_its_inputs_first():
+    peer = StandIn(nn.ParameterDict({"kernel": torch.zeros(3, 9)}), 1)
+    (warning,) = warnings_with(pd.DataFrame(numbers()), {"kernel": np.zeros((3, 9), np.float32)}, peer)
+    assert "DataFrame held" in warning
+
+
+def test_another_shape_is_blamed_on_a_missing_category():
+    with pytest.raises(InvalidConfig, match=r"\[1, 4\], the charter's \[1, 5\].* category .* missing .*p2pfl.fit"):
+        warnings_with(None, nn.Linear(4, 1), StandIn(nn.Linear(5, 1), 1))
