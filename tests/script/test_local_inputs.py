@@ -7,6 +7,9 @@ import pandas as pd
 import pytest
 import torch
 from sklearn.compose import make_column_transformer
+from sklearn.decomposition import PCA
+from sklearn.feature_extraction.text import CountVectorizer
+from sklearn.feature_selection import VarianceThreshold
 from sklearn.impute import SimpleImputer
 from sklearn.pipeline import make_pipeline
 from sklearn.preprocessing import LabelEncoder, Normalizer, OneHotEncoder, StandardScaler
@@ -81,11 +84,26 @@ def test_a_table_that_the_script_prepares_gets_one_warning(prepare, named):
         (lambda: pd.DataFrame(numbers()), lambda: nn.Embedding(9, 3)),
         (lambda: pd.DataFrame(numbers()), lambda: nn.Linear(9, 3)),
         (lambda: pd.DataFrame({"tokens": [[1, 2], [3]], "label": [0, 1]}), lambda: nn.Linear(2, 1)),
+        (lambda: [PCA(2).fit(numbers()), PCA(3), VarianceThreshold()], lambda: nn.Linear(3, 1)),
+        (lambda: CountVectorizer(vocabulary=["yes", "no"]).fit(["yes"]), lambda: nn.Linear(2, 1)),
         (lambda: [Proxy()], lambda: nn.Linear(2, 1)),
     ],
 )
 def test_other_scripts_get_none(prepare, model):
     assert warnings_with(prepare(), model()) == []
+
+
+@pytest.mark.parametrize(
+    "prepare",
+    [
+        lambda: PCA(3).fit(numbers(5)),
+        lambda: VarianceThreshold().fit(numbers()),
+        lambda: CountVectorizer().fit(["one two three"]),
+    ],
+)
+def test_features_that_the_script_has_chosen_from_its_rows_get_a_warning(prepare):
+    (warning,) = warnings_with(prepare(), nn.Linear(3, 1))
+    assert "one written list of features" in warning
 
 
 @pytest.mark.parametrize("same", [{}, {"columns": ["income"]}])

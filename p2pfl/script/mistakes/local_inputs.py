@@ -31,11 +31,19 @@ OWN_TABLE = replace(
     advice="prepare them with p2pfl.fit(transformer, rows), or compare them with "
     "same={{'columns': list(frame.columns)}}; same={{}} turns this warning off",
 )
+OWN_FEATURES = replace(
+    OWN_TRANSFORMER,
+    problem="the script has fitted its own {kind}, in the variable {name}, so the model may get other features at each "
+    "member, which spoils the average",
+    advice="p2pfl.fit cannot pool it, so give all members one written list of features; same={{}} turns this warning "
+    "off",
+)
 _ADVICE_UNDER_DP = (
     "under differential privacy, select the columns by a written list, scale by constants, and give p2pfl.fit only "
     "encoders with written categories; same={} turns this warning off"
 )
 _STATELESS = {"Binarizer", "FunctionTransformer", "Normalizer", "PolynomialFeatures"}
+_CHOOSING = ("sklearn.feature_selection.", "sklearn.decomposition.", "sklearn.feature_extraction.")
 _MAX_OBJECTS = 20_000
 _MAX_ITEMS = 64
 """Of a list or dict. A long one holds data, and a dict with an encoder for each column shows in its first items."""
@@ -58,6 +66,8 @@ def _finding(weights: Weights) -> Mistake | None:
     for name, value in _held_objects():
         if _depends_on_rows(value):
             return OWN_TRANSFORMER.format(kind=type(value).__name__, name=name)
+        if _chooses_features(value, width):
+            return OWN_FEATURES.format(kind=type(value).__name__, name=name)
         if table is None and width > 1 and _is_a(value, "pandas", "DataFrame") and _gives_inputs(value, width):
             table = name
     return None if table is None else OWN_TABLE.format(name=table)
@@ -120,6 +130,16 @@ def _depends_on_rows(value: Any) -> bool:
     if (has_written_categories and "TargetEncoder" not in kinds) or state.get("strategy") == "constant":
         return False
     return any(key.endswith("_") and not key.startswith("_") for key in state)
+
+
+def _chooses_features(value: Any, width: int) -> bool:
+    """Return whether a value has learned the model's features from rows. One of another width may serve a plot."""
+    if not str(type(value).__module__).startswith(_CHOOSING) or getattr(value, "fixed_vocabulary_", False):
+        return False
+    try:
+        return len(value.get_feature_names_out()) == width
+    except (AttributeError, ValueError):  # It is not fitted, or is stateless.
+        return False
 
 
 def _input_width(weights: Weights) -> int:
