@@ -37,6 +37,8 @@ USUAL_PEERS = 4
 USUAL_ROUNDS = 10
 MAX_PEERS = 32
 """Each peer of a trial is two processes, each with the model."""
+_STANDING_NOTES = ("algorithm", "took part", "metrics")
+"""They would bury the advice. The start names the algorithm, a warning any absence, and `propose` the metrics."""
 _OF_TRIALS = (
     "peers",
     "sites",
@@ -370,6 +372,7 @@ def _run_trials(settings: "TrialSettings", grid: dict[str, Any], wanted: Path | 
         link(last / START_FILE, folder / START_FILE)
         job = tomlkit.loads((last / JOB_FILE).read_text("utf-8")).unwrap() | {"parameters": grid}
         (folder / JOB_FILE).write_text(tomlkit.dumps(job), "utf-8")
+    say("")
     _show_next(folder, settings)
 
 
@@ -402,16 +405,16 @@ def _show(context: typer.Context, result: "Result", folder: Path, settings: "Tri
     if result.metrics:
         for line in [*table_lines(result), ""]:
             say(line)
+    _show_facts({"verdict": result.verdicts()})
     for warning in result.warnings:
         say(f"warning: {warning}")
+    files = [MODEL_FILE, PLOT_FILE] if result.metrics or result.gossip else [MODEL_FILE]
     _show_facts(
         {
             "progress": [result.stagnation()],
             "advice": _advice_lines(context, result),
-            **result.notes,
-            "clipping": _clipping_notes(result, settings),
-            "plot": [str(folder / PLOT_FILE)] if result.metrics or result.gossip else [],
-            "model": [str(folder / MODEL_FILE)],
+            **{label: lines for label, lines in result.notes.items() if label not in _STANDING_NOTES},
+            "results": [", ".join(str(folder / name) for name in files)],
         }
     )
     _show_next(folder, settings)
@@ -445,20 +448,6 @@ def _command_with(context: typer.Context, options: Mapping[str, Any], dropped: S
     return shlex.join([*words, "--", *arguments] if arguments else words)
 
 
-def _clipping_notes(result: "Result", settings: "TrialSettings") -> list[str]:
-    from p2pfl.node.consortium.like_trial import clipping_advice
-
-    if result.clip_norm is None:
-        return []
-    notes = [f"The largest update had norm {result.largest_update:.3g}."]
-    if result.is_clipping_safe and "clip_norm" not in settings.terms["training"]:
-        notes.append(f"A job from this trial will clip updates at training.clip_norm={result.clip_norm:g}.")
-    elif settings.leaves_clipping_open:
-        notes.append("A job from this trial will not clip updates, so one member's mistake can ruin the model.")
-        notes.append(clipping_advice(result.clip_norm))
-    return notes
-
-
 def _show_facts(facts: Mapping[str, Sequence[str]]) -> None:
     for label, lines in facts.items():
         for place, line in enumerate(filter(None, lines)):
@@ -469,7 +458,6 @@ def _show_next(folder: Path, settings: "TrialSettings") -> None:
     from p2pfl.script.arguments import numbers_in
 
     weighted = " --weighted MAX" if settings.weighted else ""
-    say("")
     say(f"next, among real members: p2pfl propose FOLDER --like {quoted(folder)}{weighted}")
     if numbers := numbers_in(settings.arguments):
         options = " ".join(f"--param {name}={text}" for name, text in numbers.items())

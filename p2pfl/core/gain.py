@@ -29,6 +29,9 @@ _OF_RARE_CLASS = frozenset({
 })  # fmt: skip
 _RARE_SHARE = 0.25
 """Those metrics rest on the examples of the rarer class, so only this share of all counts."""
+_OF_PIXELS = frozenset(("dice", "iou", "miou", "jaccard", "ssim"))
+_PIXEL_FACTOR = 2
+"""An image's overlap is a mean itself, and seldom 0 or 1, so each example counts so many times."""
 _RATES = frozenset(("error", "err", "wer", "cer", "brier", "ece"))
 _NO_RATES = frozenset(("loss", "squared", "absolute", "reward", "psnr", "r2"))
 _MOST_SPREAD = 4
@@ -70,6 +73,12 @@ class Gain:
         if abs(self.errors) < self.needed or abs(self.size) < least:
             return "unclear"
         return "gains" if self.errors > 0 else "loses"
+
+    def to_json(self) -> dict[str, object]:
+        """Return the verdict for programs. A value that is not finite becomes None."""
+        values = {"local_only": self.before, "federated": self.after}
+        finite = {key: value if math.isfinite(value) else None for key, value in values.items()}
+        return {"outcome": self.outcome, "metric": self.metric, **finite, "examples": self.examples}
 
     def text(self, baseline: str = "alone") -> str:
         """Return a sentence without its subject, such as `gains: dice 0.8 against 0.7 alone (+10.0 points), ...`."""
@@ -145,6 +154,8 @@ def _in_errors(name: str, before: float, after: float, start: float, examples: f
     if full is not None:
         if words & _OF_RARE_CLASS:
             examples *= _RARE_SHARE
+        elif words & _OF_PIXELS:
+            examples *= _PIXEL_FACTOR
         # No mean of values from 0 to 1 varies more than a proportion. Two more examples keep 0 and 1 uncertain.
         one, other = ((max(value, 0) / full * examples + 1) / (examples + 2) for value in (before, after))
         return (other - one) / math.sqrt((one * (1 - one) + other * (1 - other)) / (examples + 2))

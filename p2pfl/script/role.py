@@ -35,6 +35,7 @@ class Role:
         site: with `--sites`, the name of the site whose data it loads.
         is_private: whether the trial has DP-SGD.
         omits_noise: whether it shows what DP-SGD costs: in a second federation, or as the baseline without DP.
+        began: when the trial began, in seconds since the epoch.
     """
 
     trial: str
@@ -48,6 +49,7 @@ class Role:
     shares_metrics: bool = False
     is_private: bool = False
     omits_noise: bool = False
+    began: float = 0.0
 
     @property
     def omits_dp(self) -> bool:

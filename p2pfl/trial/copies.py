@@ -104,6 +104,11 @@ class Record:
     """The first copy's `[shared.statistics]` and `[shared.metrics]`, and why it could not share the latter."""
     written: set[Path] = field(default_factory=set)
     """The files and folders that its Python code has written or removed, relative to the working folder."""
+    read: set[Path] = field(default_factory=set)
+    """With `--sites`, the files of the trial's time that it has read without having written them."""
+    has_connected: bool = False
+    downloaded: set[Path] = field(default_factory=set)
+    """Those of `written` that it made after it had asked for a host, and that may be the same for all sites."""
     mistakes: list[Mistake] = field(default_factory=list)
     round_length: str = ""
     """What `federation.batches` has said of the first round; empty if the script does not use it."""
@@ -115,6 +120,10 @@ class Record:
     batch_loop: BatchLoop | None = None
     embedding_share: float = 0.0
     averages_batch_norm: bool = False
+    is_pretrained: bool = False
+    """Whether its batch norm came with the statistics of an earlier training."""
+    batch_rows: int | None = None
+    """The length of the first batch with which a baseline has trained."""
     has_momentum: bool = False
     means: MeanOutputs | None = None
 
@@ -227,6 +236,7 @@ class Copy:
                 record.averages_batch_norm = True
             case "layers":
                 record.embedding_share = event["embedding_share"]
+                record.is_pretrained = event["is_pretrained"]
             case "mistaken":
                 mistake = Mistake(**event["mistake"])
                 if mistake.kind == OF_PEER or has_room(record.mistakes, mistake):
@@ -246,6 +256,14 @@ class Copy:
                 record.partition_id_by = event["by"]
             case "wrote":
                 record.written.add(Path(event["path"]))
+                if record.has_connected:
+                    record.downloaded.add(Path(event["path"]))
+            case "read":
+                record.read.add(Path(event["path"]))
+            case "connected":
+                record.has_connected = True
+            case "batch":
+                record.batch_rows = event["rows"]
             case "drew":
                 record.round_length = event["length"]
             case "watched":

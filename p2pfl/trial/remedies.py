@@ -1,4 +1,4 @@
-"""Names the likeliest remedies if a trial's federated model is clearly behind the centralized one, or unsteady."""
+"""Names the likeliest remedies if a trial's federated model is clearly behind a baseline, or unsteady."""
 
 import math
 from collections.abc import Iterator, Mapping, Sequence
@@ -7,6 +7,7 @@ from itertools import pairwise
 
 from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.gain import Gain
 from p2pfl.core.metrics import less_is_better
 from p2pfl.core.settings import merged, settings_from, validate
 from p2pfl.core.text import counted, printable
@@ -21,6 +22,9 @@ from p2pfl.trial.short_rounds import short_rounds
 
 CLEAR_GAP = 0.03
 """As a share of the baseline's value, or of its gain if that is more: about three points of accuracy. A guess."""
+LARGE_GAP = 0.1
+"""A site that is so far behind gets advice on any number of examples. A guess."""
+_LOCAL_INPUTS = "local-inputs"
 UNEQUAL_SIZES = 3
 """The largest number of examples over the smallest. A guess."""
 STILL_RISING = 0.1
@@ -50,45 +54,94 @@ def advice_for(
     if any(mistake.kind == RESONATES.kind for peer in peers for mistake in peer.mistakes):
         change = without_outer_momentum(charter.training)
         return [Advice("These rounds are too short for an outer momentum. Leave it out:", {"changes": [change]})]
-    remedies = _on_gap(charter, rows, sites, peers) if is_comparable else []
+    if not is_comparable:
+        remedies = []
+    elif sites:
+        remedies = _on_sites(charter, rows, sites, peers)
+    else:
+        remedies = _on_gap(charter, rows, peers)
     return [*remedies, *_fedavg(charter, rows, peers)]
 
 
-def _on_gap(
-    charter: Charter, rows: Comparison, sites: Mapping[str, Comparison], peers: Sequence[Record]
-) -> list[Advice]:
-    """Return the gap, at most two remedies, and a hint on layers; nothing if the gap is small, or none applies.
+def site_gains(charter: Charter, sites: Mapping[str, Comparison]) -> dict[str, Gain]:
+    """Return what each site gains over training alone, if its metrics allow a verdict."""
+    return {site: gain for site, rows in sites.items() if (gain := rows.gain(charter.training, len(sites)))}
 
-    Sites have no centralized row. There, the sign of a gap is that the largest does better alone.
-    """
-    sizes = [peer.examples or 0 for peer in peers]
-    remedies = list(_weighting(charter, sizes))
+
+def _on_gap(charter: Charter, rows: Comparison, peers: Sequence[Record]) -> list[Advice]:
+    """Return the gap, at most two remedies, and a hint on layers; nothing if the gap is small, or none applies."""
+    metric = _lagging_metric(rows, "centralized")
+    remedies = list(_weighting(charter, [peer.examples or 0 for peer in peers]))
     remedies += _under_dp(charter, rows, peers) if charter.is_private_script else _shorter_rounds(charter, peers)
-    if sites:
-        largest = list(sites)[sizes.index(max(sizes))]
-        metric = _lagging_metric(sites[largest], "local-only")
-        baseline = f"what {largest} reaches alone"
-    else:
-        metric = _lagging_metric(rows, "centralized")
-        baseline = "the centralized one"
-    if not (sites or charter.is_private_script):
+    if not charter.is_private_script:
         if min(peer.round_steps for peer in peers) >= SAFE_STEPS and not _unsteadiness(rows):
             remedies += _momentum(charter)
-        rounds = charter.training.rounds
-        planned = [peer.total_steps or 0 for peer in peers if peer.has_own_length]
-        if charter.averaging.is_graph:  # More rounds help also if they only divide the same steps.
-            has_steps = all(steps >= 2 * rounds for steps in planned)
-            remedies.append(_more_training("A graph learns more slowly than one group.", rounds, can_double=has_steps))
-        elif _still_improves(rounds, rows, metric):
-            remedies.append(_more_training("The model was still improving.", rounds, can_double=not planned))
-    del remedies[2:]
-    if peers[0].averages_batch_norm:
-        remedies.append(
-            Advice("Batch norm suits non-IID data badly. With several rounds in an epoch, try GroupNorm in its place.")
-        )
+        remedies += _longer(charter, rows, "centralized", metric, peers)
+    remedies = [*remedies[:2], *_other_norm(peers)]
     if not metric or not remedies:
         return []
-    return [Advice(f"The federated {printable(metric)} is clearly behind {baseline}."), *remedies]
+    return [Advice(f"The federated {printable(metric)} is clearly behind the centralized one."), *remedies]
+
+
+def _on_sites(
+    charter: Charter, rows: Comparison, sites: Mapping[str, Comparison], peers: Sequence[Record]
+) -> list[Advice]:
+    """Return remedies for the sites that do better alone, by the likely cause: inputs, batch norm, weights, rounds."""
+    records = dict(zip(sites, peers, strict=True))
+    gains = site_gains(charter, sites)
+    behind = sorted((site for site in gains if _is_behind(gains[site])), key=lambda site: gains[site].size)
+    advice = []
+    if behind and any(mistake.kind == _LOCAL_INPUTS for peer in peers for mistake in peer.mistakes):
+        cause = "The likeliest cause is that each site prepares its inputs by itself. First follow the warning on that."
+        return [Advice(f"{_names_behind(behind)} {cause}")]
+    if not behind:
+        return advice
+    sizes = [peer.examples or 0 for peer in peers]
+    remedies = []
+    if any(len(sizes) * (records[site].examples or 0) > sum(sizes) for site in behind):  # Weights favor large sites.
+        remedies += _weighting(charter, sizes)
+    if charter.is_private_script:
+        remedies += _under_dp(charter, rows, peers)
+    else:
+        remedies += _shorter_rounds(charter, peers)
+        remedies += _longer(charter, sites[behind[0]], "local-only", gains[behind[0]].metric, peers)
+    remedies = [*_other_norm(peers), *remedies[:2]] or [
+        Advice("The trial finds no cause. Check that the sites' labels mean the same, or try personal layers.")
+    ]
+    return [*advice, Advice(_names_behind(behind)), *remedies]
+
+
+def _is_behind(gain: Gain) -> bool:
+    """Return whether a remedy is worth a try, which takes less evidence than a verdict."""
+    return gain.size < -CLEAR_GAP and (gain.errors < -1 or gain.size < -LARGE_GAP)
+
+
+def _names_behind(sites: Sequence[str]) -> str:
+    return f"In this trial, the federated model is behind training alone at {', '.join(sites)}."
+
+
+def _other_norm(peers: Sequence[Record]) -> Iterator[Advice]:
+    if peers[0].averages_batch_norm and peers[0].is_pretrained:
+        yield Advice(
+            "Batch norm suits non-IID data badly. Keep the pretrained statistics: after each model.train(), call "
+            "eval() on the batch norm layers."
+        )
+    elif peers[0].averages_batch_norm:
+        yield Advice(
+            "Batch norm suits non-IID data badly. With several rounds in an epoch, try GroupNorm in its place."
+        )
+
+
+def _longer(
+    charter: Charter, rows: Comparison, baseline: str, metric: str, peers: Sequence[Record]
+) -> Iterator[Advice]:
+    rounds = charter.training.rounds
+    planned = [peer.total_steps or 0 for peer in peers if peer.has_own_length]
+    if charter.averaging.is_graph:  # More rounds help also if they only divide the same steps.
+        has_steps = all(steps >= 2 * rounds for steps in planned)
+        yield _more_training("A graph learns more slowly than one group.", rounds, can_double=has_steps)
+    elif _still_improves(rounds, rows, baseline, metric):
+        yield _more_training("The model was still improving.", rounds, can_double=not planned)
 
 
 def _gain(metric: str, before: float, after: float) -> float:
@@ -212,12 +265,12 @@ def _momentum(charter: Charter) -> Iterator[Advice]:
         yield Advice("Try momentum over rounds, which adds no traffic:", {"changes": changes})
 
 
-def _still_improves(rounds: int, rows: Comparison, metric: str) -> bool:
+def _still_improves(rounds: int, rows: Comparison, baseline: str, metric: str) -> bool:
     curve = rows.series("federated", metric)
     since = max((each for each in curve if each <= 3 * rounds // 4), default=0)
     if since not in curve or rounds not in curve:
         return False
-    gap = _gain(metric, rows.last("federated", metric), rows.last("centralized", metric))
+    gap = _gain(metric, rows.last("federated", metric), rows.last(baseline, metric))
     return _gain(metric, curve[since], curve[rounds]) > STILL_RISING * gap
 
 

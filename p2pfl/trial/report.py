@@ -57,6 +57,7 @@ def write_report(folder: Path, result: Result) -> None:
         "format": 1,
         "metrics": result.to_json(),
         "sites": {name: site.to_json() for name, site in result.sites.items()},
+        "verdicts": {name: gain.to_json() for name, gain in result.gains.items()},
         "shared": None if result.shared is None else result.shared.to_json()["federated"],
         "means": [] if result.shared is None else result.shared.means,
         "best_round": result.best_round,

@@ -9,6 +9,7 @@ from pathlib import Path
 from p2pfl.core.algorithm_traits import Traits
 from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig, RoundFailed
+from p2pfl.core.gain import Gain
 from p2pfl.core.metrics import less_is_better
 from p2pfl.core.terms import TrainingTerms
 from p2pfl.node.disk.mistakes_file import Mistake
@@ -56,6 +57,7 @@ class Result(Comparison):
         best_round: after how many rounds the global model was best by `training.monitor`.
         mistakes: the records behind those `warnings` that are about the script.
         advice: on a large gap to the baseline.
+        gains: with `--sites`, what each site gains over training alone, if that can be judged.
     """
 
     largest_update: float
@@ -69,11 +71,19 @@ class Result(Comparison):
     best_round: int | None = None
     mistakes: Sequence[Mistake] = ()
     advice: Sequence[Advice] = ()
+    gains: Mapping[str, Gain] = field(default_factory=dict)
 
     @property
     def clip_norm(self) -> float | None:
         """A bound that would have clipped no update; None if the model has not changed."""
         return float(f"{self.clip_margin * self.largest_update:.2g}") or None
+
+    def verdicts(self) -> list[str]:
+        """Return a line for each site, and how to get sharper ones."""
+        lines = [f"{site} {gain.text()}" for site, gain in self.gains.items()]
+        if any(gain.examples is None and gain.outcome == "unclear" for gain in self.gains.values()):
+            lines.append('To tell smaller differences from chance, let evaluate= also return "examples".')
+        return lines
 
     def stagnation(self) -> str:
         """Say so if no metric of the federated model has improved. Peers say that themselves, but only of `loss`."""
@@ -241,6 +251,9 @@ def doubts(centralized: Record, local: Sequence[Record], *, is_private: bool = F
 def missing_steps(centralized: Record, local: Sequence[Record]) -> str:
     """Return a text such as `32 of 90 steps` if centralized has made clearly fewer than all peers; else nothing."""
     together = sum(record.steps for record in local)
+    rows = sum(record.steps * (record.batch_rows or math.inf) for record in local)
+    if centralized.steps * (centralized.batch_rows or 0) >= _FAIR_SHARE * rows:  # as when a batch has all rows
+        return ""
     partial_batches = (len(local) - 1) * centralized.rounds  # Each peer's epoch may end with one.
     is_like_one_peer = any(centralized.steps <= record.steps for record in local)
     if centralized.steps and (is_like_one_peer or centralized.steps + partial_batches < _FAIR_SHARE * together):

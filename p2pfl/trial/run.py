@@ -50,7 +50,7 @@ from p2pfl.trial.launcher import Launcher, describe
 from p2pfl.trial.pace import Pace
 from p2pfl.trial.peers import create_peers, launcher_of, preload_peers
 from p2pfl.trial.privacy import WITHOUT_DP, WITHOUT_NOISE, WITHOUT_NOISE_FOLDER, bias_warnings, privacy_notes
-from p2pfl.trial.remedies import advice_for
+from p2pfl.trial.remedies import advice_for, site_gains
 from p2pfl.trial.results import (
     NOT_COMPARABLE,
     Result,
@@ -74,6 +74,7 @@ from p2pfl.trial.results import (
     weighting_notes,
     why_no_comparison,
 )
+from p2pfl.trial.same_data import same_data_warnings
 from p2pfl.trial.settings import TrialSettings
 from p2pfl.trial.shared_files import Phases, SharedFiles, collision, shared_files
 from p2pfl.trial.sharing import job_terms, sharing_hints, trial_terms
@@ -121,6 +122,7 @@ class Trial:
         self._launcher: Launcher | None = None
         self._rounds_shown: dict[str, int] = {}
         self._pace = Pace()
+        self._began = time.time()
 
     def run(self) -> Result:
         """Run all copies to their ends.
@@ -167,10 +169,16 @@ class Trial:
         hints = sharing_hints(load_charter(self._folder / CHARTER_FILE), first.record)
         result = self._result(federation, {"metrics": hints, "files": files.notes}, [*warnings, *files.warnings])
         result = self._with_shared(self._with_privacy(result, without_noise, without_dp), self._result_run(federation))
-        is_comparable = not any(each.startswith(NOT_COMPARABLE) for each in warnings)
+        return self._with_verdicts(result)
+
+    def _with_verdicts(self, result: Result) -> Result:
         charter = load_charter(self._folder / CHARTER_FILE)
+        copies = [(copy.role.site, copy.record) for copy in self._started]
+        warnings = [*same_data_warnings(charter, copies, result.sites), *result.warnings]
+        is_comparable = not any(each.startswith(NOT_COMPARABLE) for each in warnings)
         advice = advice_for(charter, result, result.sites, self._records("federated"), is_comparable=is_comparable)
-        return replace(result, advice=advice)
+        gains = site_gains(charter, result.sites) if is_comparable else {}
+        return replace(result, warnings=warnings, advice=advice, gains=gains)
 
     def _with_default_algorithm(self, charter: Charter, *, suits_correction: bool) -> tuple[Charter, str]:
         if not extrapolation.is_open(self._settings.terms["training"]):
@@ -190,7 +198,7 @@ class Trial:
             self._default_algorithm = extrapolation.algorithm_terms(charter)
             plain = "training.options.inner=local-sgd" if traits.shares_a_part else "training.algorithm=fedavg"
             name += f"; for FedAvg, add --set {plain}"
-        self._algorithm_notes = [name, *(f"{each[0].upper()}{each[1:]}." for each in note.split("; ") if each)]
+        self._algorithm_notes = [name, note] if note else [name]
 
     def _choose_rounds(self, total_steps: int | None) -> None:
         self._settings = self._settings.for_steps(total_steps)
@@ -208,7 +216,7 @@ class Trial:
         last = next(copy for copy in self._copies if copy.role.mode == "federated")  # It starts first, and leaves last.
         joins = [copy.role.opened_at("join") for copy in self._started]
         phases = Phases(first_join, last.started_at, last.role.opened_at("leave"), joins)
-        return shared_files(Path.cwd(), phases, [copy.record.written for copy in self._started], last.role.name)
+        return shared_files(Path.cwd(), phases, [copy.record.written for copy in self._started])
 
     def _found_federation(self, baselines: Sequence[Record], constant: list[str] | None) -> "LocalFederation":
         """Write the peers' folders and their charter, by what these copies have reported so far."""
@@ -332,11 +340,15 @@ class Trial:
         suite = charter.security.suite
         masks = "with" if charter.averaging.masks == "on" else "WITHOUT"
         self._tell(f"starting {self._settings.peers} peers {masks} secure aggregation, cipher suite {suite}")
+        if self._algorithm_notes:
+            name, *remarks = self._algorithm_notes
+            for line in (f"the algorithm is {name}", *remarks):
+                self._tell(line)
         with_exact_words(self._settings.averaging, self._tell)  # for its notes, which come once
         if note := word_size_note(charter, self._folder):
             self._tell(note)
         if charter.shares_moments:
-            self._tell("peers share the shape of Adam's second moments, unless you --set training.share_moments=false")
+            self._tell("Adam's step sizes are aligned between members, unless you --set training.share_moments=false")
         elif charter.training.share_moments:
             self._tell(f"training.share_moments has no effect {charter.obstacle_to_moments}")
         launcher = launcher_of(federation, debug=self._debug)
@@ -369,6 +381,7 @@ class Trial:
             settings.shares_metrics,
             is_private=self._is_private,
             omits_noise=omits_noise or self._omits_noise,
+            began=self._began,
         )
         defaults = {
             "OMP_NUM_THREADS": str(max(1, self._cores // settings.peers)),

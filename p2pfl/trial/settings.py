@@ -161,12 +161,6 @@ class TrialSettings:
         return validate(TrainingTerms, self.terms["training"], "--set training")
 
     @property
-    def leaves_clipping_open(self) -> bool:
-        """Whether a `training.clip_norm` would suit the job, and the user has not chosen one."""
-        can_clip = self.training.traits.can_clip and "privacy" not in self.sections()
-        return can_clip and "clip_norm" not in self.terms["training"]
-
-    @property
     def shares_metrics(self) -> bool:
         """Whether the user has asked for shared metrics, or for a best model, which needs them."""
         return self.share_metrics or self.training.monitor is not None

@@ -36,14 +36,13 @@ class Phases(NamedTuple):
     """When each copy began to train, in the order of their starts."""
 
 
-def shared_files(folder: Path, phases: Phases, written: Sequence[set[Path]], last: str = "federated-0") -> SharedFiles:
+def shared_files(folder: Path, phases: Phases, written: Sequence[set[Path]]) -> SharedFiles:
     """Say who has last written the files below `folder` that the copies share, and warn of those from a baseline.
 
     Args:
         folder: the working folder.
         phases: the times by which the last writer is known.
         written: for each copy, the relative paths that it has reported.
-        last: the copy that has ended last.
     """
     writers = Counter(path for paths in written for path in paths)
     own = _own_paths(
@@ -60,15 +59,15 @@ def shared_files(folder: Path, phases: Phases, written: Sequence[set[Path]], las
     }
     lines = SharedFiles([], [])
     if saved := [name for name, time_ns in modified.items() if time_ns >= phases.alone]:
-        lines.notes.append(f"Last written by {last}, after its training: {_some(saved)}")
+        lines.notes.append(f"Several copies wrote {some_files(saved)}. The federated result is there now.")
     if earlier := [name for name, time_ns in modified.items() if phases.federation <= time_ns < phases.alone]:
         lines.notes.append(
-            f"Last written by any of the federated copies, perhaps before the final model: {_some(earlier)}"
+            f"Several copies wrote {some_files(earlier)}. What is there now may be older than the final model."
         )
     if stale := [name for name, time_ns in modified.items() if time_ns < phases.federation]:
         lines.warnings.append(
-            f"a baseline, and not the federation, has last written {_some(stale)} in the working folder, which all "
-            "copies share; save after training, or write into federation.output or $P2PFL_OUTPUT"
+            f"a baseline, and not the federation, has last written {some_files(stale)} in the working folder, which "
+            "all copies share; save after training, or write into federation.output or $P2PFL_OUTPUT"
         )
     return lines
 
@@ -92,8 +91,8 @@ def collision(folder: Path, since_ns: int, written: set[Path], output: str) -> s
     if not names:
         return ""
     return (
-        f"all copies of a trial share the working folder, so another one may have changed {_some(names)}; write into "
-        "federation.output or $P2PFL_OUTPUT, which each copy has for itself"
+        f"all copies of a trial share the working folder, so another one may have changed {some_files(names)}; "
+        "write into federation.output or $P2PFL_OUTPUT, which each copy has for itself"
     )
 
 
@@ -129,7 +128,8 @@ def _modified_since(folder: Path, since_ns: int) -> dict[Path, int]:
     return modified
 
 
-def _some(names: list[str]) -> str:
+def some_files(names: list[str]) -> str:
+    """Return a few of these names, and the number of the others."""
     more = f" and {len(names) - SHOWN} more" if len(names) > SHOWN else ""
     # The highest numbers are shown, because users take those checkpoints.
     ordered = sorted(names, key=lambda name: re.sub(r"\d+", lambda digits: digits[0].zfill(20), name))

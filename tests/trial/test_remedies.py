@@ -11,10 +11,11 @@ from typer.testing import CliRunner
 
 from p2pfl.commands import run
 from p2pfl.core.settings import merged
+from p2pfl.node.disk.mistakes_file import Mistake
 from p2pfl.script.comparison import Comparison
 from p2pfl.script.mistakes.resonance import RESONATES
 from p2pfl.script.trial.batch_loop import batch_loop
-from p2pfl.script.trial.layers import embedding_share
+from p2pfl.script.trial.layers import embedding_share, has_pretrained_norm
 from p2pfl.trial.copies import Record
 from p2pfl.trial.remedies import Advice, advice_for
 from p2pfl.trial.results import Result
@@ -92,11 +93,45 @@ def test_each_remedy_has_its_sign(comparison, how, expected):
     assert advised(comparison, **how) == expected
 
 
-def test_weights_are_advised_if_the_largest_site_does_better_alone():
-    sites = {"north": rows(baseline="local-only"), "south": rows(last=0.95, baseline="local-only")}
-    assert advised(sites["north"], (90, 9), sites) == [WEIGHTS]
-    assert not advised(sites["north"], (9, 90), sites)
-    assert not advised(sites["north"], (10, 9), sites)
+def two_sites(**how):
+    return {"north": rows(baseline="local-only", **how), "south": rows(last=0.95, baseline="local-only")}
+
+
+def on_sites(sites, sizes=(9, 9), **record):
+    return advice(sites["south"], [Record(examples=size, **record) for size in sizes], sites)
+
+
+@pytest.mark.parametrize(
+    ("sizes", "before", "expected"),
+    [((90, 9), 0.6, [WEIGHTS, ROUNDS]), ((9, 90), 0.6, [ROUNDS]), ((10, 9), 0.6, [ROUNDS]), ((9, 90), 0.65, [{}])],
+)
+def test_any_site_that_does_better_alone_is_named_and_weights_help_only_a_large_one(sizes, before, expected):
+    first, *remedies = on_sites(two_sites(before=before), sizes)
+    assert first.text.endswith("alone at north.")
+    assert [each.options for each in remedies] == expected
+
+
+def test_sites_that_keep_up_get_no_advice():
+    assert on_sites(two_sites(last=0.89), (90, 9), averages_batch_norm=True) == []
+
+
+def test_advice_for_a_site_follows_the_likely_cause():
+    inputs = Mistake("local-inputs", "the scaler knows only this member's rows", "")
+    (only,) = on_sites(two_sites(), (90, 9), averages_batch_norm=True, mistakes=[inputs])
+    assert "prepares its inputs" in only.text
+    _, norm, weights, rounds = on_sites(two_sites(), (90, 9), averages_batch_norm=True)
+    assert ("GroupNorm" in norm.text, weights.options, rounds.options) == (True, WEIGHTS, ROUNDS)
+
+
+def test_a_pretrained_model_keeps_its_batch_norm():
+    model = nn.Sequential(nn.BatchNorm1d(2), nn.InstanceNorm1d(4))
+    model[0](torch.randn(4, 2))
+    assert not has_pretrained_norm(model), "one pass is no pretraining"
+    model[0].num_batches_tracked += 1000
+    assert has_pretrained_norm(model)
+    last = advice(rows(), [Record(averages_batch_norm=True, is_pretrained=True)])[-1].text
+    assert "eval()" in last
+    assert "GroupNorm" not in last
 
 
 @pytest.mark.parametrize(

@@ -31,7 +31,7 @@ def test_a_copy_reports_each_path_that_it_changes_in_the_working_folder_once(tmp
     monkeypatch.setattr(written_files, "_reports", [])
     Path("old").touch()
     told = []
-    written_files.report_to_launcher(SimpleNamespace(trial="trial", tell=lambda _, path: told.append(path)))
+    written_files.report_to_launcher(SimpleNamespace(trial="trial", site="", tell=lambda _, path: told.append(path)))
     Path("trial").mkdir()
     for _ in range(2):
         torch.save(torch.ones(1), "best")
@@ -45,8 +45,8 @@ def test_each_shared_file_is_named_with_its_last_writer(tmp_path):
     times = {"download.pt": 5, "best.txt": 12, "epoch.pt": 19, "model.pt": 20}
     files = files_in(tmp_path, times, [["best.txt"]] * 4)
     assert files.notes == [
-        "Last written by federated-0, after its training: model.pt",
-        "Last written by any of the federated copies, perhaps before the final model: epoch.pt",
+        "Several copies wrote model.pt. The federated result is there now.",
+        "Several copies wrote epoch.pt. What is there now may be older than the final model.",
     ]
     [warning] = files.warnings
     assert "a baseline, and not the federation, has last written best.txt in" in warning

@@ -109,14 +109,15 @@ def test_a_script_goes_from_a_trial_to_real_members(p2pfl, tmp_path):
     assert losses["centralized"] == pytest.approx([6 + error**2 for error in (4, 2, 1)])
     assert losses["federated"] == pytest.approx(losses["centralized"], rel=1e-4)
     assert losses["local-only"][-1] == pytest.approx(7 + 6 * 0.75**2)
-    assert "--set training.clip_norm=14; " in output, "the largest update is 3.5 in each of four weights"
+    assert result["clip_norm"] == 14, "the largest update is 3.5 in each of four weights"
     assert Path("last.txt").read_text() == "federated-0 ['--debug']"
-    assert "Last written by federated-0, after its training: last.txt" in output
+    assert "Several copies wrote last.txt. The federated result" in output
     assert not result["warnings"]
 
     with Living(make_consortium(tmp_path, BANKS[:3])) as living:
         living.start()
-        p2pfl.well("propose", "bank-a", "--like", "trial", "--weighted", "20")
+        proposed = p2pfl.well("propose", "bank-a", "--like", "trial", "--weighted", "20")
+        assert "--set training.clip_norm=14; " in proposed
         (job,) = living["bank-a"].jobs()
         living.job("bank-b", job)
         assert "p2pfl approve bank-b" in p2pfl.fault("run", "train.py", "--config", "bank-b")

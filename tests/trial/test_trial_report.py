@@ -162,3 +162,11 @@ def test_a_doubtful_bound_is_offered_and_not_set(trial):
     assert "clip_norm" not in settings_like(trial, {}, tell=told.append)["training"]
     assert "will not clip updates" in told[0]
     assert "--set training.clip_norm=6.4" in told[1]
+
+
+@pytest.mark.parametrize(("changes", "is_told"), [({}, True), ({"share_metrics": True}, False)])
+def test_a_proposal_says_how_to_share_the_metrics(trial, changes, is_told):
+    (trial / RESULT_FILE).write_text('{"notes": ["algorithm: spectral", "metrics: Add --share-metrics."]}')
+    told = []
+    settings_like(trial, changes, tell=told.append)
+    assert told == (["Add --share-metrics."] if is_told else [])

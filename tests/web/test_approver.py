@@ -65,7 +65,7 @@ def test_the_page_offers_the_consent_for_a_member_that_is_left_out(tmp_path):
     assert "“I agree” bank-d" in refused.text
     assert "--consent" not in refused.text
     assert page.ask(address, {"do": "approve", "options.consent": "bank-d"}).status == 303
-    assert "You gave the dataset loans." in page.ask(f"en/jobs/{first.id}").text
+    assert "Your dataset: loans" in page.ask(f"en/jobs/{first.id}").text
     own = {"columns": ["income"], "members": BANKS[1:3]}
     assert 'name="options.consent" value="bank-d"' in page.ask("en/propose/describe", own).text
     assert page.ask("en/propose/describe", own | {"options.consent": "bank-d"}).status == 202

@@ -12,10 +12,14 @@ from p2pfl.core.settings import merged, parse_toml, validate
 from p2pfl.core.terms import SecurityTerms, TrainingTerms
 from p2pfl.core.terms.series import combinations
 from p2pfl.core.terms.training import without_monitor
+from p2pfl.core.text import printable
 from p2pfl.node.charter.inherited_clip import changes_of_updates
 from p2pfl.node.disk.charter_file import CHARTER_FILE, load_charter
 from p2pfl.node.disk.store import read_text
 from p2pfl.node.disk.trial_files import JOB_FILE, RESULT_FILE, START_FILE
+
+_ON_METRICS = "metrics: "
+"""Leads a trial's notes on how members can get metrics over all sites."""
 
 
 def names_trial(like: str) -> bool:
@@ -93,8 +97,17 @@ def settings_like(
             f"WARNING: the trial ran under {tried.security.suite}, but the job runs under this consortium's suite, "
             f"{security.suite}"
         )
+    _tell_of_metrics(trial, changes, tell)
     has_other_parameters = combinations(values.get("parameters", {})) != tried_parameters
     return _with_clip_norm(values, trial, tried, tell, has_other_parameters=has_other_parameters)
+
+
+def _tell_of_metrics(trial: Path, changes: Mapping[str, Any], tell: Callable[[str], None]) -> None:
+    if "share_metrics" in changes or _table(changes, "training").get("monitor"):
+        return
+    for note in _result_of(trial).get("notes", ()):
+        if note.startswith(_ON_METRICS):
+            tell(note.removeprefix(_ON_METRICS))
 
 
 def _with_tried_algorithm(values: dict[str, Any], trial: Path) -> dict[str, Any]:
@@ -120,13 +133,17 @@ def _with_clip_norm(
 ) -> dict[str, Any]:
     """Add the trial's bound, unless the user has chosen one, or honest updates of the job may be longer."""
     training = validate(TrainingTerms, values.get("training", {}), "the job: training")
-    clip_norm, is_safe = _measured_clip_norm(trial / RESULT_FILE)
+    result = _result_of(trial)
+    clip_norm = result.get("clip_norm")
     if clip_norm is None or "clip_norm" in training.model_fields_set:
         return values
-    if not is_safe:
+    if not result.get("clip_norm_is_safe"):
         if not _has_dp_sgd(values) and training.traits.can_clip:  # Other updates cannot take the trial's bound.
             tell("This job will not clip updates, so one member's mistake can ruin the model.")
-            tell(clipping_advice(clip_norm))
+            tell(
+                f"To clip updates, propose with --set training.clip_norm={clip_norm:g}; "
+                "raise it if members have more data."
+            )
         return values
     changed = changes_of_updates(tried.training, training)
     if training.rounds > tried.training.rounds:
@@ -147,18 +164,18 @@ def _with_clip_norm(
     return merged(values, {"training": {"clip_norm": clip_norm}})
 
 
-def clipping_advice(clip_norm: float) -> str:
-    """Return how to use a trial's bound, which may be too low for real members."""
-    return f"To clip updates, propose with --set training.clip_norm={clip_norm:g}; raise it if members have more data."
-
-
-def _measured_clip_norm(path: Path) -> tuple[float | None, bool]:
-    """Return a trial's bound, if it has one, and whether honest members will stay below it."""
+def _result_of(trial: Path) -> dict[str, Any]:
+    """Return a trial's `clip_norm`, whether honest members will stay below it, and its `notes`."""
+    path = trial / RESULT_FILE
     if not path.exists():
-        return None, False
+        return {}
     try:
         result = json.loads(read_text(path, "the trial's result"))
         bound = result.get("clip_norm")
-        return None if bound is None else float(bound), bool(result.get("clip_norm_is_safe"))
+        return {
+            "clip_norm": None if bound is None else float(bound),
+            "clip_norm_is_safe": bool(result.get("clip_norm_is_safe")),
+            "notes": [printable(note) for note in result.get("notes", ())],
+        }
     except (ValueError, TypeError, KeyError, AttributeError) as error:
         raise InvalidConfig(f"{path}: is damaged; remove it, or run the trial again") from error

@@ -13,7 +13,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
-from functools import cache, wraps
+from functools import cache, partial, wraps
 from itertools import islice
 from pathlib import Path
 from traceback import walk_stack
@@ -45,6 +45,7 @@ _UNSEEN_LATER = frozenset((".h5", ".safetensors"))
 """The formats whose writers cannot be seen once `join` has closed."""
 _TAGGER_PRIORITY = -2718
 """Before torch's own taggers, which end the search. It must differ from all others."""
+_OF_DOWNLOADS = frozenset(("urllib.Request", "socket.getaddrinfo"))
 _NOTED = "p2pfl has noted this call"
 
 _watches: dict[int, "WrittenFiles"] = {}
@@ -53,6 +54,7 @@ _originals: dict[tuple[Any, str], tuple[Any, Any]] = {}
 """For each wrapped function's owner and name, the function and its wrapper."""
 _wrapping: set["WrittenFiles"] = set()
 _reports: list[Callable[[Path], None]] = []
+_audits: list[Callable[[str, tuple[Any, ...]], None]] = []
 _lock = threading.Lock()
 os.register_at_fork(after_in_child=_watches.clear)
 
@@ -159,17 +161,34 @@ def entries_in(folders: Mapping[Path, int], without: Iterable[Path] = ()) -> lis
 
 
 def report_to_launcher(role: Role) -> None:
-    """Tell each path below the working folder that a trial's copy changes. A file's time does not say who wrote it."""
+    """Tell each path below the working folder that a trial's copy changes. A file's time does not say who wrote it.
+
+    A site's copy also tells which files it reads that others may have written during the trial.
+    """
     root = Path.cwd()
     trial = Path(role.trial).resolve()
-    told: set[Path] = set()
+    told: set[tuple[str, Path]] = set()
 
-    def report(path: Path) -> None:
-        if path.is_relative_to(root) and not path.is_relative_to(trial) and path not in told and len(told) < MAX_PATHS:
-            told.add(path)
-            role.tell("wrote", path=str(path.relative_to(root)))
+    def report(event: str, path: Path) -> None:
+        is_shared = path.is_relative_to(root) and not path.is_relative_to(trial)
+        if is_shared and told.isdisjoint({(event, path), ("wrote", path)}) and len(told) < MAX_PATHS:
+            told.add((event, path))
+            role.tell(event, path=str(path.relative_to(root)))
 
-    _reports.append(report)
+    def audit(event: str, arguments: tuple[Any, ...]) -> None:
+        if event in _OF_DOWNLOADS and ("connected", root) not in told:
+            report("connected", root)
+        elif event == "open" and not arguments[2] & (os.O_WRONLY | os.O_TRUNC | os.O_APPEND):
+            with suppress(OSError, TypeError, ValueError):
+                path = Path(os.fsdecode(arguments[0]))
+                about = path.stat()
+                is_data = stat.S_ISREG(about.st_mode) and about.st_size and path.suffix not in {".py", ".pyc"}
+                if is_data and about.st_mtime >= role.began - _CLOCK_SLACK:
+                    report("read", path.resolve())
+
+    _reports.append(partial(report, "wrote"))
+    if role.site:
+        _audits.append(audit)
     listen()
 
 
@@ -211,6 +230,8 @@ def _noting(save: Callable[..., Any]) -> Callable[..., Any]:
 @cache  # An audit hook cannot be removed.
 def _listen_to_python() -> None:
     def audit(event: str, arguments: tuple[Any, ...]) -> None:
+        for other in _audits:
+            other(event, arguments)
         if event == "open":
             if arguments[2] & (os.O_WRONLY | os.O_RDWR):
                 _note(arguments[0], "append" if arguments[2] & os.O_APPEND else event)

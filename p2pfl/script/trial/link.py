@@ -5,9 +5,10 @@ import sys
 import time
 import zlib
 from collections import Counter
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from dataclasses import asdict
+from functools import partial
 from importlib import import_module
 from pathlib import Path
 
@@ -60,9 +61,11 @@ def open_trial_link(role: Role, weights: Weights, examples: int | None) -> Itera
         role.tell("initialized", checksums=_checksums(weights))
     role.tell("counted", examples=examples)
     if is_torch_model(weights.model):
-        from p2pfl.script.trial.layers import embedding_share  # noqa: PLC0415 - imports torch
+        from p2pfl.script.trial.layers import embedding_share, has_pretrained_norm  # noqa: PLC0415 - imports torch
 
-        role.tell("layers", embedding_share=embedding_share(weights.model))
+        role.tell(
+            "layers", embedding_share=embedding_share(weights.model), is_pretrained=has_pretrained_norm(weights.model)
+        )
     role.wait_at("join")
     with ExitStack() as cleanup:
         inner: Link
@@ -71,10 +74,18 @@ def open_trial_link(role: Role, weights: Weights, examples: int | None) -> Itera
         else:
             inner = BaselineLink(role, read_terms(Path(role.trial, CHARTER_FILE)))
         link = TrialLink(role, inner, weights.tied())
+        if role.mode != "federated" and not (role.site or role.is_private) and is_torch_model(weights.model):
+            link.before_training = partial(_watch_batch, role, weights, cleanup)
         if "torch" in sys.modules:
             hooks = import_module("torch.optim.optimizer")
             cleanup.enter_context(hooks.register_optimizer_step_post_hook(link.count_step))
         yield link
+
+
+def _watch_batch(role: Role, weights: Weights, cleanup: ExitStack) -> None:
+    from p2pfl.script.trial.layers import watch_first_batch  # noqa: PLC0415 - imports torch
+
+    cleanup.enter_context(watch_first_batch(weights.model, lambda rows: role.tell("batch", rows=rows)))
 
 
 def trial_sum(role: Role, values: Values) -> Values:
@@ -121,6 +132,7 @@ class TrialLink:
         """This round's steps, by the `id` of each optimizer."""
         self._optimizers: set[type] = set()
         self._is_reseeded = False
+        self.before_training: Callable[[], None] = lambda: None
         self._buffers = BufferWatch(terms, {} if role.mode == "federated" else inner.initial_model())
         role.tell("watched", unchanged=self._buffers.unchanged)
 
@@ -160,6 +172,7 @@ class TrialLink:
             # Until here all copies drew alike, so that they split their data alike. Their dropout must differ.
             self._is_reseeded = True
             seed_generators(self._role.seed + 1 + self._role.index)
+            self.before_training()
         return request
 
     def _measure(self, request: Train, answer: TrainAnswer) -> None:

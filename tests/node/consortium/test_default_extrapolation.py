@@ -81,7 +81,8 @@ def test_the_default_gives_way_and_a_name_is_refused(banks, trial, settings):
     _, charter, told = proposed(banks, settings, **values)
     assert charter.training == proposed(banks, settings, extrapolates=False, **values)[1].training
     assert charter.training.traits.corrects_drift == (RING in settings)
-    (note,) = (line for line in told.splitlines() if "spectral is left out" in line)
+    expected = "for the faster default, add" if "patience" in settings else "spectral is left out"
+    (note,) = (line for line in told.splitlines() if expected in line)
     assert note.startswith("WARNING") == (OLD in settings)
     assert not re.search("[a-z]+ [a-z]+ [a-z]+", reword("zh", note))
     key = "options.inner" if PERSONAL in settings else "algorithm"

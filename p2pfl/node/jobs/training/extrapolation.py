@@ -42,6 +42,8 @@ def extrapolated(charter: Charter, *, suits_correction: bool) -> tuple[Charter, 
         return charter, ""
     changed = _changed(charter, _naming(charter.training, name))
     if obstacle := obstacle_in(changed, charter):
+        if charter.training.loss_patience is not None and not charter.training.traits.shares_a_part:
+            return charter, "this job uses FedAvg; for the faster default, add --set training.monitor=loss"
         return charter, f"{name} is left out, because it does not work {obstacle}"
     return changed, ""
 
