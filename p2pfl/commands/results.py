@@ -310,6 +310,13 @@ def export(
             "--best", help="Write the best model: by training.monitor, or else by this member's held-out loss."
         ),
     ] = False,
+    own_statistics: Annotated[
+        bool,
+        typer.Option(
+            "--own-statistics",
+            help="Give batch norm this member's own running statistics, for sites whose scanners or inputs differ.",
+        ),
+    ] = False,
 ) -> None:
     """Save a run's model for other programs: as safetensors for PyTorch, or as ONNX with its preprocessing."""
     from p2pfl.models.opening import open_model, was_stopped
@@ -320,9 +327,15 @@ def export(
         raise InvalidConfig("--passport is for the model that a job's members name; add --job, and not --finetuned")
     if (passport or finetuned) and (unfinished or best):
         raise InvalidConfig("--passport and --finetuned are for a final model; remove them, or --unfinished and --best")
+    if passport and own_statistics:
+        raise InvalidConfig("--passport is for the model that a job's members name; remove it, or --own-statistics")
     if handle is None and not (unfinished or finetuned or best):
         unfinished = was_stopped(run, member)
-    model = with_warning(open_model(run, handle, member, finetuned=finetuned, unfinished=unfinished, best=best))
+    model = with_warning(
+        open_model(
+            run, handle, member, finetuned=finetuned, unfinished=unfinished, best=best, own_statistics=own_statistics
+        )
+    )
     for line in model.export(output):
         say(line)
     if passport and handle is not None:

@@ -6,6 +6,7 @@ import numpy as np
 
 from p2pfl.core.terms.shared import TOTALS_FILE
 from p2pfl.core.text import printable
+from p2pfl.node.disk.own_statistics import OWN_STATISTICS_OF
 from p2pfl.node.disk.shared_values import FinalEvaluation, evaluations_in, final_evaluation
 from p2pfl.node.disk.store import write_atomic
 from p2pfl.node.disk.totals_file import totals_content
@@ -26,8 +27,9 @@ def export_shared(path: Path, trained: TrainedModel) -> list[str]:
     for earlier in (totals_path, metrics_path):
         if earlier.is_file():
             earlier.unlink()
-    evaluation = _evaluation_of(trained)
-    lines = evaluation_lines(charter, evaluation)
+    is_site_model = OWN_STATISTICS_OF in trained.origin  # The shared metrics are those of the averaged statistics.
+    evaluation = None if is_site_model else _evaluation_of(trained)
+    lines = [] if is_site_model else evaluation_lines(charter, evaluation)
     if evaluation is not None:
         write_atomic(metrics_path, metrics_content(charter, evaluation))
         lines.append(f"{metrics_path}: these metrics")

@@ -13,6 +13,7 @@ from p2pfl.learning.loading.weights import unwrapped
 from p2pfl.learning.record import note
 from p2pfl.learning.starting_point import FILE, carried_by, write_files
 from p2pfl.learning.vector import save_model
+from p2pfl.models.own_statistics import own_statistics_lines
 from p2pfl.node.disk.charter_check import CREATED_FOR, purpose_of
 from p2pfl.node.disk.frozen_base import base_in, base_text
 from p2pfl.node.jobs.training.participation import participation_in
@@ -46,7 +47,7 @@ def _carries_files(trained: TrainedModel) -> bool:
 
 def export_lines(path: Path, trained: TrainedModel) -> list[str]:
     """Return the lines about an exported model: whose it is, and how to load it if its name hides the format."""
-    lines = _origin_lines(path, trained)
+    lines = [*_origin_lines(path, trained), *own_statistics_lines(trained)]
     if base := base_in(path):
         lines += [
             f"it lacks the base: {base_text(base)}",

@@ -19,6 +19,7 @@ from p2pfl.gossip.group.plan import GroupPlan
 from p2pfl.learning.task import Data, LoopTask, Task, make_model, read_data
 from p2pfl.learning.tasks.tabular import Tabular
 from p2pfl.learning.vector import assign, flatten, load_model
+from p2pfl.node.disk.own_statistics import OWN_STATISTICS_OF
 from p2pfl.node.disk.person_file import task_settings
 from p2pfl.node.disk.run_files import BEST_FILE, MODEL_FILE
 from p2pfl.node.disk.shared_values import evaluations_in
@@ -220,7 +221,8 @@ def _with_best(trained: TrainedModel) -> TrainedModel:
 def metadata_of(trained: TrainedModel) -> dict[str, str]:
     """Return what an exported file says about its origin."""
     charter = trained.run.charter
-    from_file = {key: trained.origin[key] for key in ("contributors", "best_rounds") if key in trained.origin}
+    keys = ("contributors", "best_rounds", OWN_STATISTICS_OF)
+    from_file = {key: trained.origin[key] for key in keys if key in trained.origin}
     if warning := trained.reported.amended(trained.origin.get("warning", "")):
         from_file["warning"] = warning
     if "unfinished" in trained.origin:

@@ -53,6 +53,7 @@ def join(
     same: Mapping[str, Any] | None = None,
     compare_code: bool = True,
     total_steps: int | None = None,
+    own_statistics: bool = False,
 ) -> "Joined":
     """Take part in federated training with this model, in a loop of your own.
 
@@ -94,6 +95,9 @@ def join(
         total_steps: the length of your loop, in epochs, batches or whatever `Joined.step` counts. The steps are divided
             evenly among the job's rounds, and `join` returns with the model and `keep` loaded. None: a step is a round.
             For more rounds than epochs, see `Joined.epoch`.
+        own_statistics: whether the model has this site's own running statistics of batch norm whenever the script
+            validates and saves it, as sites with different scanners need. Training, the update and shared metrics
+            keep the averaged ones. Only for torch, and not with DP.
 
     Raises:
         InvalidConfig: the folder, the charter, the model, `total_steps` or a value of `same` does not fit.
@@ -114,6 +118,7 @@ def join(
             job=job,
             same=same,
             compare_code=compare_code,
+            own_statistics=own_statistics,
         )
         joined = Joined.__new__(Joined)  # The released constructor makes a session of its own.
         joined._begin(session, lifetime, total_steps)
@@ -140,6 +145,7 @@ def open_session(
     same: Mapping[str, Any] | None = None,
     compare_code: bool = True,
     tokenizer: Any = None,
+    own_statistics: bool = False,
 ) -> Session:
     """Reach the member's peer or the trial, until `lifetime` is closed.
 
@@ -165,7 +171,17 @@ def open_session(
     link = lifetime.contexts.enter_context(opening)
     has_summed = lifetime.contexts.enter_context(joining(member))
     code = code_digests() if compare_code and role is None else {}  # The copies in a trial run one file.
-    session = Session(link, weights, evaluate, examples, digests, code, has_summed=has_summed, total_steps=total_steps)
+    session = Session(
+        link,
+        weights,
+        evaluate,
+        examples,
+        digests,
+        code,
+        has_summed=has_summed,
+        total_steps=total_steps,
+        own_statistics=own_statistics,
+    )
     lifetime.at_success = session.end_report.send
     lifetime.contexts.enter_context(session)
     if same is None or same:

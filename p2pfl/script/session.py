@@ -37,6 +37,7 @@ from p2pfl.script.mistake_watch import MistakeWatch
 from p2pfl.script.mistakes.constant_watch import ConstantWatch
 from p2pfl.script.model.leaves import is_torch_model
 from p2pfl.script.model.weights import Evaluate, Weights
+from p2pfl.script.own_statistics import OwnStatistics
 from p2pfl.script.partitioning import partitioned_examples, warn_of_several_lengths
 from p2pfl.script.privacy.rules import NO_HELD_OUT, ONE_MODULE, unsupported
 from p2pfl.script.sharing.evaluation import Evaluation
@@ -74,6 +75,7 @@ class Session:
         *,
         has_summed: bool = False,
         total_steps: int | None = None,
+        own_statistics: bool = False,
     ) -> None:
         self._link = link
         self.weights = weights
@@ -108,6 +110,7 @@ class Session:
         self.window = Window(0, self._ranks)
         self._has_warned_of_window = False
         self.evaluation = Evaluation(weights, evaluate, self._ranks)
+        self._statistics = OwnStatistics(link, weights, is_wanted=own_statistics)
         self._read_charter()
         self._replaced = ReplacedBuffers()
         if has_summed:
@@ -159,9 +162,11 @@ class Session:
         self._restore(self._paid_request)
         return True
 
-    def load_result(self) -> None:
-        """Give the model the result of a job that has ended."""
-        self._link.load_last_average(self._load)
+    def load_result(self) -> Mapping[str, RawTensor]:
+        """Give the model the result of a job that has ended. Return it as `Link.load_last_average` does."""
+        tensors = self._link.load_last_average(self._load)
+        self._statistics.note_result()
+        return tensors
 
     def at_any_rank(self, own: bool) -> bool:
         """Return whether any rank has passed True."""
@@ -206,8 +211,9 @@ class Session:
             self.is_in_last_pass = True
             yield from self._discarded_rounds(self.training.rounds - 1)
         self._end_private()
-        last_model = self._link.load_last_average(self._load)
+        last_model = self.load_result()
         self.weights.note_result()
+        self._statistics.tell_trial(self.evaluation)
         self.watch.end_loop(self._link, last_model)
         self.evaluation.end(self._link)
 
@@ -228,7 +234,7 @@ class Session:
             except InvalidConfig:  # Any script may join a finished job for its model.
                 show("keep has other objects than during the job, so they do not get its stored states")
         if self.evaluation.is_on:  # `evaluate=` may be where the script saves.
-            link.load_last_average(self._load)
+            self.load_result()
             self.evaluation.evaluate(EvaluateRequest(), "the final model")
 
     def _rounds_after_last_sum(self) -> Iterator[int]:
@@ -242,7 +248,7 @@ class Session:
         """Yield the rounds from `first` on, although the job has ended. Each begins with its result."""
         self.pause_round()
         for round in range(first, self.training.rounds):
-            if not self.at_any_rank(bool(self._link.load_last_average(self._load))):
+            if not self.at_any_rank(bool(self.load_result())):
                 return  # `--alone` has no average, and makes fewer rounds on purpose.
             self.window = Window(self.training.window, self._ranks)
             self.batches.begin_round(round, self.training, self.window)
@@ -303,7 +309,8 @@ class Session:
                 self.evaluation.begin_round(request.round)
                 self._begin_steps(request)
                 self._apply_moments(request)
-                with self.weights.watch_round(request.round):  # warns if the script discards the average
+                # `watch_round` warns if the script discards the average.
+                with self.weights.watch_round(request.round), self._statistics.round(request.round):
                     yield request.round
                 self._warn_if_window_is_ignored(request.round)
                 message = self._trained(request)
@@ -313,7 +320,7 @@ class Session:
                 self.evaluation.forget()
                 stage = f"after round {request.round + 1} of {self.training.rounds}"
             else:
-                message = self.evaluation.evaluate(request, stage)
+                message = self._statistics.evaluate(self.evaluation, request, stage)
 
     def _restore(self, request: Train) -> None:
         """After a restart, give the objects in `keep` their stored states."""
@@ -353,6 +360,7 @@ class Session:
         self._key_of_name, self._reshaped_personal = match(self.weights, self.terms)
         self._constant_names = frozenset(self.terms.constants)
         self.evaluation.follow(self.terms.charter)
+        self._statistics.follow(self.terms, self._key_of_name)
 
     def _verify_base(self) -> None:
         verify_base(self.weights, self.terms, self._key_of_name, self._ranks)

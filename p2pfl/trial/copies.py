@@ -96,6 +96,10 @@ class Record:
     finished: PeerFinished | None = None
     last_metrics: dict[str, float] = field(default_factory=dict)
     """Those of its peer's last model. A peer that ends while the copy still trains cannot evaluate that."""
+    own_metrics: dict[str, float] = field(default_factory=dict)
+    """Those of that model with the site's own statistics of batch norm; empty if the trial averages none."""
+    uses_own_statistics: bool = False
+    """Whether the script has `own_statistics=True`, so that `own_metrics` are those of the model that it saves."""
     best_round: int | None = None
     """The rounds of the model that a baseline keeps by `training.monitor`."""
     statistics: dict[str, Any] = field(default_factory=dict)
@@ -213,6 +217,9 @@ class Copy:
             case "evaluated":
                 record.curve[event["rounds"]] = event["metrics"]
                 record.best_round = event["best_round"]
+            case "own_statistics":
+                record.own_metrics = event["metrics"]
+                record.uses_own_statistics = event["is_deployed"]
             case "summed":
                 record.statistics = event["statistics"]
             case "described":

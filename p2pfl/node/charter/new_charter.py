@@ -53,6 +53,7 @@ from p2pfl.node.disk.charter_check import CREATED_FOR, purpose_of
 from p2pfl.node.disk.charter_file import CHARTER_FILE, INITIAL_FILE
 from p2pfl.node.disk.first_release import NEW_TERMS
 from p2pfl.node.disk.frozen_base import base_in, term_of
+from p2pfl.node.disk.own_statistics import warning_about_start
 from p2pfl.node.disk.store import read_bytes, sha256_of, write_atomic
 from p2pfl.tables.draft import PATIENCE, training_for, with_scales
 from p2pfl.tables.read_options import options_of
@@ -317,6 +318,8 @@ def _with_initial_model(
     if is_script and start is not None and start.is_file():
         verify_has_constants(start)
     model = untrained(loaded.task, seed, tell)
+    if start is not None and (warning := warning_about_start(start)):
+        tell(warning)
     named_seed = None
     # Releases before 0.3.0 do not have version 3 of `tabular` anyway, so its charters always name the seed.
     if _can_follow_from_seed(draft, loaded.task) and (names_seed or draft.task.is_tabular_3):

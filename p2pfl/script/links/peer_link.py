@@ -20,6 +20,7 @@ from p2pfl.node.disk.charter_file import parse_charter
 from p2pfl.node.disk.frozen_base import Hashed, base_in
 from p2pfl.node.disk.locks import try_process_lock
 from p2pfl.node.disk.mistakes_file import add_mistake
+from p2pfl.node.disk.own_statistics import Own, OwnStatisticsFiles, Statistics
 from p2pfl.node.disk.run_files import MODEL_FILE, SCRIPT_LOCK_FILE
 from p2pfl.node.disk.script_stage import Stage, read_stage, write_stage
 from p2pfl.node.disk.shared_values import CHANGED, changed_statistic, final_evaluation, stored_totals
@@ -174,6 +175,17 @@ class Resumable(Protocol):
         """Note that the script has run to its end. The first rank calls it alone, after the link is closed."""
 
 
+@runtime_checkable
+class KeepsStatistics(Protocol):
+    """A `Link` to a member's folder, which keeps the site's own running statistics of batch norm."""
+
+    def store_statistics(self, own: Statistics, rounds: int) -> None:
+        """Keep those that so many rounds have left. They are empty if training has diverged."""
+
+    def own_statistics(self, average: Statistics, rounds: int | None) -> Statistics:
+        """Return those for the model that has just been loaded; see `OwnStatisticsFiles.pair_with`."""
+
+
 @contextmanager
 def open_link(folder: Path, job: str | None) -> Iterator["PeerLink"]:
     """Yield the link of the one process that trains for a member. Afterwards stop the peer, if it was started for that.
@@ -220,6 +232,7 @@ class PeerLink:
         self._channel: Channel | None = None
         self._has_told_of_waiting = False
         self._has_told_of_end = False
+        self._statistics: OwnStatisticsFiles | None = None
         self.has_summed = False
         record_with(partial(add_mistake, self._run.absolute()))
 
@@ -273,6 +286,7 @@ class PeerLink:
         if self._channel is not None:  # More rounds follow, and so another end.
             self._has_told_of_end = False
         self._run = self._peer.home().run_path  # A new charter has another.
+        self._statistics = None
         record_with(partial(add_mistake, self._run.absolute()))
         return self._channel is not None
 
@@ -310,6 +324,19 @@ class PeerLink:
     def note_end(self) -> None:
         """See `Resumable.note_end`."""
         write_stage(self._run, Stage.ENDED)
+
+    def store_statistics(self, own: Statistics, rounds: int) -> None:
+        """See `KeepsStatistics.store_statistics`."""
+        if own:
+            self._statistics_files().store(Own(own, rounds))
+
+    def own_statistics(self, average: Statistics, rounds: int | None) -> Statistics:
+        """See `KeepsStatistics.own_statistics`."""
+        return self._statistics_files().pair_with(average, rounds).statistics
+
+    def _statistics_files(self) -> OwnStatisticsFiles:
+        self._statistics = self._statistics or OwnStatisticsFiles(self._run, self.terms().charter.training)
+        return self._statistics
 
     def _constants(self) -> dict[str, RawTensor]:
         """Return the tensors that stay in the initial model's file. The peer neither sends nor saves them."""

@@ -103,8 +103,8 @@ class Evaluation:
             'add evaluate=, a function of the model that returns {"loss": its mean per example}'
         )
 
-    def evaluate(self, request: Evaluate, stage: str) -> Evaluated:
-        """Evaluate the model. `stage` says which that is, for the printed line."""
+    def evaluate(self, request: Evaluate, stage: str | None) -> Evaluated:
+        """Evaluate the model. `stage` says which that is, for the printed line; with None, no line is printed."""
         if not self._charter.is_private_script:
             return self._evaluated(request, stage)
         terms = self._charter.evaluation_noise
@@ -114,7 +114,7 @@ class Evaluation:
         local = self._without_traces(replace(request, shares=False), stage)
         return Evaluated(local.metrics, dict(HELD_OUT_METRICS), {HELD_OUT_COUNTS: counts})
 
-    def _without_traces(self, request: Evaluate, stage: str) -> Evaluated:
+    def _without_traces(self, request: Evaluate, stage: str | None) -> Evaluated:
         from p2pfl.learning.dp_sgd.isolated_model import without_traces  # noqa: PLC0415 - imports torch
 
         try:
@@ -130,18 +130,19 @@ class Evaluation:
             self._warn(EVALUATION_UNDONE.format(name=min(undone)))
         return answer
 
-    def _evaluated(self, request: Evaluate, stage: str) -> Evaluated:
+    def _evaluated(self, request: Evaluate, stage: str | None) -> Evaluated:
         returned = self._call()
         answer = Evaluated(returned.local)
         if not self._is_first_rank:
             return answer
         for failure in returned.failures:
             self._warn(Mistake("metric-failed", failure, advice=""))
-        if request.lacks_average:
-            stage += " (no average with this member)"
         doubts = returned.doubts()
         self._note_doubts(doubts, request.after_rounds)
-        self._show(f"{stage}, at this member" if self._charter.shared_metrics else stage, answer.metrics, doubts)
+        if stage is not None:
+            if request.lacks_average:
+                stage += " (no average with this member)"
+            self._show(f"{stage}, at this member" if self._charter.shared_metrics else stage, answer.metrics, doubts)
         if request.shares:
             self._share(returned, answer)
         elif own_role() is not None:  # A later proposal may share what the trial does not.

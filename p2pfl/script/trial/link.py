@@ -18,6 +18,7 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.learning.tensors.raw_tensor import RawTensor
 from p2pfl.learning.tensors.tensor_names import running_statistics
 from p2pfl.node.disk.charter_file import CHARTER_FILE
+from p2pfl.node.disk.own_statistics import Statistics
 from p2pfl.node.disk.run_files import PEERS_FOLDER
 from p2pfl.node.disk.shared_values import Values
 from p2pfl.node.disk.trial_files import START_FILE
@@ -28,7 +29,7 @@ from p2pfl.node.jobs.training.script.messages import (
     TrainAnswer,
 )
 from p2pfl.script.frameworks import has_several_ranks
-from p2pfl.script.links.peer_link import Link, Load, Terms, open_link, read_terms
+from p2pfl.script.links.peer_link import KeepsStatistics, Link, Load, Terms, open_link, read_terms
 from p2pfl.script.links.tensor_keys import is_personal
 from p2pfl.script.mistakes.resonance import uses_momentum
 from p2pfl.script.mistakes.unchanged import is_unchanged
@@ -217,6 +218,13 @@ class TrialLink:
         self._tell_sketch(None, tensors)
         self._role.wait_at("leave")  # After their loops, all copies may save to the same file.
         return tensors
+
+    def store_statistics(self, own: Statistics, rounds: int) -> None:
+        if isinstance(self._inner, KeepsStatistics):
+            self._inner.store_statistics(own, rounds)
+
+    def own_statistics(self, average: Statistics, rounds: int | None) -> Statistics:
+        return self._inner.own_statistics(average, rounds) if isinstance(self._inner, KeepsStatistics) else average
 
     def initial_model(self) -> Mapping[str, RawTensor]:
         return self._inner.initial_model()

@@ -17,6 +17,7 @@ from blake3 import blake3
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.learning.tensors.raw_tensor import RawTensor
 from p2pfl.learning.tensors.tensor_codec import decode, encode_in_parts
+from p2pfl.node.disk.own_statistics import Statistics
 from p2pfl.node.jobs.training.script.messages import (
     Answer,
     Request,
@@ -27,7 +28,7 @@ from p2pfl.node.jobs.training.script.messages import (
     request_in,
 )
 from p2pfl.node.jobs.training.script.values import Values, decode_values, encode_values
-from p2pfl.script.links.peer_link import Link, Load, Resumable, Terms
+from p2pfl.script.links.peer_link import KeepsStatistics, Link, Load, Resumable, Terms
 from p2pfl.script.links.ranks.group import Group
 from p2pfl.script.model.weights import Parts
 from p2pfl.script.torch_weights import OF_RANKS, other_number_of_ranks
@@ -153,6 +154,23 @@ class RanksLink:
         """See `Resumable.note_end`."""
         if isinstance(self._peer, Resumable):
             self._peer.note_end()
+
+    def store_statistics(self, own: Statistics, rounds: int) -> None:
+        """Keep rank 0's statistics, as the update has its tensors."""
+        if isinstance(self._peer, KeepsStatistics):
+            self._peer.store_statistics(own, rounds)
+
+    def own_statistics(self, average: Statistics, rounds: int | None) -> Statistics:
+        """Give all ranks the statistics that rank 0 has kept."""
+        own: dict[str, RawTensor] = {}
+        if isinstance(self._peer, KeepsStatistics):
+            own.update(self._peer.own_statistics(average, rounds))
+        if self._peer is None:
+            self._receive_tensors(own.update)
+        else:
+            self._send_tensors(own)
+        self._group.all_gather(b"\0")  # A rank may leave next; see `load_last_average`.
+        return own
 
     def initial_model(self) -> Mapping[str, RawTensor]:
         """Return the charter's initial model at rank 0, and no tensors elsewhere. One rank may call this alone."""

@@ -23,6 +23,7 @@ from p2pfl.core.errors import InvalidConfig, P2pflError, RoundFailed
 from p2pfl.core.text import printable
 from p2pfl.learning.tensors.raw_tensor import RawTensor
 from p2pfl.node.disk.mistakes_file import MAX_MISTAKES
+from p2pfl.node.disk.own_statistics import Statistics
 from p2pfl.node.jobs.training.script.messages import (
     Answer,
     Hello,
@@ -116,6 +117,17 @@ class RemoteLink:
         """See `Link.initial_model`."""
         tensors: dict[str, RawTensor] = self._for_script(lambda: self._call("initial_model"))["tensors"]
         return tensors
+
+    def store_statistics(self, own: Statistics, rounds: int) -> None:
+        """See `KeepsStatistics.store_statistics`."""
+        self._for_script(lambda: self._call("store_statistics", value=rounds, tensors=own))
+
+    def own_statistics(self, average: Statistics, rounds: int | None) -> Statistics:
+        """See `KeepsStatistics.own_statistics`."""
+        own: Statistics = self._for_script(lambda: self._call("own_statistics", value=rounds, tensors=average))[
+            "tensors"
+        ]
+        return own
 
     def begin_repeat(self) -> bool:
         """See `Resumable.begin_repeat`."""

@@ -31,7 +31,7 @@ from p2pfl.node.jobs.training.script.messages import (
     verify_types,
 )
 from p2pfl.node.jobs.training.script.values import Values, decode_values, encode_values
-from p2pfl.script.links.peer_link import AnotherScript, Link, Resumable, open_link
+from p2pfl.script.links.peer_link import AnotherScript, KeepsStatistics, Link, Resumable, open_link
 from p2pfl.script.links.remote.wire import SILENCE_SECONDS, Message, Wire, allowed_shapes, invalid
 from p2pfl.script.warning import record
 
@@ -66,6 +66,7 @@ class _Server:
         try:
             with suppress(ConnectionError), ExitStack() as cleanup:
                 link = self._open(self._wire.receive(), cleanup)
+                self._wire.shapes = allowed_shapes(link.terms())
                 self._wire.send({"value": asdict(link.terms())})
                 while True:
                     self._reply(link, self._wire.receive())
@@ -118,10 +119,18 @@ class _Server:
             case "disconnect":
                 link.disconnect()
                 return {}
-        return self._after_last_round(link, call)
+        return self._with_folder(link, call)
 
-    def _after_last_round(self, link: Link, call: Message) -> Message:
+    def _with_folder(self, link: Link, call: Message) -> Message:
+        rounds = call.get("value")
         match call.get("call"):
+            case "store_statistics" if isinstance(rounds, int):
+                if isinstance(link, KeepsStatistics):
+                    link.store_statistics(call["tensors"], rounds)
+                return {}
+            case "own_statistics" if isinstance(rounds, int | None) and call["tensors"]:
+                average = call["tensors"]
+                return {"tensors": link.own_statistics(average, rounds) if isinstance(link, KeepsStatistics) else {}}
             case "begin_repeat":
                 return {"value": isinstance(link, Resumable) and link.begin_repeat()}
             case "stored_keep" if isinstance(link, Resumable):

@@ -1,0 +1,43 @@
+"""Gives a member's model that member's own running statistics of batch norm, for `p2pfl export --own-statistics`."""
+
+from dataclasses import replace
+
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.learning.tensors.raw_torch import raw_of, tensor_of
+from p2pfl.node.disk.own_statistics import OWN_STATISTICS_OF, OwnStatisticsFiles
+from p2pfl.report.trained_model import TrainedModel
+
+NOT_WITH_DP = "--own-statistics does not work with differential privacy, because those have no noise; leave it out"
+NONE_KEPT = (
+    "--own-statistics: {member} has none from this job; they need a script with a model of PyTorch, whose batch norm "
+    "is trained and averaged, under p2pfl 0.10.0 or later; leave the option out"
+)
+
+
+def with_own_statistics(trained: TrainedModel) -> TrainedModel:
+    """Put them into `trained.model`, and return that with its origin.
+
+    Raises:
+        InvalidConfig: the job has DP, or its script has kept no statistics.
+    """
+    charter = trained.run.charter
+    if charter.privacy is not None:
+        raise InvalidConfig(NOT_WITH_DP)
+    buffers = dict(trained.model.named_buffers(remove_duplicate=False))
+    files = OwnStatisticsFiles(trained.peer.home.run_path, charter.training)
+    own = files.of_model({name: raw_of(buffer) for name, buffer in buffers.items()})
+    if own is None:
+        raise InvalidConfig(NONE_KEPT.format(member=trained.peer.name))
+    for name in own.statistics.keys() & buffers.keys():
+        buffers[name].data = tensor_of(own.statistics[name]).to(buffers[name].dtype)
+    origin = {**trained.origin, OWN_STATISTICS_OF: trained.peer.name, "own_statistics_rounds": str(own.rounds)}
+    return replace(trained, origin=origin)
+
+
+def own_statistics_lines(trained: TrainedModel) -> list[str]:
+    """Return what `export` says of a model from `with_own_statistics`; nothing for any other."""
+    if OWN_STATISTICS_OF not in trained.origin:
+        return []
+    if not (rounds := int(trained.origin["own_statistics_rounds"])):
+        return ["warning: this member had not trained before that model, so its batch norm has no own statistics"]
+    return [f"batch norm has this member's own statistics from round {rounds}, so keep the file at this site"]

@@ -1,0 +1,157 @@
+"""Stores a member's own running statistics of batch norm, each with the model that they belong to. No torch.
+
+    batch-norm/latest.safetensors   those after the last round that the script has trained
+    batch-norm/12.safetensors       those of the twelfth model that it has received, and that model's averaged ones
+
+A model is recognized by its averaged statistics, and not by its round: early stopping returns to an earlier model
+without saying which. The script's link writes these files. They never leave the member.
+"""
+
+import math
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from typing import NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+from p2pfl.core.errors import StoreFailed
+from p2pfl.core.terms import TrainingTerms
+from p2pfl.core.text import printable
+from p2pfl.learning.tensors.raw_tensor import RawTensor, from_safetensors, to_safetensors
+from p2pfl.node.disk.run_files import BATCH_NORM_FOLDER, BEST_FILE
+from p2pfl.node.disk.start_file import metadata_in
+from p2pfl.node.disk.store import make_folder, read_bytes, replace_durably
+
+Statistics = Mapping[str, RawTensor]
+"""Running means and variances, by their names in the charter's model."""
+
+OWN_STATISTICS_OF = "own_statistics_of"
+"""In the metadata of an exported model that has them: the member's name."""
+SPARE_MODELS = 8
+"""So many of the newest models keep their statistics. A restart, or the choice of a best model, lags by about two."""
+_LATEST = "latest.safetensors"
+_AVERAGE = ".average"
+"""No name in a model begins with a dot."""
+_ROUNDING = {"bfloat16": 2.0**-7, "float16": 2.0**-10}
+_SUM_ROUNDING = 1e-4
+"""Bounds the change of a value that passes through another secure sum. A guess."""
+
+
+class Own(NamedTuple):
+    """A member's statistics after its training in round `rounds`, counted from 1. With 0, they are the model's own."""
+
+    statistics: Statistics
+    rounds: int
+
+
+class _Pair(NamedTuple):
+    own: Own
+    average: NDArray[np.float32]
+    rounding: float
+
+
+class OwnStatisticsFiles:
+    """The files in a run folder. Methods raise `StoreFailed` if one is damaged, or cannot be written."""
+
+    def __init__(self, run: Path, training: TrainingTerms) -> None:
+        self._run = run
+        self._folder = run / BATCH_NORM_FOLDER
+        self._patience = training.loss_patience or 0
+
+    def store(self, own: Own) -> None:
+        """Keep the statistics after a round's training, for the models that arrive next."""
+        self._write(_LATEST, own.statistics, {"trained": str(own.rounds)})
+
+    def pair_with(self, average: Statistics, rounds: int | None) -> Own:
+        """Return the statistics for a model that the script has received, and keep them for that model.
+
+        Args:
+            average: the model's statistics.
+            rounds: how many rounds have ended, if that is known. The file of the best model names it so.
+        """
+        flat = _flat(average)
+        distance, nearest = self._nearest(average)
+        if nearest is not None and distance == 0:
+            return nearest
+        # Early stopping by the loss sends the best model through one more sum, which rounds it.
+        own = (nearest if self._patience else None) or self.latest() or Own(average, 0)
+        rounding = max(_ROUNDING.get(each.dtype, _SUM_ROUNDING) for each in average.values())
+        about = {"trained": str(own.rounds), "rounds": str(rounds), "rounding": str(rounding)}
+        numbers = self._numbers()
+        number = max(numbers, default=0) + 1
+        self._write(f"{number}.safetensors", {**own.statistics, _AVERAGE: RawTensor.of(flat)}, about)
+        best = metadata_in(self._run / BEST_FILE).get("rounds")
+        for old in map(self._path, numbers[SPARE_MODELS + self._patience :]):
+            if metadata_in(old).get("rounds") != best:
+                old.unlink()
+        return own
+
+    def of_model(self, tensors: Statistics) -> Own | None:
+        """Return the statistics for a model with these tensors; None if no script has kept any. It writes nothing."""
+        return self._nearest(tensors)[1] or self.latest()
+
+    def latest(self) -> Own | None:
+        """Return what `store` was given last."""
+        if not (self._folder / _LATEST).exists():
+            return None
+        tensors, about = _read(self._folder / _LATEST)
+        return Own(tensors, int(about["trained"]))
+
+    def _nearest(self, tensors: Statistics) -> tuple[float, Own | None]:
+        """Return the statistics of the nearest stored model that equals this one up to rounding, and its distance."""
+        nearest: tuple[float, Own | None] = (math.inf, None)
+        for pair in self._pairs():
+            if not pair.own.statistics.keys() <= tensors.keys():
+                continue
+            flat = _flat({name: tensors[name] for name in pair.own.statistics})
+            if np.array_equal(flat, pair.average):
+                return 0.0, pair.own
+            distance = float(np.abs(flat - pair.average).sum())
+            if distance < nearest[0] and np.allclose(flat, pair.average, pair.rounding, _SUM_ROUNDING):
+                nearest = distance, pair.own
+        return nearest
+
+    def _pairs(self) -> Iterator[_Pair]:
+        for number in self._numbers():
+            tensors, about = _read(self._path(number))
+            average = tensors.pop(_AVERAGE).numbers()
+            yield _Pair(Own(tensors, int(about["trained"])), average, float(about["rounding"]))
+
+    def _numbers(self) -> list[int]:
+        """Return those of the stored models, the newest first."""
+        stems = (path.stem for path in self._folder.glob("*.safetensors"))
+        return sorted((int(stem) for stem in stems if stem.isdecimal()), reverse=True)
+
+    def _path(self, number: int) -> Path:
+        return self._folder / f"{number}.safetensors"
+
+    def _write(self, name: str, tensors: Statistics, about: Mapping[str, str]) -> None:
+        make_folder(self._folder)
+        replace_durably(self._folder / name, to_safetensors(tensors, about))
+
+
+def warning_about_start(start: Path) -> str:
+    """Return a warning if a checkpoint, which all members will get, has one member's own statistics; else nothing."""
+    if (member := metadata_in(start).get(OWN_STATISTICS_OF)) is None:
+        return ""
+    return printable(
+        f"warning: {start} has the statistics of batch norm of {member} alone, which describe that member's data, and "
+        "all members will get them; start from an export without --own-statistics"
+    )
+
+
+def _flat(statistics: Statistics) -> NDArray[np.float32]:
+    return np.concatenate([statistics[name].numbers().ravel() for name in sorted(statistics)], dtype=np.float32)
+
+
+def _read(path: Path) -> tuple[dict[str, RawTensor], dict[str, str]]:
+    content = np.frombuffer(bytearray(read_bytes(path, "this member's own statistics")), np.uint8)
+    try:
+        tensors, about = from_safetensors(content)
+        int(about["trained"])
+        for tensor in tensors.values():
+            tensor.numbers()  # fails if the file is cut short
+    except (KeyError, ValueError) as error:
+        raise StoreFailed(f"{path}: is damaged; remove it, and the other statistics of batch norm serve") from error
+    return tensors, about

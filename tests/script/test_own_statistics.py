@@ -1,0 +1,329 @@
+"""A site's own statistics of batch norm: what its script sees, and that the others get what they would have got."""
+
+import copy
+import io
+from contextlib import nullcontext
+from unittest.mock import Mock
+
+import numpy as np
+import pytest
+import torch
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel
+from torch.testing import assert_close
+
+import p2pfl
+from p2pfl.core.errors import InvalidConfig, StoreFailed
+from p2pfl.core.terms import TrainingTerms
+from p2pfl.learning.tensors.raw_tensor import RawTensor, to_safetensors
+from p2pfl.learning.tensors.raw_torch import raw_of
+from p2pfl.node.disk.own_statistics import SPARE_MODELS, Own, OwnStatisticsFiles
+from p2pfl.node.disk.run_files import BATCH_NORM_FOLDER, BEST_FILE
+from p2pfl.node.jobs.training.script.messages import Evaluate, Evaluated, TrainAnswer
+from p2pfl.script import frameworks
+from p2pfl.script.callbacks.rounds import TrainerRounds
+from p2pfl.script.links import opening
+from p2pfl.script.own_statistics import OwnStatistics
+from p2pfl.script.torch_weights import TorchWeights
+from tests.script.pipes import Pipes
+from tests.script.scanners import BATCHES, KeepingStandIn, alone, network, statistics_of, train
+from tests.script.small_loop import own_folder  # noqa: F401
+from tests.script.stand_in import Crash, run_ranks, verify_success
+
+NORMS = {
+    "batch norm": nn.BatchNorm1d(2),
+    "a slow momentum": nn.BatchNorm1d(2, momentum=0.01),
+    "momentum=None": nn.BatchNorm1d(2, momentum=None),
+    "SyncBatchNorm": nn.SyncBatchNorm(2),
+    "instance norm": nn.InstanceNorm1d(2, affine=True, track_running_stats=True),
+}
+
+
+def run(model, peer, work=train, **options):
+    """Return the first layer's statistics after each step."""
+    seen = []
+    with peer.as_peer(), p2pfl.join("bank", model, total_steps=peer.rounds, **options) as federation:
+        for _ in federation:
+            work(model)
+            federation.step()
+            seen.append(statistics_of((model["model"] if isinstance(model, dict) else model)[0]))
+    return seen
+
+
+def uploads(make, work=train, **options):
+    model = make()
+    peer = KeepingStandIn(frameworks.as_one_model(model), 4, folder=str(options))
+    run(model, peer, work, **options)
+    return [answer["tensors"] for answer in peer.answers]
+
+
+@pytest.mark.parametrize("norm", NORMS.values(), ids=NORMS)
+def test_the_script_sees_the_statistics_that_it_would_have_alone(norm):
+    model = network(norm)
+    seen = run(model, KeepingStandIn(model, 3), own_statistics=True)
+    assert_close(seen, [alone(norm, rounds) for rounds in (1, 2, 3)])
+
+
+def test_without_the_argument_the_script_sees_the_average_and_its_own_are_kept():
+    model = network()
+    peer = KeepingStandIn(model, 3)
+    run(model, peer)
+    assert torch.equal(model[0].running_mean, peer.tensors["0.running_mean"])
+    own = peer._statistics_files().of_model({name: raw_of(each) for name, each in peer.tensors.items()})
+    assert_close(torch.tensor(own.statistics["0.running_mean"].numbers()), alone(None, 3)[0])
+
+
+def freeze_late(model):
+    model.train()
+    if model[0].num_batches_tracked >= 2 * len(BATCHES):
+        model[0].eval()
+    train(model)
+
+
+def validate_first(model):
+    model.eval()(BATCHES[0])
+    train(model.train())
+
+
+def lower_momentum(model):
+    train(model)
+    model[0].momentum /= 2
+    train(model)
+
+
+def recompute(model):
+    train(model)
+    torch.optim.swa_utils.update_bn(BATCHES, model)
+
+
+@pytest.mark.parametrize(
+    ("norm", "work"),
+    [
+        *((norm, train) for norm in NORMS.values()),
+        *((None, work) for work in (freeze_late, validate_first, lower_momentum, recompute)),
+    ],
+)
+def test_the_uploads_are_exactly_those_without_the_argument(norm, work):
+    with_own, plain = (uploads(lambda: network(norm), work, own_statistics=each) for each in (True, False))
+    assert_close(with_own, plain, rtol=0, atol=0)
+
+
+def test_passes_without_gradients_before_the_training_change_the_uploads_only_by_rounding():
+    def work(model):
+        with torch.no_grad():
+            model(BATCHES[0])
+        train(model)
+
+    assert_close(uploads(network, work, own_statistics=True), uploads(network, work))
+
+
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")
+def test_a_model_that_calls_no_hooks_has_its_uploads_corrected():
+    def work(model):
+        scripted = torch.jit.script(model)  # It shares the model's tensors.
+        train(scripted)
+
+    assert_close(uploads(network, work, own_statistics=True), uploads(network, work))
+
+
+def test_a_layer_in_eval_mode_keeps_the_statistics_that_it_is_trained_with():
+    model = network()
+    model[0].eval()
+    model[0].running_mean += 4
+    peer = KeepingStandIn(model, 3)
+    peer.average = lambda _, trained: trained
+    assert [each[0].tolist() for each in run(model, peer, own_statistics=True)] == [[4, 4]] * 3
+
+
+def with_ema():
+    return {"model": network(), "ema": network().requires_grad_(False).eval()}
+
+
+def train_with_ema(models):
+    train(models["model"])
+    for average, trained in zip(*(models[key].state_dict().values() for key in ("ema", "model")), strict=True):
+        if average.is_floating_point():
+            average.lerp_(trained, 0.1)
+
+
+def test_an_ema_gets_the_statistics_of_its_model_and_uploads_the_plain_ones():
+    models = with_ema()
+    run(models, KeepingStandIn(frameworks.as_one_model(models), 3), train_with_ema, own_statistics=True)
+    assert_close(statistics_of(models["ema"][0]), alone(None, 3))
+    with_own, plain = (uploads(with_ema, train_with_ema, own_statistics=each) for each in (True, False))
+    assert_close(with_own, plain, rtol=0, atol=0)
+
+
+def test_a_fixed_teacher_keeps_its_statistics():
+    models = with_ema()
+    peer = KeepingStandIn(frameworks.as_one_model(models), 2)
+    run(models, peer, lambda models: train(models["model"]), own_statistics=True)
+    assert statistics_of(models["ema"][0]).tolist() == [[0, 0], [1, 1]]
+
+
+def test_a_restarted_script_and_one_that_joins_after_the_end_go_on_with_them():
+    peer = KeepingStandIn(network(), 4, crash_before=2)
+    with pytest.raises(Crash):
+        run(network(), peer, own_statistics=True)
+    assert_close(run(network(), peer, own_statistics=True), [alone(None, 3), alone(None, 4)])
+    late = network()
+    with peer.as_peer(), p2pfl.join("bank", late, total_steps=4, own_statistics=True) as federation:
+        for _ in federation:
+            train(late)
+    assert_close(statistics_of(late[0]), alone(None, 4))
+
+
+def test_a_round_that_is_repeated_counts_once():
+    model = network()
+    peer = KeepingStandIn(model, 2)
+    exchange = peer.exchange
+
+    def lose_update(answer, load):
+        if isinstance(answer, TrainAnswer):
+            raise Crash
+        return exchange(answer, load)
+
+    peer.exchange = lose_update
+    with pytest.raises(Crash):
+        run(model, peer, own_statistics=True)
+    peer.exchange = exchange
+    assert_close(run(network(), peer, own_statistics=True), [alone(None, 1), alone(None, 2)])
+
+
+def test_statistics_of_a_diverged_round_are_not_kept():
+    model = network()
+    peer = KeepingStandIn(model, 1)
+    run(model, peer, lambda model: (train(model), model[0].running_mean.fill_(torch.nan)))
+    assert peer._statistics_files().latest() is None
+
+
+def test_the_whole_model_can_be_copied_and_pickled_without_p2pfl():
+    def work(model):
+        torch.save(copy.deepcopy(model), file)
+        train(model)
+
+    file = io.BytesIO()
+    model = network(NORMS["instance norm"])
+    run(model, KeepingStandIn(model, 2), work, own_statistics=True)
+    assert b"p2pfl" not in file.getvalue()
+    assert not nn.modules.module._global_forward_pre_hooks
+
+
+def test_a_trainers_callback_takes_the_argument():
+    model = network()
+    with KeepingStandIn(model, 2).as_peer():
+        rounds = TrainerRounds("bank", model, [], 2, {"own_statistics": True})
+        while not rounds.is_finished:
+            rounds.begin_batch()
+            train(model)
+            rounds.steps.done += 1
+            rounds.next_round(None)
+        rounds.finish()
+    assert_close(statistics_of(model[0]), alone(None, 2))
+
+
+def test_over_ssh_the_peers_machine_keeps_them(monkeypatch):
+    model = network()
+    peer = KeepingStandIn(model, 3)
+    pipes = Pipes(lambda _: nullcontext(peer))
+    monkeypatch.setenv("P2PFL_VIA", "pipes")
+    monkeypatch.setattr(opening, "run_command", pipes.dial)
+    with peer.as_peer():
+        frameworks.open_link = opening.open_link  # `as_peer` restores it
+        with p2pfl.join("no-such-folder", model, own_statistics=True) as federation:
+            for round in federation:
+                train(model)
+                if round == 1:
+                    pipes.cut()
+    assert pipes.connections > 1
+    assert_close(statistics_of(model[0]), alone(None, 3))
+
+
+def ranks_with_own_inputs(rank):
+    model = network()
+    wrapped = DistributedDataParallel(model)
+    shifted = lambda batch: wrapped(batch + rank)  # noqa: E731
+    peer = KeepingStandIn(model, 3)
+    with peer.as_peer(), p2pfl.join("bank", wrapped, own_statistics=True) as federation:
+        for _ in federation:
+            for batch in BATCHES:
+                shifted(batch).square().mean().backward()
+            model[1].bias.data += 1
+    assert_close(statistics_of(model[0]), alone(None, 3))
+
+
+@pytest.mark.long
+def test_all_ranks_get_the_statistics_of_the_first(tmp_path):
+    verify_success(run_ranks(tmp_path, 2, ranks_with_own_inputs))
+
+
+@pytest.mark.parametrize(
+    ("shares", "training", "expected"),
+    [
+        (False, {}, Evaluated({"loss": 7, "dice": 7})),
+        (True, {}, Evaluated({"loss": 7, "dice": 7}, values={"loss": 0})),
+        (False, {"patience": 2}, Evaluated({"loss": 0, "dice": 7})),
+    ],
+)
+def test_what_others_get_of_an_evaluation_is_measured_with_the_average(shares, training, expected):
+    def evaluate(request, stage):
+        mean = model[0].running_mean[0].item()
+        return Evaluated({"loss": mean, "dice": mean}, values={"loss": mean} if request.shares else {})
+
+    model = network()
+    peer = KeepingStandIn(model, 2)
+    with peer.as_peer(**training):
+        own = {name: raw_of(each + 7) for name, each in peer.tensors.items() if "running" in name}
+        peer.store_statistics(own, 1)
+        statistics = OwnStatistics(peer, TorchWeights(model, []), is_wanted=True)
+        statistics.follow(peer.terms(), {name: name for name in peer.tensors})
+        assert statistics.evaluate(Mock(evaluate=evaluate), Evaluate(shares=shares), "now") == expected
+    assert model[0].running_mean[0] == 7
+
+
+def test_the_argument_is_refused_with_dp():
+    statistics = OwnStatistics(Mock(), TorchWeights(network(), []), is_wanted=True)
+    with pytest.raises(InvalidConfig, match="own_statistics=True does not work with differential privacy"):
+        statistics.follow(Mock(), {})
+
+
+def test_the_argument_is_refused_for_other_frameworks():
+    model = nn.Linear(1, 1)
+    arrays = {name: each.numpy() for name, each in model.state_dict().items()}
+    with KeepingStandIn(model, 1).as_peer(), pytest.raises(InvalidConfig, match="needs a model of PyTorch"):
+        p2pfl.join("bank", arrays, own_statistics=True)
+
+
+def mean_of(value):
+    return {"running_mean": RawTensor.of(np.full(2, value, np.float32))}
+
+
+def files_after(run, rounds, **training):
+    """Return the files of a job in which the average after round r has the mean r, and the site's own is 100 + r."""
+    files = OwnStatisticsFiles(run, TrainingTerms(**training))
+    for round in range(1, rounds + 1):
+        files.store(Own(mean_of(100 + round), round))
+        files.pair_with(mean_of(round), round)
+    return files
+
+
+def test_the_best_model_keeps_its_statistics_and_other_old_ones_go(tmp_path):
+    (tmp_path / BEST_FILE).write_bytes(b"".join(to_safetensors(mean_of(0), {"rounds": "2"})))
+    files = files_after(tmp_path, 30)
+    assert [files.of_model(mean_of(round)).rounds for round in (2, 3, 29, 31)] == [2, 30, 29, 30]
+    assert len(list((tmp_path / BATCH_NORM_FOLDER).iterdir())) == SPARE_MODELS + 3
+
+
+def test_early_stopping_finds_those_of_a_best_model_that_another_sum_has_rounded(tmp_path):
+    files = files_after(tmp_path, 30, patience=20)
+    assert files.pair_with(mean_of(9.00001), 31).rounds == 9
+
+
+def test_a_damaged_file_is_named(tmp_path):
+    files = files_after(tmp_path, 1)
+    path = tmp_path / BATCH_NORM_FOLDER / "1.safetensors"
+    path.write_bytes(path.read_bytes()[:-4])
+    with pytest.raises(StoreFailed, match=r"1\.safetensors: is damaged; remove it"):
+        files.of_model(mean_of(1))
+    path.unlink()
+    assert files.of_model(mean_of(1)).rounds == 1
