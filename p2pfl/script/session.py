@@ -360,6 +360,10 @@ class Session:
         self._key_of_name, self._reshaped_personal = match(self.weights, self.terms)
         self._constant_names = frozenset(self.terms.constants)
         self.evaluation.follow(self.terms.charter)
+        if self.terms.charter.budget is not None and is_torch_model(self.weights.model):
+            from p2pfl.learning.dp_sgd.private_layers import verify_layers_for_sums  # noqa: PLC0415 - imports torch
+
+            verify_layers_for_sums(self.weights.model, "p2pfl.join")
         self._statistics.follow(self.terms, self._key_of_name)
 
     def _verify_base(self) -> None:

@@ -132,6 +132,7 @@ def _charter(local_steps=2, shared_metrics=None, topology="groups", **training):
         privacy=None,
         is_script=True,
         is_private_script=False,
+        budget=None,
         is_evaluation=not training["rounds"],
         shared_metrics=shared_metrics or {},
     )

@@ -1,4 +1,4 @@
-"""Refuses the layers that DP-SGD cannot train, by name and with a replacement, and holds others still."""
+"""Refuses the layers that cannot be trained with noise, by name and with a replacement, and holds others still."""
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -9,6 +9,7 @@ from torch.nn.modules.batchnorm import _BatchNorm
 from torch.nn.modules.instancenorm import _InstanceNorm
 
 from p2pfl.core.errors import InvalidConfig
+from p2pfl.learning.dp_sgd.fixed_values import hidden_fixed_values, moved_by_noise_in_sums
 from p2pfl.learning.dp_sgd.isolated_model import in_mode
 from p2pfl.learning.dp_sgd.spectral_norms import iterates
 
@@ -33,11 +34,24 @@ def verify_layers(model: nn.Module, owner: str) -> None:
         refused = {
             name: reason for name, layer in model.named_modules() if layer not in fixed and (reason := _refusal(layer))
         }
+    _refuse(model, refused, f"{owner}: privacy.examples cannot train")
+
+
+def verify_layers_for_sums(model: nn.Module, owner: str) -> None:
+    """Check that no layer breaks under member-level DP, whose noise reaches each value of a trained parameter.
+
+    Raises:
+        InvalidConfig: the model has such a layer. `owner` is what the error calls the model.
+    """
+    _refuse(model, moved_by_noise_in_sums(model), f"{owner}: privacy.noise cannot train")
+
+
+def _refuse(model: nn.Module, refused: dict[str, str], opening: str) -> None:
     if refused:
         reason = next(iter(refused.values()))
         names = [name or type(model).__name__ for name in refused if refused[name] == reason]
         more = f" and {len(names) - _MAX_NAMES} more" if len(names) > _MAX_NAMES else ""
-        raise InvalidConfig(f"{owner}: privacy.examples cannot train {', '.join(names[:_MAX_NAMES])}{more}: {reason}")
+        raise InvalidConfig(f"{opening} {', '.join(names[:_MAX_NAMES])}{more}: {reason}")
 
 
 @contextmanager
@@ -89,4 +103,4 @@ def _refusal(layer: nn.Module) -> str:
             return "with noise, no gradient is sparse; set sparse=False"
     if any(isinstance(parameter, nn.UninitializedParameter) for parameter in parameters):
         return "a lazy layer takes its size from the data; give the size, as in nn.Linear"
-    return ""
+    return hidden_fixed_values(layer)

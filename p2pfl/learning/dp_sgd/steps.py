@@ -28,6 +28,7 @@ from p2pfl.crypto.masking.session_keys import SEED_BYTES
 from p2pfl.crypto.suite import Suite, suite
 from p2pfl.learning.dp_sgd.clipped_sum import PlainSum
 from p2pfl.learning.dp_sgd.example_gradients import ExampleGradients, Objective
+from p2pfl.learning.dp_sgd.fixed_values import fixed_values
 from p2pfl.learning.dp_sgd.isolated_model import in_mode, without_traces
 from p2pfl.learning.dp_sgd.noisy_sum import DEVIATION, verify_rounding, with_noise
 from p2pfl.learning.dp_sgd.private_layers import recurrent_on_cudnn, verify_layers
@@ -230,9 +231,12 @@ class PrivateGradients:
 
     def _set_gradients(self, total: torch.Tensor) -> None:
         parts = total.div_(self.divisor).split([parameter.numel() for parameter in self.parameters])
+        fixed = fixed_values(self._model)
         for parameter, part in zip(self.parameters, parts, strict=True):
             # In the parameter's own memory format, as autograd gives it.
             parameter.grad = torch.empty_like(parameter).copy_(part.view(parameter.shape).to(parameter.dtype))
+            if parameter in fixed:
+                parameter.grad.masked_fill_(fixed[parameter], 0)
 
     def take_note(self) -> str:
         """Return the notes that were not reported before. No noise protects them, so they are only for the operator."""

@@ -10,6 +10,7 @@ from p2pfl.core.text import quoted
 from p2pfl.crypto.charter.signing import charter_faults
 from p2pfl.gossip.group.feasibility import topology_faults
 from p2pfl.learning.constants import apply_constants, store_agreed_constants
+from p2pfl.learning.dp_sgd.private_layers import verify_layers_for_sums
 from p2pfl.learning.dp_sgd.steps import verify_model
 from p2pfl.learning.loading.members import task_of_member
 from p2pfl.learning.task import LoadedTask, Task, load_agreed_task, make_model
@@ -69,6 +70,8 @@ def task_faults(path: Path, charter: Charter) -> list[str]:
         verify_terms(task.task, charter.training, charter.averaging, charter.example_budget is not None)
         if charter.privacy is not None and charter.privacy.examples is not None:
             verify_model(make_model(task.task), charter.privacy.examples, charter.task.source)
+        if charter.budget is not None:
+            verify_layers_for_sums(make_model(task.task), f"{charter.task.source}.model")
     except InvalidConfig as error:
         faults.append(str(error))
     for name, sha256 in charter.training.files.items():
