@@ -35,6 +35,7 @@ from p2pfl.script.trial.link import open_trial_link
 from p2pfl.script.warning import warn
 
 if TYPE_CHECKING:
+    from p2pfl.script.privacy.output_probe import Scale
     from p2pfl.script.privacy.steps import Private
     from p2pfl.script.torch_weights import TorchWeights
 
@@ -396,6 +397,7 @@ class Joined:
         public_shapes: bool = False,
         held_out: Any = None,
         held_out_persons: Any = None,
+        outputs: "Scale | None" = None,
     ) -> "Private":
         """Return the steps of DP-SGD for a job with `--epsilon`. Call it once, before the loop over the rounds.
 
@@ -418,6 +420,8 @@ class Joined:
             held_out: rows like those of `dataset`, which only an evaluation job with `--epsilon` reads. `metrics` then
                 has the model's noisy metrics over all members' rows.
             held_out_persons: with `persons`, an id for each row of `held_out`. One row of each person is drawn.
+            outputs: what a classifier returns in `eval` mode: `"logits"`, `"probabilities"` or `"log-probabilities"`.
+                Needed only if a warning says that synthetic rows leave it unclear.
 
         Raises:
             InvalidConfig: the job has no DP-SGD, or a layer cannot be trained with it. Later: for a step that is not
@@ -437,7 +441,8 @@ class Joined:
             if (persons is None) != (held_out_persons is None):
                 raise InvalidConfig(BOTH_PERSONS)
             model = self._session.weights.model
-            self._session.evaluation.held_out = HeldOutRows(model, held_out, loss, held_out_persons, collate)
+            self._session.evaluation.held_out = HeldOutRows(model, held_out, loss, held_out_persons, collate, outputs)
+            self._session.evaluation.held_out.warn_if_unclear()
         self._session.private = PrivateRounds(
             cast("TorchWeights", self._session.weights),
             charter,
