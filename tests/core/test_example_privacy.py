@@ -11,7 +11,7 @@ from p2pfl.core.example_privacy import ORDERS, ExampleBudget, conversion_cost, l
 from p2pfl.core.terms import ExampleTerms, TrainingTerms
 from p2pfl.crypto.suite import suite
 from p2pfl.learning.dp_sgd.steps import ExampleNoise
-from p2pfl.node.disk.spending import total_epsilon
+from p2pfl.node.disk.spending import epsilon_of_steps
 
 DELTA = 1e-5
 
@@ -74,8 +74,7 @@ def test_a_job_costs_all_steps_that_its_epsilon_allows_and_five_fit_into_a_total
 def test_each_version_of_a_charter_pays_for_its_own_count():
     budget = budget_of(terms_for(3.0, 60))
     expected = integrated_epsilon(budget.noise, 0.25, 120, 20 / math.sqrt(3))
-    assert total_epsilon(budget, [(budget, 40)] * 3) == pytest.approx(expected, rel=1e-6)
-    assert total_epsilon(budget, [(budget, 40), (None, 0)]) == math.inf
+    assert epsilon_of_steps(budget.delta, [(budget, 40)] * 3) == pytest.approx(expected, rel=1e-6)
 
 
 @pytest.mark.parametrize("given", [{}, {"rate": 0.25, "samples_min": 100}])

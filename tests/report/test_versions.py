@@ -1,9 +1,12 @@
 """The results of a member whose charter has had several versions."""
 
+import math
+
 import pytest
 
 from p2pfl.commands.text.privacy import describe_spent
 from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.terms import TrainingTerms
 from p2pfl.core.trace import PeerFinished, RoundEnded
 from p2pfl.learning.task import make_model
 from p2pfl.learning.vector import save_model
@@ -85,3 +88,23 @@ def test_privacy_budgets_add_up_over_the_versions(tmp_path, monkeypatch):
     spent = spending.spendings(home, charter)
     assert spent.member.epsilon < 1.0 < spent.member.total == pytest.approx(charter.budget.spent(2 * rho))
     assert "MORE THAN THE BUDGET" in " ".join(describe_spent(spent))
+
+
+@pytest.mark.parametrize(
+    ("earlier", "person"),
+    [({"privacy": None}, None), ({"training": TrainingTerms(window=5)}, None), ({}, "patient")],
+    ids=["without DP", "without a bound", "for another unit"],
+)
+def test_versions_have_no_total_if_one_is_not_covered(tmp_path, monkeypatch, earlier, person):
+    terms = {
+        "training": {"rounds": 2},
+        "privacy": {"examples": {"epsilon": 3.0, "noise": 9.0, "clip": 1.0, "rate": 0.1}},
+    }
+    home = found(tmp_path, 3, "quadratics", terms)[0]
+    charter = load_charter(home.charter_path)
+    before = spending._Version(charter.model_copy(update={"version": 7, **earlier}), Spent(0, 1), person)
+    monkeypatch.setattr(spending, "_earlier_versions", lambda *_: [before])
+    monkeypatch.setattr(spending, "read_spent", lambda *_: Spent(0, 1))
+    spent = spending.spendings(home, charter)
+    assert (spent.example.total, spent.example.uncovered) == (math.inf, ("version 7",))
+    assert "NO LIMIT: this kind of DP does not cover the training under version 7" in " ".join(describe_spent(spent))

@@ -21,7 +21,8 @@ def describe_datasets(datasets: Iterable[Mapping[str, Any]]) -> Iterator[str]:
     Args:
         datasets: from `p2pfl.node.consortium.budget_report.dataset_budgets`. Each has these keys, among others:
 
-            budget, spent       its limit on epsilon, or None; and the epsilon of all its jobs, at `delta`
+            budget, spent       its limit on epsilon, or None; and what is charged to it, at `delta`
+            total_epsilon       the epsilon of all its jobs with DP; None if one is uncovered
             unit                whom these epsilons protect: `row` or `person`
             studies, trainings  what these two kinds of job have spent
             left                the fraction of the budget that remains; None without a budget
@@ -30,17 +31,19 @@ def describe_datasets(datasets: Iterable[Mapping[str, Any]]) -> Iterator[str]:
             policies            what the rules that approve trainings automatically have used of their own limit
     """
     for dataset in datasets:
-        yield f"dataset   {dataset['name']}: {_spent_text(dataset['spent'], dataset['budget'], dataset['unit'])}"
-        if dataset["studies"]["jobs"]:
+        yield f"dataset   {dataset['name']}: {_spent_text(dataset)}"
+        has_total = dataset["total_epsilon"] is not None
+        if has_total and dataset["studies"]["jobs"]:
             yield from (f"{NO_LABEL}{line}" for line in _parts_of_spending(dataset))
         if dataset["delta"] > SAFE_DELTA:
-            yield f"{NO_LABEL}that holds at delta {dataset['delta']:g}: of some earlier jobs only the epsilon is known"
+            claim = "that holds" if has_total else "the budget is still charged, and that holds"
+            yield f"{NO_LABEL}{claim} at delta {dataset['delta']:g}: of some earlier jobs only the epsilon is known"
         if dataset["left"] is not None and dataset["spent"]:
             yield f"{NO_LABEL}{math.floor(100 * dataset['left'])}% of the budget is left"
             yield f"{NO_LABEL}{HOW_EPSILONS_ADD}"
         for job, unit in dataset["uncovered"].items():
             yield f"{NO_LABEL}{job} is charged, but no epsilon covers what it shows of one {unit}"
-        if dataset["budget"] is not None and dataset["without_noise"]:
+        if (dataset["budget"] is not None or dataset["spent"]) and dataset["without_noise"]:
             jobs = counted(dataset["without_noise"], "job")
             yield f"{NO_LABEL}no epsilon covers {jobs} without DP that ran, or may have"
         if (policies := dataset["policies"]) is not None:
@@ -61,6 +64,9 @@ def _parts_of_spending(dataset: Mapping[str, Any]) -> Iterator[str]:
         yield f"training jobs: epsilon {rounded_up(dataset['trainings'])} together"
 
 
-def _spent_text(spent: float, budget: float | None, unit: str) -> str:
-    limit = "no budget is set" if budget is None else f"its budget is {budget:g}"
-    return f"jobs with DP have spent epsilon {rounded_up(spent)} in all, for each {unit}; {limit}"
+def _spent_text(dataset: Mapping[str, Any]) -> str:
+    total, unit = dataset["total_epsilon"], dataset["unit"]
+    limit = "no budget is set" if dataset["budget"] is None else f"its budget is {dataset['budget']:g}"
+    if total is None:
+        return f"jobs with DP have no total epsilon for one {unit}; {limit}"
+    return f"jobs with DP have spent epsilon {rounded_up(total)} in all, for each {unit}; {limit}"

@@ -3,6 +3,7 @@
 from collections.abc import Iterator
 
 from p2pfl.core.text import counted, quoted, rounded_up, size_text
+from p2pfl.core.total_epsilon import why_no_total
 from p2pfl.node.consortium.views import SHORT
 from p2pfl.node.monitoring.advice import script_step
 from p2pfl.node.upkeep.overview import DatasetStatus, Overview
@@ -56,7 +57,9 @@ def _describe_dataset(dataset: DatasetStatus) -> str:
         text = f"{', '.join(dataset.unreadable)} CANNOT BE READ"
     if dataset.budget is None:
         return text
-    return f"{text}; epsilon {rounded_up(dataset.spent)} of {dataset.budget:g} spent for each {dataset.unit}"
+    if dataset.total_epsilon is None:
+        return f"{text}; no total epsilon: {why_no_total(dataset.uncovered)}"
+    return f"{text}; epsilon {rounded_up(dataset.total_epsilon)} of {dataset.budget:g} spent for each {dataset.unit}"
 
 
 def _short(ids: list[str]) -> str:

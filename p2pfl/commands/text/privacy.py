@@ -16,6 +16,7 @@ from p2pfl.core.charter import BaseCharter, Charter
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.privacy import Budget, epsilon_of, noise_for
 from p2pfl.core.text import counted
+from p2pfl.core.total_epsilon import named
 from p2pfl.gossip.contribution import min_survivors, noise_of
 from p2pfl.gossip.group.grouping import group_sizes
 from p2pfl.node.disk.spending import Spending, Spendings
@@ -151,8 +152,8 @@ def describe_spent(spent: Spendings) -> Iterator[str]:
 
 def _describe_total(spent: Spending) -> Iterator[str]:
     """Yield a line if earlier versions of the charter add to the epsilon that is spent under the present one."""
-    if math.isinf(spent.total):
-        yield "in all    NO LIMIT: an earlier version of the charter trained without this kind of DP"
+    if spent.uncovered:
+        yield f"in all    NO LIMIT: this kind of DP does not cover the training under {named(spent.uncovered)}"
     elif spent.total != spent.epsilon:
         beyond = ", MORE THAN THE BUDGET of this one" if spent.total > spent.budget else ""
         yield f"in all    epsilon {spent.total:.4g} together with the earlier versions of the charter{beyond}"

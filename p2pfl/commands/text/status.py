@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from p2pfl.commands.common import PHASES
 from p2pfl.commands.text.change import change_line
 from p2pfl.core.text import counted, elapsed_text, printable, round_text, size_text
+from p2pfl.core.total_epsilon import named
 from p2pfl.node.disk.spending import Spendings
 from p2pfl.node.monitoring.member_status import Status
 from p2pfl.node.monitoring.paths import Paths
@@ -109,7 +110,9 @@ def _describe_budgets(privacy: Spendings) -> Iterator[str]:
             continue
         left = counted(spent.rounds_left, "round")
         yield f"privacy   epsilon {spent.epsilon:.4g} of {spent.budget:g} spent for {what}; {left} left"
-        if spent.total != spent.epsilon:
+        if spent.uncovered:
+            yield f"          no total: this kind of DP does not cover the training under {named(spent.uncovered)}"
+        elif spent.total != spent.epsilon:
             yield f"          epsilon {spent.total:.4g} together with the earlier versions of the charter"
 
 

@@ -16,6 +16,7 @@ from pathlib import Path
 from p2pfl.core.errors import InvalidConfig, RemoteError
 from p2pfl.core.ledger import TERMS_FILE, Approve, End, Sign, Start
 from p2pfl.core.text import rounded_up
+from p2pfl.core.total_epsilon import Total, named
 from p2pfl.core.verdict import Judgment
 from p2pfl.crypto.charter.comparison_code import comparison_code, is_code
 from p2pfl.crypto.charter.signing import charter_faults
@@ -72,7 +73,8 @@ class Audit:
         rounds: for a training, in how many rounds each member states that it took part: `least` to `most` of `rounds`.
         warnings: for each training whose members report different models, who reports which.
         total_epsilon: of a job with DP together with those that it continues, at the member where that is largest.
-            None if it continues none, or the file shows no DP for one of them.
+            None if it continues none, or if a job is `uncovered`.
+        uncovered: the jobs of that chain for which the file shows no bound, or only one for another unit.
     """
 
     consortium: str
@@ -96,6 +98,7 @@ class Audit:
     rounds: dict[str, dict[str, int]] = field(default_factory=dict)
     warnings: list[str] = field(default_factory=list)
     total_epsilon: float | None = None
+    uncovered: list[str] = field(default_factory=list)
 
 
 def audit(path: Path, model: Path | None = None, codes: Sequence[str] = ()) -> Audit:
@@ -289,8 +292,9 @@ def _check_job(report: Audit, ledger: Ledger, passport: Passport) -> str:
     report.facts = kind_named(proposal.kind).facts(audited)
     report.judgment = judgment_of(audited)
     if proposal.continues is not None and kind_named(proposal.kind).cost(charter):
-        report.total_epsilon = chain_epsilon(ledger, job.id, report.sealed_by)
-        report.facts.append(_total_fact(report.total_epsilon))
+        total = chain_epsilon(ledger, job.id, report.sealed_by)
+        report.total_epsilon, report.uncovered = total.epsilon, list(total.uncovered)
+        report.facts.append(_total_fact(total, job.id))
     report.approvals = {
         name: "policy" if each.policy else "person" for name, each in sorted(participants.members.items())
     }
@@ -311,10 +315,13 @@ def _check_job(report: Audit, ledger: Ledger, passport: Passport) -> str:
     return end.result
 
 
-def _total_fact(epsilon: float | None) -> Fact:
-    if epsilon is None:
-        return Fact("noise", "in total", "no bound: it continues a job for which this file shows no DP of this unit")
-    return Fact("noise", "in total", f"epsilon {rounded_up(epsilon)} with the jobs that it continues")
+def _total_fact(total: Total, job: str) -> Fact:
+    if total.epsilon is not None:
+        return Fact("noise", "in total", f"epsilon {rounded_up(total.epsilon)} with the jobs that it continues")
+    if f"job {job[:8]}" in total.uncovered:
+        return Fact("noise", "in total", f"no bound: this file shows none for {named(total.uncovered)}")
+    earlier = named(total.uncovered)
+    return Fact("noise", "in total", f"no bound: it continues {earlier}, for which this file shows none of this unit")
 
 
 def _members_naming(job: JobEntries, participants: Participants, result: str) -> tuple[str, ...]:

@@ -10,16 +10,17 @@ from typing import Any, NamedTuple
 from p2pfl.core.ledger import Approve, Sign
 from p2pfl.core.privacy_account import Account, Charge, delta_spent, epsilon_spent
 from p2pfl.core.text import counted, rounded_up
+from p2pfl.core.total_epsilon import why_no_total
 from p2pfl.gossip.consortium.costs import RHO, Cost, studies_spent
 from p2pfl.gossip.consortium.exposure import exposure
 from p2pfl.node.consortium.budgets import charges_of, jobs_without_noise, policy_total
 from p2pfl.node.consortium.charges import (
     DIVERGENCES,
-    charge_of,
     limits_with_person,
+    planned,
     reserved_on,
-    signed_charge,
     spent_on,
+    total_of,
 )
 from p2pfl.node.consortium.dataset_names import names_of, other_budgets
 from p2pfl.node.consortium.ledger_file import LedgerFile
@@ -47,6 +48,7 @@ def dataset_budgets(file: LedgerFile) -> list[dict[str, Any]]:
         spent = spent_on(file, name)
         charges = charges_of(spent)
         budget = file.home.dataset(name).limits.epsilon
+        together = total_of(spent, file.home.dataset(name))
         total = policy_total(file, name)
         policies = None
         if total is not None:
@@ -61,12 +63,13 @@ def dataset_budgets(file: LedgerFile) -> list[dict[str, Any]]:
             "name": name,
             "budget": budget,
             "spent": epsilon_spent(charges),
+            "total_epsilon": together.epsilon,
             "unit": unit_of(limits_with_person(file.home.dataset(name))),
             "delta": delta_spent(charges),
             "trainings": epsilon_spent(tuple(charge for charge in charges if charge.rho is None)),
             "studies": studies_spent(each.cost for each in spent)._asdict(),
             "left": None if budget is None else Account(budget, charges).left,
-            "uncovered": {each.name: each.lacks for each in spent if each.lacks},
+            "uncovered": together.uncovered,
             "without_noise": jobs_without_noise(file, name),
             "policies": policies,
             "warnings": warnings,
@@ -85,21 +88,30 @@ def spending_with(file: LedgerFile, dataset: Dataset, cost: Cost) -> str:
     budget = dataset.limits.epsilon
     charges = (*charges_of(spent), Charge.of_rho(cost[RHO]))
     left = 0 if budget is None else math.floor(100 * Account(budget, charges).left)
-    return f"with it, all studies of {dataset.name} have epsilon {epsilons}; {left}% of the budget is left"
+    total = f"with it, all studies of {dataset.name} have epsilon {epsilons}"
+    if uncovered := total_of([each for each in spent if RHO in each.cost], dataset).uncovered:
+        total = _no_total(dataset, uncovered)
+    return f"{total}; {left}% of the budget is left"
 
 
 def total_with(file: LedgerFile, dataset: Dataset, job: Job[Any], jobs: int = 1) -> str:
     """Return a line on what a dataset will have spent with so many jobs like this one; empty if it has no DP."""
-    kind = kind_named(job.kind)
-    if not (cost := kind.cost(job.charter)):
+    if not kind_named(job.kind).cost(job.charter):
         return ""
-    charge = charge_of(kind, job.charter, dataset.limits) or signed_charge(cost)
-    reserved = reserved_on(file, dataset.name, job.charter.name)
-    charges = charges_of(spent_on(file, dataset.name)) + reserved + (charge,) * jobs
-    total = f"with it, all jobs with DP on {dataset.name} have epsilon {rounded_up(epsilon_spent(charges))}"
+    spent = [*spent_on(file, dataset.name), *reserved_on(file, dataset.name, job.charter.name)]
+    spent += [planned(job, dataset)] * jobs
+    total = total_of(spent, dataset)
+    if total.epsilon is None:
+        line = _no_total(dataset, total.uncovered)
+    else:
+        line = f"with it, all jobs with DP on {dataset.name} have epsilon {rounded_up(total.epsilon)}"
     if dataset.limits.epsilon is None:
-        return total
-    return f"{total}; {math.floor(100 * Account(dataset.limits.epsilon, charges).left)}% of the budget is left"
+        return line
+    return f"{line}; {math.floor(100 * Account(dataset.limits.epsilon, charges_of(spent)).left)}% of the budget is left"
+
+
+def _no_total(dataset: Dataset, uncovered: dict[str, str]) -> str:
+    return f"the jobs with DP on {dataset.name} have no total epsilon; {why_no_total(uncovered)}"
 
 
 def missing_spending(file: LedgerFile, dataset: str) -> Iterator[str]:

@@ -43,7 +43,7 @@ def charges_of(spent: Iterable[Spent]) -> tuple[Charge, ...]:
 
 
 def epsilon_spent_on(file: LedgerFile, dataset: str) -> float:
-    """Return the epsilon of all jobs with noise on a dataset together."""
+    """Return what is charged to a dataset's budget. Only `total_of` says whether that bounds anything."""
     return epsilon_spent(charges_of(spent_on(file, dataset)))
 
 
@@ -116,7 +116,7 @@ def _verify_fits(
     if charge is None:
         raise InvalidConfig(f"{what}, and {_why_unbounded(kind, charter, dataset.limits, request)}")
     account = Account(budget, charges_of(spent_on(file, dataset.name, except_version)))
-    reserved = reserved_on(file, dataset.name, charter.name)
+    reserved = charges_of(reserved_on(file, dataset.name, charter.name))
     planned = Account(budget, account.charges + reserved + (charge,) * (jobs - 1))
     if account.takes(charge) and not planned.takes(charge):
         raise InvalidConfig(

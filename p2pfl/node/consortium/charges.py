@@ -9,7 +9,7 @@ The first of these that exists counts:
 So a charge outlives a deleted job, and comes back with the ledger after a restore.
 """
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from typing import Any, NamedTuple
@@ -20,7 +20,8 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.example_privacy import ORDERS
 from p2pfl.core.ledger import Approve, Sign
 from p2pfl.core.privacy import rho_for, study_epsilon
-from p2pfl.core.privacy_account import Charge
+from p2pfl.core.privacy_account import Charge, epsilon_spent
+from p2pfl.core.total_epsilon import EVERY_UNIT, ROW, Part, Total, total_epsilon, unit_for
 from p2pfl.gossip.consortium.costs import RHO, Cost, SignedJob, signed_jobs
 from p2pfl.gossip.consortium.entries import charter_name
 from p2pfl.node.consortium.dataset_names import names_of
@@ -28,8 +29,8 @@ from p2pfl.node.consortium.job_objects import open_job
 from p2pfl.node.consortium.ledger_file import LedgerFile
 from p2pfl.node.disk.dataset import PERSON, Dataset
 from p2pfl.node.disk.spending import REPLACEMENT_FACTOR
-from p2pfl.node.disk.training_starts import ROW, has_begun, recorded_start, unit_of
-from p2pfl.node.jobs.kind import Kind, kind_named
+from p2pfl.node.disk.training_starts import has_begun, recorded_start, unit_of
+from p2pfl.node.jobs.kind import Job, Kind, approved_person, kind_named
 
 DIVERGENCES = "divergences"
 """The key in the conditions of a training's approval that has its Renyi divergences, by order."""
@@ -44,13 +45,36 @@ class Spent(NamedTuple):
         name: such as `job 1a2b3c4d` or `version 2`.
         cost: what the member has signed.
         charge: what the account counts.
-        lacks: the unit that the job does not bound, though it is charged: `row` or `person`; else empty.
+        unit: what the charge bounds; see `p2pfl.core.total_epsilon`. None if the job is charged without a known bound.
     """
 
     name: str
     cost: Cost
     charge: Charge
-    lacks: str = ""
+    unit: str | None = EVERY_UNIT
+
+
+def total_of(spent: Iterable[Spent], dataset: Dataset) -> Total:
+    """Return the epsilon of these jobs together, for the unit that a dataset protects now."""
+    parts = [Part(each.name, each.charge if each.unit else None, each.unit or ROW) for each in spent]
+    return total_epsilon(parts, unit_for(dataset.person_column()), epsilon_spent)
+
+
+def approved_unit(cost: Cost, conditions: Mapping[str, Any], person: str | None) -> str:
+    """Return the unit of the charge in an approval's conditions. `person` is the column that the job samples by."""
+    # Without such a column, only noise in sums gives a bound for persons.
+    is_of_sums = "example" not in cost or conditions.get(BOUND, {}).get("unit") == PERSON
+    return EVERY_UNIT if person is None and is_of_sums else unit_for(person)
+
+
+def planned(job: Job[Any], dataset: Dataset) -> Spent:
+    """Return what a training with noise would spend, if this member approved it now on a dataset."""
+    kind = kind_named(job.kind)
+    cost = kind.cost(job.charter)
+    if (charge := charge_of(kind, job.charter, dataset.limits)) is None:
+        return Spent("this job", cost, signed_charge(cost), None)
+    unit = approved_unit(cost, record_of(charge, dataset.limits), kind.person(job.charter, dataset))
+    return Spent("this job", cost, charge, unit)
 
 
 def charge_of(kind: Kind[Any], charter: BaseCharter, limits: DatasetLimits) -> Charge | None:
@@ -110,16 +134,20 @@ def spent_on(file: LedgerFile, dataset: str, except_version: str = "") -> list[S
     return spent
 
 
-def reserved_on(file: LedgerFile, dataset: str, except_charter: str = "") -> tuple[Charge, ...]:
-    """Return the charges of the open jobs in series that this member has approved, and not yet signed."""
+def reserved_on(file: LedgerFile, dataset: str, except_charter: str = "") -> list[Spent]:
+    """Return the open jobs in series that this member has approved with a charge, and not yet signed."""
     names = names_of(file, dataset)
-    charges = []
+    reserved = []
     for job in file.open_jobs():
         approval = job.first(Approve, file.me)
         is_to_come = job.first(Sign, file.me) is None and charter_name(job.id) != except_charter
-        if job.series is not None and is_to_come and approval is not None and approval.dataset in names:
-            charges.append(recorded_charge(approval.conditions))
-    return tuple(filter(None, charges))
+        if job.series is None or not is_to_come or approval is None or approval.dataset not in names:
+            continue
+        if (charge := recorded_charge(approval.conditions)) is not None:
+            cost = {"example": charge.epsilon}
+            unit = approved_unit(cost, approval.conditions, approved_person(approval))
+            reserved.append(Spent(f"job {job.id[:8]}", cost, charge, unit))
+    return reserved
 
 
 def own_trainings(file: LedgerFile) -> Iterator[tuple[str, Charter]]:
@@ -132,32 +160,39 @@ def own_trainings(file: LedgerFile) -> Iterator[tuple[str, Charter]]:
 def _spent_by_job(file: LedgerFile, job: SignedJob, limits: DatasetLimits) -> Spent:
     name = f"job {job.id[:8]}"
     if RHO in job.cost:
-        return Spent(name, job.cost, Charge.of_rho(job.cost[RHO]))
+        started = recorded_start(file.home.path, job.id)  # Releases before 0.10 have not recorded a study's unit.
+        unit = EVERY_UNIT if started is None else _unit_of_start(started, limits)
+        return Spent(name, job.cost, Charge.of_rho(job.cost[RHO]), unit)
     bound = job.conditions.get(BOUND, {"unit": ROW, "colluders": 1})  # Release 0.3 has recorded neither.
+    sampled = job.conditions.get(PERSON)
     # Noise in sums may not hold against more colluders than the dataset had at the approval.
-    charge = recorded_charge(job.conditions) if bound["colluders"] >= limits.colluders else None
-    if charge is None and (terms := _signed_terms(file, job)) is not None:
-        charge = _row_charge(*terms, limits)
-        if charge is None:
-            return Spent(name, job.cost, signed_charge(job.cost), ROW)
-    sampled = job.conditions.get(PERSON)  # Another column, such as that of visits, may have named other units.
-    bounds_persons = bound["unit"] == PERSON if sampled is None else sampled == limits.person
-    lacks = PERSON if unit_of(limits) == PERSON and not bounds_persons else ""
-    return Spent(name, job.cost, charge or signed_charge(job.cost), lacks)
+    if bound["colluders"] >= limits.colluders and (charge := recorded_charge(job.conditions)) is not None:
+        return Spent(name, job.cost, charge, approved_unit(job.cost, job.conditions, sampled))
+    if (terms := _signed_terms(file, job)) is not None and (charge := _row_charge(*terms, limits)) is not None:
+        return Spent(name, job.cost, charge, approved_unit(job.cost, {}, sampled))
+    return Spent(name, job.cost, signed_charge(job.cost), None)
 
 
 def _spent_by_version(file: LedgerFile, digest: str, charter: Charter, limits: DatasetLimits) -> Spent:
     kind = kind_named("training")
     name = f"version {charter.version}"
     cost = kind.cost(charter)
-    unit = recorded_start(file.home.path, digest)
+    started = recorded_start(file.home.path, digest)
     # A training that has begun without a record is of an earlier release, which sampled rows.
-    is_to_come = unit is None and digest == file.ledger.present and not has_begun(file.home.run_path, charter)
-    if (unit == PERSON or is_to_come) and (charge := charge_of(kind, charter, limits)) is not None:
-        return Spent(name, cost, charge)
+    if started is None and digest == file.ledger.present and not has_begun(file.home.run_path, charter):
+        started = unit_of(limits)
+    if started == PERSON and (charge := charge_of(kind, charter, limits)) is not None:
+        return Spent(name, cost, charge, _unit_of_start(PERSON, limits) if charter.can_sample_persons else EVERY_UNIT)
     if (charge := _row_charge(kind, charter, limits)) is None:
-        return Spent(name, cost, signed_charge(cost), ROW)
-    return Spent(name, cost, charge, PERSON if unit_of(limits) == PERSON else "")
+        return Spent(name, cost, signed_charge(cost), None)
+    return Spent(name, cost, charge, approved_unit(cost, {}, None))
+
+
+def _unit_of_start(started: str, limits: DatasetLimits) -> str:
+    """Return the unit in a start's record. That names no column, so its persons count as the dataset's."""
+    if started != PERSON:
+        return ROW
+    return unit_for(limits.person) if isinstance(limits.person, str) else PERSON
 
 
 def _row_charge(kind: Kind[Any], charter: BaseCharter, limits: DatasetLimits) -> Charge | None:

@@ -108,7 +108,7 @@ class StandingMetrics(Collector):
             budgets = {name: epsilon for name, epsilon in limits.items() if epsilon is not None}
         spent = {name: epsilon_spent_on(file, name) for name in budgets}
         yield _gauge("p2pfl_dataset_epsilon_budget", "Privacy budget of a dataset.", "dataset", budgets)
-        yield _gauge("p2pfl_dataset_epsilon_spent", "Epsilon of all jobs on a dataset.", "dataset", spent)
+        yield _gauge("p2pfl_dataset_epsilon_spent", "Epsilon charged to a dataset.", "dataset", spent)
 
     def _waiting_changes(self) -> int:
         """Return how many drafts of the charter's next version wait for this member's signature."""

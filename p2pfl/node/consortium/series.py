@@ -14,6 +14,7 @@ from p2pfl.core.privacy_account import epsilon_spent
 from p2pfl.core.terms.series import MAX_SERIES, Parameters, SeriesTerms
 from p2pfl.core.terms.shared import EXAMPLES
 from p2pfl.core.text import rounded_up, time_text
+from p2pfl.core.total_epsilon import ROW, Part, total_epsilon
 from p2pfl.gossip.consortium.ledger import JobEntries
 from p2pfl.gossip.consortium.limits import APPROVAL_SECONDS
 from p2pfl.gossip.consortium.participants import proposal_of
@@ -112,9 +113,10 @@ def approval_facts(job: Job[Any], count: int) -> list[Fact]:
     """Return what an approval of `count` jobs like this one adds to the facts of one."""
     kind = kind_named(job.kind)
     charge = charge_of(kind, job.charter, DatasetLimits())
+    epsilon = total_epsilon([Part("this job", charge)] * count, ROW, epsilon_spent).epsilon
     cost = "nothing bounds what these jobs show of one row"
-    if charge is not None:
-        cost = f"epsilon {rounded_up(epsilon_spent((charge,) * count))} for these jobs together, reserved on approval"
+    if epsilon is not None:
+        cost = f"epsilon {rounded_up(epsilon)} for these jobs together, reserved on approval"
     lapse = f"for jobs that have not begun by {time_text(time.time() + APPROVAL_SECONDS)}"
     return [Fact("noise", "total cost", cost), Fact("members", "it lapses", lapse)]
 

@@ -6,11 +6,15 @@ Under member-level DP each upload costs `rho`, in zero-concentrated DP. Under re
 import math
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
+from functools import partial
+from typing import NamedTuple
 
 from p2pfl.core.charter import Charter
 from p2pfl.core.example_privacy import ORDERS, ExampleBudget
 from p2pfl.core.ids import PeerId
+from p2pfl.core.noise_bypass import bypasses_local_noise
 from p2pfl.core.privacy_account import best_epsilon
+from p2pfl.core.total_epsilon import EVERY_UNIT, Part, Total, total_epsilon, unit_for
 from p2pfl.node.disk.charter_file import load_any_charter
 from p2pfl.node.disk.home import Home
 from p2pfl.node.disk.person_file import person_of_run
@@ -32,7 +36,8 @@ class Spending:
         epsilon: what is spent.
         steps: the number of uploads, or of local steps, that were charged.
         rounds_left: the number of training rounds that can still be paid for.
-        total: the epsilon of this and all earlier versions; infinite if one of them trained without this kind of DP.
+        total: the epsilon of this and all earlier versions; infinite if one of them is `uncovered`.
+        uncovered: the versions that trained without this kind of DP, without a bound, or for another unit.
     """
 
     budget: float
@@ -41,6 +46,7 @@ class Spending:
     steps: int
     rounds_left: int
     total: float = 0.0
+    uncovered: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True)
@@ -62,6 +68,27 @@ class Spendings:
     unit: str = "row"
 
 
+class _Version(NamedTuple):
+    """The training under one version of the charter. `person` is the column by which it sampled."""
+
+    charter: Charter
+    spent: Spent
+    person: str | None
+
+    @property
+    def name(self) -> str:
+        return f"version {self.charter.version}"
+
+    def of_sums(self) -> Part[float]:
+        return Part(self.name, None if self.charter.budget is None else self.spent.rho)
+
+    def of_steps(self) -> Part[tuple[ExampleBudget, int]]:
+        budget = self.charter.example_budget
+        if budget is None or bypasses_local_noise(self.charter):
+            return Part(self.name, None)
+        return Part(self.name, (budget, self.spent.steps), unit_for(self.person))
+
+
 def spendings(home: Home, charter: Charter) -> Spendings | None:
     """Return what a member has spent; None if the charter has no budgets, or if it does not list the member.
 
@@ -73,41 +100,37 @@ def spendings(home: Home, charter: Charter) -> Spendings | None:
         return None
     spent = read_spent(home.run_path / STATE_FOLDER, charter.hash(), PeerId(entry.peer_id))
     of_this_version = spendings_of(charter, spent)
-    versions = [(charter, spent), *earlier_spending(home, charter)]
+    person = person_of_run(home, charter)
+    versions = [_Version(charter, spent, person), *_earlier_versions(home, charter)]
 
     member = of_this_version.member
     if member is not None and (budget := charter.budget) is not None:
         # In zCDP, costs add up (Bun and Steinke 2016, arXiv 1605.02065).
-        all_have_noise = all(version.budget is not None for version, _ in versions)
-        total = budget.spent(sum(cost.rho for _, cost in versions)) if all_have_noise else math.inf
-        member = replace(member, total=total)
+        sums = [version.of_sums() for version in versions]
+        member = _with_total(member, total_epsilon(sums, EVERY_UNIT, lambda rhos: budget.spent(sum(rhos))))
     example = of_this_version.example
     if example is not None and len(versions) > 1 and (example_budget := charter.example_budget) is not None:
-        total = total_epsilon(example_budget, [(version.example_budget, cost.steps) for version, cost in versions])
-        example = replace(example, total=total)
-    unit = "row" if person_of_run(home, charter) is None else "person"
-    return replace(of_this_version, member=member, example=example, unit=unit)
+        steps = [version.of_steps() for version in versions]
+        add = partial(epsilon_of_steps, example_budget.delta)
+        example = _with_total(example, total_epsilon(steps, unit_for(person), add))
+    return replace(of_this_version, member=member, example=example, unit="row" if person is None else "person")
 
 
-def total_epsilon(present: ExampleBudget, versions: Iterable[tuple[ExampleBudget | None, int]]) -> float:
-    """Return the epsilon of one example over all versions of a charter; infinite if one of them has no noise.
+def _with_total(spending: Spending, total: Total) -> Spending:
+    epsilon = math.inf if total.epsilon is None else total.epsilon
+    return replace(spending, total=epsilon, uncovered=tuple(total.uncovered))
 
-    Their divergences add up, each with its own noisy count.
 
-    Args:
-        present: the budget of the present version.
-        versions: each version's budget, and the local steps that were made under it.
-    """
+def epsilon_of_steps(delta: float, versions: Iterable[tuple[ExampleBudget, int]]) -> float:
+    """Return the epsilon of so many local steps under each budget. Each version has its own noisy count."""
     totals = dict.fromkeys(ORDERS, 0.0)
     for budget, steps in versions:
-        if budget is None:
-            return math.inf
         for order, divergence in zip(ORDERS, budget.divergences(steps), strict=True):
             totals[order] += divergence
-    return best_epsilon(totals, present.delta) if any(totals.values()) else 0.0
+    return best_epsilon(totals, delta) if any(totals.values()) else 0.0
 
 
-def earlier_spending(home: Home, present: Charter) -> Iterator[tuple[Charter, Spent]]:
+def _earlier_versions(home: Home, present: Charter) -> Iterator[_Version]:
     """Yield each earlier charter under which this member's peer has trained, and what it spent under it.
 
     Raises:
@@ -120,7 +143,8 @@ def earlier_spending(home: Home, present: Charter) -> Iterator[tuple[Charter, Sp
         # charter can stand in.
         charter = present if home_then is None else load_any_charter(home_then.charter_path)
         if owner is not None and isinstance(charter, Charter) and charter.rounds:
-            yield charter, read_spent(run / STATE_FOLDER, bytes.fromhex(owner.charter), PeerId(owner.peer))
+            spent = read_spent(run / STATE_FOLDER, bytes.fromhex(owner.charter), PeerId(owner.peer))
+            yield _Version(charter, spent, None if home_then is None else person_of_run(home_then, charter))
 
 
 def spendings_of(charter: Charter, spent: Spent) -> Spendings:

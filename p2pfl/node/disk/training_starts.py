@@ -3,6 +3,8 @@
     ledger/starts/ID          the unit that the noise protects: `row` or `person`
     ledger/starts/ID.ended    empty: the training must not go on, because the folder was restored
 
+A study with noise has such a record too, only for its unit.
+
 ID is the job's, or the hash of a charter that trains by itself. The record lies beside the ledger, so it survives the
 removal of the run folder, which has the noisy count and the steps.
 """
@@ -15,6 +17,7 @@ from pathlib import Path
 from p2pfl.core.charter import Charter
 from p2pfl.core.config import DEFAULT_DATASET, DatasetLimits
 from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.total_epsilon import ROW
 from p2pfl.node.disk.dataset import PERSON
 from p2pfl.node.disk.home import Home
 from p2pfl.node.disk.person_file import PERSON_FILE
@@ -23,7 +26,6 @@ from p2pfl.node.disk.store import has_record, make_folder, read_text, replace_du
 from p2pfl.node.disk.upload_log import read_owner
 
 STARTS_FOLDER = "ledger/starts"
-ROW = "row"
 
 
 def unit_of(limits: DatasetLimits) -> str:
@@ -35,6 +37,11 @@ def recorded_start(home: Path, training: str) -> str | None:
     """Return the unit with which a training in a member's folder has begun; None without a record."""
     path = home / STARTS_FOLDER / training
     return read_text(path, "the record of a training's start").strip() if has_record(path) else None
+
+
+def record_start(home: Path, job: str, unit: str) -> None:
+    make_folder(home / STARTS_FOLDER)
+    replace_durably(home / STARTS_FOLDER / job, [f"{unit}\n".encode()])
 
 
 def end_training(home: Path, training: str) -> None:
@@ -111,5 +118,4 @@ class Starts:
         return charter.privacy is not None and has_account
 
     def _record(self, unit: str) -> None:
-        make_folder(self.home / STARTS_FOLDER)
-        replace_durably(self.home / STARTS_FOLDER / self.training, [f"{unit}\n".encode()])
+        record_start(self.home, self.training, unit)

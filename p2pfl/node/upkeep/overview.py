@@ -4,9 +4,10 @@ import os
 from collections import Counter
 from dataclasses import dataclass
 
+from p2pfl.core.privacy_account import epsilon_spent
 from p2pfl.core.text import printable
-from p2pfl.node.consortium.budgets import epsilon_spent_on
-from p2pfl.node.consortium.charges import limits_with_person
+from p2pfl.node.consortium.budgets import charges_of
+from p2pfl.node.consortium.charges import limits_with_person, spent_on, total_of
 from p2pfl.node.consortium.followed_commands import answer_step, needs_start_by_hand
 from p2pfl.node.consortium.ledger_file import LedgerFile
 from p2pfl.node.consortium.peer_state import read_peer_state
@@ -34,8 +35,10 @@ class DatasetStatus:
         path: its table's file; empty if it has no local file.
         unreadable: its files that are missing, or that this user cannot read.
         budget: its privacy budget, as epsilon; None if it has no limit.
-        spent: the epsilon of all jobs with DP on it.
-        unit: whom `budget` and `spent` protect: `row` or `person`.
+        spent: the epsilon that is charged to it.
+        unit: whom `budget` protects: `row` or `person`.
+        total_epsilon: the epsilon of all jobs with DP on it; None if one is `uncovered`.
+        uncovered: by the name of each charged job that does not bound it, `row` or `person`.
     """
 
     name: str
@@ -44,6 +47,8 @@ class DatasetStatus:
     budget: float | None
     spent: float
     unit: str
+    total_epsilon: float | None
+    uncovered: dict[str, str]
 
 
 @dataclass(frozen=True)
@@ -180,10 +185,12 @@ def _failed_scripts(file: LedgerFile) -> dict[str, str]:
 
 
 def _dataset_status(file: LedgerFile, dataset: Dataset) -> DatasetStatus:
-    spent = epsilon_spent_on(file, dataset.name)
+    jobs = spent_on(file, dataset.name)
+    spent, total = epsilon_spent(charges_of(jobs)), total_of(jobs, dataset)
     path = local_files(dataset).get("path", "")
     unit = unit_of(limits_with_person(dataset))
-    return DatasetStatus(dataset.name, path, unreadable_files(dataset), dataset.limits.epsilon, spent, unit)
+    budget, unreadable = dataset.limits.epsilon, unreadable_files(dataset)
+    return DatasetStatus(dataset.name, path, unreadable, budget, spent, unit, total.epsilon, total.uncovered)
 
 
 def local_files(dataset: Dataset) -> dict[str, str]:

@@ -32,6 +32,7 @@ from p2pfl.node.disk.dataset import Dataset
 from p2pfl.node.disk.kept_answers import KeptDialect, notes_on_answers, unconfirmed_notes, with_confirmed_answers
 from p2pfl.node.disk.noise_journal import NoiseJournal
 from p2pfl.node.disk.table_warnings import keep_table_warnings
+from p2pfl.node.disk.training_starts import record_start, recorded_start, unit_of
 from p2pfl.node.jobs.kind import Checked, JobFailed, OwnJob, Values
 from p2pfl.studies.answer import Answer
 from p2pfl.studies.catalog import StudyCharter
@@ -196,6 +197,8 @@ def noisy_sums(job: OwnJob[StudyCharter], rho: float) -> OwnSums:
     rows, persons, notes = read_noisy(study.terms, job.dataset.table_path(), charter.columns, options, person)
     keep_table_warnings(job.folder, [*unconfirmed_notes(job.home.path, _without_test_table(job.dataset)), *notes])
     is_row_used = study.takes_part(rows, persons)  # bool [rows], with at most one row of each person
+    if recorded_start(job.home.path, job.id) is None:
+        record_start(job.home.path, job.id, unit_of(job.dataset.limits))
     journal = NoiseJournal(job.home.path, job.id)
     start = journal.count_start()
     if start >= MAX_STARTS:

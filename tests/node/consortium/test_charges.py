@@ -181,7 +181,7 @@ def test_a_training_of_the_release_stays_charged_and_covers_no_person(released):
     settings = released.folder / "peer.toml"
     settings.write_text(settings.read_text().replace("person = false", 'person = "customer"'))
     budget = budget_of(Consortium(released.folder), "recent")
-    assert budget == before | {"unit": "person", "uncovered": {"job c132732b": "person"}}
+    assert budget == before | {"unit": "person", "total_epsilon": None, "uncovered": {"job c132732b": "person"}}
     assert "job c132732b is charged, but no epsilon covers what it shows of one person" in "".join(
         describe_datasets([budget])
     )

@@ -21,6 +21,7 @@ from p2pfl.web.language import reword
 from p2pfl.web.verdict import training_verdict
 from tests.living import BANKS
 from tests.node.consortium.offline import Offline
+from tests.web.browser import Browser
 
 PERSONS = {"path": "loans.csv", "epsilon": 8.0, "person": "customer"}
 ROWS = {"path": "loans.csv", "epsilon": 8.0, "person": False}
@@ -214,3 +215,30 @@ def test_the_settings_of_a_job_have_the_column_of_its_approval(banks):
     job = signed(banks)
     banks = with_settings(banks, "bank-b", datasets={"loans": ROWS})
     assert home_of(banks["bank-b"].job(job.id).in_force()).data["person"] == "customer"
+
+
+@pytest.mark.parametrize(("name", "then", "unit"), [("bank-c", "customer", "person"), ("bank-b", False, "row")])
+def test_nothing_states_a_total_over_jobs_for_different_units(banks, p2pfl, name, then, unit):
+    first = f"job {signed(banks).id[:8]}"
+    banks = with_settings(banks, name, datasets={"loans": PERSONS | {"person": then}})
+    second, told = proposed(banks), []
+    page = Browser(banks.folders[name]).enter()
+    assert f"没有 ε 能约束 {first}" in page.ask(f"zh/jobs/{second.id}").text
+    assert "have no total" in page.ask("en/").text
+    banks[name].job(second.id).approve(confirm=lambda *shown: told.extend(shown[-1].notes))
+    (line,) = (line for line in told if "jobs with DP" in line)
+    assert f"no total epsilon; no epsilon covers what {first} can show of one {unit}" in line
+    (budget,) = json.loads(p2pfl("privacy", banks.folders[name], "--json"))["datasets"]
+    assert (budget["total_epsilon"], budget["uncovered"]) == (None, {first: unit})
+    for command in ("privacy", "status"):
+        printed = p2pfl(command, banks.folders[name])
+        assert "no total epsilon" in printed
+        assert first in printed
+
+
+def test_a_job_without_a_bound_gets_no_total_at_its_approval(banks):
+    told = []
+    settings = {"target": "default", "columns": ["age", "debt"], "training": {"window": 5}}
+    banks["bank-a"].propose(**settings, confirm=lambda *shown: told.extend(shown[-1].notes))
+    (line,) = (line for line in told if "jobs with DP" in line)
+    assert line.endswith("no total epsilon; no epsilon covers what this job can show of one row")

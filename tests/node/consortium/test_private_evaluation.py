@@ -5,6 +5,7 @@ import runpy
 import shutil
 import subprocess
 import sys
+import warnings
 from contextlib import ExitStack
 from pathlib import Path
 from unittest.mock import Mock
@@ -283,3 +284,25 @@ def test_four_members_train_evaluate_and_continue_with_restarts(tmp_path, monkey
     assert auc > 0.6
     assert metrics["auc"] == pytest.approx(auc, abs=0.08)
     assert metrics["observed_rate"] == pytest.approx(y.mean(), abs=0.025)
+
+
+def test_a_chain_with_a_job_without_a_bound_has_no_total(tmp_path, p2pfl):
+    banks = Offline(make_consortium(tmp_path, BANKS[:3]))
+    weak = finish(banks, banks["bank-a"].propose(like=trial_in(tmp_path, epsilon=30)))
+    record = finish(banks, banks["bank-a"].propose(continues=weak, epsilon=3)).passport(tmp_path / "record")
+    assert (audit(record).total_epsilon, audit(record).uncovered) == (None, [f"job {weak.id[:8]}"])
+    assert f"no bound: it continues job {weak.id[:8]}" in p2pfl("verify", record)
+
+
+def test_a_script_hears_of_unclear_outputs_before_it_connects_and_can_say_them(evaluation, monkeypatch):
+    model = torch.nn.Sequential(torch.nn.Linear(2, 1), torch.nn.Sigmoid())
+    arguments = {"loss": torch.nn.BCEWithLogitsLoss(), "held_out": [(torch.ones(2), torch.ones(1))]}
+    with StandIn(model, 0).as_peer(), monkeypatch.context() as patch:
+        patch.setattr(peer_link, "parse_charter", lambda *_: evaluation.terms().charter)
+        for outputs, count in (None, 1), ("probabilities", 0):
+            federation = join("bank", model)
+            with warnings.catch_warnings(record=True, action="always") as given:
+                federation.private([], outputs=outputs, **arguments)
+            assert sum("only the loss" in str(each.message) for each in given) == count
+            federation._session.has_started = True
+            federation.close()

@@ -19,6 +19,7 @@ from collections.abc import Iterator
 from functools import partial
 
 from p2pfl.core.charter import Charter
+from p2pfl.core.noise_bypass import bypasses_local_noise, bypasses_noise, mixes_rows
 from p2pfl.core.privacy import Budget, epsilon_of
 from p2pfl.core.table_terms import TableTerms
 from p2pfl.core.terms import PROTECTION, WEIGHT_CLASSES, AveragingTerms, ExampleTerms, TrainingTerms
@@ -110,9 +111,7 @@ def _weak_sharing(charter: Charter) -> Iterator[Weakness]:
 def has_local_bound(charter: Charter) -> bool:
     """Return whether the noise in a member's own steps bounds what it sends, whatever the other members do."""
     terms = None if charter.privacy is None else charter.privacy.examples
-    if terms is None or charter.training.window:  # In a window, the number of steps can depend on a row.
-        return False
-    return _is_strong_enough(terms.epsilon, terms.delta) and not _bypasses_noise(charter)
+    return terms is not None and _is_strong_enough(terms.epsilon, terms.delta) and not bypasses_local_noise(charter)
 
 
 def unprotected_persons(charter: Charter, dataset: Dataset) -> tuple[str, ...]:
@@ -157,25 +156,6 @@ def _is_strong_enough(epsilon: float, delta: float) -> bool:
     return epsilon <= SAFE_EPSILON and delta <= SAFE_DELTA
 
 
-def _mixes_rows(charter: Charter) -> bool:
-    """Return whether one row can change how other rows are used, which noise for single rows does not cover.
-
-    That is so in versions 1 and 2 of the built-in task `tabular`. They choose the held-out rows by position, and one
-    cell can make them refuse the whole table.
-    """
-    return charter.task.source == "tabular" and not charter.task.is_tabular_3
-
-
-def _bypasses_noise(charter: Charter) -> bool:
-    """Return whether a proposer can learn a cell of a table in a way that the noise does not cover.
-
-    With the setting `privacy.examples.samples_min`, others learn how many rows a member trains on. The proposer chooses
-    the target and its classes, and so can make that number depend on one person's cell.
-    """
-    shows_count = charter.example_budget is not None and not charter.hides_examples
-    return _mixes_rows(charter) or (charter.task.is_tabular_3 and shows_count)
-
-
 def _claim_for_rows(charter: Charter, *, has_persons: bool) -> str:
     """Return what the noise in local steps guarantees; empty if it gives no bound."""
     terms = None if charter.privacy is None else charter.privacy.examples
@@ -210,7 +190,7 @@ def _claim_for_members(charter: Charter) -> str:
     if (
         budget is None
         or not _is_strong_enough(max(budget.epsilon, _row_epsilon(budget)), budget.delta)
-        or _bypasses_noise(charter)
+        or bypasses_noise(charter)
     ):
         return ""
     claim = (
@@ -245,7 +225,7 @@ def _weak_noise(charter: Charter) -> Iterator[Weakness]:
     if privacy.examples is not None and charter.training.window:
         consequence = "your update shows how many steps fit into that time, which can depend on a row"
         yield _without_noise("training.window", consequence)
-    if _mixes_rows(charter):
+    if mixes_rows(charter):
         yield _without_noise("task.sha256", "in this version of tabular, one row can change how others are used")
 
 
