@@ -28,8 +28,8 @@ OWN_TABLE = replace(
     OWN_TRANSFORMER,
     problem="the model's inputs seem to come from the DataFrame {name}, and nothing checks that its columns have the "
     "same order, categories and scale at each member",
-    advice="prepare them with p2pfl.fit(transformer, rows), or compare them with "
-    "same={{'columns': list(frame.columns)}}; same={{}} turns this warning off",
+    advice="prepare them with p2pfl.fit(transformer, rows), or compare the encoded columns' names with "
+    "same={{'columns': [...]}}; same={{}} turns this warning off",
 )
 OWN_FEATURES = replace(
     OWN_TRANSFORMER,
@@ -76,7 +76,7 @@ def _finding(weights: Weights) -> Mistake | None:
 def _held_objects() -> Iterator[tuple[str, Any]]:
     """Yield the script's variables and then what they hold, each with the name of its variable."""
     waiting = deque((name, value, 0) for scope in _scopes() for name, value in list(scope.items()))
-    seen = set()
+    seen: set[int] = set()
     while waiting and len(seen) < _MAX_OBJECTS:
         name, value, depth = waiting.popleft()
         if id(value) in seen or str(name).startswith("__"):
