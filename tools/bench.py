@@ -53,6 +53,7 @@ NAMES = (
     "script_round",
     "lost_averages",
     "script_mistakes",
+    "own_statistics",
 )
 ARGUMENTS = {"noisy_studies": ("--draws", "200", "--large-draws", "50")}
 

@@ -52,7 +52,7 @@ def open_model(
             del trained  # A large model should not be in memory twice.
             trained = load_trained(folder, member, finetuned=True)
         if own_statistics:
-            trained = with_own_statistics(trained)
+            trained = with_own_statistics(trained, is_last=not best)
         if job is not None:
             trained = replace(trained, stated=job.figures(), reported=job.reported_models())
         return _open_training(trained, finetuned=finetuned, is_last=not (unfinished or best))

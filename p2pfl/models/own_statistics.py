@@ -2,9 +2,11 @@
 
 from dataclasses import replace
 
+from safetensors.torch import load_file
+
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.learning.tensors.raw_torch import raw_of, tensor_of
-from p2pfl.node.disk.own_statistics import OWN_STATISTICS_OF, OwnStatisticsFiles
+from p2pfl.node.disk.own_statistics import OWN_STATISTICS_OF, OwnStatisticsFiles, misjudged_average
 from p2pfl.report.trained_model import TrainedModel
 
 NOT_WITH_DP = "--own-statistics does not work with differential privacy, because those have no noise; leave it out"
@@ -12,10 +14,14 @@ NONE_KEPT = (
     "--own-statistics: {member} has none from this job; they need a script with a model of PyTorch, whose batch norm "
     "is trained and averaged, under p2pfl 0.10.0 or later; leave the option out"
 )
+NOT_JUDGED = (
+    "this is the last average, which this member's held-out data has rejected with the averaged statistics; validate "
+    "it with its own, since a member may also have cheated; --best takes the earlier model"
+)
 
 
-def with_own_statistics(trained: TrainedModel) -> TrainedModel:
-    """Put them into `trained.model`, and return that with its origin.
+def with_own_statistics(trained: TrainedModel, *, is_last: bool) -> TrainedModel:
+    """Put them into `trained.model`, and return that with its origin. `is_last` is False for `--best`.
 
     Raises:
         InvalidConfig: the job has DP, or its script has kept no statistics.
@@ -23,14 +29,21 @@ def with_own_statistics(trained: TrainedModel) -> TrainedModel:
     charter = trained.run.charter
     if charter.privacy is not None:
         raise InvalidConfig(NOT_WITH_DP)
+    run = trained.peer.home.run_path
+    origin = dict(trained.origin)
+    if is_last and "best_rounds" in origin and (average := misjudged_average(run, charter.training)) is not None:
+        tensors = trained.model.state_dict(keep_vars=True)
+        for name, values in load_file(average).items():
+            tensors[name].data = values
+        origin |= {"best_rounds": origin["rounds"], "warning": NOT_JUDGED}
     buffers = dict(trained.model.named_buffers(remove_duplicate=False))
-    files = OwnStatisticsFiles(trained.peer.home.run_path, charter.training)
+    files = OwnStatisticsFiles(run, charter.training)
     own = files.of_model({name: raw_of(buffer) for name, buffer in buffers.items()})
     if own is None:
         raise InvalidConfig(NONE_KEPT.format(member=trained.peer.name))
     for name in own.statistics.keys() & buffers.keys():
         buffers[name].data = tensor_of(own.statistics[name]).to(buffers[name].dtype)
-    origin = {**trained.origin, OWN_STATISTICS_OF: trained.peer.name, "own_statistics_rounds": str(own.rounds)}
+    origin |= {OWN_STATISTICS_OF: trained.peer.name, "own_statistics_rounds": str(own.rounds)}
     return replace(trained, origin=origin)
 
 

@@ -7,16 +7,23 @@ those of the model with the averaged statistics. So no other member has to agree
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.terms import TrainingTerms
+from p2pfl.learning.tensors.raw_tensor import RawTensor, read_raw_tensors
+from p2pfl.node.disk.own_statistics import misjudged_average
+from p2pfl.node.disk.run_files import PEERS_FOLDER
 from p2pfl.node.jobs.training.script.messages import Evaluate, Evaluated
-from p2pfl.script.links.peer_link import KeepsStatistics, Link, Terms
+from p2pfl.script.links.peer_link import KeepsStatistics, Link, Load, Terms
 from p2pfl.script.links.tensor_keys import is_personal
+from p2pfl.script.mistakes.far_statistics import FarStatistics
 from p2pfl.script.model.leaves import is_torch_model
 from p2pfl.script.model.weights import Weights
 from p2pfl.script.role import own_role
 from p2pfl.script.sharing.evaluation import Evaluation
+from p2pfl.script.warning import warn
 
 if TYPE_CHECKING:
     from p2pfl.script.model.norm_layers import NormLayers
@@ -36,27 +43,31 @@ class OwnStatistics:
 
     Args:
         is_wanted: the argument `own_statistics` of `p2pfl.join`.
+        is_first_rank: true also for a script without ranks.
     """
 
-    def __init__(self, link: Link, weights: Weights, *, is_wanted: bool) -> None:
+    _training: TrainingTerms
+
+    def __init__(self, link: Link, weights: Weights, *, is_wanted: bool, is_first_rank: bool = True) -> None:
         self._link = link if isinstance(link, KeepsStatistics) else None
         self._weights = weights
-        self._is_wanted = is_wanted
+        self.is_wanted = is_wanted
         self._layers: NormLayers | None = None
         """None if the job averages no statistics, or has DP."""
-        self._shares_loss = False
         self._has_told_trial = False
+        # A trial measures what own statistics gain, and needs no guess.
+        self._far = FarStatistics() if is_first_rank and not is_wanted and own_role() is None else None
 
     def follow(self, terms: Terms, key_of_name: Mapping[str, str]) -> None:
         """Work under these terms. Raises `InvalidConfig` if the script has asked for what they rule out."""
         charter = terms.charter
         is_torch = is_torch_model(self._weights.model)
-        if self._is_wanted and not is_torch:
+        if self.is_wanted and not is_torch:
             raise InvalidConfig(ONLY_TORCH)
-        if self._is_wanted and charter.privacy is not None:
+        if self.is_wanted and charter.privacy is not None:
             raise InvalidConfig(NOT_WITH_DP)
         self._layers = None
-        self._shares_loss = charter.training.loss_patience is not None
+        self._training = charter.training
         if self._link is None or not is_torch or charter.privacy is not None:
             return
         from p2pfl.script.model.norm_layers import NormLayers  # noqa: PLC0415 - imports torch
@@ -67,9 +78,8 @@ class OwnStatistics:
 
     def note_result(self) -> None:
         """Note that the model has been loaded with the job's result."""
-        if self._is_wanted:
-            self._note_loaded(rounds=None)
-            self._show()
+        self._note_loaded(rounds=None)
+        self._show()
 
     @contextmanager
     def round(self, round: int) -> Iterator[None]:
@@ -86,35 +96,42 @@ class OwnStatistics:
     def evaluate(self, evaluation: Evaluation, request: Evaluate, stage: str) -> Evaluated:
         """Evaluate a model that has just been loaded. What others get is measured with the averaged statistics."""
         self._note_loaded(request.after_rounds)
-        has_two_models = self._is_wanted and self._layers is not None and self._layers.has_own
-        if not (has_two_models and (request.shares or self._shares_loss)):
+        shares_loss = self._training.loss_patience is not None
+        has_two_models = self.is_wanted and self._layers is not None and self._layers.has_own
+        if not (has_two_models and (request.shares or shares_loss)):
             self._show()
             return evaluation.evaluate(request, stage)
         plain = evaluation.evaluate(request, stage=None)
         self._show()  # Last, since `evaluate=` may be where the script saves.
         metrics = dict(evaluation.evaluate(replace(request, shares=False), stage).metrics)
-        if self._shares_loss and "loss" in plain.metrics:
+        if shares_loss and "loss" in plain.metrics:
             metrics["loss"] = plain.metrics["loss"]
         return replace(plain, metrics=metrics)
 
-    def tell_trial(self, evaluation: Evaluation) -> None:
-        """In a trial's federated copy, evaluate the result once more, with the site's own statistics."""
+    def tell_trial(self, evaluation: Evaluation, load: Load, result: Mapping[str, RawTensor]) -> None:
+        """In a trial's federated copy, evaluate the model that `export --own-statistics` would write."""
         role = own_role()
         if role is None or role.mode != "federated" or self._layers is None or self._has_told_trial:
             return
         self._has_told_trial = True
-        if not self._is_wanted:
+        if (average := misjudged_average(Path(role.trial, PEERS_FOLDER, role.peer), self._training)) is not None:
+            load(read_raw_tensors(average))
             self._note_loaded(rounds=None)
-            self._layers.show_own()
+        self._layers.show_own()
         metrics = evaluation.evaluate(Evaluate(), stage=None).metrics if evaluation.is_on else {}
-        role.tell("own_statistics", metrics=metrics, is_deployed=self._is_wanted)
-        if not self._is_wanted:
-            self._layers.show_average()
+        role.tell("own_statistics", metrics=metrics, is_deployed=self.is_wanted)
+        load(result)
+        self.note_result()
 
     def _note_loaded(self, rounds: int | None) -> None:
-        if self._link is not None and self._layers is not None:
-            self._layers.take_own(self._link.own_statistics(self._layers.take_average(), rounds))
+        if self._link is None or self._layers is None:
+            return
+        average = self._layers.take_average()
+        own = self._link.own_statistics(average, rounds)
+        self._layers.take_own(own)
+        if self._far is not None and (mistake := self._far.mistake_in(average, own, self._layers.initial_shares)):
+            warn(mistake)
 
     def _show(self) -> None:
-        if self._is_wanted and self._layers is not None:
+        if self.is_wanted and self._layers is not None:
             self._layers.show_own()

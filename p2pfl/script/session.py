@@ -110,7 +110,7 @@ class Session:
         self.window = Window(0, self._ranks)
         self._has_warned_of_window = False
         self.evaluation = Evaluation(weights, evaluate, self._ranks)
-        self._statistics = OwnStatistics(link, weights, is_wanted=own_statistics)
+        self._statistics = OwnStatistics(link, weights, is_wanted=own_statistics, is_first_rank=self.is_first_rank)
         self._read_charter()
         self._replaced = ReplacedBuffers()
         if has_summed:
@@ -212,8 +212,8 @@ class Session:
             yield from self._discarded_rounds(self.training.rounds - 1)
         self._end_private()
         last_model = self.load_result()
+        self._statistics.tell_trial(self.evaluation, self._load, last_model)
         self.weights.note_result()
-        self._statistics.tell_trial(self.evaluation)
         self.watch.end_loop(self._link, last_model)
         self.evaluation.end(self._link)
 
@@ -401,6 +401,7 @@ class Session:
             has_summed=self._has_summed,
             unit=None if self.private is None else self.private.unit,
             total_steps=self.total_steps,
+            own_statistics=self._statistics.is_wanted,
             described=self.described,
         )
 

@@ -2,6 +2,7 @@
 
 import copy
 import io
+import re
 from contextlib import nullcontext
 from unittest.mock import Mock
 
@@ -23,6 +24,7 @@ from p2pfl.node.jobs.training.script.messages import Evaluate, Evaluated, TrainA
 from p2pfl.script import frameworks
 from p2pfl.script.callbacks.rounds import TrainerRounds
 from p2pfl.script.links import opening
+from p2pfl.script.mistakes.far_statistics import FarStatistics
 from p2pfl.script.own_statistics import OwnStatistics
 from p2pfl.script.torch_weights import TorchWeights
 from tests.script.pipes import Pipes
@@ -37,6 +39,7 @@ NORMS = {
     "SyncBatchNorm": nn.SyncBatchNorm(2),
     "instance norm": nn.InstanceNorm1d(2, affine=True, track_running_stats=True),
 }
+SETTLED = alone(None, 30)
 
 
 def run(model, peer, work=train, **options):
@@ -242,12 +245,11 @@ def test_over_ssh_the_peers_machine_keeps_them(monkeypatch):
 def ranks_with_own_inputs(rank):
     model = network()
     wrapped = DistributedDataParallel(model)
-    shifted = lambda batch: wrapped(batch + rank)  # noqa: E731
     peer = KeepingStandIn(model, 3)
     with peer.as_peer(), p2pfl.join("bank", wrapped, own_statistics=True) as federation:
         for _ in federation:
             for batch in BATCHES:
-                shifted(batch).square().mean().backward()
+                wrapped(batch + rank).square().mean().backward()
             model[1].bias.data += 1
     assert_close(statistics_of(model[0]), alone(None, 3))
 
@@ -327,3 +329,46 @@ def test_a_damaged_file_is_named(tmp_path):
         files.of_model(mean_of(1))
     path.unlink()
     assert files.of_model(mean_of(1)).rounds == 1
+
+
+def on_a_scale(factor, shift=0.0):
+    """Return the average with two members whose inputs are `factor` times this member's, plus `shift`."""
+
+    def average(name, trained):
+        if not name.startswith("0.running"):
+            return trained
+        is_variance = name.endswith("var")
+        own = SETTLED[int(is_variance)]
+        others = own * factor**2 if is_variance else own * factor + shift
+        left = 0.9 ** len(BATCHES)
+        return trained + (1 - left) * 2 / 3 * (others - own)
+
+    return average
+
+
+@pytest.mark.parametrize(
+    ("average", "options", "warning"),
+    [
+        (on_a_scale(16), {}, r"standard deviations are 0\.0\d+ times the average's in the layer 0\)"),
+        (on_a_scale(1 / 16), {}, r"standard deviations are 1\.7 times"),
+        (on_a_scale(1, shift=6), {}, r"means are 1\.\d standard deviations off"),
+        (on_a_scale(1.2), {}, None),
+        (on_a_scale(16), {"own_statistics": True}, None),
+    ],
+)
+def test_short_rounds_do_not_hide_statistics_that_are_far_from_the_average(average, options, warning, recwarn):
+    model = network()
+    peer = KeepingStandIn(model, 20)
+    peer.average = average
+    run(model, peer, **options)
+    given = [str(each.message) for each in recwarn if "far from the average" in str(each.message)]
+    assert [bool(re.search(warning, text)) for text in given] == ([] if warning is None else [True])
+
+
+def test_an_average_that_still_holds_the_initial_variances_of_slow_members_is_not_far():
+    watch = FarStatistics()
+    own = {"running_mean": raw_of(torch.zeros(2)), "running_var": raw_of(torch.full([2], 0.01))}
+    for round in range(30):
+        average = own | {"running_var": raw_of(torch.full([2], 0.01 + 0.6**round))}
+        for _ in ("evaluation", "training"):
+            assert watch.mistake_in(average, own, {"running_var": 0.0}) is None

@@ -2,6 +2,7 @@
 
     batch-norm/latest.safetensors   those after the last round that the script has trained
     batch-norm/12.safetensors       those of the twelfth model that it has received, and that model's averaged ones
+    batch-norm/evaluated            empty; it exists if the last script had `own_statistics=True`
 
 A model is recognized by its averaged statistics, and not by its round: early stopping returns to an earlier model
 without saying which. The script's link writes these files. They never leave the member.
@@ -19,7 +20,7 @@ from p2pfl.core.errors import StoreFailed
 from p2pfl.core.terms import TrainingTerms
 from p2pfl.core.text import printable
 from p2pfl.learning.tensors.raw_tensor import RawTensor, from_safetensors, to_safetensors
-from p2pfl.node.disk.run_files import BATCH_NORM_FOLDER, BEST_FILE
+from p2pfl.node.disk.run_files import AVERAGE_FILE, BATCH_NORM_FOLDER, BEST_FILE, MODEL_FILE
 from p2pfl.node.disk.start_file import metadata_in
 from p2pfl.node.disk.store import make_folder, read_bytes, replace_durably
 
@@ -31,6 +32,7 @@ OWN_STATISTICS_OF = "own_statistics_of"
 SPARE_MODELS = 8
 """So many of the newest models keep their statistics. A restart, or the choice of a best model, lags by about two."""
 _LATEST = "latest.safetensors"
+_EVALUATED = "evaluated"
 _AVERAGE = ".average"
 """No name in a model begins with a dot."""
 _ROUNDING = {"bfloat16": 2.0**-7, "float16": 2.0**-10}
@@ -129,6 +131,27 @@ class OwnStatisticsFiles:
     def _write(self, name: str, tensors: Statistics, about: Mapping[str, str]) -> None:
         make_folder(self._folder)
         replace_durably(self._folder / name, to_safetensors(tensors, about))
+
+
+def note_script(run: Path, *, evaluates_own: bool) -> None:
+    """Note with which statistics the script that has connected evaluates, and so lets its member judge averages."""
+    path = run / BATCH_NORM_FOLDER / _EVALUATED
+    if evaluates_own:
+        make_folder(path.parent)
+        replace_durably(path, [])
+    else:
+        path.unlink(missing_ok=True)
+
+
+def misjudged_average(run: Path, training: TrainingTerms) -> Path | None:
+    """Return the file of the last average, if the member has rejected it without trying its own statistics.
+
+    A site with another scanner often does, and then ends with an early model. Personal layers would not fit that file.
+    """
+    is_rejected = "best_rounds" in metadata_in(run / MODEL_FILE)
+    if not is_rejected or (run / BATCH_NORM_FOLDER / _EVALUATED).exists() or training.traits.shares_a_part:
+        return None
+    return run / AVERAGE_FILE if (run / AVERAGE_FILE).exists() else None
 
 
 def warning_about_start(start: Path) -> str:

@@ -37,6 +37,7 @@ class NormLayers:
 
     Attributes:
         names: those of the statistics, in the order of the model's layers.
+        initial_shares: for those that training has updated, how much the site's own still hold of their first value.
     """
 
     def __init__(self, model: nn.Module, key_of_name: Mapping[str, str]) -> None:
@@ -58,6 +59,7 @@ class NormLayers:
         self._twins = _twins_in(model, others)
         self._paths |= {name: path for path, name in others.items() if name in self._twins}
         self.names = list(self._paths)
+        self.initial_shares: dict[str, float] = {}
         self._average: _Values = {}
         self._own: _Values = {}
         self._counts: dict[str, int] = {}
@@ -130,6 +132,9 @@ class NormLayers:
         trained = _copied(buffers)
         left = self._left()
         own = {name: _rebased(name, trained[name], left[name], self._average, self._own) for name in self.names}
+        for name in self._layers:
+            if not torch.equal(trained[name], self._average[name]):
+                self.initial_shares[name] = self.initial_shares.get(name, 1.0) * left[name]
         # An EMA of the statistics forgets the average too slowly. One that has not moved belongs to a fixed teacher.
         moved = [name for name in self._twins if not torch.equal(trained[name], self._average[name])]
         own |= {name: own[self._twins[name]] for name in moved if self._twins[name] in own}

@@ -45,6 +45,7 @@ class Hello:
         unit: what `federation.private` samples, and `examples` then counts; None without it.
         total_steps: that argument of `p2pfl.join`, or a trainer's epochs. It stays with the peer.
         described: by key, the digests of what the model says of itself; see `described.py`.
+        own_statistics: that argument of `p2pfl.join`. It stays with the peer.
     """
 
     examples: int | None
@@ -59,6 +60,7 @@ class Hello:
     unit: Unit | None = None
     total_steps: PositiveInt | None = None
     described: Annotated[Mapping[str, Digest], Field(max_length=MAX_DESCRIBED)] = field(default_factory=dict)
+    own_statistics: bool = False
 
 
 @dataclass
