@@ -6,6 +6,8 @@ wider       programs of other kinds, and pretrained MiniLM if you give --banking
 unseen      pretrained E5, with --banking77; choose nothing on it, so that it stays a fair test
 fashion     all of Fashion-MNIST, also with the short rounds that a trial advises
 group-norm  whether group norm serves its CNN better than batch norm
+scanners    real trials among three sites whose images differ: each site against training alone
+verdicts    how often a trial finds a gain or a loss between equally good models
 step        the outer step's time, and whether members agree on its result
 harm, cost  shared moments: their harm beside a mistaken or malicious member, and their traffic and time
 trial       whether real peers compute the same as this benchmark, and what they send
@@ -25,7 +27,7 @@ from typing import Any
 
 import torch
 from harness.calibration import report
-from learning import accuracy_programs, accuracy_step, moments_cost
+from learning import accuracy_programs, accuracy_scanners, accuracy_step, accuracy_verdicts, moments_cost
 from learning.accuracy_fashion import DEBIAN_FOLDER, fashion, with_group_norm
 from learning.accuracy_harm import CASES, score_of
 from learning.accuracy_members import federate
@@ -153,6 +155,49 @@ def summarize_losses(runs: Sequence[Run]) -> Measured:
     return {"stress": {"runs": runs}}, targets
 
 
+def measure_scanners(seeds: int, folder: Path, programs: Sequence[str] | None) -> Measured:
+    """Run the trials. The gap of a run is that of its worst site."""
+    names = [name for name in accuracy_scanners.PROGRAMS if not programs or name in programs]
+    if "resnet" in names and not folder.is_dir():
+        print("\nscanners: resnet is left out; install Debian's dataset-fashion-mnist, or give --fashion-mnist FOLDER")
+        names.remove("resnet")
+    ways = ("federated", "advised")
+    print(f"\n{'scanners: seed, site':34}" + "".join(f"{way:>16}" for way in ("alone", *ways)))
+    runs = []
+    for name in names:
+        for seed in range(seeds):
+            runs.append(accuracy_verdicts.scanner_trial(name, seed, folder))
+            for site in runs[-1]:
+                print_row(f"{name}: {seed}, {site['site']}", [site[way] for way in ("alone", *ways)])
+    if not runs:
+        return {}, {}
+    gaps = {way: [max(site["alone"] - site[way] for site in run) for run in runs] for way in ways}
+    means = {way: fmean(each) for way, each in gaps.items()}
+    worst = {way: max(each) for way, each in gaps.items()}
+    print_row("worst site, points behind, mean", [0, *means.values()])
+    print_row("the same in the worst run", [0, *worst.values()])
+    unnamed = sum(any(site["alone"] - site["federated"] > 10 and not site["is_named"] for site in run) for run in runs)
+    return {"scanners": {"runs": runs, "mean gap": means, "worst gap": worst}}, {
+        "scanners: points that the worst site is behind training alone after the advice": (worst["advised"], 2),
+        "scanners: runs in which a site loses over 10 points, and no line names it": (unnamed, 0),
+    }
+
+
+def measure_verdicts() -> Measured:
+    """Also count the verdicts if the federated model's weights are three times as wrong, so that silence shows."""
+    counts = {}
+    for label, error in (("equally good", 1), ("one is worse", 3)):
+        print(f"\n{label + ': runs with a verdict':34}" + "".join(f"{size:16}" for size in accuracy_verdicts.SIZES))
+        counts[label] = {
+            metric: [accuracy_verdicts.runs_with_verdicts(metric, size, error) for size in accuracy_verdicts.SIZES]
+            for metric in accuracy_verdicts.METRICS
+        }
+        for metric, row in counts[label].items():
+            print_row(metric, row)
+    most = max(map(max, counts["equally good"].values()))
+    return {"verdicts": counts}, {"verdicts in 40 runs with equally good models, worst case": (most, 4)}
+
+
 def measure_step() -> Measured:
     times = {name: accuracy_step.nanoseconds(shapes) for name, shapes in accuracy_step.SHAPES.items()}
     print(f"\nCPU nanoseconds for each weight: {times}")
@@ -219,7 +264,7 @@ def parse_options(parts: Sequence[str]) -> argparse.Namespace:
     parser.add_argument("--cells", type=int, help="only so many runs of each program")
     parser.add_argument("--epochs", type=int, help="in place of each program's own; the targets are for those")
     parser.add_argument("--also", nargs="+", choices=WAYS, default=[], help="further ways to train")
-    parser.add_argument("--seeds", type=int, default=3, help="for harm")
+    parser.add_argument("--seeds", type=int, default=3, help="for harm and scanners")
     parser.add_argument("--banking77", type=Path, metavar="FOLDER", help="has that dataset's train.csv and test.csv")
     parser.add_argument("--fashion-mnist", type=Path, metavar="FOLDER", default=DEBIAN_FOLDER, help="has its .gz files")
     parser.add_argument(
@@ -231,8 +276,9 @@ def parse_options(parts: Sequence[str]) -> argparse.Namespace:
     known = SMALL | STRESS | WIDER | fashion(options.fashion_mnist) | with_group_norm(options.fashion_mnist)
     if options.banking77:
         known |= pretrained(options.banking77, "minilm") | pretrained(options.banking77, "e5")
-    if unknown := set(options.programs or ()) - known.keys():
-        parser.error(f"there is no program {min(unknown)}; name one of: {', '.join(sorted(known))}")
+    names = {*known, *accuracy_scanners.PROGRAMS}
+    if unknown := set(options.programs or ()) - names:
+        parser.error(f"there is no program {min(unknown)}; name one of: {', '.join(sorted(names))}")
     return options
 
 
@@ -245,6 +291,8 @@ def main() -> None:
         "unseen": lambda: measure_unseen(selection, options.banking77),
         "fashion": lambda: measure_fashion(selection, options.fashion_mnist, "fashion"),
         "group-norm": lambda: measure_fashion(selection, options.fashion_mnist, "group-norm"),
+        "scanners": lambda: measure_scanners(options.seeds, options.fashion_mnist, options.programs),
+        "verdicts": measure_verdicts,
         "step": measure_step,
         "harm": lambda: measure_harm(options.seeds),
         "cost": measure_cost,
