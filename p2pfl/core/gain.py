@@ -1,7 +1,8 @@
 """Tells a real difference between two models from one that a small validation set gives by chance.
 
-A script reports only each metric and its number of examples. So the standard error is a bound that follows from the
-kind of metric, and it treats the two models' errors as independent. `benchmarks/verdicts.py` measures the false alarms.
+A script reports only each metric and its number of examples. So the standard error is estimated from the
+kind of metric, and it treats the two models' errors as independent. The factors were chosen with the false alarms
+that `benchmarks/accuracy.py` counts.
 """
 
 import math
@@ -23,15 +24,14 @@ ASSUMED_EXAMPLES = 16
 LEAST_POINTS = 1
 LEAST_SHARE = 0.02
 """A smaller difference, in points or as a share of the value, is not called clear on any number of examples."""
-_OF_RARE_CLASS = frozenset({
-    "auc", "auroc", "auprc", "ap", "f1", "precision", "recall", "sensitivity", "specificity", "mcc", "kappa",
-    "balanced",
-})  # fmt: skip
-_RARE_SHARE = 0.25
-"""Those metrics rest on the examples of the rarer class, so only this share of all counts."""
-_OF_PIXELS = frozenset(("dice", "iou", "miou", "jaccard", "ssim"))
-_PIXEL_FACTOR = 2
-"""An image's overlap is a mean itself, and seldom 0 or 1, so each example counts so many times."""
+_EXAMPLE_WEIGHTS = {
+    **dict.fromkeys(("dice", "iou", "miou", "jaccard", "ssim"), 2),
+    **dict.fromkeys(("auc", "auroc", "balanced", "specificity"), 0.25),
+    **dict.fromkeys(("auprc", "ap", "f1", "precision", "recall", "sensitivity", "mcc", "kappa"), 0.1),
+}
+"""How much an example counts. An image's overlap is a mean itself; the other metrics rest on the rarer class."""
+_TAILS = 1.5
+"""Widens the standard error of a loss, of which a few examples make up much."""
 _RATES = frozenset(("error", "err", "wer", "cer", "brier", "ece"))
 _NO_RATES = frozenset(("loss", "squared", "absolute", "reward", "psnr", "r2"))
 _MOST_SPREAD = 4
@@ -152,10 +152,7 @@ def _in_errors(name: str, before: float, after: float, start: float, examples: f
     """Return by how many standard errors `after` is higher."""
     words = words_of(name)
     if full is not None:
-        if words & _OF_RARE_CLASS:
-            examples *= _RARE_SHARE
-        elif words & _OF_PIXELS:
-            examples *= _PIXEL_FACTOR
+        examples *= min((_EXAMPLE_WEIGHTS[word] for word in words & _EXAMPLE_WEIGHTS.keys()), default=1)
         # No mean of values from 0 to 1 varies more than a proportion. Two more examples keep 0 and 1 uncertain.
         one, other = ((max(value, 0) / full * examples + 1) / (examples + 2) for value in (before, after))
         return (other - one) / math.sqrt((one * (1 - one) + other * (1 - other)) / (examples + 2))
@@ -165,7 +162,7 @@ def _in_errors(name: str, before: float, after: float, start: float, examples: f
         deviation = math.sqrt(2) * 10 / math.log(10)
     else:
         deviation = math.hypot(_deviation(before, start), _deviation(after, start))
-    return (after - before) * math.sqrt(examples) / deviation if deviation else 0.0
+    return (after - before) * math.sqrt(examples) / (_TAILS * deviation) if deviation else 0.0
 
 
 def _deviation(mean: float, start: float) -> float:

@@ -4,10 +4,11 @@ import math
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import pairwise
+from statistics import fmean
 
 from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.core.gain import Gain
+from p2pfl.core.gain import Gain, gain_of
 from p2pfl.core.metrics import less_is_better
 from p2pfl.core.settings import merged, settings_from, validate
 from p2pfl.core.text import counted, printable
@@ -22,8 +23,10 @@ from p2pfl.trial.short_rounds import short_rounds
 
 CLEAR_GAP = 0.03
 """As a share of the baseline's value, or of its gain if that is more: about three points of accuracy. A guess."""
+SMALL_GAP = 0.01
+"""From here on a site is told of its own statistics, if they are better. They cost it nothing. A guess."""
 LARGE_GAP = 0.1
-"""A site that is so far behind gets advice on any number of examples. A guess."""
+"""A site that is so far behind in a rate gets advice on any number of examples. A guess."""
 _LOCAL_INPUTS = "local-inputs"
 UNEQUAL_SIZES = 3
 """The largest number of examples over the smallest. A guess."""
@@ -54,12 +57,9 @@ def advice_for(
     if any(mistake.kind == RESONATES.kind for peer in peers for mistake in peer.mistakes):
         change = without_outer_momentum(charter.training)
         return [Advice("These rounds are too short for an outer momentum. Leave it out:", {"changes": [change]})]
-    if not is_comparable:
-        remedies = []
-    elif sites:
-        remedies = _on_sites(charter, rows, sites, peers)
-    else:
-        remedies = _on_gap(charter, rows, peers)
+    if is_comparable and sites:
+        return _on_sites(charter, rows, sites, peers) or [*_fedavg(charter, rows, peers)]
+    remedies = _on_gap(charter, rows, peers) if is_comparable else []
     return [*remedies, *_fedavg(charter, rows, peers)]
 
 
@@ -77,10 +77,22 @@ def _on_gap(charter: Charter, rows: Comparison, peers: Sequence[Record]) -> list
         if min(peer.round_steps for peer in peers) >= SAFE_STEPS and not _unsteadiness(rows):
             remedies += _momentum(charter)
         remedies += _longer(charter, rows, "centralized", metric, peers)
-    remedies = [*remedies[:2], *_other_norm(peers)]
+    remedies = [*_own_statistics(rows, metric, peers), *remedies[:2], *_other_norm(peers)]
     if not metric or not remedies:
         return []
     return [Advice(f"The federated {printable(metric)} is clearly behind the centralized one."), *remedies]
+
+
+def _own_statistics(rows: Comparison, metric: str, peers: Sequence[Record]) -> Iterator[Advice]:
+    if any(peer.uses_own_statistics or metric not in peer.own_metrics for peer in peers):
+        return
+    own = fmean(peer.own_metrics[metric] for peer in peers)
+    plain = rows.last("federated", metric)
+    if _gain(metric, plain, own) > CLEAR_GAP * _scale(metric, rows.series("federated", metric), own):
+        yield Advice(
+            f"With each peer's own statistics of batch norm, it is {own:#.4g} instead of {plain:#.4g}. To deploy "
+            "these, give p2pfl.join or the callback own_statistics=True."
+        )
 
 
 def _on_sites(
@@ -90,10 +102,15 @@ def _on_sites(
     records = dict(zip(sites, peers, strict=True))
     gains = site_gains(charter, sites)
     behind = sorted((site for site in gains if _is_behind(gains[site])), key=lambda site: gains[site].size)
-    advice = []
     if behind and any(mistake.kind == _LOCAL_INPUTS for peer in peers for mistake in peer.mistakes):
         cause = "The likeliest cause is that each site prepares its inputs by itself. First follow the warning on that."
         return [Advice(f"{_names_behind(behind)} {cause}")]
+    advice = []
+    if helped := helped_by_own_statistics(charter, sites, peers):
+        lines = [f"  {site} {gain.text()}" for site, gain in helped.items()]
+        step = "To deploy that model, give p2pfl.join or the callback own_statistics=True at each of these sites."
+        advice.append(Advice("\n".join(["With its own statistics of batch norm:", *lines, step])))
+        behind = [site for site in behind if site not in helped or _is_behind(helped[site])]
     if not behind:
         return advice
     sizes = [peer.examples or 0 for peer in peers]
@@ -105,15 +122,33 @@ def _on_sites(
     else:
         remedies += _shorter_rounds(charter, peers)
         remedies += _longer(charter, sites[behind[0]], "local-only", gains[behind[0]].metric, peers)
-    remedies = [*_other_norm(peers), *remedies[:2]] or [
+    remedies = [*_other_norm(peers), *remedies[:2], *_fedavg(charter, rows, peers)] or [
         Advice("The trial finds no cause. Check that the sites' labels mean the same, or try personal layers.")
     ]
     return [*advice, Advice(_names_behind(behind)), *remedies]
 
 
+def helped_by_own_statistics(
+    charter: Charter, sites: Mapping[str, Comparison], peers: Sequence[Record]
+) -> dict[str, Gain]:
+    """Return the sites that should keep their own statistics, each with its gain over training alone if it does."""
+    helped = {}
+    for (site, rows), peer in zip(sites.items(), peers, strict=True):
+        if peer.uses_own_statistics or not peer.own_metrics or (plain := rows.gain(charter.training)) is None:
+            continue
+        modes = {plain.metric: plain.mode}
+        initial = rows.curves["local-only"].get(0)
+        better = gain_of(rows.final("federated"), peer.own_metrics, modes, initial=initial)
+        own = gain_of(rows.final("local-only"), peer.own_metrics, modes, initial=initial, comparisons=len(sites))
+        # The weights and the examples are the same, so a site that is behind needs no further evidence.
+        if better and own and (better.outcome == "gains" or (better.size > SMALL_GAP and plain.size < -SMALL_GAP)):
+            helped[site] = own
+    return helped
+
+
 def _is_behind(gain: Gain) -> bool:
     """Return whether a remedy is worth a try, which takes less evidence than a verdict."""
-    return gain.size < -CLEAR_GAP and (gain.errors < -1 or gain.size < -LARGE_GAP)
+    return gain.size < -CLEAR_GAP and (gain.errors < -1 or (gain.full is not None and gain.size < -LARGE_GAP))
 
 
 def _names_behind(sites: Sequence[str]) -> str:

@@ -58,6 +58,7 @@ def write_report(folder: Path, result: Result) -> None:
         "metrics": result.to_json(),
         "sites": {name: site.to_json() for name, site in result.sites.items()},
         "verdicts": {name: gain.to_json() for name, gain in result.gains.items()},
+        "own_statistics": {name: gain.to_json() for name, gain in result.own_statistics.items()},
         "shared": None if result.shared is None else result.shared.to_json()["federated"],
         "means": [] if result.shared is None else result.shared.means,
         "best_round": result.best_round,

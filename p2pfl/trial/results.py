@@ -58,6 +58,7 @@ class Result(Comparison):
         mistakes: the records behind those `warnings` that are about the script.
         advice: on a large gap to the baseline.
         gains: with `--sites`, what each site gains over training alone, if that can be judged.
+        own_statistics: the same with its own statistics of batch norm, for the sites that should keep these.
     """
 
     largest_update: float
@@ -72,6 +73,7 @@ class Result(Comparison):
     mistakes: Sequence[Mistake] = ()
     advice: Sequence[Advice] = ()
     gains: Mapping[str, Gain] = field(default_factory=dict)
+    own_statistics: Mapping[str, Gain] = field(default_factory=dict)
 
     @property
     def clip_norm(self) -> float | None:

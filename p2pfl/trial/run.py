@@ -50,7 +50,7 @@ from p2pfl.trial.launcher import Launcher, describe
 from p2pfl.trial.pace import Pace
 from p2pfl.trial.peers import create_peers, launcher_of, preload_peers
 from p2pfl.trial.privacy import WITHOUT_DP, WITHOUT_NOISE, WITHOUT_NOISE_FOLDER, bias_warnings, privacy_notes
-from p2pfl.trial.remedies import advice_for, site_gains
+from p2pfl.trial.remedies import advice_for, helped_by_own_statistics, site_gains
 from p2pfl.trial.results import (
     NOT_COMPARABLE,
     Result,
@@ -177,8 +177,11 @@ class Trial:
         warnings = [*same_data_warnings(charter, copies, result.sites), *result.warnings]
         is_comparable = not any(each.startswith(NOT_COMPARABLE) for each in warnings)
         advice = advice_for(charter, result, result.sites, self._records("federated"), is_comparable=is_comparable)
-        gains = site_gains(charter, result.sites) if is_comparable else {}
-        return replace(result, warnings=warnings, advice=advice, gains=gains)
+        result = replace(result, warnings=warnings, advice=advice)
+        if not (result.sites and is_comparable):
+            return result
+        helped = helped_by_own_statistics(charter, result.sites, self._records("federated"))
+        return replace(result, gains=site_gains(charter, result.sites), own_statistics=helped)
 
     def _with_default_algorithm(self, charter: Charter, *, suits_correction: bool) -> tuple[Charter, str]:
         if not extrapolation.is_open(self._settings.terms["training"]):

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any
 
 from p2pfl.core.charter import Charter
 from p2pfl.core.errors import P2pflError
+from p2pfl.core.gain import Gain
 from p2pfl.core.terms.shared import EXAMPLES, TOTALS_FILE
 from p2pfl.core.trace import Evaluated
 from p2pfl.gossip.consortium.status import State
@@ -24,6 +25,7 @@ from p2pfl.node.consortium.client import Consortium, JobHandle
 from p2pfl.node.consortium.comparison_state import ComparisonState
 from p2pfl.node.consortium.job_objects import open_job
 from p2pfl.node.disk.data_digests import notes_on_change, warnings_on_starts
+from p2pfl.node.disk.local_baseline import read_baseline
 from p2pfl.node.disk.run_files import MODEL_FILE, RUN_FOLDER
 from p2pfl.node.disk.shared_values import evaluations_in, final_evaluation
 from p2pfl.node.disk.start_file import add_constants
@@ -32,26 +34,27 @@ from p2pfl.node.disk.tracefile import TRACE_FILE, TraceReader
 from p2pfl.node.disk.warnings_file import read_warnings
 from p2pfl.node.jobs.kind import Job, OwnJob
 from p2pfl.node.jobs.training.contributions.statement import Statement
+from p2pfl.node.jobs.training.own_result import verdict_text
 from p2pfl.node.monitoring.shared_metrics import METRICS_FILE, NOT_MEASURED, metrics_content, noise_notes
 from p2pfl.studies.answer import Answer, Table
 from p2pfl.studies.noisy.regression_limits import OF_ROWS
-from p2pfl.studies.plots import Plot, Series
-from p2pfl.web.charts import ROUND
-from p2pfl.web.shared_metrics import OF_ALL, OWN, Columns, array_tables, final_table, noisy_tables, shared_plots
+from p2pfl.studies.plots import Plot
+from p2pfl.web.shared_metrics import (
+    METRICS,
+    OF_ALL,
+    OWN,
+    TITLE,
+    Columns,
+    array_tables,
+    final_table,
+    metric_plots,
+    noisy_tables,
+)
 
 if TYPE_CHECKING:
     from p2pfl.vertical.report import Report
 
-METRICS = {
-    "auc": "AUC",
-    "accuracy": "accuracy",
-    "r2": "R²",
-    "ks": "KS",
-    "rmse": "RMSE",
-    "loss": "loss",
-    "log_loss": "loss",
-}
-"""The label of each metric, in the order in which screens prefer them."""
+NOT_COMPARED = "The model has not been compared with local-only training. Whoever runs your script can do that."
 
 
 @dataclass
@@ -67,6 +70,7 @@ class Outcome:
         comparing: how a table's model compares with the member's own models, or why that is not known.
         join_round: the number of rounds after which the members of a graph average in one group.
         algorithm: the name of a training's algorithm.
+        gain: what a script's model gains over training alone, once `p2pfl run --alone` has measured that.
     """
 
     figures: list[tuple[Any, str]] = field(default_factory=list)
@@ -81,6 +85,7 @@ class Outcome:
     comparing: ComparisonState | None = None
     join_round: int | None = field(default=None, kw_only=True)
     algorithm: str = field(default="", kw_only=True)
+    gain: Gain | None = field(default=None, kw_only=True)
 
 
 class _Curve:
@@ -111,8 +116,9 @@ def progress_of(consortium: Consortium, job: str) -> Outcome:
         if isinstance(charter := terms.charter, Charter):
             run = terms.folder / RUN_FOLDER
             own = _own_metrics(charter, run)
-            plots = shared_plots(charter, run, own)
-            return replace(Outcome(plots=plots) if plots else _own_progress(own), join_round=charter.join_round)
+            plots = metric_plots(charter, run, own)
+            figures = [] if plots and plots[0].title == TITLE else _own_figures(own)
+            return Outcome(figures, plots=plots, join_round=charter.join_round)
     return Outcome()
 
 
@@ -126,19 +132,10 @@ def _own_metrics(charter: Charter, run: Path) -> dict[int, dict[str, float]]:
     return {min(rounds, charter.rounds): own[rounds] for rounds in sorted(own)}
 
 
-def _own_progress(rounds: dict[int, dict[str, float]]) -> Outcome:
+def _own_figures(rounds: dict[int, dict[str, float]]) -> list[tuple[Any, str]]:
     last = rounds[max(rounds)] if rounds else {}
-    if not last:
-        return Outcome()
     keys = [key for key in METRICS if key in last] + [key for key in last if key not in METRICS]
-    figures = [(last[key], METRICS.get(key, key)) for key in keys[:4]]
-    if len(rounds) == 1:
-        return Outcome(figures)
-    main = keys[0]
-    numbers = sorted(rounds)
-    series = Series("", numbers, [rounds[number].get(main) for number in numbers])
-    plot = Plot("curve", "On your held-out rows", "lines", ROUND, METRICS.get(main, main), [series])
-    return Outcome(figures, plots=[plot])
+    return [(last[key], METRICS.get(key, key)) for key in keys[:4]]
 
 
 def outcome_of(job: JobHandle, read_result: Callable[[JobHandle], Outcome], *, checks_data: bool = False) -> Outcome:
@@ -174,9 +171,7 @@ def of_training(job: JobHandle, own_job: OwnJob[Any]) -> Outcome:
             outcome.warnings.append("The model's file lacks the frozen base, which your script loads itself.")
     outcome.warnings += filter(None, (job.model_warning(), *read_warnings(own_job.folder / RUN_FOLDER)))
     outcome.comparing = job.comparison_state()
-    if (participation := job.participation()) is not None:
-        outcome.warnings += participation.warnings
-        outcome.notes += participation.notes
+    _add_remarks(outcome, job, own_job)
     if any(label == METRICS["auc"] for _, label in outcome.figures):
         outcome.notes.append("An AUC of 0.5 is guessing, and 1 is perfect.")
     if own_job.charter.shared_statistics:
@@ -199,6 +194,17 @@ def of_training(job: JobHandle, own_job: OwnJob[Any]) -> Outcome:
                 (f"{statement.benefit:+.4f}", "your benefit"),
             ]
     return outcome
+
+
+def _add_remarks(outcome: Outcome, job: JobHandle, own_job: OwnJob[Any]) -> None:
+    if (baseline := read_baseline(own_job.folder / RUN_FOLDER)) is not None:
+        outcome.gain = baseline.gain
+    elif own_job.charter.is_script and own_job.charter.rounds and outcome.plots:
+        outcome.notes.append(NOT_COMPARED)
+    if (participation := job.participation()) is not None:
+        verdict = outcome.gain and verdict_text(outcome.gain)  # It has a section of its own.
+        outcome.warnings += [line for line in participation.warnings if line != verdict]
+        outcome.notes += [line for line in participation.notes if line != verdict]
 
 
 def _add_final_table(outcome: Outcome, consortium: Consortium, job: OwnJob[Any]) -> None:

@@ -1,4 +1,4 @@
-"""A script's metrics over all members, as curves and tables for the web page."""
+"""A training's metrics, at this member and over all, as curves and tables for the web page."""
 
 import math
 from collections.abc import Mapping
@@ -7,6 +7,8 @@ from pathlib import Path
 import numpy as np
 
 from p2pfl.core.charter import Charter
+from p2pfl.core.gain import modes_of
+from p2pfl.node.disk.local_baseline import read_baseline
 from p2pfl.node.disk.shared_values import FinalEvaluation, evaluations_in
 from p2pfl.node.monitoring.shared_metrics import intervals_in, means_of
 from p2pfl.studies.answer import Table
@@ -15,7 +17,19 @@ from p2pfl.web.charts import ROUND
 
 TITLE = "By round"
 OF_ALL, OWN = "all members", "your held-out rows"
-MAX_CURVES = 4
+ALONE = "local-only, on your rows"
+OWN_TITLE = "On your held-out rows"
+METRICS = {
+    "auc": "AUC",
+    "accuracy": "accuracy",
+    "r2": "R²",
+    "ks": "KS",
+    "rmse": "RMSE",
+    "loss": "loss",
+    "log_loss": "loss",
+}
+"""The label of each metric, in the order in which screens prefer them."""
+MAX_CURVES = 20
 MAX_CLASSES = 20
 """A larger array, such as a confusion matrix, is only in the file."""
 
@@ -23,18 +37,22 @@ Columns = Mapping[str, Mapping[str, float]]
 """A model's metrics by name, under `OWN`, and under `OF_ALL` if they were shared."""
 
 
-def shared_plots(charter: Charter, run: Path, own: Mapping[int, Mapping[str, float]]) -> list[Plot]:
-    """Return a curve for each metric, first the monitored one, with this member's `own` by round beside it."""
+def metric_plots(charter: Charter, run: Path, own: Mapping[int, Mapping[str, float]]) -> list[Plot]:
+    """Return a plot for each metric, the main one first: over all members, on this member's rows, and local-only."""
     shared = {each.rounds: each.metrics for each in evaluations_in(run)}
-    if len(shared) < 2:
-        return []
-    names = sorted(shared[max(shared)], key=lambda name: name != charter.training.monitor)
+    baseline = read_baseline(run)
+    curves = {OF_ALL: shared, OWN: own, ALONE: {} if baseline is None else baseline.curve}
+    names = [name for curve in (shared, own) if curve for name in curve[max(curve)]]
+    if not charter.is_script:
+        names = [name for name in (*METRICS, *names) if name in names]
     plots = []
-    for name in names[:MAX_CURVES]:
-        both = (_series(OF_ALL, shared, name), _series(OWN, own, name))
-        series = [each for each in both if len(each.x) > 1]
-        plots.append(Plot("shared", TITLE, "lines", ROUND, _label(charter, name), series))
-    return plots
+    for name in dict.fromkeys((*modes_of(names, charter.training.monitor, charter.training.mode), *names)):
+        series = [each for label, curve in curves.items() if len((each := _series(label, curve, name)).x) > 1]
+        if series and len(shared) > 1:
+            plots.append(Plot("shared", TITLE, "lines", ROUND, _label(charter, name), series))
+        elif series:
+            plots.append(Plot("curve", OWN_TITLE, "lines", ROUND, METRICS.get(name, name), series))
+    return plots[:MAX_CURVES]
 
 
 def _series(label: str, by_rounds: Mapping[int, Mapping[str, float | None]], name: str) -> Series:

@@ -6,6 +6,7 @@ a page, or to a *button*, which acts on a submitted form. Both kinds of handler 
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 from urllib.parse import quote, urlencode
 
@@ -15,6 +16,7 @@ from starlette.responses import RedirectResponse, Response
 from p2pfl.core.errors import InvalidConfig, LocalError
 from p2pfl.core.page_roles import Person
 from p2pfl.node.consortium.client import Consortium, JobHandle
+from p2pfl.node.consortium.own_figure import own_figure
 from p2pfl.node.consortium.views import listed_jobs, open_job_views
 from p2pfl.web import content
 from p2pfl.web.fields import Filled
@@ -110,6 +112,7 @@ class Visit:
             "error": "",
             "unread": None,  # warnings that the person must confirm before a button acts
             "waiting": listed_jobs(consortium.file, waiting),
+            "figure_of": partial(own_figure, consortium.file.home),
             "is_live": is_live,
             "is_paused": is_paused,
             "datasets": content.dataset_names(consortium),

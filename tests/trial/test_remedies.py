@@ -123,6 +123,30 @@ def test_advice_for_a_site_follows_the_likely_cause():
     assert ("GroupNorm" in norm.text, weights.options, rounds.options) == (True, WEIGHTS, ROUNDS)
 
 
+@pytest.mark.parametrize(
+    ("own", "is_used", "expected"),
+    [
+        (0.91, False, ["With"]),
+        (0.75, False, ["With", "In", "The"]),
+        (0.6, False, ["In", "The"]),
+        (0.91, True, ["In", "The"]),
+    ],
+)
+def test_own_statistics_come_before_more_rounds_if_they_are_better(own, is_used, expected):
+    offered = on_sites(two_sites(), own_metrics={"accuracy": own}, uses_own_statistics=is_used)
+    assert [each.text.split()[0] for each in offered] == expected
+    if expected[0] == "With":
+        _, north, step = offered[0].text.splitlines()
+        assert f"accuracy {own:#.4g} against 0.9000 alone" in north
+        assert "own_statistics=True" in step
+
+
+@pytest.mark.parametrize(("own", "is_advised"), [(0.8, True), (0.66, False)])
+def test_partitions_get_the_figure_with_own_statistics(own, is_advised):
+    offered = advice(rows(), [Record(own_metrics={"accuracy": own})])
+    assert any("0.8000 instead of 0.6500" in each.text for each in offered) == is_advised
+
+
 def test_a_pretrained_model_keeps_its_batch_norm():
     model = nn.Sequential(nn.BatchNorm1d(2), nn.InstanceNorm1d(4))
     model[0](torch.randn(4, 2))

@@ -24,11 +24,13 @@ from p2pfl.node.consortium.continuation_notes import change_facts
 from p2pfl.node.consortium.followed_commands import answer_step, is_followed, needs_start_by_hand
 from p2pfl.node.consortium.job_folder import JobFolder
 from p2pfl.node.consortium.job_objects import holder_advice
+from p2pfl.node.consortium.own_figure import own_figure
 from p2pfl.node.consortium.retry_command import command_to_go_on
 from p2pfl.node.consortium.script_runs import blocking_jobs
 from p2pfl.node.consortium.series import approval_facts
 from p2pfl.node.consortium.views import SHORT, JobView, ListedJob, first_job_views, job_views, listed_jobs
 from p2pfl.node.disk.data_digests import notes_on_change, warnings_on_starts
+from p2pfl.node.disk.local_baseline import read_baseline
 from p2pfl.node.disk.model_comparison import read_comparison
 from p2pfl.node.disk.run_files import RUN_FOLDER
 from p2pfl.node.disk.warnings_file import read_warnings
@@ -171,6 +173,8 @@ def _progress(consortium: Consortium, view: JobView) -> str:
         comparison = read_comparison(run)
         if comparison is not None and comparison.is_global_worse:
             return f"WARNING: {GLOBAL_IS_WORSE}"
+        if figure := own_figure(consortium.file.home, view):
+            return "; ".join(filter(None, (view.status(), f"{figure} here")))
     if not view.waits_for_you:
         return view.status()
     return "WAITS FOR YOU: the check failed" if view.check_failed else "WAITS FOR YOU"
@@ -370,6 +374,8 @@ def job_json(job: JobHandle) -> dict[str, Any]:
     participation = job.participation()
     values["participation"] = None if participation is None else participation.to_json()
     values["comparison"] = comparison_json(job)
+    baseline = read_baseline(JobFolder.of(job.consortium.file.home, job.id).path / RUN_FOLDER)
+    values["gain"] = None if baseline is None or baseline.gain is None else baseline.gain.to_json()
     values["series"] = series_json(job)
     values["model_warning"] = job.model_warning()
     try:

@@ -1,5 +1,6 @@
 """Connects a script to a job that `p2pfl serve` runs."""
 
+import os
 import sys
 import time
 from pathlib import Path
@@ -104,6 +105,14 @@ class JobPeer:
     def participation(self) -> Participation | None:
         """Return who took part. Call `model_warning` first, which waits for the others' counts."""
         return self._job.participation()
+
+    def baseline_command(self) -> str:
+        """Return the command that compares the job's model with training alone."""
+        is_own_process = sys.argv[0].endswith(".py") and Path(sys.argv[0]).name != "__main__.py"
+        script = quoted(os.path.relpath(sys.argv[0])) if is_own_process else "SCRIPT"
+        arguments = " -- ARGUMENTS" if is_own_process and sys.argv[1:] else ""  # They may have secrets.
+        folder = quoted(os.path.relpath(self._folder))
+        return f"p2pfl run {script} --config {folder} --job {self._job.id[:8]} --alone{arguments}"
 
     def close(self) -> None:
         """Leave the job's process running: it waits for the next script."""

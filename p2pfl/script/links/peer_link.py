@@ -27,6 +27,7 @@ from p2pfl.node.disk.shared_values import CHANGED, changed_statistic, final_eval
 from p2pfl.node.disk.store import make_folder, read_text
 from p2pfl.node.disk.warnings_file import read_warnings
 from p2pfl.node.jobs.training.ending import model_warning
+from p2pfl.node.jobs.training.own_result import lacks_baseline
 from p2pfl.node.jobs.training.participation import participation_in
 from p2pfl.node.jobs.training.script.channel import Channel
 from p2pfl.node.jobs.training.script.messages import (
@@ -412,6 +413,11 @@ class PeerLink:
                 sys.stderr.write(f"p2pfl.join: {line}\n")
             for warning in participation.warnings:
                 show(warning)
+        if isinstance(self._peer, JobPeer) and training.rounds and lacks_baseline(run):
+            sys.stderr.write(
+                "p2pfl.join: to see whether this member has gained, train alone, which overwrites what the script "
+                f"saves outside federation.output: {self._peer.baseline_command()}\n"
+            )
         return tensors
 
     def initial_model(self) -> Mapping[str, RawTensor]:

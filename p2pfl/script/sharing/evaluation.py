@@ -132,7 +132,9 @@ class Evaluation:
 
     def _evaluated(self, request: Evaluate, stage: str | None) -> Evaluated:
         returned = self._call()
-        answer = Evaluated(returned.local)
+        role = own_role()
+        is_baseline = ALONE in os.environ or (role is not None and role.mode == "local-only")
+        answer = Evaluated(returned.counted if is_baseline else returned.local)  # A verdict needs the count.
         if not self._is_first_rank:
             return answer
         for failure in returned.failures:
@@ -145,7 +147,7 @@ class Evaluation:
             self._show(f"{stage}, at this member" if self._charter.shared_metrics else stage, answer.metrics, doubts)
         if request.shares:
             self._share(returned, answer)
-        elif own_role() is not None:  # A later proposal may share what the trial does not.
+        elif role is not None:  # A later proposal may share what the trial does not.
             try:
                 answer.shared = returned.describe(returned.entries)
             except InvalidConfig as error:

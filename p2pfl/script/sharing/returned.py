@@ -63,6 +63,11 @@ class Returned:
         if self._examples is not None and not is_counted:
             self.local[EXAMPLES] = self._examples
 
+    @property
+    def counted(self) -> dict[str, float]:
+        """`local` with the examples, also if only a callback has counted them."""
+        return self.local if self._examples is None else {**self.local, EXAMPLES: self._examples}
+
     def describe(self, names: Collection[str]) -> dict[str, SharedMetric]:
         """Return these metrics as a job lists them. Raises `InvalidConfig` for one that cannot be shared."""
         entries = {name: self.entries[name] for name in sorted(names)}

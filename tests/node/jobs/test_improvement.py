@@ -2,11 +2,16 @@
 
 import math
 
+import numpy as np
 import pytest
 
+from p2pfl.core.terms import SharedTerms
+from p2pfl.core.terms.shared import SharedMetric
 from p2pfl.core.trace import Bounded, Bounding, Evaluated
 from p2pfl.node.disk.charter_file import load_charter
+from p2pfl.node.disk.shared_values import FINAL, write_values
 from p2pfl.node.jobs.training.improvement import note_continued
+from p2pfl.node.jobs.training.own_result import comparisons, note_standing
 from p2pfl.node.jobs.training.participation import participation_in
 from p2pfl.node.jobs.training.round_log import RoundLog
 from tests.node.jobs.peers import found
@@ -65,3 +70,45 @@ def test_a_gain_in_the_monitored_metric_drops_only_a_note(charter, tmp_path, mon
     log.note(Evaluated(3, {"loss": loss, monitor: scores[1]}))
     shown = participation_in(tmp_path).to_json()
     assert [key for key in ("notes", "warnings") if "initial one" in str(shown[key])] == expected
+
+
+@pytest.mark.parametrize(
+    ("initial", "last", "expected"),
+    [
+        ({"mse": 2}, {"mse": 3.1}, ["warnings"]),
+        ({"mse": 2}, {"mse": 2.3}, ["notes"]),
+        ({"mse": 2}, {"mse": math.nan}, ["warnings"]),
+        ({"dice": 0.78, "loss": 2}, {"dice": 0.03, "loss": 1}, ["warnings"]),
+        ({"acc": 0.9, "examples": 500}, {"acc": 0.7, "examples": 500}, ["warnings"]),
+        ({"acc": 0.9, "examples": 10}, {"acc": 0.7, "examples": 10}, ["notes"]),
+        ({"acc": 0.1}, {"acc": 0.07}, []),
+        ({"recall": 1, "f1": 0.2, "examples": 500}, {"recall": 0.7, "f1": 0.8, "examples": 500}, []),
+        ({"score": 9}, {"score": 1}, []),
+    ],
+)
+def test_every_metric_of_known_direction_is_compared_with_its_initial_value(charter, tmp_path, initial, last, expected):
+    for evaluated in (Evaluated(0, initial), Evaluated(3, last)):
+        RoundLog(tmp_path, charter, charter.names()[0], plan=None, resume=None).note(evaluated)
+    shown = participation_in(tmp_path).to_json()
+    assert [key for key in ("notes", "warnings") if "initial one" in str(shown[key])] == expected
+
+
+@pytest.mark.parametrize(
+    ("own", "examples", "final", "told"),
+    [
+        (0.5, 900, 2, "its acc is 0.5, against 0.9 at the others"),
+        (0.5, 900, 1, ""),
+        (0.8, 900, 2, ""),
+        (0.5, 2, 2, ""),
+    ],
+)
+def test_a_member_learns_that_it_is_far_behind_also_if_it_has_most_examples(
+    charter, tmp_path, own, examples, final, told
+):
+    charter = charter.model_copy(update={"shared": SharedTerms(metrics={"acc": SharedMetric()})})
+    sent = {"acc": np.array(own * examples), "examples": np.array(examples)}
+    totals = {"acc": sent["acc"] + 90, "examples": sent["examples"] + 100}
+    results = {"acc": float(totals["acc"] / totals["examples"])}
+    note_standing(tmp_path, charter, Evaluated(2, {}), sent=sent, totals=totals, results=results)
+    write_values(tmp_path / FINAL, {}, {"rounds": str(final)})
+    assert [each.text.split("; ")[1] for each in comparisons(tmp_path)] == ([told] if told else [])

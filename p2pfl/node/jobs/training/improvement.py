@@ -1,4 +1,4 @@
-"""Says so if a training has ended with a model that is no better than the initial one, by the held-out loss.
+"""Says so if a training has ended with a model that is no better than the initial one, by the held-out data.
 
 The two losses have a file of their own, because the trace loses its beginning. They never leave the member.
 """
@@ -13,6 +13,7 @@ from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.trace import Evaluated
 from p2pfl.node.disk.store import KEY_MODE, make_folder, write_atomic
+from p2pfl.node.jobs.training.own_result import Remark, note_metrics, worse_metric
 
 LOSSES_FILE = "losses.json"
 LEAST_GAIN = 0.05
@@ -20,13 +21,6 @@ CLEAR_LOSS = 0.1
 LARGE_LOSS = 0.5
 """All are shares of the initial loss. The first two are guesses. Honest fine-tuning on few or shifted rows often
 raised it by less than the third, in benchmarks/script_mistakes.py."""
-
-
-class Remark(NamedTuple):
-    """A line to show with the result."""
-
-    text: str
-    is_warning: bool
 
 
 class _Losses(NamedTuple):
@@ -52,7 +46,8 @@ def note_continued(run: Path) -> None:
 
 
 def note_loss(run: Path, charter: Charter, evaluated: Evaluated) -> None:
-    """Keep the loss and the monitored metric, if they are those of the initial or the last model."""
+    """Keep the metrics, if they are those of the initial or the last model."""
+    note_metrics(run, charter, evaluated)
     loss = evaluated.metrics.get("loss")
     if loss is None or not charter.training.rounds:
         return
@@ -74,8 +69,10 @@ def no_improvement(run: Path, *, had_far_averages: bool) -> Remark | None:
     """
     losses = _read(run)
     remark = _remark_on_loss(losses, had_far_averages=had_far_averages)
-    # A warning stays, because a ruined model may score a little better by chance.
-    return None if remark is not None and not remark.is_warning and losses.has_better_score else remark
+    if remark is not None and remark.is_warning:  # It stays, because a ruined model may score better by chance.
+        return remark
+    other = worse_metric(run, is_suspect=losses.continues or had_far_averages)
+    return other or (None if losses.has_better_score else remark)
 
 
 def _remark_on_loss(losses: _Losses, *, had_far_averages: bool) -> Remark | None:

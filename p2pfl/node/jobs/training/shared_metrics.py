@@ -33,6 +33,7 @@ from p2pfl.node.disk.noise_journal import NoiseJournal
 from p2pfl.node.disk.run_files import AVERAGE_FILE
 from p2pfl.node.disk.shared_values import OWN_METRICS, Stored, Values, read_values, write_values
 from p2pfl.node.disk.warnings_file import add_warning
+from p2pfl.node.jobs.training.own_result import note_standing
 from p2pfl.node.jobs.training.script.messages import Hello
 from p2pfl.node.jobs.training.script.steps import ScriptSteps
 from p2pfl.node.jobs.training.script.task import link_of, warn_script
@@ -161,7 +162,15 @@ class SharedMetrics:
     def compute(self, totals: Values) -> dict[str, float]:
         """See `Evaluator.compute`."""
         self._results = dict(self._ask(partial(self._steps.pooled, totals, self._measured.rounds)))
-        return {name: float(value.item()) for name, value in self._results.items() if value.size == 1}
+        results = {name: float(value.item()) for name, value in self._results.items() if value.size == 1}
+        charter = self._peer.federation.charter
+        may_be_final = self._measured.is_last or charter.training.monitor is not None
+        if may_be_final and not charter.evaluation_noise and (sent := read_values(self._run / OWN_METRICS)):
+            rounds = self._measured.rounds
+            # After a restart the script is not asked again, and only the means follow from what was sent.
+            own = self._own if self._own is not None and self._own.rounds == rounds else Evaluated(rounds, {})
+            note_standing(self._run, charter, own, sent=sent.values, totals=totals, results=results)
+        return results
 
     def store(self, evaluation: Evaluation) -> Evaluation:
         """See `Evaluator.store`."""

@@ -6,9 +6,12 @@ import os
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.text import counted
+from p2pfl.node.disk.local_baseline import LocalBaseline, write_baseline
 from p2pfl.node.disk.store import write_atomic
 from p2pfl.node.disk.trial_files import RESULT_FILE
+from p2pfl.node.jobs.training.own_result import verdict_text
 from p2pfl.node.jobs.training.script.messages import Evaluated
 from p2pfl.script.comparison import ALL_SITES, Comparison, Curve, local_only, monitor_doubts, table_of
 from p2pfl.script.federated_metrics import best_round_in, best_round_notes, own_metrics_in, shared_metrics_in
@@ -34,7 +37,7 @@ def report(folder: Path, plan: Plan, measured: Measured) -> list[str]:
     training = plan.terms.charter.training
     run = Path(plan.run)
     own = local_only(measured.curve, measured.best_round)
-    shared = None
+    shared = gain = None
     notes = []
     if training.rounds == 0:
         own = Comparison({"job's model": measured.curve})
@@ -46,6 +49,8 @@ def report(folder: Path, plan: Plan, measured: Measured) -> list[str]:
         notes.append("the job has no result here yet; once it has, this command prints that beside the baseline")
     else:
         own = own.beside(federated)
+        gain = own.gain(training)
+        notes.extend(_keep(run, LocalBaseline(measured.curve, gain)))
         shared = shared_metrics_in(run, plan.terms.charter)
         if (best_round := best_round_in(run, training)) is not None:
             notes.extend(best_round_notes(training, best_round))
@@ -55,6 +60,7 @@ def report(folder: Path, plan: Plan, measured: Measured) -> list[str]:
     values = {
         "format": 1,
         "metrics": own.to_json(),
+        "verdict": None if gain is None else gain.to_json(),
         "shared": None if shared is None else shared.to_json()["federated"],
         "means": [] if shared is None else shared.means,
         "round_seconds": max(measured.seconds.values()),
@@ -71,6 +77,16 @@ def report(folder: Path, plan: Plan, measured: Measured) -> list[str]:
         f"a round took up to {max(measured.seconds.values()):.1f} s, and the others wait {_awaited(plan):g} s",
         f"nothing was sent; the figures and federation.output are in {os.path.relpath(folder)}",
     ]
+
+
+def _keep(run: Path, baseline: LocalBaseline) -> list[str]:
+    """Leave the baseline with the job, and return its verdict."""
+    lines = [] if baseline.gain is None else [verdict_text(baseline.gain)]
+    try:
+        write_baseline(run, baseline)
+    except InvalidConfig as error:
+        return [*lines, f"warning: the job cannot keep this comparison: {error}"]
+    return lines
 
 
 def _fit_line(plan: Plan) -> str:
