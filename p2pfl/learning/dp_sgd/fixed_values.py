@@ -35,6 +35,18 @@ def fixed_values(model: nn.Module) -> dict[Tensor, Tensor]:
     return {parameter: mask for parameter, mask in masks.items() if mask.any()}
 
 
+def fixed_buffers(model: nn.Module) -> set[str]:
+    """Return the names of the pruning masks, and of the bases of orthogonal layers."""
+    names = set()
+    for path in dict(model.named_buffers()):
+        owner, _, name = path.rpartition(".")
+        layer = model.get_submodule(owner)
+        is_mask = name.endswith("_mask") and hasattr(layer, f"{name.removesuffix('_mask')}_orig")
+        if is_mask or isinstance(layer, _Orthogonal):
+            names.add(path)
+    return names
+
+
 def hidden_fixed_values(layer: nn.Module) -> str:
     """Return why a layer's fixed values are no entries of a parameter, and what to do; empty if they are."""
     if not isinstance(layer, nn.Embedding | nn.EmbeddingBag | ParametrizationList):

@@ -26,6 +26,7 @@ from p2pfl.learning.constants import (
     huge_buffers,
     store_agreed_constants,
 )
+from p2pfl.learning.dp_sgd.fixed_values import fixed_buffers
 from p2pfl.learning.loading.built_in import BUILT_IN
 from p2pfl.learning.seeded_weights import seeded_weights
 from p2pfl.learning.starting_point import STARTED, carried_by, start_from, start_of
@@ -378,6 +379,8 @@ def _averaged_terms(draft: Charter, task: Task, model: nn.Module, data: Mapping[
         return {"averaged": None, "constant": None}
     # Buffers that are huge, or that a trial of training leaves unchanged, are not averaged.
     constant = huge_buffers(model)
+    if draft.budget is not None:  # Noise would ruin these, also where no trial can show that they are constant.
+        constant = sorted({*constant, *(fixed_buffers(model) & set(buffers))})
     if buffers and data is not None and not isinstance(task, Script):
         with suppress(InvalidConfig):  # If the data cannot be read, there is no trial.
             constant = sorted({*constant, *constant_buffers(task, read_data(task, data))})

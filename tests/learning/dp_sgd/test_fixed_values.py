@@ -27,6 +27,7 @@ from tests.script.stand_in import StandIn
 
 NUMBERS = torch.randn(8, 6, generator=torch.Generator().manual_seed(0))
 TOKENS = torch.arange(24).reshape(8, 3) % 6
+NOISE_IN_SUMS = {"training": {"rounds": 2, "clip_norm": 1.0}, "privacy": {"noise": 20.0, "epsilon": 1.0}}
 PADDED_TASK = """
 import torch, p2pfl
 
@@ -112,8 +113,7 @@ def test_noise_in_sums_takes_layers_that_it_cannot_break():
 
 def test_a_task_with_a_padding_row_is_refused_under_noise_in_sums(tmp_path):
     (tmp_path / "padded.py").write_text(PADDED_TASK)
-    terms = {"training": {"rounds": 2, "clip_norm": 1.0}, "privacy": {"noise": 20.0, "epsilon": 1.0}}
-    path = found(tmp_path, 3, "padded.py:Padded", terms)[0].charter_path
+    path = found(tmp_path, 3, "padded.py:Padded", NOISE_IN_SUMS)[0].charter_path
     (fault,) = task_faults(path, load_charter(path))
     assert "privacy.noise cannot train 0: noise would move its padding row" in fault
 
@@ -126,3 +126,11 @@ def test_a_script_with_a_padding_row_is_refused_under_noise_in_sums(monkeypatch)
         patch.setattr(peer_link, "parse_charter", lambda *_: charter)
         with pytest.raises(InvalidConfig, match="cannot train Embedding"):
             join("bank", model)
+
+
+def test_noise_in_sums_spares_masks_and_bases_although_no_data_shows_that_they_are_constant(tmp_path):
+    layers = "prune.identity(nn.Linear(2, 2), 'weight'), nn.utils.parametrizations.orthogonal(nn.Linear(2, 2))"
+    task = PADDED_TASK.replace("torch.nn.EmbeddingBag(4, 2, padding_idx=0)", layers)
+    (tmp_path / "padded.py").write_text(f"from torch import nn; from torch.nn.utils import prune{task}")
+    path = found(tmp_path, 3, "padded.py:Padded", NOISE_IN_SUMS)[0].charter_path
+    assert load_charter(path).model.constant == ("0.weight_mask", "1.parametrizations.weight.0.base")
