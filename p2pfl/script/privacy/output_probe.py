@@ -370,5 +370,10 @@ def _spread(blank: Tensor, sign: int) -> Tensor:
     return sign * (6 * synthetic(blank) - 2)
 
 
-_FILLS = (partial(_spread, sign=1), partial(_spread, sign=-1), torch.zeros_like, synthetic)
-"""Opposite rows come first, whose outputs are far apart. The others serve a model that takes no negative number."""
+def _with_twos(blank: Tensor) -> Tensor:
+    """BART and its kin need their end-of-text token, which is 2."""
+    return synthetic(blank) if blank.is_floating_point() or blank.numel() == 1 else torch.full_like(blank, 2)
+
+
+_FILLS = (partial(_spread, sign=1), partial(_spread, sign=-1), torch.zeros_like, synthetic, _with_twos)
+"""Opposite rows come first, whose outputs are far apart. The others serve a model that rejects those."""
