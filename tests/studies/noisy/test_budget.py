@@ -382,3 +382,14 @@ def test_the_proposer_is_told_who_may_have_to_upgrade(banks):
 def test_the_advised_heading_is_that_of_the_data_set(name):
     advice = refusal(person_column, Dataset(name, {}, DatasetLimits()))
     assert tomllib.loads(re.search(r"\[.*]", advice)[0]) == {"datasets": {name: {}}}
+
+
+def test_a_study_for_rows_is_in_no_total_for_persons(banks):
+    banks.add_dataset("bank-a", "loans", "loans.csv", epsilon=8.0, person=False)
+    job = signed(banks)
+    started(banks, "bank-a", job)
+    assert budget_of(banks["bank-a"])["total_epsilon"] == pytest.approx(1, abs=1e-5)
+    banks.add_dataset("bank-a", "loans", "loans.csv", epsilon=8.0, person="customer")
+    budget = budget_of(banks["bank-a"])
+    assert (budget["total_epsilon"], budget["uncovered"]) == (None, {f"job {job.id[:8]}": "person"})
+    assert f"no epsilon covers what job {job.id[:8]}" in checked_by(banks["bank-a"], CROSSTAB).notes[-1]
