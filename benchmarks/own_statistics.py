@@ -1,6 +1,6 @@
 """What a site's own statistics of batch norm cost, and which members are warned that theirs are far from the average.
 
-    python benchmarks/own_statistics.py      # about three minutes; needs Debian's dataset-fashion-mnist
+    python benchmarks/own_statistics.py      # about five minutes; needs Debian's dataset-fashion-mnist
 
 Cost: a ResNet-18 for CIFAR makes rounds of 10 steps on 32 images of 32 by 32 pixels, with `own_statistics=True`, an
 evaluation in each round, and files on the disk. The figure is the time in the code that keeps and shows the statistics,

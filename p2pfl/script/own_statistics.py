@@ -1,7 +1,7 @@
 """Keeps a site's own statistics of batch norm beside the averaged ones, and shows them to a script that asks for them.
 
-The idea is that of SiloBN (arXiv:2008.07424), but only for inference: the update, and all metrics that are shared, are
-those of the model with the averaged statistics. So no other member has to agree, or can notice.
+They serve only for inference. Training, the update and all shared metrics are those of the model with the averaged
+statistics, so no other member has to agree.
 """
 
 from collections.abc import Iterator, Mapping
@@ -91,6 +91,8 @@ class OwnStatistics:
             return
         with self._layers.round():
             yield
+            self._weights.marks(self._layers.keys)  # refuses a model that has lost one, or changed its shape
+            self._layers.look_at(self._weights.model)
         self._link.store_statistics(self._layers.own_after_round() or {}, round + 1)
 
     def evaluate(self, evaluation: Evaluation, request: Evaluate, stage: str) -> Evaluated:

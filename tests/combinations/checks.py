@@ -11,7 +11,7 @@ from safetensors.numpy import load_file
 
 from p2pfl.node.disk.mistakes_file import read_mistakes
 from tests.combinations.job import PROPOSER, UNLUCKY, lines_of
-from tests.combinations.problem import CLASSES, ROWS, START, metrics_of, plain
+from tests.combinations.problem import CLASSES, NORM_MOMENTUM, ROWS, START, metrics_of, plain, rows_of
 from tests.combinations.reference import Turn, replay
 
 _OF_ABSENCE = r"this member missed [12] of|[12] of \d+ rounds had no average|was canceled \(site-2: absent"
@@ -43,10 +43,13 @@ class Outcome:
         self.careful = [name for name in self.names if job.saving(name) == "careful"]
 
     def export(self, name, *options):
+        return _model_in(self.exported_file(name, *options))
+
+    def exported_file(self, name, *options):
         path = self.job.folders[name] / f"export{''.join(options)}.safetensors"
         ended = self.job.p2pfl("export", name, path, *options)
         assert ended.code == 0, ended.error
-        return _model_in(path)
+        return path
 
     def files(self, name):
         return {path.name: _model_in(path) for path in self.job.folders[name].glob("*.pt")}
@@ -122,6 +125,25 @@ def one_model(outcome):
             yield f"{name} exports another model than {PROPOSER}"
         if name in outcome.careful and not np.array_equal(outcome.files(name).get("last.pt"), exported):
             yield f"the last file of {name} is not its export"
+
+
+def statistics_are_own(outcome):
+    """The plain exports have equal statistics. A site's files have a moving average over its own inputs alone."""
+    if "own-statistics" not in outcome.row:
+        return
+    key = "norm.running_mean"
+    plain_means = [load_file(outcome.exported_file(name))[key] for name in outcome.names]
+    if not all(np.array_equal(each, plain_means[0]) for each in plain_means):
+        yield "the plain exports have different statistics"
+    for name in outcome.careful:
+        means = {path.name: torch.load(path)[key].numpy() for path in outcome.job.folders[name].glob("*.pt")}
+        means["the export"] = load_file(outcome.exported_file(name, "--own-statistics"))[key]
+        if not np.array_equal(means["last.pt"], means["the export"]):
+            yield f"the last file of {name} is not its export --own-statistics"
+        after_passes = np.outer(1 - (1 - NORM_MOMENTUM) ** np.arange(1, 50), rows_of(site_of(name))[0].mean(0))
+        for file, mean in means.items():
+            if np.abs(after_passes - mean).max(1).min() > 1e-5:
+                yield f"{file} of {name} has other statistics than that site's own"
 
 
 def best_is_global(outcome):
@@ -288,6 +310,7 @@ def _total_gap(models):
 
 CHECKS = (
     one_model,
+    statistics_are_own,
     best_is_global,
     step_tells_the_truth,
     last_pass_has_the_last_number,

@@ -49,7 +49,7 @@ def consortium_for(row, folder):
             folders = make_consortium(folder, names, ConsortiumCharter(name="sites", forwarding=True), settings)
         (folder / "row.txt").write_text(str(row))  # pytest shortens the folder's name.
         (folder / "hub.txt").write_text("".join(f"{PROPOSER} {name}\n" for name in names[1:]))
-        model = make_model(has_base="large" in row)
+        model = make_model(has_base="large" in row, has_norm="own-statistics" in row)
         model.weight.data, model.bias.data = torch.tensor(START[:, :-1]), torch.tensor(START[:, -1])
         save_model(model, folder / "start.safetensors")
         options = [f"--set={setting}" for setting in row.settings]

@@ -11,6 +11,7 @@ ROWS = (200, 330, 240, 400, 220, 290)
 """How many rows each site trains on. It evaluates on half as many others."""
 ROUNDS = 8
 RATE, MOMENTUM = 0.4, 0.3
+NORM_MOMENTUM = 0.1
 ADAM = {"lr": 0.2, "betas": (0.3, 0.9), "eps": 0.05}
 """With the usual `eps`, a rounding error in a gradient near 0 would change a whole step."""
 MIN_STEPS = 4
@@ -48,10 +49,12 @@ def gradient_of(model, site):
     return errors.T @ np.c_[inputs, np.ones(len(labels))] / len(labels)
 
 
-def make_model(*, has_base):
+def make_model(*, has_base, has_norm):
     model = torch.nn.Linear(FEATURES, CLASSES)
     if has_base:
         model.base = torch.nn.Parameter(torch.ones(600, 600), requires_grad=False)
+    if has_norm:  # It only watches the inputs, so the reference needs none.
+        model.norm = torch.nn.BatchNorm1d(FEATURES, momentum=NORM_MOMENTUM, affine=False)
     return model
 
 

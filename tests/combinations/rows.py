@@ -13,7 +13,8 @@ from tests.combinations.values import VALUES
 DIMENSION_OF = {name: dimension for dimension, values in VALUES.items() for name in values}
 REFUSED_AT_PROPOSAL = refused_pairs()
 REFUSED_AT_JOIN = {frozenset(("dp-sgd", loop)) for loop in ("epochs", "parts")}
-"""A proposal does not know the members' loops."""
+"""A proposal does not know the members' loops and arguments."""
+REFUSED_AT_JOIN |= {frozenset((privacy, "own-statistics")) for privacy in ("dp-sgd", "member-dp")}
 REFUSED = REFUSED_AT_PROPOSAL | REFUSED_AT_JOIN
 
 

@@ -24,7 +24,7 @@ MAIN = [
     for names in (
         "ring adam large restart",
         "group fedavgm adam weighted epochs unguarded missed",
-        "group diloco patience large by-number reboot",
+        "group diloco patience large by-number own-statistics reboot",
         "forwarded personal weighted monitor while missed",
         "hub file 16bit no-step unguarded death",
         "groups weighted 8bit dp-sgd while reboot",
@@ -36,7 +36,7 @@ MAIN = [
         "group spectral adam weighted missed",
         "group spectral 16bit patience reboot",
         "ring spectral adam reboot",
-        "ring spectral weighted patience parts by-number missed",
+        "ring spectral weighted patience parts by-number own-statistics missed",
         "group fedavgm dp-sgd restart",
         "ring diffusion dp-sgd",
         "group personal weighted dp-sgd reboot",
@@ -98,7 +98,7 @@ def test_the_suite_notices_vectors_without_masks(topology, run):
 
 @pytest.mark.long
 @pytest.mark.parametrize("pair", sorted(map(sorted, REFUSED_AT_JOIN)), ids="+".join)
-def test_a_loop_that_does_not_fit_is_refused_before_it_trains(pair, python, p2pfl, tmp_path):
+def test_a_script_that_does_not_fit_is_refused_before_it_trains(pair, python, p2pfl, tmp_path):
     row = Row.of(*pair)
     with consortium_for(row, tmp_path) as (folders, proposal), Job(row, folders, python, p2pfl) as job:
         job.agree(proposal)

@@ -15,8 +15,9 @@ from tests.combinations.problem import ADAM, MOMENTUM, RATE, make_model, metrics
 
 site, loop, saving = int(sys.argv[1]), sys.argv[2], sys.argv[3]
 inputs, labels = map(torch.from_numpy, rows_of(site))
-is_large = "base" in load_file("../start.safetensors")
-model = make_model(has_base=is_large)
+start = load_file("../start.safetensors")
+is_large, has_norm = "base" in start, "norm.running_mean" in start
+model = make_model(has_base=is_large, has_norm=has_norm)
 if sys.argv[5] == "adam":
     optimizer = torch.optim.Adam(model.parameters(), **ADAM)
 else:
@@ -50,6 +51,8 @@ def train(epoch):
         if private is None:
             optimizer.zero_grad()
             cross_entropy(model(inputs), labels).backward()
+        if has_norm:
+            model.norm(inputs)
         gradients.append(torch.column_stack([model.weight.grad, model.bias.grad]).tolist())
         optimizer.step()
     note("trained", gradients=gradients)
@@ -80,6 +83,7 @@ federation = p2pfl.join(
     evaluate=evaluate,
     examples=len(labels),
     total_steps=None if loop == "no-step" else epochs,
+    own_statistics=has_norm,
 )
 private = None
 if federation.noise is not None and federation.noise.examples is not None:

@@ -51,6 +51,7 @@ VALUES = {
     # The rest is not in a proposal. `train.py` has the loops and the ways to save, and `job.py` has the events.
     "loop": {"step": value(), "epochs": value(), "no-step": value(), "while": value(), "parts": value()},
     "saving": {"careful": value(), "unguarded": value(), "by-number": value()},
+    "statistics": {"no-norm": value(), "own-statistics": value()},
     "event": {
         "calm": value(),
         "restart": value(),

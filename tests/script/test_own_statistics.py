@@ -10,6 +10,7 @@ import numpy as np
 import pytest
 import torch
 from torch import nn
+from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
 from torch.nn.parallel import DistributedDataParallel
 from torch.testing import assert_close
 
@@ -127,6 +128,31 @@ def test_a_model_that_calls_no_hooks_has_its_uploads_corrected():
         train(scripted)
 
     assert_close(uploads(network, work, own_statistics=True), uploads(network, work))
+
+
+@pytest.mark.parametrize("crash_before", [None, 1])
+def test_layers_may_be_wrapped_and_converted_after_the_script_has_joined(crash_before):
+    def script():
+        model = network()
+        with peer.as_peer(), p2pfl.join("bank", model, total_steps=3, own_statistics=True) as federation:
+            first = nn.SyncBatchNorm.convert_sync_batchnorm(model[0])
+            model[0] = first
+            model[2] = checkpoint_wrapper(model[2])
+            for _ in federation:
+                train(model)
+        return first
+
+    peer = KeepingStandIn(network(), 3, crash_before=crash_before)
+    if crash_before:
+        with pytest.raises(Crash):
+            script()
+    assert_close(statistics_of(script()), alone(None, 3))
+
+
+def test_a_model_that_loses_its_statistics_is_refused_in_one_line():
+    model = network()
+    with pytest.raises(InvalidConfig, match=r"has lost its tensor 0\.running_mean"):
+        run(model, KeepingStandIn(model, 2), lambda model: setattr(model[0], "running_mean", None))
 
 
 def test_a_layer_in_eval_mode_keeps_the_statistics_that_it_is_trained_with():

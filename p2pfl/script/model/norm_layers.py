@@ -41,24 +41,10 @@ class NormLayers:
     """
 
     def __init__(self, model: nn.Module, key_of_name: Mapping[str, str]) -> None:
-        self._model = model
-        root = unwrapped(model)
-        state = plain_state(root)
-        name_of = {id(state[key]): name for name, key in key_of_name.items()}
-        modules = dict(root.named_modules(remove_duplicate=False))
-        self._paths: dict[str, str] = {}
-        self._layers: dict[str, Any] = {}
-        others = {}
-        for path, buffer in root.named_buffers():
-            owner, _, kind = path.rpartition(".")
-            if kind in _STATISTICS and (name := name_of.get(id(buffer))) is not None:
-                others[path] = name
-                if _is_norm(layer := modules.get(owner)):
-                    self._paths[name] = path
-                    self._layers[name] = layer
-        self._twins = _twins_in(model, others)
-        self._paths |= {name: path for path, name in others.items() if name in self._twins}
+        self._key_of_name = key_of_name
+        self.look_at(model)
         self.names = list(self._paths)
+        self._key_of_name = {name: key_of_name[name] for name in self.names}
         self.initial_shares: dict[str, float] = {}
         self._average: _Values = {}
         self._own: _Values = {}
@@ -66,6 +52,29 @@ class NormLayers:
         self._passes: Counter[int] = Counter()
         """By their `id`, those of the layers that count no batches."""
         self._shows_own = False
+
+    @property
+    def keys(self) -> list[str]:
+        """Those of the statistics in the model's `state_dict`."""
+        return list(self._key_of_name.values())
+
+    def look_at(self, model: nn.Module) -> None:
+        """Find the layers anew. A script may wrap or convert them after it has joined, or set another model."""
+        self._model = model
+        root = unwrapped(model)
+        state = plain_state(root)
+        name_of = {id(state[key]): name for name, key in self._key_of_name.items()}
+        modules = dict(root.named_modules(remove_duplicate=False))
+        self._layers: dict[str, Any] = {}
+        names = {}
+        for path, buffer in root.named_buffers():
+            owner, _, kind = path.rpartition(".")
+            if kind in _STATISTICS and (name := name_of.get(id(buffer))) is not None:
+                names[path] = name
+                if _is_norm(layer := modules.get(owner)):
+                    self._layers[name] = layer
+        self._twins = _twins_in(model, names)
+        self._paths = {name: path for path, name in names.items() if name in self._layers or name in self._twins}
 
     def take_average(self) -> dict[str, RawTensor]:
         """Note that the model has been loaded, and return its statistics."""
@@ -135,9 +144,12 @@ class NormLayers:
         for name in self._layers:
             if not torch.equal(trained[name], self._average[name]):
                 self.initial_shares[name] = self.initial_shares.get(name, 1.0) * left[name]
-        # An EMA of the statistics forgets the average too slowly. One that has not moved belongs to a fixed teacher.
-        moved = [name for name in self._twins if not torch.equal(trained[name], self._average[name])]
-        own |= {name: own[self._twins[name]] for name in moved if self._twins[name] in own}
+        for name, twin in self._twins.items():
+            # An EMA of the statistics forgets the average too slowly. A teacher's stay, or come from its own passes.
+            has_passes = left[name] > 0 and self._layers[name].training
+            is_ema = not has_passes and not torch.equal(trained[name], self._average[name])
+            if is_ema and twin in own and own[twin].shape == own[name].shape:
+                own[name] = own[twin]
         own = {name: own[name].to(buffer.dtype) for name, buffer in buffers.items()}
         if not all(each.isfinite().all() for each in own.values()):
             return None
@@ -165,6 +177,9 @@ class NormLayers:
     def _buffers(self) -> _Values:
         """Look them up anew, since `model.to` replaces them. Under FSDP, a `state_dict` amid a pass could hang."""
         buffers = dict(unwrapped(self._model).named_buffers(remove_duplicate=False))
+        if not all(path in buffers for path in self._paths.values()):
+            self.look_at(self._model)
+            return self._buffers()
         return {name: buffers[path] for name, path in self._paths.items()}
 
     def _write(self, values: _Values) -> None:

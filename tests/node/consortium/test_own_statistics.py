@@ -1,0 +1,99 @@
+"""`p2pfl export --own-statistics`, on the files that a finished job has left."""
+
+import numpy as np
+import pytest
+from safetensors.numpy import load_file, save_file
+from torch import nn
+
+from p2pfl import save_model
+from p2pfl.core.trace import PeerFinished
+from p2pfl.learning.tensors.raw_tensor import RawTensor
+from p2pfl.node.disk.own_statistics import Own, OwnStatisticsFiles, note_script
+from p2pfl.node.disk.run_files import AVERAGE_FILE, BEST_FILE, MODEL_FILE, RUN_FOLDER
+from p2pfl.node.disk.tracefile import TRACE_FILE, TraceWriter
+from p2pfl.node.jobs.training.global_models import KNOWN_GLOBAL
+from tests.node.consortium.sharing import finish, trial_in
+
+
+def model_after(rounds):
+    """All averaged values of the model after r rounds are r. The site's own statistics for it are 10 r."""
+    return {name: np.full(1, rounds, np.float32) for name in ("bias", "running_mean", "running_var", "weight")}
+
+
+def finished_job(banks, folder, *, ends_with=2, trains=True, **terms):
+    """Return the run folder of a job of two rounds, whose best model is that of the first."""
+    trial = trial_in(folder, training={"rounds": 2, "algorithm": "fedavg", "clip_norm": 1.0})
+    save_model(nn.BatchNorm1d(1), trial / "start.safetensors")
+    own = finish(banks, banks["bank-a"].propose(like=trial, **terms)).finished()
+    run = own.folder / RUN_FOLDER
+    trace = TraceWriter(run / TRACE_FILE, traffic=lambda: (0, 0))
+    trace.write(PeerFinished("done", 2, agreed=True, reason=""))
+    trace.close()
+    about = {"charter": own.charter.hash().hex(), "rounds": "2"}
+    replaced = {} if ends_with == 2 else {"best_rounds": str(ends_with), "warning": "rejected"}
+    save_file(model_after(ends_with) | {"num_batches_tracked": np.array(4)}, run / MODEL_FILE, about | replaced)
+    save_file(model_after(2), run / AVERAGE_FILE, about)
+    save_file({"model": np.ones(4, np.float32)}, run / BEST_FILE, about | {"rounds": "1", KNOWN_GLOBAL: "true"})
+    files = OwnStatisticsFiles(run, own.charter.training)
+    for rounds in (1, 2) if trains else ():
+        files.store(Own(statistics_in(model_after(10 * rounds)), rounds))
+        files.pair_with(statistics_in(model_after(rounds)), rounds)
+    return run
+
+
+def statistics_in(model):
+    return {name: RawTensor.of(values) for name, values in model.items() if "running" in name}
+
+
+@pytest.fixture
+def export(banks, tmp_path, p2pfl):
+    def export(*options):
+        """Return the exported weight and running mean, and what is printed."""
+        path = tmp_path / "model.safetensors"
+        said = p2pfl("export", banks.folders["bank-a"], path, *options)
+        return [load_file(path)[name].item() for name in ("weight", "running_mean")], said
+
+    return export
+
+
+def test_each_model_gets_the_statistics_of_its_round(banks, tmp_path, export):
+    finished_job(banks, tmp_path)
+    assert export()[0] == [2, 2]
+    assert export("--best", "--own-statistics")[0] == [1, 10]
+    values, said = export("--own-statistics")
+    assert values == [2, 20]
+    assert "own statistics from round 2" in said
+
+
+def test_an_average_that_was_rejected_without_them_is_exported_with_a_warning(banks, tmp_path, export):
+    run = finished_job(banks, tmp_path, ends_with=1)
+    assert export()[0] == [1, 1]
+    assert export("--best", "--own-statistics")[0] == [1, 10]
+    values, said = export("--own-statistics")
+    assert values == [2, 20]
+    assert "warning: this is the last average, which this member's held-out data has rejected" in said
+    note_script(run, evaluates_own=True)
+    assert export("--own-statistics")[0] == [1, 10]
+
+
+def test_such_a_file_as_a_start_is_warned_of(banks, tmp_path, export, p2pfl):
+    finished_job(banks, tmp_path)
+    for options, warns in (((), False), (("--own-statistics",), True)):
+        export(*options)
+        said = p2pfl("propose", banks.folders["bank-a"], "--start", tmp_path / "model.safetensors", "--rounds=1")
+        assert ("has the statistics of batch norm of bank-a alone" in said) == warns
+
+
+@pytest.mark.parametrize(
+    ("terms", "options", "refusal"),
+    [
+        ({"trains": False}, (), "bank-a has none from this job"),
+        ({"privacy": {"noise": 5.0, "epsilon": 8.0}}, (), "does not work with differential privacy"),
+        ({}, ("--passport",), "--passport is for the model that a job's members name"),
+    ],
+)
+def test_refusals(banks, tmp_path, p2pfl, terms, options, refusal):
+    finished_job(banks, tmp_path, **terms)
+    path = tmp_path / "model.safetensors"
+    assert refusal in p2pfl("export", banks.folders["bank-a"], path, "--own-statistics", *options, code=2)
+    assert not path.exists()
