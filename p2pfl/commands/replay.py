@@ -27,7 +27,7 @@ def replay(
     ] = None,
     seed: Annotated[int | None, typer.Option(help="Simulate a network with this seed, and explain its trace.")] = None,
     mix: Annotated[
-        str, typer.Option(help="With --seed: faults to simulate: none, standard, hostile, unequal or pauses.")
+        str, typer.Option(help="With --seed: faults to simulate: none, standard, hostile, unequal, pauses or idle.")
     ] = "standard",
     peers: Annotated[int, typer.Option(help="With --seed: the number of peers.")] = 8,
     topology: Annotated[str, typer.Option(help="With --seed: groups, or the name of a fixed graph.")] = "groups",

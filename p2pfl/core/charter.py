@@ -11,7 +11,7 @@ from p2pfl.core.base_charter import AnyCharter, BaseCharter, ConsortiumCharter, 
 from p2pfl.core.conflicts import Refused, refusal_of, without_effect
 from p2pfl.core.contribution_terms import ContributionTerms
 from p2pfl.core.example_privacy import ORDERS, ExampleBudget
-from p2pfl.core.features import MOMENTS
+from p2pfl.core.features import MOMENTS, TRAINED_ONLY
 from p2pfl.core.fitted_noise import fitted_budget
 from p2pfl.core.privacy import Budget
 from p2pfl.core.privacy_account import Charge, epsilon_spent
@@ -147,6 +147,16 @@ class Charter(BaseCharter):
     def shares_moments(self) -> bool:
         """Whether the sums also have the shape of Adam's second moments."""
         return bool(self.training.share_moments) and not self.obstacle_to_moments
+
+    @property
+    def counts_trained_only(self) -> bool:
+        """Whether `averaging.trained_only` is in force."""
+        return bool(self.averaging.trained_only) and not without_effect(TRAINED_ONLY, self)
+
+    @property
+    def has_secret_updates(self) -> bool:
+        """Whether members train, and it is the others' updates that hide each one's, and not their noise."""
+        return self.averaging.masks == "on" and self.budget is None and self.training.rounds > 0
 
     @property
     def is_evaluation(self) -> bool:

@@ -142,6 +142,8 @@ CONFLICTS = (
         Conflict(f.MOMENTS, other, "", Refused.NEVER)
         for other in (f.NO_SCRIPT, f.RECORD_DP, f.MEMBER_DP, f.DEFENSE, f.NO_MASKS, f.LOSSY_BITS)
     ),
+    # Member-level DP hides an idle member on purpose. Without waiting, a member adverts before it has trained.
+    *(Conflict(f.TRAINED_ONLY, other, "", Refused.NEVER) for other in (f.NO_MASKS, f.MEMBER_DP, f.NO_WAITING)),
 )  # fmt: skip
 
 

@@ -106,6 +106,7 @@ COHORTS = Feature(
 )
 COMBINED_GROUPS = _key("averaging.combine_groups", lambda job: job.averaging.combine_groups)
 NO_MASKS = Feature("without secure aggregation", lambda job: job.averaging.masks == "off", "set averaging.masks to on")
+TRAINED_ONLY = _key("averaging.trained_only", lambda job: job.averaging.trained_only)
 WEIGHTS = Feature(
     "with averaging.weights = samples", lambda job: job.averaging.weights != "equal", "set averaging.weights to equal"
 )

@@ -22,6 +22,7 @@ from numpy.typing import NDArray
 
 from p2pfl.core.errors import P2pflError, RemoteError
 from p2pfl.core.ids import PeerId, Round, Seconds
+from p2pfl.core.moved import Moved
 from p2pfl.core.trace import Event
 from p2pfl.core.upload_log import Record
 from p2pfl.core.wire import Message
@@ -137,6 +138,7 @@ class Trained:
         ended_in: the round in which the members have stopped training early. It is None until the last average shows
             that they have stopped, that nobody objects, and that all can skip the remaining rounds.
         reach: what the update counts as in a measured norm bound; None for the distance of `vector` from its base.
+        moved: what these steps have changed of the values that are averaged.
     """
 
     round: Round
@@ -145,6 +147,7 @@ class Trained:
     steps: int = 1
     ended_in: int | None = None
     reach: float | None = None
+    moved: Moved = Moved.PARAMETERS
 
 
 @dataclass(frozen=True, slots=True)

@@ -100,6 +100,10 @@ class MemberConvicted:
     round: int
 
 
+TOO_FEW_TRAINED = "too few members have trained"
+"""The `reason` of a round whose sum was not opened, because it would have shown an update."""
+
+
 @dataclass(frozen=True, slots=True)
 class RoundEnded:
     """What happened in a round: who was in the average, and who was absent and why.
@@ -128,6 +132,8 @@ class RoundEnded:
         audit: with masks, the result of checking the sums; see `p2pfl.gossip.round`.
         distance: in groups, the root mean square difference between this peer's contribution and the average.
         halved: whether the round's sum had 16 bits under `averaging.halved`.
+        idle: the members of the session that had no update, as far as this peer knows; empty if none had more to add.
+        held_back: those that had one, and did not send it because too few others would have hidden it.
     """
 
     name: ClassVar[str] = "round"
@@ -152,6 +158,8 @@ class RoundEnded:
     distance: float | None = None
     audit: str = ""
     halved: bool = False
+    idle: tuple[str, ...] = ()
+    held_back: tuple[str, ...] = ()
 
     @property
     def has_average(self) -> bool:
@@ -277,6 +285,10 @@ class SuspensionNote(Note):
 
 class WarningNote(Note):
     """The job will fail unless the operator acts. The trace shows a plain note."""
+
+
+class IdleNote(WarningNote):
+    """Too few members have trained for a sum. It also concerns the result."""
 
 
 class ScriptLost(Note):

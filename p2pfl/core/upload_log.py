@@ -10,6 +10,7 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 from p2pfl.core.ids import Round
+from p2pfl.core.moved import Moved
 
 if TYPE_CHECKING:
     import numpy as np
@@ -75,6 +76,7 @@ class Checkpoint:
             Algorithms with momentum or corrections need to know this.
         join: the pieces of a graph's join with its proof, for members that have missed it; usually none.
         ranges: the encoded ranges for a sum of changes from `base` in 16 bits; empty if there are none.
+        moved: what the steps in `update` have changed.
     """
 
     round: Round
@@ -85,6 +87,7 @@ class Checkpoint:
     mixed: bool = True
     join: "tuple[bytes | NDArray[np.float32] | NDArray[np.uint8], ...]" = ()
     ranges: bytes = b""
+    moved: Moved = Moved.PARAMETERS
 
     def vector(self) -> "NDArray[np.float32]":
         """Return the last average plus the update of local training since then."""

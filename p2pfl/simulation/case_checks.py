@@ -16,6 +16,7 @@ from p2pfl.gossip.round.chunks import bounds
 from p2pfl.simulation.averages import AveragesComputed
 from p2pfl.simulation.case import CHANGE_CLIP, CLIP, Case
 from p2pfl.simulation.distance import NearHonestMean
+from p2pfl.simulation.faults import Idle
 from p2pfl.simulation.fixed_point import FixedPoint
 from p2pfl.simulation.generations import is_up_to
 from p2pfl.simulation.halved import NothingClipped
@@ -24,6 +25,7 @@ from p2pfl.simulation.invariants import (
     Bounds,
     Check,
     DoneWithLastAverage,
+    EnoughUpdates,
     HonestUnharmed,
     LeastSizes,
     NoRoundLost,
@@ -51,6 +53,10 @@ def invariants_of(case: Case, plan: GroupPlan, initial: Vector) -> list[Check]:
     ]
     if not (case.noise or case.halved):  # Noise may lead anywhere. The sums of the noisy words are still checked.
         checks.append(NearHonestMean(promise))
+    has_idle = any(isinstance(fault, Idle) for fault in case.schedule().faults)
+    # Lossy uploads have the errors of earlier rounds, and halved ones have rates so low that they look idle.
+    if has_idle and plan.trained_only and case.bits == 32 and not case.halved:
+        checks.append(EnoughUpdates(plan.min_trained, case.schedule().liars))
     if case.only_pauses:
         checks.append(NoRoundLost(plan))
     if plan.is_group(plan.rounds):

@@ -67,6 +67,15 @@ class Slow:
 
 
 @dataclass(frozen=True, slots=True)
+class Idle:
+    """The peer has stopped training: local steps that it begins in this time return their start."""
+
+    at: float
+    until: float
+    peer: int
+
+
+@dataclass(frozen=True, slots=True)
 class Cut:
     """Messages between two peers are lost.
 
@@ -248,6 +257,7 @@ Fault = (
     | Freeze
     | Stall
     | Slow
+    | Idle
     | Cut
     | Partition
     | Reset
@@ -274,7 +284,7 @@ class Schedule:
 
     @property
     def healed_at(self) -> float:
-        """When the last fault ends. Lies do not count, nor do crashes and bad forwarders that are for good."""
+        """When the last fault ends. Lies do not count, nor do lasting crashes, bad forwarders and idleness."""
         return max(map(_end, self.faults), default=0.0)
 
     @property
@@ -287,7 +297,7 @@ def _end(fault: Fault) -> float:
     if isinstance(fault, Crash):
         return fault.at + (fault.restart_after or 0.0)
     end: float = getattr(fault, "until", fault.at)
-    return fault.at if isinstance(fault, Throttle | Tamper) and end == math.inf else end
+    return fault.at if isinstance(fault, Throttle | Tamper | Idle) and end == math.inf else end
 
 
 # Files

@@ -45,6 +45,7 @@ TERMS = (
     # Real charters have had these two for longer, but the saved cases of earlier generations ran without them.
     Term("0.6.0", "deadlines.absent", 86400.0),
     Term("0.6.0", "averaging.weight_classes", 4),
+    Term("0.10.0", "averaging.trained_only", value=True, applies=lambda charter: charter.has_secret_updates),
 )
 """Oldest first. A row sees the terms above it, and may replace them."""
 OLDEST = "0.3.0"

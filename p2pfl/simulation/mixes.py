@@ -4,6 +4,7 @@ A *mix* is a way to draw them; a simulated run names one of `MIXES`. All faults 
 many virtual seconds of the run. Peers are numbered from 0, and `faults.py` says what each kind of fault does.
 """
 
+import math
 import random
 from collections.abc import Callable, Sequence
 
@@ -15,6 +16,7 @@ from p2pfl.simulation.faults import (
     Duplicate,
     Fault,
     Freeze,
+    Idle,
     Lie,
     Loss,
     Partition,
@@ -102,6 +104,16 @@ def pauses_mix(seed: int, peers: int, horizon: float) -> Schedule:
     return Schedule(tuple(sorted(faults, key=lambda fault: fault.at)))
 
 
+def idle_mix(seed: int, peers: int, horizon: float) -> Schedule:
+    """Draw the faults of `standard_mix`, and let any number of peers stop training, half of them for good."""
+    draw = random.Random(f"{seed}/idle")  # noqa: S311
+    faults = list(standard_mix(seed, peers, horizon).faults)
+    for peer in draw.sample(range(peers), draw.randint(1, peers)):
+        begin = draw.choice((0.0, draw.uniform(0.0, horizon)))
+        faults.append(Idle(begin, draw.choice((math.inf, begin + draw.uniform(0.0, horizon))), peer))
+    return Schedule(tuple(sorted(faults, key=lambda fault: fault.at)))
+
+
 def no_faults(seed: int, peers: int, horizon: float) -> Schedule:
     """Return an empty schedule."""
     del seed, peers, horizon
@@ -114,6 +126,7 @@ MIXES: dict[str, Callable[[int, int, float], Schedule]] = {
     "hostile": hostile_mix,
     "unequal": unequal_mix,
     "pauses": pauses_mix,
+    "idle": idle_mix,
 }
 """By name: draws the faults of a seed for this many peers and this horizon."""
 

@@ -3,8 +3,9 @@
 import math
 from collections import defaultdict
 
-from p2pfl.core.trace import PeerFinished, RoundEnded
+from p2pfl.core.trace import TOO_FEW_TRAINED, PeerFinished, RoundEnded
 from p2pfl.gossip.group.plan import GroupPlan
+from p2pfl.simulation.faults import Idle
 from p2pfl.simulation.invariants import InvariantViolated
 from p2pfl.simulation.invariants.no_round_lost import verify_sums
 from p2pfl.simulation.simnet import Network
@@ -26,12 +27,15 @@ def verify_progress(network: Network, plan: GroupPlan) -> None:
     schedule = network.faults
     outcomes: dict[tuple[int, int], str] = {}
     ended_at: defaultdict[int, dict[int, float]] = defaultdict(dict)  # by round and place
+    closed: set[int] = set()  # the rounds in which a sum lacked members that had trained
     for peer in network.peers:
         ending = "unfinished"
         for at, event in peer.events:
             if isinstance(event, RoundEnded):
                 outcomes.setdefault((event.round, peer.place), event.outcome)
                 ended_at[event.round].setdefault(peer.place, at)
+                if event.reason == TOO_FEW_TRAINED and any(isinstance(each, Idle) for each in schedule.faults):
+                    closed.add(event.round)
             elif isinstance(event, PeerFinished):
                 ending = event.outcome
         if ending != "done" and not schedule.faults:
@@ -42,5 +46,5 @@ def verify_progress(network: Network, plan: GroupPlan) -> None:
     for round in range(plan.rounds):
         is_before = all(ended_at[round].get(place, math.inf) <= first_fault for place in places)
         is_after = all(ended_at[round - 1].get(place, -math.inf) > schedule.healed_at for place in places)
-        if is_before or (recovers and is_after):
+        if is_before or (recovers and is_after and round not in closed):
             verify_sums(plan, round, outcomes, "without a fault")

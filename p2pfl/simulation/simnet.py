@@ -49,6 +49,7 @@ from p2pfl.simulation.faults import (
     FailWork,
     Fault,
     Freeze,
+    Idle,
     Lie,
     Loss,
     Outage,
@@ -265,7 +266,18 @@ class Network:
                 self._connections.reset(self.peers[place])
             case Outage():
                 self._hold(fault)
-            case Slow() | Cut() | Partition() | Loss() | Delay() | Duplicate() | Reorder() | Throttle() | Tamper():
+            case (
+                Slow()
+                | Idle()
+                | Cut()
+                | Partition()
+                | Loss()
+                | Delay()
+                | Duplicate()
+                | Reorder()
+                | Throttle()
+                | Tamper()
+            ):
                 self._active.append(fault)
                 self._apply_active()
                 for link in self._routes.links:
@@ -295,6 +307,7 @@ class Network:
         for peer in self.peers:
             factors = [each.factor for each in self._active if isinstance(each, Slow) and each.peer == peer.place]
             peer.slowness = math.prod(factors)
+            peer.is_idle = any(isinstance(each, Idle) and each.peer == peer.place for each in self._active)
             rates = [each.rate for each in self._active if isinstance(each, Throttle) and each.peer == peer.place]
             peer.forwarding_rate = min(rates, default=math.inf)
         self._routes.disturb([*self._active, *self._holding])

@@ -50,7 +50,7 @@ def attendance_in(runs: Mapping[str, Path], seconds: Mapping[str, float], deadli
     counts = {}
     missing = {}
     for name in runs:
-        present = {round for round in range(rounds) if merged[round].present & bits[name]}
+        present = {round for round in range(rounds) if merged[round].updated & bits[name]}
         drawn = {round for round in range(rounds) if not merged[round].resting & bits[name]}
         counts[name] = Count(len(present), len(present), rounds)
         if lost := sum(round not in present or bool(unheard[round] & bits[name]) for round in drawn):

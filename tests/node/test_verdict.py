@@ -36,7 +36,8 @@ HARMLESS = {
     "shared.metrics": "kind thresholds states.shape states.type",
     "model": "file sha256 parameters averaged constant base",
     "averaging": "edges stars topology_seed weights samples_max clip bits change_clip random_parts parts defense "
-    "halved bounds combine_groups tolerance settle_rounds last_sum join",  # See `test_join_terms.py` for WEAKER lines.
+    "halved bounds combine_groups tolerance settle_rounds trained_only "  # The summary says what its lack means.
+    "last_sum join",  # See `test_join_terms.py` for WEAKER lines.
     # The six lines name foreign code, and a policy must list its hash.
     "task": "source",
     # They translate a row, and never refuse it.

@@ -94,6 +94,10 @@ DRAWN = {
     "pauses, ring": Drawn(0, 4, "pauses", RING),
     **{f"groups, {terms}": Drawn(1, 2, "hostile", terms | {"peers": 6, "group": 3}) for terms in soak.OLDER_TERMS},
     **{f"ring, {terms}": Drawn(0, 1, network=terms | RING) for terms in soak.OLDER_TERMS},
+    "idle members, four": Drawn(1, 6, "idle", {"peers": 4}),
+    "idle members, patience": Drawn(0, 3, "idle", {"peers": 5, "together": True}),
+    "idle members, two groups": Drawn(0, 3, "idle"),
+    "idle members, ring": Drawn(0, 4, "idle", RING | {"rounds": 5}),
 }
 CASES = [
     pytest.param(drawn.case(100 * turn + run), id=f"{name}-{run}", marks=pytest.mark.long if run >= drawn.usual else ())

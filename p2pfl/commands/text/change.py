@@ -57,6 +57,7 @@ WEAKER: dict[str, tuple[Callable[[Any, Any], bool], str]] = {
     "averaging.stars": (lambda _, after: after == "filled", "sums can have fewer members"),
     "averaging.last_sum": (lambda _, after: not after, "a graph ends without secure aggregation"),
     "averaging.join": (lambda _, after: not after, "a graph can end without secure aggregation"),
+    "averaging.trained_only": (lambda _, after: not after, "a member that stops training can expose the others"),
     "averaging.regroup": (lambda _, after: after != "never", "sums over changing members reveal more of one"),
     "averaging.weights": (lambda _, after: after != "equal", "others learn about this member's number of examples"),
     "averaging.weight_classes": (_is_higher, "others learn more about this member's number of examples"),

@@ -13,6 +13,7 @@ import msgpack
 
 from p2pfl.core.canonical import canonical
 from p2pfl.core.errors import Malformed, TooLarge
+from p2pfl.core.moved import Moved
 from p2pfl.core.statements.enrolling import Advert
 from p2pfl.core.statements.kinds import KIND_BY_NUMBER, Content
 from p2pfl.core.statements.limits import CHECKS, MAX_GROUP
@@ -27,8 +28,8 @@ MAX_KEPT_BYTES = 19 * 1024
 """A peer ignores longer bodies, although older versions pass them on. To prove that a signer has contradicted itself,
 two of its statements must fit into one message."""
 
-_OMIT_EMPTY_LAST = (Result, Advert)
-"""Kinds whose last field is not encoded if it is empty, because older releases do not know it."""
+_OMITTED: dict[int, tuple[object, ...]] = {Result.kind: (b"",), Advert.kind: (b"", Moved.PARAMETERS.value)}
+"""By kind, the defaults of the last fields, which older releases do not know. At a body's end they are not encoded."""
 
 # By a kind's number: the names of its fields, and a function that returns (number, *fields) of a content.
 _FIELD_NAMES = {number: [field.name for field in fields(kind)] for number, kind in KIND_BY_NUMBER.items()}
@@ -64,7 +65,9 @@ def message_to_sign(charter: bytes, body: bytes) -> bytes:
 def encode_body(content: Content) -> bytes:
     """Return the body of a statement."""
     values = _GET_VALUES[content.kind](content)
-    if isinstance(content, _OMIT_EMPTY_LAST) and not values[-1]:
+    for default in reversed(_OMITTED.get(content.kind, ())):
+        if values[-1] != default:
+            break
         values = values[:-1]
     body: bytes = msgpack.packb(values)
     return body
@@ -89,8 +92,9 @@ def decode_statement(signer: int, body: bytes, signature: bytes) -> Statement:
     number, *given = values
     kind: Any = KIND_BY_NUMBER[number]
     names = _FIELD_NAMES[kind.kind]
-    if kind in _OMIT_EMPTY_LAST and len(given) == len(names) - 1:
-        given.append(b"")
+    defaults = _OMITTED.get(kind.kind, ())
+    if 0 < (missing := len(names) - len(given)) <= len(defaults):
+        given += defaults[-missing:]
     if len(given) != len(names):
         raise Malformed(f"the statement has {len(given)} fields, but {kind.__name__} has {len(names)}")
     content: Content = kind(*[CHECKS[name](name, value) for name, value in zip(names, given, strict=True)])

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from typing import ClassVar
 
 from p2pfl.core.ids import Round
+from p2pfl.core.moved import Moved
 
 
 @dataclass(frozen=True, slots=True)
@@ -22,6 +23,7 @@ class Advert:
         base: the digest (`p2pfl.gossip.round.chunks.digest`) of the average from which the signer would send its
             change; empty if it can only send its whole model.
         ranges: the hash of that base with its ranges, if the signer's change suits a sum in 16 bits; else empty.
+        moved: under `averaging.trained_only`, what the signer's steps have changed, as the number of a `Moved`.
     """
 
     kind: ClassVar[int] = 1
@@ -31,6 +33,7 @@ class Advert:
     keys: bytes = b""
     base: bytes = b""
     ranges: bytes = b""
+    moved: int = Moved.PARAMETERS
 
 
 @dataclass(frozen=True, slots=True)

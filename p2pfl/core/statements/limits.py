@@ -8,6 +8,7 @@ from itertools import pairwise
 
 from p2pfl.core.errors import Malformed
 from p2pfl.core.ids import Round
+from p2pfl.core.moved import Moved
 from p2pfl.core.untrusted import finite, fixed_bytes, integer, items, place, short_bytes
 from p2pfl.core.upload_log import SESSION_BYTES
 
@@ -72,6 +73,7 @@ CHECKS: dict[str, Check] = {
     "round": lambda name, value: Round(integer(name, value, MAX_ROUND)),
     "seconds": lambda name, value: finite(name, value, MAX_SECONDS),
     "attempt": _integer(MAX_ATTEMPTS - 1),
+    "moved": _integer(max(Moved)),
     "chunk": _integer(MAX_GROUP - 1),
     "by_deputy": _bit_for_each_chunk,
     "unchecked": _bit_for_each_chunk,

@@ -63,6 +63,9 @@ class AveragingTerms(Settings):
             default, two members may drop out of a round, and rounds are still short.
         colluders: how many members may collude without being able to forge an average or to learn others' updates.
             The default is a guess.
+        trained_only: whether only members that have trained count toward the fewest members of a secure sum, three or
+            `colluders` + 2. With fewer, the round has no average. All members learn in each round who is idle. New
+            jobs get it. Without it, a member that has stopped training can expose the others' updates.
         topology_seed: the seed of the topology `random-regular`.
         masks: whether secure aggregation hides each member's update. Without it, neighbors see each other's updates.
         weights: whether all members have the same weight in an average, or the weight samples / samples_max.
@@ -112,6 +115,7 @@ class AveragingTerms(Settings):
     regroup: Literal["each-round", "never"] = "each-round"
     group_size: Annotated[int, Field(ge=3, le=MAX_GROUP_SIZE)] = 8
     colluders: Annotated[int, Field(ge=0, le=30)] = 1
+    trained_only: bool | None = None
     topology_seed: Annotated[int, Field(ge=0)] = 0
     masks: Literal["on", "off"] = "on"
     weights: Literal["equal", "samples"] = "equal"
@@ -132,7 +136,7 @@ class AveragingTerms(Settings):
     tolerance: Annotated[float, Field(gt=0, allow_inf_nan=False)] = 1e-6
     settle_rounds: Annotated[int, Field(ge=0, le=100_000)] = 500
 
-    @field_validator("last_sum", "join", "halved")
+    @field_validator("last_sum", "join", "halved", "trained_only")
     @classmethod
     def _omit_if_off(cls, is_on: bool | None) -> bool | None:
         return is_on or None  # Older releases refuse the key, whatever its value.

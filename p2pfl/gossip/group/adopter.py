@@ -5,6 +5,7 @@ from dataclasses import replace
 
 from p2pfl.core.ids import Round
 from p2pfl.core.machine import Effect, Emit, Vector
+from p2pfl.core.moved import Moved
 from p2pfl.crypto.masking.half_words import Ranges
 from p2pfl.gossip.group import events
 from p2pfl.gossip.group.bounds import Bounds
@@ -81,7 +82,9 @@ class Adopter:
             result = replace(result, patched=bounded)
         notes = self._warn_if_coarse(session)
         ranges = self._ranges_after(session, result.average)
-        state.carry(replace(after_part(state.carried, result, part, contributed.whole_model), ranges=ranges))
+        after = after_part(state.carried, result, part, contributed.whole_model)
+        is_all_sent = session.spent and part.is_whole  # At most a rounding error is left, which hides nobody.
+        state.carry(replace(after, ranges=ranges, moved=Moved.NOTHING if is_all_sent else state.carried.moved))
         contributed.whole_model = None  # to free its memory
 
         notes += [Emit(events.moved_back(state.round))] if self._bounds.has_moved_back else []

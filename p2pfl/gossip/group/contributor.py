@@ -5,6 +5,7 @@ from dataclasses import dataclass
 
 from p2pfl.core.ids import Seconds
 from p2pfl.core.machine import Effect, Trained, Vector
+from p2pfl.core.moved import Moved
 from p2pfl.core.trace import State
 from p2pfl.crypto.masking.scales import write_ranges
 from p2pfl.crypto.masking.sum_header import Metrics
@@ -50,6 +51,8 @@ class Contributor:
         self._training = training
         self._statistics = statistics
         self._remainder = remainder
+        self._most_moved = Moved.NOTHING
+        """The most that any steps have changed since this peer started."""
         self.contributed = Contributed()
 
     def enter_round(self, now: Seconds) -> list[Effect]:
@@ -76,6 +79,9 @@ class Contributor:
         # statistics, the others may add nothing new to that later sum, which would then reveal this update.
         is_only_for_its_round = self._plan.stops_together or has_statistics
         is_only_for_its_round |= self._plan.joins(state.carried.released, self._training.began_from)
+        # The steps began from the kept update, if there is one, and so their result has it.
+        kept = Moved.NOTHING if state.carried.update is None else state.carried.moved
+        state.note_moved(max(trained.moved, kept))
 
         session = state.session
         if session is None or session.is_trained or session.outcome is not None:
@@ -88,13 +94,31 @@ class Contributor:
         if is_only_for_its_round and trained.round != state.round:  # The steps have missed their round, so train anew.
             return self._training.begin(state.round, state.carried, now, state.step_timeout)
 
+        moved = kept if kept > trained.moved and self._has_kept_values() else trained.moved
+        session.note_moved(moved, has_stopped=self._has_stopped(trained, moved))
+        self._most_moved = max(self._most_moved, moved)
         state.drop_update()
         on_present_base = self._training.move(trained.vector, base_of_steps, state.carried.base)
         warnings: list[Effect] = []
-        if trained.steps and not has_statistics:
+        if trained.steps and not has_statistics and moved is Moved.PARAMETERS:
             on_present_base, warnings = self._remainder.add_to(on_present_base, state.carried.base, session)
         self._contribute(session, trained, on_present_base, update_length, now)
         return warnings + (state.enter(State.AVERAGING) if state.phase is State.TRAINING else [])
+
+    def _has_kept_values(self) -> bool:
+        """Return whether the kept update changes this round's part of the model. Earlier parts may have had it all."""
+        update = self._state.carried.update
+        part = self._plan.part(self._state.round)
+        return update is not None and bool(part.of(update)[: part.count - self._plan.tail_length].any())
+
+    def _has_stopped(self, trained: Trained, moved: Moved) -> bool:
+        """Guess whether this peer is idle while others train. Only sums without `trained_only` need the guess."""
+        is_pause_of_all = not trained.steps and (self._plan.stops_together or moved is Moved.STATISTICS)
+        if is_pause_of_all:  # for early stopping, or to measure
+            return False
+        # A warm-up from a learning rate of 0 pauses all members. It is the job's first steps, or steps with a loss.
+        may_warm_up = trained.round <= self._plan.all_member_rounds or trained.loss is not None
+        return moved < self._most_moved or (moved is Moved.NOTHING and not may_warm_up)
 
     def _contribute(
         self, session: AggregationRound, trained: Trained, vector: Vector, length: float, now: Seconds

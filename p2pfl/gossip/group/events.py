@@ -8,7 +8,7 @@ from p2pfl.core.errors import RoundFailed
 from p2pfl.core.ids import Round
 from p2pfl.core.machine import Vector
 from p2pfl.core.text import round_text
-from p2pfl.core.trace import Note, RoundEnded, SuspensionNote, Waiting, WarningNote
+from p2pfl.core.trace import TOO_FEW_TRAINED, IdleNote, Note, RoundEnded, SuspensionNote, Waiting, WarningNote
 from p2pfl.crypto.masking.sum_header import WEIGHT_ONE
 from p2pfl.gossip.group.plan import GroupPlan
 from p2pfl.gossip.group.training import LocalTraining
@@ -16,6 +16,7 @@ from p2pfl.gossip.membership import Standing
 from p2pfl.gossip.round.blame.conviction import Conviction
 from p2pfl.gossip.round.check_verdicts import CheckResult
 from p2pfl.gossip.round.enrolled import NO_SESSION
+from p2pfl.gossip.round.rules import RoundConfig
 from p2pfl.gossip.round.session import AggregationRound
 from p2pfl.gossip.vectors import squared_distance
 
@@ -50,6 +51,7 @@ def round_ended(
     heard = tuple(names[who] for who in session.survivors or () if who != me)
     absence_reasons = {names[who]: f"{why}; {standing[who]}" for who, why in session.absent().items() if who != me}
     reason = _why_alone(plan, round_number) if len(session.terms.group) <= 1 else ""
+    cover = session.cover
     return RoundEnded(
         round=round_number,
         seconds=round(seconds, 6),
@@ -64,13 +66,15 @@ def round_ended(
         leader="" if leader is None else names[leader],
         evidence="" if session.id == NO_SESSION else session.id.hex(),
         steps=training.steps,
-        reason=reason,
+        reason=TOO_FEW_TRAINED if session.is_closed else reason,
         group_loss=None if totals is None else totals.loss,
         group_steps=None if totals is None else totals.steps,
         weight=0.0 if totals is None else totals.weight / WEIGHT_ONE,
         clipped=session.clipped,
         audit=session.findings.audit,
         halved=session.is_halved,
+        idle=tuple(names[who] for who in sorted(cover.idle)),
+        held_back=tuple(names[who] for who in sorted(cover.exposed - cover.idle)),
     )
 
 
@@ -203,6 +207,16 @@ def unready(round: Round, name: str, rounds: int, *, is_star: bool) -> Note:
         f"{round_text(round)}: {whom} did not get ready for several sessions, so this peer suspends it the next "
         f"{rounds} times; that may be chance, but if it happens again, check the links and the program there",
         (name,),
+    )
+
+
+def too_few_trained(plan: GroupPlan, terms: RoundConfig, idle: Collection[int]) -> Note:
+    """Return a warning that a sum has had no updates, because these members were idle."""
+    names = ", ".join(plan.names[who] for who in sorted(idle))
+    return IdleNote(
+        f"{round_text(terms.round)}: {names} did not train, and secure aggregation needs {terms.min_trained} updates, "
+        "so the model learns nothing from such rounds; if a script has stopped early, remove its own early stopping, "
+        "and stop all members together with --set training.patience=N"
     )
 
 

@@ -318,6 +318,11 @@ class GroupMachine:
         return None if self.session is None else self.session.contribution
 
     @property
+    def base(self) -> Vector:
+        """The last average that this peer has adopted, float32 [parameters]."""
+        return self._state.carried.base
+
+    @property
     def changed_from(self) -> Vector | None:
         """The base that `contribution` is the change from; None if it is a whole model."""
         return None if self.session is None else self.session.changed_from

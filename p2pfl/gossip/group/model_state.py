@@ -9,6 +9,7 @@ from functools import cached_property
 
 from p2pfl.core.ids import Round
 from p2pfl.core.machine import Payload, Vector
+from p2pfl.core.moved import Moved
 from p2pfl.core.upload_log import Checkpoint
 from p2pfl.gossip.membership import NO_ROUND
 from p2pfl.gossip.round.outcome import Outcome
@@ -25,6 +26,7 @@ class ModelState:
         mixed: whether the model is the average of this peer's last trained model with those of others. Training
             algorithms with momentum or corrections need to know if that average has failed.
         ranges: the encoded ranges for a sum of changes from `base` in 16 bits; empty if there are none.
+        moved: what the steps in `update` have changed.
     """
 
     base: Vector
@@ -32,6 +34,7 @@ class ModelState:
     released: Round = NO_ROUND
     mixed: bool = False
     ranges: bytes = b""
+    moved: Moved = Moved.PARAMETERS
 
     @classmethod
     def from_checkpoint(cls, checkpoint: Checkpoint) -> "ModelState":
@@ -42,6 +45,7 @@ class ModelState:
             Round(checkpoint.released),
             checkpoint.mixed,
             checkpoint.ranges,
+            checkpoint.moved,
         )
 
     def checkpoint(
@@ -54,7 +58,9 @@ class ModelState:
             results: the signed chunks of the average that the last round released, for peers that catch up.
             join: see `Checkpoint`.
         """
-        return Checkpoint(next_round, self.base, self.update, self.released, results, self.mixed, join, self.ranges)
+        return Checkpoint(
+            next_round, self.base, self.update, self.released, results, self.mixed, join, self.ranges, self.moved
+        )
 
     @cached_property
     def model(self) -> Vector:

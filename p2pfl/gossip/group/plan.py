@@ -39,7 +39,7 @@ from p2pfl.gossip.group.grouping import (
 from p2pfl.gossip.group.part import ModelPart
 from p2pfl.gossip.norm_bound import NormBound
 from p2pfl.gossip.round.quorum import Quorum
-from p2pfl.gossip.round.rules import RoundConfig, max_colluders
+from p2pfl.gossip.round.rules import RoundConfig, max_colluders, min_masked
 from p2pfl.gossip.round.secure_sum import MaskTerms
 
 if TYPE_CHECKING:  # networkx is slow to load, and only fixed graphs need it.
@@ -110,6 +110,10 @@ class GroupPlan:
         combines: whether members are too many for one sum, and take the mean of their groups' averages instead.
         fills_stars: whether members that are in no whole star form smaller ones; see `grouping.stars`.
         end: what follows a graph's stars; None without a graph.
+        min_trained: the fewest members whose updates hide each other; 0 without masks, and under member-level DP.
+        trained_only: whether adverts say who has trained, and only those members count toward `min_trained`.
+        corrects_drift: whether the algorithm adds a correction to each member's vector.
+        sums_losses: whether the vector has the losses and marks by which members stop early.
     """
 
     me: int
@@ -145,6 +149,10 @@ class GroupPlan:
     start_timeout: float | None = None
     fills_stars: bool = False
     end: GraphEnd | None = None
+    min_trained: int = 0
+    trained_only: bool = False
+    corrects_drift: bool = False
+    sums_losses: bool = False
 
     @classmethod
     def for_peer(cls, charter: Charter, me: PeerId) -> "GroupPlan":
@@ -197,6 +205,10 @@ class GroupPlan:
             combines=combines_groups(charter),
             fills_stars=averaging.stars == "filled",
             end=None if graph is None else GraphEnd.of(charter),
+            min_trained=min_masked(averaging.colluders) if charter.has_secret_updates else 0,
+            trained_only=charter.counts_trained_only,
+            corrects_drift=charter.training.traits.corrects_drift,
+            sums_losses=charter.training.loss_patience is not None,
         )
 
     @property
@@ -436,7 +448,13 @@ class GroupPlan:
             return tuple(self._terms(round, group, center=None) for group in self.groups(round))
         return tuple(self._terms(round, star, center) for center, star in self.stars(round))
 
+    def _has_corrections(self, round: Round) -> bool:
+        """Return whether vectors may have corrections of drift: after the first steps, and up to a graph's join."""
+        is_joined = self.graph is not None and self.is_group(round)
+        return self.corrects_drift and round > self.all_member_rounds and not is_joined
+
     def _terms(self, round: Round, group: tuple[int, ...], center: int | None) -> RoundConfig:
+        has_steps = round < self.rounds
         return RoundConfig(
             charter=self.charter,
             roster=self.roster,
@@ -457,4 +475,9 @@ class GroupPlan:
             may_stop=self.stops_together and self._is_ordinary(round),
             training_timeout=self.training_timeout(round),
             reconnect=self.deadlines.reconnect or 0.0,
+            min_trained=self.min_trained if has_steps else 0,
+            trained_only=self.trained_only and has_steps,
+            has_corrections=self._has_corrections(round),
+            # Otherwise one member that claims to train could keep the others' marks of the end out of every sum.
+            must_open=self.trained_only and self.sums_losses,
         )

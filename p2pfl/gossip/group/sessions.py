@@ -36,6 +36,7 @@ class Sessions:
         self.session_type: type[AggregationRound] = AggregationRound
         self.elimination = Elimination()
         self._has_joined = False
+        self._reported_idle: set[int] = set()
 
     @property
     def unready(self) -> frozenset[int]:
@@ -59,6 +60,8 @@ class Sessions:
         if state.lacks_join and state.is_joining and masks is not None:
             terms = replace(terms, logs_reveal=True)
             masks = masks.for_whole_models()
+        if state.is_joining:  # Without this sum the job would fail, or settle without masks.
+            terms = replace(terms, must_open=True, has_corrections=plan.corrects_drift)
         if plan.ends_stars(state.round) and state.waits is not None:
             terms = replace(terms, training_timeout=state.waits.longest_lag(plan.diameter))
             suspended = NOBODY  # Only a member's neighbors know of its suspension, and all must propose the same.
@@ -90,7 +93,15 @@ class Sessions:
         effects = self._suspensions.note(session, far=far_average) + self._note_lengths(session)
         self._note_attendance(session, has_sat_out=has_sat_out)
         self._state.learn_from(session)
-        return effects
+        return effects + self._report_idle(session)
+
+    def _report_idle(self, session: AggregationRound) -> list[Effect]:
+        """Name each idle member once, when it first keeps updates out of a sum."""
+        cover = session.cover
+        if not (session.is_closed or cover.exposed) or cover.idle <= self._reported_idle:
+            return []
+        self._reported_idle |= cover.idle
+        return [Emit(events.too_few_trained(self._state.plan, session.terms, cover.idle))]
 
     def _note_lengths(self, session: AggregationRound) -> list[Effect]:
         """Record the result of the norm check, in which members prove that their updates are not too long.

@@ -149,6 +149,11 @@ class StarMachine:
         return self._rounds.contribution
 
     @property
+    def base(self) -> Vector:
+        """The last average that this peer has adopted, float32 [parameters]."""
+        return self._rounds.base
+
+    @property
     def changed_from(self) -> Vector | None:
         """The base that `contribution` is the change from; None if it is a whole model."""
         return self._rounds.changed_from

@@ -6,6 +6,7 @@ from dataclasses import replace
 from p2pfl.core.errors import OutOfTurn, P2pflError, RemoteError, RoundFailed
 from p2pfl.core.ids import PeerId, Round, Seconds
 from p2pfl.core.machine import Disconnect, Effect, Emit, Finish, Send, Vector
+from p2pfl.core.moved import Moved
 from p2pfl.core.trace import PeerFinished, Refused, State, StateChanged
 from p2pfl.core.upload_log import Resume
 from p2pfl.core.wire import Proof
@@ -262,7 +263,9 @@ class GroupState:
 
     def adopt_fetched(self, average: Vector, round: Round, ranges: bytes = b"") -> None:
         """Make the average of a missed round the base. The update stays, since it is not in that average."""
-        self.carried = ModelState(read_only(average), self.carried.update, round, ranges=ranges)
+        self.carried = ModelState(
+            read_only(average), self.carried.update, round, ranges=ranges, moved=self.carried.moved
+        )
 
     def refuse_average_of(self, round: Round) -> None:
         """Do not fetch this round's average again in place of the join."""
@@ -275,6 +278,10 @@ class GroupState:
     def keep_update(self, update: Vector) -> None:
         """Keep what local steps have added to the base, for a later sum."""
         self.carried = replace(self.carried, update=update)
+
+    def note_moved(self, moved: Moved) -> None:
+        """Say what the latest steps have changed. It applies to whatever is kept of them."""
+        self.carried = replace(self.carried, moved=moved)
 
     def drop_update(self) -> None:
         """Let the update enter no later sum."""

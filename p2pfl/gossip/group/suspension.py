@@ -84,10 +84,12 @@ class Suspensions:
             far: its average if that was far; else None.
         """
         is_far = far is not None
-        self._has_last_round_failed = not session.is_released
+        # A liar could close a sum by keeping a member that has trained out of it, so only a session of all is excused.
+        is_excused = session.is_closed and session.linked.issubset(session.enrolled)
+        self._has_last_round_failed = not session.is_released and not is_excused
         suspects = session.findings.causes_of_loss()  # the members that may have caused the loss of a chunk
         effects = [
-            *self._note_standstill(session, is_far=is_far, has_suspects=bool(suspects)),
+            *self._note_standstill(session, is_far=is_far, has_suspects=bool(suspects), is_excused=is_excused),
             *self._note_unready(session),
             *self._note_losses(session, suspects),
             *self._note_spoiled(session, is_far=is_far),
@@ -95,11 +97,13 @@ class Suspensions:
         self._previous_far_digest = digest(far) if far is not None and session.terms.may_stop else None
         return effects
 
-    def _note_standstill(self, session: AggregationRound, *, is_far: bool, has_suspects: bool) -> list[Effect]:
+    def _note_standstill(
+        self, session: AggregationRound, *, is_far: bool, has_suspects: bool, is_excused: bool
+    ) -> list[Effect]:
         """Tell `Standstill` whether the round has failed, and whether another rule has an explanation for that."""
         terms = session.terms
         participants = [who for who in terms.group if session.took_part(who)]
-        was_tried = terms.may_begin(participants)  # Enough members were there for a sum.
+        was_tried = terms.may_begin(participants) and not is_excused  # Enough members were there for a sum.
         is_far_failure = is_far and self._does_far_average_count_as_failure(session)
         has_succeeded = session.is_released and not is_far_failure
         averaged = session.enrolled if has_succeeded else ()  # the members of a successful sum

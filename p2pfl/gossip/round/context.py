@@ -7,6 +7,7 @@ from typing import TypeVar
 
 from p2pfl.core.errors import RemoteError
 from p2pfl.core.machine import Effect, Payload, Send, SendBulk, Vector, WorkKey
+from p2pfl.core.moved import Moved
 from p2pfl.core.privacy import Noise
 from p2pfl.core.statements import (
     Content,
@@ -56,6 +57,8 @@ class Context:
         halves: the encoding of sums in 16 bits; None if the round cannot have one.
         ranges: the encoded ranges of `base` for such a sum; empty if this peer has none.
         suits_ranges: whether this peer's update suits them. None while it has ranges, and has not found out yet.
+        moved: what this peer's steps have changed in its vector, with those of an update that it has kept.
+        has_stopped: whether it has stopped training by itself, so that the others may not have.
         statements: all signed statements of the round.
         traffic: payloads under way.
         transfers: says which members move bytes or dial again.
@@ -92,6 +95,8 @@ class Context:
         self.halves = None if masks is None else masks.halves
         self.ranges = b""
         self.suits_ranges: bool | None = False
+        self.moved = Moved.PARAMETERS
+        self.has_stopped = False
         self.statements = Statements()
         self.traffic = Traffic(now)
         self.transfers = _NOBODY_BUSY

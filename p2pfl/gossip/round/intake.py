@@ -8,6 +8,7 @@ differs.
 from enum import Enum, auto
 
 from p2pfl.core.errors import Malformed
+from p2pfl.core.moved import Moved
 from p2pfl.core.statements import Advert, Enrollment, Ready, Result, Statement
 from p2pfl.gossip.round.blame.conviction import signed_once
 from p2pfl.gossip.round.context import Context
@@ -95,6 +96,8 @@ def _verify_belongs(context: Context, statement: Statement) -> None:
     # An older member cannot read such an advert, and would drop its link to the honest peer that passed it on.
     if isinstance(content, Advert) and content.ranges and context.halves is None:
         raise Malformed("sent an advert for a sum in 16 bits, but the round has none")
+    if isinstance(content, Advert) and content.moved < Moved.PARAMETERS and not terms.trained_only:
+        raise Malformed("sent an advert of an idle member, but the round has no such adverts")
     if isinstance(content, Enrollment) and content.base and context.base is None:
         raise Malformed("sent an enrollment that averages changes, but the charter averages whole models")
 

@@ -99,6 +99,10 @@ class RoundConfig:
             without local steps, and without `deadlines.training`.
         reconnect: the charter's `deadlines.reconnect` in seconds; 0 if it has none.
         logs_reveal: whether this peer writes `Revealing` to its disk before it reveals a secret, as in a graph's join.
+        min_trained: the fewest members whose updates hide each other; 0 if the round has no updates that need this.
+        trained_only: whether adverts say what has moved, so that idle members hide nobody; see `idle_members.py`.
+        has_corrections: whether even an idle member's vector has a correction of drift, which shows its last updates.
+        must_open: whether the job needs this sum, also if too few members have trained.
         quorum: this peer's running count of the job's members; only the terms of its own session have it.
     """
 
@@ -122,6 +126,10 @@ class RoundConfig:
     training_timeout: float = 0.0
     reconnect: float = 0.0
     logs_reveal: bool = False
+    min_trained: int = 0
+    trained_only: bool = False
+    has_corrections: bool = False
+    must_open: bool = False
     quorum: Quorum = field(default_factory=Quorum, compare=False)
 
     @property

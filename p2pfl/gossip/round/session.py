@@ -25,11 +25,13 @@ import math
 from collections.abc import Callable, Mapping
 
 from p2pfl.core.machine import Block, Effect, Vector, WorkKey
+from p2pfl.core.moved import Moved
 from p2pfl.core.statements import MAX_ATTEMPTS, Advert, Enrollment, Ready, Statement
 from p2pfl.core.wire import Chunk, Have, Want, Withheld
 from p2pfl.crypto.masking.masked_vector import MaskedVector
 from p2pfl.crypto.masking.sum_header import WEIGHT_ONE, Metrics
 from p2pfl.gossip.round import intake
+from p2pfl.gossip.round.anonymity_sets import AnonymitySets
 from p2pfl.gossip.round.blame.conviction import Conviction
 from p2pfl.gossip.round.checks.adopt import Adoption
 from p2pfl.gossip.round.context import Context
@@ -37,6 +39,7 @@ from p2pfl.gossip.round.deadlines import RttEstimator, Wait
 from p2pfl.gossip.round.enrolled import NO_SESSION
 from p2pfl.gossip.round.findings import Findings
 from p2pfl.gossip.round.gates import Certificate
+from p2pfl.gossip.round.idle_members import Cover
 from p2pfl.gossip.round.intake import Taken
 from p2pfl.gossip.round.keyring import Keyring
 from p2pfl.gossip.round.outcome import Outcome
@@ -98,7 +101,8 @@ class AggregationRound:
         self.objects_to: Callable[[Vector], bool] | None = None
         self._context = Context(terms, keyring, patience, now, masks, base, suspended)
         self._enroll = Enroll(self._context)
-        self._upload = Upload(self._context, weight, None if self._context.noise is None else base)
+        needs_base = self._context.noise is not None or terms.may_stop or terms.must_open
+        self._upload = Upload(self._context, weight, base if needs_base else None)
         self._pull = Pull(self._context)
         self._stages: SessionStages | None = None
         """The stages of the session that this peer is in, or follows; None while there is none."""
@@ -158,6 +162,11 @@ class AggregationRound:
         self._upload.take(vector, metrics)
         self.training_ends = now
         self._note_news()
+
+    def note_moved(self, moved: Moved, *, has_stopped: bool) -> None:
+        """Before `trained`, say what is new in that vector; see the attributes of `Context`."""
+        self._context.moved = moved
+        self._context.has_stopped = has_stopped
 
     def take_statement(self, statement: Statement, now: float) -> bool:
         """Take a statement of this round, and return whether it is new.
@@ -399,6 +408,8 @@ class AggregationRound:
 
     def _conclusion(self) -> Outcome | None:
         """Return how the round has ended; None while a stage may still bring more of the average."""
+        if self.is_closed:
+            return Outcome.SKIP
         stages = self._stages
         if stages is not None and stages.summation.reduce is not None:  # The survivors are agreed on.
             if stages.summation.reduce.is_released:
@@ -570,6 +581,22 @@ class AggregationRound:
         return sum(each.base == base for each in adverts) >= self.terms.min_survivors
 
     @property
+    def is_closed(self) -> bool:
+        """Whether this peer has left its session before the uploads, because too few members have trained."""
+        return self._stages is not None and self._stages.is_closed
+
+    @property
+    def cover(self) -> Cover:
+        """Who in the session is idle, and whom that leaves exposed, as far as this peer knows."""
+        enrolled = self._enroll.enrolled
+        statements = self._context.statements
+        if self.is_closed and not self.terms.trained_only:
+            return Cover(idle=frozenset({self.terms.me}))
+        if enrolled is None or not statements.of(Advert, enrolled.attempt).keys() >= set(enrolled.members):
+            return Cover()
+        return AnonymitySets.of(enrolled, statements).cover
+
+    @property
     def suspects(self) -> frozenset[int]:
         """The members that this peer leaves out of the round's sessions, because they broke the protocol."""
         return frozenset(self._context.suspects)
@@ -583,7 +610,11 @@ class AggregationRound:
             return {
                 who: "enroll: did not announce the last common model" for who in self.terms.group if who not in held
             }
-        return absent(statements, self.terms.group, self.attempt, enrolled, self.survivors or ())
+        reasons = absent(statements, self.terms.group, self.attempt, enrolled, self.survivors or ())
+        if self.is_closed:
+            reasons |= dict.fromkeys(self.enrolled, "upload: too few members have trained")
+            reasons |= dict.fromkeys(self.cover.idle, "train: no update")
+        return reasons
 
     @property
     def failed_attempts(self) -> Mapping[int, int] | None:

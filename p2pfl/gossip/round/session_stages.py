@@ -15,6 +15,7 @@ from p2pfl.core.statements import Advert
 from p2pfl.core.wire import Chunk, Part, Want
 from p2pfl.crypto.masking.masked_vector import MaskedVector
 from p2pfl.crypto.masking.masks import Mask
+from p2pfl.gossip.round.anonymity_sets import AnonymitySets
 from p2pfl.gossip.round.checks.adopt import Adoption
 from p2pfl.gossip.round.checks.check import Check
 from p2pfl.gossip.round.checks.headers import HeaderCheck
@@ -48,6 +49,7 @@ class SessionStages:
         forward: None until the session has begun, and where nobody forwards.
         agree: None until the session has begun.
         summation: is replaced if the members vote again without a liar.
+        is_closed: whether the session has begun, and this peer uploads nothing because too few members have trained.
     """
 
     def __init__(self, context: Context, enrolled: Enrolled, enroll: Enroll, upload: Upload, pull: Pull) -> None:
@@ -59,18 +61,32 @@ class SessionStages:
         self.holdings = ChunkStore(context, enrolled, is_member=enroll.is_member)
         self.forward: Forward | None = None
         self.agree: Agree | None = None
+        self.is_closed = False
         self.summation = Summation(self.holdings, upload, enroll.secrets)
 
     def advance(self) -> list[Effect]:
         """Run the stages, as far as the session has come."""
         began = self._enroll.began
-        effects = [] if began is None else self._upload_and_agree(began)
+        self.is_closed = began is not None and not self._upload.is_spent and self._has_too_few_updates(began.enrolled)
+        effects = [] if began is None or self.is_closed else self._upload_and_agree(began)
         self._update_certificate()
         certificate = self.holdings.certificate
         if certificate is not None:
             voted = None if self.agree is None else self.agree.voted
             effects += self.summation.advance(certificate, voted, has_begun=began is not None)
         return effects
+
+    def _has_too_few_updates(self, enrolled: Enrolled) -> bool:
+        """Return whether the sum would show an update, because other members are idle."""
+        context = self._context
+        terms = context.terms
+        if terms.must_open:
+            return False
+        if terms.trained_only:
+            return bool(AnonymitySets.of(enrolled, context.statements).cover.exposed)
+        # Adverts do not tell, so this peer knows only of itself. If it left larger sums, a few idle members would void
+        # rounds that are safe.
+        return context.has_stopped and len(enrolled.members) <= terms.min_trained
 
     def _upload_and_agree(self, began: ReadyCertificate) -> list[Effect]:
         if self.agree is None:

@@ -137,7 +137,11 @@ def charter_of(scenario: Scenario, parameters: int, steps: int, seed: int) -> Ch
         "task": {"source": scenario.data.task.rpartition("/")[2], "sha256": "0" * 64},
         "model": {"file": "m.safetensors", "sha256": "0" * 64, "parameters": parameters, "averaged": averaged},
     }
-    charter = with_defaults(new_draft(tables | values, "real peers cannot run this"), tables, without=WITHOUT_DEFAULT)
+    charter = with_defaults(
+        new_draft(tables | values, "real peers cannot run this"),
+        tables,
+        without=WITHOUT_DEFAULT,
+    )
     graph = overlay_of(charter) if charter.averaging.is_graph else None
     faults = averaging_faults(scenario.peers, charter.averaging, graph) or privacy_faults(charter, graph)
     if faults:

@@ -18,6 +18,7 @@ from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.ids import PeerId, Round
 from p2pfl.core.machine import Emit, Machine, Persist, Vector
+from p2pfl.core.moved import Moved
 from p2pfl.core.trace import Bounded, Bounding, Event, RoundEnded
 from p2pfl.core.upload_log import Checkpoint, Resume, resume
 from p2pfl.crypto.suite import suite
@@ -128,6 +129,7 @@ class SimulatedPeer:
         """The trainer's state that belongs to the last checkpoint."""
         self._ended_in: int | None = None
         self._reach: float | None = None
+        self._moved = Moved.PARAMETERS
         self._members: dict[int, int] = {}
         """By round, how many were in its average; 0 if a norm bound has clipped that."""
         self._machine: TrainingMachine | None = None
@@ -190,6 +192,7 @@ class SimulatedPeer:
         return PeerSpec(
             self._peer, self._name, self._build, self._train, neighbors, self._step_seconds,
             model=self._model_after, ended_in=lambda: self._ended_in, reach=lambda: self._reach,
+            moved=lambda: self._moved,
         )  # fmt: skip
 
     def _model_after(self, vector: Vector, mixed: bool) -> Vector:
@@ -242,6 +245,7 @@ class SimulatedPeer:
         members = self._members.get(round - 1, 0) if mixed else 0
         trained = self._trainer.train(vector, round, seconds, mixed, members=members, has_average=has_average)
         self._reach = trained.reach
+        self._moved = trained.moved
         self._ended_in = trained.ended_in
         if self._may_return:
             all_but_latest = sorted(self._states)[:-1]

@@ -18,6 +18,7 @@ from torch import Tensor, nn
 from p2pfl.core.algorithm_traits import traits_of
 from p2pfl.core.arrays import joined
 from p2pfl.core.errors import InvalidConfig, OutOfTurn
+from p2pfl.core.moved import Moved
 from p2pfl.core.vector_layout import Positions, VectorLayout
 from p2pfl.learning.algorithms import Algorithm, State
 from p2pfl.learning.algorithms.engine import Request, RoundContext, Steps
@@ -25,6 +26,7 @@ from p2pfl.learning.algorithms.tracking import faded
 from p2pfl.learning.seeding import seeded
 from p2pfl.learning.space import Block, Space
 from p2pfl.learning.steps.local_steps import LocalSteps, Stepped, verify_finite
+from p2pfl.learning.trainers.movement import Movement
 from p2pfl.learning.trainers.plugin import Plugin
 from p2pfl.learning.trainers.rounds import LocalResult, Rounds, RoundTerms
 from p2pfl.learning.vector import Vector, layout
@@ -80,6 +82,7 @@ class RoundWork:
         count: the planned number of steps. `gradient` and `steps` replace it with the number that they made.
         stepped: the result of the last of these calls.
         before_steps: is called when `steps` begins.
+        movement: if it is set, `moved` is the most that any of these calls has changed.
     """
 
     stepped: Stepped
@@ -102,6 +105,8 @@ class RoundWork:
         self._terms = terms
         self._context = context
         self.before_steps: Callable[[], None] = lambda: None
+        self.movement: Movement | None = None
+        self.moved = Moved.NOTHING
 
     @property
     def context(self) -> RoundContext:
@@ -112,6 +117,7 @@ class RoundWork:
         """Return the gradient at `x` over the next minibatch, or `again` over the last one."""
         self.stepped = self._steps.gradient(_to_vector(x), self._terms.round, again=again)
         self.count = 1
+        self.moved = Moved.PARAMETERS  # The algorithm makes the step itself.
         gradient = torch.zeros_like(x)
         for parameter, place in self._trainable:
             if parameter.grad is not None:
@@ -161,6 +167,8 @@ class RoundWork:
         self.before_steps()
         self.stepped = self._steps.run(_to_vector(x), self._terms.round, self._terms.goes_on, change_gradients)
         self.count = self.stepped.steps
+        if self.movement is not None:
+            self.moved = max(self.moved, self.movement.of(_to_vector(x), self.stepped.vector, self.stepped.loss))
         if out is not None and self._fills_out:
             out.copy_(torch.from_numpy(self.stepped.vector))
         return Steps(torch.from_numpy(self.stepped.vector), torch.tensor([self.stepped.loss]), momentum)
@@ -201,6 +209,7 @@ class AlgorithmRounds(Rounds):
         super().__init__(steps, clip_norm, exempt)
         verify_algorithm(algorithm, steps.model)
         self._algorithm = algorithm
+        self._movement = Movement(steps, algorithm.stays)
         self._seed = seed
         self._space = _space(steps.model)  # the layout of the model's tensors in a flat vector
         self._initial: Tensor | None = None
@@ -348,6 +357,7 @@ class AlgorithmRounds(Rounds):
         if is_own:  # It may step in place, and the update would then escape clipping.
             start = start.clone()
         local = RoundWork(self._steps, self._trainable, terms, self._steps.rate, self._context, fills_out=is_own)
+        local.movement = self._movement
         before = state if isinstance(self._algorithm, Plugin) and self._algorithm.has_own_missed else None
         if self._starts_ahead:  # Free the copy of the average as soon as the start has been made of it.
             del start
@@ -364,6 +374,7 @@ class AlgorithmRounds(Rounds):
         state = self._with_personal_buffers(state, stepped)
 
         trained = self._clipped(local.stepped._replace(vector=_to_vector(model)), _to_vector(start), terms.round)
+        trained = replace(trained, moved=local.moved)
         if self._corrects_drift and trained.clipped:
             state = {**state, "x": self._shared.merge(state["x"], torch.from_numpy(trained.vector))}
         if self._starts_ahead:

@@ -2,15 +2,17 @@
 
 import math
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 import numpy as np
 from torch import Tensor
 
+from p2pfl.core.moved import Moved
 from p2pfl.core.vector_layout import Positions, VectorLayout
 from p2pfl.crypto.loops import compiled
 from p2pfl.learning.steps.local_steps import LocalSteps, Stepped, verify_finite
+from p2pfl.learning.trainers.movement import Movement
 from p2pfl.learning.vector import Vector, layout
 
 _BLOCK = 1 << 16
@@ -31,6 +33,7 @@ class LocalResult:
         ended_in: None, unless the members have stopped training early; see `p2pfl.core.machine.Trained`.
         start: the shared part of the model before the steps, if the algorithm starts ahead of the average; else None.
         reach: with a `start`, how far updates of this length can move an average with their outer step.
+        moved: what the round has added of the member's own data.
     """
 
     vector: Vector
@@ -42,6 +45,7 @@ class LocalResult:
     ended_in: int | None = None
     start: Vector | None = None
     reach: float | None = None
+    moved: Moved = Moved.NOTHING
 
 
 @dataclass(frozen=True)
@@ -83,6 +87,7 @@ class Rounds:
         self._steps = steps
         self._clip_norm = clip_norm
         self._exempt = exempt
+        self._movement = Movement(steps)
         self.layout = VectorLayout(model=layout(steps.model).size)
 
     def begin(self, initial: Vector) -> Vector:
@@ -112,7 +117,8 @@ class Rounds:
         if measured := self._measured(vector, terms):
             return measured
         stepped = self._steps.run(vector, terms.round, terms.goes_on, lambda: None)
-        return self._clipped(stepped, vector, terms.round)
+        moved = self._movement.of(vector, stepped.vector, stepped.loss)
+        return replace(self._clipped(stepped, vector, terms.round), moved=moved)
 
     def note_late_average(self, round: int, average: Vector) -> None:
         """Take note of an average that lacks this peer's update."""
@@ -137,7 +143,7 @@ class Rounds:
         if measured is None:
             return None
         norm = self._norm_of_update(measured.vector, start, terms.round)
-        return LocalResult(measured.vector, measured.loss, norm, clipped=False, steps=0)
+        return LocalResult(measured.vector, measured.loss, norm, clipped=False, steps=0, moved=Moved.STATISTICS)
 
     def _clipped(self, stepped: Stepped, start: Vector, round: int) -> LocalResult:
         trained, loss, steps = stepped

@@ -20,6 +20,7 @@ import torch
 from torch import nn
 
 from p2pfl.core.errors import InvalidConfig, RoundFailed
+from p2pfl.core.moved import Moved
 from p2pfl.core.vector_layout import VectorLayout
 from p2pfl.learning.evaluation import forward, has_one_output
 from p2pfl.learning.examples import classes_in
@@ -88,7 +89,7 @@ class StoppingTrainer(Trainer):
         self._checked_after_stop: Vector = np.empty(0, np.float32)
         """The last model that passed `_object_if_worse` after the stop."""
 
-        # For a member that joins late, see `_add_loss`.
+        # For a member that joins late, see `_with_loss`.
         self._trained_last_round = False
         self._has_contributed = False
         """Whether steps of this member have ever entered an average."""
@@ -205,25 +206,22 @@ class StoppingTrainer(Trainer):
             return self._wait_for_losses(model, vector, round, loss)
         trained = self._trained(model, vector, round, seconds)
         # A round without steps has only measured how to scale the inputs. Its loss is not comparable with later ones.
-        if trained.steps:
-            self._add_loss(trained, round, loss)
-        return trained
+        return self._with_loss(trained, round, loss) if trained.steps else trained
 
     def _wait_for_losses(self, model: Vector, vector: Vector, round: int, loss: float) -> LocalResult:
         """Add this member's loss, but make no steps: if the others have stopped, it would train alone."""
         # A liar could keep this member waiting for ever, by cancelling all further losses.
         if not self._stopping.is_last(round) and self._own_losses.still_falls(round):
             self._veto.has_objection = True
-        untrained = self._untrained(model, vector)
-        self._add_loss(untrained, round, loss)
-        return untrained
+        return self._with_loss(self._untrained(model, vector), round, loss)
 
-    def _add_loss(self, trained: LocalResult, round: int, loss: float) -> None:
+    def _with_loss(self, trained: LocalResult, round: int, loss: float) -> LocalResult:
         """Add this member's held-out loss to the vector that is sent."""
         self._shared.add_loss(trained.vector, round, loss)
         if trained.steps and not self._has_contributed:
             # No model so far has learned from this member's data, so none should be the best, and patience begins anew.
             self._shared.discard_up_to(trained.vector, round)
+        return replace(trained, moved=max(trained.moved, Moved.STATISTICS))
 
     def _after_veto(self, vector: Vector, round: int, seconds: float) -> LocalResult:
         """Train, from the model before the stop if there was one. In the last round, send this member's best model."""

@@ -7,6 +7,8 @@ from collections.abc import Callable, Collection, Mapping
 from typing import Any
 
 from p2pfl.core.charter import Charter
+from p2pfl.core.conflicts import without_effect
+from p2pfl.core.features import TRAINED_ONLY
 from p2pfl.core.settings import validate
 from p2pfl.core.terms import ABSENT, PROTECTION, WEIGHT_CLASSES
 from p2pfl.learning.task import Task
@@ -63,6 +65,7 @@ def with_defaults(
         "averaging.stars": with_filled_stars,
         "averaging.last_sum": with_last_sum,
         "averaging.join": with_join,
+        "averaging.trained_only": _with_trained_only,
         "averaging.bounds": lambda so_far: with_bounds(so_far, task),
         "training.steps_max": lambda so_far: with_steps_max(so_far, chosen.get("training", {})),
     }
@@ -71,3 +74,10 @@ def with_defaults(
         if key not in chosen.get(section, {}) and name not in without:
             draft = with_default(draft)
     return with_stable_options(draft, only_warns="training.options" in without)
+
+
+def _with_trained_only(draft: Charter) -> Charter:
+    """Return a draft whose sums do not count idle members. Where that has no effect, older members need no upgrade."""
+    has_effect = draft.has_secret_updates and not without_effect(TRAINED_ONLY, draft)
+    averaging = draft.averaging.model_copy(update={"trained_only": has_effect or None})
+    return draft.model_copy(update={"averaging": averaging})

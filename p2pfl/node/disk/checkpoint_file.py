@@ -22,6 +22,7 @@ from blake3 import blake3
 from numpy.typing import NDArray
 
 from p2pfl.core.ids import Round
+from p2pfl.core.moved import Moved
 from p2pfl.core.upload_log import (
     Checkpoint,
 )
@@ -89,6 +90,8 @@ def _parts(
         head["join"] = sum(map(len, join))
     if checkpoint.ranges:
         head["ranges"] = len(checkpoint.ranges)
+    if checkpoint.update is not None and checkpoint.moved < Moved.PARAMETERS:
+        head["moved"] = checkpoint.moved
     if kept is not None:
         head |= {"format": FORMAT_WITH_KEPT, "kept": kept}
     encoded = json.dumps(head).encode()
@@ -258,6 +261,7 @@ class _Head(NamedTuple):
     has_update: bool
     released: int
     mixed: bool
+    moved: Moved
     owner: Owner
 
     @property
@@ -289,6 +293,7 @@ def _parse_head(encoded: bytes) -> _Head:
             has_update=bool(head["update"]),
             released=int(head["released"]),
             mixed=bool(head.get("mixed", True)),
+            moved=Moved(head.get("moved", Moved.PARAMETERS)),
             owner=Owner.of(head),
         )
     except INVALID_JSON_VALUE as error:
@@ -328,5 +333,7 @@ def _read(
     owner.verify(head.owner)
     if parameters not in (None, head.parameters):
         raise Foreign(f"is of a model with {head.parameters} parameters, but this model has {parameters}")
-    checkpoint = Checkpoint(Round(head.round), base, update, head.released, mixed=head.mixed, join=join, ranges=ranges)
+    checkpoint = Checkpoint(
+        Round(head.round), base, update, head.released, mixed=head.mixed, join=join, ranges=ranges, moved=head.moved
+    )
     return checkpoint, trainer, head.records

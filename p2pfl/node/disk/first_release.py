@@ -57,7 +57,7 @@ _TASKS = "digits breast-cancer quadratics synthetic tabular credit cifar10 cifar
 class NewTerm(NamedTuple):
     """A setting that older releases refuse, and that `propose` leaves out for them.
 
-    A member can claim any release. So never list a setting whose absence weakens privacy.
+    A member can claim any release. So list a setting whose absence weakens privacy only if each approval says so.
 
     Attributes:
         key: its dotted name.
@@ -77,6 +77,12 @@ class NewTerm(NamedTuple):
 
 
 NEW_TERMS = (
+    NewTerm(  # An upgraded member that is idle still leaves a sum of the least size.
+        "averaging.trained_only",
+        "0.10.0",
+        lambda charter: bool(charter.averaging.trained_only),
+        "a member that stops training by itself can expose the others' updates",
+    ),
     NewTerm(
         "training.steps_max",
         "0.9.0",

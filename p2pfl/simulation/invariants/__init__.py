@@ -3,6 +3,7 @@
     check.py             the base class, and what it may look at
     spent_once.py        no peer uploads or votes twice
     limits.py            payloads are answered, memory is bounded, sums have enough members
+    enough_updates.py    a sum has enough members that have trained
     entitled.py          no member gets a vector that it may not have
     stays_masked.py      no model is sent without masks
     endings.py           a peer's report of its last model is true
@@ -14,6 +15,7 @@ The invariants about the values of averages are in `averages.py` and `distance.p
 
 from p2pfl.simulation.invariants.check import Check, InvariantViolated, PeerView, Step
 from p2pfl.simulation.invariants.endings import AgreementProven, DoneWithLastAverage, OneResult
+from p2pfl.simulation.invariants.enough_updates import EnoughUpdates
 from p2pfl.simulation.invariants.entitled import OnlyEntitled
 from p2pfl.simulation.invariants.honest_unharmed import HonestUnharmed
 from p2pfl.simulation.invariants.limits import Bounds, LeastSizes, OffersAnswered
@@ -22,6 +24,7 @@ from p2pfl.simulation.invariants.spent_once import SpentOnce
 from p2pfl.simulation.invariants.stays_masked import StaysMasked
 
 __all__ = [
-    "AgreementProven", "Bounds", "Check", "DoneWithLastAverage", "HonestUnharmed", "InvariantViolated", "LeastSizes",
-    "NoRoundLost", "OffersAnswered", "OneResult", "OnlyEntitled", "PeerView", "SpentOnce", "StaysMasked", "Step",
+    "AgreementProven", "Bounds", "Check", "DoneWithLastAverage", "EnoughUpdates", "HonestUnharmed",
+    "InvariantViolated", "LeastSizes", "NoRoundLost", "OffersAnswered", "OneResult", "OnlyEntitled", "PeerView",
+    "SpentOnce", "StaysMasked", "Step",
 ]  # fmt: skip

@@ -49,6 +49,9 @@ class PeerView(Protocol):
     def contribution(self) -> Vector | None:
         """Return the vector that it contributes to the average, without masks; None if its machine does not tell."""
 
+    def base(self) -> Vector | None:
+        """Return the last average that it has adopted; None if its machine does not tell."""
+
     def changed_from(self) -> Vector | None:
         """Return the model from which its contribution is a difference; None if the contribution is a whole model."""
 

@@ -81,6 +81,7 @@ class Host:
 
         # Its processor and its disk
         self.stalled_until = 0.0
+        self.is_idle = False
         self.slowness = 1.0
         """How many times as long its computations take."""
         self.fails = False
@@ -154,6 +155,10 @@ class Host:
     def contribution(self) -> Vector | None:
         """Return what it contributes to the average of its round; None if the machine does not tell."""
         return getattr(self.machine, "contribution", None)
+
+    def base(self) -> Vector | None:
+        """Return the last average that it has adopted; None if the machine does not tell."""
+        return getattr(self.machine, "base", None)
 
     def changed_from(self) -> Vector | None:
         """Return the model to which its contribution is the difference; None if it contributes a whole model."""

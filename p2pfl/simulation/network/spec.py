@@ -9,6 +9,7 @@ from dataclasses import dataclass
 
 from p2pfl.core.ids import PeerId, Round
 from p2pfl.core.machine import Machine, Vector
+from p2pfl.core.moved import Moved
 from p2pfl.simulation.liars import Sign
 from p2pfl.simulation.network.disk import Disk
 
@@ -34,6 +35,7 @@ class PeerSpec:
         model: returns its model, given the vector that it adopted.
         ended_in: returns what its last local training says of early stopping; see `p2pfl.core.machine.Trained`.
         reach: likewise, returns what its last update counts as in a measured norm bound.
+        moved: likewise, returns what its last steps have changed.
     """
 
     peer: PeerId
@@ -46,6 +48,7 @@ class PeerSpec:
     model: ModelOf = lambda vector, _: vector
     ended_in: Callable[[], int | None] = lambda: None
     reach: Callable[[], float | None] = lambda: None
+    moved: Callable[[], Moved] = lambda: Moved.PARAMETERS
 
 
 @dataclass(frozen=True, slots=True)

@@ -18,6 +18,7 @@ from p2pfl.core.machine import (
     Trained,
     WorkFailed,
 )
+from p2pfl.core.moved import Moved
 from p2pfl.core.upload_log import Checkpoint, Record
 from p2pfl.simulation.events import EventQueue
 from p2pfl.simulation.faults import TRAINING_FAILED
@@ -45,7 +46,11 @@ class Work:
             vector, loss, steps = peer.spec.train(
                 peer.peer, effect.round, effect.vector, effect.seconds / peer.slowness, effect.mixed
             )
-            answer = Trained(effect.round, vector, loss, steps, peer.spec.ended_in(), peer.spec.reach())
+            answer = Trained(
+                effect.round, vector, loss, steps, peer.spec.ended_in(), peer.spec.reach(), peer.spec.moved()
+            )
+            if peer.is_idle:
+                answer = Trained(effect.round, effect.vector.copy(), None, steps, moved=Moved.NOTHING)
         except P2pflError as error:
             answer = WorkFailed(error)
             peer.fails = False

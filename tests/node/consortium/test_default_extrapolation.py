@@ -65,7 +65,7 @@ def proposed(banks, settings, **values):
     ],
 )
 def test_a_new_job_and_its_approval(banks, trial, settings, algorithm):
-    job, charter, told = proposed(banks, settings, like=trial)
+    job, charter, told = proposed(banks, f"{settings} averaging.trained_only=false", like=trial)
     assert charter.training.traits.name == algorithm
     assert ("must run p2pfl 0.9.0" in told) == ("spectral" in algorithm)
     (fact,) = (each for each in training_facts(job.terms()) if each.label == "algorithm")

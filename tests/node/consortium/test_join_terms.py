@@ -42,7 +42,7 @@ def weak_ends(job):
 
 
 def test_a_new_job_has_a_join_also_if_the_others_releases_are_unknown(banks, ring):
-    job, charter, told = propose(banks, like=ring, **MONITOR)
+    job, charter, told = propose(banks, like=ring, averaging={"trained_only": False}, **MONITOR)
     assert charter.join_round == 16
     assert oldest_release(charter).release == "0.7.0"
     assert "must run p2pfl 0.7.0" in told

@@ -167,7 +167,8 @@ def test_the_bounds_of_a_script_follow_the_oldest_member(banks, script):
     [({"bits": 16, "change_clip": 2}, "change_clip is ignored"), ({"bits": 8}, "bits = 8 is taken as 16")],
 )
 def test_a_new_job_gets_the_exact_sum_in_16_bits_and_never_the_lossy_ones(banks, script, averaging, note):
-    job, charter, told = propose(banks, averaging=averaging, training={"rounds": 20, "algorithm": "fedavg"}, **script)
+    older = averaging | {"trained_only": False}  # That term needs a later release.
+    job, charter, told = propose(banks, averaging=older, training={"rounds": 20, "algorithm": "fedavg"}, **script)
     assert (charter.averaging.bits, charter.averaging.change_clip, is_halved(charter)) == (32, None, True)
     assert told.count(note) == 1
     assert "without a large weight matrix" in told
@@ -239,3 +240,29 @@ def test_16_bits_are_advised_only_for_a_large_model(banks, script, tmp_path):
     for shape, is_advised in (((64, 64), True), ((4096,), False)):
         p2pfl.save_model({"w": np.ones(shape, np.float32)}, tmp_path / large.model.file)
         assert ("--set averaging.bits=16" in word_size_note(large, tmp_path)) == is_advised
+
+
+def test_idle_members_count_beside_an_older_member_and_each_approval_says_so(banks, script):
+    def says_so(job):
+        return "counts as one that colludes" in job.summary().others_learn
+
+    job, charter, told = propose(banks, {"bank-b": "0.10.0", "bank-c": "0.9.0"}, **script)
+    assert is_older(oldest_release(charter).release, "0.10.0")
+    assert "WARNING: averaging.trained_only is left out, so a member that stops training" in told
+    assert says_so(job)
+    job, charter, _ = propose(banks, {"bank-b": "0.10.0", "bank-c": "0.10.0"}, like=job.id)
+    assert charter.counts_trained_only
+    assert not says_so(job)
+
+
+@pytest.mark.parametrize(
+    "terms",
+    [
+        {"averaging": {"masks": "off"}},
+        {"averaging": {"trained_only": False}},
+        {"deadlines": {"training": 0}},
+        {"privacy": {"noise": 8.0, "epsilon": 4.0}, "training": {"clip_norm": 1.0}},
+    ],
+)
+def test_a_draft_lacks_trained_only_where_it_is_declined_or_has_no_effect(tmp_path, terms):
+    assert "trained_only" not in draft_charter(tmp_path, "x", "quadratics", terms).terms()["averaging"]

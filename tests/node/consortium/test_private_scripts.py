@@ -81,7 +81,7 @@ def test_an_older_member_cannot_make_the_proposer_drop_the_noise(banks, trial):
     bank.file.create()
     told = []
     assert bank.propose(like=trial, tell=told.append).terms().charter.is_private_script
-    assert any("must run p2pfl 0.9.0" in line and "--epsilon none" not in line for line in told)
+    assert any("must run p2pfl 0.10.0" in line and "--epsilon none" not in line for line in told)
     write_peer_state(bank.file, PeerState(releases={"bank-b": "0.4.0", "bank-c": "0.5.0"}))
     with pytest.raises(InvalidConfig, match=r"DP-SGD need p2pfl 0\.5\.0 at bank-b;"):
         bank.propose(like=trial, tell=print)

@@ -64,7 +64,7 @@ def test_a_table_gets_noise_for_each_row_without_any_setting(banks):
     income = charter.task.table.columns["income"]  # evenly from 20,000 to 90,000
     assert (income.mean, income.deviation) == (55_000, 20_000)
     assert any("costs accuracy" in line for line in told)
-    assert any("bank-b, bank-c must run p2pfl 0.6.0" in line and "tabular@2" in line for line in told)
+    assert any("bank-b, bank-c must run p2pfl 0.10.0" in line and "tabular@2" in line for line in told)
 
 
 @pytest.mark.parametrize(

@@ -5,7 +5,6 @@ import tracemalloc
 import weakref
 from functools import partial
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -19,6 +18,7 @@ from p2pfl.core.machine import Vector
 from p2pfl.core.trace import Event, Note
 from p2pfl.core.upload_log import Checkpoint
 from p2pfl.learning.tensors.tensor_codec import Encoding, decode
+from p2pfl.learning.trainers.rounds import LocalResult
 from p2pfl.node.disk.checkpoints import Checkpoints
 from p2pfl.node.jobs.training.run import SPENT, LocalTraining, pay_for_steps
 
@@ -31,7 +31,7 @@ class Counting:
 
     def train(self, vector: Vector, round: Round, seconds: float, mixed: bool, **_: int) -> Any:
         self.count += 1
-        return SimpleNamespace(vector=vector, loss=0.0, steps=1, note="", ended_in=None, reach=None, clipped=False)
+        return LocalResult(vector, loss=0.0, norm=0.0, clipped=False, steps=1)
 
     def begin_state(self) -> partial[bytes]:
         return partial(bytes, [self.count])

@@ -6,7 +6,7 @@ import pytest
 import sites
 
 from p2pfl.core.machine import Started
-from p2pfl.core.trace import Bounded, Bounding, RoundEnded, SharedEvaluated
+from p2pfl.core.trace import TOO_FEW_TRAINED, Bounded, Bounding, RoundEnded, SharedEvaluated
 from p2pfl.gossip.group.plan import GroupPlan
 from p2pfl.node.jobs.training.participation import Count, own_figures, participation_in
 from p2pfl.node.jobs.training.round_log import ROUNDS_FILE, RoundLog
@@ -183,3 +183,11 @@ def test_all_members_of_a_ring_have_the_true_counts_after_one_has_crashed_and_re
         true[host.name] = Count(sums, sums, 4)
     stated = {name: own_figures(run, name) for name, run in runs.items()}
     assert [participation_in(run, stated).members for run in runs.values()] == [true] * 5
+
+
+def test_only_rounds_with_an_update_count(counted_from):
+    closed = {"outcome": "skip", "heard": (), "enrolled": ("m0", "m1", "m2"), "reason": TOO_FEW_TRAINED}
+    bases = rounds(5, idle=("m2",), held_back=("m0", "m1"))
+    counts = counted_from([*rounds(0, 1), *rounds(2, 3, idle=("m2",)), *rounds(4, **closed), *bases])
+    assert counts.members == {"m0": Count(4, 4, 6), "m1": Count(4, 4, 6), "m2": Count(2, 2, 6)}
+    assert counts.without_average == 1

@@ -57,6 +57,7 @@ class Tabled(Unequal):
 
     def train(self, model, round):
         model.table[0] += LARGE if self.is_large else 0.0
+        model.running_mean[0] += 0.001  # Beside idle members, the change of one would not be summed.
 
 class Normed(Task):
     # The second column is 0 except at member 0.

@@ -17,6 +17,7 @@ from collections.abc import Sequence
 import numpy as np
 
 from p2pfl.core.errors import LocalError, Malformed, RemoteError, TooLarge
+from p2pfl.core.moved import Moved
 from p2pfl.core.statements import (
     Adopted,
     Advert,
@@ -93,6 +94,9 @@ def convict(
     has_ranges = any(isinstance(each.content, Advert) and each.content.ranges for each in proof)
     if has_ranges and (masks is None or masks.halves is None):
         raise Malformed("sent an advert for a sum in 16 bits, but the round has none")
+    has_idle = any(isinstance(each.content, Advert) and each.content.moved < Moved.PARAMETERS for each in proof)
+    if has_idle and not any(terms.trained_only for terms in groups):
+        raise Malformed("sent an advert of an idle member, but the round has no such adverts")
     for statement in proof:
         keyring.verify(statement.signer, statement.body, statement.signature)
     try:

@@ -25,6 +25,7 @@ from p2pfl.core.wire import Part
 from p2pfl.crypto.masking.half_words import Ranges
 from p2pfl.crypto.masking.masked_vector import MaskedVector
 from p2pfl.crypto.masking.sum_header import HEADER_BYTES, Metrics
+from p2pfl.gossip.round.anonymity_sets import AnonymitySets
 from p2pfl.gossip.round.chunks import Hashed, cut, digest
 from p2pfl.gossip.round.context import Context
 from p2pfl.gossip.round.contribution import Contribution
@@ -53,14 +54,15 @@ class Upload:
         masked: the vector under its masks, while chunks may still have to be masked, or their sums checked.
     """
 
-    def __init__(self, context: Context, weight: int, public_base: Vector | None) -> None:
+    def __init__(self, context: Context, weight: int, base: Vector | None) -> None:
         """Prepare to upload.
 
         Args:
             context: what the round's stages share.
             weight: this peer's weight, in units of 1 / WEIGHT_ONE.
-            public_base: float32 [parameters]. Noise for differential privacy hides only the vector's difference from
-                this one, which everybody knows. None without noise.
+            base: float32 [parameters], the last average. Noise for differential privacy hides only the vector's
+                difference from it, and it stands in for an update that a sum would not hide. None if the round
+                needs neither.
         """
         self.context = context
         self.vector: Vector | None = None
@@ -72,7 +74,7 @@ class Upload:
         self.masked: MaskedVector | None = None
         self._weight = weight
         self._metrics = Metrics()
-        self._public_base = public_base
+        self._base = base
         self._is_testing_ranges = False
         self._commitments: dict[int, bytes] = {}
         """By chunk that was sent, its hash."""
@@ -137,13 +139,12 @@ class Upload:
         """Return the computation that clips and masks the vector. Its result goes to `hide`."""
         context = self.context
         last_average = context.last_average
-        if context.terms.may_stop and last_average is not None and not self._do_enough_share_base(enrolled):
-            # Training may end early, and too many members may have stopped for the sum to hide this peer's update. So
-            # it uploads its untrained base instead.
-            vector = last_average.copy()
+        if self._base is not None and self._would_be_exposed(enrolled):
+            vector = self._base.copy()
             self._metrics = Metrics()
         # A sum of changes takes the difference from the base. In a sum of whole models, only the noise needs an origin.
-        origin = context.base if enrolled.base else self._public_base
+        origin_of_noise = None if context.noise is None else self._base
+        origin = context.base if enrolled.base else origin_of_noise
         chunks = len(enrolled.aggregators)
         max_norm = self.longest
 
@@ -154,6 +155,13 @@ class Upload:
             )
 
         return Compute(context.key(Step.MASK), mask, vector.nbytes, is_slow=context.noise is not None)
+
+    def _would_be_exposed(self, enrolled: Enrolled) -> bool:
+        """Return whether too many members have stopped, or may have, for the sum to hide this peer's update."""
+        terms = self.context.terms
+        if terms.may_stop and not self._do_enough_share_base(enrolled):
+            return True
+        return terms.me in AnonymitySets.of(enrolled, self.context.statements).cover.exposed
 
     def _do_enough_share_base(self, enrolled: Enrolled) -> bool:
         """Return whether enough members have announced the same base as this peer to hide its update in a sum.
@@ -300,4 +308,4 @@ class Upload:
 
     def retire(self) -> None:
         """Forget the vector."""
-        self.vector = self.masked = self._public_base = None
+        self.vector = self.masked = self._base = None

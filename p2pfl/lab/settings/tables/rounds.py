@@ -120,7 +120,7 @@ class Averaging(AveragingTerms):
     global_every: Annotated[int, Field(ge=0)] = 0
     masks: Literal["on", "off"] = "off"
 
-    @field_validator("last_sum", "join")
+    @field_validator("last_sum", "join", "trained_only")
     @classmethod
     def _omit_if_off(cls, is_on: bool | None) -> bool | None:
         return is_on  # This replaces the base class's validator: here, false differs from the default.

@@ -32,7 +32,7 @@ class Contributors:
             return
         # A peer that was late has taken over an average without its own update.
         members = ended.heard if ended.outcome == "late" else (*ended.heard, self._me)
-        if new := set(members) - self._first.keys():
+        if new := set(members).difference(self._first, ended.idle, ended.held_back):
             self._first |= dict.fromkeys(new, ended.round)
             replace_durably(self._path, [json.dumps(self._first, sort_keys=True).encode()])
 

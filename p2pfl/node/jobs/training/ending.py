@@ -9,7 +9,7 @@ from pathlib import Path
 from p2pfl.core.charter import Charter
 from p2pfl.core.errors import RoundFailed
 from p2pfl.core.text import counted, round_text
-from p2pfl.core.trace import Note, PeerFinished, RoundEnded
+from p2pfl.core.trace import TOO_FEW_TRAINED, Note, PeerFinished, RoundEnded
 from p2pfl.node.disk.home import Home
 from p2pfl.node.disk.run_files import AVERAGE_FILE, BEST_FILE, HELD_OUT_FILE, MODEL_FILE
 from p2pfl.node.disk.start_file import metadata_in, write_over
@@ -30,6 +30,11 @@ def why_no_average(charter: Charter, last: RoundEnded | None) -> str:
     problem = f"no average in {counted(charter.rounds, 'round')}, so nothing was trained"
     if last is None:
         return f"{problem}; p2pfl report shows who was absent and why"
+    if last.reason == TOO_FEW_TRAINED:
+        return (
+            f"{problem}: {', '.join(last.idle)} did not train, which left too few updates for secure aggregation; "
+            "check the data and the training loop there, or invite more members"
+        )
     # Where members were not even announced, the others' reasons only follow from that.
     late = [name for name, why in last.absent.items() if "not announced" in why or why == "late"]
     if not late and not (last.steps or last.loss is not None):

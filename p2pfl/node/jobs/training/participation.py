@@ -187,8 +187,8 @@ def _counts(
     rare = {}
     warnings = []
     for place, name in enumerate(header.members):
-        present = sum(each.present >> place & 1 for each in facts)
-        absent = sum(each.absent >> place & 1 for each in facts)
+        present = sum(each.updated >> place & 1 for each in facts)
+        absent = sum((each.absent | each.idle) >> place & 1 for each in facts)
         unheard = sum(each.unheard >> place & 1 for each in facts)
         scheduled = rounds - sum(each.resting >> place & 1 for each in facts)
         seen = Count(present, scheduled - absent, rounds)

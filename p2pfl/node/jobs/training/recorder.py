@@ -5,7 +5,17 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 
 from p2pfl.core.ids import Round
-from p2pfl.core.trace import Bounded, Bounding, Event, Note, PeerFinished, RoundEnded, SuspensionNote, WarningNote
+from p2pfl.core.trace import (
+    Bounded,
+    Bounding,
+    Event,
+    IdleNote,
+    Note,
+    PeerFinished,
+    RoundEnded,
+    SuspensionNote,
+    WarningNote,
+)
 from p2pfl.gossip.group.events import JOINS_AGAIN
 from p2pfl.learning.vector import notes
 from p2pfl.node.charter.weighting import weight_warnings
@@ -78,8 +88,8 @@ class Recorder:
             warn_script(self.peer.federation.task.task, SCRIPT_WARNINGS[event.how])
         if isinstance(event, WarningNote):
             warn_script(self.peer.federation.task.task, event.text)
-        if event == JOINS_AGAIN:  # It concerns the result too.
-            add_warning(self.peer.home.run_path, JOINS_AGAIN.text)
+        if isinstance(event, Note) and (event == JOINS_AGAIN or isinstance(event, IdleNote)):  # about the result, too
+            add_warning(self.peer.home.run_path, event.text)
         self.watch(event)
         if isinstance(event, PeerFinished):
             self.status.write()

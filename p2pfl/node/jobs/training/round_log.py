@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 from p2pfl.core.charter import Charter
 from p2pfl.core.ids import Round
-from p2pfl.core.trace import Bounded, Bounding, Evaluated, Event, RoundEnded, SharedEvaluated
+from p2pfl.core.trace import TOO_FEW_TRAINED, Bounded, Bounding, Evaluated, Event, RoundEnded, SharedEvaluated
 from p2pfl.core.upload_log import Resume
 from p2pfl.node.disk.store import KEY_MODE, store_failed, write_atomic
 from p2pfl.node.jobs.training.improvement import note_loss
@@ -52,6 +52,7 @@ class Facts:
         absent: their updates were not.
         resting: the schedule had them in no group, as happens with secure aggregation on a fixed graph.
         unheard: neighbors whose updates did not reach this peer, but may have reached others.
+        idle: those that were in the sum without an update.
         marks: `AVERAGED` if this peer got an average, `TRAINED` or `IDLE` if the round is known to have had local
             steps or none, `VALUES_CLIPPED`, and the values of `Bounding`.
     """
@@ -60,12 +61,19 @@ class Facts:
     absent: int = 0
     resting: int = 0
     unheard: int = 0
+    idle: int = 0
     marks: list[str] = field(default_factory=list)
+
+    @property
+    def updated(self) -> int:
+        """The members that took part: they were in the sum with an update."""
+        return self.present & ~self.idle
 
     def add(self, more: "Facts") -> None:
         """Merge another line about the same round, as when it is repeated after a restart."""
         self.present |= more.present
         self.resting |= more.resting
+        self.idle |= more.idle
         self.absent = (self.absent | more.absent) & ~self.present & ~self.resting
         self.unheard = (self.unheard | more.unheard) & ~self.present
         self.marks += more.marks
@@ -185,7 +193,10 @@ class RoundLog:
     def _of_group(self, ended: RoundEnded, plan: "GroupPlan") -> Facts:
         round = Round(ended.round)
         if ended.outcome == "skip":
-            return self._without_me(round)
+            facts = self._without_me(round)
+            if ended.reason == TOO_FEW_TRAINED:  # The session was closed, and had no sum at any member.
+                facts.absent |= self._bits(ended.enrolled)
+            return facts
         facts = Facts(resting=self._resting(round, plan))
         if ended.outcome == "void":  # The others may have got a sum, with or without this peer.
             return facts
@@ -199,6 +210,7 @@ class RoundLog:
             facts.present |= self._me
         elif ended.outcome == "late" and not plan.collects(round):
             facts.absent |= self._me
+        facts.idle = facts.present & self._bits((*ended.idle, *ended.held_back))
         return facts
 
     def _without_me(self, round: Round) -> Facts:

@@ -23,6 +23,7 @@ from p2pfl.core.errors import InvalidConfig, P2pflError, StoreFailed
 from p2pfl.core.example_privacy import ExampleBudget
 from p2pfl.core.ids import PeerId, Round
 from p2pfl.core.machine import Trained, Vector
+from p2pfl.core.moved import Moved
 from p2pfl.core.terms import TrainingTerms
 from p2pfl.core.trace import Bounded, Bounding, Evaluated, Event, Note, PeerFinished, Refused
 from p2pfl.core.upload_log import Checkpoint, Record, Resume, Stepped
@@ -611,7 +612,7 @@ class LocalTraining:
             if not self._reported_spent:
                 events.append(Note(SPENT))
             self._reported_spent = True
-            return Trained(round, vector.copy(), loss=None, steps=0), events
+            return Trained(round, vector.copy(), loss=None, steps=0, moved=Moved.NOTHING), events
         note_start(
             self._trainer,
             round,
@@ -633,7 +634,8 @@ class LocalTraining:
         self._take_snapshot(round)
         # The loss is computed without noise, so it is not reported if the gradients have noise.
         loss = trained.loss if self._pay is None and not math.isnan(trained.loss) else None
-        return Trained(round, trained.vector, loss, trained.steps, trained.ended_in, trained.reach), events
+        result = Trained(round, trained.vector, loss, trained.steps, trained.ended_in, trained.reach, trained.moved)
+        return result, events
 
     def _take_snapshot(self, round: Round) -> None:
         """Begin to copy the trainer's state after this round, and keep the previous one if a checkpoint needs it."""
