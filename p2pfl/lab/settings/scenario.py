@@ -48,7 +48,6 @@ NEWER_SETTINGS = (
     *("data.options", "training.schedule", "training.schedule_options", "averaging.gossip_steps"),
     *("averaging.global_every", "compression.options", "attackers.options", "defense.options"),
     *("training.learning_rate_factor", "faults.unsteady", "faults.every", "faults.outage"),
-    "averaging.trained_only",
 )
 """Settings that are newer than the first stored runs. A run's hash leaves them out if they have their defaults, so that
 those runs are still found."""

@@ -167,12 +167,11 @@ def test_the_bounds_of_a_script_follow_the_oldest_member(banks, script):
     [({"bits": 16, "change_clip": 2}, "change_clip is ignored"), ({"bits": 8}, "bits = 8 is taken as 16")],
 )
 def test_a_new_job_gets_the_exact_sum_in_16_bits_and_never_the_lossy_ones(banks, script, averaging, note):
-    older = averaging | {"trained_only": False}  # That term needs a later release.
-    job, charter, told = propose(banks, averaging=older, training={"rounds": 20, "algorithm": "fedavg"}, **script)
+    job, charter, told = propose(banks, averaging=averaging, training={"rounds": 20, "algorithm": "fedavg"}, **script)
     assert (charter.averaging.bits, charter.averaging.change_clip, is_halved(charter)) == (32, None, True)
     assert told.count(note) == 1
     assert "without a large weight matrix" in told
-    assert oldest_release(charter).release == "0.7.0"
+    assert oldest_release(with_settings(charter, {}, ["averaging.trained_only=false"])).release == "0.7.0"
     assert "suits the ranges" in str(summarize(job.terms()))
     assert propose(banks, like=job.id)[1].averaging.halved
     _, whole, _ = propose(banks, like=job.id, averaging={"bits": 32})
