@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from p2pfl.script.joined import join as join
     from p2pfl.script.partitioning import partition as partition
     from p2pfl.script.saving import save_model as save_model
+    from p2pfl.script.sharing.statistics import fit as fit
     from p2pfl.script.sharing.statistics import secure_sum as secure_sum
     from p2pfl.script.warning import ScriptWarning as ScriptWarning
 
@@ -44,6 +45,7 @@ __all__ = [
     "ScriptWarning",
     "Task",
     "__version__",
+    "fit",
     "join",
     "join_flower",
     "parameters",
@@ -70,6 +72,7 @@ _HOMES = {
     "parameters": "p2pfl.script.job_parameters",
     "partition": "p2pfl.script.partitioning",
     "save_model": "p2pfl.script.saving",
+    "fit": "p2pfl.script.sharing.statistics",
     "secure_sum": "p2pfl.script.sharing.statistics",
     "ScriptWarning": "p2pfl.script.warning",
     "ImageFolder": "p2pfl.learning.tasks.images",

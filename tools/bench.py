@@ -49,6 +49,7 @@ NAMES = (
     "vertical_values",
     "scoring",
     "ranks",
+    "pooled_fit",
     "script_passing",
     "script_round",
     "lost_averages",

@@ -371,6 +371,8 @@ def _run_trials(settings: "TrialSettings", grid: dict[str, Any], wanted: Path | 
             raise RoundFailed("all trials have failed; mend the script, or try other values")
         link(last / START_FILE, folder / START_FILE)
         job = tomlkit.loads((last / JOB_FILE).read_text("utf-8")).unwrap() | {"parameters": grid}
+        if "inputs" in job:
+            link(last / job["inputs"], folder / job["inputs"])
         (folder / JOB_FILE).write_text(tomlkit.dumps(job), "utf-8")
     say("")
     _show_next(folder, settings)

@@ -69,6 +69,11 @@ def record_with(store: Callable[[Mistake], None]) -> None:
         store(_destination.early.pop(0))
 
 
+def hold_records() -> None:
+    """Let mistakes wait for the next link. A closed one to another machine would lose them."""
+    _destination.store = None
+
+
 def warn_at_script(text: str) -> None:
     """Warn at the first caller outside p2pfl, without a record."""
     frame = inspect.currentframe()

@@ -19,6 +19,7 @@ from p2pfl.core.text import round_text
 from p2pfl.core.trace import Evaluated, Event, PeerFinished
 from p2pfl.node.disk.mistakes_file import Mistake, has_room
 from p2pfl.script.comparison import Curve
+from p2pfl.script.inputs.uncovered import Uncovered
 from p2pfl.script.role import EVENTS_FILE, Gate, Role
 from p2pfl.script.trial.batch_loop import BatchLoop
 from p2pfl.script.warning import OF_PEER
@@ -102,6 +103,9 @@ class Record:
     """Whether the script has `own_statistics=True`, so that `own_metrics` are those of the model that it saves."""
     best_round: int | None = None
     """The rounds of the model that a baseline keeps by `training.monitor`."""
+    inputs: str | None = None
+    """The hash of the list of inputs that the first copy has written."""
+    uncovered: list[Uncovered] = field(default_factory=list)
     statistics: dict[str, Any] = field(default_factory=dict)
     shareable: dict[str, Any] = field(default_factory=dict)
     withheld: str = ""
@@ -220,6 +224,10 @@ class Copy:
             case "own_statistics":
                 record.own_metrics = event["metrics"]
                 record.uses_own_statistics = event["is_deployed"]
+            case "listed":
+                record.inputs = event["sha256"]
+            case "uncovered":
+                record.uncovered.append(Uncovered(**event["encoder"]))
             case "summed":
                 record.statistics = event["statistics"]
             case "described":

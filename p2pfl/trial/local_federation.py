@@ -19,6 +19,7 @@ from p2pfl.node.charter.membership import join_charter
 from p2pfl.node.charter.new_charter import draft_charter
 from p2pfl.node.disk.charter_file import CHARTER_FILE, save_charter
 from p2pfl.node.disk.home import Home, create_home
+from p2pfl.node.disk.inputs_file import with_inputs
 from p2pfl.node.disk.run_files import HISTORY_BYTES, PEERS_FOLDER
 from p2pfl.node.disk.seed_file import keep_seed
 
@@ -46,6 +47,7 @@ def create_federation(
     keeps_history: bool = True,
     constant: Sequence[str] | None = None,
     names: Sequence[str] = (),
+    inputs: str | None = None,
 ) -> LocalFederation:
     """Create the members' folders, and a charter that all members have joined and signed.
 
@@ -63,11 +65,14 @@ def create_federation(
         keeps_history: whether peers keep copies of their models, for plots of the consensus distance.
         constant: see `draft_charter`.
         names: of the members. Default: peer-0, peer-1 and so on.
+        inputs: the hash of the list of inputs in `path`.
 
     Raises:
         InvalidConfig: the task or a setting cannot be used.
     """
     charter = draft_charter(path, "demo", task, terms, seed, table, data[0], start=start, constant=constant)
+    if inputs is not None:
+        charter = with_inputs(charter, inputs)
     history_every = _history_every(charter) if keeps_history else 0
     homes = []
     addresses = addresses or _free_addresses(len(data))

@@ -34,6 +34,7 @@ def create_peers(
     constant: Sequence[str] | None = (),
     *,
     sites: Sequence[str] = (),
+    inputs: str | None = None,
 ) -> "LocalFederation":
     """Write the peers' folders, and their signed charter, in place of earlier ones. `constant` names buffers.
 
@@ -59,6 +60,7 @@ def create_peers(
         keeps_history=False,
         constant=constant,
         names=names,
+        inputs=inputs,
     )
     open_federation(folder / CHARTER_FILE)  # refuses now what the peers would refuse after the baselines
     return federation

@@ -17,6 +17,7 @@ import tomlkit
 
 from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig, P2pflError, RoundFailed
+from p2pfl.core.inputs import INPUTS_FILE
 from p2pfl.core.settings import merged
 from p2pfl.core.terms.shared import EXAMPLES
 from p2pfl.core.terms.task import MAX_NAMES
@@ -37,6 +38,7 @@ from p2pfl.node.monitoring.shared_metrics import means_of
 from p2pfl.script.arguments import filled
 from p2pfl.script.comparison import ALL_SITES, Comparison, Curve, until
 from p2pfl.script.federated_metrics import best_round_in, best_round_notes, shared_metrics_in
+from p2pfl.script.inputs.uncovered import covering_notes
 from p2pfl.script.links.peer_link import read_terms
 from p2pfl.script.mistakes.resonance import RESONATES
 from p2pfl.script.role import Mode, Role
@@ -228,7 +230,15 @@ class Trial:
         if settings.weighted:
             terms = merged({"averaging": weighting_terms(_most_examples(baselines))}, terms)
         terms = extrapolation.with_named_form(merged(terms, self._default_algorithm), settings.labels, is_script=True)
-        return create_peers(self._folder, settings.peers, terms, settings.seed, constant, sites=settings.sites)
+        return create_peers(
+            self._folder,
+            settings.peers,
+            terms,
+            settings.seed,
+            constant,
+            sites=settings.sites,
+            inputs=baselines[0].inputs,
+        )
 
     def _write_job(self, baselines: Sequence[Record], constant: list[str] | None) -> None:
         """Write the job's file for `p2pfl propose --like`."""
@@ -327,6 +337,8 @@ class Trial:
         folder = self._folder / WITHOUT_NOISE_FOLDER
         folder.mkdir()
         link(self._folder / START_FILE, folder / START_FILE)
+        if baselines[0].inputs is not None:
+            link(self._folder / INPUTS_FILE, folder / INPUTS_FILE)
         other = Trial(folder, self._settings, self._tell, debug=self._debug)
         other._omits_noise = True
         other._starter = self._starter
@@ -514,6 +526,7 @@ class Trial:
         notes = {
             "graph": [] if gossip is None else gossip.notes(),
             "algorithm": self._algorithm_notes,
+            "categories": covering_notes(each for record in records for each in record.uncovered),
             "took part": attendance.took_part,
             "training": attendance.notes,
             "steps": length_notes(lengths, by_site=bool(self._settings.sites)),

@@ -4,6 +4,7 @@ from typing import Any
 
 from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.inputs import INPUTS_FILE
 from p2pfl.core.settings import merged
 from p2pfl.node.charter.word_size import with_exact_words
 from p2pfl.node.jobs.training.job_file import SECTIONS
@@ -35,6 +36,8 @@ def job_terms(settings: TrialSettings, first: Record) -> dict[str, Any]:
         terms["parameters"] = settings.parameters
     if settings.epsilon != "none":
         terms["epsilon"] = settings.epsilon
+    if first.inputs is not None:
+        terms["inputs"] = INPUTS_FILE
     if first.statistics:
         terms = merged(terms, {"shared": {"statistics": first.statistics}})
     if first.shareable:

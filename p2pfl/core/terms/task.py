@@ -71,6 +71,7 @@ class ModelTerms(Settings):
             `p2pfl.learning.seeded_weights`. None if the proposer chose them.
         base: the hash of a frozen base that the file lacks, and that each member's script loads itself. None if the
             file has the whole model.
+        inputs: the hash of `inputs.json`, the list of what a script gives to `p2pfl.fit`. A trial writes it.
     """
 
     file: str
@@ -80,6 +81,7 @@ class ModelTerms(Settings):
     constant: Names | None = None
     seed: Annotated[int, Field(ge=0, lt=SEEDS)] | None = None
     base: Sha256 | None = None
+    inputs: Sha256 | None = None
 
     check_file_name = field_validator("file")(check_file_name)
 

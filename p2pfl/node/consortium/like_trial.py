@@ -54,7 +54,7 @@ def settings_like(
     path = trial / JOB_FILE
     if not path.is_file():
         raise InvalidConfig(f"--like {trial}: there is no {path}; name the folder of p2pfl run SCRIPT, or a job's id")
-    values = parse_toml(read_text(path, "the trial's settings"), str(path))
+    values = _settings_in(path)
     training = _table(changes, "training")
     is_evaluation = training.get("rounds") == 0
     asks_for_metrics = bool(is_evaluation or training.get("monitor") or changes.get("share_metrics"))
@@ -108,6 +108,13 @@ def _tell_of_metrics(trial: Path, changes: Mapping[str, Any], tell: Callable[[st
     for note in _result_of(trial).get("notes", ()):
         if note.startswith(_ON_METRICS):
             tell(note.removeprefix(_ON_METRICS))
+
+
+def _settings_in(path: Path) -> dict[str, Any]:
+    values = parse_toml(read_text(path, "the trial's settings"), str(path))
+    if "inputs" in values:
+        values["inputs"] = str(path.parent.absolute() / str(values["inputs"]))
+    return values
 
 
 def _with_tried_algorithm(values: dict[str, Any], trial: Path) -> dict[str, Any]:

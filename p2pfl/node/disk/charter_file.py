@@ -7,6 +7,7 @@ import tomlkit
 
 from p2pfl.core.charter import BaseCharter, Charter, ConsortiumCharter, Member
 from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.inputs import INPUTS_FILE
 from p2pfl.core.settings import parse_toml, validate
 from p2pfl.core.terms.shared import TOTALS_FILE
 from p2pfl.crypto.identity import public_key
@@ -128,12 +129,14 @@ def render_charter(charter: BaseCharter) -> str:
 
 
 def files_of(draft: BaseCharter) -> dict[str, str]:
-    """Return the files that a draft refers to, with their SHA-256: the initial model, its code, and totals."""
+    """Return the files that a draft refers to, with their SHA-256: the initial model, its code, totals and inputs."""
     if not isinstance(draft, Charter):
         return {}
     files = {draft.model.file: draft.model.sha256, **code_files(draft)}
     if draft.shared is not None and draft.shared.totals is not None:
         files[TOTALS_FILE] = draft.shared.totals
+    if draft.model.inputs is not None:
+        files[INPUTS_FILE] = draft.model.inputs
     return files
 
 

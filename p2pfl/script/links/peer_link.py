@@ -18,6 +18,7 @@ from p2pfl.learning.starting_point import KINDS
 from p2pfl.learning.tensors.raw_tensor import RawTensor, read_raw_tensors
 from p2pfl.node.disk.charter_file import parse_charter
 from p2pfl.node.disk.frozen_base import Hashed, base_in
+from p2pfl.node.disk.inputs_file import inputs_text
 from p2pfl.node.disk.locks import try_process_lock
 from p2pfl.node.disk.mistakes_file import add_mistake
 from p2pfl.node.disk.own_statistics import Own, OwnStatisticsFiles, Statistics
@@ -84,6 +85,7 @@ class Terms:
         tied: for each further name of a tied buffer, its first name.
         constants: the names of the frozen tensors and constant buffers, which stay as in the initial model.
         base: those of the `constants` that the initial model's file has only as hashes.
+        inputs: the content of the charter's list of inputs; empty if it has none.
     """
 
     charter_text: str
@@ -93,6 +95,7 @@ class Terms:
     tied: dict[str, str] = field(default_factory=dict)
     constants: list[str] = field(default_factory=list)
     base: dict[str, Hashed] = field(default_factory=dict)
+    inputs: str = ""
 
     @cached_property
     def charter(self) -> Charter:
@@ -128,7 +131,9 @@ def terms_of(text: str, path: Path) -> Terms:
     constants = [name for name in shapes if kinds.get("tied", {}).get(name, name) in first_names]
     base = base_in(initial)
     shapes |= {name: tensor.shape for name, tensor in base.items()}
-    return Terms(text, str(initial), shapes, buffers, tied, [*constants, *base], base)
+    return Terms(
+        text, str(initial), shapes, buffers, tied, [*constants, *base], base, inputs_text(charter, path.parent)
+    )
 
 
 class Link(Protocol):

@@ -1,4 +1,4 @@
-"""`p2pfl.secure_sum`: the exact totals of some statistics over all members, before the training."""
+"""`p2pfl.secure_sum` and `p2pfl.fit`: exact totals over all members before the training, and what is fitted by them."""
 
 import os
 import sys
@@ -6,20 +6,23 @@ from collections.abc import Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.node.jobs.training.script.values import Values, encode_values
 from p2pfl.script.frameworks import has_several_ranks
+from p2pfl.script.inputs.listing import AFTER_JOIN, Listing, fittings_in, is_transformer
 from p2pfl.script.job_parameters import from_launcher, verify_received
 from p2pfl.script.links.opening import folder_and_job, open_link
 from p2pfl.script.links.peer_link import Link
-from p2pfl.script.role import Role, own_role
+from p2pfl.script.role import ALONE, Role, own_role
 from p2pfl.script.sharing.labeled import CALLER, in_form_of, values_in
 from p2pfl.script.trial.link import trial_sum
+from p2pfl.script.warning import hold_records, warn
 
 Member = Role | Path
 """For whom a script works: its role in a trial, or a member's resolved folder."""
+Transformer = TypeVar("Transformer")
 
 
 @dataclass
@@ -34,6 +37,44 @@ class _Summed:
 
 _sums: dict[Member, _Summed] = {}
 _joined: set[Member] = set()
+_fitted: set[Member] = set()
+_listings: dict[Member, tuple[str | None, Listing]] = {}
+"""Each member's job, with its list of inputs."""
+
+
+def fit(
+    transformer: Transformer, rows: Any, *, folder: str | Path | None = None, job: str | None = None
+) -> Transformer:
+    """Fit a transformer of scikit-learn as on the pooled rows of all members. Call it before `join`.
+
+        inputs = p2pfl.fit(make_column_transformer((StandardScaler(), numbers), (OneHotEncoder(), texts)), frame)
+        x = inputs.transform(frame)
+
+    A trial lists the columns and categories for the job. Each member's rows are checked against that list before
+    anything is sent. Scalers and imputers use the job's one `secure_sum`; encoders send nothing.
+
+    Args:
+        transformer: a scaler, `SimpleImputer`, an encoder, or a `Pipeline` or `ColumnTransformer` of these.
+        rows: this member's training rows, as a DataFrame or an array [rows, columns]. For `LabelEncoder`, its labels,
+            or a list of all classes. Under `torchrun`, all ranks pass all of them.
+        folder: as for `join`.
+        job: as for `join`.
+
+    Returns:
+        The transformer, fitted in place. It gives equal output at all members, and needs no p2pfl once it is saved.
+        If a step or a pipeline gets other columns or another order than the job's, a pipeline that selects them first.
+
+    Raises:
+        InvalidConfig: a step or a parameter cannot be fitted from one sum, the rows do not fit the job's list, the job
+            has summed other values already, or it has DP and the transformer learns from rows.
+        RoundFailed: as for `secure_sum`.
+    """
+    if not is_transformer(transformer):
+        raise InvalidConfig(
+            f"p2pfl.fit got a {type(transformer).__name__}; give it a transformer of scikit-learn, and then the rows"
+        )
+    fitted: Transformer = _pooled({"inputs": (transformer, rows)}, folder, job, "p2pfl.fit")["inputs"]
+    return fitted
 
 
 def secure_sum(
@@ -50,6 +91,7 @@ def secure_sum(
     Args:
         values: by name, numbers, lists, or arrays of any framework, with the shapes that the job lists. Inner dicts
             and objects of pandas are added by label. At most 2,000,000 numbers under 200 names or labels.
+            A value may also be a pair of a transformer and its rows, which is returned fitted as by `fit`.
         folder: as for `join`.
         job: as for `join`.
 
@@ -60,21 +102,68 @@ def secure_sum(
         InvalidConfig: a value is not as the job lists it, is not finite, is too large, or differs from one sent.
         RoundFailed: a member has not come within `deadlines.training`. The job stays open.
     """
-    own = values_in(values)
+    return _pooled(values, folder, job, CALLER)
+
+
+def _pooled(values: Mapping[str, Any], folder: str | Path | None, job: str | None, caller: str) -> dict[str, Any]:
+    fittings = fittings_in(values)
+    numbers = {key: value for key, value in values.items() if key not in fittings} if fittings else values
+    own = values_in(numbers) if numbers or not fittings else {}
     member: Member | None = own_role()
     if member is None:
-        folder, job = folder_and_job(folder, job, CALLER)
+        folder, job = folder_and_job(folder, job, caller)
         member = folder.resolve()
+    for fitting in fittings.values():
+        of_fitting = _listing(member, job).own_values(fitting)
+        if twice := own.keys() & of_fitting.keys():
+            raise InvalidConfig(f"{caller}: two values have the name {min(twice)!r}; rename one")
+        own |= of_fitting
+        _fitted.add(member)
+    totals = _summed_once(member, job, values_in(own) if fittings else own) if own else {}
+    results: dict[str, Any] = in_form_of(numbers, totals)
+    has_only_own_rows = ALONE in os.environ or (isinstance(member, Role) and member.mode == "local-only")
+    if fittings and member not in _joined:
+        hold_records()
+    for key, fitting in fittings.items():
+        results[key], doubts = fitting.fitted(totals)
+        for doubt in () if has_only_own_rows else doubts:
+            warn(doubt)
+    return {key: results[key] for key in values} if fittings else results
+
+
+def _listing(member: Member, job: str | None) -> Listing:
+    if member not in _listings or _listings[member][0] != job:
+        if isinstance(member, Role):
+            _listings[member] = job, Listing.of_trial(member)
+        elif member in _joined:
+            raise InvalidConfig(AFTER_JOIN)
+        else:
+            with _link_for(member, job) as link:
+                _listings[member] = job, Listing.of_job(link.terms())
+            hold_records()
+    return _listings[member][1]
+
+
+def _summed_once(member: Member, job: str | None, own: Values) -> Values:
     summed = _sums.get(member)
     if summed is None or summed.is_used or summed.job != job:
         summed = _sums[member] = _Summed(job, encode_values(own), _totals(member, job, own))
     elif summed.values != encode_values(own):  # The same call may come again, as from Lightning's `setup`.
+        if has_fitted(member):
+            raise InvalidConfig(
+                "p2pfl.fit: a job sums once, and the script has summed other values; put all into one call, as in "
+                'p2pfl.secure_sum({"inputs": (transformer, frame), "target": (StandardScaler(), y), "rows": len(y)})'
+            )
         raise InvalidConfig(
             f"{CALLER} is called again with other values, but a job sums once; put all values into one dict, such as "
             "a count, a sum and a sum of squares for a variance"
         )
-    totals: dict[str, Any] = in_form_of(values, summed.totals)
-    return totals
+    return summed.totals
+
+
+def has_fitted(member: Member) -> bool:
+    """Return whether the script has used `fit`, or given a transformer to `secure_sum`."""
+    return member in _fitted
 
 
 @contextmanager
@@ -87,6 +176,8 @@ def joining(member: Member) -> Iterator[bool]:
         _joined.discard(member)
         if member in _sums and isinstance(member, Path):
             _sums[member].is_used = True
+        if isinstance(member, Path):
+            _listings.pop(member, None)
 
 
 def _totals(member: Member, job: str | None, own: Values) -> Values:
@@ -98,7 +189,10 @@ def _totals(member: Member, job: str | None, own: Values) -> Values:
         verify_received(from_launcher("all"), CALLER)
         return trial_sum(member, own)
     with _link_for(member, job) as link:
-        verify_received(link.terms().charter.parameters, CALLER)
+        terms = link.terms()
+        verify_received(terms.charter.parameters, CALLER)
+        if terms.inputs and member not in _listings:  # A later link would stop a waiting peer.
+            _listings[member] = job, Listing.of_job(terms)
         return link.secure_sum(own)
 
 

@@ -17,6 +17,7 @@ from p2pfl.core.algorithm_traits import traits_of
 from p2pfl.core.charter import BaseCharter, Charter
 from p2pfl.core.contribution_terms import ContributionTerms
 from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.inputs import INPUTS_FILE
 from p2pfl.core.settings import merged, validate
 from p2pfl.core.table_terms import TableTerms
 from p2pfl.core.terms import PrivacyTerms
@@ -48,6 +49,7 @@ from p2pfl.node.charter.noise_terms import (
 from p2pfl.node.charter.training_deadline import pace_advice, with_start_for_scripts
 from p2pfl.node.charter.word_size import with_exact_words, word_size_note
 from p2pfl.node.disk.charter_file import load_any_charter
+from p2pfl.node.disk.inputs_file import with_inputs
 from p2pfl.node.disk.run_files import AVERAGE_FILE
 from p2pfl.node.disk.start_file import metadata_in, write_over
 from p2pfl.node.disk.store import read_bytes, sha256_of, write_atomic
@@ -59,6 +61,7 @@ from p2pfl.node.jobs.training.draft_releases import fitted_to_releases, tell_nee
 from p2pfl.node.jobs.training.draft_shared import has_no_rounds, with_earlier_totals, with_sharing
 from p2pfl.node.jobs.training.extrapolation import with_named_form
 from p2pfl.node.jobs.training.job_file import SECTIONS, JobFile, job_file_of
+from p2pfl.node.jobs.training.job_inputs import proposed_inputs, tell_inputs
 from p2pfl.tables.columns import matched_names
 from p2pfl.tables.draft import BATCH, with_scales
 from p2pfl.tables.notes import Note
@@ -135,6 +138,7 @@ def finished_draft(
     *older_versions, _ = BUILT_IN.get(draft.task.source, [None])  # `--like` keeps a version without naming it.
     expects_old = version is not None or draft.task.sha256 in older_versions
     draft = fitted_to_releases(draft, request, expects_old=expects_old)
+    tell_inputs(draft, request)
     before = None if earlier is None else earlier.charter
     draft = with_default_algorithm(draft, request, given, before, expects_old=expects_old)
     tell_needed_release(draft, request)
@@ -173,7 +177,11 @@ def _new_training(request: Request, given: JobFile) -> Charter:
         )
     if given.task.sha256 not in (None, draft.task.sha256):
         raise InvalidConfig(f"the job: task.sha256 is not that of {task}; correct it, or remove it")
-    return draft if given.model is None else _with_given_model(request, draft, given.model)
+    if given.model is not None:
+        draft = _with_given_model(request, draft, given.model)
+    if given.inputs is None and draft.model.inputs is None:  # A charter that serves as a job's file has the latter.
+        return draft
+    return with_inputs(draft, proposed_inputs(request.beside / (given.inputs or INPUTS_FILE), request.files))
 
 
 def _sections_and_table_terms(

@@ -4,6 +4,7 @@ from functools import partial
 
 from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.inputs import INPUTS_RELEASE
 from p2pfl.core.settings import validate
 from p2pfl.learning.loading.built_in import BUILT_IN
 from p2pfl.node.disk.first_release import (
@@ -44,6 +45,11 @@ def fitted_to_releases(draft: Charter, request: Request, *, expects_old: bool = 
         raise InvalidConfig(
             f"the job needs p2pfl {needed.release} at {', '.join(old)}, because {needed.reason}; ask for an upgrade, "
             "or take another algorithm"
+        )
+    if draft.model.inputs and (old := older_than(INPUTS_RELEASE, or_unknown=expects_old)):
+        raise InvalidConfig(
+            f"p2pfl.fit needs p2pfl {INPUTS_RELEASE} at {', '.join(old)}; ask for an upgrade, or invite only the "
+            "others with --member"
         )
     if draft.evaluation_noise and (old := older_than(HELD_OUT_RELEASE, or_unknown=expects_old)):
         raise InvalidConfig(
@@ -127,8 +133,8 @@ def _without(draft: Charter, term: NewTerm) -> Charter:
 
 def _upgrade_notice(request: Request, draft: Charter, release: str, names: list[str]) -> str:
     line = f"{', '.join(names)} must run p2pfl {release} or later to approve; p2pfl doctor shows who has to upgrade"
-    if draft.training.traits.is_own or draft.averaging.last_sum or draft.model.base:  # No proposal can leave that out.
-        return line
+    if draft.training.traits.is_own or draft.averaging.last_sum or draft.model.base or draft.model.inputs:
+        return line  # No proposal can leave that out.
     if any(term.is_in(draft) for term in NEW_TERMS) and not _indispensable(draft):
         line += ". Once this member's peer has reached an older one, a new proposal leaves the newer settings out"
     if request.maybe_0_2 and request.continues is None and draft.task.source in BUILT_IN and not _indispensable(draft):

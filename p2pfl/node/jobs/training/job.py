@@ -43,6 +43,7 @@ from p2pfl.node.disk.charter_file import code_files, files_of, render_charter
 from p2pfl.node.disk.config_text import render_config
 from p2pfl.node.disk.dataset import PERSON, Dataset, with_person
 from p2pfl.node.disk.home import CONFIG_FILE, Home
+from p2pfl.node.disk.inputs_file import inputs_of
 from p2pfl.node.disk.kept_answers import unconfirmed_notes, with_kept_answers
 from p2pfl.node.disk.run_files import AVERAGE_FILE, FIRST_LAYERS_FILE, MODEL_FILE, RUN_FOLDER
 from p2pfl.node.disk.run_owner import has_finished
@@ -220,6 +221,7 @@ class Training(Kind[Charter]):
 
         charter = job.charter
         _verify_files(job)
+        inputs_of(charter, job.files)  # refuses an invalid list, and one that DP forbids
         _verify_series(job)
         if charter.averaging.topology == "edges" and job.min_members < len(charter.members):
             raise InvalidConfig("averaging.edges names all members, so all must take part; remove min_members")

@@ -40,6 +40,7 @@ class JobFile(Settings):
         contributions: true, or the keys of `ContributionTerms`, to estimate what each member has contributed.
         seed: of the initial model.
         start: a checkpoint to start from: a safetensors file, or a folder from `save_pretrained`.
+        inputs: for scripts with `p2pfl.fit`, the list of inputs that a trial has written.
         constant: for scripts, the buffers that training does not change, as a trial has found them.
         trains_with_sgd: for scripts, whether a trial has seen no other optimizer. A graph then corrects drift.
         extrapolates: for scripts, whether the default algorithm is `spectral`. It is not for a trial before 0.9.0.
@@ -60,6 +61,7 @@ class JobFile(Settings):
     contributions: bool | dict[str, Any] = False
     seed: int = 0
     start: str | None = None
+    inputs: str | None = None
     constant: Annotated[tuple[str, ...], Field(strict=False)] | None = None
     trains_with_sgd: bool = False
     extrapolates: bool = True

@@ -6,6 +6,7 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 
 from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.inputs import INPUTS_FILE
 from p2pfl.core.text import counted, quoted
 from p2pfl.node.consortium.client import ARRIVAL_SECONDS, POLL_SECONDS, Consortium
 from p2pfl.node.disk.charter_file import CHARTER_FILE, render_charter
@@ -70,7 +71,9 @@ def plan_for(consortium: Consortium, job: str | None, rounds: int | None) -> Pla
         files = opened.files.absolute()
         run = opened.folder / RUN_FOLDER
         person = opened.person
-        _await_model(consortium, files / opened.charter.model.file)
+        _await_file(consortium, files / opened.charter.model.file, "initial model")
+        if opened.charter.model.inputs is not None:
+            _await_file(consortium, files / INPUTS_FILE, "list of inputs")
         terms = terms_of(render_charter(opened.charter), files / CHARTER_FILE)
     most = terms.charter.training.rounds
     if rounds is not None and rounds > most:
@@ -78,12 +81,12 @@ def plan_for(consortium: Consortium, job: str | None, rounds: int | None) -> Pla
     return Plan(consortium.name, terms, rounds or most, str(files), str(run.absolute()), person is not None)
 
 
-def _await_model(consortium: Consortium, path: Path) -> None:
+def _await_file(consortium: Consortium, path: Path, what: str) -> None:
     until = time.monotonic() + ARRIVAL_SECONDS
     while not path.exists() and consortium.peer.is_serving and time.monotonic() < until:
         time.sleep(POLL_SECONDS)
     if not path.exists():
         raise InvalidConfig(
-            f"the job's initial model is not here; while the job is open, p2pfl serve "
+            f"the job's {what} is not here; while the job is open, p2pfl serve "
             f"{quoted(consortium.file.home.path)} fetches it, so try again later"
         )

@@ -88,7 +88,8 @@ class RanksLink:
                 if name not in first or name not in other or not np.array_equal(first[name], other[name]):
                     raise InvalidConfig(
                         f"p2pfl.secure_sum: {name!r} differs between ranks 0 and {rank}, but all must pass the whole "
-                        "member's value; add up the ranks' parts with torch.distributed.all_reduce first"
+                        "member's value; add up the ranks' parts with torch.distributed.all_reduce first, and give "
+                        "p2pfl.fit all of the member's rows"
                     )
         return self._of_first_rank({} if self._peer is None else self._peer.secure_sum(values))
 

@@ -1,0 +1,116 @@
+"""A job's list of inputs in a proposal, and in words for its proposer and for those who approve it."""
+
+import json
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+
+from p2pfl.core.charter import Charter
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.inputs import FEW_ROWS, INPUTS_FILE, Category, Feature, Inputs, Part, parse_inputs
+from p2pfl.core.text import printable
+from p2pfl.node.disk.inputs_file import inputs_of, read_limited
+from p2pfl.node.disk.store import sha256_of, write_atomic
+from p2pfl.node.jobs.kind import Fact, Job, Request
+from p2pfl.tables.columns import matched_names
+
+_NAMED_COLUMNS = 40
+_NAMED_CATEGORIES = 12
+_SUMMED: dict[Part, str] = {
+    "count": "the number of values",
+    "missing": "the number of missing values",
+    "sum": "the sum of the values",
+    "squares": "the sum of their squares",
+    "histogram": "a histogram of 257 cells, where a row alone in its cell shows its value to a few percent or better",
+    "fractions": "how many members have other than whole numbers",
+    "extremes": "each member's lowest and highest value to about 0.1 %, but not whose they are",
+    "categories": "the number of rows in each category",
+}
+
+
+def proposed_inputs(source: Path, files: Path) -> str:
+    """Copy a trial's list among a proposal's files, and return its hash. Raises `InvalidConfig` for an invalid one."""
+    content = read_limited(source)
+    parse_inputs(content, str(source))
+    write_atomic(files / INPUTS_FILE, content)
+    return sha256_of(files / INPUTS_FILE, "the list of inputs")
+
+
+def tell_inputs(draft: Charter, request: Request) -> None:
+    """Show the proposer all that the list reveals. Raises `InvalidConfig` if the job cannot have it."""
+    inputs = inputs_of(draft, request.files)
+    if inputs is None:
+        return
+    person = request.dataset.person_column()
+    for feature in inputs.features():
+        is_person = person is not None and matched_names([feature.name], [person]) == [person]
+        if is_person and feature.categories is not None:
+            raise InvalidConfig(
+                f"the list of inputs has the values of {feature.name!r}, which are your dataset's ids of persons; "
+                "leave that column out of p2pfl.fit, and run the trial again"
+            )
+    request.tell("all whom you invite will see this list of inputs, which comes from the trial's rows:")
+    for feature in inputs.features():
+        request.tell(f"- {_feature_text(feature, most=None)}")
+    if any(feature.categories and not feature.is_written for feature in inputs.features()):
+        request.tell(
+            f"it lacks categories that only others have, and those with under {FEW_ROWS} rows if the encoder "
+            "tolerates unknown ones; to list them, write them into the script with categories="
+        )
+
+
+def input_facts(job: Job[Charter]) -> Iterator[Fact]:
+    """Yield which columns the job expects, and what is summed of them."""
+    try:
+        inputs = inputs_of(job.charter, job.files)
+    except InvalidConfig:  # An approval refuses such a job, and says why.
+        yield Fact("reads", "inputs", f"the columns in {INPUTS_FILE}, which is not here or not valid")
+        return
+    if inputs is None:
+        return
+    features = list(inputs.features())
+    clauses = [_feature_text(feature, _NAMED_CATEGORIES) for feature in features[:_NAMED_COLUMNS]]
+    if len(features) > _NAMED_COLUMNS:
+        clauses.append(f"{len(features) - _NAMED_COLUMNS} more are in the job's file {INPUTS_FILE}")
+    opening = "p2pfl run --alone checks your file against these inputs, and sends nothing"
+    yield Fact("reads", "inputs", "; ".join([opening, *clauses]))
+    if job.charter.shared is not None and job.charter.shared.sums_statistics and (summed := _summed_clauses(inputs)):
+        yield Fact("others_learn", "p2pfl.fit", "; ".join(summed), is_prominent=True)
+
+
+def _summed_clauses(inputs: Inputs) -> list[str]:
+    names: dict[tuple[Part, ...], list[str]] = {}
+    for branch in inputs.branches():
+        if branch.summed and branch.features:
+            parts = tuple(part for part in _SUMMED if part in branch.summed)
+            names.setdefault(parts, []).extend(feature.name for feature in branch.features)
+    clauses = []
+    for parts, columns in names.items():
+        clauses += [f"others learn these totals of {_some(columns, _NAMED_COLUMNS)}", *map(_SUMMED.__getitem__, parts)]
+    return clauses
+
+
+def _feature_text(feature: Feature, most: int | None) -> str:
+    clauses = []
+    if feature.center is not None and feature.scale:
+        clauses.append(f"lies near {feature.center!r} with a spread of {feature.scale:g}")
+    elif feature.center is not None:
+        clauses.append(f"is constant at {feature.center!r}")
+    if feature.categories is not None:
+        clauses.append(f"has the categories {_some(feature.categories, most)}")
+    if not clauses:
+        clauses.append("holds text" if feature.kind == "text" else "holds numbers")
+    if feature.has_missing:
+        clauses.append("has missing values")
+    return "; ".join(f"{_quoted(feature.name)} {clause}" for clause in clauses)
+
+
+def _some(values: Sequence[Category], most: int | None) -> str:
+    shown = ", ".join(map(_quoted, values[:most]))
+    return shown if most is None or len(values) <= most else f"{shown}, … ({len(values)})"
+
+
+def _quoted(value: Category) -> str:
+    """Return a value of the proposer's such that it cannot pass for a clause of the summary."""
+    if isinstance(value, str):
+        return '"' + printable(value).replace('"', "'").replace(";", ",") + '"'
+    return json.dumps(value)

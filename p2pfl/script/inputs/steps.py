@@ -1,0 +1,276 @@
+"""Takes a transformer apart into branches, and refuses each step and parameter that one sum cannot fit."""
+
+import inspect
+import math
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from functools import partial
+from numbers import Real
+from typing import Any
+
+import numpy as np
+import pandas as pd
+from sklearn.compose import ColumnTransformer
+from sklearn.impute import SimpleImputer
+from sklearn.pipeline import Pipeline
+from sklearn.preprocessing import (
+    Binarizer,
+    FunctionTransformer,
+    LabelEncoder,
+    MaxAbsScaler,
+    MinMaxScaler,
+    Normalizer,
+    OneHotEncoder,
+    OrdinalEncoder,
+    PolynomialFeatures,
+    RobustScaler,
+    StandardScaler,
+)
+
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.inputs import Part
+
+CALLER = "p2pfl.fit"
+_STATELESS = {
+    FunctionTransformer: "func inverse_func validate accept_sparse check_inverse feature_names_out kw_args inv_kw_args",
+    Normalizer: "norm copy",
+    Binarizer: "threshold copy",
+    PolynomialFeatures: "degree interaction_only include_bias order",
+}
+_SCALERS = {
+    StandardScaler: "copy with_mean with_std",
+    RobustScaler: "copy with_centering with_scaling quantile_range unit_variance",
+    MinMaxScaler: "copy feature_range clip",
+    MaxAbsScaler: "copy clip",
+}
+_ENCODERS = {
+    OneHotEncoder: "categories drop sparse_output dtype handle_unknown feature_name_combiner",
+    OrdinalEncoder: "categories dtype handle_unknown unknown_value encoded_missing_value",
+    LabelEncoder: "",
+}
+_ALLOWED = {
+    **_STATELESS,
+    SimpleImputer: "missing_values strategy fill_value copy add_indicator keep_empty_features",
+    **_SCALERS,
+    **_ENCODERS,
+}
+"""The parameters that may differ from their defaults. Subclasses and later parameters may fit anything."""
+_STRATEGIES: dict[str, tuple[Part, ...]] = {
+    "mean": ("count", "sum"),
+    "median": ("histogram", "fractions"),
+    "most_frequent": ("categories",),
+    "constant": (),
+}
+_SCALED_BY: dict[type, tuple[Part, ...]] = {
+    StandardScaler: ("count", "sum", "squares"),
+    RobustScaler: ("histogram", "fractions"),
+    MinMaxScaler: ("extremes", "fractions"),
+    MaxAbsScaler: ("extremes", "fractions"),
+}
+
+
+def refused(text: str) -> InvalidConfig:
+    return InvalidConfig(f"{CALLER}: {text}")
+
+
+@dataclass
+class Branch:
+    """Steps in this order, of which each may be absent. They are the script's own objects."""
+
+    before: list[Any] = field(default_factory=list)
+    imputer: Any = None
+    scaler: Any = None
+    encoder: Any = None
+    after: list[Any] = field(default_factory=list)
+
+    @classmethod
+    def of(cls, transformer: Any) -> "Branch":
+        """Take it apart. Raises `InvalidConfig`, naming a step or a parameter that is not allowed."""
+        branch = cls()
+        for step in steps_in(transformer):
+            _verify_allowed(step)
+            if type(step) in _STATELESS:
+                (branch.after if branch.fitted_steps else branch.before).append(step)
+                continue
+            if branch.after or branch.scaler or branch.encoder or (branch.imputer and type(step) is SimpleImputer):
+                raise refused(
+                    f"{type(step).__name__} cannot follow {type(branch.steps[-1]).__name__}, because a job sums once; "
+                    "use stateless steps, an imputer, and one scaler or encoder, in this order"
+                )
+            if type(step) is SimpleImputer:
+                branch.imputer = step
+            elif type(step) in _SCALERS:
+                branch.scaler = step
+            else:
+                branch.encoder = step
+        if branch.encoder and (branch.strategy in ("mean", "median") or branch.has_indicator):
+            what = "add_indicator" if branch.has_indicator else f"strategy={branch.strategy!r}"
+            raise refused(
+                f"SimpleImputer with {what} cannot come before {type(branch.encoder).__name__}; use "
+                "SimpleImputer(strategy='most_frequent') or SimpleImputer(strategy='constant')"
+            )
+        if branch.is_label and branch.encoder is not transformer:
+            raise refused("LabelEncoder takes one column by itself; use OrdinalEncoder among other steps")
+        return branch
+
+    @property
+    def fitted_steps(self) -> list[Any]:
+        return [step for step in (self.imputer, self.scaler, self.encoder) if step is not None]
+
+    @property
+    def steps(self) -> list[Any]:
+        return [*self.before, *self.fitted_steps, *self.after]
+
+    @property
+    def strategy(self) -> str:
+        return "" if self.imputer is None else str(self.imputer.strategy)
+
+    @property
+    def has_indicator(self) -> bool:
+        return self.imputer is not None and bool(self.imputer.add_indicator)
+
+    @property
+    def is_label(self) -> bool:
+        return type(self.encoder) is LabelEncoder
+
+    @property
+    def marker(self) -> Any:
+        """What stands for a missing value."""
+        return math.nan if self.imputer is None else self.imputer.missing_values
+
+    @property
+    def needs_numbers(self) -> bool:
+        return self.scaler is not None or self.strategy in ("mean", "median")
+
+    @property
+    def needs_categories(self) -> bool:
+        return self.encoder is not None or self.strategy == "most_frequent"
+
+    @property
+    def has_written_categories(self) -> bool:
+        return not isinstance(getattr(self.encoder, "categories", "auto"), str)
+
+    @property
+    def tolerates_unknown(self) -> bool:
+        return self.encoder is None or getattr(self.encoder, "handle_unknown", "error") != "error"
+
+    @property
+    def summed(self) -> tuple[Part, ...]:
+        """What its steps need of each column."""
+        parts = [*_STRATEGIES.get(self.strategy, ()), *_SCALED_BY.get(type(self.scaler), ())]
+        if not getattr(self.scaler, "with_std", True):
+            parts.remove("squares")
+        if self.imputer and self.scaler:  # The scaler also gets the imputed rows.
+            parts = ["count", "missing", *parts]
+        return tuple(dict.fromkeys(parts))
+
+    @property
+    def text(self) -> str:
+        """Equal for branches that do the same, also under another version of scikit-learn."""
+        return ", ".join(map(_step_text, self.steps)) or "passthrough"
+
+
+def steps_in(transformer: Any) -> Iterator[Any]:
+    """Yield the steps of nested pipelines, or the transformer itself."""
+    if type(transformer) is Pipeline:
+        for _, step in transformer.steps:
+            yield from steps_in(step)
+    elif transformer is not None and not (isinstance(transformer, str) and transformer == "passthrough"):
+        yield transformer
+
+
+def is_dropped(transformer: Any) -> bool:
+    return isinstance(transformer, str) and transformer == "drop"
+
+
+@dataclass
+class Layout:
+    """A whole transformer.
+
+    Attributes:
+        by_columns: its `ColumnTransformer`, if it has one.
+        branches: that one's branches with the remainder last, and None for dropped columns; or else its one branch.
+        after: the stateless steps that follow the `ColumnTransformer` in a pipeline.
+    """
+
+    by_columns: Any
+    branches: list[Branch | None]
+    after: list[Any]
+
+    @classmethod
+    def of(cls, transformer: Any) -> "Layout":
+        """Take it apart. Raises `InvalidConfig`, naming a step or a parameter that is not allowed."""
+        first, *later = list(steps_in(transformer)) or [None]
+        if type(first) is not ColumnTransformer:
+            return cls(None, [Branch.of(transformer)], [])
+        for step in later:
+            _verify_allowed(step)
+            if type(step) not in _STATELESS:
+                raise refused(f"{type(step).__name__} cannot follow a ColumnTransformer; move it into the branches")
+        parts = [*(part for _, part, _ in first.transformers), first.remainder]
+        return cls(first, [None if is_dropped(part) else Branch.of(part) for part in parts], later)
+
+    @property
+    def texts(self) -> list[str]:
+        """What each branch does, for comparison with the job's list."""
+        texts = ["drop" if branch is None else branch.text for branch in self.branches]
+        if self.by_columns is not None:
+            weights = self.by_columns.transformer_weights or {}
+            for index, name in enumerate([*(name for name, _, _ in self.by_columns.transformers), "remainder"]):
+                if name in weights:
+                    texts[index] += f" times {_value_text(weights[name])}"
+        if self.after:
+            texts[-1] += f"; then {', '.join(map(_step_text, self.after))}"
+        return texts
+
+    @property
+    def sums(self) -> bool:
+        return any(branch.summed for branch in self.branches if branch is not None)
+
+
+def _verify_allowed(step: Any) -> None:
+    name = type(step).__name__
+    if type(step) is ColumnTransformer:
+        raise refused("a ColumnTransformer must come first, and contain no other; give one all the branches")
+    if type(step) not in _ALLOWED:
+        allowed = ", ".join(each.__name__ for each in _ALLOWED)
+        raise refused(f"{name} cannot be fitted from one sum; leave it out, or use {allowed}")
+    if others := _changed(step).keys() - _ALLOWED[type(step)].split():
+        raise refused(f"{name}'s {min(others)} cannot be fitted from one sum; leave it out")
+    if type(step) is SimpleImputer:
+        if not isinstance(step.strategy, str) or step.strategy not in _STRATEGIES:
+            raise refused(f"SimpleImputer's strategy cannot be fitted from one sum; use {', '.join(_STRATEGIES)}")
+        if not isinstance(step.missing_values, Real | str | None) and step.missing_values is not pd.NA:
+            raise refused("SimpleImputer's missing_values is no number or text; give one of these")
+
+
+def _changed(step: Any) -> dict[str, str]:
+    """Return the parameters that differ from their defaults, as text."""
+    defaults = inspect.signature(type(step)).parameters
+    texts = {name: _value_text(value) for name, value in step.get_params(deep=False).items()}
+    return {name: text for name, text in texts.items() if text != _value_text(defaults[name].default)}
+
+
+def _step_text(step: Any) -> str:
+    changed = _changed(step)
+    changed.pop("copy", None)
+    if "categories" in changed:  # The list has them with their columns.
+        changed["categories"] = "[...]"
+    return f"{type(step).__name__}({', '.join(f'{name}={text}' for name, text in sorted(changed.items()))})"
+
+
+def _value_text(value: Any) -> str:
+    if isinstance(value, np.ndarray | np.generic | pd.Index | pd.Series):
+        value = value.tolist()
+    if isinstance(value, list | tuple):
+        return f"[{', '.join(map(_value_text, value))}]"
+    if isinstance(value, dict):
+        return _value_text(sorted(value.items(), key=str))
+    if isinstance(value, partial):
+        return _value_text([value.func, value.args, value.keywords])
+    if isinstance(value, float) and value.is_integer():
+        value = int(value)
+    if isinstance(value, Real | str | None) or value is pd.NA:
+        return repr(value)
+    # An object's `repr` may have its address.
+    return str(getattr(value, "__name__", None) or getattr(value, "name", None) or type(value).__name__)

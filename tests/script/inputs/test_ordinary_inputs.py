@@ -1,0 +1,225 @@
+"""Ordinary transformers and files, each of which is fitted as on the pooled rows or refused by name."""
+
+import pickle
+
+import numpy as np
+import pandas as pd
+import pytest
+from scipy import sparse
+from sklearn.base import clone
+from sklearn.compose import ColumnTransformer, make_column_selector, make_column_transformer
+from sklearn.decomposition import PCA
+from sklearn.impute import SimpleImputer
+from sklearn.pipeline import Pipeline, make_pipeline
+from sklearn.preprocessing import (
+    FunctionTransformer,
+    LabelEncoder,
+    MaxAbsScaler,
+    MinMaxScaler,
+    Normalizer,
+    OneHotEncoder,
+    OrdinalEncoder,
+    PolynomialFeatures,
+    RobustScaler,
+    StandardScaler,
+    TargetEncoder,
+)
+
+from p2pfl.core.errors import InvalidConfig
+from tests.script.inputs.sites import dense, distance, fit_together, patients, pooled, with_gaps
+
+NUMBERS = ["age", "weight", "income"]
+A, B, C = (patients(seed) for seed in range(3))
+PLAIN = [A, B, C]
+REORDERED = [A, B[B.columns[::-1]], C]
+GAPS_AT_ONE = [A, with_gaps(B, "weight"), C]
+GAPS_AT_FIRST = [with_gaps(A, "weight"), B, C]
+LACKING_X = [A, B.assign(ward=B.ward.replace("x", "a")), C]
+ENCODED = (OneHotEncoder(), ["ward"])
+
+
+def of(columns, *steps, **options):
+    return make_column_transformer((make_pipeline(*steps), columns), **options)
+
+
+def constant(value, *others):
+    return [A.assign(age=value), *(others or (B.assign(age=value), C.assign(age=value)))]
+
+
+def only(columns, tables):
+    return [table[[each for each in table.columns if each in columns]] for table in tables]
+
+
+EXACT = {
+    "passed remainder": (make_column_transformer(ENCODED, remainder="passthrough"), REORDERED),
+    "scaled remainder": (make_column_transformer(ENCODED, remainder=StandardScaler()), REORDERED),
+    "dropped column": (
+        make_column_transformer(("drop", ["ward"]), remainder=StandardScaler()),
+        REORDERED,
+    ),
+    "indicator": (of(NUMBERS, SimpleImputer(add_indicator=True), StandardScaler()), GAPS_AT_FIRST),
+    "gaps at one site": (of(NUMBERS, SimpleImputer(), StandardScaler()), GAPS_AT_ONE),
+    "gaps without an imputer": (of(NUMBERS, StandardScaler()), GAPS_AT_ONE),
+    "code for gaps": (
+        of(NUMBERS, SimpleImputer(missing_values=-999), StandardScaler()),
+        [with_gaps(each, "age", -999) for each in PLAIN],
+    ),
+    "text for gaps": (
+        of(["ward"], SimpleImputer(missing_values="?", strategy="most_frequent"), OneHotEncoder()),
+        [A, with_gaps(B, "ward", "?"), C],
+    ),
+    "gaps as a category": (of(["ward"], OneHotEncoder()), [with_gaps(A, "ward"), B, C]),
+    "constant fill at a site of integers": (
+        of(["age"], SimpleImputer(strategy="constant", fill_value=-1), StandardScaler()),
+        [with_gaps(A, "age"), B.astype({"age": int}), C],
+    ),
+    "most frequent number": (
+        of(["rooms"], SimpleImputer(strategy="most_frequent"), StandardScaler()),
+        [with_gaps(each.assign(rooms=each.age // 30), "rooms") for each in PLAIN],
+    ),
+    "constant column": (of(NUMBERS, StandardScaler()), constant(0.1)),
+    "constant column's range": (of(["age"], MinMaxScaler()), constant(0.1)),
+    "constant column's quartiles": (of(["age"], RobustScaler()), constant(0.1)),
+    "constant at the proposer": (of(NUMBERS, StandardScaler()), constant(50.0, B, C)),
+    "whole median": (of(["age"], SimpleImputer(strategy="median")), [with_gaps(each, "age") for each in PLAIN]),
+    "selector": (
+        make_column_transformer(
+            (StandardScaler(), make_column_selector(dtype_include="number")),
+            (OneHotEncoder(), make_column_selector(dtype_exclude="number")),
+        ),
+        REORDERED,
+    ),
+    "positions": (make_column_transformer((StandardScaler(), [0, 2]), (OneHotEncoder(), slice(3, 4))), REORDERED),
+    "truth values": (of(["smokes"], StandardScaler()), PLAIN),
+    "no columns": (make_column_transformer((StandardScaler(), []), ENCODED), PLAIN),
+    "empty at a member": (of(NUMBERS, SimpleImputer(), StandardScaler()), [A, B.assign(age=np.nan), C]),
+    "dropped category": (of(["ward"], OneHotEncoder(drop=["x"])), LACKING_X),
+    "written order": (of(["ward"], OrdinalEncoder(categories=[["x", "b", "a", "new"]])), LACKING_X),
+    "other types": (
+        make_column_transformer((make_pipeline(SimpleImputer(), StandardScaler()), NUMBERS), ENCODED),
+        [A, with_gaps(B.astype({"age": "Int64", "ward": "category"}), "age"), C.astype({"weight": object})],
+    ),
+    "stateless steps": (
+        of(NUMBERS, FunctionTransformer(np.log), PolynomialFeatures(), StandardScaler(), Normalizer()),
+        REORDERED,
+    ),
+    "weights": (
+        ColumnTransformer([("n", StandardScaler(), NUMBERS), ("c", *ENCODED)], transformer_weights={"n": 2}),
+        PLAIN,
+    ),
+    "inside a pipeline": (make_pipeline(of(NUMBERS, StandardScaler()), Normalizer()), REORDERED),
+    "one step": (StandardScaler(), only(NUMBERS, REORDERED)),
+    "pipeline": (make_pipeline(SimpleImputer(), StandardScaler()), only(NUMBERS, [A, GAPS_AT_ONE[1], REORDERED[1]])),
+    "array": (StandardScaler(), [each[NUMBERS].to_numpy() for each in PLAIN]),
+    "array of objects": (
+        make_column_transformer((StandardScaler(), [0, 1]), ("drop", [2]), (OneHotEncoder(), [3])),
+        [each.to_numpy() for each in PLAIN],
+    ),
+}
+WITH_CELLS = {
+    "quantile range": (of(NUMBERS, RobustScaler(quantile_range=(10, 90))), PLAIN),
+    "median": (of(NUMBERS, SimpleImputer(strategy="median", add_indicator=True), MinMaxScaler()), GAPS_AT_FIRST),
+    "one value at each site": (of(["age"], MinMaxScaler()), constant(12.5, B.assign(age=340.2), C.assign(age=20.1))),
+    "rare amounts": (MaxAbsScaler(), [np.r_[np.zeros(50_000), np.arange(1, 9) * 1.1e8][:, None]] * 2),
+    "largest size": (of(NUMBERS, MaxAbsScaler()), PLAIN),
+    "range of a column that is constant at the proposer": (
+        of(["age"], MinMaxScaler()),
+        constant(0.0, B.assign(age=B.income), C.assign(age=C.income)),
+    ),
+}
+
+
+@pytest.mark.parametrize("case", [*EXACT, *WITH_CELLS])
+def test_all_members_get_the_fit_of_the_pooled_rows(case):
+    transformer, tables = (EXACT | WITH_CELLS)[case]
+    outcome = fit_together(transformer, tables)
+    assert distance(outcome.fitted[0], transformer, tables) <= (1e-9 if case in EXACT else 0.05)
+    assert not outcome.warnings or "constant at the proposer" in case or "each site" in case
+    for fitted, table in zip(outcome.fitted, tables, strict=True):
+        in_first_order = table if isinstance(table, np.ndarray) else table[tables[0].columns]
+        assert dense(fitted.transform(table)).tobytes() == dense(outcome.fitted[0].transform(in_first_order)).tobytes()
+        assert b"p2pfl" not in pickle.dumps(fitted)
+
+
+def test_names_and_frames_come_out_as_from_scikit_learn():
+    transformer = make_column_transformer(
+        (make_pipeline(SimpleImputer(add_indicator=True), StandardScaler()), NUMBERS),
+        (OneHotEncoder(sparse_output=False), ["ward"]),
+        remainder="passthrough",
+        verbose_feature_names_out=False,
+    ).set_output(transform="pandas")
+    tables = [GAPS_AT_FIRST[0], *REORDERED[1:]]
+    fitted = fit_together(transformer, tables).fitted[1]
+    expected = clone(transformer).fit(pooled(tables))
+    pd.testing.assert_frame_equal(fitted.transform(tables[1]), expected.transform(tables[1]))
+    assert list(fitted.get_feature_names_out()) == list(expected.get_feature_names_out())
+    assert fitted.output_indices_ == expected.output_indices_
+
+
+@pytest.mark.parametrize(("values", "is_sparse"), [(3, False), (12, True)])
+def test_the_output_is_sparse_at_all_members_or_at_none(values, is_sparse):
+    first = A.assign(ward=np.arange(200) % values)
+    outcome = fit_together(make_column_transformer((StandardScaler(), ["age"]), ENCODED), [first, B.assign(ward=0)])
+    assert [sparse.issparse(fitted.transform(first)) for fitted in outcome.fitted] == [is_sparse] * 2
+
+
+def test_a_script_may_find_its_columns_in_a_file_with_further_ones():
+    def made(table):
+        return of(list(table.select_dtypes("number")), StandardScaler())
+
+    outcome = fit_together(made, [A, REORDERED[1].assign(height=1.8)])
+    assert distance(outcome.fitted[1], made(A), [A, B]) < 1e-9
+
+
+def test_labels_get_the_same_numbers_where_one_is_absent():
+    outcome = fit_together(LabelEncoder(), [A.ward, B.ward[B.ward != "a"]])
+    assert [list(fitted.transform(["b", "x"])) for fitted in outcome.fitted] == [[1, 2]] * 2
+    assert not outcome.totals
+
+
+def test_a_written_list_gives_classes_that_the_proposer_lacks():
+    classes = list("zyxcba")
+    assert list(fit_together(LabelEncoder(), [classes] * 2).fitted[1].classes_) == sorted(classes)
+
+
+def centered(rows):
+    return rows - rows.mean()
+
+
+@pytest.mark.parametrize(
+    ("transformer", "named"),
+    [
+        (PCA(), "PCA cannot"),
+        (of(["ward"], TargetEncoder()), "TargetEncoder cannot"),
+        (of(["ward"], OneHotEncoder(min_frequency=3)), "min_frequency"),
+        (of(NUMBERS, SimpleImputer(strategy=np.max)), "strategy"),
+        (of(NUMBERS, type("Mine", (StandardScaler,), {})()), "Mine cannot"),
+        (of(["ward"], OrdinalEncoder(), StandardScaler()), "StandardScaler cannot follow OrdinalEncoder"),
+        (of(NUMBERS, SimpleImputer(), FunctionTransformer(np.log), MinMaxScaler()), "MinMaxScaler cannot follow"),
+        (of(NUMBERS, FunctionTransformer(centered)), "depends on the other rows"),
+        (of(NUMBERS, StandardScaler(), FunctionTransformer(centered)), "depends on the other rows"),
+        (Pipeline([("a", of(NUMBERS, SimpleImputer())), ("b", StandardScaler())]), "cannot follow a ColumnTransformer"),
+        (of(["ward"], OneHotEncoder(drop=["y"])), "OneHotEncoder on the branch of 'ward'"),
+        (of("age", StandardScaler()), r"write \['age'\]"),
+    ],
+)
+def test_what_one_sum_cannot_fit_is_refused_by_name(transformer, named):
+    with pytest.raises(InvalidConfig, match=named):
+        fit_together(transformer, PLAIN)
+
+
+def test_a_column_that_is_empty_at_the_proposer_is_refused_by_name():
+    with pytest.raises(InvalidConfig, match="'age' has 0 values in the trial"):
+        fit_together(of(NUMBERS, SimpleImputer()), constant(np.nan, B, C))
+
+
+def test_a_median_is_refused_where_the_proposer_s_constant_column_gives_no_scale():
+    with pytest.raises(InvalidConfig, match="'age' was constant in the job's trial"):
+        fit_together(of(NUMBERS, RobustScaler()), constant(0.0, B.assign(age=B.income), C))
+
+
+@pytest.mark.parametrize("step", [RobustScaler(), StandardScaler()])
+def test_a_fit_that_the_list_s_center_has_blurred_says_so(step):
+    tables = [each.assign(weight=each.weight + 1e6) for each in PLAIN]
+    outcome = fit_together(of(["weight"], step), tables, trial=A)
+    assert any("may differ from a fit on the pooled rows in column 'weight'" in each for each in outcome.warnings)

@@ -1,0 +1,166 @@
+"""What a member reads about its own file, and what the list and the totals show of the rows."""
+
+import numpy as np
+import pytest
+from sklearn.compose import make_column_transformer
+from sklearn.impute import SimpleImputer
+from sklearn.pipeline import make_pipeline
+from sklearn.preprocessing import LabelEncoder, MinMaxScaler, OneHotEncoder, RobustScaler, StandardScaler
+
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.inputs import MAX_BYTES, parse_inputs, verify_public
+from p2pfl.script.inputs.fitting import Fitting
+from p2pfl.script.inputs.uncovered import Uncovered, covering_notes
+from p2pfl.script.warning import ScriptWarning
+from tests.script.inputs.sites import fit_together, list_for, patients, with_gaps
+
+A, B = patients(0), patients(1)
+
+
+def usual(handle_unknown="ignore", columns=("age", "weight")):
+    numbers = make_pipeline(SimpleImputer(), StandardScaler())
+    return make_column_transformer((numbers, list(columns)), (OneHotEncoder(handle_unknown=handle_unknown), ["ward"]))
+
+
+@pytest.mark.parametrize(
+    ("own", "error"),
+    [
+        (B.rename(columns={"weight": "Weight_kg"}), "'weight' is missing; if it is 'Weight_kg'"),
+        (B.assign(weight=[*map(str, B.weight[1:]), "71,5"]), "'weight' must have numbers, but has '71,5'"),
+        (with_gaps(B, "age", np.inf), "'age' has a value that is infinite"),
+        (with_gaps(B.astype({"ward": object}), "ward", None), "'ward' has None for missing values"),
+        (with_gaps(B, "ward", "icu"), "10 % of the rows have 'icu' in column 'ward'"),
+        (with_gaps(B, "ward"), "10 % of the rows have nan in column 'ward'"),
+        (B.iloc[:, [0, 0, 1, 3]], "two columns are named 'age'"),
+        (B.to_numpy(), "these rows have no names"),
+        (B[:0], "finds this member's data"),
+    ],
+)
+def test_a_file_that_does_not_fit_is_refused_before_there_are_values_to_send(own, error):
+    (listed,) = list_for(usual("error"), A).transformers
+    with pytest.raises(InvalidConfig, match=error):
+        Fitting("inputs", usual("error"), own).own_values(listed)
+
+
+@pytest.mark.parametrize(
+    ("own", "warning"),
+    [
+        (B.assign(weight=B.weight * 2.2), "'weight' lies near 17"),
+        (B.assign(weight=B.weight / 1000), "but the job lists 80 and 16"),
+        (B.assign(age=B.age * 12), "'age' lies near"),
+        (with_gaps(B, "age", -999), "10 % of the rows have -999 in column 'age'"),
+        (with_gaps(B, "ward", " A"), "if ' A' means 'a'"),
+        (with_gaps(B, "ward", "icu"), "10 % of the rows have 'icu'"),
+    ],
+)
+def test_a_file_that_may_mean_something_else_gets_one_warning(own, warning):
+    (text,) = fit_together(usual(), [A, own]).warnings
+    assert warning in text
+
+
+def test_unlike_patients_and_skewed_or_rare_values_get_no_warning():
+    transformer = make_column_transformer((StandardScaler(), ["age", "income", "smokes", "debt"]))
+    first = A.assign(age=A.age - 8, debt=A.income * A.smokes)
+    other = B.assign(age=B.age + 15, smokes=B.age > 30, debt=B.income * (B.age > 70))
+    assert not fit_together(transformer, [first, other]).warnings
+
+
+def test_a_few_unknown_rows_get_a_line_but_no_warning(capsys):
+    assert not fit_together(usual(), [A, B.assign(ward=["icu", *B.ward[1:]])]).warnings
+    assert "0.5 % of the rows have 'icu'" in capsys.readouterr().err
+
+
+def test_gaps_that_get_no_indicator_are_named():
+    (text,) = fit_together(SimpleImputer(add_indicator=True), [A[["age"]], with_gaps(B, "age")[["age"]]]).warnings
+    assert "'age', which gets no indicator" in text
+
+
+def test_an_unlisted_label_is_an_error_with_the_listed_form():
+    labels = A.age.gt(50).astype(int)
+    with pytest.raises(InvalidConfig, match=r"if '[01]' means [01]"):
+        fit_together(LabelEncoder(), [labels, labels.astype(str)])
+
+
+def test_other_steps_than_the_job_s_are_refused():
+    listed = list_for(StandardScaler(), A[["age"]]).transformers
+    with pytest.raises(InvalidConfig, match=r"has StandardScaler\(with_mean=False\), but the job lists"):
+        Fitting("inputs", StandardScaler(with_mean=False), B[["age"]]).find(listed)
+
+
+def test_a_list_cannot_have_a_column_summed_that_the_script_leaves_out():
+    (listed,) = list_for(usual(columns=["age", "income"]), A).transformers
+    with pytest.raises(InvalidConfig, match="lists column 'income', which the script leaves out"):
+        Fitting("inputs", usual(), B).own_values(listed)
+
+
+def test_no_more_is_summed_than_the_list_says():
+    (listed,) = list_for(RobustScaler(), A[["age"]]).transformers
+    understated = listed.model_copy(update={"branches": (listed.branches[0].model_copy(update={"summed": ("sum",)}),)})
+    with pytest.raises(InvalidConfig, match="does not give the columns that the job lists"):
+        Fitting("inputs", RobustScaler(), B[["age"]]).own_values(understated)
+
+
+@pytest.mark.parametrize(
+    ("step", "parts"),
+    [
+        (SimpleImputer(), "count sum"),
+        (SimpleImputer(strategy="constant"), ""),
+        (StandardScaler(), "count squares sum"),
+        (StandardScaler(with_std=False), "count sum"),
+        (RobustScaler(), "fractions histogram"),
+        (MinMaxScaler(), "extremes fractions"),
+    ],
+)
+def test_only_what_a_step_needs_is_summed(step, parts):
+    assert sorted(fit_together(step, [A[["age"]]]).totals) == [f"inputs/{part}" for part in parts.split()]
+
+
+@pytest.mark.parametrize(
+    ("name", "values"),
+    [("note", np.arange(200)), ("who", np.arange(200) // 3), ("PatientID", np.arange(200) // 8)],
+)
+def test_an_id_is_not_listed(name, values):
+    with pytest.raises(InvalidConfig, match=f"'{name}' has .* like an id"):
+        list_for(OneHotEncoder(), A.assign(**{name: values.astype(str)})[[name]])
+
+
+def test_a_rare_category_is_left_out_or_the_proposer_is_warned():
+    rows = A.assign(ward=["rare"] * 4 + [*A.ward[4:]])
+    assert b"rare" not in list_for(usual(), rows).content()
+    with pytest.warns(ScriptWarning, match="fewer than 5 rows have 'rare'"):
+        assert b"rare" in list_for(usual("error"), rows).content()
+
+
+def test_the_list_has_no_row_s_own_number_and_no_unused_column():
+    rows = A.assign(age=[123456.0] + [0.0] * 199)
+    inputs = list_for(usual(), rows)
+    assert [(each.center, each.scale) for each in inputs.features()][:2] == [(0, 0), (80, 16)]
+    assert b"income" not in inputs.content()
+
+
+def test_under_dp_the_list_has_only_what_the_script_has_written():
+    written = make_column_transformer((OneHotEncoder(categories=[["a", "b", "x"]]), ["ward"]), remainder="passthrough")
+    verify_public(list_for(written, A), "the job")
+    verify_public(list_for(LabelEncoder(), ["no", "yes"]), "the job")
+    for transformer, rows in ((OneHotEncoder(), A[["ward"]]), (LabelEncoder(), A.ward), (MinMaxScaler(), A[["age"]])):
+        with pytest.raises(InvalidConfig, match="this job has DP"):
+            verify_public(list_for(transformer, rows), "the job")
+
+
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [(b'"b"', b'"a"'), (b'"b"', b"1"), (b"80.0", b"NaN"), (b"16.0", b"-1"), (b'"b"', b'"' + b"b" * 201 + b'"'),
+     (b"{", b"{" + b" " * MAX_BYTES), (b"{", b"[" * 10_000)],
+    ids=["twice", "mixed", "nan", "negative", "long", "large", "deep"],
+)  # fmt: skip
+def test_an_invalid_list_is_refused(old, new):
+    with pytest.raises(InvalidConfig, match="list of inputs"):
+        parse_inputs(list_for(usual(), A).content().replace(old, new, 1), "inputs.json")
+
+
+def test_the_advised_categories_cover_all_sites():
+    tables = [A, with_gaps(B, "ward", "icu"), with_gaps(B, "ward")]
+    listed = list_for(usual(), A).transformers[0].branches[1]
+    (note,) = covering_notes(Uncovered.of(listed, [[value]], is_label=False) for value in ("icu", np.nan))
+    encoder = eval(f"OneHotEncoder({note[note.index('categories=') : -1]})")  # noqa: S307 - as a user would paste it
+    assert not fit_together(encoder, [table[["ward"]] for table in tables]).warnings
