@@ -34,7 +34,7 @@ HARMLESS = {
     # They exclude noise, and the six lines list them.
     "shared": "every totals statistics.shape statistics.type",
     "shared.metrics": "kind thresholds states.shape states.type",
-    "model": "file sha256 parameters averaged constant base",
+    "model": "file sha256 parameters averaged constant base inputs",
     "averaging": "edges stars topology_seed weights samples_max clip bits change_clip random_parts parts defense "
     "halved bounds combine_groups tolerance settle_rounds trained_only "  # The summary says what its lack means.
     "last_sum join",  # See `test_join_terms.py` for WEAKER lines.

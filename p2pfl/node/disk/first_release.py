@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import Any, NamedTuple
 
 from p2pfl.core.charter import BaseCharter, Charter
+from p2pfl.core.inputs import INPUTS_RELEASE
 from p2pfl.learning.loading.built_in import BUILT_IN
 
 PARAMETERS_RELEASE = "0.6.0"
@@ -205,6 +206,7 @@ def _requirements(charter: BaseCharter) -> Iterator[Requirement]:
         yield Requirement(FORWARDING_RELEASE, "it has forwarding")
     if isinstance(charter, Charter):
         for release, what, is_in in (
+            (INPUTS_RELEASE, "a list of inputs for p2pfl.fit", charter.model.inputs),
             (HELD_OUT_RELEASE, "an evaluation with DP", charter.evaluation_noise),
             (BASE_RELEASE, "model.base", charter.model.base),
             (PARAMETERS_RELEASE, "parameters", charter.parameters is not None),

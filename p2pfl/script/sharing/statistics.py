@@ -113,22 +113,25 @@ def _pooled(values: Mapping[str, Any], folder: str | Path | None, job: str | Non
     if member is None:
         folder, job = folder_and_job(folder, job, caller)
         member = folder.resolve()
+    if not fittings:
+        plain: dict[str, Any] = in_form_of(values, _summed_once(member, job, own))
+        return plain
     for fitting in fittings.values():
         of_fitting = _listing(member, job).own_values(fitting)
         if twice := own.keys() & of_fitting.keys():
             raise InvalidConfig(f"{caller}: two values have the name {min(twice)!r}; rename one")
         own |= of_fitting
         _fitted.add(member)
-    totals = _summed_once(member, job, values_in(own) if fittings else own) if own else {}
-    results: dict[str, Any] = in_form_of(numbers, totals)
-    has_only_own_rows = ALONE in os.environ or (isinstance(member, Role) and member.mode == "local-only")
-    if fittings and member not in _joined:
+    totals = _summed_once(member, job, values_in(own)) if own else {}
+    results = in_form_of(numbers, totals)
+    if member not in _joined:
         hold_records()
+    has_only_own_rows = ALONE in os.environ or (isinstance(member, Role) and member.mode == "local-only")
     for key, fitting in fittings.items():
         results[key], doubts = fitting.fitted(totals)
         for doubt in () if has_only_own_rows else doubts:
             warn(doubt)
-    return {key: results[key] for key in values} if fittings else results
+    return {key: results[key] for key in values}
 
 
 def _listing(member: Member, job: str | None) -> Listing:

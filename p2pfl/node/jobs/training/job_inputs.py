@@ -61,7 +61,7 @@ def tell_inputs(draft: Charter, request: Request) -> None:
 def input_facts(job: Job[Charter]) -> Iterator[Fact]:
     """Yield which columns the job expects, and what is summed of them."""
     try:
-        inputs = inputs_of(job.charter, job.files)
+        inputs = None if job.charter.model.inputs is None else inputs_of(job.charter, job.files)
     except InvalidConfig:  # An approval refuses such a job, and says why.
         yield Fact("reads", "inputs", f"the columns in {INPUTS_FILE}, which is not here or not valid")
         return
