@@ -107,7 +107,11 @@ def _on_sites(
         return [Advice(f"{_names_behind(behind)} {cause}")]
     advice = []
     if helped := helped_by_own_statistics(charter, sites, peers):
-        lines = [f"  {site} {gain.text()}" for site, gain in helped.items()]
+        lines = [
+            f"  {site} has {printable(gain.metric)} {gain.after:#.4g} instead of "
+            f"{sites[site].last('federated', gain.metric):#.4g}, against {gain.before:#.4g} alone"
+            for site, gain in helped.items()
+        ]
         step = "To deploy that model, give p2pfl.join or the callback own_statistics=True at each of these sites."
         advice.append(Advice("\n".join(["With its own statistics of batch norm:", *lines, step])))
         behind = [site for site in behind if site not in helped or _is_behind(helped[site])]

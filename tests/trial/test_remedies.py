@@ -137,7 +137,7 @@ def test_own_statistics_come_before_more_rounds_if_they_are_better(own, is_used,
     assert [each.text.split()[0] for each in offered] == expected
     if expected[0] == "With":
         _, north, step = offered[0].text.splitlines()
-        assert f"accuracy {own:#.4g} against 0.9000 alone" in north
+        assert f"accuracy {own:#.4g} instead of 0.6500, against 0.9000 alone" in north
         assert "own_statistics=True" in step
 
 

@@ -14,8 +14,12 @@ from p2pfl.core.errors import InvalidConfig, RoundFailed
 from p2pfl.core.trace import Entry, Evaluated, PeerFinished, encode_entry
 from p2pfl.node.disk.shared_values import EVALUATIONS, FINAL, write_values
 from p2pfl.node.disk.tracefile import TRACE_FILE
+from p2pfl.node.jobs.training.own_result import lacks_baseline
+from p2pfl.node.jobs.training.participation import participation_in
+from p2pfl.node.jobs.training.round_log import RoundLog
 from p2pfl.script.links.alone.plan import plan_for
 from p2pfl.script.links.alone.report import Measured, report
+from p2pfl.web.shared_metrics import metric_plots
 from tests.living import BANKS, make_consortium
 
 JOB = {
@@ -125,6 +129,24 @@ def test_the_report_has_the_federated_model_once_the_job_is_done(member, tmp_pat
     assert "local-only 6.000 (6.000) bank-a federated 5.000 (4.000) all sites federated 1.000 (1.000)" in text
     assert "deadlines.training=16000" in text
     assert "federated 3.000 (3.000)" in printed(own[1], Evaluated(3, {"loss": 3}), PeerFinished("done", 3, agreed=True))
+
+
+@pytest.mark.parametrize(("federated", "said", "kind"), [(9, "loses", "warnings"), (1, "gains", "notes")])
+def test_a_finished_job_keeps_the_verdict_and_the_curve(member, tmp_path, federated, said, kind):
+    consortium = Consortium(member)
+    plan = replace(plan_for(consortium, consortium.jobs()[0].id, None), run=str(tmp_path))
+    charter = plan.terms.charter
+    RoundLog(tmp_path, charter, "bank-a", plan=None, resume=None).note(Evaluated(0, {"loss": 9}))
+    events = [Evaluated(0, {"loss": 9}), Evaluated(4, {"loss": federated}), PeerFinished("done", 4, agreed=True)]
+    (tmp_path / TRACE_FILE).write_text("".join(f"{encode_entry(Entry(0, 0, 0, event)).strip()}\n" for event in events))
+    assert lacks_baseline(tmp_path)
+    curve = {0: {"loss": 9, "examples": 500}, 4: {"loss": 3, "examples": 500}}
+    (line,) = (each for each in report(tmp_path, plan, Measured(curve, {1: 1})) if f"this member {said}:" in each)
+    assert line in participation_in(tmp_path).to_json()[kind]
+    assert line not in participation_in(tmp_path, until=2).to_json()[kind], "it is not about an earlier model"
+    assert not lacks_baseline(tmp_path)
+    (plot,) = metric_plots(charter, tmp_path, {0: {"loss": 9}, 4: {"loss": federated}})
+    assert [series.y for series in plot.series] == [[9, federated], [9, 3]]
 
 
 @pytest.mark.parametrize(("given", "used"), [("", "0"), ("7", "7"), ("random", "random")])

@@ -13,7 +13,8 @@ from typing import Any
 
 from p2pfl.core.text import counted
 from p2pfl.core.trace import Bounding
-from p2pfl.node.jobs.training.improvement import Remark, no_improvement
+from p2pfl.node.jobs.training.improvement import no_improvement
+from p2pfl.node.jobs.training.own_result import Remark, comparisons
 from p2pfl.node.jobs.training.round_log import AVERAGED, IDLE, TRAINED, VALUES_CLIPPED, Facts, Header, read_log
 
 Figures = Mapping[str, float]
@@ -157,7 +158,8 @@ def participation_in(
         if count:
             lines = warnings if key == "averages" else notes
             lines.append(CLIPPING_TEXTS[key].format(rounds=counted(count, "round")))
-    if until is None and (remark := remark_on_model(run, clipped)) is not None:
+    on_model = remark_on_model(run, clipped) if until is None else None
+    for remark in filter(None, (*comparisons(run, until), on_model)):
         lines = warnings if remark.is_warning else notes
         lines.append(remark.text)
     return Participation(
