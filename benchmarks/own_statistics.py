@@ -112,6 +112,7 @@ def round_seconds(rounds: int, steps: int) -> tuple[list[float], list[float]]:
     optimizer = torch.optim.SGD(model.parameters(), 0.01)
     charter = SimpleNamespace(privacy=None, training=TrainingTerms())
     terms: Any = SimpleNamespace(charter=charter, buffers=dict(model.named_buffers()), constants=(), tied=())
+    terms.shapes = {name: tensor.shape for name, tensor in model.state_dict().items()}
     evaluation: Any = SimpleNamespace(evaluate=lambda *_: Evaluated({}))
     added, trained = [], []
     with tempfile.TemporaryDirectory() as folder:

@@ -31,18 +31,17 @@ def with_own_statistics(trained: TrainedModel, *, is_last: bool) -> TrainedModel
         raise InvalidConfig(NOT_WITH_DP)
     run = trained.peer.home.run_path
     origin = dict(trained.origin)
+    tensors = trained.model.state_dict(keep_vars=True)
     if is_last and "best_rounds" in origin and (average := misjudged_average(run, charter.training)) is not None:
-        tensors = trained.model.state_dict(keep_vars=True)
         for name, values in load_file(average).items():
             tensors[name].data = values
         origin |= {"best_rounds": origin["rounds"], "warning": NOT_JUDGED}
-    buffers = dict(trained.model.named_buffers(remove_duplicate=False))
     files = OwnStatisticsFiles(run, charter.training)
-    own = files.of_model({name: raw_of(buffer) for name, buffer in buffers.items()})
+    own = files.of_model({name: raw_of(tensor) for name, tensor in tensors.items()})
     if own is None:
         raise InvalidConfig(NONE_KEPT.format(member=trained.peer.name))
-    for name in own.statistics.keys() & buffers.keys():
-        buffers[name].data = tensor_of(own.statistics[name]).to(buffers[name].dtype)
+    for name in own.statistics.keys() & tensors.keys():
+        tensors[name].data = tensor_of(own.statistics[name]).to(tensors[name].dtype)
     origin |= {OWN_STATISTICS_OF: trained.peer.name, "own_statistics_rounds": str(own.rounds)}
     return replace(trained, origin=origin)
 

@@ -4,6 +4,7 @@ They serve only for inference. Training, the update and all shared metrics are t
 statistics, so no other member has to agree.
 """
 
+import math
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
@@ -36,6 +37,8 @@ NOT_WITH_DP = (
     "p2pfl.join: own_statistics=True does not work with differential privacy, because those statistics have no noise; "
     "remove it"
 )
+_SAMPLED_TENSORS = 8
+_MAX_SAMPLED_SIZE = 1 << 14
 
 
 class OwnStatistics:
@@ -54,6 +57,8 @@ class OwnStatistics:
         self.is_wanted = is_wanted
         self._layers: NormLayers | None = None
         """None if the job averages no statistics, or has DP."""
+        self._sampled: dict[str, str] = {}
+        """By name, the keys of small parameters. They tell models apart whose averaged statistics are equal."""
         self._has_told_trial = False
         # A trial measures what own statistics gain, and needs no guess.
         self._far = FarStatistics() if is_first_rank and not is_wanted and own_role() is None else None
@@ -72,9 +77,14 @@ class OwnStatistics:
             return
         from p2pfl.script.model.norm_layers import NormLayers  # noqa: PLC0415 - imports torch
 
-        names = {name for name in terms.buffers if not is_personal(charter, name)} - {*terms.constants, *terms.tied}
-        layers = NormLayers(self._weights.model, {name: key for name, key in key_of_name.items() if name in names})
+        averaged = {name for name in key_of_name if not is_personal(charter, name)} - {*terms.constants, *terms.tied}
+        buffers = {name: key_of_name[name] for name in terms.buffers if name in averaged}
+        layers = NormLayers(self._weights.model, buffers)
         self._layers = layers if layers.names else None
+        sizes = sorted((math.prod(terms.shapes[name]), name) for name in averaged - buffers.keys())
+        self._sampled = {
+            name: key_of_name[name] for size, name in sizes[:_SAMPLED_TENSORS] if size <= _MAX_SAMPLED_SIZE
+        }
 
     def note_result(self) -> None:
         """Note that the model has been loaded with the job's result."""
@@ -129,7 +139,9 @@ class OwnStatistics:
         if self._link is None or self._layers is None:
             return
         average = self._layers.take_average()
-        own = self._link.own_statistics(average, rounds)
+        read = self._weights.read(list(self._sampled.values()))  # Only the first rank gets them.
+        parameters = {name: read[key] for name, key in self._sampled.items() if key in read and read[key].is_floating}
+        own = self._link.own_statistics(average | parameters, rounds)
         self._layers.take_own(own)
         if self._far is not None and (mistake := self._far.mistake_in(average, own, self._layers.initial_shares)):
             warn(mistake)

@@ -202,6 +202,13 @@ def test_a_restarted_script_and_one_that_joins_after_the_end_go_on_with_them():
     assert_close(statistics_of(late[0]), alone(None, 4))
 
 
+def test_they_move_on_although_the_averaged_statistics_stay_the_same():
+    model = network()
+    peer = KeepingStandIn(model, 3)
+    peer.average = lambda name, trained: peer.initial[name] if "running" in name else trained
+    assert_close(run(model, peer, own_statistics=True), [alone(None, rounds) for rounds in (1, 2, 3)])
+
+
 def test_a_round_that_is_repeated_counts_once():
     model = network()
     peer = KeepingStandIn(model, 2)

@@ -1,15 +1,16 @@
 """Stores a member's own running statistics of batch norm, each with the model that they belong to. No torch.
 
     batch-norm/latest.safetensors   those after the last round that the script has trained
-    batch-norm/12.safetensors       those of the twelfth model that it has received, and that model's averaged ones
+    batch-norm/12.safetensors       those of the twelfth model that it has received, and a sample of that model
     batch-norm/evaluated            empty; it exists if the last script had `own_statistics=True`
 
-A model is recognized by its averaged statistics, and not by its round: early stopping returns to an earlier model
-without saying which. The script's link writes these files. They never leave the member.
+A model is recognized by that sample, and not by its round: early stopping returns to an earlier model without saying
+which. The script's link writes these files. They never leave the member.
 """
 
+import json
 import math
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import NamedTuple
 
@@ -30,10 +31,10 @@ Statistics = Mapping[str, RawTensor]
 OWN_STATISTICS_OF = "own_statistics_of"
 """In the metadata of an exported model that has them: the member's name."""
 SPARE_MODELS = 8
-"""So many of the newest models keep their statistics. A restart, or the choice of a best model, lags by about two."""
+"""So many of the newest models keep their statistics. A round has up to two, and a restart goes back by two rounds."""
 _LATEST = "latest.safetensors"
 _EVALUATED = "evaluated"
-_AVERAGE = ".average"
+_SAMPLE = ".sample"
 """No name in a model begins with a dot."""
 _ROUNDING = {"bfloat16": 2.0**-7, "float16": 2.0**-10}
 _SUM_ROUNDING = 1e-4
@@ -41,7 +42,7 @@ _SUM_ROUNDING = 1e-4
 
 
 class Own(NamedTuple):
-    """A member's statistics after its training in round `rounds`, counted from 1. With 0, they are the model's own."""
+    """A member's statistics after its training in round `rounds`, counted from 1. With 0, there are none."""
 
     statistics: Statistics
     rounds: int
@@ -49,7 +50,8 @@ class Own(NamedTuple):
 
 class _Pair(NamedTuple):
     own: Own
-    average: NDArray[np.float32]
+    names: list[str]
+    sample: NDArray[np.float32]
     rounding: float
 
 
@@ -65,31 +67,31 @@ class OwnStatisticsFiles:
         """Keep the statistics after a round's training, for the models that arrive next."""
         self._write(_LATEST, own.statistics, {"trained": str(own.rounds)})
 
-    def pair_with(self, average: Statistics, rounds: int | None) -> Own:
+    def pair_with(self, sample: Mapping[str, RawTensor], rounds: int | None) -> Own:
         """Return the statistics for a model that the script has received, and keep them for that model.
 
         Args:
-            average: the model's statistics.
+            sample: some of its tensors: the averaged statistics, and a few parameters.
             rounds: how many rounds have ended, if that is known. The file of the best model names it so.
         """
-        flat = _flat(average)
-        distance, nearest = self._nearest(average)
+        distance, nearest = self._nearest(sample)
         if nearest is not None and distance == 0:
             return nearest
         # Early stopping by the loss sends the best model through one more sum, which rounds it.
-        own = (nearest if self._patience else None) or self.latest() or Own(average, 0)
-        rounding = max(_ROUNDING.get(each.dtype, _SUM_ROUNDING) for each in average.values())
+        own = (nearest if self._patience else None) or self.latest() or Own({}, 0)
+        rounding = max(_ROUNDING.get(each.dtype, _SUM_ROUNDING) for each in sample.values())
         about = {"trained": str(own.rounds), "rounds": str(rounds), "rounding": str(rounding)}
+        about["names"] = json.dumps(list(sample))
         numbers = self._numbers()
         number = max(numbers, default=0) + 1
-        self._write(f"{number}.safetensors", {**own.statistics, _AVERAGE: RawTensor.of(flat)}, about)
+        self._write(f"{number}.safetensors", {**own.statistics, _SAMPLE: RawTensor.of(_flat(sample, sample))}, about)
         best = metadata_in(self._run / BEST_FILE).get("rounds")
         for old in map(self._path, numbers[SPARE_MODELS + self._patience :]):
             if metadata_in(old).get("rounds") != best:
                 old.unlink()
         return own
 
-    def of_model(self, tensors: Statistics) -> Own | None:
+    def of_model(self, tensors: Mapping[str, RawTensor]) -> Own | None:
         """Return the statistics for a model with these tensors; None if no script has kept any. It writes nothing."""
         return self._nearest(tensors)[1] or self.latest()
 
@@ -100,25 +102,27 @@ class OwnStatisticsFiles:
         tensors, about = _read(self._folder / _LATEST)
         return Own(tensors, int(about["trained"]))
 
-    def _nearest(self, tensors: Statistics) -> tuple[float, Own | None]:
+    def _nearest(self, tensors: Mapping[str, RawTensor]) -> tuple[float, Own | None]:
         """Return the statistics of the nearest stored model that equals this one up to rounding, and its distance."""
         nearest: tuple[float, Own | None] = (math.inf, None)
         for pair in self._pairs():
-            if not pair.own.statistics.keys() <= tensors.keys():
+            if not tensors.keys() >= set(pair.names):
                 continue
-            flat = _flat({name: tensors[name] for name in pair.own.statistics})
-            if np.array_equal(flat, pair.average):
+            flat = _flat(tensors, pair.names)
+            if np.array_equal(flat, pair.sample):
                 return 0.0, pair.own
-            distance = float(np.abs(flat - pair.average).sum())
-            if distance < nearest[0] and np.allclose(flat, pair.average, pair.rounding, _SUM_ROUNDING):
+            distance = float(np.abs(flat - pair.sample).sum())
+            if distance < nearest[0] and np.allclose(flat, pair.sample, pair.rounding, _SUM_ROUNDING):
                 nearest = distance, pair.own
         return nearest
 
     def _pairs(self) -> Iterator[_Pair]:
         for number in self._numbers():
             tensors, about = _read(self._path(number))
-            average = tensors.pop(_AVERAGE).numbers()
-            yield _Pair(Own(tensors, int(about["trained"])), average, float(about["rounding"]))
+            sample = tensors.pop(_SAMPLE).numbers()
+            yield _Pair(
+                Own(tensors, int(about["trained"])), json.loads(about["names"]), sample, float(about["rounding"])
+            )
 
     def _numbers(self) -> list[int]:
         """Return those of the stored models, the newest first."""
@@ -164,8 +168,8 @@ def warning_about_start(start: Path) -> str:
     )
 
 
-def _flat(statistics: Statistics) -> NDArray[np.float32]:
-    return np.concatenate([statistics[name].numbers().ravel() for name in sorted(statistics)], dtype=np.float32)
+def _flat(tensors: Mapping[str, RawTensor], names: Iterable[str]) -> NDArray[np.float32]:
+    return np.concatenate([tensors[name].numbers().ravel() for name in names], dtype=np.float32)
 
 
 def _read(path: Path) -> tuple[dict[str, RawTensor], dict[str, str]]:

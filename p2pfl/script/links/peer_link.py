@@ -188,7 +188,7 @@ class KeepsStatistics(Protocol):
     def store_statistics(self, own: Statistics, rounds: int) -> None:
         """Keep those that so many rounds have left. They are empty if training has diverged."""
 
-    def own_statistics(self, average: Statistics, rounds: int | None) -> Statistics:
+    def own_statistics(self, sample: Statistics, rounds: int | None) -> Statistics:
         """Return those for the model that has just been loaded; see `OwnStatisticsFiles.pair_with`."""
 
 
@@ -336,9 +336,9 @@ class PeerLink:
         if own:
             self._statistics_files().store(Own(own, rounds))
 
-    def own_statistics(self, average: Statistics, rounds: int | None) -> Statistics:
+    def own_statistics(self, sample: Statistics, rounds: int | None) -> Statistics:
         """See `KeepsStatistics.own_statistics`."""
-        return self._statistics_files().pair_with(average, rounds).statistics
+        return self._statistics_files().pair_with(sample, rounds).statistics
 
     def _statistics_files(self) -> OwnStatisticsFiles:
         self._statistics = self._statistics or OwnStatisticsFiles(self._run, self.terms().charter.training)

@@ -223,8 +223,8 @@ class TrialLink:
         if isinstance(self._inner, KeepsStatistics):
             self._inner.store_statistics(own, rounds)
 
-    def own_statistics(self, average: Statistics, rounds: int | None) -> Statistics:
-        return self._inner.own_statistics(average, rounds) if isinstance(self._inner, KeepsStatistics) else average
+    def own_statistics(self, sample: Statistics, rounds: int | None) -> Statistics:
+        return self._inner.own_statistics(sample, rounds) if isinstance(self._inner, KeepsStatistics) else {}
 
     def initial_model(self) -> Mapping[str, RawTensor]:
         return self._inner.initial_model()

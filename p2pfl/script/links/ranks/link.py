@@ -161,11 +161,11 @@ class RanksLink:
         if isinstance(self._peer, KeepsStatistics):
             self._peer.store_statistics(own, rounds)
 
-    def own_statistics(self, average: Statistics, rounds: int | None) -> Statistics:
+    def own_statistics(self, sample: Statistics, rounds: int | None) -> Statistics:
         """Give all ranks the statistics that rank 0 has kept."""
         own: dict[str, RawTensor] = {}
         if isinstance(self._peer, KeepsStatistics):
-            own.update(self._peer.own_statistics(average, rounds))
+            own.update(self._peer.own_statistics(sample, rounds))
         if self._peer is None:
             self._receive_tensors(own.update)
         else:

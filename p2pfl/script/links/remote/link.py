@@ -122,9 +122,9 @@ class RemoteLink:
         """See `KeepsStatistics.store_statistics`."""
         self._for_script(lambda: self._call("store_statistics", value=rounds, tensors=own))
 
-    def own_statistics(self, average: Statistics, rounds: int | None) -> Statistics:
+    def own_statistics(self, sample: Statistics, rounds: int | None) -> Statistics:
         """See `KeepsStatistics.own_statistics`."""
-        own: Statistics = self._for_script(lambda: self._call("own_statistics", value=rounds, tensors=average))[
+        own: Statistics = self._for_script(lambda: self._call("own_statistics", value=rounds, tensors=sample))[
             "tensors"
         ]
         return own

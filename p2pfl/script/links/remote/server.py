@@ -129,8 +129,8 @@ class _Server:
                     link.store_statistics(call["tensors"], rounds)
                 return {}
             case "own_statistics" if isinstance(rounds, int | None) and call["tensors"]:
-                average = call["tensors"]
-                return {"tensors": link.own_statistics(average, rounds) if isinstance(link, KeepsStatistics) else {}}
+                sample = call["tensors"]
+                return {"tensors": link.own_statistics(sample, rounds) if isinstance(link, KeepsStatistics) else {}}
             case "begin_repeat":
                 return {"value": isinstance(link, Resumable) and link.begin_repeat()}
             case "stored_keep" if isinstance(link, Resumable):
