@@ -26,6 +26,8 @@ def overview(visit: Visit) -> Response:
     consortium = visit.consortium
     views = first_job_views(consortium.file, ended=LATEST_JOBS)
     running = [(view, outcomes.progress_of(consortium, view.id)) for view in views if view.step]
+    for _, progress in running:
+        del progress.plots[1:]  # The job's page has the other metrics.
     budgets = [*content.datasets(consortium)]
     latest = listed_jobs(consortium.file, views)[:LATEST_JOBS]
     network: dict[str, Any] = {"peer": consortium.peer, "paths": present_paths(consortium.file.home)}
