@@ -73,7 +73,7 @@ SUMMED_SCALES = Feature(
     "with task.table.scaling = session", lambda job: job.task.all_member_rounds, "set task.table.scaling to charter"
 )
 PARAMETERS = _key("--param", lambda job: job.parameters is not None)
-INPUTS = _key("model.inputs", lambda job: job.model.inputs)
+INPUTS = _key("model.inputs", lambda job: hasattr(job, "model") and job.model.inputs)  # A sketch has no model.
 CONTRIBUTIONS = _key("contributions", lambda job: job.contributions)
 
 # Training
