@@ -30,7 +30,7 @@ from p2pfl.script.privacy.rules import BOTH_PERSONS, NO_BATCHES, NO_DP, ONLY_ONC
 from p2pfl.script.role import own_output, own_role
 from p2pfl.script.session import Session
 from p2pfl.script.sharing.numbers import number_of
-from p2pfl.script.sharing.statistics import Member, has_fitted, joining
+from p2pfl.script.sharing.statistics import Member, fitted_for, joining
 from p2pfl.script.trial.link import open_trial_link
 from p2pfl.script.warning import warn
 
@@ -188,8 +188,7 @@ def open_session(
     if same is None or same:
         session.described = digests_of(description_of(weights, session.personal_keys, tokenizer))
     charter = session.terms.charter
-    has_no_check = same is None and not has_fitted(member)
-    if has_no_check and session.is_first_rank and (mistake := local_inputs(weights, charter)):
+    if same is None and session.is_first_rank and (mistake := local_inputs(weights, charter, fitted_for(member))):
         tell = warn if charter.privacy is None else warn_of_data
         tell(mistake)
     return session

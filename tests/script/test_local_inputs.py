@@ -1,5 +1,7 @@
 """The warning for a script that prepares a table by itself."""
 
+import copy
+import re
 import warnings
 
 import numpy as np
@@ -18,6 +20,7 @@ from torch.utils.data import DataLoader, Dataset
 
 import p2pfl
 from p2pfl.core.errors import InvalidConfig
+from p2pfl.script import joined
 from tests.script.small_loop import own_folder  # noqa: F401 - a fixture
 from tests.script.stand_in import StandIn
 
@@ -109,6 +112,21 @@ def test_features_that_the_script_has_chosen_from_its_rows_get_a_warning(prepare
 @pytest.mark.parametrize("same", [{}, {"columns": ["income"]}])
 def test_same_turns_the_warning_off(same):
     assert warnings_with(StandardScaler().fit(numbers()), nn.Linear(3, 1), same=same) == []
+
+
+@pytest.mark.parametrize(
+    ("prepare", "named"),
+    [
+        (lambda pooled: [copy.deepcopy(pooled), pd.DataFrame(numbers())], []),
+        (lambda _: LabelEncoder().fit(["yes"]), ["LabelEncoder"]),
+        (lambda _: VarianceThreshold().fit(numbers()), ["VarianceThreshold"]),
+    ],
+)
+def test_after_fit_only_what_has_stayed_local_gets_a_warning(monkeypatch, prepare, named):
+    pooled = make_pipeline(SimpleImputer(), StandardScaler()).fit(numbers())
+    monkeypatch.setattr(joined, "fitted_for", lambda _: [pooled])
+    assert re.findall(r"its own (\w+)", "".join(warnings_with(prepare(pooled), nn.Linear(3, 1)))) == named
+    assert len(warnings_with(prepare(pooled), nn.Linear(3, 1))) == len(named)
 
 
 def test_a_model_of_arrays_has_its_inputs_first():

@@ -7,7 +7,7 @@ neither pandas nor scikit-learn.
 import inspect
 import sys
 from collections import deque
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from itertools import islice
 from traceback import walk_stack
@@ -52,30 +52,35 @@ _MAX_ROWS = 100_000
 """In which categories are counted."""
 
 
-def local_inputs(weights: Weights, charter: Charter) -> Mistake | None:
-    """Return the mistake if the script holds a fitted transformer, or a DataFrame as wide as the model's input."""
+def local_inputs(weights: Weights, charter: Charter, pooled: Sequence[Any]) -> Mistake | None:
+    """Return the mistake if the script holds a fitted transformer, or a DataFrame as wide as the model's input.
+
+    `pooled` has what `p2pfl.fit` has returned. With any, only transformers of other classes count, since the script may
+    hold copies of these.
+    """
     if "sklearn" not in sys.modules and "pandas" not in sys.modules:
         return None
-    mistake = _finding(weights)
+    mistake = _finding(weights, pooled)
     return mistake if mistake is None or charter.privacy is None else replace(mistake, advice=_ADVICE_UNDER_DP)
 
 
-def _finding(weights: Weights) -> Mistake | None:
+def _finding(weights: Weights, pooled: Sequence[Any]) -> Mistake | None:
     width = _input_width(weights)
     table = None
-    for name, value in _held_objects():
-        if _depends_on_rows(value):
+    pooled_kinds = {type(part) for _, part in _held_objects([{"pooled": list(pooled)}])}
+    for name, value in _held_objects(_scopes()):
+        if type(value) not in pooled_kinds and _depends_on_rows(value):
             return OWN_TRANSFORMER.format(kind=type(value).__name__, name=name)
         if _chooses_features(value, width):
             return OWN_FEATURES.format(kind=type(value).__name__, name=name)
         if table is None and width > 1 and _is_a(value, "pandas", "DataFrame") and _gives_inputs(value, width):
             table = name
-    return None if table is None else OWN_TABLE.format(name=table)
+    return None if table is None or pooled else OWN_TABLE.format(name=table)
 
 
-def _held_objects() -> Iterator[tuple[str, Any]]:
-    """Yield the script's variables and then what they hold, each with the name of its variable."""
-    waiting = deque((name, value, 0) for scope in _scopes() for name, value in list(scope.items()))
+def _held_objects(scopes: Iterable[Mapping[str, Any]]) -> Iterator[tuple[str, Any]]:
+    """Yield these variables and then what they hold, each with the name of its variable."""
+    waiting = deque((name, value, 0) for scope in scopes for name, value in list(scope.items()))
     seen: set[int] = set()
     while waiting and len(seen) < _MAX_OBJECTS:
         name, value, depth = waiting.popleft()

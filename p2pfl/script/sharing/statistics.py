@@ -37,7 +37,7 @@ class _Summed:
 
 _sums: dict[Member, _Summed] = {}
 _joined: set[Member] = set()
-_fitted: set[Member] = set()
+_fitted: dict[Member, list[Any]] = {}
 _listings: dict[Member, tuple[str | None, Listing]] = {}
 """Each member's job, with its list of inputs."""
 
@@ -121,7 +121,7 @@ def _pooled(values: Mapping[str, Any], folder: str | Path | None, job: str | Non
         if twice := own.keys() & of_fitting.keys():
             raise InvalidConfig(f"{caller}: two values have the name {min(twice)!r}; rename one")
         own |= of_fitting
-        _fitted.add(member)
+        _fitted.setdefault(member, [])
     totals = _summed_once(member, job, values_in(own)) if own else {}
     results = in_form_of(numbers, totals)
     if member not in _joined:
@@ -129,6 +129,7 @@ def _pooled(values: Mapping[str, Any], folder: str | Path | None, job: str | Non
     has_only_own_rows = ALONE in os.environ or (isinstance(member, Role) and member.mode == "local-only")
     for key, fitting in fittings.items():
         results[key], doubts = fitting.fitted(totals)
+        _fitted[member].append(results[key])
         for doubt in () if has_only_own_rows else doubts:
             warn(doubt)
     return {key: results[key] for key in values}
@@ -152,7 +153,7 @@ def _summed_once(member: Member, job: str | None, own: Values) -> Values:
     if summed is None or summed.is_used or summed.job != job:
         summed = _sums[member] = _Summed(job, encode_values(own), _totals(member, job, own))
     elif summed.values != encode_values(own):  # The same call may come again, as from Lightning's `setup`.
-        if has_fitted(member):
+        if member in _fitted:
             raise InvalidConfig(
                 "p2pfl.fit: a job sums once, and the script has summed other values; put all into one call, as in "
                 'p2pfl.secure_sum({"inputs": (transformer, frame), "target": (StandardScaler(), y), "rows": len(y)})'
@@ -164,9 +165,9 @@ def _summed_once(member: Member, job: str | None, own: Values) -> Values:
     return summed.totals
 
 
-def has_fitted(member: Member) -> bool:
-    """Return whether the script has used `fit`, or given a transformer to `secure_sum`."""
-    return member in _fitted
+def fitted_for(member: Member) -> list[Any]:
+    """Return the transformers that `fit` or `secure_sum` has returned to the script."""
+    return _fitted.get(member, [])
 
 
 @contextmanager

@@ -26,7 +26,7 @@ A, B = patients(0), patients(1)
 def new_process(environment):
     with (
         mock.patch.dict("os.environ", environment),
-        mock.patch.multiple(statistics, _sums={}, _listings={}, _fitted=set()),
+        mock.patch.multiple(statistics, _sums={}, _listings={}, _fitted={}),
     ):
         yield
 
