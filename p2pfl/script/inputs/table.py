@@ -45,7 +45,10 @@ class Table:
         if rows.ndim != 2:
             raise refused(f"{what} are no table of rows and columns; for one column, write frame[[name]]")
         if not all(rows.shape):
-            raise refused(f"{what} have the shape {list(rows.shape)}; check that the script finds this member's data")
+            raise refused(
+                f"{what} have the shape {list(rows.shape)}; check that the script finds this member's data. A member "
+                "that only evaluates gives its test rows"
+            )
         self.rows = rows
         labels = list(getattr(rows, "columns", ()))
         self.has_names = any(isinstance(label, str) for label in labels)
