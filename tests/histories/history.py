@@ -16,7 +16,7 @@ from safetensors.numpy import load_file
 from p2pfl import save_model
 from p2pfl.node.disk.store import is_held
 from p2pfl.node.upkeep.outbox_file import read_queues
-from tests.histories.problem import DATASETS, MEMBERS, START, Job
+from tests.histories.problem import DATASETS, MEMBERS, Job, make_model, own_mean
 from tests.histories.sites import advice_in, production
 from tests.node.consortium.sharing import trial_in
 
@@ -48,7 +48,7 @@ class History:
         """By member, the job whose result must be in production."""
         self._unconnected = set()
         """The held scripts whose peer has restarted. A script notices that only at the end of its round."""
-        save_model(START, "start.safetensors")
+        save_model(make_model(), "start.safetensors")
 
     def play(self, acts):
         # The first job has all that a continuation can lose.
@@ -262,11 +262,17 @@ class History:
             assert not self._view(job, name).script_failure
             job.unsaved.remove(name)
         files = [folder / ("elsewhere.pt" if name in job.mislaid else "model.pt")] if is_done else []
+        with_own_statistics = files.copy()
         if name not in job.cleaned:
             files.append(folder / f"exported-{len(self._checked)}.safetensors")
             options = ["--job", job.id] if is_done else ["--job", job.id, "--unfinished"]
             if "--best" in self.sites.command("export", name, files[-1], *options):
                 self.sites.command("export", name, folder / "best.safetensors", *options, "--best")
+            with_own_statistics.append(folder / "own.safetensors")
+            self.sites.command("export", name, with_own_statistics[-1], *options, "--own-statistics")
+            assert load_file(files[-1])["norm.running_mean"] != own_mean(name, job.dataset)
+        for file in with_own_statistics:
+            assert load_file(file)["norm.running_mean"] == own_mean(name, job.dataset), file
         for file in files:
             for key, expected in job.models()[name].items():
                 np.testing.assert_allclose(load_file(file)[key], expected, atol=1e-4, err_msg=f"{key} in {file}")

@@ -3,12 +3,24 @@
 from dataclasses import dataclass, field
 
 import numpy as np
+import torch
 
 MEMBERS = ("a", "b", "c", "d")
 DATASETS = ("default", "cards")
 START = {"body": np.linspace(-0.2, 0.2, 6, dtype=np.float32), "head": np.full(2, 0.1, np.float32)}
 HELD_ROUND = 2
 """Each script waits at the beginning of this round, so that no act depends on the machine's speed."""
+
+
+def make_model():
+    """Its batch norm only watches the inputs. Those of a site have the mean `own_mean`."""
+    model = torch.nn.ParameterDict({key: torch.tensor(values) for key, values in START.items()})
+    model.add_module("norm", torch.nn.BatchNorm1d(1, momentum=1.0, affine=False))
+    return model
+
+
+def own_mean(member, dataset):
+    return 1.0 + MEMBERS.index(member) ** 2 + 20 * DATASETS.index(dataset)
 
 
 def trained(model, member, dataset):

@@ -3,18 +3,21 @@
 import sys
 import time
 
-from safetensors.numpy import save_file
+import torch
+from safetensors.torch import save_file
 
 import p2pfl
 from p2pfl.node.disk.store import exclusive
-from tests.histories.problem import HELD_ROUND, START, trained
+from tests.histories.problem import HELD_ROUND, make_model, own_mean, trained
 
-model = {key: 0 * values for key, values in START.items()}
+model = make_model()
+weights = {key: parameter.detach().zero_().numpy() for key, parameter in model.named_parameters()}
 has_one_epoch = sys.argv[1] in ("b", "d")  # At these members, each act falls inside an epoch.
 federation = p2pfl.join(
     model=model,
     evaluate=lambda _: {"loss": 1.0, "examples": 100},  # A rising loss would make a member reject the last average.
     total_steps=1 if has_one_epoch else None,
+    own_statistics=True,
 )
 output = federation.output
 
@@ -33,9 +36,10 @@ with exclusive(output, "two scripts run for one job", "alive"):
                     while not any((output / name).exists() for name in ("go", "crash")):
                         time.sleep(0.2)
                 crash_if_told("crash")
-            for key, values in trained(model, *sys.argv[1:]).items():
-                model[key][:] = values
+            model.norm(own_mean(*sys.argv[1:]) + torch.tensor([[-1.0], [1.0]]))
+            for key, values in trained(weights, *sys.argv[1:]).items():
+                weights[key][:] = values
         if federation.step():  # It saves only here, as the README's script does.
             if federation.is_finished:
                 crash_if_told("crash-at-save")
-            save_file(model, output / ("elsewhere.pt" if (output / "mislay").exists() else "model.pt"))
+            save_file(model.state_dict(), output / ("elsewhere.pt" if (output / "mislay").exists() else "model.pt"))
