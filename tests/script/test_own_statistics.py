@@ -155,6 +155,23 @@ def test_a_model_that_loses_its_statistics_is_refused_in_one_line():
         run(model, KeepingStandIn(model, 2), lambda model: setattr(model[0], "running_mean", None))
 
 
+@pytest.mark.long
+@pytest.mark.parametrize("norm", ["batch norm", "instance norm"])
+def test_a_compiled_model_gets_them_and_is_not_compiled_in_each_round(norm):
+    def work(model):
+        compiled(model.eval(), BATCHES[0])
+        for batch in BATCHES:
+            compiled(model.train(), batch)
+        model[1].bias.data += 1
+
+    graphs = []
+    torch.compiler.reset()
+    compiled = torch.compile(lambda model, batch: model(batch), backend=lambda graph, _: graphs.append(graph) or graph)
+    model = network(NORMS[norm])
+    assert_close(run(model, KeepingStandIn(model, 5), work, own_statistics=True)[-1], alone(NORMS[norm], 5))
+    assert len(graphs) <= 4
+
+
 def test_a_layer_in_eval_mode_keeps_the_statistics_that_it_is_trained_with():
     model = network()
     model[0].eval()

@@ -8,7 +8,7 @@ Invariant: training sees the averaged statistics, also if the script was shown t
 
 import warnings
 from collections import Counter
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
 
@@ -50,7 +50,12 @@ class NormLayers:
         self._own: _Values = {}
         self._counts: dict[str, int] = {}
         self._passes: Counter[int] = Counter()
-        """By their `id`, those of the layers that count no batches."""
+        """Since the model was loaded, by the `id` of each layer that counts no batches."""
+        self._writes: dict[int, int] = {}
+        """Their counts when it was loaded."""
+        self._watched: set[int] = set()
+        self._uncounted: set[int] = set()
+        self._hook = _GlobalHook(self._before_forward)
         self._shows_own = False
 
     @property
@@ -80,7 +85,9 @@ class NormLayers:
         """Note that the model has been loaded, and return its statistics."""
         buffers = self._buffers()
         self._average = self._own = _copied(buffers)
+        self._passes.clear()
         self._counts = self._present_counts()
+        self._writes = {id(self._layers[name]): count for name, count in self._counts.items()}
         self._shows_own = False
         return {name: raw_of(self._average[name].to(buffer.dtype)) for name, buffer in buffers.items()}
 
@@ -112,27 +119,14 @@ class NormLayers:
     @contextmanager
     def round(self) -> Iterator[None]:
         """Follow a round's training, whose first forward pass gets the averaged statistics back."""
-        watched = set(map(id, self._model.modules()))
-        uncounted = {id(layer) for layer in self._layers.values() if isinstance(layer, _InstanceNorm)}
-
-        def before_forward(module: nn.Module, _: object) -> None:
-            if torch.compiler.is_compiling() or not module.training or id(module) not in watched:
-                return
-            if torch.is_grad_enabled():
-                self.show_average()
-                if not uncounted:
-                    hook.remove()
-            if id(module) in uncounted:
-                self._passes[id(module)] += 1
-
-        # A hook on the model itself would go into its copies, and into the file of `torch.save(model)`.
-        hook = nn.modules.module.register_module_forward_pre_hook(before_forward)
-        if self._shows_own or uncounted:
-            warnings.filterwarnings("ignore", r"Using `torch\.compile\(module\)` when there are global hooks")
-        else:
-            hook.remove()
-        with hook:
+        self._watched = set(map(id, self._model.modules()))
+        self._uncounted = {id(layer) for layer in self._layers.values() if isinstance(layer, _InstanceNorm)}
+        if self._shows_own or self._uncounted:
+            self._hook.add()
+        try:
             yield
+        finally:
+            self._hook.remove()
         self.show_average()  # A compiled function or a CUDA graph calls no hook.
 
     def own_after_round(self) -> dict[str, RawTensor] | None:
@@ -155,6 +149,16 @@ class NormLayers:
             return None
         return {name: raw_of(each) for name, each in own.items()}
 
+    def _before_forward(self, module: nn.Module, _: object) -> None:
+        if torch.compiler.is_compiling() or not module.training or id(module) not in self._watched:
+            return
+        if torch.is_grad_enabled():
+            self.show_average()
+            if not self._uncounted:
+                self._hook.remove()
+        if id(module) in self._uncounted:
+            self._passes[id(module)] += 1
+
     def _left(self) -> dict[str, float]:
         """Return the share of the loaded value in each statistic. It is 0 without passes, as in `eval` mode."""
         left = dict.fromkeys(self.names, 0.0)
@@ -170,9 +174,12 @@ class NormLayers:
         return {name: self._count_of(layer) for name, layer in self._layers.items()}
 
     def _count_of(self, layer: Any) -> int:
-        if isinstance(layer, _InstanceNorm) or layer.num_batches_tracked is None:
-            return self._passes[id(layer)]
-        return int(layer.num_batches_tracked)
+        if not isinstance(layer, _InstanceNorm) and layer.num_batches_tracked is not None:
+            return int(layer.num_batches_tracked)
+        # A compiled layer calls no hook, but torch counts the writes to its buffer. DDP's broadcasts are writes, too.
+        if passes := self._passes[id(layer)]:
+            return self._writes.get(id(layer), 0) + passes
+        return _writes_to(layer.running_mean)
 
     def _buffers(self) -> _Values:
         """Look them up anew, since `model.to` replaces them. Under FSDP, a `state_dict` amid a pass could hang."""
@@ -185,7 +192,31 @@ class NormLayers:
     def _write(self, values: _Values) -> None:
         for name, buffer in self._buffers().items():
             with torch.inference_mode() if buffer.is_inference() else torch.no_grad():
-                buffer.copy_(values[name])
+                buffer.data.copy_(values[name])  # Through `data`, torch counts no write.
+
+
+class _GlobalHook:
+    """A hook before any module's forward pass. One on the model would go into its copies, and into `torch.save`.
+
+    It returns under the same id, since `torch.compile` would compile the model anew for each further one.
+    """
+
+    def __init__(self, function: Callable[[nn.Module, Any], None]) -> None:
+        self._function = function
+        self._handle = nn.modules.module.register_module_forward_pre_hook(function)
+        self._handle.remove()
+
+    def add(self) -> None:
+        warnings.filterwarnings("ignore", r"Using `torch\.compile\(module\)` when there are global hooks")
+        hooks: Any = self._handle.hooks_dict_ref()
+        hooks[self._handle.id] = self._function
+
+    def remove(self) -> None:
+        self._handle.remove()
+
+
+def _writes_to(tensor: Tensor) -> int:
+    return 0 if tensor.is_inference() else tensor._version
 
 
 def _is_norm(layer: nn.Module | None) -> bool:
