@@ -100,7 +100,7 @@ class Numbers:
             high = np.maximum(low, np.floor(high))
         values = (low + high) / 2
         is_endless = np.abs(cells - grid.half) == grid.half
-        return np.c_[low, np.where(is_endless, np.clip(self.mean, low, high), values), high]
+        return np.column_stack([low, np.where(is_endless, np.clip(self.mean, low, high), values), high])
 
     @property
     def mean(self) -> float:

@@ -15,6 +15,7 @@ from sklearn.preprocessing import OneHotEncoder, RobustScaler
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.inputs import INPUTS_FILE
 from p2pfl.node.consortium.peer_state import PeerState, write_peer_state
+from p2pfl.node.disk.dataset import Dataset
 from p2pfl.node.jobs.training import draft
 from p2pfl.script.links.alone.plan import plan_for
 from p2pfl.web.language import reword
@@ -80,6 +81,12 @@ def test_under_dp_a_list_from_rows_is_neither_proposed_nor_approved(banks, tmp_p
     monkeypatch.setattr(draft, "tell_inputs", lambda *_: None)
     with pytest.raises(InvalidConfig, match=r"this job has DP.*'weight'"):  # A proposer approves its own job.
         bank.propose(like=trial, tell=print)
+
+
+def test_the_dataset_s_ids_of_persons_are_not_proposed(banks, tmp_path, monkeypatch):
+    monkeypatch.setattr(Dataset, "person_column", lambda _: "Ward")
+    with pytest.raises(InvalidConfig, match="'ward', which are your dataset's ids of persons"):
+        banks["bank-a"].propose(like=trial_with(tmp_path, MEASURED), tell=print)
 
 
 def test_only_a_script_has_a_list(banks, tmp_path):

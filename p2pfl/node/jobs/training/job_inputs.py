@@ -42,7 +42,7 @@ def tell_inputs(draft: Charter, request: Request) -> None:
         return
     person = request.dataset.person_column()
     for feature in inputs.features():
-        is_person = person is not None and matched_names([feature.name], [person]) == [person]
+        is_person = person is not None and matched_names([feature.name], [person]) == (person,)
         if is_person and feature.categories is not None:
             raise InvalidConfig(
                 f"the list of inputs has the values of {feature.name!r}, which are your dataset's ids of persons; "
