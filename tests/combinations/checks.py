@@ -20,6 +20,7 @@ _OF_EVENT = {
     "late": _OF_ABSENCE,
     "death": r"\(site-2: |training: site-2 in|update of site-2 was missing|rounds had no average|no evaluation gave",
     "split": r"while this peer cannot reach",
+    "idle": rf"{_OF_ABSENCE}|site-2 did not train|was missing in|the model has not changed in round 3",
 }
 """The warnings that an event may bring."""
 
@@ -203,6 +204,15 @@ def event_has_its_effect(outcome):
         yield f"the split has cost {len(lost)} rounds"
 
 
+def sums_have_three_updates(outcome):
+    """Only the noise of member-level DP hides an update beside an idle site."""
+    for round, turns in enumerate(outcome.rounds if "idle" in outcome.row and "member-dp" not in outcome.row else ()):
+        for members in {turn.members for turn in turns.values() if turn.outcome == "full"}:
+            trained = [site for site in members if site not in turns or turns[site].gradients]
+            if len(trained) < 3:
+                yield f"round {round} has summed the updates of only the sites {trained}"
+
+
 def masked(outcome):
     """Random words seldom read as floats of a weight's size: 16 in a row do so with a probability below 1e-14."""
     for name in outcome.names:
@@ -315,6 +325,7 @@ CHECKS = (
     step_tells_the_truth,
     last_pass_has_the_last_number,
     event_has_its_effect,
+    sums_have_three_updates,
     masked,
     halved,
     warnings_are_right,

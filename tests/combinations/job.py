@@ -95,6 +95,11 @@ class Job(Living):
     def calm(self):
         self._run_scripts(*self.folders)
 
+    def idle(self):
+        """A script makes no steps in the third and the fourth round."""
+        (self.folders[UNLUCKY] / "idle-rounds").write_text("2 3")
+        self.calm()
+
     def restart(self, *, with_peer=False):
         """A script is killed in its third round, and the others wait for it."""
         with self._holding(2):

@@ -32,6 +32,7 @@ MAIN = [
         "group file 16bit late",
         "group patience while by-number",
         "ring diffusion split",
+        "groups diffusion idle",
         "ring diffusion weighted patience reboot",
         "group spectral adam weighted missed",
         "group spectral 16bit patience reboot",

@@ -24,6 +24,7 @@ else:
     optimizer = torch.optim.SGD(model.parameters(), RATE, MOMENTUM)
 epochs_per_round = 2 if loop == "epochs" else 1
 epochs = 2 if loop == "parts" else int(sys.argv[4]) * epochs_per_round
+idle_rounds = Path("idle-rounds").read_text().split() if Path("idle-rounds").exists() else []
 best = {"loss": math.inf}
 
 
@@ -47,7 +48,8 @@ def train(epoch):
     while Path(f"../hold-{round}").exists():  # The test keeps the job in this round while its event takes place.
         time.sleep(0.1)
     gradients = []
-    for _ in range(2 // epochs_per_round) if private is None else private:
+    steps = range(2 // epochs_per_round) if private is None else private
+    for _ in () if str(round) in idle_rounds else steps:
         if private is None:
             optimizer.zero_grad()
             cross_entropy(model(inputs), labels).backward()

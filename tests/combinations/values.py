@@ -54,6 +54,7 @@ VALUES = {
     "statistics": {"no-norm": value(), "own-statistics": value()},
     "event": {
         "calm": value(),
+        "idle": value(),
         "restart": value(),
         "reboot": value(),
         "missed": value("deadlines.reconnect=2", is_away=True),
