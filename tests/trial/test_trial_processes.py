@@ -218,5 +218,6 @@ def test_weighted_sites_stop_at_the_model_that_is_best_over_all_examples():
 def test_sites_on_a_ring_pool_their_statistics():
     Path("train.py").write_text(SITES)
     options = ["--sites", "n,s,e,w", "--topology", "ring", "--rounds", "2", "--run", "trial"]
-    assert "add --share-metrics" in output_of(start(*options, "--", "{site}"))
+    output_of(start(*options, "--", "{site}"))
+    assert "add --share-metrics" in Path("trial/comparison.json").read_text()
     assert [Path(f"trial/{row}-s/output/count").read_text() for row in ("local-only", "federated")] == ["3", "11"]
