@@ -118,7 +118,7 @@ def _on_sites(
     if not behind:
         return advice
     sizes = [peer.examples or 0 for peer in peers]
-    remedies = []
+    remedies: list[Advice] = []
     if any(len(sizes) * (records[site].examples or 0) > sum(sizes) for site in behind):  # Weights favor large sites.
         remedies += _weighting(charter, sizes)
     if charter.is_private_script:
