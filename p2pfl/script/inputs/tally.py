@@ -14,9 +14,9 @@ from p2pfl.script.inputs.table import Floats, Table, is_code, stray_gaps
 Tally = dict[Part, NDArray[Any]]
 """The part `categories` is flat: the counts of one feature's categories and of all others, then the next feature's."""
 
-_BLOCK_COLUMNS = 16
-_BLOCK_ROWS = 8192
-"""A block of 1 MB stays in the CPU's cache, whether the table is stored by rows or by columns."""
+_BLOCK_COLUMNS = 64
+_BLOCK_ROWS = 1024
+"""A block of 0.5 MB stays in the CPU's cache, whether the table is stored by rows or by columns."""
 _LARGEST = 1e30
 
 
@@ -47,9 +47,10 @@ def _tally_numbers(table: Table, features: Sequence[Feature], branch: Branch) ->
     units = np.array([[unit_of(feature)] for feature in features])
     low, high = np.full((2, len(features)), np.nan)
     missing, fractions = np.zeros((2, len(features)), np.int64)
-    sums, squares = np.zeros((2, len(features)))
+    starts = range(0, len(table), _BLOCK_ROWS)
+    sums, squares = np.zeros((2, len(features), len(starts)))  # Added pairwise at the end, they keep their digits.
     histogram = np.zeros((len(features), HISTOGRAM.size + 1), np.int64)
-    for first in range(0, len(table), _BLOCK_ROWS):
+    for number, first in enumerate(starts):
         block = _block([column[first : first + _BLOCK_ROWS] for column in columns], features, branch.marker)
         low = np.fmin(low, np.fmin.reduce(block, axis=1))
         high = np.fmax(high, np.fmax.reduce(block, axis=1))
@@ -68,9 +69,9 @@ def _tally_numbers(table: Table, features: Sequence[Feature], branch: Branch) ->
             block -= centers  # Squares about the center keep their digits.
             np.copyto(block, 0.0, where=is_missing)
             block /= units
-            sums += block.sum(axis=1)
-            squares += np.square(block, out=block).sum(axis=1)
-    parts: Tally = {"count": len(table) - missing, "missing": missing, "sum": sums, "squares": squares}
+            sums[:, number] = block.sum(axis=1)
+            squares[:, number] = np.square(block, out=block).sum(axis=1)
+    parts: Tally = {"count": len(table) - missing, "missing": missing, "sum": sums.sum(1), "squares": squares.sum(1)}
     parts["histogram"] = histogram[:, :-1]
     parts["fractions"] = fractions | (np.floor(low) < low) | (np.floor(high) < high)
     if "extremes" in summed:

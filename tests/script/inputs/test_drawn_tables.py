@@ -118,6 +118,12 @@ def test_the_fit_is_the_pooled_one_or_says_why_not(seed):
     assert away <= (0.05 if ending == "cells" else 1e-9)
 
 
+@pytest.mark.parametrize(("step", "most"), [(StandardScaler(), 1e-9), (RobustScaler(), 0.05), (MinMaxScaler(), 0.05)])
+def test_a_table_of_several_blocks(step, most):
+    tables = list(np.random.default_rng(0).normal(range(70), 1, (2, 2500, 70)))
+    assert distance(fit_together(step, tables).fitted[1], step, tables) <= most
+
+
 @pytest.mark.long
 def test_most_drawn_cases_need_no_word():
     endings = [outcome_of(seed)[0] for seed in range(1000, 1060)]
