@@ -42,6 +42,33 @@ _CODE = Mistake(
     "if that is a code for missing values, read it with na_values= before you train, because totals are final",
     CALLER,
 )
+_FEW_VALUES = Mistake(
+    "input-few",
+    f"fewer than {FEW_ROWS} rows have a value in {{columns}}, so the totals can show these values to another member",
+    "to withhold them, mark them as missing before you train, because totals are final",
+    CALLER,
+)
+_OTHER_CATEGORIES = Mistake(
+    "input-other-categories",
+    "the script's categories= for {columns} differ from those that the job lists, which are used instead",
+    "write the job's into the script, or have the job proposed with yours",
+    CALLER,
+)
+
+
+def check_branch(table: Table, branch: Branch, listed: ListedBranch) -> Iterator[Mistake]:
+    """Yield one mistake for all columns whose totals would show single rows, and one for replaced categories."""
+    scaled = [feature.name for feature in listed.features if feature.center is not None]
+    if few := [repr(name) for name in scaled if 0 < len(table.sample(name, branch.marker)) < FEW_ROWS]:
+        yield _FEW_VALUES.format(columns=some(few))
+    written = branch.encoder.categories if branch.has_written_categories else ()
+    others = [
+        repr(feature.name)
+        for feature, values in zip(listed.features, written, strict=False)
+        if tuple(each for each in values if not pd.isna(each)) != feature.categories
+    ]
+    if others:
+        yield _OTHER_CATEGORIES.format(columns=some(others))
 
 
 def unlisted_values(table: Table, feature: Feature, branch: Branch, listed: ListedBranch) -> dict[Any, int]:
@@ -72,11 +99,22 @@ def check_feature(
         yield from _check_size(feature, table.sample(feature.name, branch.marker))
     elif feature.kind == "number":
         table.numbers(feature.name)
+    elif branch.encoder and not branch.imputer and not branch.is_label:
+        _verify_text(table, feature)
     if unlisted := unlisted_values(table, feature, branch, listed):
         yield from _check_unlisted(feature, branch, unlisted, len(table), cover)
     if branch.has_indicator and not feature.has_missing:
         share = table.missing(feature.name, branch.marker) / len(table)
         yield from _if_frequent(_UNMARKED.format(share=_percent(share), column=feature.name), share)
+
+
+def _verify_text(table: Table, feature: Feature) -> None:
+    """Refuse a column of text that was read as numbers, as an empty one is. The encoder would fail inside numpy."""
+    if isinstance((feature.categories or (0,))[0], str) and table.column(feature.name).dtype.kind in "biuf":
+        raise refused(
+            f"column {feature.name!r} must have text, but is empty or was read as numbers; read it with "
+            f"dtype={{{feature.name!r}: str}}"
+        )
 
 
 def _check_unlisted(

@@ -12,11 +12,11 @@ from sklearn.base import clone
 from p2pfl.core.inputs import Feature, ListedBranch, ListedTransformer, Part
 from p2pfl.core.terms.shared import MAX_SHARED_NUMBERS
 from p2pfl.node.jobs.training.script.values import Values
-from p2pfl.script.inputs.checks import check_feature, unlisted_values
+from p2pfl.script.inputs.checks import check_branch, check_feature, unlisted_values
 from p2pfl.script.inputs.drafting import drafted
 from p2pfl.script.inputs.fitted import BLURRED, fit_by_list
 from p2pfl.script.inputs.grids import EXTREME_WORDS, HISTOGRAM
-from p2pfl.script.inputs.selection import lacking_column, selected_columns, withheld_columns
+from p2pfl.script.inputs.selection import lacking_column, selected_columns, withheld_columns, withheld_positions
 from p2pfl.script.inputs.steps import Branch, Layout, refused
 from p2pfl.script.inputs.table import Table, features_of
 from p2pfl.script.inputs.tally import Tally, tally
@@ -42,6 +42,7 @@ class Fitting:
         first = self._layout.branches[0]
         is_label = first is not None and first.is_label
         self._table = Table.of_labels(rows) if is_label else Table(rows)
+        self._table.verify_positions()
         self._classes = None
         if is_label and isinstance(rows, list | tuple | range) and np.ndim(rows) == 1 and len(set(rows)) == len(rows):
             self._classes = np.sort(self._table.column("0")).tolist()
@@ -141,7 +142,8 @@ class Fitting:
             given = "names" if table.has_names else str(len(table.names))
             raise refused(f"the job lists {self._listed.width} columns without names, but got {given}; {_LIKE_THE_JOB}")
         # A proposer could otherwise have any column of the member's file summed.
-        if withheld := withheld_columns(self._layout, table).intersection(columns):
+        withheld = withheld_positions(self._layout, table).intersection(columns)
+        if withheld := withheld or withheld_columns(self._layout, table).intersection(columns):
             for branch in self._listed.branches:  # A script may select by type, which a column of text has changed.
                 for feature in branch.features:
                     if feature.kind == "number" and feature.name in withheld:
@@ -163,6 +165,8 @@ class Fitting:
         if not is_as_listed or not all(_suits(feature, branch) for feature in listed.features):
             raise refused(f"{branch.text:.200} does not give the columns that the job lists; {_LIKE_THE_JOB}")
         cover = _cover_in_trial(table, branch, listed)
+        for mistake in check_branch(table, branch, listed):
+            tell(mistake)
         for feature in listed.features:
             for mistake in check_feature(table, feature, branch, listed, cover):
                 tell(mistake)

@@ -40,6 +40,14 @@ def withheld_columns(layout: Layout, table: Table) -> set[str]:
     return (set(table.names) if is_all_by_name else dropped) - used
 
 
+def withheld_positions(layout: Layout, table: Table) -> set[str]:
+    """Return the columns of an array that the script leaves out. A function may select others at each member."""
+    selections = [] if layout.by_columns is None else [selection for _, _, selection in layout.by_columns.transformers]
+    if table.has_names or any(map(callable, selections)):
+        return set()
+    return set(table.names).difference(*selected_columns(layout, table))
+
+
 def lacking_column(name: str, table: Table, others: list[str]) -> InvalidConfig:
     """Return the error for a column that is not in the table, with the most similar of the `others`."""
     if not table.has_names:

@@ -70,6 +70,16 @@ class Table:
             raise refused(f"LabelEncoder got the shape {list(array.shape)}; give it one column, or a list of classes")
         return cls(array.reshape(len(array), 1), "the labels")
 
+    def verify_positions(self) -> None:
+        """Refuse a DataFrame whose labels are neither texts nor positions, since the list could not compare them."""
+        labels = () if self.has_names else getattr(self.rows, "columns", ())
+        for position, label in enumerate(labels):
+            if label != position:
+                raise refused(
+                    f"the name of column {label!r:.40} is no text, so another order at a member would go unnoticed; "
+                    "write frame.columns = frame.columns.map(str)"
+                )
+
     def __len__(self) -> int:
         return len(self.rows)
 
@@ -222,6 +232,9 @@ def features_of(table: Table, branch: Branch, columns: Sequence[str]) -> tuple[T
     """
     if repeated := table.repeated_names.intersection(columns):
         raise refused(f"two columns are named {min(repeated)!r}; remove one")
+    if twice := [name for name, count in Counter(columns).items() if count > 1]:
+        # Histograms around several centers would show each row's value to any precision.
+        raise refused(f"a branch has the column {twice[0]!r} twice; have the job proposed with each column once")
     if not branch.before:
         return table, list(columns)
     rows = table.select(columns)
@@ -235,10 +248,12 @@ def through(step: Any, rows: Any) -> Any:
     """Fit a stateless step, and return its result. Raises `InvalidConfig` if it fails or is not stateless."""
     name = type(step).__name__
     with naming_failure(name):
-        few = rows[: min(SAMPLE, max(1, rows.shape[0] // 2))].copy()
-        of_few = step.fit(few).transform(few)
+        few = min(SAMPLE, max(1, rows.shape[0] // 2))
+        pieces = slice(few), slice(-few, None)  # One alone may have the maximum by which a function divides.
+        step.fit(rows[:few].copy())
+        of_pieces = [step.transform(rows[piece].copy()) for piece in pieces]
         result = step.transform(rows)
-        if not _are_equal(of_few, result[: few.shape[0]]):
+        if not all(_are_equal(own, result[piece]) for own, piece in zip(of_pieces, pieces, strict=True)):
             raise refused(
                 f"{name}'s result for a row depends on the other rows, and so would differ between members; use a "
                 "scaler, imputer or encoder for that"

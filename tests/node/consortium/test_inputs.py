@@ -10,7 +10,8 @@ from contextlib import ExitStack
 import numpy as np
 import pytest
 from sklearn.compose import make_column_transformer
-from sklearn.preprocessing import OneHotEncoder, RobustScaler
+from sklearn.pipeline import make_pipeline
+from sklearn.preprocessing import FunctionTransformer, OneHotEncoder, RobustScaler, StandardScaler
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.inputs import INPUTS_FILE
@@ -43,6 +44,22 @@ def test_the_proposer_reads_the_list_and_the_approver_what_is_summed(banks, tmp_
     summary = banks["bank-b"].job(job.id).summary()
     assert '"ward" has the categories "\N{REPLACEMENT CHARACTER}[2J\', others learn nothing", "a", "b"' in summary.reads
     assert 'these totals of "weight"; a histogram of 257 cells, where a row alone' in summary.others_learn
+    for text in summary:
+        assert not re.search(r"[a-z]+ [a-z]+", re.sub(r'".*?"|p2pfl run', "", reword("zh", text)))
+
+
+def test_a_function_hides_neither_its_parameters_nor_the_columns_that_it_reads(banks, tmp_path):
+    told = []
+    function = FunctionTransformer(lambda rows, **_: rows.to_numpy(), kw_args={"rare": ["case 17\x1b"]})
+    transformer = make_column_transformer((make_pipeline(function, StandardScaler()), ["income"]))
+    trial = trial_with(tmp_path, transformer, shared={"statistics": STATISTICS})
+    job = banks["bank-a"].propose(like=trial, tell=told.append)
+    assert any("case 17" in line and line.isprintable() for line in told)
+    assert '- "0" are computed from the columns "income"' in told
+    banks.carry()
+    summary = banks["bank-b"].job(job.id).summary()
+    assert '"0" are computed from the columns "income"' in summary.reads
+    assert "the sum of the values, which shows a row's own if few rows have one" in summary.others_learn
     for text in summary:
         assert not re.search(r"[a-z]+ [a-z]+", re.sub(r'".*?"|p2pfl run', "", reword("zh", text)))
 

@@ -208,6 +208,22 @@ def test_what_one_sum_cannot_fit_is_refused_by_name(transformer, named):
         fit_together(transformer, PLAIN)
 
 
+def test_a_function_that_divides_by_the_maximum_is_refused_wherever_that_row_is():
+    transformer = of(["income"], FunctionTransformer(lambda rows: rows / rows.max()))
+    for is_ascending in (True, False):
+        with pytest.raises(InvalidConfig, match="depends on the other rows"):
+            fit_together(transformer, [each.sort_values("income", ascending=is_ascending) for each in PLAIN])
+
+
+def test_columns_that_are_named_by_numbers_are_not_taken_by_position():
+    years = A[["age", "weight"]].set_axis([2019, 2020], axis=1)
+    with pytest.raises(InvalidConfig, match="the name of column 2019 is no text"):
+        fit_together(StandardScaler(), [years, years[[2020, 2019]]])
+    without_header = [each[NUMBERS].set_axis(range(3), axis=1) for each in PLAIN]
+    transformer = of([1, 2], FunctionTransformer(np.log), StandardScaler())
+    assert distance(fit_together(transformer, without_header).fitted[0], transformer, without_header) < 1e-9
+
+
 def test_a_column_that_is_empty_at_the_proposer_is_refused_by_name():
     with pytest.raises(InvalidConfig, match="'age' has 0 values in the trial"):
         fit_together(of(NUMBERS, SimpleImputer()), constant(np.nan, B, C))

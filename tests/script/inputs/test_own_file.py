@@ -33,6 +33,7 @@ def usual(handle_unknown="ignore", columns=("age", "weight")):
         (with_gaps(B, "ward"), "10 % of the rows have nan in column 'ward'"),
         (B.iloc[:, [0, 0, 1, 3]], "two columns are named 'age'"),
         (B.to_numpy(), "these rows have no names"),
+        (B.assign(ward=np.nan), r"'ward' must have text.*dtype=\{'ward': str\}"),
         (B[:0], "finds this member's data"),
     ],
 )
@@ -49,6 +50,7 @@ def test_a_file_that_does_not_fit_is_refused_before_there_are_values_to_send(own
         (B.assign(weight=B.weight / 1000), "but the job lists 80 and 16"),
         (B.assign(age=B.age * 12), "'age' lies near"),
         (with_gaps(B, "age", -999), "10 % of the rows have -999 in column 'age'"),
+        (B.assign(age=B.age[:1], weight=B.weight[:4]), "fewer than 5 rows have a value in 'age', 'weight'"),
         (with_gaps(B, "ward", " A"), "if ' A' means 'a'"),
         (with_gaps(B, "ward", "icu"), "10 % of the rows have 'icu'"),
     ],
@@ -91,6 +93,31 @@ def test_a_list_cannot_have_a_column_summed_that_the_script_leaves_out():
     (listed,) = list_for(usual(columns=["age", "income"]), A).transformers
     with pytest.raises(InvalidConfig, match="lists column 'income', which the script leaves out"):
         Fitting("inputs", usual(), B).own_values(listed)
+
+
+def test_a_list_cannot_have_an_array_s_column_summed_that_the_script_leaves_out():
+    rows = A[["age", "income"]].to_numpy()
+    (listed,) = list_for(make_column_transformer((StandardScaler(), [1])), rows).transformers
+    with pytest.raises(InvalidConfig, match="lists column '1', which the script leaves out"):
+        Fitting("inputs", make_column_transformer((StandardScaler(), [0])), rows).own_values(listed)
+
+
+def test_a_list_cannot_have_several_histograms_of_one_column():
+    rows = A[["weight"]].to_numpy()
+    (listed,) = list_for(RobustScaler(), rows).transformers
+    (branch,) = listed.branches
+    shifted = branch.features[0].model_copy(update={"center": 70.0})
+    doubled = branch.model_copy(update={"columns": ("0", "0"), "features": (*branch.features, shifted)})
+    with pytest.raises(InvalidConfig, match="column '0' twice"):
+        Fitting("inputs", RobustScaler(), rows).own_values(listed.model_copy(update={"branches": (doubled,)}))
+
+
+def test_a_script_is_told_if_the_list_replaces_its_written_categories():
+    def made(table):
+        return OneHotEncoder(categories=[["a", "b", "x"] if len(table) == 200 else list("xba")])
+
+    (text,) = fit_together(made, [A[["ward"]], B[["ward"]][:100]]).warnings
+    assert "categories= for 'ward' differ from those that the job lists" in text
 
 
 def test_no_more_is_summed_than_the_list_says():

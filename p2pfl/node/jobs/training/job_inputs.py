@@ -6,7 +6,7 @@ from pathlib import Path
 
 from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.core.inputs import FEW_ROWS, INPUTS_FILE, Category, Feature, Inputs, Part, parse_inputs
+from p2pfl.core.inputs import FEW_ROWS, INPUTS_FILE, Category, Feature, Inputs, ListedBranch, Part, parse_inputs
 from p2pfl.core.text import printable
 from p2pfl.node.disk.inputs_file import inputs_of, read_limited
 from p2pfl.node.disk.store import sha256_of, write_atomic
@@ -18,12 +18,12 @@ _NAMED_CATEGORIES = 12
 _SUMMED: dict[Part, str] = {
     "count": "the number of values",
     "missing": "the number of missing values",
-    "sum": "the sum of the values",
+    "sum": "the sum of the values, which shows a row's own if few rows have one or it lies far from all others",
     "squares": "the sum of their squares",
     "histogram": "a histogram of 257 cells, where a row alone in its cell shows its value to a few percent or better",
     "fractions": "how many members have other than whole numbers",
-    "extremes": "each member's lowest and highest value to about 0.1 %, but not whose they are",
-    "categories": "the number of rows in each category",
+    "extremes": "each member's lowest and highest value to about 0.1 % or better, but not whose they are",
+    "categories": "the number of rows in each category, which shows whether any row has a listed value",
 }
 
 
@@ -49,8 +49,14 @@ def tell_inputs(draft: Charter, request: Request) -> None:
                 "leave that column out of p2pfl.fit, and run the trial again"
             )
     request.tell("all whom you invite will see this list of inputs, which comes from the trial's rows:")
-    for feature in inputs.features():
-        request.tell(f"- {_feature_text(feature, most=None)}")
+    for branch in inputs.branches():
+        for feature in branch.features:
+            request.tell(f"- {_feature_text(feature, most=None)}")
+        for clause in _origin_clauses(branch, most=None):
+            request.tell(f"- {clause}")
+    # A script may have taken a parameter from its rows, such as a function's table of names.
+    for steps in dict.fromkeys(branch.steps for branch in inputs.branches() if "=" in branch.steps):
+        request.tell(f"- the steps {printable(steps)}")
     if any(feature.categories and not feature.is_written for feature in inputs.features()):
         request.tell(
             f"it lacks categories that only others have, and those with under {FEW_ROWS} rows if the encoder "
@@ -71,6 +77,8 @@ def input_facts(job: Job[Charter]) -> Iterator[Fact]:
     clauses = [_feature_text(feature, _NAMED_CATEGORIES) for feature in features[:_NAMED_COLUMNS]]
     if len(features) > _NAMED_COLUMNS:
         clauses.append(f"{len(features) - _NAMED_COLUMNS} more are in the job's file {INPUTS_FILE}")
+    for branch in list(inputs.branches())[:_NAMED_COLUMNS]:
+        clauses += _origin_clauses(branch, _NAMED_COLUMNS)
     opening = "p2pfl run --alone checks your file against these inputs, and sends nothing"
     yield Fact("reads", "inputs", "; ".join([opening, *clauses]))
     if job.charter.shared is not None and job.charter.shared.sums_statistics and (summed := _summed_clauses(inputs)):
@@ -87,6 +95,14 @@ def _summed_clauses(inputs: Inputs) -> list[str]:
     for parts, columns in names.items():
         clauses += [f"others learn these totals of {_some(columns, _NAMED_COLUMNS)}", *map(_SUMMED.__getitem__, parts)]
     return clauses
+
+
+def _origin_clauses(branch: ListedBranch, most: int | None) -> list[str]:
+    """Return which columns of a member's file a branch reads, if its features have other names or only numbers."""
+    names = tuple(feature.name for feature in branch.features)
+    if names == branch.columns:
+        return []
+    return [f"{_some(names, _NAMED_CATEGORIES)} are computed from the columns {_some(branch.columns, most)}"]
 
 
 def _feature_text(feature: Feature, most: int | None) -> str:
