@@ -37,7 +37,8 @@ class Movement:
         """Return what the latest steps have changed. Both models are float32 [size]; an unknown loss is nan."""
         moments = self._steps.moments
         before, self._last_moments = self._last_moments, moments.own
-        trained = self._trainable - self._steps.untrained
+        # Not all models learn by gradients: a loop may set parameters by hand, or keep prototypes in buffers.
+        trained = self._trainable - self._steps.untrained or self._trainable or self._shared.keys()
         if any(_differ(start[span], result[span]) for name, span in self._shared.items() if name in trained):
             return Moved.PARAMETERS
         if any(_differ(start[span], result[span]) for name, span in self._shared.items() if name not in trained):
