@@ -160,8 +160,7 @@ def own_trainings(file: LedgerFile) -> Iterator[tuple[str, Charter]]:
 def _spent_by_job(file: LedgerFile, job: SignedJob, limits: DatasetLimits) -> Spent:
     name = f"job {job.id[:8]}"
     if RHO in job.cost:
-        started = recorded_start(file.home.path, job.id)  # Releases before 0.10 have not recorded a study's unit.
-        unit = EVERY_UNIT if started is None else _unit_of_start(started, limits)
+        unit = recorded_start(file.home.path, job.id) or EVERY_UNIT  # Releases before 0.10 have recorded none.
         return Spent(name, job.cost, Charge.of_rho(job.cost[RHO]), unit)
     bound = job.conditions.get(BOUND, {"unit": ROW, "colluders": 1})  # Release 0.3 has recorded neither.
     sampled = job.conditions.get(PERSON)
@@ -182,17 +181,12 @@ def _spent_by_version(file: LedgerFile, digest: str, charter: Charter, limits: D
     if started is None and digest == file.ledger.present and not has_begun(file.home.run_path, charter):
         started = unit_of(limits)
     if started == PERSON and (charge := charge_of(kind, charter, limits)) is not None:
-        return Spent(name, cost, charge, _unit_of_start(PERSON, limits) if charter.can_sample_persons else EVERY_UNIT)
+        # The record names no column, so its persons count as the dataset's.
+        persons = unit_for(limits.person) if isinstance(limits.person, str) else PERSON
+        return Spent(name, cost, charge, persons if charter.can_sample_persons else EVERY_UNIT)
     if (charge := _row_charge(kind, charter, limits)) is None:
         return Spent(name, cost, signed_charge(cost), None)
     return Spent(name, cost, charge, approved_unit(cost, {}, None))
-
-
-def _unit_of_start(started: str, limits: DatasetLimits) -> str:
-    """Return the unit in a start's record. That names no column, so its persons count as the dataset's."""
-    if started != PERSON:
-        return ROW
-    return unit_for(limits.person) if isinstance(limits.person, str) else PERSON
 
 
 def _row_charge(kind: Kind[Any], charter: BaseCharter, limits: DatasetLimits) -> Charge | None:

@@ -24,6 +24,7 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.privacy import honest_members, study_epsilon
 from p2pfl.core.settings import Settings, validate
 from p2pfl.core.text import counted, rounded_up
+from p2pfl.core.total_epsilon import unit_for
 from p2pfl.crypto.suite import suite
 from p2pfl.gossip.consortium.costs import HONEST, RHO, Cost
 from p2pfl.gossip.exact_sum.machine import MAX_STARTS
@@ -32,7 +33,7 @@ from p2pfl.node.disk.dataset import Dataset
 from p2pfl.node.disk.kept_answers import KeptDialect, notes_on_answers, unconfirmed_notes, with_confirmed_answers
 from p2pfl.node.disk.noise_journal import NoiseJournal
 from p2pfl.node.disk.table_warnings import keep_table_warnings
-from p2pfl.node.disk.training_starts import record_start, recorded_start, unit_of
+from p2pfl.node.disk.training_starts import record_start, recorded_start
 from p2pfl.node.jobs.kind import Checked, JobFailed, OwnJob, Values
 from p2pfl.studies.answer import Answer
 from p2pfl.studies.catalog import StudyCharter
@@ -198,7 +199,7 @@ def noisy_sums(job: OwnJob[StudyCharter], rho: float) -> OwnSums:
     keep_table_warnings(job.folder, [*unconfirmed_notes(job.home.path, _without_test_table(job.dataset)), *notes])
     is_row_used = study.takes_part(rows, persons)  # bool [rows], with at most one row of each person
     if recorded_start(job.home.path, job.id) is None:
-        record_start(job.home.path, job.id, unit_of(job.dataset.limits))
+        record_start(job.home.path, job.id, unit_for(person))
     journal = NoiseJournal(job.home.path, job.id)
     start = journal.count_start()
     if start >= MAX_STARTS:

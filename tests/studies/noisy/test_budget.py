@@ -393,3 +393,13 @@ def test_a_study_for_rows_is_in_no_total_for_persons(banks):
     budget = budget_of(banks["bank-a"])
     assert (budget["total_epsilon"], budget["uncovered"]) == (None, {f"job {job.id[:8]}": "person"})
     assert f"no epsilon covers what job {job.id[:8]}" in checked_by(banks["bank-a"], CROSSTAB).notes[-1]
+
+
+def test_a_study_for_persons_is_in_no_total_for_those_of_another_column(banks):
+    banks.add_dataset("bank-a", "loans", "loans.csv", epsilon=8.0, person="customer")
+    job = signed(banks)
+    started(banks, "bank-a", job)
+    assert budget_of(banks["bank-a"])["total_epsilon"] == pytest.approx(1, abs=1e-5)
+    banks.add_dataset("bank-a", "loans", "loans.csv", epsilon=8.0, person="household")
+    budget = budget_of(banks["bank-a"])
+    assert (budget["total_epsilon"], budget["uncovered"]) == (None, {f"job {job.id[:8]}": "person"})
