@@ -139,6 +139,7 @@ class Trained:
             that they have stopped, that nobody objects, and that all can skip the remaining rounds.
         reach: what the update counts as in a measured norm bound; None for the distance of `vector` from its base.
         moved: what these steps have changed of the values that are averaged.
+        drops_kept: whether they began without the update that the peer had kept, as FedAdam's do after a late round.
     """
 
     round: Round
@@ -148,6 +149,7 @@ class Trained:
     ended_in: int | None = None
     reach: float | None = None
     moved: Moved = Moved.PARAMETERS
+    drops_kept: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -13,6 +13,7 @@ from p2pfl.core.terms import AveragingTerms, TrainingTerms
 from p2pfl.learning.steps.local_steps import RoundMoments
 from p2pfl.learning.trainers.make_trainer import make_trainer
 from p2pfl.learning.trainers.movement import Movement
+from p2pfl.learning.vector import layout
 from tests.learning.corrected_trainer import Still, corrected
 from tests.learning.pinned import Small
 
@@ -68,3 +69,37 @@ def test_adams_moments_count_only_if_steps_have_changed_them():
     assert moved(1.0, math.nan) is Moved.NOTHING
     assert moved(2.0, math.nan, average=model) is Moved.NOTHING
     assert moved(3.0, 0.5, average=model) is Moved.STATISTICS
+
+
+def test_a_model_without_trainable_parameters_is_trained_in_its_buffers():
+    steps = steps_of_two_layers()
+    steps.model.register_buffer("prototype", torch.zeros(1))
+    start = np.zeros(3, np.float32)
+    buffer_moved = np.float32([name == "prototype" for name in layout(steps.model).names])
+    assert Movement(steps).of(start, buffer_moved, 1.0) is Moved.STATISTICS
+    steps.model.requires_grad_(False)
+    assert Movement(steps).of(start, buffer_moved, 1.0) is Moved.PARAMETERS
+    assert Movement(steps).of(start, start, 1.0) is Moved.NOTHING
+
+
+def test_a_script_that_trains_without_autograd_has_an_update():
+    steps = steps_of_two_layers()
+    steps.model.register_buffer("mean", torch.zeros(1))
+    steps.untrained = frozenset({"0.weight", "1.weight"})
+    start = np.zeros(3, np.float32)
+    buffer_moved = np.float32([name == "mean" for name in layout(steps.model).names])
+    assert Movement(steps).of(start, 1 - buffer_moved, 1.0) is Moved.PARAMETERS
+    assert Movement(steps).of(start, buffer_moved, 1.0) is Moved.STATISTICS
+
+
+@pytest.mark.parametrize("algorithm", ["d-psgd", "spectral", "fedavgm", "fedadam"])
+@pytest.mark.parametrize("is_late", [False, True])
+def test_a_trainer_says_whether_it_has_dropped_a_kept_update(algorithm, is_late):
+    def after_miss(kept):
+        trainer, average = corrected({"algorithm": algorithm})
+        if is_late:
+            trainer.note_late_average(0, average)
+        return trainer.train(average + np.float32(kept), 1, mixed=False)
+
+    trained = after_miss(0.25)
+    assert trained.drops_kept == np.array_equal(trained.vector, after_miss(0.5).vector)

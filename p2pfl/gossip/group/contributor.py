@@ -79,8 +79,8 @@ class Contributor:
         # statistics, the others may add nothing new to that later sum, which would then reveal this update.
         is_only_for_its_round = self._plan.stops_together or has_statistics
         is_only_for_its_round |= self._plan.joins(state.carried.released, self._training.began_from)
-        # The steps began from the kept update, if there is one, and so their result has it.
-        kept = Moved.NOTHING if state.carried.update is None else state.carried.moved
+        # If the steps began from a kept update, their result has it.
+        kept = Moved.NOTHING if state.carried.update is None or trained.drops_kept else state.carried.moved
         state.note_moved(max(trained.moved, kept))
 
         session = state.session

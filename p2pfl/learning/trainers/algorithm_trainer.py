@@ -324,7 +324,11 @@ class AlgorithmRounds(Rounds):
             model = torch.from_numpy(measured.vector)
             self._proposed = _Proposed({**state, "x": model}, trackers=(), lr=math.nan, count=0)
             return replace(measured, vector=self._join((model,)))
-        return replace(self._propose(state, terms), note=note)
+        drops_kept = self._steps_when_late and not mixed and not self._starts_from(vector, state)
+        return replace(self._propose(state, terms), note=note, drops_kept=drops_kept)
+
+    def _starts_from(self, vector: Vector, state: State) -> bool:
+        return np.array_equal(_to_vector(self._shared.of(state["x"])), vector[self.layout.span("model")])
 
     def _state_before(self, round: int, vector: Vector, mixed: bool) -> State:
         """Return the state with which a round begins. After a graph's join it is new, as members' momenta differ."""

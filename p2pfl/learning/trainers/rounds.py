@@ -34,6 +34,7 @@ class LocalResult:
         start: the shared part of the model before the steps, if the algorithm starts ahead of the average; else None.
         reach: with a `start`, how far updates of this length can move an average with their outer step.
         moved: what the round has added of the member's own data.
+        drops_kept: see `p2pfl.core.machine.Trained`.
     """
 
     vector: Vector
@@ -46,6 +47,7 @@ class LocalResult:
     start: Vector | None = None
     reach: float | None = None
     moved: Moved = Moved.NOTHING
+    drops_kept: bool = False
 
 
 @dataclass(frozen=True)

@@ -2,12 +2,13 @@
 
 import math
 from dataclasses import replace
+from functools import partial
 
 import numpy as np
 import pytest
 
 from p2pfl.core.errors import Malformed
-from p2pfl.core.machine import Persist, Send, SendBulk
+from p2pfl.core.machine import Persist, Send, SendBulk, Trained
 from p2pfl.core.moved import Moved
 from p2pfl.core.statements import Advert, encode_body
 from p2pfl.core.trace import TOO_FEW_TRAINED, IdleNote, RoundEnded, SuspensionNote
@@ -22,6 +23,7 @@ from p2pfl.simulation.case import Case
 from p2pfl.simulation.case_plans import plans_of
 from p2pfl.simulation.faults import Crash, Idle, Schedule
 from p2pfl.simulation.log import StepEntry
+from p2pfl.simulation.network import work
 from p2pfl.simulation.standard import standard_network
 from tests.gossip.round.dealt import ROUND, TERMS, signed
 from tests.pump import FastKeyring
@@ -89,6 +91,13 @@ def test_a_kept_update_counts_as_trained_until_it_is_summed():
     assert [(each.outcome, each.idle) for each in rounds(network, 1)] == [
         ("skip", ("m2",)), ("full", ()), ("skip", ("m0",)),
     ]  # fmt: skip
+
+
+def test_a_kept_update_that_the_algorithm_has_dropped_hides_nobody(monkeypatch):
+    second_round = next(at for at, event in run(idle(2), peers=3).peers[0].events if isinstance(event, RoundEnded))
+    monkeypatch.setattr(work, "Trained", partial(Trained, drops_kept=True))
+    network = run(idle(2, until=second_round - 0.1) + idle(0, at=second_round - 0.1), peers=3)
+    assert not records(network, Uploading)
 
 
 def test_what_an_idle_member_has_kept_is_no_update_after_a_restart():

@@ -634,7 +634,10 @@ class LocalTraining:
         self._take_snapshot(round)
         # The loss is computed without noise, so it is not reported if the gradients have noise.
         loss = trained.loss if self._pay is None and not math.isnan(trained.loss) else None
-        result = Trained(round, trained.vector, loss, trained.steps, trained.ended_in, trained.reach, trained.moved)
+        result = Trained(
+            round, trained.vector, loss, trained.steps, trained.ended_in, trained.reach, trained.moved,
+            trained.drops_kept,
+        )  # fmt: skip
         return result, events
 
     def _take_snapshot(self, round: Round) -> None:
