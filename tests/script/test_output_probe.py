@@ -154,3 +154,25 @@ def test_no_row_decides_how_a_row_of_another_shape_is_counted():
 
     with pytest.warns(UserWarning, match="unknown scale"):
         assert np.array_equal(counts(odd + usual) - counts(odd), counts(usual))
+
+
+class Centering(nn.Module):
+    """A hand-written norm layer. In training it turns a single row into zeros."""
+
+    def __init__(self):
+        super().__init__()
+        self.register_buffer("mean", torch.zeros(1))
+
+    def forward(self, inputs):
+        if not self.training:
+            return inputs - self.mean
+        self.mean.lerp_(inputs.mean(0).detach(), 0.1)
+        return inputs - inputs.mean(0)
+
+
+def test_a_layer_with_running_statistics_stays_in_eval_mode():
+    assert_true_metrics(evaluated(Model(same, torch.sigmoid, Centering()), LABELS, BCE))
+    with_layer, without = (
+        evaluated(Model(same, same, body), LOGITS, functional.l1_loss)["clipped_loss"] for body in (Centering(), None)
+    )
+    assert with_layer == without

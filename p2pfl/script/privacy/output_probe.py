@@ -163,7 +163,7 @@ class OutputProbe:
     def _examine(self, inputs: Nested, target: Nested) -> Reading:
         training = self._training(frozenset())
         passes = self._passes(inputs, training)
-        if not all(one.is_alike or one.is_repeatable for one in passes):  # as with stochastic depth
+        if not all(one.is_alike or one.is_repeatable for one in passes):  # as with stochastic depth, or a norm layer
             with suppress(Exception, SystemExit):
                 training = self._training(self._body(inputs))
                 passes = self._passes(inputs, training)
@@ -218,9 +218,12 @@ class OutputProbe:
                 if isinstance(scores, Tensor) and scores.isnan().any():
                     continue
                 trained = None
+                training.state.changed.clear()  # What an earlier shape has changed must not decide on this one.
                 with suppress(Exception, SystemExit), training.outputs(made_up()) as outputs:
                     trained = each(_detached, outputs)
-                is_repeatable = trained is not None and not training.has_drawn
+                # A layer that updates its statistics may use the batch's, which mean nothing for a single row.
+                has_measured = not training.state.changed.isdisjoint(training.saved_paths())
+                is_repeatable = trained is not None and not training.has_drawn and not has_measured
                 passes.append(_Pass(evaluated, trained, is_repeatable, _are_close(scores, sigmoid.result)))
             if len(passes) == _PROBES:
                 break
