@@ -98,8 +98,9 @@ def test_the_count_of_a_callback_is_only_a_weight():
     assert (answer.metrics, answer.values) == ({"loss": 3}, {"loss": 6, "examples": 2})
 
 
-def test_a_baseline_gets_the_count_of_a_callback_for_its_verdict(monkeypatch):
-    monkeypatch.setenv("P2PFL_ALONE", "folder")
+def test_a_baseline_gets_the_count_of_a_callback_for_its_verdict(monkeypatch, tmp_path):
+    monkeypatch.setenv("P2PFL_ALONE", str(tmp_path))
+    monkeypatch.setenv("P2PFL_OUTPUT", str(tmp_path))
     answer, _ = evaluated(MODEL, plain_metrics({"val_loss": 3, "examples": CountedExamples(2)}))
     assert answer.metrics == {"loss": 3, "examples": 2}
 
