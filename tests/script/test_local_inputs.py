@@ -11,8 +11,9 @@ import torch
 from sklearn.compose import make_column_transformer
 from sklearn.decomposition import PCA
 from sklearn.feature_extraction.text import CountVectorizer
-from sklearn.feature_selection import VarianceThreshold
+from sklearn.feature_selection import SelectFromModel, VarianceThreshold
 from sklearn.impute import SimpleImputer
+from sklearn.linear_model import Ridge
 from sklearn.pipeline import make_pipeline
 from sklearn.preprocessing import LabelEncoder, Normalizer, OneHotEncoder, StandardScaler
 from torch import nn
@@ -101,6 +102,7 @@ def test_other_scripts_get_none(prepare, model):
     [
         lambda: PCA(3).fit(numbers(5)),
         lambda: VarianceThreshold().fit(numbers()),
+        lambda: SelectFromModel(Ridge().fit(numbers(), range(12)), threshold=0, prefit=True),
         lambda: CountVectorizer().fit(["one two three"]),
     ],
 )

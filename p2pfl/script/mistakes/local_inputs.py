@@ -142,6 +142,8 @@ def _chooses_features(value: Any, width: int) -> bool:
     if not str(type(value).__module__).startswith(_CHOOSING) or getattr(value, "fixed_vocabulary_", False):
         return False
     try:
+        if hasattr(value, "get_support"):  # With `prefit`, a selector works without having names.
+            return int(value.get_support().sum()) == width
         return len(value.get_feature_names_out()) == width
     except (AttributeError, ValueError):  # It is not fitted, or is stateless.
         return False
