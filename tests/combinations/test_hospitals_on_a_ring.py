@@ -1,15 +1,18 @@
 """Five hospitals that reach only their neighbors run the manual's script on a ring, and two restart in the join."""
 
 import re
+import runpy
 import shlex
 from pathlib import Path
 from types import SimpleNamespace
 
+import joblib
 import numpy as np
+import pandas as pd
 import pytest
 import torch
 from safetensors.torch import load_file
-from sklearn.datasets import load_diabetes
+from sklearn.base import clone
 from sklearn.metrics import roc_auc_score
 
 from p2pfl.core.wire import Part
@@ -58,24 +61,23 @@ class Hospitals(Job):
 
     def _run_scripts(self, *names):
         for name in names:
-            words = ("run", SCRIPT, "--config", ".", "--", f"../{name}.npz")
+            words = ("run", SCRIPT, "--config", ".", "--", f"../{name}.csv")
             self._scripts[name] = self._spawn(name, f"{name}-script.log", *words)
 
 
 def write_sites(names):
-    """Give each hospital the patients of one age group. Return all training inputs, and all validation data."""
-    x, progression = load_diabetes(return_X_y=True, scaled=False)
-    y = (progression > np.median(progression)).astype(np.int64)
-    is_held_out = np.arange(len(x)) % 2 == 0
-    for name, rows in zip(names, np.array_split(x[:, 0].argsort(), len(names)), strict=True):
-        train, val = rows[~is_held_out[rows]], rows[is_held_out[rows]]
-        np.savez(f"{name}.npz", x=x[train], y=y[train], x_val=x[val], y_val=y[val])
-    return x[~is_held_out], x[is_held_out], y[is_held_out]
+    """Give each hospital the example's patients of one age group. Return all training rows, and all validation rows."""
+    runpy.run_path(str(SCRIPT.with_name("make_sites.py")))
+    patients = pd.concat(pd.read_csv(f"{site}.csv") for site in ("north", "south", "east", "west"))
+    patients["split"] = np.where(patients["patient"] % 2, "train", "validation")
+    for name, rows in zip(names, np.array_split(patients["age"].to_numpy().argsort(), len(names)), strict=True):
+        patients.iloc[rows].to_csv(f"{name}.csv", index=False)
+    return patients.query("split == 'train'"), patients.query("split == 'validation'")
 
 
 def options_in_manual():
     section = (ROOT / "docs/hospitals.md").read_text().partition("### On a ring")[2]
-    return shlex.split(re.search(r"--topology ring .*?\.npz", section, re.DOTALL)[0].replace("\\\n", ""))
+    return shlex.split(re.search(r"--topology ring .*?\.csv", section, re.DOTALL)[0].replace("\\\n", ""))
 
 
 @pytest.mark.long
@@ -86,7 +88,7 @@ def test_all_end_with_one_model_whose_auc_is_that_of_scikit_learn(python, p2pfl,
         consortium_for(row, tmp_path) as (folders, _),
         Hospitals(row, folders, python, p2pfl) as job,
     ):
-        x, x_val, y_val = write_sites(folders)
+        training, validation = write_sites(folders)
         trial = p2pfl("run", SCRIPT, "--sites", ",".join(folders), "--run", "trial", *options_in_manual())
         assert trial.code == 0, trial.error
         job.close_ports()
@@ -99,13 +101,14 @@ def test_all_end_with_one_model_whose_auc_is_that_of_scikit_learn(python, p2pfl,
     assert min(line["rounds"] for line in job.trace(PROPOSER, "shared")) > JOIN
     assert p2pfl("export", PROPOSER, "best.safetensors").code == 0
     weights = load_file("best.safetensors")
-    inputs = torch.tensor((x_val - x.mean(0)) / x.std(0)).float()
+    pooled = clone(joblib.load(next(folders[PROPOSER].rglob("inputs.joblib")))).fit(training)
+    inputs = torch.tensor(pooled.transform(validation)).float()
     scores = (inputs @ weights["0.weight"].T + weights["0.bias"]).relu() @ weights["2.weight"][0]
-    auc = roc_auc_score(y_val, scores)
+    auc = roc_auc_score(validation["progression"] == "fast", scores)
     assert auc > 0.7
     for name, folder in folders.items():
         (saved,) = folder.rglob("model.pt")
-        torch.testing.assert_close(torch.load(saved)["model"], weights, rtol=0, atol=0)
+        torch.testing.assert_close(torch.load(saved), weights, rtol=0, atol=0)
         printed = re.search(r"the final model, over all members: auc ([\d.]+\d)", job.printed(name))
         assert float(printed[1]) == pytest.approx(auc, abs=5e-4)
 

@@ -6,10 +6,12 @@ from itertools import pairwise
 from pathlib import Path
 from textwrap import dedent
 
-import numpy as np
+import joblib
+import pandas as pd
 import pytest
 import torch
 from safetensors.torch import load_file
+from sklearn.base import clone
 from sklearn.metrics import roc_auc_score
 
 from p2pfl.node.disk.shared_values import final_evaluation
@@ -129,34 +131,40 @@ def test_the_script_of_the_readme_gains_from_federating(tmp_path):
 def test_four_hospitals_run_the_study_of_the_manual(tmp_path):
     follow_page("hospitals.md", tmp_path)
     study = tmp_path / "runs/study"
-    files = [dict(np.load(study / f"{site}.npz")) for site in ("north", "south", "east", "west")]
-    rows = np.concatenate([each["x"] for each in files])
+    files = [pd.read_csv(study / f"{site}.csv") for site in ("north", "south", "east", "west")]
+    patients = pd.concat(files)
     saved = torch.load(study / "model.pt", weights_only=True)  # by west, which has not trained
-    assert saved["mean"].numpy() == pytest.approx(rows.mean(0), abs=1e-9)
-    assert saved["std"].numpy() == pytest.approx(rows.std(0), abs=1e-9)
-    torch.testing.assert_close(saved["model"], load_file(study / "best.safetensors"), rtol=0, atol=0)
+    inputs = joblib.load(study / "inputs.joblib")
+    pooled = clone(inputs).fit(patients.query("split == 'train'"))
+    assert inputs.transform(patients) == pytest.approx(pooled.transform(patients), abs=1e-9)
+    torch.testing.assert_close(saved, load_file(study / "best.safetensors"), rtol=0, atol=0)
+
+    def risks(weights, rows):
+        model = torch.nn.Sequential(torch.nn.Linear(14, 16), torch.nn.ReLU(), torch.nn.Linear(16, 1))
+        model.load_state_dict(weights)
+        return model(torch.tensor(pooled.transform(rows)).float())[:, 0].detach().double().sigmoid().tolist()
 
     def pooled_auc(weights, sites, error=0.002):
-        model = torch.nn.Sequential(torch.nn.Linear(10, 16), torch.nn.ReLU(), torch.nn.Linear(16, 1))
-        model.load_state_dict(weights)
-        x, y = (np.concatenate([each[key] for each in sites]) for key in ("x_val", "y_val"))
-        scores = model(torch.tensor((x - rows.mean(0)) / rows.std(0)).float()).detach()
-        return pytest.approx(roc_auc_score(y, scores), abs=error)
+        rows = pd.concat(sites).query("split == 'validation'")
+        return pytest.approx(roc_auc_score(rows["progression"] == "fast", risks(weights, rows)), abs=error)
+
+    predicted = re.findall(r"^patient \d+: risk (\S+)$", (tmp_path / "printed.txt").read_text(), re.MULTILINE)
+    assert list(map(float, predicted)) == pytest.approx(risks(saved, pd.read_csv(study / "new.csv")), abs=0.006)
 
     trial = json.loads((study / "trial/comparison.json").read_text())
     assert not trial["warnings"]
     assert trial["shared"]["auc"]["last"] == trial["shared"]["auc"]["best"] > 0.75
     assert trial["shared"]["auc"]["last"] == pooled_auc(load_file(study / "trial/model.safetensors"), files[:3])
     alone = json.loads((study / "runs/east-alone/comparison.json").read_text())
-    assert alone["metrics"]["federated"]["auc"]["last"] == pooled_auc(saved["model"], files[2:3], error=0.01)  # 50 rows
+    assert alone["metrics"]["federated"]["auc"]["last"] == pooled_auc(saved, files[2:3], error=0.01)  # 50 rows
     evaluations = filter(None, map(final_evaluation, study.glob("west/**/jobs/*/run")))
     exact, private = sorted((each.results for each in evaluations), key=lambda results: "auc_ci95" in results)
-    assert exact["auc"] == pooled_auc(saved["model"], files)
+    assert exact["auc"] == pooled_auc(saved, files)
     assert private["auc_ci95"][0] < private["auc"] < private["auc_ci95"][1]
 
     for folder, local in (("trial", set()), ("personal", {"2.weight", "2.bias"})):
         first, second = (
-            torch.load(study / folder / f"federated-{site}/output/model.pt", weights_only=True)["model"]
+            torch.load(study / folder / f"federated-{site}/output/model.pt", weights_only=True)
             for site in ("north", "south")
         )
         assert {name for name in first if not torch.equal(first[name], second[name])} == local
