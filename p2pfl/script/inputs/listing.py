@@ -31,7 +31,7 @@ def is_transformer(value: object) -> bool:
 
 def fittings_in(values: Any) -> dict[Any, "Fitting"]:
     """Return the pairs of a transformer and its rows among the values of `secure_sum`, by their keys."""
-    pairs = {}
+    pairs: dict[Any, Any] = {}
     for key, value in values.items() if isinstance(values, Mapping) else ():
         if is_transformer(value):
             raise InvalidConfig(f"p2pfl.secure_sum: {key!r} is a transformer without rows; give (transformer, rows)")
