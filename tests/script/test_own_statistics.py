@@ -12,6 +12,7 @@ import torch
 from torch import nn
 from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
 from torch.nn.parallel import DistributedDataParallel
+from torch.optim.swa_utils import AveragedModel
 from torch.testing import assert_close
 
 import p2pfl
@@ -198,6 +199,111 @@ def test_an_ema_gets_the_statistics_of_its_model_and_uploads_the_plain_ones():
     assert_close(statistics_of(models["ema"][0]), alone(None, 3))
     with_own, plain = (uploads(with_ema, train_with_ema, own_statistics=each) for each in (True, False))
     assert_close(with_own, plain, rtol=0, atol=0)
+
+
+def train_with_optimizer(models, forward=None):
+    optimizer = torch.optim.SGD(models["model"].parameters(), 0.01)
+    for batch in BATCHES:
+        optimizer.zero_grad()
+        (forward or models["model"])(batch).square().mean().backward()
+        optimizer.step()
+        follow(models)
+
+
+def follow(models):
+    if isinstance(models["ema"], AveragedModel):
+        return models["ema"].update_parameters(models["model"])
+    for average, trained in zip(*(models[key].state_dict().values() for key in ("ema", "model")), strict=True):
+        average.copy_(0.9 * average + 0.1 * trained)  # also the count of batches, as in timm
+    return None
+
+
+@pytest.mark.parametrize(
+    "make",
+    [
+        lambda: {"model": network(), "ema": network().eval()},
+        lambda: {"model": network(), "ema": AveragedModel(network(), use_buffers=True)},
+        lambda: nn.ModuleDict({"model": network(), "ema": AveragedModel(network(), use_buffers=True)}),
+    ],
+    ids=["with requires_grad", "in training mode", "inside the model"],
+)
+def test_an_ema_is_what_no_optimizer_trains(make):
+    models = make()
+    peer = KeepingStandIn(frameworks.as_one_model(models), 3)
+    with peer.as_peer(), p2pfl.join("bank", models, own_statistics=True) as federation:
+        for _ in federation:
+            train_with_optimizer(models)
+    assert_close(statistics_of(getattr(models["ema"], "module", models["ema"])[0]), alone(None, 3))
+
+
+def test_a_frozen_part_of_a_model_with_passes_of_its_own_is_no_ema():
+    model = nn.Sequential(nn.BatchNorm1d(2, affine=False), nn.Conv1d(2, 2, 1), nn.BatchNorm1d(2))
+    seen = run(model, KeepingStandIn(model, 3), lambda model: (train(model.train()), model.eval()), own_statistics=True)
+    assert_close(seen[-1], alone(None, 3))
+
+
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")
+def test_an_ema_uploads_the_plain_statistics_although_its_model_calls_no_hooks():
+    def work(models):
+        train_with_optimizer(models, torch.jit.script(models["model"]))
+
+    assert_close(uploads(with_ema, work, own_statistics=True), uploads(with_ema, work))
+
+
+def test_an_ema_that_moves_before_any_hook_uploads_nothing_of_the_own_statistics():
+    def work(models):
+        models["ema"][0].running_mean.lerp_(models["model"][0].running_mean + 1, 0.5)
+        train(models["model"])
+
+    *_, before, last = (each["ema.0.running_mean"] for each in uploads(with_ema, work, own_statistics=True))
+    assert_close(last, before / 2)  # the average
+
+
+@pytest.mark.filterwarnings("ignore:.*has not changed in round")
+@pytest.mark.parametrize("last_round", [lambda model: train(model[1:]), nn.Module.eval], ids=["skipped", "idle"])
+def test_a_layer_that_a_round_does_not_call_keeps_them(last_round):
+    def work(model):
+        (train if model[2].num_batches_tracked < 2 * len(BATCHES) else last_round)(model)
+
+    model = network()
+    seen = run(model, KeepingStandIn(model, 3), work, own_statistics=True)
+    assert_close(seen[-1], alone(None, 2))
+
+
+def test_a_layer_that_is_frozen_late_gets_the_average():
+    model = network()
+    peer = KeepingStandIn(model, 3)
+    assert_close(
+        run(model, peer, freeze_late, own_statistics=True)[-1][0], peer.answers[-1]["tensors"]["0.running_mean"]
+    )
+
+
+class Frozen(nn.Module):
+    def __init__(self, norm):
+        super().__init__()
+        self.weight, self.bias = norm.weight, norm.bias
+        for name, buffer in norm.named_buffers():
+            self.register_buffer(name, buffer)
+
+    def forward(self, inputs):
+        return nn.functional.batch_norm(inputs, self.running_mean, self.running_var, self.weight, self.bias)
+
+
+def reloaded(norm):
+    file = io.BytesIO()
+    torch.jit.save(torch.jit.script(norm), file)
+    return torch.jit.load(io.BytesIO(file.getvalue()))
+
+
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")
+@pytest.mark.parametrize("convert", [Frozen, reloaded])
+def test_a_script_without_the_argument_may_have_layers_of_other_kinds(convert):
+    def work(model):
+        if isinstance(model[0], nn.BatchNorm1d):
+            model[0] = convert(model[0])
+        train(model)
+
+    assert len(uploads(network, work)) == 4
 
 
 def test_a_fixed_teacher_keeps_its_statistics():

@@ -8,23 +8,28 @@ Invariant: training sees the averaged statistics, also if the script was shown t
 
 import warnings
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
+from functools import cache
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _BatchNorm
 from torch.nn.modules.instancenorm import _InstanceNorm
+from torch.optim.optimizer import Optimizer, register_optimizer_step_pre_hook
+from torch.optim.swa_utils import AveragedModel
 
 from p2pfl.learning.loading.weights import unwrapped
 from p2pfl.learning.tensors.raw_tensor import RawTensor
 from p2pfl.learning.tensors.raw_torch import raw_of, tensor_of
 from p2pfl.learning.tensors.subclasses import plain_state
-from p2pfl.script.model.modules import Modules, parts_of
+from p2pfl.script.model.modules import Modules
 
 _STATISTICS = ("running_mean", "running_var")
 _SCRIPTED = ("BatchNorm1d", "BatchNorm2d", "BatchNorm3d")
+_USUAL_MOMENTUM = 0.1
+"""A layer that TorchScript has traced or loaded does not tell its own."""
 _Values = dict[str, Tensor]
 
 
@@ -42,8 +47,11 @@ class NormLayers:
 
     def __init__(self, model: nn.Module, key_of_name: Mapping[str, str]) -> None:
         self._key_of_name = key_of_name
+        self._stepped: set[int] = set()
+        """The `id` of each parameter that an optimizer has trained."""
         self.look_at(model)
-        self.names = list(self._paths)
+        self.names = [name for name in self._paths if name in self._layers or name in self._twins]
+        self._paths = {name: self._paths[name] for name in self.names}
         self._key_of_name = {name: key_of_name[name] for name in self.names}
         self.initial_shares: dict[str, float] = {}
         self._average: _Values = {}
@@ -56,6 +64,9 @@ class NormLayers:
         self._watched: set[int] = set()
         self._uncounted: set[int] = set()
         self._hook = _GlobalHook(self._before_forward)
+        self._awaits_step: set[int] = set()
+        """The `id` of each parameter that has had no step in this round."""
+        self._has_trained = False
         self._shows_own = False
 
     @property
@@ -78,8 +89,8 @@ class NormLayers:
                 names[path] = name
                 if _is_norm(layer := modules.get(owner)):
                     self._layers[name] = layer
-        self._twins = _twins_in(model, names)
-        self._paths = {name: path for path, name in names.items() if name in self._layers or name in self._twins}
+        self._twins = _twins_in(root, names, self._stepped)
+        self._paths = {name: path for path, name in names.items()}
 
     def take_average(self) -> dict[str, RawTensor]:
         """Note that the model has been loaded, and return its statistics."""
@@ -103,7 +114,7 @@ class NormLayers:
     def show_own(self) -> None:
         """Put the site's statistics into the model."""
         self._write(self._own)
-        self._shows_own = True
+        self._shows_own = self.has_own
 
     def show_average(self) -> None:
         """Make the model what it would be without `show_own`, also if layers have run in training mode since."""
@@ -114,40 +125,71 @@ class NormLayers:
         left = self._left()
         unchanged = {name for name in self.names if torch.equal(present[name], self._own[name])}
         left |= dict.fromkeys(unchanged, 1.0)
-        self._write({name: _rebased(name, present[name], left[name], self._own, self._average) for name in self.names})
+        plain = {name: _rebased(name, present[name], left[name], self._own, self._average) for name in self.names}
+        for name, twin in self._emas(present, self._own, left).items():
+            # Its decay is unknown, so what it holds of the own statistics cannot be taken out.
+            plain[name] = plain[twin] if torch.equal(present[name], present[twin]) else self._average[name]
+        self._write(plain)
 
     @contextmanager
     def round(self) -> Iterator[None]:
-        """Follow a round's training, whose first forward pass gets the averaged statistics back."""
+        """Follow a round's training, whose first forward pass or step gets the averaged statistics back."""
         self._watched = set(map(id, self._model.modules()))
         self._uncounted = {id(layer) for layer in self._layers.values() if isinstance(layer, _InstanceNorm)}
         if self._shows_own or self._uncounted:
             self._hook.add()
+        self._awaits_step = set(map(id, self._model.parameters()))
+        self._has_trained = False
+        writes = sum(map(_writes_to, self._model.parameters()))
+        _before_steps().add(self._before_step)
         try:
             yield
         finally:
+            _before_steps().remove(self._before_step)
             self._hook.remove()
-        self.show_average()  # A compiled function or a CUDA graph calls no hook.
+        self._has_trained |= writes != sum(map(_writes_to, self._model.parameters()))
+        self.show_average()  # A CUDA graph calls no hook at all.
 
     def own_after_round(self) -> dict[str, RawTensor] | None:
-        """Return the site's statistics after `round`; None if training has diverged."""
+        """Return the site's statistics after `round`; None if it has not trained at all, or has diverged."""
         buffers = self._buffers()
         trained = _copied(buffers)
+        if not self._has_trained and all(torch.equal(trained[name], self._average[name]) for name in self.names):
+            return None
         left = self._left()
         own = {name: _rebased(name, trained[name], left[name], self._average, self._own) for name in self.names}
-        for name in self._layers:
+        emas = self._emas(trained, self._average, left)
+        for name, layer in self._layers.items():
             if not torch.equal(trained[name], self._average[name]):
                 self.initial_shares[name] = self.initial_shares.get(name, 1.0) * left[name]
-        for name, twin in self._twins.items():
-            # An EMA of the statistics forgets the average too slowly. A teacher's stay, or come from its own passes.
-            has_passes = left[name] > 0 and self._layers[name].training
-            is_ema = not has_passes and not torch.equal(trained[name], self._average[name])
-            if is_ema and twin in own and own[twin].shape == own[name].shape:
-                own[name] = own[twin]
+            elif layer.training and not left[name]:  # This round has skipped it, as stochastic depth does.
+                own[name] = self._own[name]
+        own |= {name: own[twin] for name, twin in emas.items()}  # An EMA forgets the average too slowly.
         own = {name: own[name].to(buffer.dtype) for name, buffer in buffers.items()}
         if not all(each.isfinite().all() for each in own.values()):
             return None
         return {name: raw_of(each) for name, each in own.items()}
+
+    def _emas(self, present: _Values, start: _Values, left: Mapping[str, float]) -> dict[str, str]:
+        """Return the twins that follow another layer. A teacher's statistics stay, or come from its own passes."""
+        entries = unwrapped(self._model)._modules
+        emas = {}
+        for name, twin in self._twins.items():
+            entry = entries[_entry(self._paths[name])]
+            # An EMA may also average or copy the count of batches. Within one module, `eval` is no sign of that.
+            is_at_rest = isinstance(self._model, Modules) and not getattr(self._layers.get(name), "training", False)
+            follows = not left[name] or is_at_rest or (isinstance(entry, AveragedModel) and entry.use_buffers)
+            if follows and present[twin].shape == present[name].shape and not torch.equal(present[name], start[name]):
+                emas[name] = twin
+        return emas
+
+    def _before_step(self, optimizer: Optimizer) -> None:
+        held = (id(each) for group in optimizer.param_groups for each in group["params"])
+        if self._awaits_step and (stepped := self._awaits_step.intersection(held)):
+            self._awaits_step -= stepped
+            self._stepped |= stepped
+            self._has_trained = True
+            self.show_average()  # A compiled model calls no forward hook, and an EMA follows its statistics next.
 
     def _before_forward(self, module: nn.Module, _: object) -> None:
         if torch.compiler.is_compiling() or not module.training or id(module) not in self._watched:
@@ -163,8 +205,8 @@ class NormLayers:
         """Return the share of the loaded value in each statistic. It is 0 without passes, as in `eval` mode."""
         left = dict.fromkeys(self.names, 0.0)
         for name, count in self._present_counts().items():
-            before = self._counts[name]
-            momentum = self._layers[name].momentum
+            before = self._counts.get(name, count)
+            momentum = getattr(self._layers[name], "momentum", _USUAL_MOMENTUM)
             if count > before:
                 # With `momentum=None`, batch norm takes the mean over all batches so far.
                 left[name] = before / count if momentum is None else (1 - momentum) ** (count - before)
@@ -215,6 +257,20 @@ class _GlobalHook:
         self._handle.remove()
 
 
+@cache
+def _before_steps() -> set[Callable[[Optimizer], None]]:
+    """Return the functions to call before any optimizer's step. The hook stays, as another thread may be in a step."""
+    functions: set[Callable[[Optimizer], None]] = set()
+
+    def call(optimizer: Optimizer, *_: object) -> None:
+        if not torch.compiler.is_compiling():
+            for function in tuple(functions):
+                function(optimizer)
+
+    register_optimizer_step_pre_hook(call)
+    return functions
+
+
 def _writes_to(tensor: Tensor) -> int:
     return 0 if tensor.is_inference() else tensor._version
 
@@ -223,12 +279,12 @@ def _is_norm(layer: nn.Module | None) -> bool:
     return isinstance(layer, _BatchNorm | _InstanceNorm) or getattr(layer, "original_name", None) in _SCRIPTED
 
 
-def _twins_in(model: nn.Module, name_of_path: Mapping[str, str]) -> dict[str, str]:
-    """Return, for each statistic of a frozen entry of `model=`, such as an EMA, that of the trained one."""
-    if not isinstance(model, Modules):
-        return {}
-    parts = dict(zip(model._modules, parts_of(model), strict=False))
-    trained = {key for key, part in parts.items() if any(each.requires_grad for each in part.parameters())}
+def _twins_in(root: nn.Module, name_of_path: Mapping[str, str], stepped: Collection[int]) -> dict[str, str]:
+    """Return, for each statistic of a child that is not trained, such as an EMA, that of a trained one."""
+    parameters = {path: each for path, each in root.named_parameters(remove_duplicate=False) if each.requires_grad}
+    trained = {_entry(path) for path, each in parameters.items() if id(each) in stepped}
+    # Many an EMA leaves `requires_grad` on, so that decides only if no optimizer is known.
+    trained = trained or set(map(_entry, parameters))
     of_trained = {path.partition(".")[2]: name for path, name in name_of_path.items() if _entry(path) in trained}
     twins = {}
     for path, name in name_of_path.items():
