@@ -117,7 +117,7 @@ class OwnStatistics:
         self._show()  # Last, since `evaluate=` may be where the script saves.
         metrics = dict(evaluation.evaluate(replace(request, shares=False), stage).metrics)
         if shares_loss and "loss" in plain.metrics:
-            metrics["loss"] = plain.metrics["loss"]
+            return replace(plain, metrics=metrics | {"loss": plain.metrics["loss"]}, own_loss=metrics.get("loss"))
         return replace(plain, metrics=metrics)
 
     def tell_trial(self, evaluation: Evaluation, load: Load, result: Mapping[str, RawTensor]) -> None:

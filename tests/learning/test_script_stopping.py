@@ -11,7 +11,7 @@ from p2pfl.core.terms import AveragingTerms, TrainingTerms
 from p2pfl.learning.loop_task import LoopData, ScriptLoop
 from p2pfl.learning.task import Data
 from p2pfl.learning.trainers.make_trainer import make_trainer
-from p2pfl.learning.trainers.script_stopping import MeanLossCurve
+from p2pfl.learning.trainers.script_stopping import OWN_LOSS, MeanLossCurve
 
 ROUNDS = 16
 
@@ -76,6 +76,16 @@ def test_all_end_with_the_model_of_the_lowest_mean_loss(leaves_after, restart_in
     assert losses[5] == pytest.approx((1.04 + 1.01 + 1.09) / 3)
     assert [script.rounds for script in scripts] == [list(range(8))] * 3
     assert scripts[1].evaluations == 8 + 1
+
+
+def test_a_member_judges_by_the_loss_with_its_own_statistics_and_shares_the_plain_one():
+    class WithOwn(Counting):
+        def evaluate(self, model):
+            return super().evaluate(model) | {OWN_LOSS: 0.25}
+
+    weight, losses = federate([WithOwn(best_at(3)) for _ in range(3)])
+    assert (weight, losses[3]) == (3, pytest.approx(1))
+    assert trainer_of(WithOwn(best_at(3))).evaluate(np.zeros(1, np.float32)) == {"loss": 0.25, "accuracy": 0.5}
 
 
 def test_without_patience_no_loss_is_sent():

@@ -2,6 +2,7 @@
 
 import socket
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -12,9 +13,11 @@ from p2pfl.core.algorithm_traits import TRAITS
 from p2pfl.learning.starting_point import start_from
 from p2pfl.learning.tasks.script import Script
 from p2pfl.learning.tensors.raw_tensor import RawTensor
+from p2pfl.learning.trainers.script_stopping import OWN_LOSS
 from p2pfl.node.jobs.training.script.channel import Channel
 from p2pfl.node.jobs.training.script.messages import (
     Evaluate,
+    Evaluated,
     Train,
     TrainAnswer,
     packed,
@@ -61,6 +64,16 @@ def test_after_a_missed_average_an_outer_step_gives_no_global_model(tmp_path, al
         note_start(SimpleNamespace(steps=steps), round, is_global=True, mixed=mixed, traits=TRAITS[algorithm])
         told.append(steps.starts_global)
     assert told == [True] * 3 + after
+
+
+def test_the_loss_with_own_statistics_reaches_the_trainer(tmp_path):
+    p2pfl.save_model(torch.nn.Linear(1, 1), tmp_path / "start")
+    task = Script()
+    start_from(task, tmp_path / "start")
+    sender, receiver = map(Channel, socket.socketpair())
+    sender.send(packed(Evaluated({"loss": 2.0}, own_loss=0.5)))
+    link = Mock(needs_constants=False, ask=lambda _, kind: unpacked(kind, receiver.receive()))
+    assert ScriptSteps(task, link, 1).evaluate(np.zeros(2, np.float32)) == {"loss": 2, OWN_LOSS: 0.5}
 
 
 def test_closing_ends_the_connection_although_a_worker_holds_the_socket():

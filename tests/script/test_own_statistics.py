@@ -420,7 +420,7 @@ def test_all_ranks_get_the_statistics_of_the_first(tmp_path):
     [
         (False, {}, Evaluated({"loss": 7, "dice": 7})),
         (True, {}, Evaluated({"loss": 7, "dice": 7}, values={"loss": 0})),
-        (False, {"patience": 2}, Evaluated({"loss": 0, "dice": 7})),
+        (False, {"patience": 2}, Evaluated({"loss": 0, "dice": 7}, own_loss=7)),
     ],
 )
 def test_what_others_get_of_an_evaluation_is_measured_with_the_average(shares, training, expected):

@@ -16,6 +16,8 @@ from p2pfl.learning.trainers.shared_losses import OUTDATED_LOSS
 from p2pfl.learning.trainers.stopping_trainer import StoppingTrainer
 from p2pfl.learning.vector import Vector
 
+OWN_LOSS = ".own_loss"
+"""Among the steps' metrics: the loss with the site's own statistics of batch norm. It never enters the vector."""
 MARGIN = 0.2
 """The share by which a mean loss must exceed another to justify a veto. A guess: one mean has no standard error."""
 
@@ -72,6 +74,13 @@ class ScriptStoppingTrainer(StoppingTrainer):
 
     _task: ScriptLoop
 
+    def evaluate(self, vector: Vector) -> dict[str, float]:
+        """Return the metrics of the model as this member deploys it, by which its peer may reject an average."""
+        metrics = super().evaluate(vector)
+        if OWN_LOSS in metrics:
+            metrics["loss"] = metrics.pop(OWN_LOSS)
+        return metrics
+
     def _new_curve(self) -> MeanLossCurve:
         return MeanLossCurve(self._stopping.patience)
 
@@ -94,7 +103,7 @@ class ScriptStoppingTrainer(StoppingTrainer):
         return metrics
 
     def _loss(self, model: Vector) -> float:
-        while not (metrics := self.evaluate(model)):
+        while not (metrics := super().evaluate(model)):
             self._task.wait_for_script()
         return metrics["loss"]
 

@@ -137,12 +137,14 @@ class Evaluated:
         shared: describes the metrics that are shared; in a trial also those that could be.
         values: what is summed for them; see `p2pfl.node.jobs.training.script.values.summed_for`.
         withheld: why this member has nothing to share. The reason is not for other members.
+        own_loss: that with the site's own statistics of batch norm, if early stopping shares the plain `loss`.
     """
 
     metrics: dict[str, float]
     shared: dict[str, SharedMetric] = field(default_factory=dict)
     values: Values = field(default_factory=dict, repr=False)
     withheld: Annotated[str, Field(max_length=2000)] = ""
+    own_loss: float | None = None
 
 
 @dataclass

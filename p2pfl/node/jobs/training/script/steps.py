@@ -26,6 +26,7 @@ from p2pfl.learning.tensors.pieces import checksum
 from p2pfl.learning.tensors.raw_tensor import RawTensor
 from p2pfl.learning.tensors.raw_torch import raw_of, tensor_of
 from p2pfl.learning.tensors.tensor_codec import encode
+from p2pfl.learning.trainers.script_stopping import OWN_LOSS
 from p2pfl.learning.trainers.trainer import Trainer
 from p2pfl.learning.vector import Vector, layout
 from p2pfl.node.disk.kept_file import KeptFile
@@ -173,12 +174,12 @@ class ScriptSteps(LocalSteps):
         if self._evaluated is not None and self._evaluated[0] == _hash_of(vector):
             return self._evaluated[1]
         answer = self._evaluate(vector, self.after_rounds, shares=False)
-        return {} if answer is None else answer.metrics
+        return {} if answer is None else _for_trainer(answer)
 
     def shared_values(self, vector: Vector, after_rounds: int) -> Evaluated | None:
         """Return a model's metrics with the values that the job lists, unless they are withheld; None if no script."""
         answer = self._evaluate(vector, after_rounds, shares=True)
-        self._evaluated = None if answer is None else (_hash_of(vector), answer.metrics)
+        self._evaluated = None if answer is None else (_hash_of(vector), _for_trainer(answer))
         return answer
 
     def pooled(self, totals: Values, after_rounds: int) -> Values | None:
@@ -290,6 +291,10 @@ class ScriptSteps(LocalSteps):
             if name in self._saved or not torch.equal(tensor, value.to(tensor.dtype)):
                 self._saved.add(name)
                 tensor.data = value.to(tensor.dtype, copy=True)
+
+
+def _for_trainer(answer: Evaluated) -> dict[str, float]:
+    return answer.metrics if answer.own_loss is None else answer.metrics | {OWN_LOSS: answer.own_loss}
 
 
 def _hash_of(vector: Vector) -> bytes:
