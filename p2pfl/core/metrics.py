@@ -16,9 +16,11 @@ _IN_CHARTERS: Mapping[Mode, str] = {
 """Never change these words: a signed charter without `monitor_mode` takes its direction from them, in each release."""
 _USUAL: Mapping[Mode, str] = {
     "min": rf"{_IN_CHARTERS['min']}|\w*(loss(es)?|errors?|entropy|perplexity|distances?|residuals?)\d*|"
-    r"(err|mse|mae)\d+|rmsle|smape|divergence|hausdorff|hd95|consensus|backdoor",
+    r"(err|mse|mae)\d+|ce|rmsle|smape|divergence|hausdorff|hd95|consensus|backdoor",
     "max": rf"{_IN_CHARTERS['max']}|\w*(accuracy|precision|recall|bleu|rouge)\w*|(acc|auc|map|ap|m?iou|dice)\d+|reward",
 }
+_ABOUT_A_METRIC = frozenset(("std", "stdev", "stderr", "sd", "sem", "ci", "threshold", "scale", "weight"))
+"""With such a word, as in `dice_std`, a name does not mean the metric itself."""
 
 
 def words_of(name: str) -> set[str]:
@@ -34,6 +36,8 @@ def usual_mode(name: str, *, in_charter: bool = False) -> Mode | None:
     """
     words = words_of(name)
     if words & {"neg", "negative", "minus", "gap", "drop"} or name.startswith(("-", "1-")):
+        return None
+    if not in_charter and words & _ABOUT_A_METRIC:
         return None
     if "loss" in words:  # as in dice_loss
         return "min"

@@ -47,6 +47,11 @@ def test_a_score_that_collapses_is_named_although_the_main_one_holds():
     assert judged({"acc": 0.95, "recall": 0.9}, {"acc": 0.95, "recall": 0.1}, 400).metric == "recall"
 
 
+@pytest.mark.parametrize("other", ["dice_std", "acc_stderr", "best_f1_threshold", "dice_ce"])
+def test_a_spread_or_a_threshold_that_falls_is_no_loss(other):
+    assert judged({"dice": 0.6, other: 0.4}, {"dice": 0.9, other: 0.05}, 2000).outcome == "gains"
+
+
 def test_an_unknown_direction_gives_no_verdict_unless_the_job_names_it():
     assert judged({"score": 1}, {"score": 9}, 400) is None
     modes = modes_of(["acc", "score"], "score", "min")
