@@ -6,7 +6,12 @@ from safetensors.torch import load_file
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.learning.tensors.raw_torch import raw_of, tensor_of
-from p2pfl.node.disk.own_statistics import OWN_STATISTICS_OF, OwnStatisticsFiles, misjudged_average
+from p2pfl.node.disk.own_statistics import (
+    OWN_STATISTICS_OF,
+    OwnStatisticsFiles,
+    misjudged_average,
+    warning_about_plain_model,
+)
 from p2pfl.report.trained_model import TrainedModel
 
 NOT_WITH_DP = "--own-statistics does not work with differential privacy, because those have no noise; leave it out"
@@ -47,9 +52,10 @@ def with_own_statistics(trained: TrainedModel, *, is_last: bool) -> TrainedModel
 
 
 def own_statistics_lines(trained: TrainedModel) -> list[str]:
-    """Return what `export` says of a model from `with_own_statistics`; nothing for any other."""
+    """Return what `export` says of a model's statistics of batch norm."""
     if OWN_STATISTICS_OF not in trained.origin:
-        return []
+        warning = warning_about_plain_model(trained.peer.home.run_path)
+        return [f"warning: {warning}"] if warning else []
     if not (rounds := int(trained.origin["own_statistics_rounds"])):
         return ["warning: this member had not trained before that model, so its batch norm has no own statistics"]
     return [f"batch norm has this member's own statistics from round {rounds}, so keep the file at this site"]

@@ -26,6 +26,7 @@ from p2pfl.node.consortium.comparison_state import ComparisonState
 from p2pfl.node.consortium.job_objects import open_job
 from p2pfl.node.disk.data_digests import notes_on_change, warnings_on_starts
 from p2pfl.node.disk.local_baseline import read_baseline
+from p2pfl.node.disk.own_statistics import warning_about_plain_model
 from p2pfl.node.disk.run_files import MODEL_FILE, RUN_FOLDER
 from p2pfl.node.disk.shared_values import evaluations_in, final_evaluation
 from p2pfl.node.disk.start_file import add_constants
@@ -167,6 +168,7 @@ def of_training(job: JobHandle, own_job: OwnJob[Any]) -> Outcome:
         outcome.files[model.name] = model
         if own_job.charter.is_script:
             outcome.before_download = partial(add_constants, own_job.files / own_job.charter.model.file, model)
+            outcome.warnings += filter(None, [warning_about_plain_model(model.parent)])
         if own_job.charter.model.base:
             outcome.warnings.append("The model's file lacks the frozen base, which your script loads itself.")
     outcome.warnings += filter(None, (job.model_warning(), *read_warnings(own_job.folder / RUN_FOLDER)))

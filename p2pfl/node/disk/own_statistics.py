@@ -147,6 +147,16 @@ def note_script(run: Path, *, evaluates_own: bool) -> None:
         path.unlink(missing_ok=True)
 
 
+def warning_about_plain_model(run: Path) -> str:
+    """Return a warning for a file with the averaged statistics, if the member's figures are not those of that file."""
+    if not all((run / BATCH_NORM_FOLDER / name).exists() for name in (_EVALUATED, _LATEST)):
+        return ""
+    return (
+        "this member's figures are for its own statistics of batch norm, but this file has the averaged ones; "
+        "to deploy it here, export it with --own-statistics"
+    )
+
+
 def misjudged_average(run: Path, training: TrainingTerms) -> Path | None:
     """Return the file of the last average, if the member has rejected it without trying its own statistics.
 

@@ -76,6 +76,14 @@ def test_an_average_that_was_rejected_without_them_is_exported_with_a_warning(ba
     assert export("--own-statistics")[0] == [1, 10]
 
 
+def test_a_plain_export_warns_if_the_script_has_validated_another_model(banks, tmp_path, export):
+    run = finished_job(banks, tmp_path)
+    assert "has the averaged ones" not in export()[1]
+    note_script(run, evaluates_own=True)
+    assert "has the averaged ones" in export()[1]
+    assert "has the averaged ones" not in export("--own-statistics")[1]
+
+
 def test_such_a_file_as_a_start_is_warned_of(banks, tmp_path, export, p2pfl):
     finished_job(banks, tmp_path)
     for options, warns in (((), False), (("--own-statistics",), True)):
