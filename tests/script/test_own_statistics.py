@@ -289,14 +289,12 @@ class Frozen(nn.Module):
         return nn.functional.batch_norm(inputs, self.running_mean, self.running_var, self.weight, self.bias)
 
 
-def reloaded(norm):
-    file = io.BytesIO()
-    torch.jit.save(torch.jit.script(norm), file)
-    return torch.jit.load(io.BytesIO(file.getvalue()))
+def traced(norm):
+    return torch.jit.trace(norm, BATCHES[0], check_trace=False)
 
 
-@pytest.mark.filterwarnings("ignore::DeprecationWarning")
-@pytest.mark.parametrize("convert", [Frozen, reloaded])
+@pytest.mark.filterwarnings("ignore::DeprecationWarning", "ignore::torch.jit.TracerWarning")
+@pytest.mark.parametrize("convert", [Frozen, traced])
 def test_a_script_without_the_argument_may_have_layers_of_other_kinds(convert):
     def work(model):
         if isinstance(model[0], nn.BatchNorm1d):

@@ -29,7 +29,7 @@ from p2pfl.script.model.modules import Modules
 _STATISTICS = ("running_mean", "running_var")
 _SCRIPTED = ("BatchNorm1d", "BatchNorm2d", "BatchNorm3d")
 _USUAL_MOMENTUM = 0.1
-"""A layer that TorchScript has traced or loaded does not tell its own."""
+"""A layer that TorchScript has traced does not tell its own."""
 _Values = dict[str, Tensor]
 
 
