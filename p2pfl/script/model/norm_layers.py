@@ -51,7 +51,7 @@ class NormLayers:
         """The `id` of each parameter that an optimizer has trained."""
         self.look_at(model)
         self.names = [name for name in self._paths if name in self._layers or name in self._twins]
-        self._paths = {name: self._paths[name] for name in self.names}
+        self._paths: dict[str, str] = {name: self._paths[name] for name in self.names}
         self._key_of_name = {name: key_of_name[name] for name in self.names}
         self.initial_shares: dict[str, float] = {}
         self._average: _Values = {}
