@@ -212,7 +212,8 @@ def test_weighted_sites_stop_at_the_model_that_is_best_over_all_examples():
     assert result["shared"]["mse"]["last"] == pytest.approx(29.5 - 4.9**2, rel=1e-3)
     of_site = {row: metrics["mse"]["last"] for row, metrics in result["sites"]["n"].items()}
     assert of_site == {"local-only": 0, "federated": pytest.approx(3.9**2, rel=1e-3)}
-    assert not result["warnings"]
+    (warning,) = result["warnings"]
+    assert warning.startswith("n: the model is worse than the initial one; this member's held-out mse went from 1 to")
 
 
 def test_sites_on_a_ring_pool_their_statistics():
