@@ -16,8 +16,9 @@ from p2pfl import save_model
 from p2pfl.core.charter import ConsortiumCharter
 from p2pfl.node.disk import home
 from p2pfl.node.disk.tracefile import TRACE_FILE
-from tests.combinations.problem import START, make_model
+from tests.combinations.problem import START, frame_of, make_imputer, make_model
 from tests.living import Living, make_consortium
+from tests.script.inputs.sites import list_for
 
 PROPOSER, CARELESS, UNLUCKY = "site-0", "site-1", "site-2"
 """Only the second saves in the row's way, so that each row also has correct scripts. The third has the row's event."""
@@ -52,6 +53,8 @@ def consortium_for(row, folder):
         model = make_model(has_base="large" in row, has_norm="own-statistics" in row)
         model.weight.data, model.bias.data = torch.tensor(START[:, :-1]), torch.tensor(START[:, -1])
         save_model(model, folder / "start.safetensors")
+        if "fit" in row:
+            (folder / "inputs.json").write_bytes(list_for(make_imputer(), frame_of(0)).content())
         options = [f"--set={setting}" for setting in row.settings]
         yield folders, ["propose", PROPOSER, "--start=start.safetensors", f"--rounds={row.rounds}", *options]
 

@@ -4,7 +4,9 @@ The model is a softmax regression, [CLASSES, FEATURES + 1] with the bias in the 
 """
 
 import numpy as np
+import pandas as pd
 import torch
+from sklearn.impute import SimpleImputer
 
 CLASSES, FEATURES = 6, 24
 ROWS = (200, 330, 240, 400, 220, 290)
@@ -30,6 +32,16 @@ def rows_of(site, *, held_out=False):
     labels = np.where(draw.random(count) < 0.9, site, draw.integers(CLASSES, size=count))
     inputs = 1.3 * np.eye(CLASSES, FEATURES)[labels] + draw.normal(0, 0.2, (count, FEATURES))
     return inputs.astype(np.float32), labels
+
+
+def frame_of(site):
+    """Return a site's inputs as its file would have them. Only the first site's columns are in the model's order."""
+    frame = pd.DataFrame(rows_of(site)[0]).add_prefix("x")
+    return frame[np.roll(frame.columns, site)]
+
+
+def make_imputer():
+    return SimpleImputer(strategy="constant")
 
 
 def _probabilities(model, inputs):

@@ -22,7 +22,7 @@ from tests.combinations.values import VALUES
 MAIN = [
     Row.of(*names.split())
     for names in (
-        "ring adam large restart",
+        "ring adam large fit restart",
         "group fedavgm adam weighted epochs unguarded missed",
         "group diloco patience large by-number own-statistics reboot",
         "forwarded personal weighted monitor while missed",

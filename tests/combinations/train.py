@@ -11,10 +11,13 @@ from safetensors.numpy import load_file
 from torch.nn.functional import cross_entropy
 
 import p2pfl
-from tests.combinations.problem import ADAM, MOMENTUM, RATE, make_model, metrics_of, rows_of
+from tests.combinations.problem import ADAM, MOMENTUM, RATE, frame_of, make_imputer, make_model, metrics_of, rows_of
 
 site, loop, saving = int(sys.argv[1]), sys.argv[2], sys.argv[3]
 inputs, labels = map(torch.from_numpy, rows_of(site))
+if Path("../inputs.json").exists():
+    frame = frame_of(site)
+    inputs = torch.tensor(p2pfl.fit(make_imputer(), frame).transform(frame))
 start = load_file("../start.safetensors")
 is_large, has_norm = "base" in start, "norm.running_mean" in start
 model = make_model(has_base=is_large, has_norm=has_norm)

@@ -48,6 +48,7 @@ VALUES = {
         "member-dp": value(f"privacy.noise={NOISE}", "privacy.epsilon=128", f"training.clip_norm={CLIP_NORM}"),
     },
     "size": {"small": value(), "large": value("base_by_hash=true")},  # also with a state in `keep` that gets a file
+    "inputs": {"arrays": value(), "fit": value("inputs=inputs.json")},  # It sums nothing, so it also suits DP.
     # The rest is not in a proposal. `train.py` has the loops and the ways to save, and `job.py` has the events.
     "loop": {"step": value(), "epochs": value(), "no-step": value(), "while": value(), "parts": value()},
     "saving": {"careful": value(), "unguarded": value(), "by-number": value()},
