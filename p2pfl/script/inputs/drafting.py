@@ -23,6 +23,7 @@ from p2pfl.core.inputs import (
 from p2pfl.script.inputs.selection import selected_columns
 from p2pfl.script.inputs.steps import CALLER, Branch, Layout, refused
 from p2pfl.script.inputs.table import Counted, Table, center_and_spread, features_of
+from p2pfl.script.mistakes.local_inputs import held_objects
 from p2pfl.script.warning import Mistake, some, warn
 
 _MANY_VALUES = 20
@@ -79,6 +80,7 @@ def _feature(table: Table, name: str, branch: Branch, written: Sequence[Any] | N
     if written is not None:
         known = [each.item() if isinstance(each, np.generic) else each for each in written if not pd.isna(each)]
         values |= {"categories": _listable(name, known), "is_written": True, "has_missing": len(known) < len(written)}
+        _check_written(table, name, branch, known)
     elif branch.needs_categories:
         values["categories"] = _categories(name, table.counted(name, branch.marker), branch)
     encodes_missing = branch.encoder and not branch.is_label and branch.strategy != "most_frequent"
@@ -112,28 +114,62 @@ def _categories(name: str, counted: Counted, branch: Branch) -> tuple[Any, ...]:
     if branch.encoder is None:
         how = "impute it with another strategy"
     counts = counted.values
-    rare = [value for value, count in counts.items() if count < FEW_ROWS]
-    if _is_id(name, counts, rare):
-        raise refused(
-            f"column {name!r} has {len(counts):,} values in {sum(counts.values()):,} rows, like an id, and all whom "
-            f"you invite would see them; leave it out, or {how}"
-        )
+    _verify_no_id(name, counts)
     kept = [value for value, count in counts.items() if count >= FEW_ROWS or not branch.tolerates_unknown]
     if not kept:
         raise refused(f"no value of column {name!r} has {FEW_ROWS} rows in the trial; leave it out, or {how}")
     categories = tuple(sorted(_listable(name, kept)))
-    if rare and not branch.tolerates_unknown:
+    if not branch.tolerates_unknown:
         advice = how if branch.is_label else f"{how}, or let handle_unknown tolerate others, which leaves them out"
-        warn(_RARE_LISTED.format(values=some([repr(each) for each in sorted(rare)]), column=name, advice=advice))
+        _warn_of_rare(name, counts, advice)
     return categories
 
 
-def _is_id(name: str, counts: dict[Any, int], rare: Sequence[Any]) -> bool:
+def _check_written(table: Table, name: str, branch: Branch, written: Sequence[Any]) -> None:
+    """Check a written list like the rows' own values if they have half of it, since `unique()` may have made it."""
+    if all(isinstance(each, int) for each in written) and max(written) - min(written) < len(written):
+        return  # A range shows no row's value.
+    listed = set(written)
+    if branch.is_label:
+        name, counts = _held_labels(listed) or (name, {})
+    else:
+        counts = {value: count for value, count in table.counted(name, branch.marker).values.items() if value in listed}
+    if 2 * len(counts) >= len(listed):
+        _verify_no_id(name, counts)
+        _warn_of_rare(name, counts, "if the script takes its list from your rows, write a public one instead")
+
+
+def _held_labels(classes: set[Any]) -> tuple[str, dict[Any, int]] | None:
+    """Return the name and counts of the script's longest column of these classes. `fit` has got only their list."""
+    found = []
+    for _, held in held_objects():
+        if issubclass(type(held), pd.Series | pd.DataFrame):
+            for name, column in pd.DataFrame(held).items():
+                # The first rows spare most columns the full test.
+                if all(each.dropna().isin(classes).all() for each in (column.iloc[:FEW_ROWS], column)):
+                    found.append((str(name), {value: rows for value, rows in column.value_counts().items() if rows}))
+    return max(found, key=lambda each: (sum(each[1].values()), len(each[1])), default=None)
+
+
+def _verify_no_id(name: str, counts: dict[Any, int]) -> None:
+    if _is_id(name, counts):
+        raise refused(
+            f"column {name!r} has {len(counts):,} values in {sum(counts.values()):,} rows, like an id, and all whom "
+            "you invite would see them; leave it out, or encode it by a public list without p2pfl.fit"
+        )
+
+
+def _warn_of_rare(name: str, counts: dict[Any, int], advice: str) -> None:
+    if rare := sorted(value for value, count in counts.items() if count < FEW_ROWS):
+        warn(_RARE_LISTED.format(values=some([repr(each) for each in rare]), column=name, advice=advice))
+
+
+def _is_id(name: str, counts: dict[Any, int]) -> bool:
     rows = sum(counts.values())
     if len(counts) < _MANY_VALUES:
         return len(counts) >= FEW_ROWS and len(counts) > rows / 2
     words = re.sub(r"(?<=[a-z])(?=[A-Z])", " ", name).lower()
-    return sum(counts[value] for value in rare) > rows / 2 or _ID_NAME.search(words) is not None
+    return sum(count for count in counts.values() if count < FEW_ROWS) > rows / 2 or _ID_NAME.search(words) is not None
 
 
 def _listable(name: str, values: Sequence[Any]) -> tuple[Any, ...]:

@@ -1,4 +1,4 @@
-"""Fits a transformer by the job's list and the totals, and sets only attributes that scikit-learn documents.
+"""Fits a transformer by the job's list and the totals, through attributes that scikit-learn documents.
 
 Each step is fitted on a few made-up rows, which fix its structure, and then gets the pooled statistics. The member's
 own rows only show whether a step gets a DataFrame or an array, and that the result can transform them.
@@ -6,10 +6,10 @@ own rows only show whether a step gets a DataFrame or an array, and that the res
 
 import math
 import warnings
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from numbers import Integral
-from operator import itemgetter
+from operator import itemgetter, methodcaller
 from typing import Any
 
 import numpy as np
@@ -17,12 +17,12 @@ import pandas as pd
 from scipy import sparse
 from scipy.special import ndtri
 from sklearn.base import clone
-from sklearn.pipeline import Pipeline
+from sklearn.pipeline import make_pipeline
 from sklearn.preprocessing import FunctionTransformer, MaxAbsScaler, RobustScaler, StandardScaler
 
 from p2pfl.core.inputs import Feature, ListedBranch, ListedTransformer
 from p2pfl.script.inputs.pooled import Estimate, Numbers
-from p2pfl.script.inputs.steps import CALLER, Branch, Layout, is_dropped
+from p2pfl.script.inputs.steps import CALLER, Branch, Layout, is_dropped, refused, steps_in
 from p2pfl.script.inputs.table import Table, naming_failure, through
 from p2pfl.script.inputs.tally import Tally
 from p2pfl.script.warning import Mistake
@@ -58,11 +58,8 @@ def fill_value(imputer: Any, features: Sequence[Feature]) -> Any:
 
 def fit_by_list(
     transformer: Any, listed: ListedTransformer, totals: Sequence[Tally], table: Table
-) -> tuple[Any, list[tuple[Feature, Mistake]]]:
-    """Fit the transformer in place, with the totals of each branch. Return it, and where it may be inexact.
-
-    A step or a pipeline takes columns only in their fitted order. For a table with another order or further columns,
-    the result is therefore a pipeline that selects them first.
+) -> list[tuple[Feature, Mistake]]:
+    """Fit the transformer in place, with the totals of each branch. Return where it may be inexact.
 
     Raises:
         InvalidConfig: scikit-learn refuses a parameter, or this member's rows.
@@ -72,15 +69,26 @@ def fit_by_list(
     with warnings.catch_warnings(action="ignore"):  # The script's own call of `transform` gives them.
         if layout.by_columns is not None:
             _fit_by_columns(layout, listed, totals, table, doubts)
-            return transformer, doubts
+            return doubts
         branch = Branch.of(transformer)
+        for step in branch.steps:  # An earlier fit may have called `_precede`.
+            vars(step).pop("transform", None)
         _fit_branch(branch, listed.branches[0], totals[0], table, doubts)
-    if branch.is_label or table.names == listed.columns:
-        return transformer, doubts
-    selection = FunctionTransformer(itemgetter(listed.columns), feature_names_out="one-to-one")
-    selection.fit(table.select(listed.columns, 1))
-    steps = transformer.steps if type(transformer) is Pipeline else [(type(transformer).__name__.lower(), transformer)]
-    return Pipeline([("listed columns", selection), *steps]), doubts
+    if not branch.is_label and table.names != listed.columns:  # A step takes columns only in their fitted order.
+        if (first := next(steps_in(transformer), None)) is None:
+            raise refused("the pipeline has no step that could put the columns in the job's order; add one")
+        _precede(first, itemgetter(listed.columns))
+    return doubts
+
+
+def _precede(step: Any, function: Callable[[Any], Any]) -> None:
+    """Have a fitted step's `transform` call a function first, which adapts this member's rows.
+
+    A pipeline around the step would hide its type and attributes, and only at this member, where no trial has run.
+    The replacement is made of scikit-learn and the standard library, so a saved copy needs no p2pfl.
+    """
+    transform = vars(step).get("transform") or partial(type(step).transform, step)
+    step.transform = make_pipeline(FunctionTransformer(function), FunctionTransformer(transform)).transform
 
 
 def _fit_by_columns(
@@ -171,6 +179,7 @@ def _fit_branch(
             errors = []
             if step is branch.imputer:
                 errors = _fit_imputer(step, features, columns, totals, names, doubts)
+                _accept_whole_numbers(step, rows)
             elif step is branch.scaler:
                 errors = _fit_scaler(step, columns, names)
             else:
@@ -193,7 +202,9 @@ def _fit_imputer(
     doubts: list[tuple[Feature, Mistake]],
 ) -> list[float]:
     """Fit it, and add its values and indicators to the `columns`. Return each one's error in deviations."""
-    dtype: type = object if _has_text(features) else float
+    # Fitted on objects, as truth values with gaps are, it also takes those without gaps.
+    is_boolean = all(isinstance((each.categories or (0,))[0], bool) for each in features)
+    dtype: type = object if is_boolean or _has_text(features) else float
     errors = []
     values: list[Any]
     if imputer.strategy == "constant":
@@ -221,6 +232,15 @@ def _fit_imputer(
             column.add(imputed, column.missing)
         columns += indicators
     return errors
+
+
+def _accept_whole_numbers(imputer: Any, rows: Any) -> None:
+    """Have it convert truth values or integers that it would refuse. With a single gap, they had another type."""
+    if all(dtype.kind in "biu" for dtype in pd.DataFrame(rows).dtypes):
+        try:
+            imputer.transform(rows)
+        except ValueError:
+            _precede(imputer, methodcaller("astype", float))
 
 
 def _modes(features: Sequence[Feature], counts: Any, doubts: list[tuple[Feature, Mistake]]) -> Iterator[Any]:

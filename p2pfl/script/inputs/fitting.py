@@ -1,6 +1,7 @@
 """One transformer on its way through a sum: checked against the job's list before, and fitted by the totals after."""
 
 import hashlib
+import sys
 from collections.abc import Callable, Sequence
 from dataclasses import asdict
 from typing import Any
@@ -16,15 +17,25 @@ from p2pfl.script.inputs.checks import check_branch, check_feature, unlisted_val
 from p2pfl.script.inputs.drafting import drafted
 from p2pfl.script.inputs.fitted import BLURRED, fit_by_list
 from p2pfl.script.inputs.grids import EXTREME_WORDS, HISTOGRAM
-from p2pfl.script.inputs.selection import lacking_column, selected_columns, withheld_columns, withheld_positions
+from p2pfl.script.inputs.selection import (
+    lacking_column,
+    moved_columns,
+    selected_columns,
+    withheld_columns,
+    withheld_positions,
+)
 from p2pfl.script.inputs.steps import Branch, Layout, refused
 from p2pfl.script.inputs.table import Table, features_of
 from p2pfl.script.inputs.tally import Tally, tally
 from p2pfl.script.inputs.uncovered import Uncovered
 from p2pfl.script.role import own_role
-from p2pfl.script.warning import Mistake, warn
+from p2pfl.script.warning import Mistake, some, warn
 
 _LIKE_THE_JOB = "use the script that the job was made for, or propose a job --like a trial of this one"
+_OTHER_ORDER = (
+    "p2pfl.fit: the output and attributes such as mean_ follow the job's columns ({columns}), not this file's; give "
+    "transform a DataFrame, and take names from feature_names_in_ or get_feature_names_out()\n"
+)
 _SIZES: dict[Part, int] = {"histogram": HISTOGRAM.size, "extremes": 2 * EXTREME_WORDS}
 
 
@@ -99,12 +110,14 @@ class Fitting:
         """
         self._listed = listed
         self._verify_columns()
+        if self._layout.by_columns is None and listed.width is None and self._table.names != listed.columns:
+            sys.stderr.write(_OTHER_ORDER.format(columns=some([repr(name) for name in listed.columns])))
         self._tallies = [
             {} if branch is None or not entry.columns else self._tally(branch, entry, tell)
             for branch, entry in zip(self._layout.branches, listed.branches, strict=True)
         ]
         # A fit on these rows alone shows now what would fail after the sum, which cannot be taken back.
-        _, doubts = fit_by_list(clone(self._transformer), listed, self._tallies, self._table)
+        doubts = fit_by_list(clone(self._transformer), listed, self._tallies, self._table)
         for feature, doubt in doubts:
             if doubt.kind == BLURRED.kind and feature in self._varying_only_here:
                 raise refused(
@@ -128,8 +141,8 @@ class Fitting:
                 used[part] = start + values.size
                 of_branch[part] = totals[f"{self.name}/{part}"][start : used[part]].reshape(values.shape)
             of_branches.append(of_branch)
-        transformer, doubts = fit_by_list(self._transformer, self._listed, of_branches, self._table)
-        return transformer, [doubt for _, doubt in doubts]
+        doubts = fit_by_list(self._transformer, self._listed, of_branches, self._table)
+        return self._transformer, [doubt for _, doubt in doubts]
 
     def _verify_columns(self) -> None:
         table = self._table
@@ -143,12 +156,15 @@ class Fitting:
             raise refused(f"the job lists {self._listed.width} columns without names, but got {given}; {_LIKE_THE_JOB}")
         # A proposer could otherwise have any column of the member's file summed.
         withheld = withheld_positions(self._layout, table).intersection(columns)
-        if withheld := withheld or withheld_columns(self._layout, table).intersection(columns):
+        withheld = withheld or withheld_columns(self._layout, table).intersection(columns)
+        moved = moved_columns(self._layout, self._listed, table)
+        if disputed := withheld or moved:
             for branch in self._listed.branches:  # A script may select by type, which a column of text has changed.
                 for feature in branch.features:
-                    if feature.kind == "number" and feature.name in withheld:
+                    if feature.kind == "number" and feature.name in disputed:
                         table.numbers(feature.name)
-            raise refused(f"the job lists column {min(withheld)!r}, which the script leaves out; {_LIKE_THE_JOB}")
+            use = "leaves out" if withheld else "gives to other steps"
+            raise refused(f"the job lists column {min(disputed)!r}, which the script {use}; {_LIKE_THE_JOB}")
         numbers = sum(
             len(branch.features) * _SIZES.get(part, 1) for branch in self._listed.branches for part in branch.summed
         )

@@ -7,6 +7,7 @@ import numpy as np
 import pandas as pd
 
 from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.inputs import ListedTransformer
 from p2pfl.script.inputs.steps import Layout, is_dropped, refused
 from p2pfl.script.inputs.table import Table, naming_failure
 
@@ -46,6 +47,21 @@ def withheld_positions(layout: Layout, table: Table) -> set[str]:
     if table.has_names or any(map(callable, selections)):
         return set()
     return set(table.names).difference(*selected_columns(layout, table))
+
+
+def moved_columns(layout: Layout, listed: ListedTransformer, table: Table) -> set[str]:
+    """Return the listed columns that the script names for other branches.
+
+    Empty ones are exempt: pandas reads them as numbers, which misleads a script that makes its lists by type.
+    """
+    if layout.by_columns is None:
+        return set()
+    moved: set[str] = set()
+    *branches, remainder = listed.branches
+    for (_, part, selection), branch in zip(layout.by_columns.transformers, branches, strict=True):
+        if not is_dropped(part) and (names := _names_in(selection)) is not None:
+            moved |= set(names).symmetric_difference(branch.columns) | set(names).intersection(remainder.columns)
+    return {name for name in moved.intersection(listed.columns) if pd.notna(table.column(name)).any()}
 
 
 def lacking_column(name: str, table: Table, others: list[str]) -> InvalidConfig:

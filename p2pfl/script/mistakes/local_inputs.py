@@ -64,11 +64,16 @@ def local_inputs(weights: Weights, charter: Charter, pooled: Sequence[Any]) -> M
     return mistake if mistake is None or charter.privacy is None else replace(mistake, advice=_ADVICE_UNDER_DP)
 
 
+def held_objects() -> Iterator[tuple[str, Any]]:
+    """Yield the script's variables and then what they hold, each with the name of its variable."""
+    return _held_objects(_scopes())
+
+
 def _finding(weights: Weights, pooled: Sequence[Any]) -> Mistake | None:
     width = _input_width(weights)
     table = None
     pooled_kinds = {type(part) for _, part in _held_objects([{"pooled": list(pooled)}])}
-    for name, value in _held_objects(_scopes()):
+    for name, value in held_objects():
         if type(value) not in pooled_kinds and _depends_on_rows(value):
             return OWN_TRANSFORMER.format(kind=type(value).__name__, name=name)
         if _chooses_features(value, width):

@@ -62,7 +62,7 @@ def fit(
 
     Returns:
         The transformer, fitted in place. It gives equal output at all members, and needs no p2pfl once it is saved.
-        If a step or a pipeline gets other columns or another order than the job's, a pipeline that selects them first.
+        Its output and attributes, such as `mean_`, follow the job's order of columns, whatever the order in `rows`.
 
     Raises:
         InvalidConfig: a step or a parameter cannot be fitted from one sum, the rows do not fit the job's list, the job

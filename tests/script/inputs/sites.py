@@ -53,13 +53,20 @@ def dense(output):
 
 
 def distance(fitted, transformer, tables):
-    """Return how far the output is from that of a fit on the pooled rows: the worst column's RMS, in deviations."""
+    """Return how far the output is from that of a fit on the pooled rows, in deviations.
+
+    That is the worst column's RMS or the worst row, whichever is more. An error of the scale grows with a row's
+    distance from the median, so beyond one deviation a row's error counts per deviation of that distance.
+    """
     rows = pooled(tables)
     ours, theirs = dense(fitted.transform(rows)), dense(clone(transformer).fit(rows).transform(rows))
     assert ours.shape == theirs.shape
     assert np.array_equal(np.isnan(ours), np.isnan(theirs))
     deviations = np.nanstd(theirs, axis=0)
-    return (np.sqrt(np.nanmean((ours - theirs) ** 2, axis=0)) / np.where(deviations > 1e-9, deviations, 1)).max()
+    deviations = np.where(deviations > 1e-9, deviations, 1)
+    from_median = np.abs(theirs - np.nanmedian(theirs, axis=0))
+    worst_row = np.nanmax(np.abs(ours - theirs) / np.maximum(deviations, from_median))
+    return max((np.sqrt(np.nanmean((ours - theirs) ** 2, axis=0)) / deviations).max(), worst_row)
 
 
 def patients(seed, rows=200, **columns):

@@ -73,6 +73,14 @@ EXACT = {
         of(["age"], SimpleImputer(strategy="constant", fill_value=-1), StandardScaler()),
         [with_gaps(A, "age"), B.astype({"age": int}), C],
     ),
+    "encoded truth values with gaps at one site": (
+        of(["smokes"], SimpleImputer(strategy="most_frequent"), OneHotEncoder()),
+        [with_gaps(A, "smokes"), B, C],
+    ),
+    "imputed truth values with gaps at a later site": (
+        of(["smokes"], SimpleImputer(strategy="constant", fill_value=False)),
+        [A, with_gaps(B, "smokes"), C],
+    ),
     "most frequent number": (
         of(["rooms"], SimpleImputer(strategy="most_frequent"), StandardScaler()),
         [with_gaps(each.assign(rooms=each.age // 30), "rooms") for each in PLAIN],
@@ -139,6 +147,35 @@ def test_all_members_get_the_fit_of_the_pooled_rows(case):
         in_first_order = table if isinstance(table, np.ndarray) else table[tables[0].columns]
         assert dense(fitted.transform(table)).tobytes() == dense(outcome.fitted[0].transform(in_first_order)).tobytes()
         assert b"p2pfl" not in pickle.dumps(fitted)
+
+
+@pytest.mark.parametrize("transformer", [StandardScaler(), make_pipeline(SimpleImputer(), StandardScaler())])
+def test_another_order_of_columns_gives_the_same_kind_of_object(transformer, capsys):
+    first, own = A[NUMBERS], B[["ward", *NUMBERS[::-1]]]
+    expected = clone(transformer).fit(pooled([first, own]))
+    given = clone(transformer)
+    fitted = fit_together(lambda table: given if table is own else clone(transformer), [first, own]).fitted[1]
+    assert fitted is given
+    assert capsys.readouterr().err.count("follow the job's columns ('age', 'weight', 'income')") == 1
+    for each in (fitted, pickle.loads(pickle.dumps(fitted))):  # noqa: S301
+        assert repr(each) == repr(expected)
+        scaler = each[1] if type(each) is Pipeline else each
+        assert scaler.mean_ == pytest.approx(pooled([first, own]).mean())
+        assert each.transform(own) == pytest.approx(expected.transform(B[NUMBERS]))
+        assert scaler.inverse_transform(each.transform(own)) == pytest.approx(B[NUMBERS].to_numpy())
+        with pytest.raises(IndexError):  # Nothing tells an array's order.
+            each.transform(own[NUMBERS[::-1]].to_numpy())
+    assert fit_together(lambda _: given, [A[["age"]]]).fitted[0].transform(A[["age"]]).shape == (200, 1)
+
+
+@pytest.mark.parametrize("wrapped", [clone, lambda imputer: of(["age", "weight"], imputer, StandardScaler())])
+def test_a_fraction_may_be_imputed_where_a_file_has_integers_without_gaps(wrapped):
+    transformer = wrapped(SimpleImputer(strategy="constant", fill_value=0.5)).set_output(transform="pandas")
+    tables = [with_gaps(A, "age")[["age", "weight"]], B[["weight", "age"]].astype(int)]
+    saved = pickle.dumps(fit_together(transformer, tables).fitted[1])
+    assert b"p2pfl" not in saved
+    expected = clone(transformer).fit(pooled(tables)).transform(tables[1][["age", "weight"]].astype(float))
+    pd.testing.assert_frame_equal(pickle.loads(saved).transform(tables[1]), expected)  # noqa: S301
 
 
 def test_names_and_frames_come_out_as_from_scikit_learn():

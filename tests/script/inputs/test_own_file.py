@@ -1,5 +1,7 @@
 """What a member reads about its own file, and what the list and the totals show of the rows."""
 
+import warnings
+
 import numpy as np
 import pytest
 from sklearn.compose import make_column_transformer
@@ -102,6 +104,24 @@ def test_a_list_cannot_have_an_array_s_column_summed_that_the_script_leaves_out(
         Fitting("inputs", make_column_transformer((StandardScaler(), [0])), rows).own_values(listed)
 
 
+def by_type(table):
+    numbers, others = list(table.select_dtypes("number")), list(table.select_dtypes(exclude="number"))
+    encoder = make_pipeline(SimpleImputer(strategy="most_frequent"), OneHotEncoder())
+    return make_column_transformer((RobustScaler(), numbers), (encoder, others))
+
+
+def test_a_list_cannot_move_a_named_column_to_other_steps():
+    (listed,) = list_for(by_type(A[["age", "weight"]].assign(ward=3)), A.assign(ward=3)).transformers
+    with pytest.raises(InvalidConfig, match="lists column 'ward', which the script gives to other steps"):
+        Fitting("inputs", by_type(B[["age", "weight", "ward"]]), B.assign(ward=3)).own_values(listed)
+
+
+def test_a_script_that_selects_by_type_may_have_an_empty_column_of_text():
+    first = A[["age", "ward"]]
+    own = first.assign(ward=np.nan)
+    assert fit_together(by_type, [first, own]).fitted[1].transform(own).shape == (200, 4)
+
+
 def test_a_list_cannot_have_several_histograms_of_one_column():
     rows = A[["weight"]].to_numpy()
     (listed,) = list_for(RobustScaler(), rows).transformers
@@ -149,6 +169,31 @@ def test_only_what_a_step_needs_is_summed(step, parts):
 def test_an_id_is_not_listed(name, values):
     with pytest.raises(InvalidConfig, match=f"'{name}' has .* like an id"):
         list_for(OneHotEncoder(), A.assign(**{name: values.astype(str)})[[name]])
+
+
+@pytest.mark.parametrize(
+    "listed",
+    [
+        lambda rows: list_for(OneHotEncoder(categories=[rows.who.unique()]), rows[["who"]]),
+        lambda rows: list_for(OneHotEncoder(categories=[rows.who.unique()]), rows[["who"]][:150]),
+        lambda rows: list_for(LabelEncoder(), list(rows.who.unique())),
+    ],
+    ids=["categories", "training split", "classes"],
+)
+def test_a_list_that_the_script_takes_from_its_rows_is_checked_like_them(listed):
+    with pytest.raises(InvalidConfig, match=r"'who' has .* like an id"):
+        listed(A.assign(who=[f"p{number}" for number in range(200)]))
+    with pytest.warns(ScriptWarning, match="fewer than 5 rows have 'rare' in column 'who'"):
+        listed(A.assign(who=["rare"] * 4 + [*A.ward[4:]]))
+
+
+def test_public_lists_are_neither_ids_nor_rare():
+    codes = [f"C{number}" for number in range(1000)]
+    rows = A.assign(code=codes[:200], day=range(200))
+    with warnings.catch_warnings(action="error"):
+        list_for(OneHotEncoder(categories=[codes, range(365), ["a", "b", "x", "icu"]]), rows[["code", "day", "ward"]])
+        for classes in (codes, list(range(200)), ["a", "b", "x", "icu"]):
+            list_for(LabelEncoder(), classes)
 
 
 def test_a_rare_category_is_left_out_or_the_proposer_is_warned():
