@@ -22,7 +22,8 @@ _SHARD = "p2pfl shard"
 
 def is_sharded(value: object) -> bool:
     """Return whether a value is a `DTensor`."""
-    return _MODULE in sys.modules and isinstance(value, sys.modules[_MODULE].DTensor)
+    # A finalizer may ask while the module is half imported.
+    return isinstance(value, getattr(sys.modules.get(_MODULE), "DTensor", ()))
 
 
 def shard_of(tensor: Any) -> Tensor:
