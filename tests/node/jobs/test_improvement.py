@@ -83,6 +83,13 @@ def test_a_gain_in_the_monitored_metric_drops_only_a_note(charter, tmp_path, mon
         ({"acc": 0.9, "examples": 10}, {"acc": 0.7, "examples": 10}, ["notes"]),
         ({"acc": 0.1}, {"acc": 0.07}, []),
         ({"recall": 1, "f1": 0.2, "examples": 500}, {"recall": 0.7, "f1": 0.8, "examples": 500}, []),
+        ({"acc": 0.95, "auc": 0.5, "examples": 500}, {"acc": 0.8, "auc": 0.9, "examples": 500}, []),
+        ({"error": 0.05, "auc": 0.5, "examples": 500}, {"error": 0.2, "auc": 0.9, "examples": 500}, []),
+        ({"acc_class_3": 0.9, "acc": 0.1, "examples": 500}, {"acc_class_3": 0.3, "acc": 0.8, "examples": 500}, []),
+        ({"acc_cat": 1, "loss": 2, "examples": 500}, {"acc_cat": 0.3, "loss": 1, "examples": 500}, []),
+        ({"dice": 0.44, "specificity": 0.5}, {"dice": 0, "specificity": 1}, ["warnings"]),
+        ({"error": 0.05, "recall": 0.8}, {"error": 0.9, "recall": 1}, ["warnings"]),
+        ({"acc": 0.95, "auc": 0.9, "examples": 500}, {"acc": 0.8, "auc": 0.9, "examples": 500}, ["warnings"]),
         ({"score": 9}, {"score": 1}, []),
     ],
 )

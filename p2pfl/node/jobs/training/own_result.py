@@ -31,7 +31,7 @@ FEW_POINTS = 0.05
 FAR_POINTS = 0.15
 FAR_SHARE = 0.5
 """A member is far behind by so much of a rate, or with twice the others' loss. Guesses."""
-_ONE_SIDED = frozenset(("precision", "recall", "sensitivity", "specificity", "ece", "norm"))
+_ONE_SIDED = frozenset(("precision", "recall", "sensitivity", "specificity", "ece", "norm", "class"))
 """An untrained model can be perfect by these, as when it calls every example positive."""
 _WHICH_STATISTICS = (
     "the comparison with training alone is for the statistics of batch norm that the script has evaluated, which are "
@@ -66,6 +66,9 @@ def main_figure(run: Path, metrics: Mapping[str, float | None]) -> str:
 def worse_metric(run: Path, *, is_suspect: bool) -> Remark | None:
     """Name a metric other than `loss` by which the last model is worse than the initial one.
 
+    If another metric has improved, only a collapse counts: an initial model that always gives one answer can be right
+    more often than a useful one.
+
     Args:
         run: the run folder.
         is_suspect: whether any such metric deserves a warning, as in a continued training.
@@ -73,11 +76,10 @@ def worse_metric(run: Path, *, is_suspect: bool) -> Remark | None:
     noted = _read(run / METRICS_FILE)
     initial, last = noted.get("initial", {}), noted.get("last", {})
     gains = [gain for name, mode in noted.get("modes", {}).items() if (gain := gain_of(initial, last, {name: mode}))]
-    has_learned = any(gain.size > WORSE for gain in gains)
+    has_learned = any(gain.size > FEW_POINTS for gain in gains)
     remarks = []
     for gain in gains:
-        is_excused = has_learned and not words_of(gain.metric).isdisjoint(_ONE_SIDED)
-        if gain.metric == "loss" or is_excused or not _is_worse(gain, WORSE):
+        if gain.metric == "loss" or not _is_worse(gain, WORSE) or (has_learned and not _has_collapsed(gain)):
             continue
         is_clear = gain.outcome == "loses" or ("loss" not in last and _is_worse(gain, MUCH_WORSE))
         text = (
@@ -91,6 +93,14 @@ def worse_metric(run: Path, *, is_suspect: bool) -> Remark | None:
 def _is_worse(gain: Gain, share: float) -> bool:
     is_small = abs(gain.after - gain.before) <= share * abs(gain.before)
     return gain.size < (-FEW_POINTS if gain.full else 0) and not is_small
+
+
+def _has_collapsed(gain: Gain) -> bool:
+    if gain.before == gain.full or not words_of(gain.metric).isdisjoint(_ONE_SIDED):
+        return False
+    if gain.full and gain.mode == "min":  # An error rate counts as its accuracy would.
+        return gain.full - gain.after < MUCH_WORSE * (gain.full - gain.before)
+    return _is_worse(gain, MUCH_WORSE)
 
 
 def note_standing(
