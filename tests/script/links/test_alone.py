@@ -137,8 +137,11 @@ def test_a_finished_job_keeps_the_verdict_and_the_curve(member, tmp_path, federa
     plan = replace(plan_for(consortium, consortium.jobs()[0].id, None), run=str(tmp_path))
     charter = plan.terms.charter
     RoundLog(tmp_path, charter, "bank-a", plan=None, resume=None).note(Evaluated(0, {"loss": 9}))
-    events = [Evaluated(0, {"loss": 9}), Evaluated(4, {"loss": federated}), PeerFinished("done", 4, agreed=True)]
+    last = Evaluated(4, {"loss": federated, "examples": 500})
+    events = [Evaluated(0, {"loss": 9}), last, PeerFinished("done", 4, agreed=True)]
     (tmp_path / TRACE_FILE).write_text("".join(f"{encode_entry(Entry(0, 0, 0, event)).strip()}\n" for event in events))
+    other = report(tmp_path, plan, Measured({4: {"loss": 3, "examples": 80}}, {1: 1}))
+    assert any("on 80 examples, and the job on 500, so there is no verdict" in line for line in other)
     assert lacks_baseline(tmp_path)
     curve = {0: {"loss": 9, "examples": 500}, 4: {"loss": 3, "examples": 500}}
     (line,) = (each for each in report(tmp_path, plan, Measured(curve, {1: 1})) if f"this member {said}:" in each)

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.terms.shared import EXAMPLES
 from p2pfl.core.text import counted
 from p2pfl.node.disk.local_baseline import LocalBaseline, write_baseline
 from p2pfl.node.disk.store import write_atomic
@@ -49,8 +50,11 @@ def report(folder: Path, plan: Plan, measured: Measured) -> list[str]:
         notes.append("the job has no result here yet; once it has, this command prints that beside the baseline")
     else:
         own = own.beside(federated)
-        gain = own.gain(training)
-        notes.extend(_keep(run, LocalBaseline(measured.curve, gain)))
+        if other_data := _other_data(own):
+            notes.append(other_data)
+        else:
+            gain = own.gain(training)
+            notes.extend(_keep(run, LocalBaseline(measured.curve, gain)))
         shared = shared_metrics_in(run, plan.terms.charter)
         if (best_round := best_round_in(run, training)) is not None:
             notes.extend(best_round_notes(training, best_round))
@@ -77,6 +81,17 @@ def report(folder: Path, plan: Plan, measured: Measured) -> list[str]:
         f"a round took up to {max(measured.seconds.values()):.1f} s, and the others wait {_awaited(plan):g} s",
         f"nothing was sent; the figures and federation.output are in {os.path.relpath(folder)}",
     ]
+
+
+def _other_data(own: Comparison) -> str:
+    """Return a warning if the baseline has another number of validation examples than the job had."""
+    alone, job = (own.final(row).get(EXAMPLES) for row in ("local-only", "federated"))
+    if alone is None or job is None or alone == job:
+        return ""
+    return (
+        f"warning: this run has validated on {alone:.0f} examples, and the job on {job:.0f}, so there is no verdict; "
+        "give the script the data and the arguments that it had in the job"
+    )
 
 
 def _keep(run: Path, baseline: LocalBaseline) -> list[str]:
