@@ -9,6 +9,7 @@ from p2pfl.learning.tensors.raw_torch import raw_of, tensor_of
 from p2pfl.node.disk.own_statistics import (
     OWN_STATISTICS_OF,
     OwnStatisticsFiles,
+    is_judged_with_own,
     misjudged_average,
     warning_about_plain_model,
 )
@@ -19,6 +20,7 @@ NONE_KEPT = (
     "--own-statistics: {member} has none from this job; they need a script with a model of PyTorch, whose batch norm "
     "is trained and averaged, under p2pfl 0.10.0 or later; leave the option out"
 )
+NONE_FOR_EARLIER = "--own-statistics: this member has them only for other rounds' models; leave the option out"
 NOT_JUDGED = (
     "this is the last average, which this member's held-out data has rejected with the averaged statistics; validate "
     "it with its own, since a member may also have cheated; --best takes the earlier model"
@@ -42,13 +44,19 @@ def with_own_statistics(trained: TrainedModel, *, is_last: bool) -> TrainedModel
             tensors[name].data = values
         origin |= {"best_rounds": origin["rounds"], "warning": NOT_JUDGED}
     files = OwnStatisticsFiles(run, charter.training)
-    own = files.of_model({name: raw_of(tensor) for name, tensor in tensors.items()})
+    is_newest = is_last and "best_rounds" not in origin
+    own = files.of_model({name: raw_of(tensor) for name, tensor in tensors.items()}, is_last=is_newest)
     if own is None:
-        raise InvalidConfig(NONE_KEPT.format(member=trained.peer.name))
+        raise InvalidConfig(NONE_FOR_EARLIER if files.latest() else NONE_KEPT.format(member=trained.peer.name))
     for name in own.statistics.keys() & tensors.keys():
         tensors[name].data = tensor_of(own.statistics[name]).to(tensors[name].dtype)
     origin |= {OWN_STATISTICS_OF: trained.peer.name, "own_statistics_rounds": str(own.rounds)}
     return replace(trained, origin=origin)
+
+
+def has_judged_statistics(trained: TrainedModel) -> bool:
+    """Return whether a model has the statistics of batch norm with which the member's script has evaluated."""
+    return (OWN_STATISTICS_OF in trained.origin) == is_judged_with_own(trained.peer.home.run_path)
 
 
 def own_statistics_lines(trained: TrainedModel) -> list[str]:

@@ -13,7 +13,7 @@ from p2pfl.learning.loading.weights import unwrapped
 from p2pfl.learning.record import note
 from p2pfl.learning.starting_point import FILE, carried_by, write_files
 from p2pfl.learning.vector import save_model
-from p2pfl.models.own_statistics import own_statistics_lines
+from p2pfl.models.own_statistics import has_judged_statistics, own_statistics_lines
 from p2pfl.node.disk.charter_check import CREATED_FOR, purpose_of
 from p2pfl.node.disk.frozen_base import base_in, base_text
 from p2pfl.node.jobs.training.participation import participation_in
@@ -80,7 +80,13 @@ def _origin_lines(path: Path, trained: TrainedModel) -> list[str]:
         lines.append(f"warning: {trained.reported.warning}")
     until = None if is_last else int(origin.get("best_rounds") or origin["rounds"])
     is_done = trained.peer.outcome.kind == "done"
-    participation = participation_in(trained.peer.home.run_path, trained.stated, is_done=is_done, until=until)
+    participation = participation_in(
+        trained.peer.home.run_path,
+        trained.stated,
+        is_done=is_done,
+        until=until,
+        compares=has_judged_statistics(trained),
+    )
     if participation is not None:
         lines += [*participation.lines(), *(f"warning: {each}" for each in participation.warnings)]
     return lines

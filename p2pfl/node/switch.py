@@ -17,6 +17,7 @@ from p2pfl.node.disk.charter_check import CREATED_FOR, purpose_of
 from p2pfl.node.disk.charter_file import load_any_charter, load_charter
 from p2pfl.node.disk.home import Home, open_home
 from p2pfl.node.disk.next_charter import begin_next, has_run, upcoming
+from p2pfl.node.disk.own_statistics import carry_statistics
 from p2pfl.node.disk.port_lock import RUNNING
 from p2pfl.node.disk.run_files import AVERAGE_FILE, FINISHED_FILE, MODEL_FILE, OFFERED_FILE, STATE_FOLDER
 from p2pfl.node.disk.start_file import carry_over, first_file, metadata_in, never_averaged, write_over, write_start
@@ -101,9 +102,11 @@ def _bring_models(old_home: Home, old: Charter, new_home: Home, new: Charter) ->
         # A member with a new key cannot read its checkpoints. It will fetch the others' average instead.
         with suppress(InvalidConfig):
             save_last_average(old_home)
+        carry_statistics(old_home.run_path, new_home.run_path)
         carry_over(old_home.run_path, new_home.run_path, initial)
     elif new.task == old.task and metadata_in(initial).get("charter") == old.hash().hex():
         # Drafted by `p2pfl charter next`: its initial model is an average under the old charter.
+        carry_statistics(old_home.run_path, new_home.run_path)
         carry_over(old_home.run_path, new_home.run_path, initial=None)
         write_start(new, initial, new_home.run_path)  # that average, with this member's unshared tensors
 

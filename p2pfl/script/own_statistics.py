@@ -24,7 +24,7 @@ from p2pfl.script.model.leaves import is_torch_model
 from p2pfl.script.model.weights import Weights
 from p2pfl.script.role import own_role
 from p2pfl.script.sharing.evaluation import Evaluation
-from p2pfl.script.warning import warn
+from p2pfl.script.warning import show, warn
 
 if TYPE_CHECKING:
     from p2pfl.script.model.norm_layers import NormLayers
@@ -36,6 +36,10 @@ ONLY_TORCH = (
 NOT_WITH_DP = (
     "p2pfl.join: own_statistics=True does not work with differential privacy, because those statistics have no noise; "
     "remove it"
+)
+NONE_FOR_EVALUATION = (
+    "this member has no own statistics of batch norm for this model, so it is evaluated with those that it came with; "
+    "they are kept only for a job that this one continues"
 )
 _SAMPLED_TENSORS = 8
 _MAX_SAMPLED_SIZE = 1 << 14
@@ -110,6 +114,8 @@ class OwnStatistics:
         self._note_loaded(request.after_rounds)
         shares_loss = self._training.loss_patience is not None
         has_two_models = self.is_wanted and self._layers is not None and self._layers.has_own
+        if self.is_wanted and self._layers is not None and not has_two_models and not self._training.rounds:
+            show(NONE_FOR_EVALUATION)
         if not (has_two_models and (request.shares or shares_loss)):
             self._show()
             return evaluation.evaluate(request, stage)

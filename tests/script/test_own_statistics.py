@@ -3,7 +3,9 @@
 import copy
 import io
 import re
+import sys
 from contextlib import nullcontext
+from types import ModuleType
 from unittest.mock import Mock
 
 import numpy as np
@@ -20,13 +22,14 @@ from p2pfl.core.errors import InvalidConfig, StoreFailed
 from p2pfl.core.terms import TrainingTerms
 from p2pfl.learning.tensors.raw_tensor import RawTensor, to_safetensors
 from p2pfl.learning.tensors.raw_torch import raw_of
-from p2pfl.node.disk.own_statistics import SPARE_MODELS, Own, OwnStatisticsFiles
+from p2pfl.node.disk.own_statistics import SPARE_MODELS, Own, OwnStatisticsFiles, carry_statistics
 from p2pfl.node.disk.run_files import BATCH_NORM_FOLDER, BEST_FILE
 from p2pfl.node.jobs.training.script.messages import Evaluate, Evaluated, TrainAnswer
 from p2pfl.script import frameworks
 from p2pfl.script.callbacks.rounds import TrainerRounds
 from p2pfl.script.links import opening
 from p2pfl.script.mistakes.far_statistics import FarStatistics
+from p2pfl.script.model.shards import is_sharded
 from p2pfl.script.own_statistics import OwnStatistics
 from p2pfl.script.torch_weights import TorchWeights
 from tests.script.pipes import Pipes
@@ -437,6 +440,52 @@ def test_what_others_get_of_an_evaluation_is_measured_with_the_average(shares, t
     assert model[0].running_mean[0] == 7
 
 
+@pytest.mark.parametrize("has_own", [True, False])
+def test_an_evaluation_job_uses_them_or_says_that_it_has_none(has_own, recwarn):
+    model = network()
+    peer = KeepingStandIn(model, 0)
+    with peer.as_peer():
+        if has_own:
+            peer.store_statistics({"0.running_mean": raw_of(torch.full([2], 7.0))}, 1)
+        statistics = OwnStatistics(peer, TorchWeights(model, []), is_wanted=True)
+        statistics.follow(peer.terms(), {name: name for name in peer.tensors})
+        statistics.evaluate(Mock(evaluate=lambda *_, **__: Evaluated({})), Evaluate(shares=True), "now")
+    assert model[0].running_mean[0] == 7 * has_own
+    assert any("has no own statistics" in str(each.message) for each in recwarn) != has_own
+
+
+def test_a_continued_job_goes_on_with_them():
+    first = KeepingStandIn(network(), 3, folder="first")
+    run(network(), first)
+    model = network()
+    model.load_state_dict(first.tensors)
+    second = KeepingStandIn(model, 1, folder="second")
+    carry_statistics(first._run, second._run)
+    run(model, second, own_statistics=True)
+    carry_statistics(first._run, second._run)  # as after a restart
+    assert_close(statistics_of(model[0]), alone(None, 4))
+    assert second._statistics_files().latest().rounds == 1
+
+
+@pytest.mark.parametrize("name", ["1.safetensors", "latest.safetensors"])
+@pytest.mark.parametrize("is_wanted", [False, True])
+def test_a_damaged_file_stops_no_script(name, is_wanted):
+    peer = KeepingStandIn(network(), 4, crash_before=2)
+    with pytest.raises(Crash):
+        run(network(), peer)
+    (peer._run / BATCH_NORM_FOLDER / name).write_bytes(b"torn")
+    peer._statistics = None
+    with pytest.warns(UserWarning, match=f"{name} was damaged"):
+        assert len(run(network(), peer, own_statistics=is_wanted)) == 2
+    kept = torch.tensor(peer._statistics_files().latest().statistics["0.running_mean"].numbers())
+    assert_close(kept, alone(None, 3 if name.startswith("latest") else 4)[0])
+
+
+def test_nothing_is_sharded_while_torch_imports_its_distributed_tensors(monkeypatch):
+    monkeypatch.setitem(sys.modules, "torch.distributed.tensor", ModuleType("half imported"))
+    assert not is_sharded(torch.ones(1))
+
+
 def test_the_argument_is_refused_with_dp():
     statistics = OwnStatistics(Mock(), TorchWeights(network(), []), is_wanted=True)
     with pytest.raises(InvalidConfig, match="own_statistics=True does not work with differential privacy"):
@@ -470,9 +519,25 @@ def test_the_best_model_keeps_its_statistics_and_other_old_ones_go(tmp_path):
     assert len(list((tmp_path / BATCH_NORM_FOLDER).iterdir())) == SPARE_MODELS + 3
 
 
+def test_the_first_model_of_a_continued_job_keeps_them_while_it_is_the_best(tmp_path):
+    files_after(tmp_path / "earlier", 3).pair_with(mean_of(-1), 3)
+    carry_statistics(tmp_path / "earlier", tmp_path)
+    OwnStatisticsFiles(tmp_path, TrainingTerms()).pair_with(mean_of(-1), 0)
+    (tmp_path / BEST_FILE).write_bytes(b"".join(to_safetensors(mean_of(0), {"rounds": "0"})))
+    assert files_after(tmp_path, 30).of_model(mean_of(-1)).rounds == 3
+
+
 def test_early_stopping_finds_those_of_a_best_model_that_another_sum_has_rounded(tmp_path):
     files = files_after(tmp_path, 30, patience=20)
     assert files.pair_with(mean_of(9.00001), 31).rounds == 9
+
+
+def test_after_a_veto_a_mix_of_old_models_gets_those_of_the_nearest(tmp_path):
+    (tmp_path / BEST_FILE).write_bytes(b"".join(to_safetensors(mean_of(0), {"rounds": "4"})))
+    files = files_after(tmp_path, 30, patience=2)
+    assert files.pair_with(mean_of(5.5), 31).rounds == files.of_model(mean_of(5.5)).rounds == 4
+    files.store(Own(mean_of(132), 32))
+    assert files.pair_with(mean_of(4.5), 32).rounds == 32
 
 
 def test_a_damaged_file_is_named(tmp_path):

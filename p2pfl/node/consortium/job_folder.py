@@ -38,7 +38,7 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.ledger import TERMS_FILE, Propose
 from p2pfl.core.text import printable
 from p2pfl.node.disk.home import Home
-from p2pfl.node.disk.run_files import REFUSED_FILE, RUN_FOLDER
+from p2pfl.node.disk.run_files import JOBS_FOLDER, REFUSED_FILE, RUN_FOLDER
 from p2pfl.node.disk.store import KEY_MODE, has_record, make_folder, read_bytes, write_atomic, write_quickly
 from p2pfl.node.jobs.kind import Result
 from p2pfl.node.monitoring.status_file import WAITS_FOR_SCRIPT, Progress, progress_in
@@ -47,7 +47,6 @@ LEAST_SECONDS = 20.0
 """A step must have been watched so long before its pace counts. So short jobs show no estimate."""
 
 BEGUN_FILE = "begun"
-JOBS_FOLDER = "jobs"
 KEPT_BYTES = 64 * 1024
 """The largest file that is kept of a job that will never run."""
 LOG_FILE = "log.txt"

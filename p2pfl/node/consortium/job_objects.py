@@ -30,12 +30,12 @@ from p2pfl.gossip.consortium.ledger import JobEntries
 from p2pfl.gossip.consortium.participants import Participants, proposal_of
 from p2pfl.gossip.consortium.status import State, job_status
 from p2pfl.node.consortium.dataset_choice import dataset_for, lineage
-from p2pfl.node.consortium.job_folder import BEGUN_FILE, JOBS_FOLDER, JobFolder
+from p2pfl.node.consortium.job_folder import BEGUN_FILE, JobFolder
 from p2pfl.node.consortium.ledger_file import LedgerFile
 from p2pfl.node.consortium.peer_state import read_peer_state
 from p2pfl.node.disk.dataset import Dataset
 from p2pfl.node.disk.home import Home
-from p2pfl.node.disk.run_files import AVERAGE_FILE, RUN_FOLDER
+from p2pfl.node.disk.run_files import AVERAGE_FILE, JOBS_FOLDER, RUN_FOLDER
 from p2pfl.node.disk.store import is_held
 from p2pfl.node.jobs.kind import EarlierJob, Family, Job, OwnJob, approved_person, family_of, kind_named
 from p2pfl.node.jobs.training.unfinished import ADVICE, may_have_average

@@ -27,13 +27,14 @@ from p2pfl.node.consortium.budgets import verify_budget_covers
 from p2pfl.node.consortium.dataset_choice import kept_dataset, reads_own_data, usual_dataset
 from p2pfl.node.consortium.dataset_names import remember_datasets
 from p2pfl.node.consortium.dialects import unconfirmed_dialects
-from p2pfl.node.consortium.job_folder import JOBS_FOLDER, JobFolder
+from p2pfl.node.consortium.job_folder import JobFolder
 from p2pfl.node.consortium.job_objects import finished_job, is_unfinished, open_job, with_own_part
 from p2pfl.node.consortium.lapsed_jobs import lapsed_parameters
 from p2pfl.node.consortium.ledger_file import LedgerFile
 from p2pfl.node.consortium.peer_state import read_peer_state
 from p2pfl.node.consortium.script_runs import blocking_jobs
 from p2pfl.node.disk.first_release import PARAMETERS_RELEASE, is_older
+from p2pfl.node.disk.run_files import JOBS_FOLDER
 from p2pfl.node.disk.store import KEY_MODE, link, make_folder, sync_folder, write_atomic
 from p2pfl.node.jobs.kind import OwnJob, Request, kind_named
 from p2pfl.node.jobs.training.unfinished import write_unfinished

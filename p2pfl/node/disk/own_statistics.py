@@ -11,6 +11,7 @@ which. The script's link writes these files. They never leave the member.
 import json
 import math
 from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
@@ -20,10 +21,10 @@ from numpy.typing import NDArray
 from p2pfl.core.errors import StoreFailed
 from p2pfl.core.terms import TrainingTerms
 from p2pfl.core.text import printable
-from p2pfl.learning.tensors.raw_tensor import RawTensor, from_safetensors, to_safetensors
+from p2pfl.learning.tensors.raw_tensor import RawTensor, from_safetensors, read_raw_tensors, to_safetensors
 from p2pfl.node.disk.run_files import AVERAGE_FILE, BATCH_NORM_FOLDER, BEST_FILE, MODEL_FILE
 from p2pfl.node.disk.start_file import metadata_in
-from p2pfl.node.disk.store import make_folder, read_bytes, replace_durably
+from p2pfl.node.disk.store import link, make_folder, read_bytes, replace_durably
 
 Statistics = Mapping[str, RawTensor]
 """Running means and variances, by their names in the charter's model."""
@@ -34,6 +35,7 @@ SPARE_MODELS = 8
 """So many of the newest models keep their statistics. A round has up to two, and a restart goes back by two rounds."""
 _LATEST = "latest.safetensors"
 _EVALUATED = "evaluated"
+_DAMAGED = "{path}: is damaged; remove it, and the other statistics of batch norm serve"
 _SAMPLE = ".sample"
 """No name in a model begins with a dot."""
 _ROUNDING = {"bfloat16": 2.0**-7, "float16": 2.0**-10}
@@ -74,11 +76,13 @@ class OwnStatisticsFiles:
             sample: some of its tensors: the averaged statistics, and a few parameters.
             rounds: how many rounds have ended, if that is known. The file of the best model names it so.
         """
-        distance, nearest = self._nearest(sample)
-        if nearest is not None and distance == 0:
+        # Early stopping by the loss sends the best model through one more sum, which rounds it. After a veto, that
+        # sum mixes the members' own best models.
+        distance, nearest = self._nearest(sample, may_be_far=bool(self._patience) and not self._has_trained_since())
+        # A carried model is stored anew, since the file of the best model would name it by round 0.
+        if nearest is not None and distance == 0 and rounds != 0:
             return nearest
-        # Early stopping by the loss sends the best model through one more sum, which rounds it.
-        own = (nearest if self._patience else None) or self.latest() or Own({}, 0)
+        own = (nearest if self._patience or distance == 0 else None) or self.latest() or Own({}, 0)
         rounding = max(_ROUNDING.get(each.dtype, _SUM_ROUNDING) for each in sample.values())
         about = {"trained": str(own.rounds), "rounds": str(rounds), "rounding": str(rounding)}
         about["names"] = json.dumps(list(sample))
@@ -91,19 +95,38 @@ class OwnStatisticsFiles:
                 old.unlink()
         return own
 
-    def of_model(self, tensors: Mapping[str, RawTensor]) -> Own | None:
-        """Return the statistics for a model with these tensors; None if no script has kept any. It writes nothing."""
-        return self._nearest(tensors)[1] or self.latest()
+    def of_model(self, tensors: Mapping[str, RawTensor], *, is_last: bool = True) -> Own | None:
+        """Return the statistics for a model with these tensors; None if no script has kept any. It writes nothing.
+
+        Only the last model may have the latest ones without having reached the script.
+        """
+        return self._nearest(tensors)[1] or (self.latest() if is_last else None)
+
+    def remove_damaged(self) -> list[Path]:
+        """Remove the files that cannot be read, and return them."""
+        damaged = []
+        for path in self._folder.glob("*.safetensors"):
+            try:
+                (_read_pair if path.stem.isdecimal() else _read)(path)
+            except StoreFailed:
+                path.unlink(missing_ok=True)
+                damaged.append(path)
+        return damaged
 
     def latest(self) -> Own | None:
-        """Return what `store` was given last."""
+        """Return what `store` was given last, or if that is lost, the statistics of the newest model."""
         if not (self._folder / _LATEST).exists():
-            return None
+            return next((pair.own for pair in self._pairs() if pair.own.rounds), None)
         tensors, about = _read(self._folder / _LATEST)
         return Own(tensors, int(about["trained"]))
 
-    def _nearest(self, tensors: Mapping[str, RawTensor]) -> tuple[float, Own | None]:
-        """Return the statistics of the nearest stored model that equals this one up to rounding, and its distance."""
+    def _has_trained_since(self) -> bool:
+        """Return whether no stored model has the latest statistics yet."""
+        latest = self.latest()
+        return latest is not None and not any(_has(pair.own.statistics, latest.statistics) for pair in self._pairs())
+
+    def _nearest(self, tensors: Mapping[str, RawTensor], *, may_be_far: bool = False) -> tuple[float, Own | None]:
+        """Return the distance and the statistics of the nearest stored model that equals this one up to rounding."""
         nearest: tuple[float, Own | None] = (math.inf, None)
         for pair in self._pairs():
             if not tensors.keys() >= set(pair.names):
@@ -112,17 +135,12 @@ class OwnStatisticsFiles:
             if np.array_equal(flat, pair.sample):
                 return 0.0, pair.own
             distance = float(np.abs(flat - pair.sample).sum())
-            if distance < nearest[0] and np.allclose(flat, pair.sample, pair.rounding, _SUM_ROUNDING):
+            if distance < nearest[0] and (may_be_far or np.allclose(flat, pair.sample, pair.rounding, _SUM_ROUNDING)):
                 nearest = distance, pair.own
         return nearest
 
     def _pairs(self) -> Iterator[_Pair]:
-        for number in self._numbers():
-            tensors, about = _read(self._path(number))
-            sample = tensors.pop(_SAMPLE).numbers()
-            yield _Pair(
-                Own(tensors, int(about["trained"])), json.loads(about["names"]), sample, float(about["rounding"])
-            )
+        return (_read_pair(self._path(number)) for number in self._numbers())
 
     def _numbers(self) -> list[int]:
         """Return those of the stored models, the newest first."""
@@ -147,9 +165,23 @@ def note_script(run: Path, *, evaluates_own: bool) -> None:
         path.unlink(missing_ok=True)
 
 
+def is_judged_with_own(run: Path) -> bool:
+    """Return whether the member's figures in a run are those with its own statistics."""
+    return all((run / BATCH_NORM_FOLDER / name).exists() for name in (_EVALUATED, _LATEST))
+
+
+def carry_statistics(earlier_run: Path, run: Path) -> None:
+    """Give a training the statistics of the one that it continues, which also belong to its first and best model."""
+    earlier, folder = earlier_run / BATCH_NORM_FOLDER, run / BATCH_NORM_FOLDER
+    if (earlier / _LATEST).exists() and not (folder / _LATEST).exists():
+        make_folder(folder)
+        for path in sorted(earlier.glob("*.safetensors")):  # The latest come last, and so mark the end.
+            link(path, folder / path.name)
+
+
 def warning_about_plain_model(run: Path) -> str:
     """Return a warning for a file with the averaged statistics, if the member's figures are not those of that file."""
-    if not all((run / BATCH_NORM_FOLDER / name).exists() for name in (_EVALUATED, _LATEST)):
+    if not is_judged_with_own(run):
         return ""
     return (
         "this member's figures are for its own statistics of batch norm, but this file has the averaged ones; "
@@ -178,8 +210,42 @@ def warning_about_start(start: Path) -> str:
     )
 
 
+def warning_about_saved_start(initial: Path, runs: Iterable[Path]) -> str:
+    """Return a warning if an initial model has own statistics that one of these runs keeps; else nothing.
+
+    A file that a script has saved has no metadata that would tell.
+    """
+    paths = [path for run in runs for path in (run / BATCH_NORM_FOLDER).glob("[0-9]*.safetensors")]
+    tensors = read_raw_tensors(initial) if paths else {}
+    for path in paths:
+        with suppress(StoreFailed):
+            pair = _read_pair(path)
+            is_own = pair.own.rounds and tensors.keys() >= set(pair.names) and _has(tensors, pair.own.statistics)
+            if is_own and not np.array_equal(_flat(tensors, pair.names), pair.sample):  # Frozen layers have no others.
+                return (
+                    "warning: the initial model has this member's own statistics of batch norm, which describe its "
+                    "data, and all members will get them; start from an export without --own-statistics"
+                )
+    return ""
+
+
+def _has(tensors: Mapping[str, RawTensor], statistics: Statistics) -> bool:
+    return all(
+        name in tensors and np.array_equal(tensors[name].numbers(), each.numbers()) for name, each in statistics.items()
+    )
+
+
 def _flat(tensors: Mapping[str, RawTensor], names: Iterable[str]) -> NDArray[np.float32]:
     return np.concatenate([tensors[name].numbers().ravel() for name in names], dtype=np.float32)
+
+
+def _read_pair(path: Path) -> _Pair:
+    tensors, about = _read(path)
+    try:
+        sample = tensors.pop(_SAMPLE).numbers()
+        return _Pair(Own(tensors, int(about["trained"])), json.loads(about["names"]), sample, float(about["rounding"]))
+    except (KeyError, ValueError) as error:
+        raise StoreFailed(_DAMAGED.format(path=path)) from error
 
 
 def _read(path: Path) -> tuple[dict[str, RawTensor], dict[str, str]]:
@@ -190,5 +256,5 @@ def _read(path: Path) -> tuple[dict[str, RawTensor], dict[str, str]]:
         for tensor in tensors.values():
             tensor.numbers()  # fails if the file is cut short
     except (KeyError, ValueError) as error:
-        raise StoreFailed(f"{path}: is damaged; remove it, and the other statistics of batch norm serve") from error
+        raise StoreFailed(_DAMAGED.format(path=path)) from error
     return tensors, about

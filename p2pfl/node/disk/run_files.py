@@ -1,5 +1,7 @@
 """Names of the files and folders that a run leaves, for the programs that write them and those that read them."""
 
+JOBS_FOLDER = "jobs"
+"""In a member's folder: a folder for each job."""
 RUN_FOLDER = "run"
 """In the folder of a job that trains: its run folder."""
 MODEL_FILE = "model.safetensors"

@@ -7,10 +7,10 @@ from typing import NamedTuple
 
 from pydantic_core import from_json
 
-from p2pfl.node.consortium.job_folder import JOBS_FOLDER, JobFolder
+from p2pfl.node.consortium.job_folder import JobFolder
 from p2pfl.node.consortium.ledger_file import LedgerFile
 from p2pfl.node.consortium.ledger_index import read_cache, write_cache
-from p2pfl.node.disk.run_files import RUN_FOLDER
+from p2pfl.node.disk.run_files import JOBS_FOLDER, RUN_FOLDER
 from p2pfl.node.upkeep.cleaning import bytes_under, removable
 
 SIZES_FILE = "sizes"

@@ -21,7 +21,7 @@ from p2pfl.node.disk.frozen_base import Hashed, base_in
 from p2pfl.node.disk.inputs_file import inputs_text
 from p2pfl.node.disk.locks import try_process_lock
 from p2pfl.node.disk.mistakes_file import add_mistake
-from p2pfl.node.disk.own_statistics import Own, OwnStatisticsFiles, Statistics
+from p2pfl.node.disk.own_statistics import Own, OwnStatisticsFiles, Statistics, note_script
 from p2pfl.node.disk.run_files import MODEL_FILE, SCRIPT_LOCK_FILE
 from p2pfl.node.disk.script_stage import Stage, read_stage, write_stage
 from p2pfl.node.disk.shared_values import CHANGED, changed_statistic, final_evaluation, stored_totals
@@ -310,6 +310,8 @@ class PeerLink:
         except OSError:
             return None
         request = request_in(received)
+        if isinstance(answer, Hello):  # The peer has admitted the script. One of an older release would not note this.
+            note_script(self._run, evaluates_own=answer.own_statistics)
         if isinstance(request, Train):
             write_stage(self._run, Stage.TRAINING)
         request.tensors = {**constants, **request.tensors}
@@ -341,7 +343,10 @@ class PeerLink:
         return self._statistics_files().pair_with(sample, rounds).statistics
 
     def _statistics_files(self) -> OwnStatisticsFiles:
-        self._statistics = self._statistics or OwnStatisticsFiles(self._run, self.terms().charter.training)
+        if self._statistics is None:
+            self._statistics = OwnStatisticsFiles(self._run, self.terms().charter.training)
+            for path in self._statistics.remove_damaged():
+                show(f"{path} was damaged, and is removed; another round's own statistics of batch norm stand in")
         return self._statistics
 
     def _constants(self) -> dict[str, RawTensor]:

@@ -6,12 +6,15 @@ from safetensors.numpy import load_file, save_file
 from torch import nn
 
 from p2pfl import save_model
-from p2pfl.core.trace import PeerFinished
+from p2pfl.core.gain import gain_of
+from p2pfl.core.trace import Evaluated, PeerFinished
 from p2pfl.learning.tensors.raw_tensor import RawTensor
+from p2pfl.node.disk.local_baseline import LocalBaseline, write_baseline
 from p2pfl.node.disk.own_statistics import Own, OwnStatisticsFiles, note_script
-from p2pfl.node.disk.run_files import AVERAGE_FILE, BEST_FILE, MODEL_FILE, RUN_FOLDER
+from p2pfl.node.disk.run_files import AVERAGE_FILE, BATCH_NORM_FOLDER, BEST_FILE, MODEL_FILE, RUN_FOLDER
 from p2pfl.node.disk.tracefile import TRACE_FILE, TraceWriter
 from p2pfl.node.jobs.training.global_models import KNOWN_GLOBAL
+from p2pfl.node.jobs.training.round_log import RoundLog
 from tests.node.consortium.sharing import finish, trial_in
 
 
@@ -82,6 +85,33 @@ def test_a_plain_export_warns_if_the_script_has_validated_another_model(banks, t
     note_script(run, evaluates_own=True)
     assert "has the averaged ones" in export()[1]
     assert "has the averaged ones" not in export("--own-statistics")[1]
+
+
+@pytest.mark.parametrize("evaluates_own", [False, True])
+def test_the_verdict_comes_only_with_the_statistics_that_it_judges(banks, tmp_path, export, evaluates_own):
+    run = finished_job(banks, tmp_path)
+    RoundLog(run, banks["bank-a"].jobs()[0].terms().charter, "bank-a", plan=None, resume=None).note(Evaluated(0, {}))
+    write_baseline(run, LocalBaseline({}, gain_of({"dice": 0.9}, {"dice": 0.0}, {"dice": "max"})))
+    note_script(run, evaluates_own=evaluates_own)
+    assert ("this member loses" in export()[1]) != evaluates_own
+    assert ("this member loses" in export("--own-statistics")[1]) == evaluates_own
+
+
+def test_an_earlier_model_never_gets_the_statistics_of_the_last(banks, tmp_path, p2pfl):
+    (finished_job(banks, tmp_path) / BATCH_NORM_FOLDER / "1.safetensors").unlink()
+    said = p2pfl("export", banks.folders["bank-a"], tmp_path / "a.safetensors", "--best", "--own-statistics", code=2)
+    assert "only for other rounds' models" in said
+
+
+def test_a_start_that_a_script_has_saved_with_them_is_warned_of(banks, tmp_path, p2pfl):
+    finished_job(banks, tmp_path)
+    model = nn.BatchNorm1d(1)
+    for statistics, warns in ((2, False), (20, True)):
+        model.running_mean.fill_(statistics)
+        model.running_var.fill_(statistics)
+        save_model(model, tmp_path / "saved.safetensors")
+        said = p2pfl("propose", banks.folders["bank-a"], "--start", tmp_path / "saved.safetensors", "--rounds=1")
+        assert ("has this member's own statistics of batch norm" in said) == warns
 
 
 def test_such_a_file_as_a_start_is_warned_of(banks, tmp_path, export, p2pfl):

@@ -115,7 +115,12 @@ def own_figures(run: Path, member: str) -> dict[str, float]:
 
 
 def participation_in(
-    run: Path, stated: Mapping[str, Figures] | None = None, *, is_done: bool = True, until: int | None = None
+    run: Path,
+    stated: Mapping[str, Figures] | None = None,
+    *,
+    is_done: bool = True,
+    until: int | None = None,
+    compares: bool = True,
 ) -> Participation | None:
     """Count the rounds in a run folder; return None if it has no log of them.
 
@@ -124,6 +129,7 @@ def participation_in(
         stated: what each member has published in the ledger.
         is_done: False to count only up to the last round that this peer has ended.
         until: count only so many rounds, for the model of an earlier round.
+        compares: False to leave out the comparisons with training alone and with the others, as for a changed model.
     """
     header, log = read_log(run)
     if header is None:
@@ -159,7 +165,7 @@ def participation_in(
             lines = warnings if key == "averages" else notes
             lines.append(CLIPPING_TEXTS[key].format(rounds=counted(count, "round")))
     on_model = remark_on_model(run, clipped) if until is None else None
-    for remark in filter(None, (*comparisons(run, until), on_model)):
+    for remark in filter(None, (*(comparisons(run, until) if compares else ()), on_model)):
         lines = warnings if remark.is_warning else notes
         lines.append(remark.text)
     return Participation(

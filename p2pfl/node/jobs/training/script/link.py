@@ -14,7 +14,6 @@ from p2pfl.core.errors import InvalidConfig, P2pflError, StoreFailed
 from p2pfl.core.terms import AveragingTerms
 from p2pfl.core.terms.shared import SharedTerms
 from p2pfl.node.charter.weighting import count_fault
-from p2pfl.node.disk.own_statistics import note_script
 from p2pfl.node.disk.run_files import SOCKET_FILE, STATE_FOLDER
 from p2pfl.node.jobs.training.script.account import NO_STEPS, ScriptAccount, unit_fault
 from p2pfl.node.jobs.training.script.channel import Channel, listen
@@ -146,7 +145,6 @@ class ScriptLink:
         copies = {name: replace(raw, data=raw.data.copy()) for name, raw in hello.tensors.items()}
         self.hello = replace(hello, tensors=copies)
         self._has_greeted = True
-        note_script(self.state_folder.parent, evaluates_own=hello.own_statistics)
         self._warned = set(self._warnings)
         self._channel = channel
         self.needs_constants = True
