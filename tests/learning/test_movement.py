@@ -32,6 +32,18 @@ def test_a_rate_of_0_moves_at_most_the_buffers(algorithm, task, has_buffers, mov
     assert first_round(task(has_buffers=has_buffers), algorithm=algorithm).moved is moved
 
 
+class Flat(Small):
+    def loss(self, outputs, targets):
+        return 0 * super().loss(outputs, targets)
+
+
+@pytest.mark.parametrize(
+    ("task", "moved"), [(Small, Moved.PARAMETERS), (Still, Moved.STATISTICS), (Flat, Moved.NOTHING)]
+)
+def test_an_algorithm_that_steps_itself_needs_a_rate_and_a_gradient(task, moved):
+    assert first_round(task(has_buffers=False), algorithm="gradient-tracking", local_steps=1).moved is moved
+
+
 def test_a_correction_of_drift_is_no_training():
     trainer, average = corrected()
     trained = trainer.train(average, 1)

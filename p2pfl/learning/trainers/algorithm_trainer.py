@@ -117,11 +117,12 @@ class RoundWork:
         """Return the gradient at `x` over the next minibatch, or `again` over the last one."""
         self.stepped = self._steps.gradient(_to_vector(x), self._terms.round, again=again)
         self.count = 1
-        self.moved = Moved.PARAMETERS  # The algorithm makes the step itself.
         gradient = torch.zeros_like(x)
         for parameter, place in self._trainable:
             if parameter.grad is not None:
                 gradient[place] = parameter.grad.reshape(-1).to(torch.float32)
+        if self.movement is not None:
+            self.moved = max(self.moved, self.movement.of_gradient(_to_vector(x), self.stepped, _to_vector(gradient)))
         return gradient
 
     def steps(

@@ -10,7 +10,7 @@ from collections.abc import Callable
 import numpy as np
 
 from p2pfl.core.moved import Moved
-from p2pfl.learning.steps.local_steps import LocalSteps
+from p2pfl.learning.steps.local_steps import LocalSteps, Stepped
 from p2pfl.learning.vector import Vector, layout
 
 _BLOCK = 1 << 14
@@ -47,6 +47,13 @@ class Movement:
         may_have_stepped = moments.average is None or not math.isnan(loss)
         has_new_moments = moments.own is not None and (before is None or _differ(before, moments.own))
         return Moved.STATISTICS if has_new_moments and may_have_stepped else Moved.NOTHING
+
+    def of_gradient(self, start: Vector, stepped: Stepped, gradient: Vector) -> Moved:
+        """Return what an algorithm changes that makes the step itself. `gradient` is float32 [size], like `start`."""
+        if not any(gradient[span].any() for span in self._shared.values()):
+            return self.of(start, stepped.vector, stepped.loss)
+        # At a rate of 0 no parameter moves, but the algorithm may still send the gradient, as in a tracker.
+        return Moved.STATISTICS if self._steps.rate == 0 else Moved.PARAMETERS
 
 
 def _differ(first: Vector, second: Vector) -> bool:
