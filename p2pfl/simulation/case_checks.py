@@ -54,9 +54,8 @@ def invariants_of(case: Case, plan: GroupPlan, initial: Vector) -> list[Check]:
     if not (case.noise or case.halved):  # Noise may lead anywhere. The sums of the noisy words are still checked.
         checks.append(NearHonestMean(promise))
     has_idle = any(isinstance(fault, Idle) for fault in case.schedule().faults)
-    # Lossy uploads have the errors of earlier rounds, and halved ones have rates so low that they look idle.
-    if has_idle and plan.trained_only and case.bits == 32 and not case.halved:
-        checks.append(EnoughUpdates(plan.min_trained, case.schedule().liars))
+    if has_idle and plan.trained_only:
+        checks.append(EnoughUpdates(plan.min_trained, case.schedule().liars, has_faint_updates=case.halved))
     if case.only_pauses:
         checks.append(NoRoundLost(plan))
     if plan.is_group(plan.rounds):

@@ -11,7 +11,7 @@ from p2pfl.simulation.invariants.no_round_lost import verify_sums
 from p2pfl.simulation.simnet import Network
 
 
-def verify_progress(network: Network, plan: GroupPlan) -> None:
+def verify_progress(network: Network, plan: GroupPlan, *, has_rate_0: bool = False) -> None:
     """Check that each group or star has its sum in the training rounds that no fault has touched.
 
     These are the rounds that all have ended before the first fault. With `deadlines.reconnect` and no liar, they are
@@ -20,6 +20,7 @@ def verify_progress(network: Network, plan: GroupPlan) -> None:
     Args:
         network: after its run. Its schedule must have all faults, so it has no director.
         plan: that of any member.
+        has_rate_0: whether all members are idle in some rounds, except one that has kept an update after a fault.
 
     Raises:
         InvariantViolated: such a round was lost.
@@ -28,13 +29,14 @@ def verify_progress(network: Network, plan: GroupPlan) -> None:
     outcomes: dict[tuple[int, int], str] = {}
     ended_at: defaultdict[int, dict[int, float]] = defaultdict(dict)  # by round and place
     closed: set[int] = set()  # the rounds in which a sum lacked members that had trained
+    may_be_idle = has_rate_0 or any(isinstance(each, Idle) for each in schedule.faults)
     for peer in network.peers:
         ending = "unfinished"
         for at, event in peer.events:
             if isinstance(event, RoundEnded):
                 outcomes.setdefault((event.round, peer.place), event.outcome)
                 ended_at[event.round].setdefault(peer.place, at)
-                if event.reason == TOO_FEW_TRAINED and any(isinstance(each, Idle) for each in schedule.faults):
+                if event.reason == TOO_FEW_TRAINED and may_be_idle:
                     closed.add(event.round)
             elif isinstance(event, PeerFinished):
                 ending = event.outcome

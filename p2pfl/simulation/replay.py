@@ -48,7 +48,7 @@ def run_traced(case: Case, *, strict: bool | None = None) -> tuple[list[str], st
     reason = ""
     try:
         network.run(PATIENCE)  # The peers must finish within this time after the last fault.
-        verify_progress(network, plans_of(case).rounds[0])
+        verify_progress(network, plans_of(case).rounds[0], has_rate_0=case.halved)
     except InvariantViolated as violated:
         reason = violated.reason
     case_on_one_line = json.dumps(json.loads(encode_case(case)))

@@ -79,7 +79,7 @@ def run_case(case: Case) -> str:
     try:
         network = standard_network(case)
         network.run(PATIENCE)
-        verify_progress(network, plans_of(case).rounds[0])
+        verify_progress(network, plans_of(case).rounds[0], has_rate_0=case.halved)
     except InvariantViolated as violated:
         return violated.reason
     return ""

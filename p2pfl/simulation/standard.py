@@ -12,12 +12,12 @@ import math
 import random
 from collections.abc import Sequence
 from dataclasses import replace
-from functools import partial
 
 import numpy as np
 
 from p2pfl.core.ids import PeerId, Round
 from p2pfl.core.machine import Machine, Vector
+from p2pfl.core.moved import Moved
 from p2pfl.core.upload_log import Checkpoint, resume
 from p2pfl.crypto.charter.beacon import beacon_of
 from p2pfl.crypto.suite import suite
@@ -129,11 +129,18 @@ def _spec(plan: GroupPlan, settling: Plan | None, weight: int, initial: Vector, 
     # Each peer and each parameter has another optimum, so that a wrong summand or a misplaced chunk shows: peer 3 has
     # values from 3 to 4. They wrap around at `CLIP`, the largest value that a masked sum holds.
     optimum = (plan.me % CLIP + np.arange(plan.parameters) / plan.parameters).astype(np.float32)
-    train = partial(_train, optimum, case)
+    moved = Moved.PARAMETERS
+
+    def train(peer: PeerId, round: Round, vector: Vector, seconds: float, mixed: bool) -> tuple[Vector, float, int]:
+        nonlocal moved
+        trained, loss, steps = _train(optimum, case, peer, round, vector, seconds, mixed)
+        moved = Moved.NOTHING if np.array_equal(trained, vector) else Moved.PARAMETERS
+        return trained, loss, steps
+
     step_seconds = STEP_SECONDS
     if case.mix == "unequal":
         step_seconds *= stream(case.seed, f"speed/{plan.me}").uniform(1.0, SLOWEST)
-    return PeerSpec(peer, plan.names[plan.me], build, train, others, step_seconds, keyring.sign)
+    return PeerSpec(peer, plan.names[plan.me], build, train, others, step_seconds, keyring.sign, moved=lambda: moved)
 
 
 def _mask_terms(case: Case, place: int) -> MaskTerms:

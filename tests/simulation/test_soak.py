@@ -98,6 +98,8 @@ DRAWN = {
     "idle members, patience": Drawn(0, 3, "idle", {"peers": 5, "together": True}),
     "idle members, two groups": Drawn(0, 3, "idle"),
     "idle members, ring": Drawn(0, 4, "idle", RING | {"rounds": 5}),
+    "idle members, halved": Drawn(0, 4, "idle", {"peers": 4, "halved": True, "rounds": 5}),
+    "idle members, 16 bits": Drawn(0, 2, "idle", {"peers": 4, "bits": 16}),
 }
 CASES = [
     pytest.param(drawn.case(100 * turn + run), id=f"{name}-{run}", marks=pytest.mark.long if run >= drawn.usual else ())

@@ -130,6 +130,7 @@ class SimulatedPeer:
         self._ended_in: int | None = None
         self._reach: float | None = None
         self._moved = Moved.PARAMETERS
+        self._drops_kept = False
         self._members: dict[int, int] = {}
         """By round, how many were in its average; 0 if a norm bound has clipped that."""
         self._machine: TrainingMachine | None = None
@@ -192,7 +193,7 @@ class SimulatedPeer:
         return PeerSpec(
             self._peer, self._name, self._build, self._train, neighbors, self._step_seconds,
             model=self._model_after, ended_in=lambda: self._ended_in, reach=lambda: self._reach,
-            moved=lambda: self._moved,
+            moved=lambda: self._moved, drops_kept=lambda: self._drops_kept,
         )  # fmt: skip
 
     def _model_after(self, vector: Vector, mixed: bool) -> Vector:
@@ -246,6 +247,7 @@ class SimulatedPeer:
         trained = self._trainer.train(vector, round, seconds, mixed, members=members, has_average=has_average)
         self._reach = trained.reach
         self._moved = trained.moved
+        self._drops_kept = trained.drops_kept
         self._ended_in = trained.ended_in
         if self._may_return:
             all_but_latest = sorted(self._states)[:-1]

@@ -36,6 +36,7 @@ class PeerSpec:
         ended_in: returns what its last local training says of early stopping; see `p2pfl.core.machine.Trained`.
         reach: likewise, returns what its last update counts as in a measured norm bound.
         moved: likewise, returns what its last steps have changed.
+        drops_kept: likewise, returns whether they began without the update that it had kept.
     """
 
     peer: PeerId
@@ -49,6 +50,7 @@ class PeerSpec:
     ended_in: Callable[[], int | None] = lambda: None
     reach: Callable[[], float | None] = lambda: None
     moved: Callable[[], Moved] = lambda: Moved.PARAMETERS
+    drops_kept: Callable[[], bool] = lambda: False
 
 
 @dataclass(frozen=True, slots=True)

@@ -6,6 +6,7 @@ dropped if the peer has crashed by then. Its `incarnation`, a number that change
 """
 
 import math
+from dataclasses import replace
 
 from p2pfl.core.errors import P2pflError, RoundFailed
 from p2pfl.core.machine import (
@@ -46,11 +47,13 @@ class Work:
             vector, loss, steps = peer.spec.train(
                 peer.peer, effect.round, effect.vector, effect.seconds / peer.slowness, effect.mixed
             )
+            spec = peer.spec
             answer = Trained(
-                effect.round, vector, loss, steps, peer.spec.ended_in(), peer.spec.reach(), peer.spec.moved()
+                effect.round, vector, loss, steps, spec.ended_in(), spec.reach(), spec.moved(), spec.drops_kept()
             )
             if peer.is_idle:
-                answer = Trained(effect.round, effect.vector.copy(), None, steps, moved=Moved.NOTHING)
+                unchanged = Trained(effect.round, effect.vector.copy(), None, steps, moved=Moved.NOTHING)
+                answer = replace(unchanged, drops_kept=spec.drops_kept())
         except P2pflError as error:
             answer = WorkFailed(error)
             peer.fails = False

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from p2pfl.core.errors import Malformed
-from p2pfl.core.machine import Persist, Send, SendBulk, Trained
+from p2pfl.core.machine import Persist, Send, SendBulk
 from p2pfl.core.moved import Moved
 from p2pfl.core.statements import Advert, encode_body
 from p2pfl.core.trace import TOO_FEW_TRAINED, IdleNote, RoundEnded, SuspensionNote
@@ -22,8 +22,9 @@ from p2pfl.simulation import standard
 from p2pfl.simulation.case import Case
 from p2pfl.simulation.case_plans import plans_of
 from p2pfl.simulation.faults import Crash, Idle, Schedule
+from p2pfl.simulation.invariants import InvariantViolated
 from p2pfl.simulation.log import StepEntry
-from p2pfl.simulation.network import work
+from p2pfl.simulation.network.spec import PeerSpec
 from p2pfl.simulation.standard import standard_network
 from tests.gossip.round.dealt import ROUND, TERMS, signed
 from tests.pump import FastKeyring
@@ -79,6 +80,13 @@ def test_two_updates_are_not_summed_beside_an_idle_member():
     assert network.now < run((), peers=3).now, "nobody waits for a timeout"
 
 
+@pytest.mark.parametrize("settings", [{}, {"halved": True}, {"bits": 16}], ids=str)
+def test_the_invariant_notices_two_updates_in_any_encoding(monkeypatch, settings):
+    monkeypatch.setattr(Cover, "hidden", lambda _, members: set(members))
+    with pytest.raises(InvariantViolated, match="only 2 members of a sum have trained"):
+        run(idle(2), peers=3, **settings)
+
+
 def test_skipped_rounds_get_nobody_suspended():
     network = run(idle(2, 3), peers=4, rounds=7)
     assert all(len(each.enrolled) == 4 for each in rounds(network, 0))
@@ -95,7 +103,7 @@ def test_a_kept_update_counts_as_trained_until_it_is_summed():
 
 def test_a_kept_update_that_the_algorithm_has_dropped_hides_nobody(monkeypatch):
     second_round = next(at for at, event in run(idle(2), peers=3).peers[0].events if isinstance(event, RoundEnded))
-    monkeypatch.setattr(work, "Trained", partial(Trained, drops_kept=True))
+    monkeypatch.setattr(standard, "PeerSpec", partial(PeerSpec, drops_kept=lambda: True))
     network = run(idle(2, until=second_round - 0.1) + idle(0, at=second_round - 0.1), peers=3)
     assert not records(network, Uploading)
 
