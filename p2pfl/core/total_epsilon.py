@@ -14,6 +14,8 @@ ROW = "row"
 PERSON = "person"
 EVERY_UNIT = "every unit"
 """The unit of member-level DP, whose noise hides any change within one member."""
+UNKNOWN_UNIT = "unknown unit"
+"""The unit of a job whose records do not name it. No dataset has it, so the job is in no total."""
 _NAMES_SHOWN = 5
 
 
@@ -29,7 +31,7 @@ class Part(Generic[Cost]):
     Attributes:
         name: such as `job 1a2b3c4d` or `version 2`.
         cost: what it costs its unit; None if no bound is known.
-        unit: from `unit_for`, or `EVERY_UNIT`.
+        unit: from `unit_for`, `EVERY_UNIT` or `UNKNOWN_UNIT`.
     """
 
     name: str

@@ -18,16 +18,18 @@ from p2pfl.core.charter import BaseCharter, Charter
 from p2pfl.core.config import DEFAULT_DATASET, DatasetLimits
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.example_privacy import ORDERS
-from p2pfl.core.ledger import Approve, Sign
+from p2pfl.core.ledger import Approve, End, Sign
 from p2pfl.core.privacy import rho_for, study_epsilon
 from p2pfl.core.privacy_account import Charge, epsilon_spent
-from p2pfl.core.total_epsilon import EVERY_UNIT, ROW, Part, Total, total_epsilon, unit_for
+from p2pfl.core.total_epsilon import EVERY_UNIT, ROW, UNKNOWN_UNIT, Part, Total, total_epsilon, unit_for
 from p2pfl.gossip.consortium.costs import RHO, Cost, SignedJob, signed_jobs
 from p2pfl.gossip.consortium.entries import charter_name
 from p2pfl.node.consortium.dataset_names import names_of
 from p2pfl.node.consortium.job_objects import open_job
 from p2pfl.node.consortium.ledger_file import LedgerFile
 from p2pfl.node.disk.dataset import PERSON, Dataset
+from p2pfl.node.disk.noise_journal import NoiseJournal
+from p2pfl.node.disk.person_file import person_of_version
 from p2pfl.node.disk.spending import REPLACEMENT_FACTOR
 from p2pfl.node.disk.training_starts import has_begun, recorded_start, unit_of
 from p2pfl.node.jobs.kind import Job, Kind, approved_person, kind_named
@@ -160,16 +162,29 @@ def own_trainings(file: LedgerFile) -> Iterator[tuple[str, Charter]]:
 def _spent_by_job(file: LedgerFile, job: SignedJob, limits: DatasetLimits) -> Spent:
     name = f"job {job.id[:8]}"
     if RHO in job.cost:
-        unit = recorded_start(file.home.path, job.id) or EVERY_UNIT  # Releases before 0.10 have recorded none.
-        return Spent(name, job.cost, Charge.of_rho(job.cost[RHO]), unit)
+        return Spent(name, job.cost, Charge.of_rho(job.cost[RHO]), _unit_of_study(file, job.id))
     bound = job.conditions.get(BOUND, {"unit": ROW, "colluders": 1})  # Release 0.3 has recorded neither.
     sampled = job.conditions.get(PERSON)
     # Noise in sums may not hold against more colluders than the dataset had at the approval.
     if bound["colluders"] >= limits.colluders and (charge := recorded_charge(job.conditions)) is not None:
-        return Spent(name, job.cost, charge, approved_unit(job.cost, job.conditions, sampled))
-    if (terms := _signed_terms(file, job)) is not None and (charge := _row_charge(*terms, limits)) is not None:
-        return Spent(name, job.cost, charge, approved_unit(job.cost, {}, sampled))
-    return Spent(name, job.cost, signed_charge(job.cost), None)
+        unit = approved_unit(job.cost, job.conditions, sampled)
+    elif (terms := _signed_terms(file, job)) is not None and (charge := _row_charge(*terms, limits)) is not None:
+        unit = approved_unit(job.cost, {}, sampled)
+    else:
+        return Spent(name, job.cost, signed_charge(job.cost), None)
+    # A script may give `persons=` on a dataset that names none. Its epsilon is then not that of a row.
+    is_of_script = unit == ROW and recorded_start(file.home.path, job.id) == PERSON
+    return Spent(name, job.cost, charge, UNKNOWN_UNIT if is_of_script else unit)
+
+
+def _unit_of_study(file: LedgerFile, job: str) -> str:
+    """Return the unit with which a study has begun. One that is still to begin will take the dataset's."""
+    if recorded := recorded_start(file.home.path, job):
+        return recorded
+    # Releases before 0.10 have recorded none, and a restore brings back only the ledger.
+    entries = file.ledger.job(job)
+    is_done = entries is not None and any(end.outcome == "done" for _, end in entries.of(End, file.me))
+    return UNKNOWN_UNIT if is_done or NoiseJournal(file.home.path, job).has_started() else EVERY_UNIT
 
 
 def _spent_by_version(file: LedgerFile, digest: str, charter: Charter, limits: DatasetLimits) -> Spent:
@@ -177,12 +192,13 @@ def _spent_by_version(file: LedgerFile, digest: str, charter: Charter, limits: D
     name = f"version {charter.version}"
     cost = kind.cost(charter)
     started = recorded_start(file.home.path, digest)
+    column = person_of_version(file.home, digest)
     # A training that has begun without a record is of an earlier release, which sampled rows.
     if started is None and digest == file.ledger.present and not has_begun(file.home.run_path, charter):
         started = unit_of(limits)
+        column = limits.person if isinstance(limits.person, str) else None
     if started == PERSON and (charge := charge_of(kind, charter, limits)) is not None:
-        # The record names no column, so its persons count as the dataset's.
-        persons = unit_for(limits.person) if isinstance(limits.person, str) else PERSON
+        persons = UNKNOWN_UNIT if column is None else unit_for(column)
         return Spent(name, cost, charge, persons if charter.can_sample_persons else EVERY_UNIT)
     if (charge := _row_charge(kind, charter, limits)) is None:
         return Spent(name, cost, signed_charge(cost), None)

@@ -15,7 +15,7 @@ import tempfile
 from contextlib import suppress
 from pathlib import Path
 
-from p2pfl.node.disk.store import make_folder, store_failed, sync_file, sync_folder
+from p2pfl.node.disk.store import has_record, make_folder, store_failed, sync_file, sync_folder
 
 JOURNALS_FOLDER = "ledger/journals"
 
@@ -25,6 +25,10 @@ class NoiseJournal:
 
     def __init__(self, home: Path, job: str) -> None:
         self._folder = home / JOURNALS_FOLDER / job
+
+    def has_started(self) -> bool:
+        """Return whether the study has begun here."""
+        return has_record(self._folder / "start-0")
 
     def count_start(self) -> int:
         """Write down a start of the study, and return how many there were before."""

@@ -11,8 +11,10 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.node.disk.dataset import PERSON, with_person
 from p2pfl.node.disk.home import Home
 from p2pfl.node.disk.run_files import STATE_FOLDER
+from p2pfl.node.disk.run_owner import owner_of
 from p2pfl.node.disk.store import has_record, make_folder, read_text, replace_durably
 from p2pfl.node.disk.upload_log import UPLOAD_LOG_FILE
+from p2pfl.node.disk.versions import earlier_runs
 
 PERSON_FILE = "person-column"
 """In a peer's run folder: the column's name; empty for rows. Runs of release 0.3.0 have no such file."""
@@ -36,6 +38,14 @@ def person_of_run(home: Home, charter: Charter) -> str | None:
     # Earlier releases sampled rows, and refused this key in `[data]`. A job's own `peer.toml` has it from the approval.
     person = home.data.get(PERSON)
     return person if isinstance(person, str) else None
+
+
+def person_of_version(home: Home, digest: str) -> str | None:
+    """Return the column by which the charter with this hash has sampled; None for rows, or if its run is gone."""
+    for run in (home.run_path, *earlier_runs(home)):
+        if owner_of(run) == digest and has_record(run / PERSON_FILE):
+            return read_text(run / PERSON_FILE, "the column of persons") or None
+    return None
 
 
 def required_unit(home: Home, charter: Charter) -> Literal["row", "person"] | None:

@@ -3,7 +3,7 @@
     ledger/starts/ID          the unit that the noise protects: `row` or `person`
     ledger/starts/ID.ended    empty: the training must not go on, because the folder was restored
 
-A study with noise has such a record too, only for its unit: `row` or `person in COLUMN`.
+A study with noise has such a record too, only for its unit: `row`, `person in COLUMN` or `unknown unit`.
 
 ID is the job's, or the hash of a charter that trains by itself. The record lies beside the ledger, so it survives the
 removal of the run folder, which has the noisy count and the steps.

@@ -24,7 +24,7 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.privacy import honest_members, study_epsilon
 from p2pfl.core.settings import Settings, validate
 from p2pfl.core.text import counted, rounded_up
-from p2pfl.core.total_epsilon import unit_for
+from p2pfl.core.total_epsilon import UNKNOWN_UNIT, unit_for
 from p2pfl.crypto.suite import suite
 from p2pfl.gossip.consortium.costs import HONEST, RHO, Cost
 from p2pfl.gossip.exact_sum.machine import MAX_STARTS
@@ -198,9 +198,10 @@ def noisy_sums(job: OwnJob[StudyCharter], rho: float) -> OwnSums:
     rows, persons, notes = read_noisy(study.terms, job.dataset.table_path(), charter.columns, options, person)
     keep_table_warnings(job.folder, [*unconfirmed_notes(job.home.path, _without_test_table(job.dataset)), *notes])
     is_row_used = study.takes_part(rows, persons)  # bool [rows], with at most one row of each person
-    if recorded_start(job.home.path, job.id) is None:
-        record_start(job.home.path, job.id, unit_for(person))
     journal = NoiseJournal(job.home.path, job.id)
+    # The journal may have sums for another unit than the later ones will have.
+    is_of_one_unit = not journal.has_started() or recorded_start(job.home.path, job.id) == unit_for(person)
+    record_start(job.home.path, job.id, unit_for(person) if is_of_one_unit else UNKNOWN_UNIT)
     start = journal.count_start()
     if start >= MAX_STARTS:
         raise JobFailed(f"the study has started {MAX_STARTS} times; propose it anew")

@@ -26,6 +26,7 @@ from p2pfl.node.consortium.charges import Spent, charge_of, spent_on
 from p2pfl.node.disk import training_starts
 from p2pfl.node.disk.dataset import Dataset
 from p2pfl.node.disk.person_file import PERSON_FILE
+from p2pfl.node.disk.run_files import FINISHED_FILE
 from p2pfl.node.disk.training_starts import Starts
 from p2pfl.node.jobs.training.job import KIND
 from p2pfl.node.jobs.training.run import run_charter
@@ -160,7 +161,7 @@ def released(tmp_path):
 def test_what_the_release_has_spent_is_recomputed_from_its_terms(released):
     budget = budget_of(bank := Consortium(released.folder), "recent")
     assert (budget["trainings"], budget["studies"]["rho"]) == pytest.approx((released.epsilon, released.rho))
-    assert (budget["delta"], budget["uncovered"]) == (1e-5, {})
+    assert (budget["delta"], budget["uncovered"]) == (1e-5, {"job 87ff6b17": "row"})  # The study has no unit.
     assert budget["left"] == pytest.approx(1 - (0.859 + 4 * released.rho) / 4.912, abs=0.005)
     assert len(spent_on(bank.file, "recent")) == 2
 
@@ -181,10 +182,16 @@ def test_a_training_of_the_release_stays_charged_and_covers_no_person(released):
     settings = released.folder / "peer.toml"
     settings.write_text(settings.read_text().replace("person = false", 'person = "customer"'))
     budget = budget_of(Consortium(released.folder), "recent")
-    assert budget == before | {"unit": "person", "total_epsilon": None, "uncovered": {"job c132732b": "person"}}
+    uncovered = {"job c132732b": "person", "job 87ff6b17": "person"}
+    assert budget == before | {"unit": "person", "total_epsilon": None, "uncovered": uncovered}
     assert "job c132732b is charged, but no epsilon covers what it shows of one person" in "".join(
         describe_datasets([budget])
     )
+
+
+def test_a_study_whose_unit_a_restore_has_lost_is_in_no_total(released):
+    shutil.rmtree(released.folder / "ledger/journals")
+    assert list(budget_of(Consortium(released.folder), "recent")["uncovered"]) == ["job 87ff6b17"]
 
 
 def put_version(file, charter):
@@ -209,6 +216,18 @@ def test_a_version_that_the_release_has_trained_covers_no_person(banks, monkeypa
     assert budget_of(banks["bank-a"], "default")["uncovered"] == {}
     monkeypatch.setattr(charges, "has_begun", lambda *_: True)
     assert budget_of(banks["bank-a"], "default")["uncovered"] == {"version 1": "person"}
+
+
+@pytest.mark.parametrize(("column", "is_covered"), [("income", True), ("age", False), (None, False)])
+def test_a_version_covers_only_the_persons_that_it_has_sampled(banks, column, is_covered):
+    banks.add_dataset("bank-a", "default", "loans.csv", epsilon=8.0, person="income")
+    put_version(file := banks["bank-a"].file, charter_of(DEFAULT))
+    training_starts.record_start(file.home.path, file.ledger.present, "person")
+    if column is not None:  # Otherwise the run folder is gone.
+        (run := file.home.run_path).mkdir(exist_ok=True)
+        (run / FINISHED_FILE).write_text(file.ledger.present)
+        (run / PERSON_FILE).write_text(column)
+    assert budget_of(banks["bank-a"], "default")["uncovered"] == ({} if is_covered else {"version 1": "person"})
 
 
 def test_a_version_that_the_release_has_finished_is_not_free_once_its_folder_is_gone(banks, monkeypatch):

@@ -1,5 +1,6 @@
 """Evaluation jobs with DP, and the total epsilon in approvals and provenance records."""
 
+import os
 import re
 import runpy
 import shutil
@@ -26,10 +27,12 @@ from p2pfl.core.verdict import Verdict
 from p2pfl.learning.dp_sgd.held_out_counts import SENSITIVITY, binary_cells, metrics_of
 from p2pfl.node.consortium import chain_epsilon
 from p2pfl.node.consortium.audit import audit
+from p2pfl.node.consortium.budget_report import dataset_budgets
 from p2pfl.node.consortium.budgets import epsilon_spent_on
 from p2pfl.node.consortium.peer_state import PeerState, write_peer_state
 from p2pfl.node.disk.noise_journal import NoiseJournal
 from p2pfl.node.disk.shared_values import FINAL, write_values
+from p2pfl.node.disk.training_starts import record_start
 from p2pfl.node.jobs.training import shared_metrics
 from p2pfl.node.jobs.training.script.messages import Evaluate, Evaluated
 from p2pfl.script.links import peer_link
@@ -85,6 +88,34 @@ def test_each_refusal_leads_to_an_evaluation_that_is_charged(banks, training, tm
     assert not job.judgment().weaker
     for text in (*job.summary(), job.judgment().reason, *told[-2:]):
         assert not re.search(r"[a-z]+ [a-z]+", reword("zh", text)), reword("zh", text)
+
+
+def test_the_advised_command_finds_unclear_outputs_before_any_charge(banks, tmp_path, p2pfl, monkeypatch):
+    model = torch.nn.Sequential(torch.nn.Linear(2, 1), torch.nn.Sigmoid())
+    save_model(model.state_dict(), start := tmp_path / "start.safetensors")
+    proposer, approver = [], []
+    job = banks["bank-a"].propose(start=str(start), training=NO_ROUNDS, epsilon=1, tell=proposer.append)
+    banks.carry()
+    banks["bank-b"].job(job.id).approve(tell=approver.append)
+    (advice,) = {line for told in (proposer, approver) for line in told if "--alone" in line}
+    assert advice in proposer
+    assert advice in approver
+    assert "loss" not in reword("zh", advice)
+
+    def become(_program, _command, environment):
+        for key, value in environment.items() - os.environ.items():
+            monkeypatch.setenv(key, value)
+
+    monkeypatch.setattr(os, "execve", become)
+    monkeypatch.chdir(tmp_path)
+    Path("evaluate.py").touch()
+    given = {"SCRIPT": "evaluate.py", "FOLDER": str(banks.folders["bank-b"])}
+    p2pfl(*(given.get(word, word) for word in re.search(r"p2pfl (run .* --alone)", advice)[1].split()))
+    with join(model=model) as federation:
+        with pytest.warns(UserWarning, match="only the loss, because the model ends with a sigmoid"):
+            federation.private([], torch.nn.BCEWithLogitsLoss(), held_out=[(torch.ones(2), torch.ones(1))])
+        list(federation)
+    assert epsilon_spent_on(banks["bank-b"].file, "loans") == 0
 
 
 def test_a_repeated_evaluation_keeps_its_noise_and_needs_the_release(banks, evaluation):
@@ -191,6 +222,13 @@ def test_a_provenance_record_has_the_total_of_its_chain(banks, training, tmp_pat
     spent = epsilon_spent_on(bank.file, "loans")
     assert 4 < spent == audit(record).total_epsilon
     assert f"epsilon {rounded_up(spent)} with the jobs that it continues" in p2pfl("verify", record)
+
+
+@pytest.mark.parametrize(("unit", "is_covered"), [("row", True), ("person", False)])
+def test_persons_that_only_a_script_names_are_no_rows(banks, training, unit, is_covered):
+    record_start(banks.folders["bank-a"], training.id, unit)
+    (budget,) = dataset_budgets(banks["bank-a"].file)
+    assert budget["uncovered"] == ({} if is_covered else {f"job {training.id[:8]}": "row"})
 
 
 def test_epsilons_for_rows_and_for_persons_have_no_total(banks, training, tmp_path, monkeypatch):

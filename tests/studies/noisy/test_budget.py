@@ -403,3 +403,11 @@ def test_a_study_for_persons_is_in_no_total_for_those_of_another_column(banks):
     banks.add_dataset("bank-a", "loans", "loans.csv", epsilon=8.0, person="household")
     budget = budget_of(banks["bank-a"])
     assert (budget["total_epsilon"], budget["uncovered"]) == (None, {f"job {job.id[:8]}": "person"})
+
+
+def test_a_study_that_has_begun_again_for_another_unit_is_in_no_total(banks):
+    job = signed(banks)
+    for person, uncovered in [(False, []), (False, []), ("customer", [job.id[:8]]), (False, [job.id[:8]])]:
+        banks.add_dataset("bank-a", "loans", "loans.csv", epsilon=8.0, person=person)
+        started(banks, "bank-a", job)
+        assert [name.removeprefix("job ") for name in budget_of(banks["bank-a"])["uncovered"]] == uncovered
