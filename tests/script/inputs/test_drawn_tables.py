@@ -90,17 +90,17 @@ def drawn_transformer(random, numbers):
     return transformer, of_first or of_second
 
 
-def last_digit(fitted):
-    """Return what one unit in the last place of a mean changes in a scaler's output, at most.
+def rounding(fitted):
+    """Return how far two roundings can move a scaler's output: that of its mean or scale, and that of the quotient.
 
     scikit-learn's own mean may be the neighbor of the correctly rounded one. For `arcsinh(seconds)`, that is over 1e-9.
     """
     scalers = [steps[-1] for _, steps, _ in fitted.transformers_ if isinstance(steps[-1], StandardScaler)]
-    return max(((np.spacing(abs(each.mean_)) / each.scale_).max() for each in scalers), default=0.0)
+    return 2 * np.finfo(float).eps * max(((abs(each.mean_) / each.scale_).max() for each in scalers), default=0.0)
 
 
 def outcome_of(seed):
-    """Return how a drawn case ends, and its distance from the pooled fit beyond the last digit."""
+    """Return how a drawn case ends, and its distance from the pooled fit beyond rounding."""
     random = np.random.default_rng(seed)
     tables, numbers = drawn_tables(random)
     transformer, has_cells = drawn_transformer(random, numbers)
@@ -119,7 +119,7 @@ def outcome_of(seed):
         if any(word in text for text in outcome.warnings for word in ("may differ", "not list", "no indicator")):
             return "warned", 0.0
         away = distance(outcome.fitted[0], transformer, tables)
-    return "cells" if has_cells else "exact", away - last_digit(outcome.fitted[0])
+    return "cells" if has_cells else "exact", away - rounding(outcome.fitted[0])
 
 
 @pytest.mark.parametrize("seed", [*range(12), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(12, 300))])
