@@ -38,6 +38,13 @@ BLURRED = Mistake(
     "check the units, or propose the job from a trial whose rows are more like all members'",
     CALLER,
 )
+_UNCENTERED = Mistake(
+    "input-uncentered",
+    "{step} may differ from a fit on the pooled rows in column {column!r}, because it does not center these values, "
+    "and their distance from zero multiplies the histogram's error",
+    "let it center them, or use StandardScaler and impute the mean",
+    CALLER,
+)
 _EMPTY = Mistake(
     "input-empty", "no member has a value in column {column!r}, so it keeps the trial's center", "leave it out", CALLER
 )
@@ -182,6 +189,7 @@ def _fit_branch(
                 _accept_whole_numbers(step, rows)
             elif step is branch.scaler:
                 errors = _fit_scaler(step, columns, names)
+                doubts += _uncentered(step, features, columns)
             else:
                 _fit_encoder(branch, features, names)
             rows = step.transform(rows)
@@ -267,6 +275,23 @@ def _fit_scaler(scaler: Any, columns: Sequence[Numbers], names: Any) -> list[flo
     spans = scaler.max_abs_ if type(scaler) is MaxAbsScaler else scaler.data_range_
     # No deviation is summed for these. It is seldom below a tenth of the range.
     return [_ratio(max(low.error, high.error), span / 10) for (low, high), span in zip(extremes, spans, strict=True)]
+
+
+def _uncentered(
+    scaler: Any, features: Sequence[Feature], columns: Sequence[Numbers]
+) -> Iterator[tuple[Feature, Mistake]]:
+    """Yield the columns whose whole output an inexact scale may shift, since they are not centered before it."""
+    for feature, column in zip(features, columns, strict=False):
+        if type(scaler) is StandardScaler and scaler.with_std and not scaler.with_mean:
+            shift = _ratio(abs(column.mean) * column.variance_error / 2, column.variance**1.5)
+        elif type(scaler) is RobustScaler and scaler.with_scaling and not scaler.with_centering:
+            low, high = (column.quantile(percent / 100) for percent in scaler.quantile_range)
+            error = abs(column.quantile(0.5).value) * (low.error + high.error)
+            shift = _ratio(error, (high.value - low.value) * column.rough_deviation)
+        else:
+            return
+        if shift > TOLERANCE:
+            yield feature, _UNCENTERED.format(step=type(scaler).__name__, column=feature.name)
 
 
 def _fit_standard(scaler: Any, columns: Sequence[Numbers]) -> list[float]:

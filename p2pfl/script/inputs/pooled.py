@@ -79,6 +79,7 @@ class Numbers:
         self.missing = max(0, int(totals.get("missing", 0)))
         self._sum = float(totals.get("sum", 0))
         self._squares = float(totals.get("squares", 0))
+        self.variance_error = 0.0
         self._histogram = Distribution()
         self._extremes = Distribution()
         if "histogram" in totals:
@@ -136,6 +137,8 @@ class Numbers:
         self.count += rows
         self._sum += rows * distance
         self._squares += rows * distance * distance
+        share = rows / max(1, self.count)
+        self.variance_error += share * value.error * (2 * abs(value.value - self.mean) + value.error)
         self._histogram.add(value, rows)
         self._extremes.add(value, rows)
 

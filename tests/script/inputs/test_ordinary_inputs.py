@@ -276,3 +276,13 @@ def test_a_fit_that_the_list_s_center_has_blurred_says_so(step):
     tables = [each.assign(weight=each.weight + 1e6) for each in PLAIN]
     outcome = fit_together(of(["weight"], step), tables, trial=A)
     assert any("may differ from a fit on the pooled rows in column 'weight'" in each for each in outcome.warnings)
+
+
+@pytest.mark.parametrize("scaler", [StandardScaler(with_mean=False), RobustScaler(with_centering=False)])
+@pytest.mark.parametrize(("offset", "is_far"), [(-70, False), (1e6, True)])
+def test_an_uncentered_scaler_says_when_a_distance_from_zero_magnifies_the_cells(scaler, offset, is_far):
+    tables = [with_gaps(each.assign(weight=each.weight + offset), "weight") for each in PLAIN]
+    transformer = of(["weight"], SimpleImputer(strategy="median"), scaler)
+    outcome = fit_together(transformer, tables)
+    assert (distance(outcome.fitted[0], transformer, tables) > 0.05) == is_far
+    assert ["does not center" in each for each in outcome.warnings] == [True] * is_far
