@@ -9,12 +9,14 @@ from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.text import elapsed_text, quoted, time_text
 from p2pfl.gossip.consortium.status import State
+from p2pfl.node.consortium.job_folder import JobFolder
 from p2pfl.node.consortium.peer_state import SERVE_LOCK
 from p2pfl.node.consortium.script_client import LastingConsortium
 from p2pfl.node.disk.home import Home
 from p2pfl.node.disk.installation import via_setting
 from p2pfl.node.disk.locks import Host, other_host, this_host
-from p2pfl.node.disk.run_files import SOCKET_FILE
+from p2pfl.node.disk.own_statistics import carry_statistics
+from p2pfl.node.disk.run_files import RUN_FOLDER, SOCKET_FILE
 from p2pfl.node.disk.shared_values import TOTALS
 from p2pfl.node.jobs.training.job import home_of
 from p2pfl.node.jobs.training.job_shared import link_warning
@@ -65,6 +67,9 @@ class JobPeer:
         own_job = handle.in_force() if handle.state.is_open else handle.finished()  # The latter raises if it failed.
         self._home = home_of(own_job)
         self._charter = own_job.charter
+        if own_job.continues is not None and handle.state.is_open:  # A peer of an older release would not do this.
+            earlier = JobFolder.of(self._consortium.file.home, own_job.continues)
+            carry_statistics(earlier.path / RUN_FOLDER, self._home.run_path)
 
     def home(self) -> Home:
         """Return the job's folder and settings, in the form that a member's own folder has."""

@@ -15,6 +15,7 @@ from p2pfl.node.disk.run_files import AVERAGE_FILE, BATCH_NORM_FOLDER, BEST_FILE
 from p2pfl.node.disk.tracefile import TRACE_FILE, TraceWriter
 from p2pfl.node.jobs.training.global_models import KNOWN_GLOBAL
 from p2pfl.node.jobs.training.round_log import RoundLog
+from p2pfl.script.links.job_peer import JobPeer
 from tests.node.consortium.sharing import finish, trial_in
 
 
@@ -101,6 +102,20 @@ def test_an_earlier_model_never_gets_the_statistics_of_the_last(banks, tmp_path,
     (finished_job(banks, tmp_path) / BATCH_NORM_FOLDER / "1.safetensors").unlink()
     said = p2pfl("export", banks.folders["bank-a"], tmp_path / "a.safetensors", "--best", "--own-statistics", code=2)
     assert "only for other rounds' models" in said
+
+
+def test_a_script_takes_them_into_a_job_that_continues(banks, tmp_path):
+    finished_job(banks, tmp_path)
+    job = banks["bank-a"].propose(continues=banks["bank-a"].jobs()[0], tell=print)
+    banks.carry()
+    for name in set(job.invited) - {"bank-a"}:
+        banks[name].job(job.id).approve(tell=print)
+    banks.carry()
+    for name in ("bank-a", *job.invited):
+        banks.step(name, job)
+    run = JobPeer(banks.folders["bank-a"], job.id).home().run_path
+    own = OwnStatisticsFiles(run, job.terms().charter.training).pair_with(statistics_in(model_after(2)), 0)
+    assert own.statistics["running_mean"].numbers() == 20
 
 
 def test_a_start_that_a_script_has_saved_with_them_is_warned_of(banks, tmp_path, p2pfl):

@@ -45,7 +45,6 @@ from p2pfl.node.disk.dataset import PERSON, Dataset, with_person
 from p2pfl.node.disk.home import CONFIG_FILE, Home
 from p2pfl.node.disk.inputs_file import inputs_of
 from p2pfl.node.disk.kept_answers import unconfirmed_notes, with_kept_answers
-from p2pfl.node.disk.own_statistics import carry_statistics
 from p2pfl.node.disk.run_files import AVERAGE_FILE, FIRST_LAYERS_FILE, MODEL_FILE, RUN_FOLDER
 from p2pfl.node.disk.run_owner import has_finished
 from p2pfl.node.disk.shared_values import TOTALS, final_evaluation
@@ -408,19 +407,17 @@ def _published(job: OwnJob[Charter], result: Result, **costs: float) -> Result:
 
 
 def _carry_over(job: OwnJob[Charter], home: Home, signer: Signer | None, *, with_layers: bool = True) -> None:
-    """If this job continues another, take over own statistics, personal layers, and the best average to beat."""
-    run = home.run_path
-    if (earlier_run := _continued_run(job)) is not None:
-        carry_statistics(earlier_run, run)
+    """If this job continues another, take over the personal layers, and the best average as the model to beat."""
     if job.continues is None or job.charter.is_evaluation:
         return
+    run = home.run_path
     note_continued(run)
     if personal_layers.checkpoint_round(run) or (run / FIRST_LAYERS_FILE).exists():
         return
     origin = personal_layers.origin_of(job)
     if origin.warning:
         add_warning(run, origin.warning)
-    if earlier_run is not None:
+    if (earlier_run := _continued_run(job)) is not None:
         # The best model has personal layers too, and may become this job's result.
         ending.carry_best(earlier_run, run, with_model=not origin.warning)
     if with_layers and origin.job is not None:
