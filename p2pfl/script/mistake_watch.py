@@ -4,7 +4,7 @@ import math
 import os
 import sys
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from pathlib import Path
 
 from p2pfl.core.text import round_text
@@ -95,9 +95,12 @@ class MistakeWatch:
         self._schedules: ScheduleLengths | None = None
         self._resonance: ResonanceWatch | None = None
         self._copies = None
+        self._outside = None
         if is_first_rank and is_torch_model(weights.model):
             from p2pfl.script.mistakes.kept_copy import CopyWatch  # noqa: PLC0415 - imports torch
+            from p2pfl.script.mistakes.outside_model import OutsideWatch  # noqa: PLC0415 - imports torch
 
+            self._outside = OutsideWatch(weights.model, weights.keep)
             self._copies = CopyWatch(weights.model, weights.keep, is_private=terms.charter.is_private_script)
             if mistake := self._copies.at_join():
                 self._warn(mistake)
@@ -135,6 +138,10 @@ class MistakeWatch:
             self._resonance = ResonanceWatch(self._weights, training) if without_outer_momentum(training) else None
         else:
             self.end_check.note_evaluated()
+
+    def round(self) -> AbstractContextManager[None]:
+        """Return the context of a round's training."""
+        return nullcontext() if self._outside is None else self._outside.round(self._warn, has_trainer=self.has_trainer)
 
     @contextmanager
     def discarded_round(self, round: int) -> Iterator[None]:

@@ -310,7 +310,7 @@ class Session:
                 self._begin_steps(request)
                 self._apply_moments(request)
                 # `watch_round` warns if the script discards the average.
-                with self.weights.watch_round(request.round), self._statistics.round(request.round):
+                with self.weights.watch_round(request.round), self._statistics.round(request.round), self.watch.round():
                     yield request.round
                 self._warn_if_window_is_ignored(request.round)
                 message = self._trained(request)

@@ -1,7 +1,8 @@
 """Finds a model's torch optimizers, and stores and restores what their `state_dict` lacks, or refuses to give."""
 
 import threading
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from functools import cache
 from typing import Any
 from weakref import WeakKeyDictionary, WeakValueDictionary
@@ -30,6 +31,7 @@ class _Stepped(threading.local):
     def __init__(self) -> None:
         self.optimizers: WeakValueDictionary[int, Optimizer] = WeakValueDictionary()
         self.counts: WeakKeyDictionary[Optimizer, int] = WeakKeyDictionary()
+        self.listeners: list[Callable[[Optimizer], None]] = []
 
 
 @cache
@@ -41,9 +43,22 @@ def _stepped() -> _Stepped:
         if not torch.compiler.is_compiling():
             stepped.optimizers[id(optimizer)] = optimizer
             stepped.counts[optimizer] = stepped.counts.get(optimizer, 0) + 1
+            for listener in stepped.listeners:
+                listener(optimizer)
 
     register_optimizer_step_post_hook(note)
     return stepped
+
+
+@contextmanager
+def after_each_step(listener: Callable[[Optimizer], None]) -> Iterator[None]:
+    """Call `listener` with each torch optimizer that has made a step in this thread, unless the step is compiled."""
+    listeners = _stepped().listeners
+    listeners.append(listener)
+    try:
+        yield
+    finally:
+        listeners.remove(listener)
 
 
 def steps_of(optimizer: Any) -> int:
