@@ -207,3 +207,31 @@ def test_accumulation_gans_and_assigned_gradients_cause_no_warning(actions):
     with warnings.catch_warnings(record=True, action="always") as caught:
         train_by(actions, rounds=5)
     assert not caught
+
+
+def with_saved_head(base_seed, head_seed):
+    """Return a frozen base below a head with the keys that PEFT gives one in `modules_to_save`."""
+    head = network(head_seed)[2]
+    saved = nn.ModuleDict({"default": copy.deepcopy(head)})
+    wrapper = nn.ModuleDict({"original_module": head.requires_grad_(False), "modules_to_save": saved})
+    return nn.ModuleDict({"base": network(base_seed)[0].requires_grad_(False), "classifier": wrapper})
+
+
+def rounds_from(initial, model):
+    with StandIn(initial, 2).as_peer():
+        for _ in p2pfl.join("bank", model):
+            step(model)
+
+
+def test_the_unused_copy_of_a_new_head_may_differ_but_not_the_base():
+    rounds_from(with_saved_head(0, 0), with_saved_head(0, 1))
+    with pytest.warns(UserWarning, match=r"frozen or constant base\.weight, base\.bias by"):
+        rounds_from(with_saved_head(0, 0), with_saved_head(1, 1))
+
+
+def test_an_original_module_without_a_trained_copy_is_part_of_the_base():
+    models = [with_saved_head(0, seed) for seed in (0, 1)]
+    for model in models:
+        model["adapter"] = model["classifier"].pop("modules_to_save")
+    with pytest.warns(UserWarning, match=r"frozen or constant classifier\.original_module\.weight"):
+        rounds_from(*models)

@@ -37,9 +37,15 @@ def overwrite_warning(
 ) -> Mistake | None:
     """Return the warning for a model that had the samples `own`, and now has `given`; None if it has lost nothing."""
     differing = differing_keys(own, given)
-    if keys := [key for key in differing if key in constant]:
+    if keys := [key for key in differing if key in constant and not _is_unused_head(key, trained)]:
         return _OVERWRITTEN.format(what="frozen or constant", keys=some(keys))
     keys = [key for key in differing if key in trained]
     if any(given[key].size >= _FEWEST_SCALES and np.all(given[key] == 1) and np.ptp(own[key]) for key in keys):
         return _OVERWRITTEN.format(what="pretrained", keys=some(keys))
     return None
+
+
+def _is_unused_head(key: str, trained: Collection[str]) -> bool:
+    """Return whether PEFT trains a copy of this frozen tensor in its place. A new head differs between members."""
+    module, is_original, _ = key.partition(".original_module.")
+    return bool(is_original) and any(each.startswith(f"{module}.modules_to_save.") for each in trained)
