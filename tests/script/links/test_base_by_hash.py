@@ -236,3 +236,19 @@ def test_the_estimate_includes_the_state_of_the_algorithm(propose):
         charter = plain.model_copy(update={"training": plain.training.model_copy(update={"algorithm": algorithm})})
         assert footprint.footprint_of(charter).memory > footprint.footprint_of(plain).memory
         assert footprint.footprint_of(charter).disk > footprint.footprint_of(plain).disk
+
+
+@pytest.mark.parametrize(
+    ("by_hash", "large", "is_advised"), [(False, 3e6, True), (False, 4e6, False), (True, 3e6, False)]
+)
+def test_a_base_that_travels_counts_as_traffic_and_a_large_one_gets_advice(
+    member, tmp_path, monkeypatch, by_hash, large, is_advised
+):
+    monkeypatch.setattr(draft_base, "LARGE_BASE_BYTES", large)
+    save_model(make_model(), start := tmp_path / "start.safetensors")
+    told = []
+    job = member.propose({"start": str(start), "constant": ["packed"], "base_by_hash": by_hash}, tell=told.append)
+    assert any("base of 3.6" in line and "--base-by-hash" in line for line in told) == is_advised
+    assert ("each invited member receives 3.6" in job.summary().sends) != by_hash
+    initial_of(job).unlink()
+    assert "each invited member" not in job.summary().sends

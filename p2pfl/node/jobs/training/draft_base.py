@@ -17,6 +17,9 @@ from p2pfl.node.disk.tensor_file import tensors_in
 from p2pfl.node.jobs.kind import Request
 from p2pfl.node.jobs.training.job_file import JobFile
 
+LARGE_BASE_BYTES = 20 * 10**6
+"""From this size on, a base that travels gets the advice to name it by its hash. A guess."""
+
 
 @contextmanager
 def proposed_start(
@@ -47,6 +50,11 @@ def proposed_start(
                 f"{start}: has no frozen tensor of over 1 MiB; freeze the base before p2pfl.save_model, or leave "
                 "--base-by-hash out"
             )
+        if (of_base := _base_bytes(start, given.constant)) >= LARGE_BASE_BYTES:
+            request.tell(
+                f"the frozen base of {size_text(of_base)} is sent to each member; if all can load it themselves, "
+                "propose with --base-by-hash, which sends only its hashes"
+            )
         yield start, request.tell
         return
     with TemporaryDirectory(dir=request.files.parent) as folder:
@@ -55,6 +63,14 @@ def proposed_start(
         request.tell(f"the base is not sent, so each member's script must load it: {base_text(base_in(copy))}")
         request.tell(f"the other tensors are sent to all members: {size_text(size)}")
         yield copy, lambda line: request.tell(line.replace(str(copy), str(start)))
+
+
+def _base_bytes(start: Path, constant: Collection[str] | None) -> int:
+    """Return the size of the tensors that hashes could replace."""
+    with suppress(InvalidConfig):  # It may be a folder, or a file of another format.
+        tensors = tensors_in(start)
+        return sum(tensors[name].end - tensors[name].start for name in large_frozen(start, constant))
+    return 0
 
 
 def _initial_bytes(start: Path, constant: Collection[str], without: Collection[str] = ()) -> int:

@@ -18,7 +18,7 @@ from p2pfl.node.jobs.training.footprint import footprint_text
 from p2pfl.node.jobs.training.job_inputs import input_facts
 from p2pfl.node.jobs.training.star_price import star_price
 from p2pfl.node.jobs.training.summary_shared import monitor_facts, shared_facts
-from p2pfl.node.jobs.training.traffic import traffic_text
+from p2pfl.node.jobs.training.traffic import files_text, traffic_text
 from p2pfl.node.jobs.training.verdict import has_several_groups, is_unbounded, judge_training, missing_bound
 
 _CODE_HASHES = "others learn hashes of your script and its local modules, unless you pass compare_code=False"
@@ -39,6 +39,7 @@ def training_facts(job: Job[Charter]) -> Iterator[Fact]:
     yield Fact("reads", "it reads", _reads(charter))
     if charter.is_evaluation:
         yield Fact("sends", "it sends", f"{_PART_OF_TOTALS}; no update, because nothing is trained")
+        yield from _traffic(job)
         yield Fact("others_learn", "others learn", "the model that is evaluated")
         if charter.evaluation_noise is not None:
             yield Fact("noise", "noise", _noise(charter, has_persons=job.person is not None))
@@ -70,8 +71,7 @@ def _disclosures(job: Job[Charter]) -> Iterator[Fact]:
     charter = job.charter
     judgment = judge_training(charter)
     yield Fact("sends", "it sends", _sends(charter, judgment))
-    if traffic := traffic_text(charter):
-        yield Fact("sends", "traffic", traffic)
+    yield from _traffic(job)
     if footprint := footprint_text(charter):
         yield Fact("sends", "resources", footprint)
     if charter.shared is not None and charter.shared.opens_totals:
@@ -100,6 +100,12 @@ def _disclosures(job: Job[Charter]) -> Iterator[Fact]:
     for label, text in (*_of_updates(charter), *of_stars.items(), *_beside_updates(charter, judgment)):
         yield Fact("others_learn", label, text, is_prominent=label in of_stars)
     yield Fact("noise", "" if charter.privacy is None else "noise", _noise(charter, has_persons=job.person is not None))
+
+
+def _traffic(job: Job[Charter]) -> Iterator[Fact]:
+    of_rounds = "" if job.charter.is_evaluation else traffic_text(job.charter)
+    if text := "; ".join(filter(None, (of_rounds, files_text(job.charter, job.files)))):
+        yield Fact("sends", "traffic", text)
 
 
 def _course(charter: Charter) -> Iterator[Fact]:

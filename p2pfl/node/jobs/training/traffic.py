@@ -4,7 +4,9 @@ Amounts are counted in models of float32. A member receives about as much as it 
 left out: they take a few kilobytes in a round for each other member of a group.
 """
 
+from contextlib import suppress
 from functools import lru_cache
+from pathlib import Path
 from typing import NamedTuple
 
 import numpy as np
@@ -29,6 +31,9 @@ from p2pfl.node.jobs.training.star_price import (
     member_names,
     settles_with_weights,
 )
+
+_FEWEST_FILE_BYTES = 100_000
+"""Smaller files are left out, as statements are."""
 
 
 class Traffic(NamedTuple):
@@ -72,6 +77,15 @@ def traffic_text(charter: Charter) -> str:
             f"; with unequal weights, the final averaging takes up to {size_text(traffic.max_settling * model_bytes)}"
         )
     return text
+
+
+def files_text(charter: Charter, files: Path) -> str:
+    """Return in words what travels with the proposal; empty if that is little, or if this machine lacks the files."""
+    with suppress(OSError):
+        size = sum(path.stat().st_size for path in files.iterdir())
+        if size >= _FEWEST_FILE_BYTES and (files / charter.model.file).exists():
+            return f"each invited member receives {size_text(size)} of files with the proposal, before it approves"
+    return ""
 
 
 def forwarder_text(charter: Charter, pairs: list[tuple[str, str]]) -> str:
