@@ -153,3 +153,28 @@ def test_a_base_is_read_in_full_twice(monkeypatch):
     model = with_base()
     train(model, lambda _: None, SendsConstantsOnce(model, 5))
     assert len(reads) == 2
+
+
+def unfreeze_gradually(model, peer):
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    with peer.as_peer(), p2pfl.join("member", model, keep=[optimizer]) as federation:
+        model[0].requires_grad_(False)
+        for number in federation:
+            model[0].requires_grad_(number >= 1)
+            optimizer.zero_grad()
+            model(torch.ones(1, 2)).sum().backward()
+            optimizer.step()
+
+
+def test_a_layer_that_was_frozen_before_join_is_told_to_be_frozen_after_it():
+    model = nn.Sequential(nn.Linear(2, 2).requires_grad_(False), nn.Linear(2, 1))
+    with pytest.raises(InvalidConfig, match=r"has changed 0\.bias by training.*only after p2pfl\.join") as caught:
+        unfreeze_gradually(model, SendsConstantsOnce(model, 3))
+    assert "LoRA" not in str(caught.value)
+
+
+def test_a_layer_that_is_frozen_after_join_is_averaged_once_it_is_trained():
+    model = nn.Sequential(nn.Linear(2, 2), nn.Linear(2, 1))
+    unfreeze_gradually(model, peer := StandIn(model, 3))
+    sent = [answer["tensors"]["0.weight"] for answer in peer.answers]
+    assert [each.equal(peer.initial["0.weight"]) for each in sent] == [True, False, False]

@@ -8,7 +8,14 @@ from collections.abc import Iterable
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.node.jobs.training.script.messages import changed_constant
+from p2pfl.script.mistakes.samples import frozen_keys
 from p2pfl.script.model.weights import Mark, Weights
+
+_UNFROZEN = (
+    "the script has changed {key} by training it, but the job's initial model has it frozen, so it is never averaged; "
+    "to unfreeze it during the training, freeze it only after p2pfl.join (with a trainer, in a callback after "
+    "p2pfl's), and make a new trial, or a new start file in which it is not frozen; for this job, keep it frozen"
+)
 
 
 class ConstantWatch:
@@ -34,7 +41,7 @@ class ConstantWatch:
     def verify(self) -> None:
         """Raise `InvalidConfig` if the marks show a change. A tensor that was written or moved is read in full."""
         marks = self._weights.marks(self._marks.keys())
-        _refuse([key for key, mark in marks.items() if mark.sample != self._marks[key].sample])
+        self._refuse([key for key, mark in marks.items() if mark.sample != self._marks[key].sample])
         self._verify_values([key for key, mark in marks.items() if mark.version != self._marks[key].version])
         self._marks = marks
 
@@ -47,9 +54,13 @@ class ConstantWatch:
             self._checksums = {}
 
     def _verify_values(self, keys: list[str]) -> None:
-        _refuse([key for key, checksum in self._weights.checksums(keys).items() if checksum != self._checksums[key]])
+        checksums = self._weights.checksums(keys)
+        self._refuse([key for key, checksum in checksums.items() if checksum != self._checksums[key]])
 
-
-def _refuse(changed: list[str]) -> None:
-    if changed:
-        raise InvalidConfig(f"p2pfl.join: {changed_constant(changed[0])}")
+    def _refuse(self, changed: list[str]) -> None:
+        if not changed:
+            return
+        frozen = frozen_keys(self._weights.model)
+        trained = [key for key in self._weights.parameters_among(changed, guess=False) if key not in frozen]
+        problem = _UNFROZEN.format(key=trained[0]) if trained else changed_constant(changed[0])
+        raise InvalidConfig(f"p2pfl.join: {problem}")
