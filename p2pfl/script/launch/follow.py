@@ -26,7 +26,7 @@ from p2pfl.node.disk.run_files import RUN_FOLDER
 from p2pfl.node.disk.script_stage import Stage, read_stage, write_stage
 from p2pfl.script.arguments import named_in
 from p2pfl.script.launch.child_process import POLL_SECONDS
-from p2pfl.script.launch.job_run import Exit, output_of, remaining, run_job
+from p2pfl.script.launch.job_run import Exit, output_path, remaining, run_job, verify_outputs
 from p2pfl.script.links.job_choice import needs_script
 from p2pfl.script.runner import Script
 
@@ -97,6 +97,7 @@ class Follower:
     ) -> None:
         self._config = config
         open_home(config)  # Whoever starts the follower has to see a mistake in the settings.
+        verify_outputs()
         self._consortium = LastingConsortium(config, saves_memory=True)
         self._dataset = dataset_to_follow(self._consortium.file, dataset)
         self._script = script
@@ -183,10 +184,13 @@ class Follower:
             return job.id in ready[1:] and not self._rounds(job)
 
         home = self._consortium.file.home
-        output = str(output_of(job))
+        output = str(output_path(job))
         with working_on(home, self._dataset, job.id):
             keep_run(home, job.id, ScriptRun(output=output))
-            ended = run_job(self._config, job, self._script, self._arguments, self._tell, gives_way)
+            try:
+                ended = run_job(self._config, job, self._script, self._arguments, self._tell, gives_way)
+            except InvalidConfig as error:  # The follower stays up, since only then is the member notified.
+                ended = Exit(1, str(error))
             if not job.state.is_open:  # A script that ends earlier has not seen the result, whatever its code.
                 self._note_end(job, output, ended.code)
         return ended
@@ -212,7 +216,7 @@ class Follower:
             self._tell(f"job {job.id[:8]}: the script was stopped")
         elif not remaining([job]) or not self._consortium.peer.is_serving:
             if code:
-                self._tell(f"job {job.id[:8]}: {ended}")
+                self._tell(f"job {job.id[:8]}: {error or ended}")
         else:
             if code == 0 and self._script is None:
                 ended = "the command has returned before the job's end (it must wait for its script)"

@@ -2,13 +2,14 @@
 
 import os
 import tempfile
-from collections.abc import Callable, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from p2pfl.core.errors import P2pflError
+from p2pfl.core.errors import InvalidConfig, P2pflError
 from p2pfl.core.terms.series import parameters_text
+from p2pfl.core.text import quoted
 from p2pfl.gossip.consortium.status import State
 from p2pfl.node.consortium.client import JobHandle
 from p2pfl.node.consortium.job_folder import JobFolder
@@ -18,6 +19,8 @@ from p2pfl.script.launch.child_process import CannotStart, call
 from p2pfl.script.links.opening import FOLDER, JOB
 from p2pfl.script.role import OUTPUT, SERIES_OUTPUT
 from p2pfl.script.runner import ERROR_FILE, LAUNCHER, Script, command_for, with_hash_seed
+
+OUTPUTS = Path("runs")
 
 
 class Exit(NamedTuple):
@@ -33,14 +36,38 @@ def remaining(jobs: Sequence[JobHandle]) -> list[JobHandle]:
     return [job for job in approved if not JobFolder.of(job.consortium.file.home, job.id).refused_update]
 
 
-def output_of(job: JobHandle) -> Path:
-    """Make and return the job's own `federation.output`."""
+def output_path(job: JobHandle) -> Path:
+    """Return the job's own `federation.output`, which may not exist yet."""
     # A proposer can search for an id that begins like another. Only the first in the ledger gets the short name.
     short = job.id[:8]
     first = next(key.id for key in job.consortium.file.ledger.index.jobs if key.id.startswith(short))
-    output = Path("runs", f"{job.consortium.name}-{short if first == job.id else job.id}").absolute()
-    output.mkdir(parents=True, exist_ok=True)
+    return (OUTPUTS / f"{job.consortium.name}-{short if first == job.id else job.id}").absolute()
+
+
+def output_of(job: JobHandle) -> Path:
+    """Make and return the job's own `federation.output`. Raises `InvalidConfig` if it cannot be written."""
+    output = output_path(job)
+    with _writing(output):
+        output.mkdir(parents=True, exist_ok=True)
+        tempfile.TemporaryFile(dir=output).close()
     return output
+
+
+def verify_outputs() -> None:
+    """Raise `InvalidConfig` if `output_of` could not make its folders. This leaves nothing behind."""
+    with _writing(OUTPUTS.absolute()):
+        tempfile.TemporaryFile(dir=OUTPUTS if os.path.lexists(OUTPUTS) else Path.cwd()).close()
+
+
+@contextmanager
+def _writing(folder: Path) -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        raise InvalidConfig(
+            f"cannot write to the output folder {quoted(folder)}: {error.strerror}; make it a writable folder, or "
+            "start p2pfl run in another working folder"
+        ) from error
 
 
 def run_job(
@@ -56,6 +83,7 @@ def run_job(
     Without a `script`, the `arguments` are the operator's whole command.
 
     Raises:
+        InvalidConfig: the output folder or a temporary one cannot be written.
         SystemExit: a signal has asked this process to stop. The script has got it too, and has ended.
     """
 
@@ -73,7 +101,13 @@ def run_job(
     environment |= {FOLDER: str(config.absolute()), JOB: job.id, SERIES_OUTPUT: str(output)}
     if script is None:
         return _run_command(words, environment | {OUTPUT: str(output)}, must_stop)
-    with tempfile.TemporaryDirectory(prefix="p2pfl-", ignore_cleanup_errors=True) as temporary:
+    try:
+        folder = tempfile.TemporaryDirectory(prefix="p2pfl-", ignore_cleanup_errors=True)
+    except OSError as failure:
+        raise InvalidConfig(
+            f"cannot make a temporary folder: {failure.strerror}; set TMPDIR to a writable one"
+        ) from failure
+    with folder as temporary:
         error = Path(temporary, "error")
         environment |= {ERROR_FILE: str(error), LAUNCHER: str(os.getpid())}
         code = call(command_for(script, words), with_hash_seed(os.environ | environment), must_stop)

@@ -569,3 +569,41 @@ def test_status_names_who_is_away_and_leaves_the_script_to_the_follower(site, p2
         assert "start the script" in p2pfl("status", site.folder)
         with following(file.home, "loans", site.command):
             assert "next: the peer runs, but does not reach bank-a, bank-c" in p2pfl("status", site.folder)
+
+
+@pytest.mark.parametrize("block", [Path.touch, lambda runs: runs.symlink_to("unmounted")], ids=["file", "link"])
+def test_a_follower_that_cannot_write_says_so_at_its_start(site, block):
+    assert not Path("runs").exists()
+    block(Path("runs"))  # Permissions would not stop root.
+    with pytest.raises(InvalidConfig, match=r"cannot write to the output folder .*runs"):
+        site.start("{param.lr}")
+
+
+def test_a_job_whose_output_cannot_be_written_is_passed_over_until_it_is_approved_again(site, running, p2pfl):
+    site.notices()
+    Path("runs").touch()
+    site.advance()
+    assert "cannot write to the output folder" in running.passed_over
+    assert "job_passed_over" in site.notices()
+    assert not site.script.called
+    Path("runs").unlink()
+    p2pfl("approve", site.folder, running.id, "--yes")
+    site.advance()
+    assert site.script.called
+
+
+def test_a_job_is_passed_over_without_a_temporary_folder(site, running, monkeypatch):
+    monkeypatch.setattr(job_run.tempfile, "tempdir", "missing")
+    site.advance()
+    assert "set TMPDIR" in running.passed_over
+
+
+def test_a_missed_job_whose_output_cannot_be_written_is_announced_as_unsaved(site, running):
+    site.notices()
+    site.advance()
+    site.banks.step("bank-b", running)
+    (output := job_run.output_of(running)).rmdir()
+    output.touch()
+    site.advance()
+    assert "cannot write to the output folder" in site.said[-1]
+    assert "may not have saved" in site.notices()["script_ended"].subject
