@@ -7,7 +7,9 @@ import json
 import os
 from collections.abc import Mapping
 from contextlib import suppress
+from functools import cache
 from pathlib import Path
+from typing import Any
 
 import torch
 from safetensors import SafetensorError, safe_open
@@ -37,7 +39,7 @@ def save_model(
         only: the first names of the tensors to write; None for all.
 
     Raises:
-        InvalidConfig: the file cannot be written.
+        InvalidConfig: a tensor's dtype cannot be stored, or the file cannot be written.
     """
     verify_has_values(tensors_of(model))
     all_names = names_of(model)
@@ -46,6 +48,7 @@ def save_model(
         if only is None or first_name in only:
             for name in all_names[first_name] if every_name else [first_name]:
                 tensors[name] = tensor
+    _verify_dtypes(tensors)
     from_checkpoint = record_of(model).carried  # such as a tokenizer; see `p2pfl.learning.starting_point`
     header, order = _header_of(tensors, {**from_checkpoint, **metadata})
     temporary = path.with_name(f".{path.name}.tmp")
@@ -74,6 +77,29 @@ def verify_has_values(tensors: Mapping[str, Tensor]) -> None:
         )
 
 
+def _verify_dtypes(tensors: Mapping[str, Tensor]) -> None:
+    for name, tensor in tensors.items():
+        if not _is_storable(tensor.dtype):
+            raise InvalidConfig(
+                f"the model's {name} has the dtype {tensor.dtype}, which p2pfl cannot store; if it is frozen, hold it "
+                "as .view(torch.uint8), and view it back in forward"
+            )
+
+
+@cache
+def _is_storable(dtype: torch.dtype) -> bool:
+    """Return whether safetensors knows a dtype, and counts its values as torch does, which packs two of float4."""
+    try:
+        content = save({"one": torch.empty(1, dtype=dtype, device="cpu")})
+    except (KeyError, ValueError, SafetensorError):
+        return False
+    return bool(_header_in(content)["one"]["shape"] == [1])
+
+
+def _header_in(content: bytes) -> Any:
+    return json.loads(content[8 : 8 + int.from_bytes(content[:8], "little")])
+
+
 def _header_of(tensors: Mapping[str, Tensor], metadata: dict[str, str]) -> tuple[bytes, list[str]]:
     """Return the header of a safetensors file, and the order of the tensors after it.
 
@@ -82,7 +108,7 @@ def _header_of(tensors: Mapping[str, Tensor], metadata: dict[str, str]) -> tuple
     bytes; spaces fill it up to a multiple of 8.
     """
     content = save({name: torch.empty(1, dtype=each.dtype, device="cpu") for name, each in tensors.items()}, metadata)
-    header = json.loads(content[8 : 8 + int.from_bytes(content[:8], "little")])
+    header = _header_in(content)
     order = sorted(tensors, key=lambda name: header[name]["data_offsets"])
     start = 0
     for name in order:

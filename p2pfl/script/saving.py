@@ -20,7 +20,7 @@ def save_model(model: Any, path: str | Path) -> None:
         path: the file. It appears complete or not at all.
 
     Raises:
-        InvalidConfig: the model is of no known kind, or the file cannot be written.
+        InvalidConfig: the model is of no known kind, has a dtype that cannot be stored, or the file cannot be written.
     """
     model = as_one_model(model)
     if is_torch_model(model):

@@ -4,7 +4,7 @@ from contextlib import nullcontext
 
 import pytest
 import torch
-from safetensors.torch import save
+from safetensors.torch import load_file, save
 from torch import nn
 from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
 
@@ -178,3 +178,15 @@ def test_a_layer_that_is_frozen_after_join_is_averaged_once_it_is_trained():
     unfreeze_gradually(model, peer := StandIn(model, 3))
     sent = [answer["tensors"]["0.weight"] for answer in peer.answers]
     assert [each.equal(peer.initial["0.weight"]) for each in sent] == [True, False, False]
+
+
+@pytest.mark.parametrize("dtype", [torch.float4_e2m1fn_x2, torch.uint4, torch.complex128], ids=str)
+def test_a_dtype_that_cannot_be_stored_is_refused_and_its_bytes_can(tmp_path, dtype):
+    packed = torch.arange(32, dtype=torch.uint8).view(2, 16)
+    (model := nn.Linear(2, 2)).register_buffer("packed", packed.view(dtype))
+    with pytest.raises(InvalidConfig, match=f"packed has the dtype {dtype},"):
+        p2pfl.save_model(model, path := tmp_path / "start.safetensors")
+    assert not list(tmp_path.iterdir())
+    model.packed = model.packed.view(torch.uint8)
+    p2pfl.save_model(model, path)
+    assert load_file(path)["packed"].equal(packed)
