@@ -117,7 +117,9 @@ def test_the_page_says_that_its_download_lacks_the_base(job, monkeypatch):
 
 
 def test_the_code_that_export_prints_loads_all_tensors_or_fails(job):
-    lines = export_lines(initial_of(job), Mock(is_finetuned=True))
+    trained = Mock(is_finetuned=True, origin={})
+    trained.peer.home.run_path = job.terms().folder / RUN_FOLDER
+    lines = export_lines(initial_of(job), trained)
     code = "\n".join(line.strip() for line in lines if line.startswith(" "))
 
     def load_into(model):
