@@ -176,13 +176,17 @@ def compare(
         str | None,
         typer.Option(metavar="KEY", help="Keep each method's best value of a setting, such as training.learning_rate."),
     ] = None,
+    mode: Annotated[
+        str | None,
+        typer.Option(help="min if lower values of the metric are better, or max. By default its name tells."),
+    ] = None,
 ) -> None:
     """Compare simulated runs: their settings, their final results, and how fast they reach them."""
     from p2pfl.lab.results.comparison import compare as compare_runs
     from p2pfl.lab.results.comparison import save_comparison
     from p2pfl.lab.results.runs import open_all
 
-    comparison = compare_runs(open_all(runs), metric, x=x, best=best)
+    comparison = compare_runs(open_all(runs), metric, x=x, best=best, mode=mode)
     files = save_comparison(comparison, output)
     show(comparison)
     say(f"in {output}: {', '.join(file.name for file in files)}")

@@ -27,6 +27,7 @@ from p2pfl.lab.scenario_optimizer import local_optimizer, rate_schedule_of, task
 from p2pfl.lab.scenario_partition import partition_of
 from p2pfl.lab.scenario_task import loop_data, metric_names, task_and_data
 from p2pfl.lab.scenario_topology import topology_of
+from p2pfl.lab.settings.direction import warn_of_assumed_stop
 from p2pfl.lab.settings.noise import with_noise
 from p2pfl.lab.settings.plugins import OwnCompressor, attack_of, load_own
 from p2pfl.lab.settings.scenario import Scenario
@@ -82,6 +83,7 @@ class Setup:
     def __init__(self, scenario: Scenario) -> None:
         self._scenario = scenario
         self.task, self.data = task_and_data(scenario)
+        warn_of_assumed_stop(scenario.stopping, self.task.lower_is_better)
         training = scenario.training
         algorithm = _algorithm_of(scenario)
         parts = _parts_of_model(self.task, algorithm)

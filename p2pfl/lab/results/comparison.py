@@ -22,7 +22,7 @@ from rich.table import Table
 from rich.text import Text
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.core.metrics import OWN
+from p2pfl.core.metrics import OWN, Mode
 from p2pfl.core.text import size_text
 from p2pfl.lab.results.drawing import AXES, files_of, png
 from p2pfl.lab.results.ends import (
@@ -54,6 +54,7 @@ from p2pfl.lab.results.outdated import edited_files, faults_of
 from p2pfl.lab.results.results import Results
 from p2pfl.lab.results.tidy import key_columns
 from p2pfl.lab.results.tuning import Choice, best_of
+from p2pfl.lab.settings.direction import mode_of
 from p2pfl.lab.settings.former_names import current_key
 from p2pfl.node.disk.store import write_atomic
 from p2pfl.node.disk.table_files import safe_cell
@@ -188,6 +189,9 @@ class Comparison:
             notes.append(f"p2pfl compare --metric {self.metric.removeprefix('peer_')} shows the mean model.")
         if end_unlike(self.runs):
             notes.append("Only some runs end with an average of all, which favors their peers' models.")
+        if mode_of(self.metric, self.runs[0].summary) is None:
+            hint = " If not, use p2pfl compare --mode min." if has_hints else ""
+            notes.append(f"Higher values of {self.metric} are assumed to be better.{hint}")
         notes += method_notes(self.runs)
         notes += own_data_notes(self.runs, self.metric)
         notes += settling_notes(self.runs)
@@ -247,8 +251,9 @@ class Comparison:
 
 
 def compare(
-    runs: Sequence[Results], metric: str | None = None, *, x: str = "round", best: str | None = None
-) -> Comparison:
+    runs: Sequence[Results], metric: str | None = None, *, x: str = "round", best: str | None = None,
+    mode: str | None = None,
+) -> Comparison:  # fmt: skip
     """Compare runs.
 
     Args:
@@ -258,10 +263,12 @@ def compare(
         x: what curves are drawn over: "round", "seconds" or "bytes".
         best: a dotted key, such as `training.learning_rate`. Of runs that differ only in it, the one with the best
             final metric is kept. A warning is logged if its value is the lowest or highest that was tried.
+        mode: "min" if lower values of the metric are better, "max" if higher ones are. By default as `stopping.mode`,
+            `Task.lower_is_better` or the metric's name says. If none does, it is "max", with a warning.
 
     Raises:
-        InvalidConfig: there are no runs, one of them does not have the metric, there is no such `x`, or the runs do not
-            differ in `best`.
+        InvalidConfig: there are no runs, one of them does not have the metric, there is no such `x` or `mode`, the runs
+            give the metric opposite directions, or they do not differ in `best`.
     """
     if not runs:
         raise InvalidConfig("nothing to compare; name runs, or folders of sweeps")
@@ -275,6 +282,7 @@ def compare(
         if chosen not in run.frame:
             known = [name for name in run.frame.columns if name not in ("seed", "round")]
             raise InvalidConfig(f"{run.path or run.scenario.name}: no {chosen!r} there; it has {', '.join(known)}")
+    runs = _with_one_mode(runs, chosen, mode)
     for run in runs:  # also those that `best` leaves out
         if faults := faults_of(run.scenario, run.summary):
             logger.warning("%s is outdated: %s; simulate it again", run.path or run.scenario.name, faults)
@@ -298,6 +306,25 @@ def compare(
         rank = 1 + sum(other < own_standing for other in standings)
         rows.append(_row(run, label, chosen, level) | {"rank": rank} | settings)
     return Comparison(tuple(labels), chosen, pd.DataFrame(rows), level, tuple(runs), x, best, tuple(choices))
+
+
+def _with_one_mode(runs: Sequence[Results], metric: str, mode: str | None) -> Sequence[Results]:
+    """Return the runs with the same direction of the metric: `mode`, or else the one that any of them knows."""
+    modes: tuple[Mode, ...] = ("min", "max")
+    if mode not in (None, *modes):
+        raise InvalidConfig(f"--mode {mode}: take min if lower values are better, or max")
+    said = {mode} if mode else {mode_of(metric, run.summary) for run in runs}
+    known = [each for each in modes if each in said]
+    if len(known) > 1:
+        raise InvalidConfig(f"these runs differ in whether {metric} is best when low or high; give --mode min or max")
+    if known:
+        return [run if mode_of(metric, run.summary) == known[0] else run.with_mode(metric, known[0]) for run in runs]
+    if len(runs) > 1:
+        logger.warning(
+            "the ranking assumes that higher values of %s are better, since its name does not tell; give p2pfl compare "
+            "--mode min or max, or mode= in Python", metric,
+        )  # fmt: skip
+    return runs
 
 
 def cost_words(runs: Sequence[Results]) -> str:
@@ -411,7 +438,7 @@ def _worst(run: Results, metric: str) -> float:
     by_seed = run.peers[is_at_end].groupby("seed")[column]
     worst_of_seed = by_seed.max() if run.less_is_better(column) else by_seed.min()
     is_diverged = worst_of_seed.index.isin(diverged_seeds(run.summary))
-    worst = worst_value(column, run.summary.get("lower_is_better", ()))
+    worst = worst_value(column, run.summary)
     return quartiles(np.where(is_diverged, worst, worst_of_seed.to_numpy(np.float64))).median
 
 

@@ -9,7 +9,7 @@ import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.core.metrics import less_is_better
+from p2pfl.lab.settings.direction import directions, mode_of
 from p2pfl.lab.settings.scenario import Scenario
 from p2pfl.lab.settings.tables.measuring import Stopping
 
@@ -30,7 +30,7 @@ class StoppingRule:
 
     def __init__(self, terms: Stopping, lower: Collection[str] = ()) -> None:
         self._terms = terms
-        self._sign = -1.0 if less_is_better(terms.metric, lower) else 1.0
+        self._sign = -1.0 if mode_of(terms.metric, directions(terms, lower)) == "min" else 1.0
         """Values are multiplied by this, so that higher is always better."""
         self._best = -math.inf
         self._without_improvement = 0

@@ -5,15 +5,15 @@ other. So a quantile that depends on such a seed is nan.
 """
 
 import math
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 from numpy.typing import NDArray
 
-from p2pfl.core.metrics import less_is_better
 from p2pfl.lab.results.results import Results
+from p2pfl.lab.settings.direction import mode_of
 from p2pfl.lab.settings.scenario import Scenario
 
 if TYPE_CHECKING:
@@ -89,9 +89,9 @@ def has_exploded(distances: Floats) -> bool:
     return bool(distances[-1] >= max(FAR_APART, EXPLOSIVE * by_drift))
 
 
-def worst_value(column: str, lower_is_better: Collection[str]) -> float:
+def worst_value(column: str, summary: Mapping[str, Any]) -> float:
     """Return what a diverged seed counts as in a column: plus or minus infinity."""
-    return math.inf if column in COSTS or less_is_better(column, lower_is_better) else -math.inf
+    return math.inf if mode_of(column, summary) == "min" else -math.inf
 
 
 def quartiles(values: Floats) -> End:
@@ -117,7 +117,7 @@ def _by_seed(run: Results, column: str) -> tuple[Floats, Floats]:
     diverged = diverged_seeds(run.summary)
     for place, seed in enumerate(table.columns):
         if seed in diverged:
-            values[rounds >= last_rounds[seed], place] = worst_value(column, run.summary.get("lower_is_better", ()))
+            values[rounds >= last_rounds[seed], place] = worst_value(column, run.summary)
             is_measured[-1] = True
         else:
             values[rounds > last_rounds[seed], place] = last_values[place]
@@ -155,7 +155,7 @@ def at_end(run: Results, column: str) -> End:
 def standing(run: Results, metric: str) -> tuple[float, float]:
     """Return a key that sorts runs from best to worst: by the fraction of seeds that diverged, then by the median."""
     median = at_end(run, metric).median
-    sign = math.copysign(1.0, worst_value(metric, run.summary.get("lower_is_better", ())))
+    sign = math.copysign(1.0, worst_value(metric, run.summary))
     diverged = len(diverged_seeds(run.summary)) / len(run.summary["seeds"])
     return diverged, math.inf if math.isnan(median) else sign * median
 
@@ -202,7 +202,7 @@ def with_final(summary: Mapping[str, Any]) -> dict[str, Any]:
             seeds.append(seed)
     final = {}
     for key in dict.fromkeys(key for seed in seeds for key in seed["final"]):
-        worst = worst_value(summary["metric"] if key == "worst_peer" else key, summary.get("lower_is_better", ()))
+        worst = worst_value(summary["metric"] if key == "worst_peer" else key, summary)
         values = [worst if seed["seed"] in diverged else seed["final"].get(key) for seed in seeds]
         end = quartiles(np.array(values, np.float64))
         final[key] = {name: _known(getattr(end, name)) for name in ("median", "low", "high")}

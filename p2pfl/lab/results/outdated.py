@@ -8,6 +8,7 @@ adds an entry to `MENDED`. Never rename or remove one.
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
+from p2pfl.core.metrics import OWN, less_is_better
 from p2pfl.lab.attacks import ATTACKS
 from p2pfl.lab.results.results import Results
 from p2pfl.lab.settings.scenario import Scenario
@@ -57,6 +58,19 @@ def _neighbors_did_not_wait(scenario: Scenario) -> bool:
     return scenario.runs_protocol and scenario.averaging.is_graph and is_disturbed
 
 
+ALWAYS_FALLING = (
+    *("loss", "train_loss", "consensus", "distance", "backdoor", "error", "perplexity", "nll", "brier", "wer", "cer"),
+    *("mse", "rmse", "mae", "mape", "rmsle"),
+)
+"""The names of metrics for which release 0.9.0 knew that lower is better."""
+
+
+def _stopped_backwards(scenario: Scenario) -> bool:
+    metric = scenario.stopping.metric
+    was_known = metric.removeprefix("peer_").removeprefix(OWN).lower() in ALWAYS_FALLING
+    return scenario.stopping.can_stop and less_is_better(metric) and not was_known
+
+
 MENDED: Mapping[str, Fault] = {
     "seeds": Fault("seeds influenced each other", _seeds_mixed),
     "schedule": Fault("a schedule replaced the optimizer by plain SGD", _schedule_replaced_optimizer),
@@ -77,6 +91,7 @@ MENDED: Mapping[str, Fault] = {
         "groups did not end with one average of all",
         lambda scenario: scenario.engine == "dense" and scenario.ends_in_one_group,
     ),
+    "direction": Fault("stopping took a falling metric for a rising one", _stopped_backwards),
 }
 
 

@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol
 
+from p2pfl.core.metrics import Mode
 from p2pfl.lab.settings.scenario import Scenario
 
 if TYPE_CHECKING:
@@ -45,3 +46,6 @@ class Results(Protocol):
 
     def less_is_better(self, metric: str) -> bool:
         """Return whether lower values of a metric are better."""
+
+    def with_mode(self, metric: str, mode: Mode) -> Results:
+        """Return this run with a metric that is best when low or high."""

@@ -24,9 +24,10 @@ from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, Any
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.core.metrics import less_is_better
+from p2pfl.core.metrics import Mode
 from p2pfl.lab.results.ends import diverged_seeds, with_explosions, with_final
 from p2pfl.lab.results.outdated import faults_of
+from p2pfl.lab.settings.direction import mode_of, summary_with_mode
 from p2pfl.lab.settings.dotted import flat
 from p2pfl.lab.settings.scenario import Scenario
 from p2pfl.lab.settings.scenario_files import load
@@ -128,7 +129,11 @@ class Run:
 
     def less_is_better(self, metric: str) -> bool:
         """Return whether lower values of a metric are better."""
-        return less_is_better(metric, self.summary.get("lower_is_better", ()))
+        return mode_of(metric, self.summary) == "min"
+
+    def with_mode(self, metric: str, mode: Mode) -> "Run":
+        """Return this run with a metric that is best when low ("min") or high ("max")."""
+        return replace(self, summary=summary_with_mode(self.summary, metric, mode))
 
 
 def save(run: Run, path: Path) -> Run:

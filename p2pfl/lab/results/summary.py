@@ -14,7 +14,6 @@ import pandas as pd
 import torch
 
 from p2pfl import __version__
-from p2pfl.core.metrics import less_is_better
 from p2pfl.core.untrusted import MAX_MEMBERS
 from p2pfl.gossip.round.rules import tolerates
 from p2pfl.gossip.theory.consensus import last_sum_traffic, settling_rounds
@@ -24,6 +23,7 @@ from p2pfl.lab.results.mean_model import model_files
 from p2pfl.lab.results.runs import Run
 from p2pfl.lab.scenario_partition import partition_of
 from p2pfl.lab.settings.charter_terms import epsilon_spent
+from p2pfl.lab.settings.direction import directions, mode_of
 from p2pfl.lab.settings.scenario import Scenario
 from p2pfl.lab.settings.scenario_graph import graph_of
 from p2pfl.lab.setup import Setup
@@ -50,8 +50,8 @@ def summarize(
     frame = pd.DataFrame([row for curve in curves for row in curve.rows])
     peers = pd.DataFrame(joined([part for curve in curves for part in curve.peers]))
     metric = setup.metric
-    metrics_to_minimize = setup.task.lower_is_better
-    is_minimized = less_is_better(metric, metrics_to_minimize)
+    said = directions(scenario.stopping, setup.task.lower_is_better)
+    is_minimized = mode_of(metric, said) == "min"
     seeds = [_summarize_seed(curve, peers, metric, is_minimized) for curve in curves]
     summary = {
         "name": scenario.name,
@@ -74,7 +74,7 @@ def summarize(
         "defence": short(scenario.defense.rule),  # The summaries of stored runs have this key.
         "epsilon": epsilon_spent(scenario, size, setup.steps, rounds=max(seed["rounds"] for seed in seeds)),
         "metric": metric,
-        "lower_is_better": list(metrics_to_minimize),
+        **said,
         "observed": observed,
         "optimizer_note": setup.optimizer.note,
         "settling_bytes": _settling_bytes(scenario, curves, size),

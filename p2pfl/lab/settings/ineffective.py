@@ -154,9 +154,7 @@ NEEDS: Mapping[str, tuple[Need, ...]] = {
     "faults.heal": (_SPLIT,),
     "faults.every": (_set("faults.unsteady"),),
     "faults.outage": (_set("faults.unsteady"),),
-    "stopping.metric": (
-        Need("stopping.patience or target", lambda run: run.stopping.patience or run.stopping.target is not None),
-    ),
+    "stopping.metric": (Need("stopping.patience or target", lambda run: run.stopping.can_stop or run.stopping.mode),),
     "stopping.improvement": (_set("stopping.patience"),),
     "cost.slow": (Need("a cost.slowness above 1", lambda scenario: scenario.cost.slowness > 1),),
     "cost.slowness": (_set("cost.slow"),),

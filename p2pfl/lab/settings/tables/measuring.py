@@ -10,6 +10,7 @@ from typing import Annotated
 
 from pydantic import Field, model_validator
 
+from p2pfl.core.metrics import Mode
 from p2pfl.core.settings import Settings
 
 
@@ -31,22 +32,29 @@ class Stopping(Settings):
 
     Attributes:
         metric: `consensus`, `loss`, or one of the task's metrics, measured on the mean model; with the prefix `peer_`
-            the mean over the models of the evaluated peers. Losses and consensus improve downward, all others upward.
-            Empty: run all rounds.
+            the mean over the models of the evaluated peers. Empty: run all rounds.
+        mode: `min` if lower values of the metric are better, `max` if higher ones are. Leave it out to go by the task's
+            `lower_is_better`, or else by the metric's name. An unknown name counts as `max`, with a warning.
         patience: stop after this many evaluations without an improvement. 0: never.
         improvement: the smallest change that counts as an improvement.
         target: stop when the metric reaches this value. Leave it out for none.
     """
 
     metric: str = ""
+    mode: Mode | None = None
     patience: Annotated[int, Field(ge=0)] = 0
     improvement: Annotated[float, Field(ge=0, allow_inf_nan=False)] = 0.0
     target: Annotated[float, Field(allow_inf_nan=False)] | None = None
 
+    @property
+    def can_stop(self) -> bool:
+        """Whether a run may end before its last round."""
+        return bool(self.patience) or self.target is not None
+
     @model_validator(mode="after")
     def _is_whole(self) -> "Stopping":
-        if not self.metric and (self.patience or self.target is not None):
-            raise ValueError('patience and target need a metric, such as metric = "accuracy"')
+        if not self.metric and (self.can_stop or self.mode):
+            raise ValueError('patience, target and mode need a metric, such as metric = "accuracy"')
         return self
 
 
