@@ -28,10 +28,11 @@ def topology_of(scenario: Scenario, seed: int) -> Schedule:
     """
     terms = scenario.averaging
     peers = scenario.peers
+    rounds = scenario.training.rounds * terms.gossip_steps
     if is_own(terms.topology):
-        return schedule_of(load_own(scenario, "averaging.topology", Topology), peers, seed)
+        return schedule_of(load_own(scenario, "averaging.topology", Topology), peers, seed, rounds)
     if terms.topology == MATRIX:
-        return schedule_of(read_matrices(file_of(terms)), peers, seed)
+        return schedule_of(read_matrices(file_of(terms)), peers, seed, rounds)
     if terms.topology == "edges":
         graph, _ = graph_of(scenario)
         return make_schedule("graph", peers, seed, graph=graph)

@@ -92,6 +92,9 @@ MENDED: Mapping[str, Fault] = {
         lambda scenario: scenario.engine == "dense" and scenario.ends_in_one_group,
     ),
     "direction": Fault("stopping took a falling metric for a rising one", _stopped_backwards),
+    "period": Fault(
+        "an own topology without a period stayed at round 0", lambda scenario: is_own(scenario.averaging.topology)
+    ),
 }
 
 

@@ -24,7 +24,8 @@ class Topology(ABC):
         sums: what sums to 1 in every matrix W: its rows ("row": each peer takes a weighted mean of what it receives),
             its columns ("column": each peer divides its vector among the receivers, for push-sum), or both ("doubly").
         period: the number of rounds after which the matrices repeat: 1 if they are all the same, None if they never
-            repeat.
+            repeat. Without it, p2pfl probes the rounds of the run, and follows a matrix that changes. Beyond 50,000
+            peers times rounds it probes only some, so set it if changes are rare.
     """
 
     sums: Stochastic = "doubly"

@@ -4,13 +4,18 @@ Entry [i, j] of a round's *mixing matrix* is the weight that peer i gives to the
 either that matrix, or a graph from which the weights follow.
 """
 
+import logging
+from collections.abc import Callable
 from functools import lru_cache
 from typing import get_args
 
 import networkx as nx
 import numpy as np
+from scipy.sparse import csr_array
+from scipy.sparse.csgraph import connected_components
 
 from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.text import counted
 from p2pfl.lab.dense.plugin_checks import NEAR
 from p2pfl.lab.dense.sampling import derived
 from p2pfl.lab.settings.contracts import Topology
@@ -19,9 +24,17 @@ from p2pfl.lab.theory.schedule import PeriodicSchedule, RandomSchedule, Schedule
 from p2pfl.lab.theory.weights import matrix_of_graph
 from p2pfl.learning.trainers.call_checks import called
 
+logger = logging.getLogger(__name__)
 
-def schedule_of(topology: Topology, peers: int, seed: int) -> Schedule:
+PROBED_ROWS, MIN_PROBES = 50_000, 32
+"""A topology without a `period` is asked for matrices with so many rows in all, and for at least so many matrices.
+Guesses."""
+
+
+def schedule_of(topology: Topology, peers: int, seed: int, rounds: int = 100) -> Schedule:
     """Return the mixing matrices of a user's topology.
+
+    The first `rounds` tell whether it changes, unless it sets `period`, and whether it connects all peers.
 
     Raises:
         InvalidConfig: its attributes, or later its matrices, are not what `Topology` says.
@@ -34,18 +47,66 @@ def schedule_of(topology: Topology, peers: int, seed: int) -> Schedule:
     if period is not None and (not isinstance(period, int) or period < 1):
         raise InvalidConfig(f"{name}.period is {period!r}; it must be a number of rounds, or None")
 
-    def make(round: int) -> MixingMatrix:
-        random = np.random.Generator(np.random.PCG64(derived(seed, "matrix", round)))
+    def make(round: int, draw: int | None = None) -> MixingMatrix:
+        random = np.random.Generator(np.random.PCG64(derived(seed, "matrix", round if draw is None else draw)))
         with called(topology, "matrix"):
             made = topology.matrix(peers, round, random)
         if isinstance(made, nx.Graph):
             return _from_graph(f"{name}.matrix", made, peers)
         return _from_array(f"{name}.matrix", made, peers, sums)
 
+    if not _sets_period(topology) and (changed := _first_change(make, peers, rounds)):
+        period = None
+        if not _are_equal(make(0), make(0, draw=changed)):  # It may be meant as one random graph.
+            logger.warning(
+                "%s draws at random, so each round gets a new matrix; give the class period = None to confirm that, "
+                "or period = 1 to keep the first", name,
+            )  # fmt: skip
+    schedule: Schedule
     if period is None:
         # The cache helps because a round's matrix is asked for twice: to average, and to count the bytes sent.
-        return RandomSchedule(name, peers, sums, lru_cache(maxsize=4)(make))
-    return PeriodicSchedule(name, peers, sums, period, make)
+        schedule = RandomSchedule(name, peers, sums, lru_cache(maxsize=4)(make))
+    else:
+        schedule = PeriodicSchedule(name, peers, sums, period, make)
+    _warn_of_parts(schedule, rounds)
+    return schedule
+
+
+def _sets_period(topology: Topology) -> bool:
+    owners = [topology, *(kind for kind in type(topology).__mro__ if kind is not Topology)]
+    return any("period" in vars(owner) for owner in owners)
+
+
+def _first_change(make: Callable[[int], MixingMatrix], peers: int, rounds: int) -> int | None:
+    """Return a round whose matrix is not that of round 0. Of too many rounds, try the first and a spread of others."""
+    half = max(MIN_PROBES, PROBED_ROWS // peers) // 2
+    spread = np.linspace(0, rounds - 1, half).round().astype(int).tolist()
+    probed = range(rounds) if rounds <= 2 * half else sorted({*range(half), *spread})
+    first = make(0)
+    return next((round for round in probed if round and not _are_equal(make(round), first)), None)
+
+
+def _are_equal(one: MixingMatrix, other: MixingMatrix) -> bool:
+    # The order in which a graph lists its links may change the last bits of the weights.
+    return np.array_equal(one.indices, other.indices) and np.allclose(one.weights, other.weights, rtol=0, atol=1e-12)
+
+
+def _warn_of_parts(schedule: Schedule, rounds: int) -> None:
+    """Warn if the links of all rounds together do not lead from each peer to each other."""
+    shape = (schedule.n, schedule.n)
+    links = csr_array(shape, dtype=bool)
+    parts = schedule.n
+    for round in range(min(schedule.period or rounds, rounds)):
+        matrix = schedule.at(round)
+        receivers, slots = np.nonzero(matrix.weights)
+        links += csr_array((np.ones(len(slots), bool), (receivers, matrix.indices[receivers, slots])), shape)
+        parts, _ = connected_components(links, connection="strong")
+        if parts == 1:
+            return
+    logger.warning(
+        "%s never connects all peers in %s: %d parts cannot reach each other both ways, so their models need not "
+        "agree; add links between them", schedule.name, counted(rounds, "round"), parts,
+    )  # fmt: skip
 
 
 def _from_graph(name: str, made: nx.Graph, peers: int) -> MixingMatrix:
