@@ -8,6 +8,7 @@ import numpy as np
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.lab.dense.sampling import Shares, derived
+from p2pfl.lab.scenario_nodes import at_their_nodes
 from p2pfl.lab.settings.contracts import Partition
 from p2pfl.lab.settings.plugins import load_own, shares_of
 from p2pfl.lab.settings.scenario import Scenario
@@ -25,7 +26,7 @@ def partition_of(scenario: Scenario, data: Data, seed: int) -> Shares:
     terms = scenario.data
     peers = scenario.peers
     train = data.train
-    seed = derived(seed, "partition") % 2**32
+    run_seed, seed = seed, derived(seed, "partition") % 2**32
     if is_own(terms.partition):
         return shares_of(load_own(scenario, "data.partition", Partition), data, peers, seed)
     if terms.partition in ("dirichlet", "classes") and getattr(train.targets, "ndim", 0) != 1:
@@ -49,7 +50,7 @@ def partition_of(scenario: Scenario, data: Data, seed: int) -> Shares:
                     f"data.partition is owners, and {terms.task} does not say whose the examples are; take another "
                     "partition, name a table's column in data.settings.owners, or return Data(..., owners=...)"
                 )
-            return Shares.of(by_owner(data.owners, peers, seed))
+            return Shares.of(at_their_nodes(scenario, data, by_owner(data.owners, peers, seed), run_seed))
         case _:  # "replacement": each peer draws `data.examples` examples with replacement.
             chosen = np.random.RandomState(seed).randint(len(train), size=(peers, terms.examples))
             starts = np.arange(peers) * terms.examples

@@ -23,6 +23,7 @@ from p2pfl.lab.dense.kernels import LOOP, OwnOptimizer
 from p2pfl.lab.dense.sampling import Shares, derived
 from p2pfl.lab.dense.suitability import tier_for
 from p2pfl.lab.exchange.compressed import Seeded
+from p2pfl.lab.scenario_nodes import places_of, warn_of_other_names
 from p2pfl.lab.scenario_optimizer import local_optimizer, rate_schedule_of, task_of_real_peer
 from p2pfl.lab.scenario_partition import partition_of
 from p2pfl.lab.scenario_task import loop_data, metric_names, task_and_data
@@ -83,6 +84,7 @@ class Setup:
     def __init__(self, scenario: Scenario) -> None:
         self._scenario = scenario
         self.task, self.data = task_and_data(scenario)
+        warn_of_other_names(scenario, self.data)
         warn_of_assumed_stop(scenario.stopping, self.task.lower_is_better)
         training = scenario.training
         algorithm = _algorithm_of(scenario)
@@ -201,10 +203,7 @@ class Setup:
 
     def places(self, seed: int) -> NDArray[np.int64]:
         """Return each peer's place in the topology, int64 [n]: its number, or a random place if some peers attack."""
-        peers = self._scenario.peers
-        if not self.attackers:
-            return np.arange(peers)
-        return np.random.RandomState(derived(seed, "attackers") % 2**32).permutation(peers)
+        return places_of(self._scenario, seed)
 
     def shares(self, seed: int) -> Shares:
         """Divide the examples among the peers. If attackers poison theirs, add the poisoned examples to the pool.

@@ -95,6 +95,10 @@ MENDED: Mapping[str, Fault] = {
     "period": Fault(
         "an own topology without a period stayed at round 0", lambda scenario: is_own(scenario.averaging.topology)
     ),
+    "owners": Fault(
+        "owners had random places in the graph that names them",
+        lambda scenario: scenario.data.partition == "owners" and scenario.averaging.topology in ("graph", "edges"),
+    ),
 }
 
 

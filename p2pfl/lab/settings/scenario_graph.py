@@ -37,6 +37,13 @@ def read_graph(path: Path, *, directed: bool) -> tuple[nx.Graph, tuple[str, ...]
         raise InvalidConfig(f"{path}: {error}") from error
 
 
+def node_names(terms: Averaging) -> tuple[str, ...]:
+    """Return the names that the user has given the nodes, in the order of their places; none for other topologies."""
+    if terms.topology == "graph":
+        return read_graph(file_of(terms), directed=True)[1]
+    return tuple(sorted({end for edge in terms.edges for end in edge})) if terms.topology == "edges" else ()
+
+
 def graph_of(scenario: Scenario) -> tuple[nx.Graph, tuple[str, ...]]:
     """Return a scenario's graph, whose node i is peer i, and names that a charter can give these peers.
 
@@ -49,7 +56,7 @@ def graph_of(scenario: Scenario) -> tuple[nx.Graph, tuple[str, ...]]:
     name, options = _name_and_options(terms)
     names = numbered_names(scenario.peers)
     if name == "edges":
-        names = tuple(sorted({end for edge in terms.edges for end in edge}))
+        names = node_names(terms)
         graph = named_edges(names, terms.edges)
     elif name == "graph":
         graph, in_file = read_graph(file_of(terms), directed=False)

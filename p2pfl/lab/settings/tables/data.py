@@ -32,7 +32,8 @@ class DataTerms(Settings):
             `synthetic`). `replacement`: each peer draws `examples` from all of them with replacement, so that there are
             enough for any number of peers. `owners`: each peer has all examples of one or more owners, such as the
             writers of texts, if the task knows them (`Data.owners`; for `tabular`, the column that `settings.owners`
-            names). `FILE.py:CLASS`: your own `p2pfl.lab.Partition`.
+            names); if a graph's nodes have the owners' names, each is at its node. `FILE.py:CLASS`: your own
+            `p2pfl.lab.Partition`.
         options: the options of your own partition.
         alpha: the concentration of `dirichlet` and `quantity`.
         classes: for `classes`: how many classes each peer has. The default of 2 is that of the paper.
