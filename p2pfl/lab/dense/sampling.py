@@ -2,8 +2,8 @@
 
 A minibatch is drawn uniformly, with replacement, from the peer's own examples, as convergence proofs assume (Lian et
 al. 2017, arXiv 1705.09056). So there is no state between rounds. Real peers shuffle their examples in each epoch
-(`p2pfl.learning.trainers.trainer`), which gives slightly less noise. To compare both exactly, use minibatches of all
-examples.
+(`p2pfl.learning.trainers.trainer`), which gives slightly less noise. A peer whose examples all fit into a
+minibatch uses each of them once, as a real peer does, and so has the exact gradient.
 """
 
 import hashlib
@@ -20,6 +20,9 @@ from p2pfl.core.canonical import canonical
 from p2pfl.core.errors import InvalidConfig
 
 Indices = NDArray[np.int64]
+
+PADDING = -1
+"""Fills the end of a minibatch that is shorter than those of other peers."""
 
 
 def derived(seed: int, name: str, *numbers: int) -> int:
@@ -114,9 +117,42 @@ class Whole:
         return torch.from_numpy(self.shares.order[places])[:, None].expand(-1, steps, -1)
 
 
+@dataclass(frozen=True)
+class WholeWhereItFits:
+    """Uses all examples of each share that fits into a minibatch, and draws from the larger ones as `Uniform` does."""
+
+    shares: Shares
+    batch_size: int
+    seed: int
+
+    def draw(self, round: int, first: int, steps: int) -> Tensor:
+        """See `Sampler`. Minibatches end with `PADDING` where shares are smaller than the others."""
+        fits = self.shares.counts <= self.batch_size
+        counts, starts = self.shares.counts[fits, None], self.shares.starts[fits, None]
+        slots = np.arange(min(self.batch_size, self.shares.counts.max()))
+        examples = self.shares.order[starts + slots % counts]
+        # A single example is repeated instead. That has the same gradient, and batch norm refuses a batch of one.
+        whole = torch.from_numpy(np.where((slots < counts) | (counts == 1), examples, PADDING))[:, None]
+        if fits.all():
+            return whole.expand(-1, steps, -1)
+        batches = Uniform(self.shares, self.batch_size, self.seed).draw(round, first, steps)
+        batches[torch.from_numpy(fits)] = whole
+        return batches
+
+
+def is_padded(batches: Tensor) -> bool:
+    """Return whether any of these minibatches, int64 [..., B], ends with `PADDING`."""
+    return bool((batches[..., -1] == PADDING).any())
+
+
+def unpadded(batches: Tensor) -> Tensor:
+    """Return one peer's minibatches, int64 [..., B], without `PADDING`. They are equally long in all steps."""
+    return batches[batches != PADDING].view(*batches.shape[:-1], -1) if is_padded(batches) else batches
+
+
 def sampler_of(shares: Shares, batch_size: int, seed: int) -> Sampler:
-    """Return `Whole` if all shares have the same size and fit into a minibatch, else `Uniform`."""
+    """Return the sampler that gives the exact gradient to each peer whose share fits into a minibatch."""
     counts = shares.counts
     if counts.min() == counts.max() <= batch_size:
         return Whole(shares)
-    return Uniform(shares, batch_size, seed)
+    return (WholeWhereItFits if counts.min() <= batch_size else Uniform)(shares, batch_size, seed)

@@ -13,6 +13,7 @@ from p2pfl.lab.attacks import ATTACKS
 from p2pfl.lab.results.results import Results
 from p2pfl.lab.settings.scenario import Scenario
 from p2pfl.learning.loading.class_files import is_own
+from p2pfl.learning.tasks import quadratics
 
 
 class Fault(NamedTuple):
@@ -71,6 +72,23 @@ def _stopped_backwards(scenario: Scenario) -> bool:
     return scenario.stopping.can_stop and less_is_better(metric) and not was_known
 
 
+TRAINING_EXAMPLES = {"digits": 1437, "breast-cancer": 455}
+"""The sizes of the built-in datasets. Those of other tasks are not known without reading their data."""
+
+
+def _sampled_whole_shares(scenario: Scenario) -> bool:
+    data, peers = scenario.data, scenario.peers
+    if scenario.engine != "dense" and not scenario.training.traits.is_asynchronous:
+        return False
+    is_made_for_peers = data.task == "quadratics" and data.settings.get("peers", quadratics.SETTINGS["peers"]) == peers
+    if data.partition == "replacement" or (is_made_for_peers and data.partition == "order"):
+        return False  # Equal shares were used whole.
+    if data.task not in TRAINING_EXAMPLES or data.settings or data.partition not in ("iid", "dirichlet", "order"):
+        return True
+    smallest, left_over = divmod(TRAINING_EXAMPLES[data.task], peers)
+    return bool(left_over) and smallest <= scenario.training.batch_size
+
+
 MENDED: Mapping[str, Fault] = {
     "seeds": Fault("seeds influenced each other", _seeds_mixed),
     "schedule": Fault("a schedule replaced the optimizer by plain SGD", _schedule_replaced_optimizer),
@@ -99,6 +117,7 @@ MENDED: Mapping[str, Fault] = {
         "owners had random places in the graph that names them",
         lambda scenario: scenario.data.partition == "owners" and scenario.averaging.topology in ("graph", "edges"),
     ),
+    "whole-batch": Fault("a batch that held all examples of a peer was sampled", _sampled_whole_shares),
 }
 
 

@@ -22,6 +22,7 @@ import torch
 from torch import Tensor, nn
 
 from p2pfl.lab.dense.kernels.kernel import Kernel, Pulls
+from p2pfl.lab.dense.sampling import PADDING, is_padded
 from p2pfl.lab.dense.threads import one_thread_each, share
 from p2pfl.learning.algorithms.engine import Steps
 from p2pfl.learning.seeding import seeded
@@ -54,10 +55,12 @@ class Stacking(Kernel):
         chunk: the largest number of peers in a chunk.
         default_chunk: the default of `chunk` on a CPU.
         threaded: whether chunks may run in parallel. They may not if they draw from torch's global generator.
+        takes_padding: whether `_gradients` and `_descend` accept minibatches that end with `PADDING`.
     """
 
     default_chunk = CHUNK
     threaded = True
+    takes_padding = False
 
     def __init__(self, pool: Examples, chunk: int | None = None) -> None:
         self._pool = pool
@@ -79,6 +82,21 @@ class Stacking(Kernel):
         Returns:
             The losses, [m].
         """
+
+    def _padded_gradients(self, params: Sequence[Tensor], batches: Tensor, out: Sequence[Tensor]) -> Tensor:
+        """Do as `_gradients` for minibatches that may be padded. Peers with equally long ones are computed together."""
+        if self.takes_padding or not is_padded(batches):
+            return self._gradients(params, batches, out)
+        sizes = (batches != PADDING).sum(1)
+        losses = torch.empty(len(batches), dtype=params[0].dtype, device=batches.device)
+        for size in sizes.unique().tolist():
+            peers = (sizes == size).nonzero()[:, 0]
+            models = [param[peers] for param in params]
+            gradients = [torch.empty_like(model) for model in models]
+            losses[peers] = self._gradients(models, batches[peers, :size], gradients).to(losses.dtype)
+            for block, gradient in zip(out, gradients, strict=True):
+                block[peers] = gradient
+        return losses
 
     def _descend(self, params: Sequence[Tensor], batches: Tensor, lr: float, scratch: Sequence[Tensor]) -> Tensor:
         """Make a plain SGD step on `params`, in place, for each minibatch of `batches`, int64 [m, H, B].
@@ -105,7 +123,7 @@ class Stacking(Kernel):
 
         def run_chunk(worker: int, part: slice) -> None:
             kernel = self._workers[worker]
-            losses[part] = kernel._gradients(_cut(space, x, part), batches[part], _cut(space, result, part))
+            losses[part] = kernel._padded_gradients(_cut(space, x, part), batches[part], _cut(space, result, part))
 
         self._for_each_chunk(space, steps=1, batch=batches.shape[1], run_chunk=run_chunk)
         return result, losses
@@ -131,7 +149,7 @@ class Stacking(Kernel):
     ) -> Tensor:
         """Make all steps of the peers of `part` on `params`, in place; return the sum of their losses, [m]."""
         scratch = self._scratch_for(space, part.stop - part.start)
-        if pulls.plain:
+        if pulls.plain and (self.takes_padding or not is_padded(batches)):
             return self._descend(params, batches, lr, scratch)
         correction, anchor, momentum = (
             None if flat is None else _cut(space, flat, part)
@@ -139,7 +157,7 @@ class Stacking(Kernel):
         )
         losses = torch.zeros(len(batches), dtype=space.dtype, device=space.device)
         for step in range(batches.shape[1]):
-            losses += self._gradients(params, batches[:, step], scratch)
+            losses += self._padded_gradients(params, batches[:, step], scratch)
             add_decay(space, params, scratch, pulls.decay)
             _add_pulls(params, scratch, correction, pulls.prox, anchor)
             if pulls.own is None:

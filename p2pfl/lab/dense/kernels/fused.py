@@ -26,6 +26,7 @@ from torch import Tensor, nn
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.lab.dense.kernels.base import Stacking, has_hooks
+from p2pfl.lab.dense.sampling import PADDING, is_padded
 from p2pfl.learning.space import Block
 from p2pfl.learning.task import Examples, Task, make_model
 from p2pfl.learning.vector import layout
@@ -63,6 +64,7 @@ class FusedKernel(Stacking):
     tier = "fused"
     # Measured for 1000 peers of 64-64-10: 128 take 10 % less time than 64, 14 % less than 48, and as much as 200.
     default_chunk = 128
+    takes_padding = True
 
     def __init__(self, task: Task, pool: Examples, chunk: int | None = None) -> None:
         super().__init__(pool, chunk)
@@ -122,6 +124,11 @@ class FusedKernel(Stacking):
         """
         peers, steps, batch = batches.shape
         buffers = self._buffers_for(peers, batch)
+        weights = None
+        if is_padded(batches):  # Padding counts for nothing, and a peer's examples for so much more, [H, m, B].
+            is_example = batches != PADDING
+            weights = (is_example * (batch / is_example.sum(2, keepdim=True))).transpose(0, 1).float()
+            batches = torch.where(is_example, batches, batches[:, :, :1])
         # Making a view takes as long as a small product, so all views are made before the steps.
         forward_layers = _forward_layers(params, buffers)
         backward_layers = [_backward_layer(i, params, out, buffers) for i in reversed(range(len(forward_layers)))]
@@ -136,9 +143,13 @@ class FusedKernel(Stacking):
             # subtract 1 from it: this gives the gradient of the cross entropy with respect to the logits.
             torch.index_select(buffers.flat_logits, 0, true_classes[step], out=true_probabilities[step])
             buffers.flat_logits.index_add_(0, true_classes[step], buffers.minus_ones)
+            if weights is not None:
+                buffers.deltas[-1].mul_(weights[step, :, :, None])
             _backward(backward_layers, buffers.ones, beta, alpha)
 
         log_probabilities = true_probabilities.clamp_min_(TINY).log_().view(steps, peers, batch)
+        if weights is not None:
+            log_probabilities *= weights
         return log_probabilities.sum((0, 2)).div_(-batch)
 
     def _forward(self, layers: Sequence["_ForwardLayer"]) -> None:

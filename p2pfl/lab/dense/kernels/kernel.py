@@ -65,7 +65,8 @@ class Pulls:
 class Kernel(ABC):
     """Computes the stochastic gradients of all peers, and makes their steps. An implementation is called a *tier*.
 
-    Minibatches are indices into one pool with the examples of all peers. The caller sets the last three attributes.
+    Minibatches are indices into one pool with the examples of all peers. A short one ends with `PADDING`. The caller
+    sets the last three attributes.
 
     Attributes:
         tier: the tier's name, to print with every result.

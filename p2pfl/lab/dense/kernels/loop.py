@@ -19,7 +19,7 @@ from p2pfl.lab.dense.kernels.base import threads_for, work_of
 from p2pfl.lab.dense.kernels.kernel import Kernel, Pulls
 from p2pfl.lab.dense.kernels.loop_peer import LoopPeer, Steering, model_maker
 from p2pfl.lab.dense.kernels.optimizers import OPTIMIZER_PREFIX, OwnOptimizer
-from p2pfl.lab.dense.sampling import Shares, derived
+from p2pfl.lab.dense.sampling import Shares, derived, unpadded
 from p2pfl.learning.algorithms.engine import Steps
 from p2pfl.learning.constants import float_buffers
 from p2pfl.learning.nested import tensors
@@ -70,7 +70,7 @@ class LoopKernel(Kernel):
         gradients = _by_name(space, result)
 
         def turn(number: int, peer: LoopPeer) -> None:
-            losses[number] = peer.gradient(self._pool, batches[number], _of_peer(gradients, number))
+            losses[number] = peer.gradient(self._pool, unpadded(batches[number]), _of_peer(gradients, number))
 
         self._for_each_peer(space, _by_name(space, x), batches.shape[1], turn)
         return result, losses
@@ -85,7 +85,7 @@ class LoopKernel(Kernel):
 
         def turn(number: int, peer: LoopPeer) -> None:
             steering = Steering(*(_of_peer(term, number) for term in terms))
-            losses[number] = peer.steps(self._pool, batches[number], lr, pulls, steering)
+            losses[number] = peer.steps(self._pool, unpadded(batches[number]), lr, pulls, steering)
             peer.store(_of_peer(models, number))
 
         self._for_each_peer(space, models, batches.shape[2], turn)

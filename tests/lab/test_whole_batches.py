@@ -1,0 +1,72 @@
+"""A batch that holds all examples of a peer gives its exact gradient, whatever the others have."""
+
+import numpy as np
+import pytest
+import torch
+
+from p2pfl.lab.dense.kernels import TIERS, Pulls, kernel_for
+from p2pfl.lab.dense.sampling import Shares, Uniform, sampler_of
+from p2pfl.lab.results.outdated import MENDED, TRAINING_EXAMPLES, faults_of
+from p2pfl.lab.scenario_task import task_and_data
+from p2pfl.lab.simulate import simulate
+from p2pfl.learning.space import Space
+from tests.lab.scenarios import scenario
+
+PARTS = np.split(np.arange(26), [5, 6, 9, 12, 20])
+"""Shares of 5, 1, 3, 3, 8 and 6 examples."""
+
+
+@pytest.mark.parametrize("batch_size", [5, 10**9])
+@pytest.mark.parametrize("tier", TIERS)
+def test_each_tier_descends_as_torch_does_on_the_whole_share(tier, batch_size):
+    task, data = task_and_data(scenario())
+    kernel = kernel_for(task, data.train, tier)
+    space = Space(len(PARTS), kernel.blocks, torch.float32)
+    start = torch.nn.utils.parameters_to_vector(task.model().parameters()).detach()
+    batches = sampler_of(Shares.of(PARTS), batch_size, 0).draw(0, 0, 2)
+    gradients, _ = kernel.gradient(space, space.from_rows(start), batches[:, 0])
+    steps = kernel.steps(space, space.from_rows(start), batches, 0.5, Pulls(), None)
+    for peer, part in enumerate(PARTS):
+        rows = torch.from_numpy(part).expand(2, -1) if len(part) <= batch_size else batches[peer]
+        model, models, losses = task.model(), [start], []
+        for batch in rows:
+            torch.nn.utils.vector_to_parameters(models[-1], model.parameters())
+            losses.append(task.loss(model(data.train.inputs[batch]), data.train.targets[batch]))
+            gradient = torch.nn.utils.parameters_to_vector(torch.autograd.grad(losses[-1], [*model.parameters()]))
+            models.append(models[-1] - 0.5 * gradient)
+        torch.testing.assert_close(space.rows(gradients)[peer], (start - models[1]) / 0.5)
+        torch.testing.assert_close(space.rows(steps.x)[peer], models[2])
+        torch.testing.assert_close(steps.loss[peer], torch.stack(losses).mean().detach())
+
+
+def test_larger_shares_keep_their_minibatches():
+    shares = Shares.of(PARTS)
+    assert torch.equal(sampler_of(shares, 5, 7).draw(3, 0, 2)[4:], Uniform(shares, 5, 7).draw(3, 0, 2)[4:])
+
+
+def test_the_engines_agree_on_unequal_shares():
+    terms = {"peers": 4, "data": {"partition": "quantity"}, "training": {"rounds": 2, "batch_size": 2000}}
+    dense, simnet = (simulate(scenario(**terms, engine=engine)).evaluated for engine in ("dense", "simnet"))
+    assert list(dense["peer_loss"]) == pytest.approx(list(simnet["peer_loss"]), rel=1e-5)
+
+
+@pytest.mark.parametrize(
+    ("values", "is_outdated"),
+    [
+        ({}, False),
+        ({"training": {"batch_size": 239}}, True),
+        ({"training": {"batch_size": 239}, "engine": "simnet"}, False),
+        ({"training": {"batch_size": 500}, "peers": 3}, False),
+        ({"data": {"task": "quadratics", "partition": "order"}, "peers": 16}, False),
+        ({"data": {"task": "quadratics", "partition": "order"}, "peers": 9}, True),
+        ({"data": {"task": "gone.py:Mine"}}, True),
+        ({"data": {"task": "gone.py:Mine", "partition": "replacement"}}, False),
+    ],
+)
+def test_stored_runs_are_outdated_if_a_whole_share_may_have_been_sampled(values, is_outdated):
+    assert bool(faults_of(scenario(**values), {"mended": MENDED.keys() - {"whole-batch"}})) == is_outdated
+
+
+@pytest.mark.parametrize("task", TRAINING_EXAMPLES)
+def test_the_listed_sizes_are_those_of_the_data(task):
+    assert len(task_and_data(scenario(data={"task": task}))[1].train) == TRAINING_EXAMPLES[task]
