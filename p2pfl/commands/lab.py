@@ -180,13 +180,17 @@ def compare(
         str | None,
         typer.Option(help="min if lower values of the metric are better, or max. By default its name tells."),
     ] = None,
+    target: Annotated[
+        float | None,
+        typer.Option(help="Rank by the rounds, seconds or bytes (--x) to this level. By default stopping.target."),
+    ] = None,
 ) -> None:
     """Compare simulated runs: their settings, their final results, and how fast they reach them."""
     from p2pfl.lab.results.comparison import compare as compare_runs
     from p2pfl.lab.results.comparison import save_comparison
     from p2pfl.lab.results.runs import open_all
 
-    comparison = compare_runs(open_all(runs), metric, x=x, best=best, mode=mode)
+    comparison = compare_runs(open_all(runs), metric, x=x, best=best, mode=mode, target=target)
     files = save_comparison(comparison, output)
     show(comparison)
     say(f"in {output}: {', '.join(file.name for file in files)}")

@@ -10,6 +10,7 @@ import logging
 import math
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -31,8 +32,6 @@ from p2pfl.lab.results.ends import (
     diverged_words,
     leading,
     quartiles,
-    spread,
-    standing,
     worst_value,
 )
 from p2pfl.lab.results.figures import comparison_figure, grid_figure, run_figure, trend_figure
@@ -52,6 +51,7 @@ from p2pfl.lab.results.notes import (
 )
 from p2pfl.lab.results.outdated import edited_files, faults_of
 from p2pfl.lab.results.results import Results
+from p2pfl.lab.results.target import needed, standing_for, stopping_targets
 from p2pfl.lab.results.tidy import key_columns
 from p2pfl.lab.results.tuning import Choice, best_of
 from p2pfl.lab.settings.direction import mode_of
@@ -62,7 +62,7 @@ from p2pfl.node.disk.table_files import safe_cell
 logger = logging.getLogger(__name__)
 
 NEAR = 0.95
-"""The column `rounds to` counts the rounds to this fraction of the best final value. A guess."""
+"""Without a target, the column `rounds to` counts the rounds to this fraction of the best final value. A guess."""
 
 GAP = 2
 """The number of blanks between columns."""
@@ -83,11 +83,12 @@ class Comparison:
             counts as the worst, and a figure that depends on it is nan. `rounds_to`, `seconds_to` and `bytes_to` are
             what the median needs to reach `level`; nan if it does not. `diverged` counts seeds. `rank` is 1 for the
             best run; runs with diverged seeds come last. Each setting in which the runs differ has a column, too.
-        level: 95 % of the best run's final value; nan if lower values of the metric are better.
+        level: the target; without one, 95 % of the best run's final value, or nan if lower values are better.
         runs: the runs, in the order of the table.
         x: what curves are drawn over: "round", "seconds" or "bytes".
         best: the setting that was tuned; None if all runs are shown.
         choices: with `best`, what was chosen for each row.
+        target: if it is not None, runs are ranked by the amount of `x` that they need to reach it.
     """
 
     labels: tuple[str, ...]
@@ -98,6 +99,7 @@ class Comparison:
     x: str = "round"
     best: str | None = None
     choices: tuple[Choice, ...] = ()
+    target: float | None = None
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
         """Yield the table. If it is wider than the terminal, yield several tables, each with the names of the runs."""
@@ -137,14 +139,18 @@ class Comparison:
         return table
 
     def to_latex(self) -> str:
-        """Return the table for a paper, with the leading medians in bold. It needs the LaTeX package booktabs."""
+        """Return the table for a paper, with the leading runs in bold. It needs the LaTeX package booktabs."""
         columns = {name: [*map(latex_text, cells)] for name, cells in self._columns("[{}, {}]").items()}
         notes = [f"Median: {metric_words(self.metric)}, at the end.", *self._notes(has_hints=False)]
-        is_bold = leading(self.runs, self.metric)
+        if self.target is None:
+            ranked, is_bold, note = "median", leading(self.runs, self.metric), BOLD
+        else:
+            ranked, note = self._to_level, "Bold: the first to reach the target."
+            is_bold = list((self.table["rank"] == 1) & self.table[f"{self._unit}_to"].notna())
         if len(self.runs) > 1 and any(is_bold):
-            notes.append(BOLD)
+            notes.append(note)
             for place in np.flatnonzero(is_bold):
-                columns["median"][place] = rf"\textbf{{\boldmath {columns['median'][place]}}}"
+                columns[ranked][place] = rf"\textbf{{\boldmath {columns[ranked][place]}}}"
         layout = "r" * len(columns)
         if any(self._names):
             columns = {"": [*map(latex_text, self._names)], **columns}
@@ -157,7 +163,8 @@ class Comparison:
         names = list(self.labels)
         for place, choice in enumerate(self.choices):
             names[place] += f" ({choice.text})"
-        return comparison_figure(self.runs, names, self.metric, self.x, self._methods(), self._tuned_words())
+        ranks = [] if self.target is None else self.table["rank"].tolist()
+        return comparison_figure(self.runs, names, self.metric, self.x, self._methods(), self._tuned_words(), ranks)
 
     def _repr_html_(self) -> str:
         figure = run_figure(self.runs[0]) if len(self.runs) == 1 else self.figure()
@@ -171,6 +178,11 @@ class Comparison:
     @property
     def _unit(self) -> str:
         return "rounds" if self.x == "round" else self.x
+
+    @property
+    def _to_level(self) -> str:
+        """The name of the column with what runs need to reach the level."""
+        return f"{self._unit} to {self.level:{'.3g' if self.target is None else 'g'}}"
 
     def _methods(self) -> Methods:
         return methods_of(self.runs, self.labels, self.best)
@@ -198,10 +210,13 @@ class Comparison:
         if (self.table["worst_peer"].notna() & (self.table["seeds"] > 1)).any():
             notes.append("Worst: the median over the seeds of each seed's worst peer.")
         if not math.isnan(self.level):
-            notes += interval_notes(self.runs, self.metric, f"{self._unit} to {self.level:.3g}")
+            notes += interval_notes(self.runs, self.metric, self._to_level)
+        if self.target is not None and self.table["rounds_to"].isna().any():
+            notes.append(f"Never: the median had not reached {self.target:g} when the run ended, or it diverged.")
         if self.best is not None:
             direction = "lowest" if self.runs[0].less_is_better(self.metric) else "highest"
-            notes.append(f"Each row has the {_last_part(self.best)} with the {direction} median.")
+            aim = f"{direction} median" if self.target is None else f"fewest {self._to_level}"
+            notes.append(f"Each row has the {_last_part(self.best)} with the {aim}.")
             notes.append(TUNED_ON_TEST)
         if any(choice.edge for choice in self.choices):
             notes.append("* At the edge of the values that were tried.")
@@ -234,7 +249,12 @@ class Comparison:
         columns["consensus"] = [_text(value, ".2g") for value in table["consensus"]]
         if not math.isnan(self.level):
             unit = self._unit
-            columns[f"{unit} to {self.level:.3g}"] = [_amount(value, unit) for value in table[f"{unit}_to"]]
+            missed = "-" if self.target is None else "never"
+            columns[self._to_level] = [
+                missed if math.isnan(each) else _amount(each, unit) for each in table[f"{unit}_to"]
+            ]
+        if self.target is not None and len(self.runs) > 1:
+            columns["rank"] = [*map(str, table["rank"])]
         columns["sent"] = [_amount(value, "bytes") for value in table["modelled_bytes"]]
         columns["takes"] = [_amount(value, "seconds") for value in table["modelled_seconds"]]
         return columns
@@ -252,29 +272,37 @@ class Comparison:
 
 def compare(
     runs: Sequence[Results], metric: str | None = None, *, x: str = "round", best: str | None = None,
-    mode: str | None = None,
+    mode: str | None = None, target: float | None = None,
 ) -> Comparison:  # fmt: skip
     """Compare runs.
 
     Args:
         runs: one run or more.
-        metric: a column of `Run.frame`; by default the task's first metric, measured on the peers' own models, or on
-            their mean model if gossip with masks is compared with gossip without.
+        metric: a column of `Run.frame`; by default that of the runs' `stopping.target`. Without one, the task's first
+            metric, measured on the peers' own models, or on their mean model if gossip with masks is compared with
+            gossip without.
         x: what curves are drawn over: "round", "seconds" or "bytes".
         best: a dotted key, such as `training.learning_rate`. Of runs that differ only in it, the one with the best
-            final metric is kept. A warning is logged if its value is the lowest or highest that was tried.
+            rank is kept. A warning is logged if its value is the lowest or highest that was tried.
         mode: "min" if lower values of the metric are better, "max" if higher ones are. By default as `stopping.mode`,
             `Task.lower_is_better` or the metric's name says. If none does, it is "max", with a warning.
+        target: rank the runs by the amount of `x` until the metric first reaches this level, and not by their final
+            values. By default the runs' `stopping.target` for this metric, unless they have different ones.
 
     Raises:
         InvalidConfig: there are no runs, one of them does not have the metric, there is no such `x` or `mode`, the runs
-            give the metric opposite directions, or they do not differ in `best`.
+            give the metric opposite directions, they do not differ in `best`, or `target` is not finite.
     """
     if not runs:
         raise InvalidConfig("nothing to compare; name runs, or folders of sweeps")
     x = "round" if x == "rounds" else x
     if x not in AXES:
         raise InvalidConfig(f"--x {x}: take one of {', '.join(AXES)}")
+    if target is not None and not math.isfinite(target):
+        raise InvalidConfig(f"--target {target}: give a finite value of the metric, such as 0.9")
+    targets = stopping_targets(runs)
+    if not metric and len(targets) == 1 and all(min(targets) in run.frame for run in runs):
+        metric = min(targets)
     # Random groups keep their models close throughout, so only stars gain much by their end.
     takes_mean = end_unlike(runs) and any(run.scenario.averaging.has_stars for run in runs)
     chosen = metric or (runs[0].summary["metric"] if takes_mean else runs[0].metric)
@@ -291,21 +319,24 @@ def compare(
             "%s was edited between these runs, so they may not be comparable; leave out the older ones, or simulate "
             "them again", file,
         )  # fmt: skip
+    target = targets.get(chosen) if target is None else target
+    ranking = partial(standing_for, metric=chosen, target=target, column=AXES[x][0])
     choices = []
     if best is not None:
         best = current_key(best)
-        choices = best_of(runs, best, chosen)
+        choices = best_of(runs, best, ranking)
         runs = [choice.run for choice in choices]
     labels = labels_of(runs, best)
-    standings = [standing(run, chosen) for run in runs]
+    standings = [ranking(run) for run in runs]
     winner = runs[standings.index(min(standings))]
-    level = math.nan if runs[0].less_is_better(chosen) else NEAR * at_end(winner, chosen).median
+    near_best = math.nan if runs[0].less_is_better(chosen) else NEAR * at_end(winner, chosen).median
+    level = near_best if target is None else target
     keys = key_columns(runs, [best] if best else [])
     rows = []
     for run, label, own_standing, settings in zip(runs, labels, standings, keys, strict=True):
         rank = 1 + sum(other < own_standing for other in standings)
         rows.append(_row(run, label, chosen, level) | {"rank": rank} | settings)
-    return Comparison(tuple(labels), chosen, pd.DataFrame(rows), level, tuple(runs), x, best, tuple(choices))
+    return Comparison(tuple(labels), chosen, pd.DataFrame(rows), level, tuple(runs), x, best, tuple(choices), target)
 
 
 def _with_one_mode(runs: Sequence[Results], metric: str, mode: str | None) -> Sequence[Results]:
@@ -401,14 +432,6 @@ def draw_run(run: Results, *, pdf: bool = True) -> tuple[Path, ...]:
 
 def _row(run: Results, label: str, metric: str, level: float) -> dict[str, Any]:
     end = at_end(run, metric)
-
-    def needed(column: str) -> float:
-        """Return a column's value when the metric reaches the level. That does not count if the run then diverges."""
-        if math.isnan(level) or math.isnan(end.median):
-            return math.nan
-        curve = spread(run, metric, column)
-        return float(next(iter(curve.x[curve.median >= level]), math.nan))
-
     return {
         "run": label,
         "seeds": len(run.scenario.seeds),
@@ -418,13 +441,13 @@ def _row(run: Results, label: str, metric: str, level: float) -> dict[str, Any]:
         "high": end.high,
         "worst_peer": _worst(run, metric),
         "consensus": at_end(run, "consensus").median,
-        "rounds_to": needed("round"),
+        "rounds_to": needed(run, metric, level, "round"),
         "modelled_bytes": at_end(run, "modelled_bytes").median,
         "modelled_seconds": at_end(run, "modelled_seconds").median,
         "path": str(run.path or ""),
         "own": at_end(run, OWN + metric.removeprefix("peer_")).median,
-        "seconds_to": needed("modelled_seconds"),
-        "bytes_to": needed("modelled_bytes"),
+        "seconds_to": needed(run, metric, level, "modelled_seconds"),
+        "bytes_to": needed(run, metric, level, "modelled_bytes"),
         "diverged": len(diverged_seeds(run.summary)),
     }
 

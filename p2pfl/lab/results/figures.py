@@ -92,7 +92,7 @@ def _shade_joint_rounds(axes: Axes, runs: Sequence[Results], x: str) -> None:
 
 def comparison_figure(
     runs: Sequence[Results], labels: Sequence[str], metric: str, x: str = "round", methods: Methods | None = None,
-    note: str = "",
+    note: str = "", ranks: Sequence[int] = (),
 ) -> Figure:  # fmt: skip
     """Draw the metric and the consensus distance of runs, and their final values, the best on top.
 
@@ -105,8 +105,9 @@ def comparison_figure(
         x: what curves are drawn over, a key of `AXES`.
         methods: what colors and line styles follow; by default all settings in which the runs differ.
         note: is added to the caption.
+        ranks: of the runs; by default those of their final values.
     """
-    order = sorted(range(len(runs)), key=lambda number: standing(runs[number], metric))
+    order = sorted(range(len(runs)), key=lambda number: ranks[number] if ranks else standing(runs[number], metric))
     looks = looks_of(methods or methods_of(runs, labels))
     names = [_wrapped_name(label) for label in labels]
     lines = max(name.count("\n") + 1 for name in names)

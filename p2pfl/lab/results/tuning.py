@@ -2,19 +2,22 @@
 
 import logging
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.settings import validate
-from p2pfl.lab.results.ends import standing
+from p2pfl.lab.results.ends import diverged_seeds
 from p2pfl.lab.results.labels import differences, labels_of, value_text
 from p2pfl.lab.results.results import Results
 from p2pfl.lab.settings.dotted import put
 from p2pfl.lab.settings.scenario import Scenario
 
 logger = logging.getLogger(__name__)
+
+Ranking = Callable[[Results], tuple[float, ...]]
+"""Returns a key that sorts runs from best to worst."""
 
 
 @dataclass(frozen=True)
@@ -40,7 +43,7 @@ class Choice:
         return value_text(self.value) + ("*" if self.edge else "")
 
 
-def best_of(runs: Sequence[Results], key: str, metric: str) -> list[Choice]:
+def best_of(runs: Sequence[Results], key: str, ranking: Ranking) -> list[Choice]:
     """Return a choice for each combination of the other settings. Warn of those that are at the edge.
 
     Raises:
@@ -54,7 +57,7 @@ def best_of(runs: Sequence[Results], key: str, metric: str) -> list[Choice]:
     for run, settings in zip(runs, differing, strict=True):
         others = repr([value for other, value in settings.items() if other not in (key, "release")])
         groups[others].append((settings[key], run))
-    choices = [_choose(group, key, metric) for group in groups.values()]
+    choices = [_choose(group, key, ranking) for group in groups.values()]
     labels = labels_of([choice.run for choice in choices], without=key)
     for label, choice in zip(labels, choices, strict=True):
         if choice.edge:
@@ -65,7 +68,7 @@ def best_of(runs: Sequence[Results], key: str, metric: str) -> list[Choice]:
     return choices
 
 
-def _choose(group: Sequence[tuple[Any, Results]], key: str, metric: str) -> Choice:
+def _choose(group: Sequence[tuple[Any, Results]], key: str, ranking: Ranking) -> Choice:
     """Return the best of some pairs of a value and its run. Of equally good ones, one that is not at the edge."""
     values = [value for value, _ in group]
     for place, (value, run) in enumerate(group):
@@ -75,9 +78,9 @@ def _choose(group: Sequence[tuple[Any, Results]], key: str, metric: str) -> Choi
             names = " and ".join(str(each.path or each.scenario.name) for each in (first, run))
             raise InvalidConfig(f"--best: {names} have the same settings; leave out the one that is out of date")
     choices = [Choice(run, value, _edge(run.scenario, key, value, values)) for value, run in group]
-    best = min(choices, key=lambda choice: (standing(choice.run, metric), bool(choice.edge)))
-    diverged, _ = standing(best.run, metric)
-    return Choice(best.run, None, "") if diverged == 1 else best
+    best = min(choices, key=lambda choice: (ranking(choice.run), bool(choice.edge)))
+    have_all_diverged = len(diverged_seeds(best.run.summary)) == len(best.run.summary["seeds"])
+    return Choice(best.run, None, "") if have_all_diverged else best
 
 
 def _edge(scenario: Scenario, key: str, value: Any, values: Sequence[Any]) -> str:
