@@ -3,6 +3,7 @@
 import copy
 import re
 import warnings
+import weakref
 
 import numpy as np
 import pandas as pd
@@ -22,6 +23,7 @@ from torch.utils.data import DataLoader, Dataset
 import p2pfl
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.script import joined
+from p2pfl.script.mistakes.local_inputs import held_objects
 from tests.script.small_loop import own_folder  # noqa: F401 - a fixture
 from tests.script.stand_in import StandIn
 
@@ -140,3 +142,19 @@ def test_a_model_of_arrays_has_its_inputs_first():
 def test_another_shape_is_blamed_on_a_missing_category():
     with pytest.raises(InvalidConfig, match=r"\[1, 4\], the charter's \[1, 5\].* category .* missing .*p2pfl.fit"):
         warnings_with(None, nn.Linear(4, 1), StandIn(nn.Linear(5, 1), 1))
+
+
+def test_a_table_that_the_script_deletes_later_is_freed():
+    table = np.zeros(3)
+    freed = weakref.ref(table)
+    names = [name for name, _ in held_objects()]
+    del table
+    assert "table" in names
+    assert freed() is None
+
+
+def test_the_scripts_own_locals_are_left_whole():
+    rate = 0.1
+    settings = locals()
+    list(held_objects())
+    assert settings["rate"] == rate

@@ -11,6 +11,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from itertools import islice
 from traceback import walk_stack
+from types import FrameType
 from typing import Any
 
 from p2pfl.core.charter import Charter
@@ -100,9 +101,25 @@ def _held_objects(scopes: Iterable[Mapping[str, Any]]) -> Iterator[tuple[str, An
 def _scopes() -> Iterator[Mapping[str, Any]]:
     for frame, _ in walk_stack(inspect.currentframe()):
         if not is_library(frame.f_code.co_filename):
-            yield frame.f_locals
+            yield _variables_of(frame)
             yield frame.f_globals
     yield getattr(sys.modules.get("__main__"), "__dict__", {})
+
+
+def _variables_of(frame: FrameType) -> dict[str, Any]:
+    """Return a frame's local variables, without keeping alive what the script deletes later.
+
+    Before Python 3.13, reading them leaves a snapshot in a function's frame. It is emptied again, unless the script or
+    a debugger holds it too, as after `locals()`.
+    """
+    snapshot = frame.f_locals
+    variables = dict(snapshot)
+    code = frame.f_code
+    # The three references are the frame's, ours, and the argument.
+    if type(snapshot) is dict and code.co_flags & inspect.CO_OPTIMIZED and sys.getrefcount(snapshot) == 3:
+        for name in (*code.co_varnames, *code.co_cellvars, *code.co_freevars):
+            snapshot.pop(name, None)
+    return variables
 
 
 def _parts_of(value: Any) -> list[Any]:
