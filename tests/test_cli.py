@@ -546,7 +546,7 @@ def test_noise_of_both_kinds_is_told_to_programs_too(p2pfl: Commands, own: Folde
     spent = told("privacy", "--config", home.path)["spent"]
     assert spent["example"] == {
         "budget": 6.0, "delta": 1e-5, "epsilon": budget.spent(2), "steps": 2, "rounds_left": charter.rounds - 1,
-        "total": pytest.approx(budget.spent(2)),
+        "total": pytest.approx(budget.spent(2)), "uncovered": [],
     }  # fmt: skip
     assert (spent["member"]["epsilon"], spent["rho"]) == (sums.spent(sums.rho), sums.rho)
     assert told("status", home.path)["privacy"] == spent

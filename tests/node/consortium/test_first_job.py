@@ -163,5 +163,7 @@ def test_a_script_job_records_the_digest_only_of_a_data_set_that_was_named(banks
 @pytest.mark.parametrize(("name", "is_told"), [("m.pt", True), ("m.ckpt", True), ("m.safetensors", False)])
 def test_export_says_how_to_load_a_file_whose_name_hides_its_format(tmp_path, name, is_told):
     (tmp_path / name).touch()
-    lines = training_export.export_lines(tmp_path / name, mock.Mock(is_finetuned=True))
+    trained = mock.Mock(is_finetuned=True, origin={})
+    trained.peer.home.run_path = tmp_path
+    lines = training_export.export_lines(tmp_path / name, trained)
     assert ("safetensors.torch.load_file" in lines[-1]) == is_told

@@ -84,7 +84,8 @@ def test_an_older_member_loses_metrics_and_cannot_sum(banks, tmp_path):
     told = []
     terms = bank.propose(like=trial, tell=told.append).terms().charter.terms()
     assert {"shared", "monitor", "monitor_mode", "patience"}.isdisjoint([*terms, *terms["training"]])
-    assert sum("is left out" in line for line in told) == 3
+    assert sum("is left out" in line for line in told) == 4
+    assert any("averaging.trained_only is left out" in line for line in told)
     for changes in ({"shared": BOTH}, {"training": NO_ROUNDS, "start": str(trial / "start.safetensors")}):
         with pytest.raises(InvalidConfig, match=r"0\.5\.0 at bank-b;"):
             bank.propose(like=trial, **changes)
