@@ -89,7 +89,7 @@ class Stacking(Kernel):
             return self._gradients(params, batches, out)
         sizes = (batches != PADDING).sum(1)
         losses = torch.empty(len(batches), dtype=params[0].dtype, device=batches.device)
-        for size in sizes.unique().tolist():
+        for size in sorted(set(sizes.tolist())):
             peers = (sizes == size).nonzero()[:, 0]
             models = [param[peers] for param in params]
             gradients = [torch.empty_like(model) for model in models]
