@@ -185,7 +185,7 @@ def test_nobody_trains_alone_after_a_liar_has_canceled_what_only_some_have_read(
 
     def never_the_base(upload, *given):
         if upload.context.terms.me == 0 and upload.context.terms.round == END and upload.vector is not None:
-            upload.context.last_average = upload.vector
+            upload.context.last_average = upload._base = upload.vector
         return begin(upload, *given)
 
     monkeypatch.setattr(Upload, "begin", never_the_base)
