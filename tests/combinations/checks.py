@@ -252,6 +252,11 @@ def warnings_are_right(outcome):
             warnings = {warning for warning in warnings if "adds to the momentum of" not in warning}
         if name == UNLUCKY and _pays_twice(outcome.row):
             warnings = {warning for warning in warnings if "after a restart count twice" not in warning}
+        # A graph is evaluated only near its end, when `gap` has long been rising.
+        if metrics_of(outcome.exports[name], site_of(name))["gap"] > metrics_of(START, site_of(name))["gap"]:
+            warnings = {
+                each for each in warnings if "worse than the initial one; this member's held-out gap" not in each
+            }
         files = {} if name in outcome.careful else outcome.files(name)
         wrong = [file for file, model in files.items() if not outcome.is_global(model)]
         if not wrong and not any(np.array_equal(model, outcome.exports[name]) for model in files.values()):

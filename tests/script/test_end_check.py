@@ -20,7 +20,7 @@ from p2pfl.script.frameworks import weights_of
 from p2pfl.script.mistakes import end_check
 from p2pfl.script.mistakes.end_check import check_last_join
 from p2pfl.script.mistakes.saves_log import logging_saves
-from p2pfl.script.mistakes.written_files import WRAPPED
+from p2pfl.script.mistakes.written_files import WRAPPED, WrittenFiles
 from tests.script.stand_in import Crash, StandIn
 
 
@@ -271,3 +271,14 @@ def test_a_file_is_recognized_after_thousands_of_rounds(saved_in, warning):
     check.close(has_failed=False)
     with pytest.warns(p2pfl.ScriptWarning, match=warning) if warning else nullcontext():
         check_last_join()
+
+
+@pytest.mark.parametrize("is_run_folder", [True, False])
+def test_the_kept_statistics_of_batch_norm_are_no_file_of_the_script(is_run_folder):
+    if is_run_folder:
+        Path("script.lock").touch()
+    written = WrittenFiles(lambda *_: None)
+    Path("batch-norm").mkdir()
+    Path("batch-norm/1.safetensors").touch()
+    written.stop()
+    assert bool(written.existing()) != is_run_folder

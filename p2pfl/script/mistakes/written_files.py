@@ -20,7 +20,7 @@ from traceback import walk_stack
 from typing import Any
 
 from p2pfl.node.disk.charter_file import CHARTER_FILE
-from p2pfl.node.disk.run_files import SCRIPT_LOCK_FILE
+from p2pfl.node.disk.run_files import BATCH_NORM_FOLDER, SCRIPT_LOCK_FILE
 from p2pfl.script.role import Role, own_output, own_role
 from p2pfl.script.warning import script_line
 
@@ -208,7 +208,7 @@ def _note(target: Any, event: str = "open") -> None:
         # Only opening follows a link such as `latest.pt`.
         is_opened = event in {"open", "append"}
         path = Path(os.path.realpath(path)) if is_opened else Path(os.path.realpath(path.parent), path.name)
-        if "__pycache__" in path.parts:
+        if "__pycache__" in path.parts or _is_statistics(path) or _is_statistics(path.parent):
             return
         for report in _reports:
             report(path)
@@ -216,6 +216,11 @@ def _note(target: Any, event: str = "open") -> None:
             watch.note_folder(path)
         elif watch is not None and event in {"open", "os.rename", "os.link"}:
             watch.note(path)
+
+
+def _is_statistics(folder: Path) -> bool:
+    """Return whether p2pfl keeps the member's statistics of batch norm there, from within the script's process."""
+    return folder.name == BATCH_NORM_FOLDER and (folder.parent / SCRIPT_LOCK_FILE).exists()
 
 
 def _noting(save: Callable[..., Any]) -> Callable[..., Any]:

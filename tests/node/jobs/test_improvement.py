@@ -11,7 +11,7 @@ from p2pfl.core.trace import Bounded, Bounding, Evaluated
 from p2pfl.node.disk.charter_file import load_charter
 from p2pfl.node.disk.shared_values import FINAL, write_values
 from p2pfl.node.jobs.training.improvement import note_continued
-from p2pfl.node.jobs.training.own_result import comparisons, note_standing
+from p2pfl.node.jobs.training.own_result import comparisons, note_metrics, note_standing
 from p2pfl.node.jobs.training.participation import participation_in
 from p2pfl.node.jobs.training.round_log import RoundLog
 from tests.node.jobs.peers import found
@@ -119,3 +119,14 @@ def test_a_member_learns_that_it_is_far_behind_also_if_it_has_most_examples(
     note_standing(tmp_path, charter, Evaluated(2, {}), sent=sent, totals=totals, results=results)
     write_values(tmp_path / FINAL, {}, {"rounds": str(final)})
     assert [each.text.split("; ")[1] for each in comparisons(tmp_path)] == ([told] if told else [])
+
+
+@pytest.mark.parametrize(("initial", "is_told"), [(1.0, False), (0.05, True)])
+def test_a_member_is_not_far_behind_by_a_sliver_of_its_initial_error(charter, tmp_path, initial, is_told):
+    charter = charter.model_copy(update={"shared": SharedTerms(metrics={"mse": SharedMetric()})})
+    note_metrics(tmp_path, charter, Evaluated(0, {"mse": initial}))
+    sent = {"mse": np.array(0.02 * 900), "examples": np.array(900)}
+    totals = {"mse": sent["mse"] + 0.002 * 900, "examples": np.array(1800)}
+    note_standing(tmp_path, charter, Evaluated(2, {}), sent=sent, totals=totals, results={"mse": 0.011})
+    write_values(tmp_path / FINAL, {}, {"rounds": "2"})
+    assert bool(comparisons(tmp_path)) == is_told

@@ -126,6 +126,10 @@ def note_standing(
     gain = gain_of(others, mine, modes_of(results, charter.training.monitor, charter.training.mode))
     if gain is None or gain.outcome != "loses" or gain.size > -(FAR_POINTS if gain.full else FAR_SHARE):
         return
+    # Near zero, twice the others' error is nothing beside what all have learned.
+    initial = _read(run / METRICS_FILE).get("initial", {}).get(gain.metric) or 0
+    if not gain.full and abs(gain.after - gain.before) < WORSE * abs(initial):
+        return
     whose = "at the others" if gain.metric in means else "over all members"
     text = (
         f"this member is far behind; its {printable(gain.metric)} is {gain.after:.4g}, against {gain.before:.4g} "
