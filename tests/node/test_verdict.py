@@ -3,6 +3,7 @@
 import re
 import subprocess
 import sys
+from pathlib import Path
 from typing import get_args
 
 import pytest
@@ -137,7 +138,7 @@ def keys_in(tables):
 
 
 def summary_of(charter):
-    return kind_named("training").summary(Job("0" * 64, "training", charter, "a", 3, None, None))
+    return kind_named("training").summary(Job("0" * 64, "training", charter, "a", 3, None, Path("JOB")))
 
 
 def assert_translated(judgment):
@@ -338,7 +339,7 @@ def test_the_approval_says_if_rounds_do_not_wait_for_slow_members(seconds, is_sa
 
 @pytest.mark.parametrize("setting", BOUNDED)
 def test_each_fact_has_a_label_of_its_own(setting):
-    facts = kind_named("training").facts(Job("0" * 64, "training", outside(setting), "a", 3, None, None))
+    facts = kind_named("training").facts(Job("0" * 64, "training", outside(setting), "a", 3, None, Path("JOB")))
     labels = [fact.label.capitalize() for fact in facts]
     assert len(set(labels)) == len(labels) > 4
     assert set(labels) - {"Noise"} <= chinese()["page"].keys()
