@@ -279,10 +279,12 @@ def equals_the_reference(outcome):
     row = outcome.row
     weights = np.minimum(outcome.counts, max(ROWS)) if "weighted" in row else np.ones(row.sites)
     starts, averages = replay(row, outcome.rounds, weights)
+    # The outer step also lengthens the rounding errors of short words, which are random.
+    tolerance = row.tolerance * (2 if "spectral" in row and "32bit" not in row else 1)
     for round, turns in enumerate(outcome.rounds):
         for site, turn in turns.items():
             error = 0 if turn.start is None else np.abs(turn.start - starts[round, site]).max()
-            if not error <= row.tolerance:
+            if not error <= tolerance:
                 yield f"site-{site} begins round {round} with a weight that differs by {error:.2g}"
                 return
     expected = averages[-1]
@@ -292,7 +294,7 @@ def equals_the_reference(outcome):
         expected = min(averages[evaluated], key=_total_gap)
     for name, exported in outcome.exports.items():
         error = np.abs(exported - expected[site_of(name)]).max()
-        if not error <= row.tolerance:
+        if not error <= tolerance:
             yield f"{name} exports a weight that differs by {error:.2g}"
 
 
