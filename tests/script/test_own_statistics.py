@@ -416,6 +416,44 @@ def test_all_ranks_get_the_statistics_of_the_first(tmp_path):
     verify_success(run_ranks(tmp_path, 2, ranks_with_own_inputs))
 
 
+def allow_sync_batch_norm_on_the_cpu():
+    """Replace its check of the device, and its three kernels of the forward pass. The exchange stays torch's own."""
+
+    def local(inputs, eps):
+        return inputs.mean((0, 2)), (inputs.var((0, 2), correction=0) + eps).rsqrt()
+
+    def gathered(_inputs, means, scales, running_mean, running_var, momentum, eps, counts):
+        total = counts.sum()
+        mean = counts @ means / total
+        variance = counts @ (scales**-2 - eps + (means - mean) ** 2) / total
+        running_mean.lerp_(mean, momentum)
+        running_var.lerp_(variance * total / (total - 1), momentum)
+        return mean, (variance + eps).rsqrt()
+
+    torch._C._get_privateuse1_backend_name = lambda: "cpu"
+    torch.batch_norm_stats = local
+    torch.batch_norm_gather_stats_with_counts = gathered
+    torch.batch_norm_elemt = lambda inputs, _weight, _bias, mean, scale, _eps: (inputs - mean[:, None]) * scale[:, None]
+
+
+def ranks_with_half_of_each_batch(rank, momentum):
+    model = network(nn.SyncBatchNorm(2, momentum=momentum))
+    peer = KeepingStandIn(model, 3)
+    with peer.as_peer(), p2pfl.join("bank", model, own_statistics=True) as federation:
+        allow_sync_batch_norm_on_the_cpu()
+        for _ in federation:
+            for batch in BATCHES:
+                model(batch[rank::2])
+            model[1].bias.data += 1
+    assert_close(statistics_of(model[0]), alone(nn.BatchNorm1d(2, momentum=momentum), 3))
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("momentum", [0.1, None])
+def test_sync_batch_norm_gives_each_rank_the_statistics_of_the_whole_site(tmp_path, momentum):
+    verify_success(run_ranks(tmp_path, 2, ranks_with_half_of_each_batch, momentum))
+
+
 @pytest.mark.parametrize(
     ("shares", "training", "expected"),
     [
