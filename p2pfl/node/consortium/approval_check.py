@@ -15,7 +15,7 @@ from p2pfl.node.consortium.budget_report import (
 )
 from p2pfl.node.consortium.budgets import verify_budget_covers
 from p2pfl.node.consortium.charges import charge_of, record_of
-from p2pfl.node.consortium.continuation_notes import continuation_warnings
+from p2pfl.node.consortium.continuation_notes import continuation_warnings, unclear_outputs_notes
 from p2pfl.node.consortium.dialects import unconfirmed_dialects
 from p2pfl.node.consortium.ledger_file import LedgerFile
 from p2pfl.node.jobs.kind import Checked, OwnJob, kind_named
@@ -52,6 +52,7 @@ def check_for_approval(file: LedgerFile, job: OwnJob[Any], *, is_by_policy: bool
         notes.append(_spending_note(file, job, checked))
         warnings += unseen_jobs_without_noise(file, job.dataset.name)
     elif cost and not is_by_policy:
+        notes += unclear_outputs_notes(file, job)
         notes.append(total_with(file, job.dataset, job, jobs))
     if not (cost or is_by_policy):  # A policy's author has chosen its dataset, and `p2pfl doctor` warns there.
         warnings += evaded_budgets(file, job.dataset.name)

@@ -18,6 +18,8 @@ from p2pfl.node.consortium.job_objects import open_job
 from p2pfl.node.consortium.ledger_file import LedgerFile
 from p2pfl.node.consortium.peer_state import read_peer_state
 from p2pfl.node.disk.first_release import is_older
+from p2pfl.node.disk.mistakes_file import OUTPUTS_UNCLEAR, read_mistakes
+from p2pfl.node.disk.run_files import RUN_FOLDER
 from p2pfl.node.jobs.kind import Fact, Job, OwnJob
 
 KEEPING_RELEASE = "0.8.0"
@@ -143,6 +145,20 @@ def continuation_warnings(file: LedgerFile, job: OwnJob[Any]) -> Iterator[str]:
             f"{job.proposer} has changed to its dataset {proposed}, and this member still gives {own.dataset}; "
             "choose one with --dataset"
         )
+
+
+def unclear_outputs_notes(file: LedgerFile, job: OwnJob[Any]) -> list[str]:
+    """Before an evaluation with DP is charged, say why this member's last script for its model gave only the loss.
+
+    These are no warnings, which would stop a policy: the others would see that, and a row's shape may be the cause.
+    """
+    if not JobFolder(job.folder).is_evaluation():
+        return []
+    for earlier in lineage(file, job.continues):
+        if (run := JobFolder.of(file.home, earlier.id).path / RUN_FOLDER).is_dir():
+            unclear = [mistake for mistake in read_mistakes(run) if mistake.kind == OUTPUTS_UNCLEAR]
+            return [f"your script was warned in job {earlier.id[:8]}: {mistake.text}" for mistake in unclear]
+    return []
 
 
 def _older_member_warnings(file: LedgerFile, job: OwnJob[Any]) -> Iterator[str]:

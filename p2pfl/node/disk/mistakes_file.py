@@ -17,6 +17,8 @@ MAX_OF_KIND = 5
 MAX_MISTAKES = 100
 MAX_CHARACTERS = 1000
 """Each field is cut to this length when it is stored."""
+OUTPUTS_UNCLEAR = "outputs-unclear"
+"""The kind that the approval of an evaluation with DP repeats, since that job is charged before a script runs."""
 
 
 @dataclass(frozen=True)

@@ -28,6 +28,7 @@ from p2pfl.learning.loading.weights import unwrapped
 from p2pfl.learning.nested import Nested, on_tensors, tensors
 from p2pfl.learning.seeding import secretly_seeded
 from p2pfl.learning.tensors.copies import send
+from p2pfl.node.disk.mistakes_file import OUTPUTS_UNCLEAR
 from p2pfl.script.privacy.output_probe import SCALES, OutputProbe, Reading, Scale, log_probabilities
 from p2pfl.script.privacy.rules import ROWS_NOT_COUNTED, warn_of_data
 from p2pfl.script.warning import Mistake
@@ -102,7 +103,7 @@ class HeldOutRows:
         for doubt in sorted(doubts - self._told_doubts):
             reason, advice = problem_and_advice(doubt)
             problem = f"an evaluation with DP gives only the loss, because {reason}"
-            warn_of_data(Mistake("outputs-unclear", problem, advice, caller="federation.private"))
+            warn_of_data(Mistake(OUTPUTS_UNCLEAR, problem, advice, caller="federation.private"))
         self._told_doubts |= doubts
 
     def _watch(self, model: IsolatedModel, device: torch.device) -> StateProbe:

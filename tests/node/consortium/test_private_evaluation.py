@@ -8,6 +8,7 @@ import subprocess
 import sys
 import warnings
 from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -30,12 +31,15 @@ from p2pfl.node.consortium.audit import audit
 from p2pfl.node.consortium.budget_report import dataset_budgets
 from p2pfl.node.consortium.budgets import epsilon_spent_on
 from p2pfl.node.consortium.peer_state import PeerState, write_peer_state
+from p2pfl.node.disk.mistakes_file import add_mistake
 from p2pfl.node.disk.noise_journal import NoiseJournal
 from p2pfl.node.disk.shared_values import FINAL, write_values
 from p2pfl.node.disk.training_starts import record_start
 from p2pfl.node.jobs.training import shared_metrics
 from p2pfl.node.jobs.training.script.messages import Evaluate, Evaluated
 from p2pfl.script.links import peer_link
+from p2pfl.script.privacy.held_out import HeldOutRows
+from p2pfl.script.warning import hold_records, record_with
 from p2pfl.web.language import reword
 from p2pfl.web.outcomes import of_training
 from tests.living import BANKS, PATIENCE, Living, make_consortium
@@ -116,6 +120,30 @@ def test_the_advised_command_finds_unclear_outputs_before_any_charge(banks, tmp_
             federation.private([], torch.nn.BCEWithLogitsLoss(), held_out=[(torch.ones(2), torch.ones(1))])
         list(federation)
     assert epsilon_spent_on(banks["bank-b"].file, "loans") == 0
+
+
+def test_an_approval_says_why_the_last_script_gave_only_the_loss(banks, training):
+    run = banks["bank-b"].job(training.id).terms().folder / "run"
+    run.mkdir(exist_ok=True)
+    record_with(partial(add_mistake, run))
+    model = torch.nn.Sequential(torch.nn.Linear(2, 1), torch.nn.Sigmoid())
+    with pytest.warns(UserWarning, match="only the loss"):
+        HeldOutRows(model, [(torch.ones(2), torch.ones(1))], torch.nn.BCEWithLogitsLoss()).warn_if_unclear()
+    hold_records()
+
+    def notes_at(name, job):
+        banks.carry()
+        banks[name].job(job.id).approve(tell=(told := []).append)
+        return [line for line in told if "ends with a sigmoid" in line]
+
+    charged = epsilon_spent_on(banks["bank-b"].file, "loans")
+    evaluation = banks["bank-a"].propose(continues=training, training=NO_ROUNDS, epsilon=1)
+    (note,) = notes_at("bank-b", evaluation)
+    assert f"in job {training.id[:8]}: an evaluation with DP gives only the loss" in note
+    assert "warned" not in reword("zh", note)
+    assert epsilon_spent_on(banks["bank-b"].file, "loans") == charged
+    assert not notes_at("bank-c", evaluation)
+    assert not notes_at("bank-b", banks["bank-a"].propose(continues=training, epsilon=1))
 
 
 def test_a_repeated_evaluation_keeps_its_noise_and_needs_the_release(banks, evaluation):
