@@ -281,7 +281,7 @@ class Link:
             Direction(self, 0, first, second, stream(seed, f"way/{names}")),
             Direction(self, 1, second, first, stream(seed, f"way/{names}/back")),
         )
-        self.log_latency = math.log(conditions.latency)
+        self.log_latency = math.log(conditions.latency_of(first.place, second.place))
         self.latency_spread = conditions.spread
         self.epoch = 0
         self.connected = False

@@ -13,6 +13,8 @@ from p2pfl.core.moved import Moved
 from p2pfl.simulation.liars import Sign
 from p2pfl.simulation.network.disk import Disk
 
+MIN_LATENCY = 1e-6
+"""In virtual seconds. Latencies are drawn by their logarithm, so none is 0."""
 Trainer = Callable[[PeerId, Round, Vector, float, bool], tuple[Vector, float, int]]
 """Local training: (peer, round, vector, seconds, mixed) -> (new vector, loss, steps that fit into these seconds).
 `mixed` says whether the vector is an average with other peers; see `p2pfl.core.machine.Train`."""
@@ -69,6 +71,7 @@ class Conditions:
         first_dial: the most seconds after its start until a peer dials; None for as many as a real peer waits.
         rates: by place, the bytes a second that a peer sends and receives over all its links, in place of `bandwidth`.
         edges: the pairs of places that can dial each other; None for all. Other pairs connect through forwarders.
+        latencies: by place, the seconds that a peer adds to each of its links, in place of `latency`.
     """
 
     latency: float = 0.03
@@ -81,3 +84,8 @@ class Conditions:
     first_dial: float | None = None
     rates: tuple[tuple[float, float], ...] = ()
     edges: tuple[tuple[int, int], ...] | None = None
+    latencies: tuple[float, ...] = ()
+
+    def latency_of(self, first: int, second: int) -> float:
+        """Return the median of the seconds that a message takes between two places."""
+        return max(self.latencies[first] + self.latencies[second], MIN_LATENCY) if self.latencies else self.latency

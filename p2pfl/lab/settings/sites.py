@@ -1,0 +1,194 @@
+"""Reads a table of sites: the name of each member of a consortium, with the speed of its link and of its local steps.
+
+    site,upload,download,latency,step_seconds
+    north,100 Mbit/s,1 Gbit/s,10 ms,0.02
+    harbor,5 Mbit/s,50 Mbit/s,45 ms,0.11
+
+Every column and every value is optional. A unit stands in the cell, or in the header, as in `upload (Mbit/s)`.
+"""
+
+import math
+import re
+import unicodedata
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from difflib import get_close_matches
+from pathlib import Path
+
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.lab.settings.quantities import bytes_a_second, decimal_mark_of, number_and_unit, read_number, seconds
+from p2pfl.simulation.network.spec import Conditions
+from p2pfl.tables.arrow import is_numeric
+from p2pfl.tables.columns import Columns
+from p2pfl.tables.faults import quoted
+from p2pfl.tables.matching import folded, plain_text
+from p2pfl.tables.missing import ALL_MISSING
+from p2pfl.tables.reader import read_columns
+from p2pfl.tables.shape_faults import shape_faults
+
+MAX_SITES = 10_000
+MAX_BYTES = 10_000_000
+"""The largest file: a thousand bytes for each of `MAX_SITES`."""
+_UNITS: dict[str, Callable[[str], float]] = {
+    "upload": bytes_a_second, "download": bytes_a_second, "latency": seconds, "step_seconds": seconds,
+}  # fmt: skip
+_HEADERS = {
+    "site": "sites?|(?:site )?name|members?|peers?|站点|名称",
+    "upload": "(?:up|upload|uplink)(?: speed| bandwidth)?|上[传行](?:带宽)?",
+    "download": "(?:down|download|downlink)(?: speed| bandwidth)?|下[载行](?:带宽)?",
+    "latency": "latency|延迟|时延",
+    "step_seconds": "step ?seconds",
+}
+"""How each column may be named, as a regular expression."""
+_KNOWN = "site, upload, download, latency and step_seconds"
+
+
+@dataclass(frozen=True)
+class Site:
+    """A row of a table of sites. A value that the table leaves out is None.
+
+    Attributes:
+        name: the site's name; `peer-0`, `peer-1` and so on if the table has no names.
+        upload: the bytes a second that it can send, over all its links together.
+        download: the bytes a second that it can receive.
+        latency: the seconds that it adds to each message. A link's one-way latency is the sum of its two sites'.
+        step_seconds: the seconds of one local step.
+    """
+
+    name: str
+    upload: float | None = None
+    download: float | None = None
+    latency: float | None = None
+    step_seconds: float | None = None
+
+
+def read_sites(path: str | Path) -> tuple[Site, ...]:
+    """Return the sites of a table in any format that p2pfl reads, in the order of its rows.
+
+    Raises:
+        InvalidConfig: the file cannot be read, has fewer than two sites or more than `MAX_SITES`, names one twice, or
+            has a column or a value whose meaning is not clear.
+    """
+    path = Path(path)
+    if path.is_file() and path.stat().st_size > MAX_BYTES:
+        raise InvalidConfig(f"{path}: is larger than {MAX_BYTES // 10**6} MB; give a table with one row for each site")
+    file = read_columns(path)
+    try:
+        _verify_rows(file)
+        headers = _headers(file)
+        names = _names(file, headers.pop("site", None))
+        numbers = (number_and_unit(cell)[0] for header in headers.values() for cell in file.cell_texts(header))
+        mark = decimal_mark_of(numbers)
+        values = {key: _values(file, header, mark) for key, header in headers.items()}
+    except ValueError as error:
+        raise InvalidConfig(f"{path}: {error}") from error
+    return tuple(Site(name, **{key: each[row] for key, each in values.items()}) for row, name in enumerate(names))
+
+
+def with_sites(conditions: Conditions, sites: Sequence[Site]) -> Conditions:
+    """Return a simulated network in which the peer at place i has the link of `sites[i]`.
+
+    A site without a bandwidth takes `conditions.bandwidth`. One without a latency takes half of `conditions.latency`,
+    which is that of a whole link.
+    """
+    usual = conditions.bandwidth
+    return replace(
+        conditions,
+        rates=tuple((site.upload or usual, site.download or usual) for site in sites),
+        latencies=tuple(conditions.latency / 2 if site.latency is None else site.latency for site in sites),
+    )
+
+
+def _verify_rows(file: Columns) -> None:
+    if fault := next(shape_faults(file, ()), None):
+        raise ValueError(fault.line)
+    if rows := [row for row, reason in file.left_out.items() if reason == "units or labels"]:
+        raise ValueError(f"row {rows[0]} looks like a row of units; put them into the header, as in upload (Mbit/s)")
+    if not 2 <= len(file) <= MAX_SITES:
+        raise ValueError(f"has {len(file):,} rows; give one for each site, from 2 to {MAX_SITES:,}")
+
+
+def _key_and_unit(header: str) -> tuple[str, str]:
+    """Return the key of a column and the unit in its header, or empty texts."""
+    words = " ".join(re.sub(r"[_\-()\[\],]", " ", unicodedata.normalize("NFKC", header)).split())
+    for key, pattern in _HEADERS.items():
+        named = re.fullmatch(f"(?:{pattern})(?:(?: in)? (.+))?", words, re.IGNORECASE)
+        if named and not (key == "site" and named[1]):
+            return key, re.sub(r" (?:per )?s$", "/s", named[1] or "")  # as in upload_mbit_s
+    return "", ""
+
+
+def _headers(file: Columns) -> dict[str, str]:
+    """Return the header of each known column by its key. Columns of plain text, such as a city, are passed over."""
+    headers: dict[str, str] = {}
+    for place, header in enumerate(file.names):
+        key, _ = _key_and_unit(header)
+        if key in headers:
+            raise ValueError(f"the columns {quoted(headers[key])} and {quoted(header)} both give {key}; remove one")
+        if key:
+            headers[key] = header
+        elif header and _is_meant(header, file.cell_texts(header), is_first=place == 0):
+            raise ValueError(f"the column {quoted(header)} is unknown; rename it to one of {_KNOWN}, or remove it")
+    if not headers:
+        raise ValueError(f"has none of the columns {_KNOWN}; add a header with these names")
+    if "site" not in headers and file.names[0] not in headers.values():  # such as "hospital"
+        headers["site"] = file.names[0]
+    return headers
+
+
+def _is_meant(header: str, cells: Sequence[str], *, is_first: bool) -> bool:
+    """Return whether an unknown column may be meant to set a speed, so that passing over it would change the result."""
+    parts = [number_and_unit(cell) for cell in cells if cell not in ALL_MISSING]
+    if any(number and _is_unit(unit) for number, unit in parts):
+        return True
+    has_numbers = bool(parts) and all(number and not unit for number, unit in parts)
+    return has_numbers and (not is_first or bool(get_close_matches(header.lower(), _UNITS)))
+
+
+def _is_unit(text: str) -> bool:
+    for read in (bytes_a_second, seconds):
+        with suppress(ValueError):
+            return bool(read(text))
+    return False
+
+
+def _names(file: Columns, header: str | None) -> list[str]:
+    if header is None:
+        return [f"peer-{row:0{len(str(len(file) - 1))}}" for row in range(len(file))]
+    names = [plain_text(cell).strip() for cell in file.cell_texts(header)]
+    rows: dict[str, int] = {}
+    for name, row in zip(names, file.numbers_of_rows.tolist(), strict=True):
+        if not name:
+            raise ValueError(f"row {row} has no name in the column {quoted(header)}; add one")
+        if (first := rows.setdefault(folded(name), row)) != row:
+            raise ValueError(f"the site {quoted(name)} is in rows {first} and {row}; remove or rename one")
+    return names
+
+
+def _values(file: Columns, header: str, mark: str) -> list[float | None]:
+    """Return a column in bytes a second, or in seconds."""
+    key, unit = _key_and_unit(header)
+    if key == "step_seconds":
+        unit = unit or "s"
+    if is_numeric(file.cells(header)):
+        mark = "."
+    values: list[float | None] = []
+    # Unlike `cell_texts`, `head` keeps the sign that a workbook has stored 1.234 as a number.
+    for cell, row in zip(file.head(header, len(file)), file.numbers_of_rows.tolist(), strict=True):
+        try:
+            values.append(None if cell in ALL_MISSING else _value(key, cell, unit, mark))
+        except ValueError as error:
+            raise ValueError(f"row {row}, column {quoted(header)}: {quoted(cell)} {error}") from error
+    return values
+
+
+def _value(key: str, cell: str, unit_of_header: str, mark: str) -> float:
+    text, unit = number_and_unit(cell)
+    number = read_number(text, mark)
+    if key == "latency" and number == 0:
+        return 0.0
+    value = number * _UNITS[key](unit or unit_of_header)
+    if not 0 < value < math.inf:
+        raise ValueError("is not a finite number above 0; correct it, or leave the cell empty")
+    return value
