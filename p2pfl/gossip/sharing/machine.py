@@ -232,7 +232,9 @@ class EvaluatingMachine(GroupMachine):
         elif self.round < self._wait_from and not self._is_last:
             self._sum.fail(Failure(Cause.ABSENT, self._silent))
         elif absent := self._absent():
-            self._sum.fail(Failure(Cause.ABSENT, absent))
+            # A peer that has just come back lacks links to members who were there all along.
+            is_returning = self.round > 0 and not self._is_last and state.phase in (State.LINKING, State.SYNCING)
+            self._sum.fail(Failure(Cause.ABSENT, [self._party.me] if is_returning else absent))
         effects = [*state.enter(State.EVALUATING), *state.links.announce(self.round), *self._feed(m.Started(), now)]
         for place in state.members.linked():
             effects += self._greet(self._plan.roster[place], now)

@@ -66,6 +66,11 @@ def test_only_the_last_evaluation_waits_for_an_absent_member(tmp_path):
     assert training.finals() == [3] * 4
 
 
+def test_a_member_that_comes_back_blames_none_of_those_who_stayed(tmp_path):
+    training = Training(tmp_path, [0, 1, 2, 3, 4, 5], peers=5).run(crash_at(1, Topic.KEY, restart_after=3))
+    assert {each.members for each in training.events(1, EvaluationCanceled)} == {(training.network.peers[1].name,)}
+
+
 @pytest.mark.sampled
 @pytest.mark.parametrize(
     ("peers", "before", "topic", "sent", "away"),
