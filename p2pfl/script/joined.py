@@ -1,7 +1,8 @@
 """`p2pfl.join`, and what a script can call on its result.
 
-Three layers do the work: `loop/own_loop.py` follows the user's loop, `loop/steps.py` says when a round is due, and
-`session.py` exchanges the model with the peer. The trainers' callbacks use the lower two.
+Three layers do the work: `loop/own_loop.py` follows the user's loop, `loop/steps.py` goes from round to round, and
+`session.py` exchanges the model with the peer. The trainers' callbacks use the lower two. All ask `position.py`
+what comes next.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -146,11 +147,12 @@ def open_session(
     same: Mapping[str, Any] | None = None,
     compare_code: bool = True,
     tokenizer: Any = None,
+    has_trainer: bool = False,
     own_statistics: bool = False,
 ) -> Session:
     """Reach the member's peer or the trial, until `lifetime` is closed.
 
-    `tokenizer` is a trainer's. The other arguments are those of `join`.
+    `tokenizer` and `has_trainer` are for a trainer's callback. The other arguments are those of `join`.
     """
     if model is None:
         raise InvalidConfig("p2pfl.join: the model is missing; write p2pfl.join(model=model)")
@@ -182,6 +184,7 @@ def open_session(
         has_summed=has_summed,
         total_steps=total_steps,
         own_statistics=own_statistics,
+        has_trainer=has_trainer,
     )
     lifetime.at_success = session.end_report.send
     lifetime.contexts.enter_context(session)

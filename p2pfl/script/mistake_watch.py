@@ -61,14 +61,22 @@ class MistakeWatch:
         terms: the job's terms.
         key_of_name: the model's key for each name in `terms`.
         is_first_rank: true also for a script without ranks.
+        has_trainer: whether a trainer's callback runs the loop. That sees to the model until it leaves `join`.
 
     Attributes:
-        has_trainer: whether a trainer's callback runs the loop. That sees to the model until it leaves `join`.
         end_check: None before the loop, in a trial's baselines, and at further ranks.
     """
 
-    def __init__(self, weights: Weights, terms: Terms, key_of_name: Mapping[str, str], *, is_first_rank: bool) -> None:
-        self.has_trainer = False
+    def __init__(
+        self,
+        weights: Weights,
+        terms: Terms,
+        key_of_name: Mapping[str, str],
+        *,
+        is_first_rank: bool,
+        has_trainer: bool = False,
+    ) -> None:
+        self._has_trainer = has_trainer
         self._weights = weights
         self._terms = terms
         self._key_of_name = key_of_name
@@ -112,7 +120,7 @@ class MistakeWatch:
         listen()  # A trial's launcher needs a baseline's files too.
         is_baseline = (role := own_role()) is not None and role.mode != "federated"
         if self.end_check is None and self._is_first_rank and not is_baseline:
-            self.end_check = EndCheck(self._weights, self._averaged, checks_files=not self.has_trainer)
+            self.end_check = EndCheck(self._weights, self._averaged, checks_files=not self._has_trainer)
         if self._own is not None:  # The script may have loaded weights since it joined.
             self._own = self._samples()
         self._look_at_folder()
@@ -141,7 +149,9 @@ class MistakeWatch:
 
     def round(self) -> AbstractContextManager[None]:
         """Return the context of a round's training."""
-        return nullcontext() if self._outside is None else self._outside.round(self._warn, has_trainer=self.has_trainer)
+        return (
+            nullcontext() if self._outside is None else self._outside.round(self._warn, has_trainer=self._has_trainer)
+        )
 
     @contextmanager
     def discarded_round(self, round: int) -> Iterator[None]:
@@ -220,7 +230,7 @@ class MistakeWatch:
         self._folder.release()
         if self.end_check is not None:
             self.end_check.close(has_failed=has_failed)
-        if has_failed or not self._is_first_rank or self.has_trainer or self._has_ended:
+        if has_failed or not self._is_first_rank or self._has_trainer or self._has_ended:
             return
         if self._open_round is not None:
             warn(LEFT_EARLY.format(round=round_text(self._open_round), rounds=self._terms.charter.training.rounds))

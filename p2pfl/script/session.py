@@ -6,7 +6,7 @@ returns, so that the user's code trains. Messages have tensors by name, never by
 
 from collections.abc import Generator, Iterator, Mapping, Sequence
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, Self
+from typing import TYPE_CHECKING, Self
 
 import numpy as np
 
@@ -39,6 +39,7 @@ from p2pfl.script.model.leaves import is_torch_model
 from p2pfl.script.model.weights import Evaluate, Weights
 from p2pfl.script.own_statistics import OwnStatistics
 from p2pfl.script.partitioning import partitioned_examples, warn_of_several_lengths
+from p2pfl.script.position import Next, Plan, Position, action_after_job, rounds_left_out
 from p2pfl.script.privacy.rules import NO_HELD_OUT, ONE_MODULE, unsupported
 from p2pfl.script.sharing.evaluation import Evaluation
 from p2pfl.script.sharing.replaced_buffers import ReplacedBuffers
@@ -56,12 +57,9 @@ class Session:
     Attributes:
         loss: the mean training loss of this round, if the script has reported it.
         total_steps: see `Hello`.
-        has_own_length: whether the script has `total_steps`. It may then be unable to stop sooner, or save only last.
-        owes_last_pass: whether the loop is to get its last step, if the job ends before that.
-        is_in_last_pass: whether that step is under way.
         is_global: whether the model with which `next_round` has last returned is a global one.
         described: see `Hello`.
-        progress: the loop's counts and places, which are stored and restored with the kept state.
+        position: where the loop stands, which is stored and restored with the kept state.
     """
 
     def __init__(
@@ -76,18 +74,18 @@ class Session:
         has_summed: bool = False,
         total_steps: int | None = None,
         own_statistics: bool = False,
+        has_trainer: bool = False,
     ) -> None:
         self._link = link
         self.weights = weights
         self._has_summed = has_summed
         self.total_steps = total_steps
         self.has_started = False
-        self.has_own_length = False
-        self.owes_last_pass = False
-        self.is_in_last_pass = False
+        self._has_trainer = has_trainer
+        self._length: tuple[int | None, int] = (None, 1)
         self.is_global = False
         self._last_round: int | None = None
-        self.progress: dict[str, Any] = {}
+        self.position = Position()
         self._rounds = self._all_rounds()
         self._paid_request: Train | None = None
         self.private: PrivateRounds | None = None
@@ -105,7 +103,6 @@ class Session:
         self._ranks = link if isinstance(link, Ranks) else None
         self.is_first_rank = self._ranks is None or self._ranks.is_first_rank
         self.end_report = EndReport(link if self.is_first_rank and isinstance(link, Resumable) else None)
-        self._has_had_round = False
         self.batches = Batches(weights.keep, self._ranks, prints=self.is_first_rank)
         self.window = Window(0, self._ranks)
         self._has_warned_of_window = False
@@ -115,11 +112,27 @@ class Session:
         self._replaced = ReplacedBuffers()
         if has_summed:
             self._replaced.verify(self._read, link, self.terms)
-        self.watch = MistakeWatch(weights, self.terms, self._key_of_name, is_first_rank=self.is_first_rank)
+        self.watch = MistakeWatch(
+            weights, self.terms, self._key_of_name, is_first_rank=self.is_first_rank, has_trainer=has_trainer
+        )
 
     @property
     def training(self) -> TrainingTerms:
         return self.terms.charter.training
+
+    @property
+    def plan(self) -> Plan:
+        """The loop's plan under the present charter, which the members may replace while the script runs."""
+        training = self.training
+        return Plan(
+            training.rounds,
+            *self._length,
+            local_steps=training.local_steps,
+            has_trainer=self._has_trainer,
+            has_window=bool(training.window),
+            is_private=self.private is not None,
+            has_gaps=self._is_on_graph and training.patience is None,
+        )
 
     @property
     def ranks(self) -> Ranks | None:
@@ -133,6 +146,10 @@ class Session:
     def _is_on_graph(self) -> bool:
         return self.terms.charter.averaging.is_graph
 
+    def set_length(self, total: int | None, parts: int) -> None:
+        """Complete the `plan`, before the first round."""
+        self._length = (total, parts)
+
     def start(self) -> None:
         """Let `next_round` connect anew, and send no update. The peer then repeats an unfinished round."""
         self.verify_is_private()
@@ -143,7 +160,6 @@ class Session:
     def next_round(self) -> int | None:
         """Send a round's update, and return the next round when the model has its weights; None after the last."""
         round = next(self._rounds, None)
-        self._has_had_round |= round is not None
         self.end_report.has_result = round is None
         self.end_report.check = self.watch.end_check
         return round
@@ -204,11 +220,14 @@ class Session:
             self.disconnect()
             self._constants.end()
         self.is_global = True
-        yield from self._rounds_after_last_sum()
-        if self.training.rounds and not self._has_had_round:
+        last_round, self._last_round = self._last_round, None
+        if left_out := rounds_left_out(last_round, self.plan):
+            yield from self._discarded_rounds(left_out.start)
+        action = action_after_job(self.position, self.plan)
+        if action is Next.REPEAT_STEP:
             yield from self._repeated_last_step()
-        elif self.owes_last_pass:  # Many programs save only in their last epoch.
-            self.is_in_last_pass = True
+        elif action is Next.TRAIN:
+            self.position.begin_last_pass()
             yield from self._discarded_rounds(self.training.rounds - 1)
         self._end_private()
         last_model = self.load_result()
@@ -223,7 +242,7 @@ class Session:
         if not isinstance(link, Resumable) or not link.begin_repeat():
             return
         self.end_report.note_repeat()
-        self.is_in_last_pass = True
+        self.position.begin_last_pass()
         self.watch.begin_loop(self.terms)
         self.evaluation.end(link)
         yield from self._discarded_rounds(self.training.rounds - 1)
@@ -237,13 +256,6 @@ class Session:
             self.load_result()
             self.evaluation.evaluate(EvaluateRequest(), "the final model")
 
-    def _rounds_after_last_sum(self) -> Iterator[int]:
-        """Yield the rounds that a peer on a graph has left out, since it was not drawn for them. They are discarded."""
-        last, self._last_round = self._last_round, None
-        if not (self.has_own_length and self._is_on_graph) or last is None or self.training.patience is not None:
-            return
-        yield from self._discarded_rounds(last + 1)
-
     def _discarded_rounds(self, first: int) -> Iterator[int]:
         """Yield the rounds from `first` on, although the job has ended. Each begins with its result."""
         self.pause_round()
@@ -256,7 +268,7 @@ class Session:
                 yield round
 
     def verify_can_be_private(self) -> None:
-        if self.watch.has_trainer:
+        if self._has_trainer:
             raise unsupported("a trainer's callback")
         if self._ranks is not None:
             raise unsupported("several ranks")
@@ -325,10 +337,11 @@ class Session:
     def _restore(self, request: Train) -> None:
         """After a restart, give the objects in `keep` their stored states."""
         if request.kept:
-            self.progress = self.weights.restore(bytes(request.kept))
-            self.batches.restore(self.progress.get("batches", ()))
+            stored = self.weights.restore(bytes(request.kept))
+            self.position.load_state_dict(stored)
+            self.batches.restore(self.position.batch_places or ())
             if self._moments is not None:
-                self.progress = self._moments.restore(self.progress)
+                self._moments.restore(stored)
             request.kept = b""  # frees the memory
 
     def _apply_moments(self, request: Train) -> None:
@@ -418,15 +431,15 @@ class Session:
         """Return the answer after a round's training. Raise `InvalidConfig` if that has changed a constant."""
         steps = self.batches.end_round() if self.private is None else self.private.end_round()
         if steps and self.private is None:
-            self.progress["batches"] = self.batches.places()
+            self.position.note_batches(self.batches.places())
         self._constants.verify()
         if request.round == self.training.rounds - 1:  # After this answer, it would be too late to correct the script.
             self._constants.end()
         names = [name for name in self._key_of_name if name not in self._constant_names]
         tensors = self._read(names)
         if self._moments is None or not request.moment_names:
-            return TrainAnswer(self.loss, tensors, self.weights.kept_state(self.progress), steps)
-        kept = self.weights.kept_state(self.progress | self._moments.progress())
+            return TrainAnswer(self.loss, tensors, self.weights.kept_state(self.position.state_dict()), steps)
+        kept = self.weights.kept_state(self.position.state_dict() | self._moments.progress())
         moments = self._moments.own([self._key_of_name[name] for name in request.moment_names])
         return TrainAnswer(self.loss, tensors, kept, steps, moments=moments)
 

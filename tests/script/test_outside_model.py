@@ -83,7 +83,7 @@ def test_a_trainer_is_told_to_attach_the_head(is_attached):
         while not rounds.is_finished:
             rounds.begin_batch()
             step(head(model(INPUTS)).sum(), optimizer)
-            rounds.steps.done += 1
+            rounds.steps.count()
             rounds.next_round(0.5)
         rounds.finish()
     assert ("0.head.weight" in peer.answers[-1]["tensors"]) == is_attached

@@ -376,7 +376,7 @@ def test_a_trainers_callback_takes_the_argument():
         while not rounds.is_finished:
             rounds.begin_batch()
             train(model)
-            rounds.steps.done += 1
+            rounds.steps.count()
             rounds.next_round(None)
         rounds.finish()
     assert_close(statistics_of(model[0]), alone(None, 2))

@@ -45,7 +45,7 @@ def steps_by_round(path, planned, numbers, stop_after=None, loads_best=True):
         while not rounds.is_finished and rounds.steps.done != stop_after:
             rounds.begin_batch()
             model.bias.data += 1
-            rounds.steps.done += 1
+            rounds.steps.count()
             if rounds.steps.is_round_due():
                 rounds.next_round(0.5)
         if loads_best:
@@ -85,7 +85,7 @@ def round_ends(path, model):
     while not rounds.is_finished:
         rounds.begin_batch()
         model.bias.data += 1
-        rounds.steps.done += 1
+        rounds.steps.count()
         if rounds.steps.is_round_due():
             yield rounds.steps.done
             rounds.next_round(0.5)

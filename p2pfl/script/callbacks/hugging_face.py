@@ -109,7 +109,7 @@ class HuggingFaceCallback(TrainerCallback):
         """Count the step. At the end of a round ask for a log, since only that tells a callback the loss."""
         if self._has_restarted and (steps_per_epoch := _steps_per_epoch(parts["train_dataloader"], args)):
             state.epoch = state.global_step / steps_per_epoch  # The trainer counts from its own start.
-        self._rounds.steps.done += 1
+        self._rounds.steps.count()
         self._steps_since_log += 1
         if self._rounds.steps.is_round_due():
             control.should_log = True

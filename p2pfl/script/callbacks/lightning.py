@@ -130,7 +130,7 @@ class LightningCallback(Callback):
         if isinstance(outputs, Mapping) and isinstance(outputs.get("loss"), Tensor):
             # With gradient accumulation, Lightning has divided the loss by the number of batches in a step.
             self._losses.append(outputs["loss"].detach().float().mean() * trainer.accumulate_grad_batches)
-        self._rounds.steps.done += self._steps_of_batch(trainer, pl_module)
+        self._rounds.steps.count(self._steps_of_batch(trainer, pl_module))
         self._global_step = trainer.global_step
         if self._rounds.steps.is_round_due():
             loss = float(sum(self._losses) / len(self._losses)) if self._losses else math.nan

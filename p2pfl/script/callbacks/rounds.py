@@ -66,7 +66,7 @@ _REPLACED_IN_CHECKPOINT = Mistake(
 class TrainerRounds:
     """The rounds of one call of a trainer. Making it joins, and waits for the first round's model.
 
-    A callback then counts `steps.done`, calls `next_round` whenever `steps.is_round_due()`, and at last `finish`.
+    A callback then calls `steps.count`, `next_round` whenever `steps.is_round_due()`, and at last `finish`.
 
     Args:
         folder: the member's folder; None under `p2pfl run`.
@@ -102,8 +102,7 @@ class TrainerRounds:
         self._schedule_free = [each for each in optimizers_of(model, keep) if train_mode_of(each) is not None]
         with self._lifetime.closing_on_error():
             with unfrozen(model.parameters() if unfreezes else ()):
-                self._session = open_session(self._lifetime, folder, model, None, **options)
-            self._session.watch.has_trainer = True
+                self._session = open_session(self._lifetime, folder, model, None, has_trainer=True, **options)
             self.steps = Steps(self._session, self._lifetime, planned_steps)
             self._note_epochs(steps_in_epoch)
             self._watch.note_trained()

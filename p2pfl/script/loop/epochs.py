@@ -33,17 +33,16 @@ from p2pfl.script.loaders.loader_place import (
     states_of_kept_generators,
 )
 from p2pfl.script.loaders.sized_zip import OnePass
-from p2pfl.script.loop.steps import IN_EPOCH, Steps, with_rounds
+from p2pfl.script.loop.steps import Steps, with_rounds
 from p2pfl.script.mistakes.read_ahead import OTHER_THREAD, ReadAheadWatch
 from p2pfl.script.mistakes.skipped_batches import OTHER_ORDER, SHIFTED_END, SkipWatch, order_of
 from p2pfl.script.model.leaves import is_torch_model
 from p2pfl.script.model.weights import Mark
 from p2pfl.script.optimizers.schedules import allow_another_step
+from p2pfl.script.position import cuts_of_epoch
 from p2pfl.script.session import Session
 from p2pfl.script.warning import warn
 
-_STORED = "epoch"
-"""The key of each rank's `_Stored` in `Session.progress`."""
 _TWICE = (
     "federation.epoch has a second pass in one epoch; wrap only the training's pass, read the plain loader elsewhere, "
     "and call federation.step() after each epoch"
@@ -99,6 +98,7 @@ class Epochs:
     def __init__(self, session: Session, steps: Steps) -> None:
         self._session = session
         self._steps = steps
+        self._position = session.position
         self._state = _Pass.AWAITED
         self._is_discarded = False
         self._thread = threading.get_ident()
@@ -154,12 +154,12 @@ class Epochs:
             raise InvalidConfig(_TWICE)
         cuts = self._cuts(loader, accumulate)
         self._loader = loader
-        if self._is_discarded or self._session.is_in_last_pass:
+        if self._is_discarded or self._position.is_in_last_pass:
             self._state = _Pass.DISCARDED if self._is_discarded else _Pass.OVERTAKEN
             yield from islice(loader, cuts[1])
             return
         self._state = _Pass.OPEN
-        self._session.owes_last_pass = True  # If the job ends inside the pass, the script's `step()` is still to come.
+        self._position.note_open_epoch()
         epoch = steps.done
         is_resumed = steps.is_in_epoch
         self._passes = Passes(loader, epoch, sets_epoch=False)
@@ -185,8 +185,8 @@ class Epochs:
         self._verify_pass_is_over()
         is_changed = False
         if self.is_overtaken:
-            session.progress[IN_EPOCH] = False
-            if session.is_in_last_pass and not session.owes_last_pass:
+            self._position.leave_epoch()
+            if self._position.is_in_last_pass and not self._position.owes_last_pass:
                 steps.next_round()
             else:
                 steps.find_place()
@@ -198,7 +198,7 @@ class Epochs:
             steps.start()
         else:
             self._store(is_in_epoch=False)
-            steps.done += 1
+            steps.count()
             steps.next_round()
         self.go_on(is_discarded=False)
         return not is_changed
@@ -223,14 +223,14 @@ class Epochs:
         now = states_of_generators(self._loader)
         own = _Stored(round=self._steps.round or 0, place=self._passes.place(), before=self._before, now=now)
         own["order"] = self._order
-        self._session.progress |= {_STORED: of_each_rank(own, self._session.ranks), IN_EPOCH: is_in_epoch}
+        self._position.note_epoch(of_each_rank(own, self._session.ranks), is_inside=is_in_epoch)
 
     def _restore_generators(self) -> None:
         """Let the random numbers go on from the last round's end, whatever `evaluate=` or a restart has drawn.
 
         If other rounds lie between, one of them may have used these numbers for a script's own noise.
         """
-        if _STORED in self._session.progress and (round := self._steps.round) is not None:
+        if self._position.epoch_places is not None and (round := self._steps.round) is not None:
             stored = self._stored()
             with nullcontext() if round == stored["round"] + 1 else fresh_draws_afterwards(str(round)):
                 set_generators(self._loader, stored["now"])
@@ -277,7 +277,7 @@ class Epochs:
         return SkipWatch(iterator, self._session.weights.keep) if self._session.is_first_rank else None
 
     def _has_job_ended(self) -> bool:
-        return self._steps.is_finished or self._session.is_in_last_pass
+        return self._steps.is_finished or self._position.is_in_last_pass
 
     def _go_to(self, count: int, *, is_resumed: bool) -> None:
         """Go to the place after so many batches, with this epoch's shuffle."""
@@ -314,7 +314,7 @@ class Epochs:
                 f"federation.epoch: an epoch has {counted(whole_steps, 'step')} here, too few for {parts} rounds; "
                 f"use smaller batches, or {with_rounds(total * max(whole_steps, 1))}"
             )
-        return [*(part * whole_steps // parts * accumulate for part in range(parts)), length]
+        return cuts_of_epoch(length, accumulate, self._session.plan)
 
     def _wrong_length(self, given: str) -> InvalidConfig:
         self._state = _Pass.OPEN
@@ -324,7 +324,7 @@ class Epochs:
         )
 
     def _stored(self) -> _Stored:
-        stored: _Stored = of_own_rank(self._session.progress[_STORED], self._session.ranks)
+        stored: _Stored = of_own_rank(self._position.epoch_places, self._session.ranks)
         return stored
 
     @contextmanager

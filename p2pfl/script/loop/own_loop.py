@@ -20,6 +20,7 @@ from p2pfl.script.loop.epochs import Epoch, Epochs
 from p2pfl.script.loop.lifetime import Lifetime
 from p2pfl.script.loop.steps import Steps
 from p2pfl.script.optimizers.schedules import counters_in, is_schedule, marks_of, rates_in
+from p2pfl.script.position import Next, must_repeat_step, next_action, step_number
 from p2pfl.script.role import own_role
 from p2pfl.script.session import Session
 
@@ -39,8 +40,6 @@ _REPEATS = (
     "p2pfl.join: step {step} comes again, since the script may change keep after federation.step(); that call discards "
     "the repeated training, so a range of your own must begin at federation.steps_done\n"
 )
-_CHANGES_LATE = "changes_late"
-"""In `Session.progress`, this key marks a script that may change `keep` after `step()`."""
 
 
 class Loop:
@@ -49,15 +48,14 @@ class Loop:
     def __init__(self, session: Session, lifetime: Lifetime, total_steps: int | None) -> None:
         self._session = session
         self._lifetime = lifetime
+        self._position = session.position
         self._keep: Sequence[Any] = session.weights.keep
         self.steps = Steps(session, lifetime, total_steps)
         self._epochs = Epochs(session, self.steps) if self.steps.parts > 1 else None
-        session.has_own_length = total_steps is not None
         self.has_iterated = False
         self._is_in_pass = False
         self._awaits_step = False
         """Whether the latest pass has not counted its step. That outlasts a `break`."""
-        self._is_repeating = False
         self._repeated_steps = 1
         """How many steps a script has made that joined after the job's end."""
         self._first_counters: dict[object, Hashable] = {}
@@ -68,11 +66,11 @@ class Loop:
 
     @property
     def steps_done(self) -> int:
-        return self.steps.done - 1 if self._is_repeating else self.steps.done
+        return step_number(self._position)
 
     def verify_steps_are_rounds(self, caller: str) -> None:
         rounds = self._session.training.rounds
-        if rounds and not self.steps.are_rounds:
+        if rounds and not self._session.plan.steps_are_rounds:
             raise InvalidConfig(
                 f"{caller} makes a whole round in each step, but total_steps is {self.steps.total}, and the job has "
                 f"{counted(rounds, 'round')}; make them equal, or leave total_steps out"
@@ -81,18 +79,17 @@ class Loop:
     def start(self) -> None:
         """Load the model, the count and `keep`."""
         session = self._session
-        self._is_repeating = False
+        self._position.set_repeating(False)
         self.steps.start()
         self._first_counters = counters_in(self._keep)
-        is_after_step = self.steps.done and not (self.steps.is_finished or self.steps.is_in_epoch)
-        if is_after_step and session.at_any_rank(_CHANGES_LATE in session.progress):
-            self._is_repeating = True
+        if session.at_any_rank(must_repeat_step(self._position, session.plan)):
+            self._position.set_repeating(True)
             session.pause_round()
             session.batches.is_repeating = True
             if session.is_first_rank:
                 sys.stderr.write(_REPEATS.format(step=self.steps_done))
         if self._epochs is not None:
-            self._epochs.go_on(is_discarded=self._is_repeating)
+            self._epochs.go_on(is_discarded=self._position.repeats_step)
         self._close_if_finished()
 
     def epoch(self, loader: Iterable[Any], accumulate: int) -> Iterable[Any]:
@@ -105,14 +102,14 @@ class Loop:
 
     def passes(self) -> Iterator[int]:
         self.has_iterated = True
-        has_left_round = self._awaits_step and (self.steps.are_rounds or self._epochs is not None)
+        has_left_round = self._awaits_step and (self._session.plan.steps_are_rounds or self._epochs is not None)
         if (self.steps.round is None or has_left_round) and not self._lifetime.is_closed:
             self.start()
         while not self.steps.is_finished:
             self._verify_open()
             self._session.window.begin()
             if self._epochs is not None:
-                self._epochs.begin(is_discarded=self._is_repeating)
+                self._epochs.begin(is_discarded=self._position.repeats_step)
             self._is_in_pass = self._awaits_step = True
             self._after_round = None
             self._session.watch.note_pass(is_under_way=True)
@@ -134,16 +131,18 @@ class Loop:
             has_ended_in_pass = self._epochs is not None and self._epochs.is_overtaken
             return self._count() if has_ended_in_pass else self._step_after_end()
         self._verify_open()
-        if self._first_counters:  # What the whole first step has left alone may change later.
-            if counters_in(self._keep).items() & self._first_counters.items():
-                self._session.progress[_CHANGES_LATE] = True
-            self._first_counters = {}
+        # A scheduler that has not moved by the first `step()` is probably stepped after it, as ReduceLROnPlateau is.
+        # A restart must then repeat the last step, or the scheduler would stay one behind.
+        if self._first_counters and counters_in(self._keep).items() & self._first_counters.items():
+            self._position.note_late_change()
+        self._first_counters = {}
+        # The script sets its rate by hand, and nothing shows whether it does so before `step()` or after it.
         if self._rates is not None and self._rates != rates_in(self._keep):
-            self._session.progress[_CHANGES_LATE] = True  # Nothing tells when the rate was changed by hand.
-        self._session.owes_last_pass = self._is_in_pass and self.steps_done + 1 < (self.steps.total or 0)
+            self._position.note_late_change()
+        self._position.note_step_call(self._session.plan, is_in_pass=self._is_in_pass)
         if not self._count():
             return False
-        if self._is_in_pass and _CHANGES_LATE not in self._session.progress:
+        if self._is_in_pass and not self._position.changes_late:
             self._after_round = marks_of(self._keep)
         elif not any(map(is_schedule, self._keep)):
             self._rates = rates_in(self._keep)
@@ -169,10 +168,10 @@ class Loop:
         if self.steps.total is None:
             self._session.watch.compare_schedules()
         if self._awaits_step:
-            self._session.owes_last_pass = False  # It could only save local weights.
+            self._position.note_pass_without_step()
             self._count()
         elif self._after_round is not None and self._after_round != marks_of(self._keep):
-            self._session.progress[_CHANGES_LATE] = True
+            self._position.note_late_change()
 
     def _count(self) -> bool:
         """Count a step, and return whether it has ended a round."""
@@ -180,12 +179,12 @@ class Loop:
         self._awaits_step = False
         if self._epochs is not None:
             return self._end_epoch(self._epochs)
-        if self._is_repeating:
-            self._is_repeating = False
+        if next_action(self._position) is Next.REPEAT_STEP:
+            self._position.set_repeating(False)
             if not self._session.resume_round():
                 self.steps.start()
         else:
-            self.steps.done += 1
+            self.steps.count()
             if not self.steps.is_round_due():
                 return False
             self.steps.next_round()
@@ -193,10 +192,11 @@ class Loop:
         return True
 
     def _end_epoch(self, epochs: Epochs) -> bool:
-        self._is_repeating = False
-        # The random generators are kept too, and a validation's loader draws from them.
+        self._position.set_repeating(False)
+        # A validation after `step()` draws from the random generators, which are kept too. Without a repeated step,
+        # a restarted script would shuffle its next epoch otherwise.
         if self.has_iterated or epochs.has_own_generator:
-            self._session.progress[_CHANGES_LATE] = True
+            self._position.note_late_change()
         has_average = epochs.end()
         self._close_if_finished()
         return has_average
@@ -211,6 +211,6 @@ class Loop:
     def _close_if_finished(self) -> None:
         if not self.steps.is_finished:
             return
-        self.steps.done = self.steps.total or self._session.training.rounds  # A loop on `steps_done` must end.
+        self._position.count_all(self._session.plan)
         if not (self._lifetime.has_with or self._may_overrun):
             self._lifetime.close()

@@ -1,24 +1,15 @@
-"""Divides a program's steps among the job's rounds, for a loop of the user's and for the trainers' callbacks.
+"""Takes a loop of the user's, or a trainer's callback, from round to round. `position.py` does the arithmetic."""
 
-With 10 steps and 4 rounds, the rounds have 3, 3, 2 and 2 steps. So the program's schedule of learning rates ends with
-the last round, and none of its settings has to change. The count is stored with the kept state, and returns with it.
-
-A trainer's longer rounds are spread out, as 3, 2, 3 and 2. If the rounds are a multiple of its epochs, each epoch then
-ends with a round. A loop over epochs may have several rounds in each step; see `epochs.py`.
-"""
-
-import math
 import sys
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.text import counted, round_text
 from p2pfl.script.arrays.weights import ArrayWeights
 from p2pfl.script.loop.lifetime import Lifetime
+from p2pfl.script.position import Next, is_in_epoch, next_action, part_of_step
 from p2pfl.script.role import own_role
 from p2pfl.script.session import Session
 
-IN_EPOCH = "in_epoch"
-"""In `Session.progress`, whether the kept state is from inside a pass of `federation.epoch`."""
 _AFTER_THE_END = (
     "p2pfl.join: no round is left, so the script's loop will not run, and saves nothing; the model has the job's "
     "result, which p2pfl export FOLDER model.safetensors writes\n"
@@ -32,14 +23,9 @@ _USED_UP = "p2pfl.join: all {total} steps are made, so from {round} on this memb
 
 
 class Steps:
-    """A program's place in the job. All ranks call each method together.
+    """A program's way through the job. All ranks call each method together.
 
-    Attributes:
-        total: the program's steps in all. With None, a round has one step, or for a trainer `training.local_steps`.
-        parts: the rounds in each step, at least 1.
-        done: the steps so far, also those before a restart. The caller counts them.
-        round: the round under way, from 0; None before `start`, after the end, and after an error.
-        is_finished: whether the model has the job's result.
+    `total` and `parts` are those of `Plan`. `done`, `round` and `is_finished` are those of `Position`.
 
     Raises:
         InvalidConfig: there are fewer steps than rounds, and `federation.epoch` could not divide them.
@@ -48,20 +34,25 @@ class Steps:
     def __init__(self, session: Session, lifetime: Lifetime, total: int | None) -> None:
         self._session = session
         self._lifetime = lifetime
-        self.total = total
-        self.done = 0
-        self.round: int | None = None
-        self.is_finished = False
-        self._last_of_round = 0
+        self._position = session.position
         self._last_timed = 0
+        self.total = total
         self.parts = 1 if total is None else _parts_of_step(session, total)
+        session.set_length(total, self.parts)
         if total is not None and (role := own_role()) is not None:
             role.tell("has_own_length")
 
     @property
-    def are_rounds(self) -> bool:
-        """Whether each step is a whole round."""
-        return self.total in (None, self._session.training.rounds) and not self._session.watch.has_trainer
+    def done(self) -> int:
+        return self._position.done
+
+    @property
+    def round(self) -> int | None:
+        return self._position.round
+
+    @property
+    def is_finished(self) -> bool:
+        return self._position.is_finished
 
     @property
     def is_repeat(self) -> bool:
@@ -70,16 +61,11 @@ class Steps:
 
     @property
     def is_in_epoch(self) -> bool:
-        """Whether the objects in `keep` have had a part of the step after `done`."""
-        return self.parts > 1 and bool(self._session.progress.get(IN_EPOCH))
+        return is_in_epoch(self._position, self._session.plan)
 
     @property
     def part(self) -> int | None:
-        """The round's number within this step; None if the job has left the step."""
-        if self.round is None or self._session.is_in_last_pass:
-            return None
-        step, part = divmod(self.round, self.parts)
-        return part if step == self.done else None
+        return part_of_step(self._position, self._session.plan)
 
     def start(self) -> None:
         """Connect, and wait for a round's model. The peer asks for an unfinished round again."""
@@ -96,15 +82,20 @@ class Steps:
         elif self.done or self.is_in_epoch:
             self._tell(_GOES_ON.format(step=self.done, round=round_text(self.round), rounds=rounds))
 
+    def count(self, steps: int = 1) -> None:
+        """Count steps that the program has made."""
+        self._position.count(steps)
+
     def is_round_due(self) -> bool:
         """Return whether the round's steps are made, or `training.window` is over."""
         if self.round is None:
             return False
-        if self.done > self._last_timed and not self.are_rounds:  # once a step, so never amid accumulated gradients
+        # A trainer also asks amid accumulated gradients, where no round may end. So look at the clock once a step.
+        if self.done > self._last_timed and not self._session.plan.steps_are_rounds:
             self._last_timed = self.done
             if self._session.window.is_over():
-                self._last_of_round = self.done
-        return self.done >= self._last_of_round
+                self._position.cut_round_short()
+        return next_action(self._position) is Next.END_ROUND
 
     def next_round(self) -> None:
         """Send the round's update, and return when the model has the next round's weights."""
@@ -115,10 +106,10 @@ class Steps:
         """Set the count to the beginning of the round under way."""
         if self.round is None:
             return
-        self.done = self._count_at(self.round)
-        self._last_of_round = self.done + self._length_of(self.round)
+        self._position.go_to_round(self._session.plan)
         self._last_timed = self.done
-        if self._last_of_round == self.done:  # A round was repeated, as after a restart of the peer.
+        # A restarted peer has asked for a round twice, so the script's steps have run out before the job's rounds.
+        if next_action(self._position) is Next.END_ROUND:
             self._tell(_USED_UP.format(total=self.total, round=round_text(self.round)))
             self.follow()
 
@@ -129,48 +120,9 @@ class Steps:
             self._advance()
 
     def _advance(self) -> None:
-        session = self._session
-        if self.total is not None or session.watch.has_trainer:
-            session.progress["steps"] = self.done
-        self.round = None
+        self._position.leave_round(self._session.plan)
         with self._lifetime.closing_on_error():
-            self.round = session.next_round()
-        self.is_finished = self.round is None
-
-    def _count_at(self, round: int) -> int:
-        """Return the steps before a round. After a restart, that is the count which belongs to the kept state."""
-        session = self._session
-        if self.total is None:
-            return session.progress.get("steps", 0) if session.watch.has_trainer else round
-        if self.is_in_epoch:  # The script has to end that epoch first, even if the job is in a later one.
-            return min(int(session.progress["steps"]), round // self.parts)
-        if session.is_in_last_pass:
-            return self.total - 1
-        if self.parts > 1:
-            return round // self.parts
-        # A script without `total_steps` has stored no count.
-        count: int = session.progress.get("steps", round * self.total // session.training.rounds)
-        # Skip the steps of missed rounds. A trainer numbers its steps itself, and a window shortens rounds on purpose.
-        if not (session.watch.has_trainer or session.training.window):
-            length, longer_rounds = divmod(self.total, session.training.rounds)
-            count = max(count, round * length + min(round, longer_rounds))
-        # DP-SGD refuses a round without steps, so a repeated round must not use one up.
-        return count if session.private is None else min(count, round)
-
-    def _length_of(self, round: int) -> int:
-        training = self._session.training
-        if self.total is None:
-            return 1 if self.are_rounds else training.local_steps
-        steps_left = max(self.total - self.done, 0)
-        if self._session.watch.has_trainer and not training.window:
-            # After missed rounds, a trainer is behind the job, and goes to its own next end of a round. After a
-            # repeated round, or those of 0.8.0, it is ahead, and makes short rounds until the job has caught up.
-            own_round = min(self.done * training.rounds // self.total, round)
-            last = math.ceil((own_round + 1) * self.total / training.rounds)
-            return min(max(last - self.done, 1), steps_left)
-        rounds_left = max(training.rounds - round, 1)
-        # The steps of missed rounds are not made up for, because a longer round could miss its deadline.
-        return min(math.ceil(steps_left / rounds_left), math.ceil(self.total / training.rounds))
+            self._position.enter_round(self._session.next_round())
 
     def _tell(self, line: str) -> None:
         if self._session.is_first_rank:
@@ -185,10 +137,10 @@ def _parts_of_step(session: Session, total: int) -> int:
     rounds = session.training.rounds
     if total >= rounds:
         return 1
-    who = "trainer" if session.watch.has_trainer else "script"
+    who = "trainer" if session.plan.has_trainer else "script"
     plan = f"p2pfl.join: the {who} plans {counted(total, 'step')}, and the job has {counted(rounds, 'round')}"
     fewer = f"give it more epochs or steps, or {with_rounds(total)} or fewer"
-    if session.watch.has_trainer:
+    if session.plan.has_trainer:
         raise InvalidConfig(f"{plan}; {fewer}")
     if obstacle := _obstacle_to_parts(session):
         raise InvalidConfig(f"{plan}, but with {obstacle} no round can end inside an epoch; {with_rounds(total)}")

@@ -54,13 +54,12 @@ class ScriptMoments:
         steps = {_PREFIX + key: step for key, step in self._shared.taken_at.items()}
         return {**steps, _ADDED: dict(self._shared.added)} if self._weights.keep else {}
 
-    def restore(self, progress: Mapping[str, Any]) -> dict[str, Any]:
-        """Take the entries that `progress` has returned, and return the others."""
+    def restore(self, progress: Mapping[str, Any]) -> None:
+        """Take the entries that `progress` has returned."""
         if self._weights.keep:
             own = [key for key in progress if key.startswith(_PREFIX)]
             self._shared.taken_at = {key.removeprefix(_PREFIX): progress[key] for key in own}
             self._shared.added = dict(progress.get(_ADDED, {}))
-        return {key: value for key, value in progress.items() if not key.startswith((_PREFIX, _ADDED))}
 
     def _tensors(self, keys: list[str]) -> dict[str, Tensor]:
         state = unwrapped(self._weights.model).state_dict(keep_vars=True)

@@ -179,7 +179,7 @@ def test_a_trainers_callbacks_need_no_folder(tmp_path, peer, model):
     rounds = TrainerRounds(tmp_path / "missing", model, [], 3, {})
     while not rounds.is_finished:
         model.bias.data += 1
-        rounds.steps.done += 1
+        rounds.steps.count()
         rounds.next_round(0.5)
     rounds.finish()
     assert (uploads(peer), model.bias.item()) == ([1, 3, 7], 14)

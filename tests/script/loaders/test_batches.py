@@ -304,7 +304,7 @@ def test_the_window_ends_a_trainers_round_only_after_a_whole_step(tmp_path, cloc
     with StandIn(model, 2).as_peer(window=10):
         rounds = TrainerRounds(tmp_path, model, [], 20, {})
         for batch in timed(range(1, 41), clock, seconds):
-            rounds.steps.done = batch // 2
+            rounds.steps.count(batch // 2 - rounds.steps.done)
             if rounds.steps.is_round_due():
                 last_batches.append(batch)
                 rounds.next_round(None)

@@ -131,7 +131,7 @@ def test_a_trainers_callback_switches_the_mode_itself():
             rounds.begin_batch()
             assert optimizer.train_mode
             train(model, optimizer)
-            rounds.steps.done += 1
+            rounds.steps.count()
             rounds.next_round(None)
             assert not optimizer.train_mode
         rounds.finish()
