@@ -23,7 +23,7 @@ def places_of(scenario: Scenario, seed: int) -> NDArray[np.int64]:
 
 def at_their_nodes(scenario: Scenario, data: Data, parts: list[Indices], seed: int) -> list[Indices]:
     """Reorder the parts of `by_owner` so that each peer has its node's, if the nodes have the owners' names."""
-    nodes = node_names(scenario.averaging)
+    nodes = node_names(scenario)
     if len(nodes) != len(parts) or set(nodes) != _owner_names(data):
         return parts
     owners = np.asarray(data.owners)
@@ -35,7 +35,7 @@ def warn_of_other_names(scenario: Scenario, data: Data) -> None:
     """Warn if the nodes of a graph seem meant as the owners, but their names differ."""
     if scenario.data.partition != "owners" or data.owners is None:
         return
-    nodes, owners = set(node_names(scenario.averaging)), _owner_names(data)
+    nodes, owners = set(node_names(scenario)), _owner_names(data)
     if nodes == owners or all(map(str.isdecimal, nodes)) or not (nodes & owners or len(nodes) == len(owners)):
         return
     lacking = [f"no node is called {min(owners - nodes)!r}"] if owners - nodes else []

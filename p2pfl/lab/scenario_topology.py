@@ -8,7 +8,7 @@ import logging
 from p2pfl.gossip.theory.edge_list import DIRECTED
 from p2pfl.lab.settings.contracts import Topology
 from p2pfl.lab.settings.matrix_file import MATRIX, read_matrices
-from p2pfl.lab.settings.own_topology import schedule_of
+from p2pfl.lab.settings.own_topology import given_schedule, schedule_of
 from p2pfl.lab.settings.plugins import load_own
 from p2pfl.lab.settings.scenario import Scenario
 from p2pfl.lab.settings.scenario_graph import file_of, graph_of, read_graph
@@ -31,6 +31,8 @@ def topology_of(scenario: Scenario, seed: int) -> Schedule:
     rounds = scenario.training.rounds * terms.gossip_steps
     if is_own(terms.topology):
         return schedule_of(load_own(scenario, "averaging.topology", Topology), peers, seed, rounds)
+    if terms.graph is not None:
+        return given_schedule(terms.graph, terms.options)
     if terms.topology == MATRIX:
         return schedule_of(read_matrices(file_of(terms)), peers, seed, rounds)
     if terms.topology == "edges":

@@ -24,6 +24,7 @@ from p2pfl.lab.results.summary import warn_of_optimizers
 from p2pfl.lab.results.tidy import frame_of
 from p2pfl.lab.settings.dotted import get, put
 from p2pfl.lab.settings.former_names import current_key
+from p2pfl.lab.settings.given_graph import graph_title, is_graph_text
 from p2pfl.lab.settings.ineffective import warn_of_ineffective
 from p2pfl.lab.settings.named_files import located
 from p2pfl.lab.settings.scenario import Scenario
@@ -106,9 +107,18 @@ def sweep(
     reasons = {}
     for place in sorted(failures):
         settings = wanted[place].model_dump(mode="json", exclude_unset=True)  # A table without its defaults.
-        words = ", ".join(f"{key} = {get(settings, key)}" for key in scenario.sweep)
+        if graph := wanted[place].averaging.graph:
+            settings["averaging"]["topology"] = settings["averaging"].pop("graph", graph)
+        words = ", ".join(f"{key} = {_titled(get(settings, key))}" for key in scenario.sweep)
         reasons[words] = failures[place]
     return Sweep(home, runs, reasons, found=len(wanted) - len(missing), keys=tuple(scenario.sweep))
+
+
+def _titled(value: Any) -> Any:
+    """Return a swept value for a message, with the title of a graph in place of its text."""
+    if isinstance(value, Mapping):
+        return {key: _titled(each) for key, each in value.items()}
+    return graph_title(value) if is_graph_text(value) else value
 
 
 def varied(scenario: Scenario, lists: Sequence[str]) -> Scenario:
@@ -152,7 +162,7 @@ def points(scenario: Scenario) -> list[Scenario]:
         chosen = dict(zip(scenario.sweep, combination, strict=True))
         for key, value in chosen.items():
             settings = put(settings, key, value)
-        words = ", ".join(f"{key} = {value}" for key, value in chosen.items())
+        words = ", ".join(f"{key} = {_titled(value)}" for key, value in chosen.items())
         where = f"{scenario.name} with {words}"
         scenarios.append(validate(Scenario, settings, where))
         try:

@@ -16,6 +16,7 @@ from typing import Any, cast
 from p2pfl.core.metrics import OWN
 from p2pfl.lab.results.results import Results
 from p2pfl.lab.settings.dotted import flat
+from p2pfl.lab.settings.given_graph import graph_title
 from p2pfl.lab.settings.scenario import Scenario
 from p2pfl.lab.theory.compress import COMPRESSORS
 from p2pfl.lab.theory.robust import RULES
@@ -38,7 +39,7 @@ def differences(runs: Sequence[Results], without: str | None = None) -> list[dic
 
     The dotted key `without` is left out. Runs with equal settings are told apart by the key `release`, if that differs.
     """
-    all_settings = [compared_settings(run.scenario) for run in runs]
+    all_settings = compared_settings(runs)
     if len({repr(settings) for settings in all_settings}) < len(runs):
         for run, settings in zip(runs, all_settings, strict=True):
             settings["release"] = run.summary.get("version")
@@ -54,9 +55,20 @@ def differences(runs: Sequence[Results], without: str | None = None) -> list[dic
     return by_run
 
 
-def compared_settings(scenario: Scenario) -> dict[str, Any]:
-    """Return a scenario's settings by their dotted keys, such as `data.alpha`."""
-    return {key: value for key, value in flat(scenario.settings()) if key.partition(".")[0] not in NOT_COMPARED}
+def compared_settings(runs: Sequence[Results]) -> list[dict[str, Any]]:
+    """Return each run's settings by their dotted keys, such as `data.alpha`. A networkx graph is given by its name."""
+    titles = {graph_title(text) for run in runs if (text := run.scenario.averaging.graph)}
+    names = Counter(title.rpartition(" #")[0] for title in titles)
+    names.update(run.scenario.averaging.topology for run in runs if not run.scenario.averaging.graph)
+    by_run = []
+    for run in runs:
+        pairs = flat(run.scenario.settings())
+        settings = {key: value for key, value in pairs if key.partition(".")[0] not in NOT_COMPARED}
+        if text := settings.pop("averaging.graph", None):
+            name = graph_title(text).rpartition(" #")[0]
+            settings["averaging.topology"] = name if names[name] == 1 else graph_title(text)
+        by_run.append(settings)
+    return by_run
 
 
 def unused_keys(scenario: Scenario) -> set[str]:

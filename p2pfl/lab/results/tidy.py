@@ -41,8 +41,7 @@ def frame_of(runs: Sequence[Results], keys: Collection[str] = ()) -> pd.DataFram
 def key_columns(runs: Sequence[Results], keys: Collection[str] = ()) -> list[dict[str, Any]]:
     """Return each run's values of `keys` and of the settings that differ, as cells; None where it has no such key."""
     all_settings = []
-    for run in runs:
-        settings = compared_settings(run.scenario)
+    for settings in compared_settings(runs):
         all_settings.append({key: value for key, value in settings.items() if key != "seeds" and value != {}})
     columns = {}
     for key in dict.fromkeys(key for settings in all_settings for key in settings):

@@ -18,11 +18,11 @@ from p2pfl.gossip.overlay.topology import overlay_of
 from p2pfl.lab.settings.noise import noise_of_scenario
 from p2pfl.lab.settings.plugins import attack_of
 from p2pfl.lab.settings.scenario import Scenario
-from p2pfl.lab.settings.scenario_graph import graph_terms, simulated_consortium
+from p2pfl.lab.settings.scenario_graph import graph_of, graph_terms, simulated_consortium
 from p2pfl.lab.settings.tables.rounds import FIXED_GRAPHS, GRAPHS_OF_PEERS
 from p2pfl.lab.theory.robust import MedianOfGroups, NormChecked
 from p2pfl.learning.loading.built_in import BUILT_IN
-from p2pfl.learning.loading.class_files import short
+from p2pfl.learning.loading.class_files import is_own
 from p2pfl.learning.trainers.own_algorithm import pinned
 from p2pfl.node.charter.defaults import new_draft, with_defaults
 from p2pfl.node.charter.noise_terms import with_least_noise
@@ -69,9 +69,11 @@ def _verify_terms(scenario: Scenario) -> None:
     if name in NOT_FOR_PEERS:  # It maps each such algorithm to the reason.
         raise InvalidConfig(f"real peers do not support it: {NOT_FOR_PEERS[name]}")
     averaging = scenario.averaging
-    if averaging.topology not in ("groups", *FIXED_GRAPHS):
+    if is_own(averaging.topology):
+        graph_of(scenario)
+    elif averaging.topology not in ("groups", *FIXED_GRAPHS):
         raise InvalidConfig(
-            f"averaging.topology: real peers do not support {short(averaging.topology)}; take one of "
+            f"averaging.topology: real peers do not support {averaging.topology}; take one of "
             f"groups, {', '.join(GRAPHS_OF_PEERS)}, or another fixed graph"
         )
     if averaging.topology == "stars" and averaging.masks == "off":
@@ -162,7 +164,7 @@ def _tables(scenario: Scenario, steps: int, *, keeps_names: bool = False) -> dic
     if _is_d_psgd(scenario):
         training["algorithm"] = "d-psgd"
     averaging = scenario.averaging.model_dump(include=set(AveragingTerms.model_fields), exclude_none=True)
-    if scenario.averaging.topology in FIXED_GRAPHS:
+    if scenario.averaging.is_graph:
         averaging |= graph_terms(scenario, keeps_names=keeps_names)
     if scenario.averaging.has_stars and not scenario.has_last_sum and not scenario.averaging.last_sum:
         averaging["last_sum"] = False  # A draft that does not know its size yet would get it.

@@ -23,6 +23,7 @@ class Topology(ABC):
     Attributes:
         sums: what sums to 1 in every matrix W: its rows ("row": each peer takes a weighted mean of what it receives),
             its columns ("column": each peer divides its vector among the receivers, for push-sum), or both ("doubly").
+            Without it, a graph of round 0 decides.
         period: the number of rounds after which the matrices repeat: 1 if they are all the same, None if they never
             repeat. Without it, p2pfl probes the rounds of the run, and follows a matrix that changes. Beyond 50,000
             peers times rounds it probes only some, so set it if changes are rare.
@@ -42,9 +43,10 @@ class Topology(ABC):
             random: the source of everything random, in the same state whenever this round is asked for.
 
         Returns:
-            An array [n, n] in which w_ij is the weight that peer i gives to the vector of peer j. Or an undirected
-            graph on the nodes 0 to n - 1, whose links get the weights of Metropolis and Hastings, unless they have an
-            attribute `weight`. Only graphs are suitable for thousands of peers.
+            An array [n, n] in which w_ij is the weight that peer i gives to the vector of peer j. Or a networkx graph
+            with the same n nodes in all rounds, which are the peers in sorted order. Links without a `weight` get those
+            of Metropolis and Hastings. A directed link leads from sender to receiver; each sender then divides its
+            vector equally, or with `sums = "row"` each receiver takes the mean. Only graphs suit thousands of peers.
         """
 
 

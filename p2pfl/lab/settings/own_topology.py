@@ -5,9 +5,9 @@ either that matrix, or a graph from which the weights follow.
 """
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from functools import lru_cache
-from typing import get_args
+from typing import Any, get_args
 
 import networkx as nx
 import numpy as np
@@ -19,9 +19,10 @@ from p2pfl.core.text import counted
 from p2pfl.lab.dense.plugin_checks import NEAR
 from p2pfl.lab.dense.sampling import derived
 from p2pfl.lab.settings.contracts import Topology
+from p2pfl.lab.settings.given_graph import graph_from, numbered
 from p2pfl.lab.theory.matrix import MixingMatrix, Stochastic, from_dense
 from p2pfl.lab.theory.schedule import PeriodicSchedule, RandomSchedule, Schedule
-from p2pfl.lab.theory.weights import matrix_of_graph
+from p2pfl.lab.theory.weights import matrix_of_graph, rule_of
 from p2pfl.learning.trainers.call_checks import called
 
 logger = logging.getLogger(__name__)
@@ -47,15 +48,26 @@ def schedule_of(topology: Topology, peers: int, seed: int, rounds: int = 100) ->
     if period is not None and (not isinstance(period, int) or period < 1):
         raise InvalidConfig(f"{name}.period is {period!r}; it must be a number of rounds, or None")
 
-    def make(round: int, draw: int | None = None) -> MixingMatrix:
-        random = np.random.Generator(np.random.PCG64(derived(seed, "matrix", round if draw is None else draw)))
-        with called(topology, "matrix"):
-            made = topology.matrix(peers, round, random)
-        if isinstance(made, nx.Graph):
-            return _from_graph(f"{name}.matrix", made, peers)
-        return _from_array(f"{name}.matrix", made, peers, sums)
+    first, names = first_graph(topology, peers, seed)
+    if first is not None and not _sets(topology, "sums"):
+        _, sums = _from_graph(name, first, sums)
 
-    if not _sets_period(topology) and (changed := _first_change(make, peers, rounds)):
+    def make(round: int, draw: int | None = None) -> MixingMatrix:
+        made = _made(topology, peers, seed, round, draw)
+        if not isinstance(made, nx.Graph):
+            return _from_array(f"{name}.matrix", made, peers, sums)
+        graph, now = _of_peers(name, made, peers)
+        if names and now != names:
+            raise InvalidConfig(
+                f"{name}.matrix: round {round} has the node {min(set(now) - set(names))[:40]!r}, and round 0 does not; "
+                "return the same nodes in all rounds"
+            )
+        matrix, kind = _from_graph(name, graph, sums)
+        if kind not in ("doubly", sums):
+            raise InvalidConfig(f'{name}: in round {round}, only each {kind} sums to 1; give the class sums = "{kind}"')
+        return matrix
+
+    if not _sets(topology, "period") and (changed := _first_change(make, peers, rounds)):
         period = None
         if not _are_equal(make(0), make(0, draw=changed)):  # It may be meant as one random graph.
             logger.warning(
@@ -72,9 +84,45 @@ def schedule_of(topology: Topology, peers: int, seed: int, rounds: int = 100) ->
     return schedule
 
 
-def _sets_period(topology: Topology) -> bool:
+def given_schedule(text: str, options: Mapping[str, Any]) -> Schedule:
+    """Return the schedule of the graph in a scenario's `averaging.graph`, and warn if that is not connected.
+
+    Raises:
+        InvalidConfig: the options do not suit the graph.
+    """
+    if unknown := options.keys() - {"weights"}:
+        raise InvalidConfig(f"averaging.options: a networkx graph has no option {min(unknown)!r}; leave it out")
+    graph, _ = graph_from(text)
+    rule = rule_of(graph, options.get("weights"))
+    links = without_loops(graph)
+    matrix, kind = matrix_of_graph(graph if rule == "file" else links, rule)
+    schedule = PeriodicSchedule(graph.name or "the graph", len(graph), kind, 1, lambda _: matrix, lambda: links)
+    _warn_of_parts(schedule)
+    return schedule
+
+
+def without_loops(graph: nx.Graph) -> nx.Graph:
+    """Return a copy of a graph without links from a node to itself."""
+    copy = graph.copy()
+    copy.remove_edges_from(list(nx.selfloop_edges(graph)))
+    return copy
+
+
+def first_graph(topology: Topology, peers: int, seed: int) -> tuple[nx.Graph | None, tuple[str, ...]]:
+    """Return the graph of round 0, whose node i is peer i, and the names of its nodes; None and none for a matrix."""
+    made = _made(topology, peers, seed, 0)
+    return _of_peers(type(topology).__name__, made, peers) if isinstance(made, nx.Graph) else (None, ())
+
+
+def _made(topology: Topology, peers: int, seed: int, round: int, draw: int | None = None) -> object:
+    random = np.random.Generator(np.random.PCG64(derived(seed, "matrix", round if draw is None else draw)))
+    with called(topology, "matrix"):
+        return topology.matrix(peers, round, random)
+
+
+def _sets(topology: Topology, attribute: str) -> bool:
     owners = [topology, *(kind for kind in type(topology).__mro__ if kind is not Topology)]
-    return any("period" in vars(owner) for owner in owners)
+    return any(attribute in vars(owner) for owner in owners)
 
 
 def _first_change(make: Callable[[int], MixingMatrix], peers: int, rounds: int) -> int | None:
@@ -91,12 +139,12 @@ def _are_equal(one: MixingMatrix, other: MixingMatrix) -> bool:
     return np.array_equal(one.indices, other.indices) and np.allclose(one.weights, other.weights, rtol=0, atol=1e-12)
 
 
-def _warn_of_parts(schedule: Schedule, rounds: int) -> None:
-    """Warn if the links of all rounds together do not lead from each peer to each other."""
+def _warn_of_parts(schedule: Schedule, rounds: int | None = None) -> None:
+    """Warn if the links of all rounds together do not lead from each peer to each other. A fixed graph needs none."""
     shape = (schedule.n, schedule.n)
     links = csr_array(shape, dtype=bool)
     parts = schedule.n
-    for round in range(min(schedule.period or rounds, rounds)):
+    for round in range(min(schedule.period or rounds, rounds) if rounds else 1):
         matrix = schedule.at(round)
         receivers, slots = np.nonzero(matrix.weights)
         links += csr_array((np.ones(len(slots), bool), (receivers, matrix.indices[receivers, slots])), shape)
@@ -104,21 +152,34 @@ def _warn_of_parts(schedule: Schedule, rounds: int) -> None:
         if parts == 1:
             return
     logger.warning(
-        "%s never connects all peers in %s: %d parts cannot reach each other both ways, so their models need not "
-        "agree; add links between them", schedule.name, counted(rounds, "round"), parts,
+        "%s never connects all peers%s: %d parts cannot reach each other both ways, so their models need not "
+        "agree; add links between them", schedule.name, f" in {counted(rounds, 'round')}" if rounds else "", parts,
     )  # fmt: skip
 
 
-def _from_graph(name: str, made: nx.Graph, peers: int) -> MixingMatrix:
-    """Check the graph that the method `name` has returned, and return its mixing matrix."""
-    if made.is_directed() or sorted(made) != list(range(peers)):
-        raise InvalidConfig(f"{name} returned {made}; return an undirected graph on the nodes 0 to {peers - 1}")
-    graph = nx.Graph(made)
-    graph.remove_edges_from(list(nx.selfloop_edges(graph)))
-    # The rule "file" takes the weights that the edges carry.
-    rule = "file" if nx.get_edge_attributes(graph, "weight") else "metropolis-hastings"
-    mixing, _ = matrix_of_graph(graph, rule)
-    return mixing
+def _of_peers(name: str, made: nx.Graph, peers: int) -> tuple[nx.Graph, tuple[str, ...]]:
+    """Check the graph that the class `name` has returned; see `numbered`."""
+    if len(made) != peers:
+        raise InvalidConfig(
+            f"{name}.matrix returned {made} for {peers} peers; return a node for each peer, even one without links"
+        )
+    try:
+        return numbered(made)
+    except InvalidConfig as error:
+        raise InvalidConfig(f"{name}.matrix: {error}") from error
+
+
+def _from_graph(name: str, graph: nx.Graph, sums: Stochastic) -> tuple[MixingMatrix, Stochastic]:
+    """Return the mixing matrix of a graph of the class `name`, and what sums to 1 in it."""
+    if nx.get_edge_attributes(graph, "weight"):
+        rule = "file"  # It takes the weights that the links carry.
+    else:
+        rule = "uniform" if graph.is_directed() and sums == "row" else rule_of(graph, None)
+    try:
+        return matrix_of_graph(graph, rule)
+    except InvalidConfig as error:
+        reason = str(error).removeprefix("averaging.options.weights: ")
+        raise InvalidConfig(f"{name}.matrix: {reason}") from error
 
 
 def _from_array(name: str, made: object, peers: int, sums: Stochastic) -> MixingMatrix:

@@ -25,6 +25,7 @@ from p2pfl.core.terms import MAX_IN_GROUPS, PROTECTION, SecurityTerms
 from p2pfl.core.terms.averaging import join_round
 from p2pfl.gossip.round.rules import MIN_MASKED, tolerates
 from p2pfl.lab.settings.former_names import with_current_names
+from p2pfl.lab.settings.given_graph import graph_from, graphs_as_text
 from p2pfl.lab.settings.named_files import identified
 from p2pfl.lab.settings.tables.data import DataTerms
 from p2pfl.lab.settings.tables.defaults import set_default
@@ -110,7 +111,7 @@ class Scenario(Settings):
         named = dict(sweep)
         for key, values in sweep.items():
             if isinstance(values, list | tuple):
-                named[key] = [class_as_name(value) for value in values]
+                named[key] = [graphs_as_text(class_as_name(value)) for value in values]
         return named
 
     @field_validator("seeds")
@@ -119,6 +120,18 @@ class Scenario(Settings):
         if len(set(seeds)) < len(seeds):
             raise ValueError("the same seed is listed twice; remove one")
         return seeds
+
+    @model_validator(mode="after")
+    def _have_a_peer_for_each_node(self) -> "Scenario":
+        if self.averaging.graph is None:
+            return self
+        nodes = len(graph_from(self.averaging.graph)[1])
+        set_default(self, "peers", nodes)
+        if nodes != self.peers and not self.sweep:
+            raise ValueError(
+                f"averaging.topology: the graph has {nodes} nodes, and peers is {self.peers}; make them equal"
+            )
+        return self
 
     @model_validator(mode="after")
     def _take_defaults_of_dp_sgd(self) -> "Scenario":

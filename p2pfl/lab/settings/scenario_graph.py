@@ -10,10 +10,15 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.crypto.charter.beacon import beacon_of
 from p2pfl.gossip.overlay.topology import named_edges
 from p2pfl.gossip.theory.graphs import GRAPHS, parse
+from p2pfl.lab.settings.contracts import Topology
+from p2pfl.lab.settings.given_graph import graph_from
 from p2pfl.lab.settings.matrix_file import MATRIX
+from p2pfl.lab.settings.own_topology import first_graph, schedule_of, without_loops
+from p2pfl.lab.settings.plugins import load_own
 from p2pfl.lab.settings.scenario import Scenario
 from p2pfl.lab.settings.tables.rounds import GRAPHS_OF_PEERS, Averaging
 from p2pfl.lab.theory.catalog import verify_options
+from p2pfl.learning.loading.class_files import is_own, short
 from p2pfl.node.disk.store import read_text
 
 WEIGHTS_OF_PEERS = "metropolis-hastings"
@@ -37,8 +42,13 @@ def read_graph(path: Path, *, directed: bool) -> tuple[nx.Graph, tuple[str, ...]
         raise InvalidConfig(f"{path}: {error}") from error
 
 
-def node_names(terms: Averaging) -> tuple[str, ...]:
+def node_names(scenario: Scenario) -> tuple[str, ...]:
     """Return the names that the user has given the nodes, in the order of their places; none for other topologies."""
+    terms = scenario.averaging
+    if terms.graph is not None:
+        return graph_from(terms.graph)[1]
+    if is_own(terms.topology):
+        return first_graph(load_own(scenario, "averaging.topology", Topology), scenario.peers, terms.topology_seed)[1]
     if terms.topology == "graph":
         return read_graph(file_of(terms), directed=True)[1]
     return tuple(sorted({end for edge in terms.edges for end in edge})) if terms.topology == "edges" else ()
@@ -56,12 +66,12 @@ def graph_of(scenario: Scenario) -> tuple[nx.Graph, tuple[str, ...]]:
     name, options = _name_and_options(terms)
     names = numbered_names(scenario.peers)
     if name == "edges":
-        names = node_names(terms)
+        names = node_names(scenario)
         graph = named_edges(names, terms.edges)
     elif name == "graph":
-        graph, in_file = read_graph(file_of(terms), directed=False)
-        if not all(map(str.isdecimal, in_file)):
-            names = in_file
+        graph, given = _users_graph(scenario)
+        if not all(map(str.isdecimal, given)):
+            names = given
     else:
         graph = GRAPHS[name](scenario.peers, terms.topology_seed, **options)
         graph.remove_edges_from(list(nx.selfloop_edges(graph)))
@@ -69,7 +79,8 @@ def graph_of(scenario: Scenario) -> tuple[nx.Graph, tuple[str, ...]]:
         where = "averaging.edges" if name == "edges" else file_of(terms)
         raise InvalidConfig(f"{where}: has {len(graph)} names, and peers is {scenario.peers}; make them equal")
     is_undecided = "weights" not in terms.options and nx.get_edge_attributes(graph, "weight")
-    if is_undecided or terms.options.get("weights", WEIGHTS_OF_PEERS) != WEIGHTS_OF_PEERS:
+    is_other = terms.options.get("weights", WEIGHTS_OF_PEERS) != WEIGHTS_OF_PEERS
+    if (is_undecided or is_other) and not is_own(terms.topology):
         raise InvalidConfig(
             "averaging.options.weights: masked sums and real peers take no weights of links; set it to "
             f"{WEIGHTS_OF_PEERS}"
@@ -77,8 +88,49 @@ def graph_of(scenario: Scenario) -> tuple[nx.Graph, tuple[str, ...]]:
     return graph, names
 
 
+def _users_graph(scenario: Scenario) -> tuple[nx.Graph, tuple[str, ...]]:
+    """Return the graph of a file, of networkx or of a user's class, and its nodes' names, if real peers can have it."""
+    terms = scenario.averaging
+    if is_own(terms.topology):
+        graph, names = _fixed_graph_of_class(scenario)
+    elif terms.graph is not None:
+        graph, names = graph_from(terms.graph)
+    else:
+        return read_graph(file_of(terms), directed=False)
+    if graph.is_directed():
+        raise InvalidConfig(
+            "averaging.topology: the graph is directed, and the links of masked sums and real peers lead both ways; "
+            "give graph.to_undirected()"
+        )
+    apart = min(nx.connected_components(graph), key=len)
+    if len(apart) < len(graph):
+        raise InvalidConfig(
+            f"averaging.topology: no path leads from {names[min(apart)][:40]} to all others, which masked sums and "
+            "real peers need; add a link"
+        )
+    return without_loops(graph), names
+
+
+def _fixed_graph_of_class(scenario: Scenario) -> tuple[nx.Graph, tuple[str, ...]]:
+    terms = scenario.averaging
+    topology = load_own(scenario, "averaging.topology", Topology)
+    graph, names = first_graph(topology, scenario.peers, terms.topology_seed)
+    if graph is None or nx.get_edge_attributes(graph, "weight"):
+        reason = "gives weights"
+    elif schedule_of(topology, scenario.peers, terms.topology_seed, scenario.training.rounds).period != 1:
+        reason = "changes"
+    else:
+        return graph, names
+    raise InvalidConfig(
+        f"averaging.topology: real peers do not support {short(terms.topology)}, which {reason}; return one graph "
+        "without weights for all rounds"
+    )
+
+
 def _name_and_options(terms: Averaging) -> tuple[str, dict[str, Any]]:
     """Return the name of the graph, and the options that shape it. `stars` names its graph in an option."""
+    if is_own(terms.topology):
+        return "graph", {}
     options = {key: value for key, value in terms.options.items() if key != "weights"}
     if terms.topology in ("graph", "edges"):
         if unknown := options.keys() - ({"file"} if terms.topology == "graph" else set()):
@@ -118,7 +170,8 @@ def graph_terms(scenario: Scenario, *, keeps_names: bool) -> dict[str, Any]:
     try:
         edges = sorted((check_name(names[one]), check_name(names[other])) for one, other in graph.edges)
     except ValueError as error:
-        raise InvalidConfig(f"{file_of(terms)}: {error}") from error
+        where = file_of(terms) if "file" in options else "averaging.topology"
+        raise InvalidConfig(f"{where}: {error}") from error
     return keys | {"topology": "edges", "edges": edges}
 
 

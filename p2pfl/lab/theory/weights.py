@@ -7,6 +7,7 @@ whether its rows sum to 1, its columns, or both ("doubly").
 
 from collections.abc import Iterable, Mapping
 from itertools import chain
+from typing import Any
 
 import networkx as nx
 import numpy as np
@@ -25,7 +26,7 @@ WEIGHTS: Mapping[str, str] = {
     "max-degree": "1 / (1 + the largest degree in the graph) (Xiao, Boyd 2004; without the 1, even rings oscillate)",
     "uniform": "the unweighted mean of a peer and its neighbors; preserves the mean only if all degrees are equal",
     "optimal": "the symmetric weights that mix fastest, some possibly negative (Xiao, Boyd 2004); for up to 512 peers",
-    "file": "those in the graph's file; each peer keeps what is missing to 1",
+    "file": "those that the links have, in a file or in networkx; each peer keeps what is missing to 1",
     "push": "equal shares to itself and all receivers; for directed links, with push-sum (Kempe et al. 2003)",
 }
 """The rules by name, each with a line for users. A node's *degree* is its number of neighbors."""
@@ -59,7 +60,7 @@ def rule_of(graph: nx.Graph, weights: str | None, option: str = "averaging.optio
     """
     usual = "push" if graph.is_directed() else "metropolis-hastings"
     if weights is None and nx.get_edge_attributes(graph, "weight"):
-        raise InvalidConfig(f"the file gives links weights; set {option} to file to use them, or to {usual} if not")
+        raise InvalidConfig(f"the graph's links have weights; set {option} to file to use them, or to {usual} if not")
     return weights or usual
 
 
@@ -114,22 +115,42 @@ def _from_file(graph: nx.Graph) -> tuple[MixingMatrix, Stochastic]:
         raise InvalidConfig(
             f"averaging.options.weights: the file gives no weight to the link {unweighted[0]} {unweighted[1]}"
         )
+    loops = {one: by_edge.pop((one, other)) for one, other in nx.selfloop_edges(graph)}
     senders, receivers = _ends(by_edge)
     values = np.fromiter(by_edge.values(), np.float64)
     if not graph.is_directed():
         senders, receivers = _both_directions(senders, receivers)
         values = np.tile(values, 2)
     row_sums = np.bincount(receivers, values, minlength=n)  # without the diagonal, like `column_sums`
-    rule = "those in the graph's file must be 0 or more, and at most 1 together for each peer"
-    if values.min() < 0:
+    column_sums = np.bincount(senders, values, minlength=n)
+    own = np.array([loops.get(peer, np.nan) for peer in range(n)])
+    rule = "the weights of links must be 0 or more, and at most 1 together for each peer"
+    if values.min(initial=0) < 0:
         peer = receivers[values.argmin()]
         raise InvalidConfig(f"averaging.options.weights: {rule}; peer {peer} has {values.min():.4g}")
-    if row_sums.max() > 1 + 1e-9:
+    if not _complete(row_sums, own) and _complete(column_sums, own):  # Senders divide their vectors, as in push-sum.
+        everybody = np.arange(n, dtype=np.int64)
+        return from_links(
+            n, [Links(receivers, senders, values), Links(everybody, everybody, 1 - column_sums)]
+        ), "column"
+    if loops and not _complete(row_sums, own):
+        peer = int(np.abs(row_sums + np.where(np.isnan(own), np.maximum(1 - row_sums, 0), own) - 1).argmax())
+        raise InvalidConfig(
+            f"averaging.options.weights: with its self-loop, the weights of peer {peer} sum to "
+            f"{row_sums[peer] + loops.get(peer, 0):.6g}, not to 1; correct them, or remove the self-loops"
+        )
+    if row_sums.max() > 1 + 1e-9 and not loops:
         raise InvalidConfig(f"averaging.options.weights: {rule}; peer {row_sums.argmax()} has {row_sums.max():.4g}")
-    column_sums = np.bincount(senders, values, minlength=n)
     mixing = _with_diagonal(n, receivers, senders, values)
     # The diagonal is 1 - row_sums. With it, the columns sum to column_sums + 1 - row_sums, which is 1 if both agree.
     return mixing, "doubly" if np.allclose(row_sums, column_sums, atol=1e-9) else "row"
+
+
+def _complete(sums: NDArray[Any], own: NDArray[np.float64]) -> bool:
+    """Return whether self-loops, [n], with nan where a peer has none, are what the other weights lack to 1."""
+    has_loop = ~np.isnan(own)
+    # The tolerance allows for weights in 32 bits.
+    return bool(has_loop.any() and np.allclose((sums + own)[has_loop], 1, rtol=0, atol=1e-6) and sums.max() < 1 + 1e-6)
 
 
 def _ends(edges: Iterable[tuple[int, int]]) -> tuple[Nodes, Nodes]:

@@ -326,7 +326,7 @@ def test_what_cannot_be_is_refused_in_one_line(name: str, n: int, options: dict[
 def test_the_weights_of_a_file_are_used_or_refused_but_never_dropped() -> None:
     text = "0 1 0.5\n1 2 0.25\n0 2 0.1\n"
     graph, _ = parse(text, graphml=False)
-    with pytest.raises(InvalidConfig, match=r"the file gives links weights; set averaging\.options\.weights to file"):
+    with pytest.raises(InvalidConfig, match=r"the graph's links have weights; set averaging\.options\.weights to file"):
         schedule("graph", 3, 0, graph=graph)
     assert schedule("graph", 3, 0, graph=graph, weights="uniform").kind == "doubly"
     drawn = schedule("graph", 3, 0, graph=graph, weights="file")

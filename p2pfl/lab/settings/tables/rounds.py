@@ -17,6 +17,7 @@ from p2pfl.core.settings import Settings
 from p2pfl.core.terms import MAX_EPSILON, PROTECTION, AveragingTerms, Deadlines, ExampleTerms, TrainingTerms
 from p2pfl.core.topology_names import NAMED_GRAPHS
 from p2pfl.gossip.theory.graphs import GRAPHS
+from p2pfl.lab.settings.given_graph import graph_from, graphs_as_text, is_graph_text
 from p2pfl.lab.settings.rates import RATES
 from p2pfl.lab.settings.tables.defaults import set_default
 from p2pfl.lab.settings.tables.names import Name, checked_name, checked_options
@@ -96,8 +97,9 @@ class Averaging(AveragingTerms):
 
     Attributes:
         topology: one of the topologies that `p2pfl scenario explain` lists, or your own `p2pfl.lab.Topology` as
-            `FILE.py:CLASS`.
+            `FILE.py:CLASS`. In Python, also a networkx graph.
         options: the topology's options, as listed there.
+        graph: that networkx graph as text, for the topology `graph`. p2pfl writes it.
         gossip_steps: how many times peers average in a round, each time with the next matrix of the topology.
         global_every: after so many rounds, all peers get the average of all, as by an all-reduce (Chen et al. 2021,
             arXiv 2105.09080). 0: never.
@@ -116,9 +118,32 @@ class Averaging(AveragingTerms):
 
     topology: Name = "groups"  # type: ignore[assignment]
     options: dict[str, Any] = Field(default_factory=dict)
+    graph: str | None = Field(default=None, repr=False)
     gossip_steps: Annotated[int, Field(ge=1, le=1000)] = 1
     global_every: Annotated[int, Field(ge=0)] = 0
     masks: Literal["on", "off"] = "off"
+
+    @model_validator(mode="before")
+    @classmethod
+    def _take_graph(cls, values: object) -> object:
+        if not isinstance(values, Mapping) or "topology" not in values:
+            return values
+        topology = graphs_as_text(values["topology"])
+        if is_graph_text(topology):
+            return {**values, "topology": "graph", "graph": topology}
+        options = values.get("options")
+        if topology != "graph" or (isinstance(options, Mapping) and "file" in options):  # A sweep has replaced it.
+            return {key: value for key, value in values.items() if key != "graph"}
+        return values
+
+    @field_validator("graph")
+    @classmethod
+    def _is_a_graph(cls, text: str | None, info: ValidationInfo) -> str | None:
+        if text is not None:
+            graph_from(text)
+            if info.data.get("topology") != "graph":
+                raise ValueError("is for the topology graph; give averaging.topology a networkx graph")
+        return text
 
     @field_validator("last_sum", "join", "trained_only")
     @classmethod
