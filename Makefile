@@ -174,9 +174,10 @@ test-accountants: venv
 	$(BIN)/python -m tests.environments accountants -m pytest -m "not long" $(ARGS) \
 	    tests/core/test_privacy.py tests/studies/noisy/test_opendp.py tests/node/consortium/test_account_sequences.py
 
+# It goes on after an interruption: tests/resume.py leaves out what has passed on this commit.
 test-long: venv docs-packages interop-packages table-packages
-	$(BIN)/python -m pytest -m "long and not alone" -n 2 --dist worksteal --timeout 900 $(OTHERS)
-	$(BIN)/python -m pytest -m "long and alone" $(OTHERS)
+	$(BIN)/python -m pytest -p tests.resume -m "long and not alone" -n 2 --dist worksteal --timeout 900 $(OTHERS) $(ARGS); \
+	    first=$$?; $(BIN)/python -m pytest -p tests.resume -m "long and alone" $(OTHERS) $(ARGS) && exit $$first
 
 # Traced code is slower, so tests get more time. The report comes also if a test fails.
 coverage: venv
