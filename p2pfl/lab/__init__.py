@@ -40,6 +40,7 @@ if TYPE_CHECKING:
     from p2pfl.lab.settings.contracts import Topology as Topology
     from p2pfl.lab.settings.own_topology import schedule_of as schedule_of
     from p2pfl.lab.settings.rates import RateSchedule as RateSchedule
+    from p2pfl.lab.settings.sites import Site as Site
     from p2pfl.lab.theory.catalog import schedule as schedule
     from p2pfl.lab.theory.compress import Compressor as Compressor
     from p2pfl.lab.theory.robust import Pool as Pool
@@ -68,6 +69,7 @@ _HOMES = {
     "Rule": "p2pfl.lab.theory.robust",
     "Scene": "p2pfl.lab.attacks",
     "Shares": "p2pfl.lab.dense.sampling",
+    "Site": "p2pfl.lab.settings.sites",
     "Space": "p2pfl.learning.space",
     "State": "p2pfl.learning.algorithms",
     "Topology": "p2pfl.lab.settings.contracts",

@@ -143,7 +143,7 @@ class _Pairs:
         """Each peer's losses in the turns that it has ended since the last row."""
 
         # What a turn costs.
-        self._training_seconds = setup.steps * scenario.cost.step_seconds
+        self._training_seconds = [setup.steps * seconds for seconds in scenario.usual_step_seconds]
         vector_bytes = 4 * self._space.size  # float32
         self._exchange_seconds = 2 * scenario.cost.latency + vector_bytes / scenario.cost.bandwidth
         self._exchange_bytes = 2 * vector_bytes
@@ -188,7 +188,7 @@ class _Pairs:
         return curve
 
     def _turn_seconds(self, peer: int) -> float:
-        return self._training_seconds * self._scenario.slowness_of(peer) + self._exchange_seconds
+        return self._training_seconds[peer] * self._scenario.slowness_of(peer) + self._exchange_seconds
 
     def _begin(self, peer: int) -> RoundLocal:
         """Make the local steps of a peer's next turn on a copy of its model, and keep their update in its state."""

@@ -50,10 +50,10 @@ def _schedule_of(scenario: Scenario, seed: int, setup: Setup, presence: Presence
         stars = StarSchedule(scenario, seed, setup.places(seed), presence)
         return Present(stars, presence, grouped=True, column=False, steps=terms.gossip_steps)
     topology = setup.schedule(derived(seed, "topology", terms.topology_seed) % 2**31)
-    with_attackers = Relabeled(topology, setup.places(seed)) if setup.attackers else topology
+    seated = Relabeled(topology, setup.places(seed)) if setup.attackers or scenario.site_names else topology
     # Usually the rows of a matrix must still sum to 1 without the absent peers. Some setups need that of the columns.
     is_column_stochastic = topology.kind == "column" or setup.algorithm.needs == "column"
-    return Present(with_attackers, presence, terms.topology in GROUPED, is_column_stochastic, terms.gossip_steps)
+    return Present(seated, presence, terms.topology in GROUPED, is_column_stochastic, terms.gossip_steps)
 
 
 class DenseRun:

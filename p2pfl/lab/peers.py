@@ -23,19 +23,18 @@ from p2pfl.lab.results.curves import Curve
 from p2pfl.lab.results.observing import Observer
 from p2pfl.lab.settings.charter_terms import charter_of, verify_peers
 from p2pfl.lab.settings.scenario import Scenario
+from p2pfl.lab.settings.sites import with_sites
 from p2pfl.lab.setup import Setup
 from p2pfl.lab.simnet.churn import Churn
 from p2pfl.lab.simnet.peer import CheckpointWatch, SimulatedPeer
 from p2pfl.lab.simnet.recorder import Recorder
 from p2pfl.learning.vector import initial
 from p2pfl.simulation.invariants import InvariantViolated
-from p2pfl.simulation.network.spec import Conditions
+from p2pfl.simulation.network.spec import MIN_LATENCY, Conditions
 from p2pfl.simulation.simnet import Network
 
 TIME_LIMIT = 1e9
 """In virtual seconds, and in effect no limit: the network stops an endless run when it has handled too many inputs."""
-MIN_LATENCY = 1e-6
-"""In virtual seconds."""
 NO_TIME = 1e-9
 """Stands for 0 seconds, which the network does not take. All links are up before the first message arrives."""
 
@@ -90,7 +89,7 @@ def _make_peers(scenario: Scenario, setup: Setup, seed: int, charter: Charter, s
     """Return the peers in the order of their numbers, by which the simulated network knows them.
 
     The attackers have the highest numbers. Who is whose neighbor follows from the *roster*, the charter's list of peer
-    ids. If there are attackers, the peers get these ids in a shuffled order, so that attackers are not all neighbors.
+    ids. `Setup.places` says which peer gets which id.
     """
     data_of_peers = setup.data_of_peers(seed)
     roster = charter.roster()
@@ -101,11 +100,12 @@ def _make_peers(scenario: Scenario, setup: Setup, seed: int, charter: Charter, s
             charter,
             peer=peer_id,
             place=number,
+            name=scenario.site_names[number] if scenario.site_names else "",
             seed=seed,
             start=start,
             task=setup.task_with_optimizer(),
             data=data_of_peers[number],
-            step_seconds=scenario.cost.step_seconds * scenario.slowness_of(number),
+            step_seconds=scenario.usual_step_seconds[number] * scenario.slowness_of(number),
             may_return=scenario.faults.leave > 0,
             liar=_liar(scenario, setup, seed, number),
             measures_bound=scenario.averaging.bounds is not None,
@@ -116,11 +116,11 @@ def _make_peers(scenario: Scenario, setup: Setup, seed: int, charter: Charter, s
 
 
 def _conditions(scenario: Scenario) -> Conditions:
-    """Return a network in which only that takes time which `[cost]` names."""
+    """Return a network in which only that takes time which `[cost]` and the table of sites name."""
     cost, peers = scenario.cost, scenario.peers
     has_own_links = cost.upload or cost.download or scenario.faults.unsteady
     up, down = ([*[cost.bandwidth] * peers, *(given or ())][-peers:] for given in (cost.upload, cost.download))
-    return Conditions(
+    conditions = Conditions(
         latency=max(cost.latency, MIN_LATENCY),
         spread=0.0,
         bandwidth=cost.bandwidth,
@@ -131,6 +131,7 @@ def _conditions(scenario: Scenario) -> Conditions:
         first_dial=NO_TIME,
         rates=tuple(zip(up, down, strict=True)) if has_own_links else (),
     )
+    return with_sites(conditions, scenario.sites.rows) if scenario.sites else conditions
 
 
 def _liar(scenario: Scenario, setup: Setup, seed: int, peer: int) -> LoneLiar | None:

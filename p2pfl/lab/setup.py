@@ -202,7 +202,7 @@ class Setup:
         return topology
 
     def places(self, seed: int) -> NDArray[np.int64]:
-        """Return each peer's place in the topology, int64 [n]: its number, or a random place if some peers attack."""
+        """Return each peer's place in the topology, int64 [n]: see `places_of`."""
         return places_of(self._scenario, seed)
 
     def shares(self, seed: int) -> Shares:
@@ -282,5 +282,5 @@ def _steps(scenario: Scenario, examples: int) -> int:
         share = data.examples if data.partition == "replacement" else examples / scenario.peers
         steps = max(1, math.ceil(terms.epochs * share / terms.batch_size))
     if terms.window:  # A round has only this many seconds for training.
-        steps = min(steps, math.ceil(terms.window / scenario.cost.step_seconds))
+        steps = min(steps, math.ceil(terms.window / min(scenario.usual_step_seconds)))
     return steps

@@ -143,7 +143,7 @@ class Bill:
                 'than the window; the engine "simnet" cuts their steps as real peers do'
             )
         slowness = np.array([scenario.slowness_of(peer) for peer in range(peers)])
-        self._training_seconds = steps * self._cost.step_seconds * slowness
+        self._training_seconds = steps * np.array(scenario.usual_step_seconds) * slowness
         self._links: dict[int, _Links] = {}
         self._has_warned = False
         self.bytes = 0.0

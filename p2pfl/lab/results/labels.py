@@ -17,7 +17,9 @@ from p2pfl.core.metrics import OWN
 from p2pfl.lab.results.results import Results
 from p2pfl.lab.settings.dotted import flat
 from p2pfl.lab.settings.given_graph import graph_title
+from p2pfl.lab.settings.named_files import sites_hash
 from p2pfl.lab.settings.scenario import Scenario
+from p2pfl.lab.settings.scenario_sites import SiteTable
 from p2pfl.lab.theory.compress import COMPRESSORS
 from p2pfl.lab.theory.robust import RULES
 from p2pfl.learning.loading.class_files import is_own, short
@@ -28,7 +30,8 @@ MIN_TREND = 3
 MAX_IN_NAME = 4
 """The most settings in the name of a run, if the runs are of several scenarios: a guess."""
 
-NOT_COMPARED = ("name", "description", "sweep")
+NOT_COMPARED = ("name", "description", "sweep", "sites")
+"""The sites are compared as a whole."""
 
 OTHER_WORDS = {"consensus": "consensus distance", "train_loss": "training loss"}
 """The columns of curves that are not measured on one model."""
@@ -67,8 +70,20 @@ def compared_settings(runs: Sequence[Results]) -> list[dict[str, Any]]:
         if text := settings.pop("averaging.graph", None):
             name = graph_title(text).rpartition(" #")[0]
             settings["averaging.topology"] = name if names[name] == 1 else graph_title(text)
+        if run.scenario.sites is not None:
+            settings["sites"] = _sites_text(run.scenario, [each.scenario for each in runs])
         by_run.append(settings)
     return by_run
+
+
+def _sites_text(scenario: Scenario, scenarios: Sequence[Scenario]) -> str:
+    """Return the name of the file with a scenario's sites; with a part of their hash if other sites have it, too."""
+    rows = cast(SiteTable, scenario.sites).rows
+    tables = [each.sites for each in scenarios if each.sites is not None]
+    path = next(table.read_from for table in tables if table.rows == rows)  # Equal tables have one name.
+    name = Path(path).name or "sites"
+    is_shared = any(Path(table.read_from).name == Path(path).name and table.rows != rows for table in tables)
+    return f"{name} #{sites_hash(scenario.settings())[:6]}" if is_shared else name
 
 
 def unused_keys(scenario: Scenario) -> set[str]:

@@ -68,7 +68,7 @@ class Run:
             models, and `own_loss` and so on, the same on each peer's own test examples. Otherwise these are nan.
         peers: a row for each seed, evaluated round and peer, with its `train_loss` in that round, and the `loss` and
             metrics of its own model, also as `own_loss` and so on; nan if the peer is not evaluated. If each peer has
-            one owner's examples, `owner` names it.
+            one owner's examples, `owner` names it. With a table of sites, `site` is the peer's name.
         path: its folder; None if it has none.
         unsaved_models: until the run has a folder, the content of each seed's model file.
     """

@@ -84,6 +84,8 @@ def summarize(
     summary = with_explosions(summary, frame, scenario)
     diverged = diverged_seeds(summary)
     files = model_files(scenario, setup.task, [curve for curve in curves if curve.seed not in diverged])
+    if scenario.site_names:
+        peers["site"] = np.array(scenario.site_names)[peers["peer"]]
     return Run(scenario, with_final(summary), frame, _with_owner(peers, scenario, setup), unsaved_models=files)
 
 

@@ -237,7 +237,9 @@ def epsilon_spent(scenario: Scenario, parameters: int, steps: int, rounds: int) 
 
 def _left_out(scenario: Scenario, given: dict[str, Any]) -> list[str]:
     """Return a line for each setting that a charter cannot have. `given` has those that the scenario sets itself."""
-    left_out = [f"{name}: only for simulations" for name in (*ONLY_SIMULATED, "engine", "cost") if name in given]
+    left_out = [
+        f"{name}: only for simulations" for name in (*ONLY_SIMULATED, "engine", "cost", "sites") if name in given
+    ]
     for table, key in (("training", "schedule"), ("averaging", "gossip_steps"), ("averaging", "global_every")):
         if key in given.get(table, {}):
             left_out.append(f"{table}.{key}: only for simulations")

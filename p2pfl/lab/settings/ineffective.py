@@ -56,7 +56,7 @@ def _cuts_steps(scenario: Scenario) -> bool:
     training = scenario.training
     if training.epochs or scenario.runs_protocol:
         return True
-    return training.window < training.local_steps * scenario.cost.step_seconds * scenario.cost.slowness
+    return training.window < training.local_steps * max(scenario.usual_step_seconds) * scenario.cost.slowness
 
 
 def _sizes_groups(scenario: Scenario) -> bool:
@@ -80,6 +80,14 @@ def _divides_by_owners(scenario: Scenario) -> bool:
 def _draws_topology(scenario: Scenario) -> bool:
     name = scenario.averaging.topology
     return is_random(name) if name in GRAPHS else name not in NOT_RANDOM
+
+
+def _left_open(*columns: str) -> Need:
+    """Return the need that some peer takes a value from `[cost]`, and not from a table of sites."""
+    return Need(
+        f"a site without its own {' or '.join(columns)}",
+        lambda run: not run.sites or any(getattr(site, key) is None for site in run.sites.rows for key in columns),
+    )
 
 
 _ATTACK = Need("attackers.attack", lambda scenario: scenario.attackers.attack != "none")
@@ -156,6 +164,9 @@ NEEDS: Mapping[str, tuple[Need, ...]] = {
     "faults.outage": (_set("faults.unsteady"),),
     "stopping.metric": (Need("stopping.patience or target", lambda run: run.stopping.can_stop or run.stopping.mode),),
     "stopping.improvement": (_set("stopping.patience"),),
+    "cost.step_seconds": (_left_open("step_seconds"),),
+    "cost.latency": (_left_open("latency"),),
+    "cost.bandwidth": (_left_open("upload", "download"),),
     "cost.slow": (Need("a cost.slowness above 1", lambda scenario: scenario.cost.slowness > 1),),
     "cost.slowness": (_set("cost.slow"),),
 }

@@ -52,7 +52,7 @@ def located(values: Mapping[str, Any], base: Path) -> dict[str, Any]:
     changed = dict(values)
     if isinstance(sweep := changed.get("sweep"), Mapping):
         changed["sweep"] = {key: _located_values(key, each, base) for key, each in sweep.items()}
-    for key in FILES:
+    for key in (*FILES, "sites"):
         if isinstance(file := get(changed, key), str) and file:
             changed = put(changed, key, str((base / file).resolve()))
     for key in CLASSES:
@@ -80,6 +80,8 @@ def identified(values: Mapping[str, Any]) -> dict[str, Any]:
         InvalidConfig: a file does not exist, or cannot be read.
     """
     changed = dict(values)
+    if "sites" in changed:  # The settings have the table's rows already.
+        changed["sites"] = changed["sites"]["rows"]
     for key in FILES:
         if isinstance(file := get(changed, key), str) and file:
             table, _, _ = key.rpartition(".")
@@ -100,7 +102,14 @@ def source_files(values: Mapping[str, Any]) -> dict[str, str]:
         if isinstance(path, str) and path:
             with suppress(InvalidConfig):  # Whatever reads the file says what is wrong with it.
                 hashes[path] = contents(Path(path), "")
+    if path := get(values, "sites.read_from"):
+        hashes[path] = sites_hash(values)
     return hashes
+
+
+def sites_hash(values: Mapping[str, Any]) -> str:
+    """Return the SHA-256 of the rows of a scenario's sites, in hexadecimal."""
+    return hashlib.sha256(repr(get(values, "sites.rows")).encode()).hexdigest()
 
 
 def other_files(values: Mapping[str, Any]) -> dict[str, str]:

@@ -27,6 +27,7 @@ from p2pfl.gossip.round.rules import MIN_MASKED, tolerates
 from p2pfl.lab.settings.former_names import with_current_names
 from p2pfl.lab.settings.given_graph import graph_from, graphs_as_text
 from p2pfl.lab.settings.named_files import identified
+from p2pfl.lab.settings.scenario_sites import Sites
 from p2pfl.lab.settings.tables.data import DataTerms
 from p2pfl.lab.settings.tables.defaults import set_default
 from p2pfl.lab.settings.tables.disturbances import AttackerTerms, DefenseTerms, Faults
@@ -61,6 +62,10 @@ class Scenario(Settings):
         name: the scenario's name, with which the names of its runs' folders begin.
         description: what the scenario shows.
         peers: the number of peers.
+        sites: a table with a row for each peer, in place of `peers`. Its optional columns are site, the name; upload
+            and download, as in 100 Mbit/s; latency, as in 10 ms, where a link has the sum of its two sites'; and
+            step_seconds. What it leaves out comes from `[cost]`. A site sits at the graph's node of its name, and has
+            the examples of that owner. In Python, it may also be a list of `p2pfl.lab.Site`.
         engine: `dense` computes with the models of thousands of peers as stacked tensors, without messages. `simnet`
             runs the protocol and the trainer of real peers, some tens of them, over a simulated network; it has a
             charter's topologies, and all its settings. It also runs ad-psgd, in virtual time without the protocol.
@@ -77,6 +82,7 @@ class Scenario(Settings):
     description: str = ""
     engine: Literal["dense", "simnet"] = "dense"
     peers: Annotated[int, Field(ge=2, le=1_000_000)] = 16
+    sites: Sites | None = None
     seeds: Annotated[
         tuple[Annotated[int, Field(ge=0, lt=2**53)], ...], Field(strict=False, min_length=1, max_length=1000)
     ] = (0,)  # fmt: skip
@@ -134,6 +140,22 @@ class Scenario(Settings):
         return self
 
     @model_validator(mode="after")
+    def _have_a_peer_for_each_site(self) -> "Scenario":
+        if self.sites is None:
+            return self
+        count = len(self.sites.rows)
+        if self.averaging.graph is not None and self.peers != count and not self.sweep:
+            raise ValueError(f"sites: there are {count}, and the graph has {self.peers} nodes; make them equal")
+        set_default(self, "peers", count)
+        if self.peers != count:
+            raise ValueError(f"peers is {self.peers}, and there are {count} sites; leave out peers")
+        if lists := [
+            key for key in ("upload", "download", "step_seconds") if isinstance(getattr(self.cost, key), tuple)
+        ]:
+            raise ValueError(f"cost.{lists[0]}: is a list beside a table of sites; make it a column of that table")
+        return self
+
+    @model_validator(mode="after")
     def _take_defaults_of_dp_sgd(self) -> "Scenario":
         """Give `[training]` the defaults that `p2pfl propose` gives it under DP-SGD."""
         examples = self.privacy.examples
@@ -147,6 +169,15 @@ class Scenario(Settings):
             fits_steps = self.data.task == "tabular" and not has_own_steps
             set_default(training, "steps_max", STEPS_MAX if fits_steps else training.local_steps)
         vars(self)["training"] = training
+        return self
+
+    @model_validator(mode="after")
+    def _has_step_seconds_of_each_peer(self) -> "Scenario":
+        given = self.cost.step_seconds
+        if isinstance(given, tuple) and len(given) != self.peers:
+            raise ValueError(
+                f"cost.step_seconds is for {len(given)} peers, and there are {self.peers}; make them equal"
+            )
         return self
 
     @model_validator(mode="after")
@@ -167,7 +198,8 @@ class Scenario(Settings):
         """Take simnet if a setting needs it, unless the user has chosen an engine."""
         is_asynchronous = self.training.traits.is_asynchronous
         of_real_peers = self._setting_of_real_peers()
-        if of_real_peers or is_asynchronous or self.faults.loss or self.window_cuts_slow_peers:
+        has_own_speeds = self.sites is not None or isinstance(self.cost.step_seconds, tuple)
+        if of_real_peers or is_asynchronous or has_own_speeds or self.faults.loss or self.window_cuts_slow_peers:
             set_default(self, "engine", "simnet")
         if of_real_peers and is_asynchronous:
             raise ValueError(f"{of_real_peers}: ad-psgd does not support it; leave it out")
@@ -191,6 +223,8 @@ class Scenario(Settings):
             owner = getattr(self, table) if table else self
             if getattr(owner, name) != type(owner).model_fields[name].default:
                 return key
+        if self.sites is not None and self.sites.has_links:
+            return "a site's own bandwidth or latency"
         if self.training.clip_norm and self.training.traits.starts_ahead:
             return f"training.clip_norm with {self.training.traits.name}"
         # The topology `stars` has always run on dense, and stored scenarios name that engine.
@@ -313,12 +347,26 @@ class Scenario(Settings):
     @property
     def window_cuts_slow_peers(self) -> bool:
         """Whether `training.window` lets slow peers make fewer steps than the others, which only real peers can."""
-        cost = self.cost
         training = self.training
-        if not (training.window and cost.slow and cost.slowness > 1):
+        if not training.window:
             return False
-        last_step_begins = (training.local_steps - 1) * cost.step_seconds * cost.slowness
-        return bool(training.epochs) or last_step_begins >= training.window
+        usual = self.usual_step_seconds
+        slowest = max(seconds * self.slowness_of(peer) for peer, seconds in enumerate(usual))
+        last_step_begins = (training.local_steps - 1) * slowest
+        return slowest > min(usual) and (bool(training.epochs) or last_step_begins >= training.window)
+
+    @property
+    def usual_step_seconds(self) -> tuple[float, ...]:
+        """The seconds of each peer's local step, before `slowness_of` multiplies them."""
+        given = self.cost.step_seconds
+        if isinstance(given, tuple):
+            return given
+        return tuple(site.step_seconds or given for site in self.sites.rows) if self.sites else (given,) * self.peers
+
+    @property
+    def site_names(self) -> tuple[str, ...]:
+        """The name of each peer; none unless a table of sites has names."""
+        return self.sites.names if self.sites else ()
 
     @property
     def defence(self) -> DefenseTerms:

@@ -100,6 +100,11 @@ def with_sites(conditions: Conditions, sites: Sequence[Site]) -> Conditions:
     )
 
 
+def unnamed_sites(count: int) -> tuple[str, ...]:
+    """Return what the rows of a table without names are called."""
+    return tuple(f"peer-{row:0{len(str(count - 1))}}" for row in range(count))
+
+
 def _verify_rows(file: Columns) -> None:
     if fault := next(shape_faults(file, ()), None):
         raise ValueError(fault.line)
@@ -155,7 +160,7 @@ def _is_unit(text: str) -> bool:
 
 def _names(file: Columns, header: str | None) -> list[str]:
     if header is None:
-        return [f"peer-{row:0{len(str(len(file) - 1))}}" for row in range(len(file))]
+        return list(unnamed_sites(len(file)))
     names = [plain_text(cell).strip() for cell in file.cell_texts(header)]
     rows: dict[str, int] = {}
     for name, row in zip(names, file.numbers_of_rows.tolist(), strict=True):

@@ -84,6 +84,7 @@ class SimulatedPeer:
         liar: makes what it sends in place of what it has trained; None: it is honest.
         measures_bound: whether it bounds averages by its own updates, if no `training.clip_norm` bounds them.
         folder: has the file of a user's algorithm.
+        name: its name in errors, if it has one besides its place.
 
     Raises:
         InvalidConfig: a real peer would not start with this charter, task and data.
@@ -92,12 +93,13 @@ class SimulatedPeer:
     def __init__(
         self, charter: Charter, peer: PeerId, place: int, seed: int, start: Vector, task: Task, data: Data, *,
         step_seconds: float, may_return: bool, liar: LoneLiar | None, measures_bound: bool, folder: Path = Path(),
+        name: str = "",
     ) -> None:  # fmt: skip
         self._charter = charter
         self._folder = folder
         self._peer = peer
         self._place = place
-        self._name = f"peer-{place}"
+        self._name = name or f"peer-{place}"
         self._seed = seed
         self._start = start
         self._task = task

@@ -8,7 +8,7 @@ The classes' docstrings are also the user's reference: `p2pfl scenario explain` 
 
 from typing import Annotated
 
-from pydantic import Field, model_validator
+from pydantic import Field, TypeAdapter, field_validator, model_validator
 
 from p2pfl.core.metrics import Mode
 from p2pfl.core.settings import Settings
@@ -59,6 +59,9 @@ class Stopping(Settings):
 
 
 _Rate = Annotated[float, Field(gt=0, allow_inf_nan=False)]
+_Seconds = Annotated[float, Field(gt=0, allow_inf_nan=False, strict=True)]
+_SecondsOfEach = Annotated[tuple[_Seconds, ...], Field(strict=False, min_length=1)]
+_ONE, _EACH = TypeAdapter(_Seconds), TypeAdapter(_SecondsOfEach)
 
 
 class Cost(Settings):
@@ -69,7 +72,7 @@ class Cost(Settings):
     internet.
 
     Attributes:
-        step_seconds: the seconds of a local step.
+        step_seconds: the seconds of a local step, or a list with those of each peer.
         latency: the seconds that a message takes from peer to peer.
         bandwidth: the bytes a second that a peer can send over all its links together; it can receive as many.
         upload: a list of the bytes a second that each peer can send, in place of `bandwidth`. A list with fewer entries
@@ -79,10 +82,16 @@ class Cost(Settings):
         slowness: how many times as long a slow peer's local steps take.
     """
 
-    step_seconds: Annotated[float, Field(gt=0, allow_inf_nan=False)] = 0.01
+    step_seconds: _Seconds | _SecondsOfEach = 0.01
     latency: Annotated[float, Field(ge=0, allow_inf_nan=False)] = 0.05
     bandwidth: _Rate = 12.5e6
     upload: Annotated[tuple[_Rate, ...], Field(strict=False)] | None = None
     download: Annotated[tuple[_Rate, ...], Field(strict=False)] | None = None
     slow: Annotated[int, Field(ge=0)] = 0
     slowness: Annotated[float, Field(ge=1, allow_inf_nan=False)] = 1.0
+
+    @field_validator("step_seconds", mode="before")
+    @classmethod
+    def _is_one_or_each(cls, given: object) -> object:
+        """Check only the form that was given, so that an error does not complain about both."""
+        return (_EACH if isinstance(given, list | tuple) else _ONE).validate_python(given)

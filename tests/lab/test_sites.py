@@ -1,0 +1,166 @@
+"""A scenario with a table of sites: its clock, its names, and its stored runs."""
+
+import shutil
+
+import networkx as nx
+import numpy as np
+import pytest
+
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.settings import validate
+from p2pfl.lab import Site, open_runs
+from p2pfl.lab.results.comparison import compare
+from p2pfl.lab.results.labels import labels_of
+from p2pfl.lab.settings.ineffective import ineffective
+from p2pfl.lab.settings.scenario import Scenario
+from p2pfl.lab.settings.scenario_files import FOLDER, load
+from p2pfl.lab.simulate import simulate
+from p2pfl.lab.sweep import points
+
+TASK = """
+import torch
+import p2pfl
+
+class Owned(p2pfl.Task):
+    def model(self):
+        return torch.nn.Linear(1, %d, bias=False)
+
+    def data(self, settings):
+        owners = list(settings["owners"])
+        examples = p2pfl.Examples(torch.ones(len(owners), 1), 3.0 ** torch.arange(len(owners))[:, None])
+        return p2pfl.Data(examples, examples, owners=owners, test_owners=owners)
+
+    def loss(self, outputs, targets):
+        return (outputs - targets).square().mean() / 2
+
+    def metrics(self, outputs, targets):
+        return {}
+"""
+OWNERS = ["west", "东", "south", "north", "center"]
+RING = [("south", "west"), ("west", "north"), ("north", "center"), ("center", "东"), ("东", "south")]
+SITES = [Site(name) for name in ("North", "东", "West", "Center", "South")]
+
+
+@pytest.fixture
+def consortium(tmp_path):
+    def consortium(sites=SITES, owners=OWNERS, weights=1, **values):
+        (tmp_path / "owned.py").write_text(TASK % weights)
+        settings = {
+            "data": {"task": f"{tmp_path}/owned.py:Owned", "partition": "owners", "settings": {"owners": owners}},
+            "training": {"rounds": 1, "local_steps": 1, "learning_rate": 1.0},
+            "averaging": {"topology": "complete"},
+            "evaluation": {"peers": 0},
+        }
+        return validate(Scenario, settings | {"sites": sites} | values, "test")
+
+    return consortium
+
+
+@pytest.mark.parametrize("engine", ["dense", "simnet"])
+@pytest.mark.parametrize("is_file", [True, False])
+def test_a_name_ties_a_row_to_its_node_and_its_examples(consortium, tmp_path, engine, is_file, caplog):
+    (tmp_path / "links.txt").write_text("".join(f"{one} {other}\n" for one, other in RING), "utf-8")
+    in_file = {"topology": "graph", "options": {"file": str(tmp_path / "links.txt")}}
+    scenario = consortium(engine=engine, averaging=in_file if is_file else {"topology": nx.Graph(RING)})
+    models = []
+    peers = simulate(scenario, observe=lambda state: models.append(state.models + 0)).peers.query("round == 1")
+    assert peers["site"].tolist() == [site.name for site in SITES]
+    assert peers["owner"].tolist() == [site.name.lower() for site in SITES]
+    for owner, model in zip(peers["owner"], models[-1], strict=True):
+        star = {end for link in RING if owner in link for end in link}
+        assert float(model) == pytest.approx(np.mean([3.0 ** OWNERS.index(name) for name in star]), rel=1e-4)
+    assert "random places" not in caplog.text
+
+
+def test_names_that_differ_are_refused(consortium):
+    with pytest.raises(InvalidConfig, match="no owner of examples is called 'West', and no site is called 'wets'"):
+        simulate(consortium(owners=["wets", *OWNERS[1:]]))
+    with pytest.raises(InvalidConfig, match="no node of the graph is called 'Center', and no site is called 'a'"):
+        simulate(consortium(averaging={"topology": nx.cycle_graph("abcde")}))
+
+
+def test_many_owners_with_other_names_are_dealt_among_the_sites(consortium):
+    assert "owner" not in simulate(consortium(owners=list("abcdefg"))).peers
+
+
+def test_a_round_takes_the_steps_the_transfer_and_both_latencies(consortium):
+    sites = [Site("a", 4e4, 1e9, 0.1, 2.0), Site("b", 1e9, 1e9, 0.3, 0.5)]
+    training = {"rounds": 3, "local_steps": 1, "learning_rate": 1.0}
+    seconds = simulate(consortium(sites, ["a", "b"], weights=10_000, training=training)).frame["modelled_seconds"]
+    # Site a never waits for b, and b has a's vector one transfer of 40 kB and one latency after a's step.
+    assert seconds[1] == pytest.approx(2.0 + 1.0 + 0.4, rel=0.02)
+
+
+@pytest.mark.parametrize("values", [{}, {"engine": "dense"}])
+def test_each_peer_can_have_its_own_step_seconds(consortium, values):
+    cost = {"step_seconds": [0.1, 0.2, 2.0, 0.5, 0.1], "latency": 0.0}
+    scenario = consortium(None, peers=5, cost=cost, **values)
+    assert scenario.engine == values.get("engine", "simnet")
+    assert simulate(scenario).frame["modelled_seconds"].iloc[-1] == pytest.approx(2.0, rel=0.01)
+
+
+@pytest.mark.parametrize(
+    ("values", "reason"),
+    [
+        ({"peers": 4}, "peers is 4, and there are 5 sites"),
+        ({"cost": {"upload": [1e6]}}, "cost.upload: is a list beside a table of sites"),
+        ({"sites": None, "cost": {"step_seconds": [1.0, 2.0]}}, "is for 2 peers, and there are 16"),
+        ({"cost": {"step_seconds": -1}}, "cost.step_seconds: input should be greater than 0, got -1$"),
+        ({"sites": [Site("a", upload=-1.0), Site("b")]}, "sites.0.upload: input should be greater than 0"),
+        ({"sites": [Site("a"), Site("A")]}, "the same name"),
+        ({"sites": 5}, "name a table"),
+        ({"sites": "lost.csv"}, "sites: there is no file lost.csv"),
+        ({"averaging": {"topology": nx.cycle_graph(4)}}, "there are 5, and the graph has 4 nodes"),
+    ],
+)
+def test_what_does_not_fit_is_refused(consortium, values, reason):
+    with pytest.raises(InvalidConfig, match=reason):
+        consortium(**values)
+
+
+def test_dense_refuses_links_that_it_would_ignore(consortium):
+    with pytest.raises(InvalidConfig, match="latency: the engine dense does not simulate it"):
+        simulate(consortium([Site("a", latency=0.1), Site("b")], ["a", "b"], engine="dense"))
+
+
+def test_a_cost_that_the_table_replaces_is_named(consortium):
+    cost = {"latency": 1.0, "step_seconds": 1.0}
+    scenario = consortium([Site("a", latency=0.0, step_seconds=2.0), Site("b", latency=0.1)], cost=cost)
+    assert list(ineffective([scenario])) == ["cost.latency"]
+
+
+def test_the_values_are_in_the_hash_and_a_stored_run_needs_no_table(consortium, tmp_path):
+    table = tmp_path / "sites.csv"
+    runs = []
+    for text in ("site,upload\na,8 Mbit/s\nb,\n", "Site;Upload (MB/s)\na;1\nb;\n", "site,upload\na,9 Mbit/s\nb,\n"):
+        table.write_text(text)
+        runs.append(simulate(consortium(table, ["a", "b"]), tmp_path / "runs"))
+    assert runs[0].path == runs[1].path != runs[2].path
+    table.unlink()
+    stored = open_runs(runs[0].path, runs[2].path)
+    assert [run.scenario.hash() for run in stored] == [run.summary["hash"] for run in stored]
+    first, second = labels_of(stored)
+    assert first != second
+    assert first.startswith("sites.csv #")
+
+
+def test_a_sweep_over_tables_finds_them_beside_the_scenario(tmp_path):
+    (tmp_path / "two.csv").write_text("site\na\nb\n")
+    (tmp_path / "three.csv").write_text("site\na\nb\nc\n")
+    (tmp_path / "both.toml").write_text('[sweep]\nsites = ["two.csv", "three.csv"]\n')
+    assert [point.peers for point in points(load(str(tmp_path / "both.toml")))] == [2, 3]
+
+
+def test_a_copy_of_the_built_in_scenario_takes_the_table_beside_it_if_there_is_one(tmp_path):
+    copy = str(shutil.copy(FOLDER / "sites.toml", tmp_path))
+    assert load(copy).hash() == load("sites").hash()
+    (tmp_path / "six-hospitals.csv").write_text("site\na\nb\n")
+    assert load(copy).site_names == ("a", "b")
+
+
+@pytest.mark.long
+def test_the_built_in_scenario_says_which_topology_is_first():
+    runs = [simulate(point) for point in points(load("sites", ["seeds=[0]"]))]
+    table = compare(runs, x="seconds").table
+    assert table["seconds_to"].notna().all()
+    assert table["rank"].tolist() == table["seconds_to"].rank().tolist()
