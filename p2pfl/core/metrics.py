@@ -21,6 +21,10 @@ _USUAL: Mapping[Mode, str] = {
 }
 _ABOUT_A_METRIC = frozenset(("std", "stdev", "stderr", "sd", "sem", "ci", "threshold", "scale", "weight"))
 """With such a word, as in `dice_std`, a name does not mean the metric itself."""
+_OF_A_METRIC = re.compile(r".(var|variance|spread|disparity|reduction|decrease|improvement)$", re.IGNORECASE)
+"""Nor does one that ends so, as `accuracy_variance` and `error_reduction` do. `variance_loss` is a loss."""
+_NORM = re.compile(r"norm[\W_]*(sq|sqr|squared|2|mean|avg|max)?$|grad\w*norm|norm\w*grad", re.IGNORECASE)
+"""In `acc_norm` and `norm_score`, the word means normalized."""
 
 
 def words_of(name: str) -> set[str]:
@@ -37,13 +41,13 @@ def usual_mode(name: str, *, in_charter: bool = False) -> Mode | None:
     words = words_of(name)
     if words & {"neg", "negative", "minus", "gap", "drop"} or name.startswith(("-", "1-")):
         return None
-    if not in_charter and words & _ABOUT_A_METRIC:
+    if not in_charter and (words & _ABOUT_A_METRIC or _OF_A_METRIC.search(name)):
         return None
     if "loss" in words:  # as in dice_loss
         return "min"
     known = _IN_CHARTERS if in_charter else _USUAL
     modes = [mode for mode, pattern in known.items() if any(re.fullmatch(pattern, word) for word in words)]
-    if not modes and not in_charter and name.lower().endswith("norm"):  # In acc_norm it means "normalized".
+    if not modes and not in_charter and _NORM.search(name):
         return "min"
     return modes[0] if len(modes) == 1 else None
 

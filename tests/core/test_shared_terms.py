@@ -73,6 +73,11 @@ def test_usual_names_tell_the_mode(mode, names):
         ("acc_norm", "max", "max"),
         ("jaccard_distance", None, "max"),
         ("norm_score", None, None),
+        ("grad_norm_sq", "min", None),
+        ("norm_of_gradient", "min", None),
+        ("accuracy_variance", None, "max"),
+        ("error_reduction", None, "min"),
+        ("variance_loss", "min", "min"),
     ],
 )
 def test_further_words_do_not_change_what_a_charter_means(name, mode, in_charter):
