@@ -59,7 +59,8 @@ def shared_files(folder: Path, phases: Phases, written: Sequence[set[Path]]) -> 
     }
     lines = SharedFiles([], [])
     if saved := [name for name, time_ns in modified.items() if time_ns >= phases.alone]:
-        lines.notes.append(f"Several copies wrote {some_files(saved)}. The federated result is there now.")
+        subject = "It now has" if len(saved) == 1 else "They now have"
+        lines.notes.append(f"Several copies wrote {some_files(saved)}. {subject} the federated model.")
     if earlier := [name for name, time_ns in modified.items() if phases.federation <= time_ns < phases.alone]:
         lines.notes.append(
             f"Several copies wrote {some_files(earlier)}. What is there now may be older than the final model."

@@ -182,6 +182,8 @@ def of_training(job: JobHandle, own_job: OwnJob[Any]) -> Outcome:
         _add_final_table(outcome, job.consortium, own_job)
     if own_job.charter.shared_metrics:
         _add_shared_metrics(outcome, own_job.charter, model.parent)
+    elif own_job.charter.is_script:
+        outcome.notes.append("Your script has measured these numbers, on rows that it chose. Only you see them.")
     else:
         outcome.notes.append(
             "Measured on your held-out rows, which were kept out of the training. Only you see these numbers."

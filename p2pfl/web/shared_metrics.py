@@ -16,9 +16,9 @@ from p2pfl.studies.plots import Plot, Series
 from p2pfl.web.charts import ROUND
 
 TITLE = "By round"
-OF_ALL, OWN = "all members", "your held-out rows"
+OF_ALL, OWN = "all members", "your own rows"
 ALONE = "local-only, on your rows"
-OWN_TITLE = "On your held-out rows"
+OWN_TITLE = "On your own rows"
 METRICS = {
     "auc": "AUC",
     "accuracy": "accuracy",

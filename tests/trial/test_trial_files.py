@@ -45,7 +45,7 @@ def test_each_shared_file_is_named_with_its_last_writer(tmp_path):
     times = {"download.pt": 5, "best.txt": 12, "epoch.pt": 19, "model.pt": 20}
     files = files_in(tmp_path, times, [["best.txt"]] * 4)
     assert files.notes == [
-        "Several copies wrote model.pt. The federated result is there now.",
+        "Several copies wrote model.pt. It now has the federated model.",
         "Several copies wrote epoch.pt. What is there now may be older than the final model.",
     ]
     [warning] = files.warnings

@@ -111,7 +111,7 @@ def test_a_script_goes_from_a_trial_to_real_members(p2pfl, tmp_path):
     assert losses["local-only"][-1] == pytest.approx(7 + 6 * 0.75**2)
     assert result["clip_norm"] == 14, "the largest update is 3.5 in each of four weights"
     assert Path("last.txt").read_text() == "federated-0 ['--debug']"
-    assert "Several copies wrote last.txt. The federated result" in output
+    assert "Several copies wrote last.txt. It now has the federated model" in output
     assert not result["warnings"]
 
     with Living(make_consortium(tmp_path, BANKS[:3])) as living:

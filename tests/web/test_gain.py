@@ -16,7 +16,7 @@ from p2pfl.script.links.job_peer import JobPeer
 from p2pfl.script.links.peer_link import PeerLink
 from tests.living import BANKS, make_consortium
 from tests.node.consortium.offline import Offline
-from tests.node.consortium.sharing import measured_job
+from tests.node.consortium.sharing import finish, measured_job, trial_in
 from tests.web.browser import Browser
 
 CURVE = {0: {"auc": 0.4}, 3: {"auc": 0.99, "examples": 500}}
@@ -37,6 +37,13 @@ def test_the_page_leads_with_the_verdict_and_draws_the_baseline(banks, tmp_path)
     assert page.index("You lose against training alone") < page.index("signed this result")
     assert page.count("local-only, on your rows") == 1
     assert "has not been compared" not in page
+
+
+def test_the_page_does_not_claim_to_know_which_rows_a_script_has_evaluated(banks, tmp_path):
+    job = finish(banks, banks["bank-a"].propose(like=trial_in(tmp_path)))
+    page = Browser(banks.folders["bank-a"]).enter().ask(f"en/jobs/{job.id}").text
+    assert "on rows that it chose" in page
+    assert "held-out" not in page
 
 
 @pytest.mark.parametrize(("language", "warning"), [("en", "has the averaged ones"), ("zh", "平均后的统计量")])

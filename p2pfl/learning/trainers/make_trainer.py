@@ -1,6 +1,7 @@
 """Makes the trainer that a charter asks for, and checks that the task supports it.
 
-The default, d-psgd, makes local steps and averages the models; it needs no `Algorithm`, so None stands for it here.
+FedAvg, stored as d-psgd, makes local steps and averages the models; it needs no `Algorithm`, so None stands for it.
+It is the default of tasks in groups; scripts get `spectral` (`p2pfl.node.jobs.training.extrapolation`).
 An algorithm is `plain` if it computes with the learning rate, so that its steps must be plain SGD.
 A `LoopTask` runs the user's own training loop, whose single steps p2pfl cannot change.
 """
