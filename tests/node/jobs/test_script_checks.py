@@ -112,6 +112,14 @@ def judged(own, others, members=3, more_steps=1, variances=(1, 1)):
     return "\n".join(filter(None, lines))
 
 
+def test_a_small_update_must_be_long_twice_if_the_others_may_have_canceled():
+    long, usual, others = (0.2, 0), (0.01, 0), (0, 0.008)
+    assert not judged([long, usual, long], others)
+    assert "round 2" in judged([long, long], others)
+    assert "round 1" in judged([long], others, members=2)
+    assert "round 1" in judged([long], (0, 0.001))
+
+
 def test_an_update_ten_times_as_long_is_told_once():
     assert judged([(1.2, 0)] * 2, (0, 0.1)).count("12 times as long") == 1
     assert not judged([(0.9, 0)], (0, 0.1))

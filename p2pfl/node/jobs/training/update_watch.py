@@ -43,6 +43,10 @@ _SAME_DIRECTION = 0.5
 """A cosine. The average takes only a share of an honest long update, so the next one goes the same way."""
 _BEYOND_WEIGHTS = 4
 """An update that is so many times as long as the first weights leaves nothing of them."""
+_BY_CHANCE = 100
+"""The others' mean may be so many times too short because their updates cancel, as in a head with opposite labels."""
+_HARMLESS = 0.25
+"""An update that is shorter than this share of the first weights can wait for a second sign. A guess."""
 _TOWARD_ZERO = 0.7
 """A cosine. Beyond it, about half of an update's squared length only shrinks the weights."""
 _DECAY_OF_ROUND = 0.05
@@ -82,6 +86,7 @@ class UpdateWatch:
         self._update: _Update | None = None
         self._previous: _Update | None = None
         self._first_length = 0.0
+        self._was_long = False
         self._has_warned = False
 
     def note_update(
@@ -115,8 +120,11 @@ class UpdateWatch:
         # Near an optimum the members' parts of the average cancel out, so the mean of many others is short.
         is_long = ratio > max(FAR, 2 * (1 - share) / share)
         examples_ratio = max(1, others * share / (1 - share))  # Weights by examples tell the steps of an epoch.
+        is_long = is_long and self._has_large_steps(update, ratio, examples_ratio, others_length)
+        may_be_chance = others > 1 and ratio < _BY_CHANCE and own_length < _HARMLESS * self._first_length
+        was_long, self._was_long = self._was_long, is_long
         warning: str | None
-        if is_long and (self._has_large_steps(update, ratio, examples_ratio, others_length)):
+        if is_long and (was_long or not may_be_chance):
             warning = LONG_UPDATE.format(round=round_text(round), factor=_factor_text(ratio))
         elif lost := _lone_decay(update, of_others.parameters, is_averaged):
             warning = SHRINKING_UPDATE.format(round=round_text(round), share=lost)
