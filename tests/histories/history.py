@@ -81,6 +81,18 @@ class History:
             job, name, "--continue", earlier.id, *unfinished, *_options(job), *(PATIENT if earlier.absent else ())
         )
 
+    def retry(self):
+        """All cancel the running job, and a member with `federation.epoch` proposes what `jobs` advises."""
+        earlier = self._running()
+        self.cancel()
+        self.finish()
+        name = next(each for each in ("b", "d") if each in earlier.members)
+        words = self._advised("propose", earlier, name)[2:]
+        members = [words[place + 1] for place, word in enumerate(words) if word == "--member"]
+        members = tuple(sorted({name, *members})) if members else earlier.members
+        job = Job(earlier.dataset, members, earlier.rounds, earlier.is_personal, earlier, earlier.models()[name])
+        self._agree(job, name, *words)
+
     def queue(self):
         """A second job waits for the first. A third may run beside them, on the other dataset."""
         first = self._running()

@@ -35,6 +35,10 @@ def test_a_short_history(sites):
     History(sites, seed=0).play(["cancel", "continue_", "queue", "crash", "restart", "like", "drop", "clean"])
 
 
+def test_the_advised_job_follows_a_canceled_one(sites):
+    History(sites, seed=0).play(["retry"])
+
+
 def test_a_short_history_of_deployments(sites):
     History(sites, seed=0).play(["mislay", "evaluate", "return_", "restore"])
 

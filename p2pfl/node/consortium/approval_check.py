@@ -18,6 +18,7 @@ from p2pfl.node.consortium.charges import charge_of, record_of
 from p2pfl.node.consortium.continuation_notes import continuation_warnings, unclear_outputs_notes
 from p2pfl.node.consortium.dialects import unconfirmed_dialects
 from p2pfl.node.consortium.ledger_file import LedgerFile
+from p2pfl.node.consortium.script_length import length_warnings
 from p2pfl.node.jobs.kind import Checked, OwnJob, kind_named
 
 Confirm = Callable[[OwnJob[Any], Checked], None]
@@ -44,7 +45,7 @@ def check_for_approval(file: LedgerFile, job: OwnJob[Any], *, is_by_policy: bool
         job.dataset.verify_keys(reads_person=job.person is not None)
 
     notes = [*checked.notes]
-    warnings = [*continuation_warnings(file, job), *checked.warnings]
+    warnings = [*continuation_warnings(file, job), *length_warnings(file, job), *checked.warnings]
     if cost:
         warnings += missing_spending(file, job.dataset.name)
     is_noisy_study = RHO in cost  # Only these have a cost in zero-concentrated differential privacy.
@@ -67,7 +68,7 @@ def check_for_approval(file: LedgerFile, job: OwnJob[Any], *, is_by_policy: bool
 def ledger_warnings(file: LedgerFile, job: OwnJob[Any]) -> list[str]:
     """Return the warnings of a person's approval of a training that follow from this member's other jobs."""
     of_budget = missing_spending if kind_named(job.kind).cost(job.charter) else evaded_budgets
-    return [*continuation_warnings(file, job), *of_budget(file, job.dataset.name)]
+    return [*continuation_warnings(file, job), *length_warnings(file, job), *of_budget(file, job.dataset.name)]
 
 
 def _spending_note(file: LedgerFile, job: OwnJob[Any], checked: Checked) -> str:

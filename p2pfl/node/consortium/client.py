@@ -57,6 +57,7 @@ from p2pfl.node.disk.model_comparison import Comparison
 from p2pfl.node.disk.next_charter import upcoming
 from p2pfl.node.disk.port_lock import has_peer
 from p2pfl.node.disk.run_files import RUN_FOLDER
+from p2pfl.node.disk.script_notes import Length, read_note
 from p2pfl.node.disk.start_file import metadata_in
 from p2pfl.node.disk.store import read_text, write_atomic
 from p2pfl.node.disk.tracefile import TRACE_FILE
@@ -278,6 +279,7 @@ class Consortium:
         invited = None if members is None else list(members)
         named = {"dataset": dataset, "members": invited, "min_members": min_members, "title": title, "note": note}
         arguments = keys | {key: value for key, value in named.items() if value is not None}
+        length = None
         if isinstance(like, os.PathLike) or (isinstance(like, str) and names_trial(like)):
             if isinstance(job, str | os.PathLike):
                 raise InvalidConfig(f"--like {like} takes the place of {job}; remove one, and give changes with --set")
@@ -285,6 +287,8 @@ class Consortium:
             job = settings_like(
                 Path(like), changes, self.file.charter.security, tell, is_continued=continues is not None
             )
+            if "parameters" not in changes:  # They may set the epochs.
+                length = read_note(Path(like), Length)
             like = None
         common, of_kind, folder_of_files = _job_settings(job, settings or {}, arguments)
         earlier = continues.id if isinstance(continues, JobHandle) else continues
@@ -293,6 +297,7 @@ class Consortium:
             beside=folder_of_files,
             continues=earlier,
             unfinished=unfinished,
+            length=length,
             options=options or {},
             **dict(common),
         )

@@ -32,9 +32,11 @@ from p2pfl.node.consortium.job_objects import finished_job, is_unfinished, open_
 from p2pfl.node.consortium.lapsed_jobs import lapsed_parameters
 from p2pfl.node.consortium.ledger_file import LedgerFile
 from p2pfl.node.consortium.peer_state import read_peer_state
+from p2pfl.node.consortium.script_length import earlier_length
 from p2pfl.node.consortium.script_runs import blocking_jobs
 from p2pfl.node.disk.first_release import PARAMETERS_RELEASE, is_older
 from p2pfl.node.disk.run_files import JOBS_FOLDER
+from p2pfl.node.disk.script_notes import Length, write_note
 from p2pfl.node.disk.store import KEY_MODE, link, make_folder, sync_folder, write_atomic
 from p2pfl.node.jobs.kind import OwnJob, Request, kind_named
 from p2pfl.node.jobs.training.unfinished import write_unfinished
@@ -60,6 +62,7 @@ class JobRequest:
         options: the proposer's options as an approver.
         like: the id of a job whose terms to take; `values` then has only what is to differ.
         unfinished: whether `continues` may be a training that has failed.
+        length: that of the proposer's script in a trial. It stays with the proposer.
     """
 
     kind: str
@@ -74,6 +77,7 @@ class JobRequest:
     options: Mapping[str, Any] = field(default_factory=dict)
     like: str | None = None
     unfinished: bool = False
+    length: Length | None = None
 
 
 def propose(
@@ -129,6 +133,8 @@ def propose(
         job = open_job(file, entries, folder)
         _verify_proposal_limits(file, *drafts.values())
         job_with_data = with_own_part(file, job, dataset.name, request.options)
+        if length := request.length or earlier_length(file, job_with_data, request.like):
+            write_note(folder.path, length)
         checked = check_for_approval(file, job_with_data, jobs=len(drafts))
         confirm(job_with_data, checked)  # shows the result to the user, and raises if they decline
         for dialect in unconfirmed_dialects(job_with_data):

@@ -12,8 +12,10 @@ from p2pfl.node.consortium.job_folder import JobFolder
 from p2pfl.node.consortium.job_objects import is_unfinished, open_job
 from p2pfl.node.consortium.ledger_file import LedgerFile
 from p2pfl.node.consortium.peer_state import read_peer_state
+from p2pfl.node.consortium.script_length import length_in
 from p2pfl.node.consortium.views import SHORT, JobView
 from p2pfl.node.disk.run_files import RUN_FOLDER
+from p2pfl.node.disk.script_notes import Length
 from p2pfl.node.jobs.training.unfinished import trained_rounds
 
 
@@ -23,7 +25,8 @@ def command_to_go_on(file: LedgerFile, view: JobView) -> str:
     if JobFolder.of(file.home, view.id).is_cleaned or _lacks_scripts_model(file, entries):
         return ""
     propose = f"p2pfl propose {quoted(file.home.path)}"
-    again = f"{propose} --like {view.id[:SHORT]}"
+    length = length_in(JobFolder.of(file.home, view.id).path)
+    again = f"{propose} --like {view.id[:SHORT]}{_fitting_rounds(file, entries, length)}"
     if not is_unfinished(file, entries):
         return again if view.state in (State.FAILED, State.LAPSED) and file.me in view.approved else ""
     try:
@@ -36,7 +39,18 @@ def command_to_go_on(file: LedgerFile, view: JobView) -> str:
     if (done := trained_rounds(job.folder / RUN_FOLDER, first)) == 0:
         return again + members
     rounds = first + max(1, charter.rounds - done)
+    if charter.is_script and (length is None or length.steps):
+        # Such a script makes all its steps again. Other rounds may not divide them, and would change their length.
+        rounds = charter.training.rounds
     return f"{propose} --continue {view.id[:SHORT]} --unfinished --rounds {rounds}{members}"
+
+
+def _fitting_rounds(file: LedgerFile, entries: JobEntries, length: Length | None) -> str:
+    """Return the option for other rounds, if this member's script refuses those of the job."""
+    with suppress(InvalidConfig):
+        if length is not None and not length.fits(rounds := open_job(file, entries).charter.training.rounds):
+            return f" --rounds {length.rounds_near(rounds)}"
+    return ""
 
 
 def _lacks_scripts_model(file: LedgerFile, entries: JobEntries) -> bool:

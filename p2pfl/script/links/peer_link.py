@@ -23,6 +23,7 @@ from p2pfl.node.disk.locks import try_process_lock
 from p2pfl.node.disk.mistakes_file import add_mistake
 from p2pfl.node.disk.own_statistics import Own, OwnStatisticsFiles, Statistics, note_script
 from p2pfl.node.disk.run_files import MODEL_FILE, SCRIPT_LOCK_FILE
+from p2pfl.node.disk.script_notes import Note, write_note
 from p2pfl.node.disk.script_stage import Stage, read_stage, write_stage
 from p2pfl.node.disk.shared_values import CHANGED, changed_statistic, final_evaluation, stored_totals
 from p2pfl.node.disk.store import make_folder, read_text
@@ -192,6 +193,14 @@ class KeepsStatistics(Protocol):
         """Return those for the model that has just been loaded; see `OwnStatisticsFiles.pair_with`."""
 
 
+@runtime_checkable
+class KeepsNotes(Protocol):
+    """A `Link` to a member's folder, in which later commands find what they need to know of the script."""
+
+    def store_note(self, note: Note) -> None:
+        """Keep a note in place of the last one of its kind. Each rank may call this alone."""
+
+
 @contextmanager
 def open_link(folder: Path, job: str | None) -> Iterator["PeerLink"]:
     """Yield the link of the one process that trains for a member. Afterwards stop the peer, if it was started for that.
@@ -332,6 +341,10 @@ class PeerLink:
     def note_end(self) -> None:
         """See `Resumable.note_end`."""
         write_stage(self._run, Stage.ENDED)
+
+    def store_note(self, note: Note) -> None:
+        """See `KeepsNotes.store_note`."""
+        write_note(self._run, note)
 
     def store_statistics(self, own: Statistics, rounds: int) -> None:
         """See `KeepsStatistics.store_statistics`."""

@@ -20,6 +20,7 @@ from p2pfl.learning.tensors.tensor_names import running_statistics
 from p2pfl.node.disk.charter_file import CHARTER_FILE
 from p2pfl.node.disk.own_statistics import Statistics
 from p2pfl.node.disk.run_files import PEERS_FOLDER
+from p2pfl.node.disk.script_notes import Length, Note, write_note
 from p2pfl.node.disk.shared_values import Values
 from p2pfl.node.disk.trial_files import START_FILE
 from p2pfl.node.jobs.training.script.messages import (
@@ -29,7 +30,7 @@ from p2pfl.node.jobs.training.script.messages import (
     TrainAnswer,
 )
 from p2pfl.script.frameworks import has_several_ranks
-from p2pfl.script.links.peer_link import KeepsStatistics, Link, Load, Terms, open_link, read_terms
+from p2pfl.script.links.peer_link import KeepsNotes, KeepsStatistics, Link, Load, Terms, open_link, read_terms
 from p2pfl.script.links.tensor_keys import is_personal
 from p2pfl.script.mistakes.resonance import uses_momentum
 from p2pfl.script.mistakes.unchanged import is_unchanged
@@ -218,6 +219,12 @@ class TrialLink:
         self._tell_sketch(None, tensors)
         self._role.wait_at("leave")  # After their loops, all copies may save to the same file.
         return tensors
+
+    def store_note(self, note: Note) -> None:
+        if self._role.is_first and isinstance(note, Length):  # It has all of a real member's data.
+            write_note(Path(self._role.trial), note)
+        if isinstance(self._inner, KeepsNotes):
+            self._inner.store_note(note)
 
     def store_statistics(self, own: Statistics, rounds: int) -> None:
         if isinstance(self._inner, KeepsStatistics):

@@ -18,6 +18,7 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.learning.tensors.raw_tensor import RawTensor
 from p2pfl.learning.tensors.tensor_codec import decode, encode_in_parts
 from p2pfl.node.disk.own_statistics import Statistics
+from p2pfl.node.disk.script_notes import Note
 from p2pfl.node.jobs.training.script.messages import (
     Answer,
     Request,
@@ -28,7 +29,7 @@ from p2pfl.node.jobs.training.script.messages import (
     request_in,
 )
 from p2pfl.node.jobs.training.script.values import Values, decode_values, encode_values
-from p2pfl.script.links.peer_link import KeepsStatistics, Link, Load, Resumable, Terms
+from p2pfl.script.links.peer_link import KeepsNotes, KeepsStatistics, Link, Load, Resumable, Terms
 from p2pfl.script.links.ranks.group import Group
 from p2pfl.script.model.weights import Parts
 from p2pfl.script.torch_weights import OF_RANKS, other_number_of_ranks
@@ -155,6 +156,11 @@ class RanksLink:
         """See `Resumable.note_end`."""
         if isinstance(self._peer, Resumable):
             self._peer.note_end()
+
+    def store_note(self, note: Note) -> None:
+        """Keep rank 0's note."""
+        if isinstance(self._peer, KeepsNotes):
+            self._peer.store_note(note)
 
     def store_statistics(self, own: Statistics, rounds: int) -> None:
         """Keep rank 0's statistics, as the update has its tensors."""

@@ -24,6 +24,7 @@ from p2pfl.core.text import printable
 from p2pfl.learning.tensors.raw_tensor import RawTensor
 from p2pfl.node.disk.mistakes_file import MAX_MISTAKES
 from p2pfl.node.disk.own_statistics import Statistics
+from p2pfl.node.disk.script_notes import Note, encoded
 from p2pfl.node.jobs.training.script.messages import (
     Answer,
     Hello,
@@ -117,6 +118,10 @@ class RemoteLink:
         """See `Link.initial_model`."""
         tensors: dict[str, RawTensor] = self._for_script(lambda: self._call("initial_model"))["tensors"]
         return tensors
+
+    def store_note(self, note: Note) -> None:
+        """See `KeepsNotes.store_note`."""
+        self._for_script(lambda: self._call("store_note", kept=[encoded(note)]))
 
     def store_statistics(self, own: Statistics, rounds: int) -> None:
         """See `KeepsStatistics.store_statistics`."""

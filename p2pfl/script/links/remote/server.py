@@ -21,6 +21,7 @@ from p2pfl.core.errors import InvalidConfig, P2pflError
 from p2pfl.node.consortium.script_client import LastingConsortium
 from p2pfl.node.consortium.script_runs import current_job
 from p2pfl.node.disk.mistakes_file import MAX_MISTAKES, MISTAKES, Mistake
+from p2pfl.node.disk.script_notes import Note, decoded
 from p2pfl.node.jobs.training.script.messages import (
     ANSWER_TO,
     Answer,
@@ -31,7 +32,7 @@ from p2pfl.node.jobs.training.script.messages import (
     verify_types,
 )
 from p2pfl.node.jobs.training.script.values import Values, decode_values, encode_values
-from p2pfl.script.links.peer_link import AnotherScript, KeepsStatistics, Link, Resumable, open_link
+from p2pfl.script.links.peer_link import AnotherScript, KeepsNotes, KeepsStatistics, Link, Resumable, open_link
 from p2pfl.script.links.remote.wire import SILENCE_SECONDS, Message, Wire, allowed_shapes, invalid
 from p2pfl.script.warning import record
 
@@ -131,6 +132,10 @@ class _Server:
             case "own_statistics" if isinstance(rounds, int | None) and call["tensors"]:
                 sample = call["tensors"]
                 return {"tensors": link.own_statistics(sample, rounds) if isinstance(link, KeepsStatistics) else {}}
+            case "store_note":
+                if isinstance(link, KeepsNotes):
+                    link.store_note(_note_in(call))
+                return {}
             case "begin_repeat":
                 return {"value": isinstance(link, Resumable) and link.begin_repeat()}
             case "stored_keep" if isinstance(link, Resumable):
@@ -196,6 +201,13 @@ def _mistakes_in(call: Message) -> list[Mistake]:
         return MISTAKES.validate_python(call.get("mistakes", []))[:MAX_MISTAKES]
     except ValueError as error:
         raise invalid("no valid list of mistakes") from error
+
+
+def _note_in(call: Message) -> Note:
+    try:
+        return decoded(call["kept"])
+    except ValueError as error:
+        raise invalid("no valid note of the script") from error
 
 
 def _values_in(call: Message) -> Values:
