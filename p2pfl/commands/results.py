@@ -286,8 +286,8 @@ def export(
     output: Annotated[
         Path,
         typer.Argument(
-            help="The file to write: safetensors; or ONNX for a table's model, if it ends in .onnx. If training "
-            "started from a folder of transformers, a name without an ending becomes such a folder."
+            help="The file to write: safetensors; or ONNX for a table's model, if it ends in .onnx. For a model of "
+            "transformers or PEFT, a name without an ending becomes a folder for from_pretrained."
         ),
     ],
     member: ChosenMember = None,

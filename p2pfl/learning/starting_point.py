@@ -74,10 +74,10 @@ def carried_by(task: object) -> Mapping[str, str]:
     path = start_of(task)
     if path is None or not path.exists():
         return {}
-    return _carried_in(path)
+    return carried_in(path)
 
 
-def _carried_in(path: Path) -> dict[str, str]:
+def carried_in(path: Path) -> dict[str, str]:
     """Return the carried metadata of a model's file, or a folder's small files packed as such metadata."""
     status = path.stat()
     return _read_carried(path.absolute(), version=(status.st_mtime_ns, status.st_size, status.st_ino))
@@ -113,7 +113,7 @@ def carried_digest(model: Path) -> str | None:
     """Return the SHA-256 over the files that a model's file carries, as they are packed; None if it carries none."""
     if not model.is_file():
         return None
-    files = {key: value for key, value in _carried_in(model).items() if key.startswith(FILE)}
+    files = {key: value for key, value in carried_in(model).items() if key.startswith(FILE)}
     return hashlib.sha256(json.dumps(files, sort_keys=True).encode()).hexdigest() if files else None
 
 

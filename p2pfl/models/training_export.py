@@ -1,7 +1,8 @@
 """Writes the model of a training for PyTorch, and says whether all members have the same one.
 
 A training may have started from a folder of `transformers`. The model then *carries* that folder's configuration and
-tokenizer in its metadata (`p2pfl.learning.starting_point`), so that it can be exported as such a folder again.
+tokenizer in its metadata (`p2pfl.learning.starting_point`), so that it can be exported as such a folder again. A
+script's model gets these files from the member's own script.
 """
 
 from pathlib import Path
@@ -12,28 +13,38 @@ from p2pfl.gossip.consortium.results import ReportedModels
 from p2pfl.learning.loading.weights import unwrapped
 from p2pfl.learning.record import note
 from p2pfl.learning.starting_point import FILE, carried_by, write_files
+from p2pfl.learning.tasks.script import Tensors
 from p2pfl.learning.vector import save_model
 from p2pfl.models.own_statistics import has_judged_statistics, own_statistics_lines
 from p2pfl.node.disk.charter_check import CREATED_FOR, purpose_of
 from p2pfl.node.disk.frozen_base import base_in, base_text
+from p2pfl.node.disk.script_notes import Pretrained, read_note
 from p2pfl.node.jobs.training.participation import participation_in
 from p2pfl.node.jobs.training.round_log import ROUNDS_FILE
 from p2pfl.report.peer_run import PeerRun
 from p2pfl.report.trained_model import TrainedModel, metadata_of
 
+_TO_FILE = "export to a file that ends in .safetensors"
+
 
 def save_for_torch(path: Path, trained: TrainedModel) -> None:
     """Write a model as safetensors.
 
-    A name without an ending becomes a folder for `from_pretrained`, if training started from such a folder.
+    A name without an ending becomes a folder for `from_pretrained`, if training started from such a folder, or if the
+    member's script has trained a model of transformers or PEFT.
 
     Raises:
         InvalidConfig: the file cannot be written.
     """
     names_folder = path.is_dir() or not path.suffix
+    if names_folder and (pretrained := read_note(trained.peer.home.run_path, Pretrained)):
+        _save_as_script(path, trained, pretrained)
+        return
     if names_folder and _carries_files(trained):
         _save_pretrained(path, trained)
         return
+    if path.is_dir():
+        raise InvalidConfig(f"{path}: is a folder, but this model has no form for from_pretrained; {_TO_FILE}")
     charter = trained.run.charter
     # A digest of the task and the model's size. It is stored in the file, to tell later which task the model is for.
     purpose = purpose_of(charter.task, charter.model.parameters)
@@ -114,16 +125,35 @@ def _warning(peer: PeerRun, reported: ReportedModels) -> str:
     return f"{', '.join(absences)}; who lacks the model gets it with p2pfl fetch"
 
 
+def _make_folder(folder: Path) -> None:
+    try:
+        folder.mkdir(parents=True, exist_ok=True)
+    except OSError as error:
+        raise InvalidConfig(f"cannot make the folder {folder}: {error.strerror}; name another one") from error
+
+
+def _save_as_script(folder: Path, trained: TrainedModel, pretrained: Pretrained) -> None:
+    """Write the folder that `save_pretrained` would write in the member's script."""
+    tensors = trained.model.state_dict()
+    if missing := set(pretrained.names.values()) - tensors.keys():
+        raise InvalidConfig(f"{folder}: from_pretrained needs {min(missing)}, which the job has by hash; {_TO_FILE}")
+    other = "adapter_config.json" if pretrained.weights == "model.safetensors" else "config.json"
+    if (folder / other).exists():
+        raise InvalidConfig(f"{folder}: has {other}, so from_pretrained would mix two models; name another folder")
+    _make_folder(folder)
+    write_files(pretrained.files, folder)
+    saved = Tensors()
+    saved._buffers.update({name: tensors[source] for name, source in pretrained.names.items()})
+    save_model(folder / pretrained.weights, saved, metadata_of(trained) | {"format": "pt"}, every_name=True)
+
+
 def _save_pretrained(folder: Path, trained: TrainedModel) -> None:
     """Write the model with the configuration and the tokenizer that came with its checkpoint.
 
     A model of transformers writes itself. A model that only wraps one is refused. Any other model, such as a task's own
     module that has loaded the checkpoint's weights, is written as plain tensors.
     """
-    try:
-        folder.mkdir(parents=True, exist_ok=True)
-    except OSError as error:
-        raise InvalidConfig(f"cannot make the folder {folder}: {error.strerror}; name another one") from error
+    _make_folder(folder)
     model = unwrapped(trained.model)
     if hasattr(model, "merge_and_unload"):  # plain transformers knows no adapters of peft
         model = model.merge_and_unload()  # type: ignore[operator]
@@ -131,7 +161,7 @@ def _save_pretrained(folder: Path, trained: TrainedModel) -> None:
     if transformer is not None and transformer is not model:
         raise InvalidConfig(
             f"{folder}: the task's model wraps a model of transformers, so from_pretrained would miss its weights; "
-            "export to a file that ends in .safetensors"
+            + _TO_FILE
         )
     write_files(carried_by(trained.task), folder)
     if transformer is None:

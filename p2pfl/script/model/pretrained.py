@@ -1,0 +1,98 @@
+"""Notes how a model of transformers or PEFT saves itself, so that `p2pfl export` can write such a folder.
+
+Each member takes this from its own script. So no tokenizer or path leaves a site, and nobody loads another member's
+configuration.
+"""
+
+import copy
+from collections.abc import Mapping
+from contextlib import suppress
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
+
+from p2pfl.learning.starting_point import carried_in
+from p2pfl.node.disk.script_notes import Pretrained
+from p2pfl.script.model.leaves import is_instance, is_torch_model
+
+
+def pretrained_of(model: Any, name_of_key: Mapping[str, str], tokenizer: Any) -> Pretrained | None:
+    """Return None for another model, or one whose saved tensors are not its own, as under prompt tuning.
+
+    Args:
+        model: the script's model.
+        name_of_key: for each key of its `state_dict`, the name in the job's model.
+        tokenizer: a trainer's tokenizer or processor, if it has one.
+    """
+    if not is_torch_model(model):
+        return None
+    from p2pfl.learning.loading.weights import unwrapped  # noqa: PLC0415 - imports torch
+
+    model = unwrapped(model)
+    is_peft = is_instance(model, "peft.peft_model", "PeftModel")
+    if not (is_peft or _is_plain_transformer(model)):
+        return None
+    # These libraries refuse much that can still be trained, such as a contradictory configuration of generation.
+    with suppress(Exception), TemporaryDirectory(prefix="p2pfl-") as folder:
+        keys = (_save_adapter if is_peft else _save_transformer)(model, list(name_of_key), folder)
+        if hasattr(tokenizer, "save_pretrained"):
+            tokenizer.save_pretrained(folder)
+        names = {saved: name_of_key[key] for saved, key in keys.items()}
+        files = carried_in(Path(folder))
+        return Pretrained(files, "adapter_model.safetensors" if is_peft else "model.safetensors", names)
+    return None
+
+
+def _is_plain_transformer(model: Any) -> bool:
+    """Return whether `from_pretrained` would load its `state_dict`. It would skip injected adapters in silence."""
+    return (
+        is_instance(model, "transformers.modeling_utils", "PreTrainedModel")
+        and getattr(model, "hf_quantizer", None) is None
+        and not any(is_instance(each, "peft.tuners.tuners_utils", "BaseTunerLayer") for each in model.modules())
+    )
+
+
+def _save_transformer(model: Any, keys: list[str], folder: str) -> dict[str, str]:
+    """Write the configuration, and return the key of each tensor to save, by its saved name."""
+    config = copy.deepcopy(model.config)
+    config.architectures = [type(model).__name__.removeprefix("FSDP")]
+    config.dtype = str(model.dtype).removeprefix("torch.")
+    config.save_pretrained(folder)
+    if model.can_generate():
+        model.generation_config.save_pretrained(folder)
+    parameters = dict(model.named_parameters(remove_duplicate=False))
+    tied = getattr(model, "all_tied_weights_keys", None) or {}
+    copies = {key for key, source in tied.items() if key in parameters and parameters[key] is parameters.get(source)}
+    return {key: key for key in keys if key not in copies}
+
+
+def _save_adapter(model: Any, keys: list[str], folder: str) -> dict[str, str]:
+    """Do as `_save_transformer` for PEFT. Raises for several adapters, and if PEFT computes what it saves."""
+    import torch  # noqa: PLC0415 - other frameworks need no torch
+    from peft import get_peft_model_state_dict  # noqa: PLC0415 - optional
+
+    ((adapter, config),) = model.peft_config.items()
+    config = copy.deepcopy(config)
+    config.inference_mode = True
+    base = type(model.get_base_model())
+    auto = {"base_model_class": base.__name__, "parent_library": base.__module__}
+    config.save_pretrained(folder, auto_mapping_dict=None if config.task_type else auto)
+    stand_ins = {key: torch.empty(0) for key in keys}  # The real tensors may be sharded.
+    key_of = {id(each): key for key, each in stand_ins.items()}
+    saved = get_peft_model_state_dict(
+        model, stand_ins, adapter, save_embedding_layers=_is_resized(model, config.base_model_name_or_path)
+    )
+    chosen = {name: key_of[id(each)] for name, each in saved.items()}
+    # PEFT does not save what a script trains beside the adapters, but it loads that.
+    trained = {key for key, each in model.named_parameters() if each.requires_grad}
+    others = (key for key in keys if key in trained or key.endswith(("running_mean", "running_var")))
+    taken = set(chosen.values())
+    return chosen | {key: key for key in others if key not in taken and ".original_module." not in key}
+
+
+def _is_resized(model: Any, base: str | None) -> bool:
+    """Return whether the vocabulary differs from the base's. PEFT's own check would ask the hub."""
+    with suppress(OSError, AttributeError, ValueError):
+        config = model.config
+        return bool(base and config.vocab_size != type(config).from_pretrained(base, local_files_only=True).vocab_size)
+    return False
