@@ -4,6 +4,7 @@ Scripts save after their last step, when `join` is closed. So the report waits f
 `join` for that member. In doubt none is sent: a needless step costs little, and a stale file would be deployed.
 """
 
+from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 
@@ -42,6 +43,11 @@ class EndReport:
     def note_repeat(self) -> None:
         self.is_repeat = True
         self._earlier_files = _output_files()
+
+    def note_chosen(self, paths: Iterable[Path]) -> None:
+        """Note files or folders that a trainer replaces only by a better model. They may outlast the repeated step."""
+        chosen = {path.resolve() for path in paths}
+        self._earlier_files = {each for each in self._earlier_files if chosen.isdisjoint([each[0], *each[0].parents])}
 
     def send(self) -> None:
         """Report the end of a program that has had no uncaught error."""

@@ -3,9 +3,10 @@
 import math
 import os
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from p2pfl.core.text import round_text
 from p2pfl.learning.tensors.raw_tensor import RawTensor
@@ -15,6 +16,7 @@ from p2pfl.script.links.opening import FOLDER
 from p2pfl.script.links.peer_link import Link, Terms
 from p2pfl.script.links.tensor_keys import is_personal
 from p2pfl.script.mistakes.end_check import EndCheck
+from p2pfl.script.mistakes.forgotten_best import forgotten_best
 from p2pfl.script.mistakes.overwritten import SAMPLE_SIZE, differing_keys, overwrite_warning
 from p2pfl.script.mistakes.progress_watch import FALLEN_BACK, TRAINS_ALONE, ProgressWatch, Samples
 from p2pfl.script.mistakes.resonance import ResonanceWatch, without_outer_momentum
@@ -27,6 +29,9 @@ from p2pfl.script.model.leaves import is_torch_model
 from p2pfl.script.model.weights import Weights
 from p2pfl.script.role import own_output, own_role
 from p2pfl.script.warning import Mistake, some, warn
+
+if TYPE_CHECKING:
+    from p2pfl.script.mistakes.stale_copy import StaleCopyWatch
 
 NEVER_CHANGED = Mistake(
     "array-not-averaged",
@@ -102,6 +107,7 @@ class MistakeWatch:
         self.end_check: EndCheck | None = None
         self._schedules: ScheduleLengths | None = None
         self._resonance: ResonanceWatch | None = None
+        self._stale: StaleCopyWatch | None = None
         self._copies = None
         self._outside = None
         if is_first_rank and is_torch_model(weights.model):
@@ -113,16 +119,22 @@ class MistakeWatch:
             if mistake := self._copies.at_join():
                 self._warn(mistake)
 
-    def begin_loop(self, terms: Terms) -> None:
-        """Note that the script has connected, under these terms."""
+    def begin_loop(self, terms: Terms, initial: Callable[[], Mapping[str, RawTensor]]) -> None:
+        """Note that the script has connected, under these terms. `initial` returns the job's tensors by key."""
         self._terms = terms
         self._has_ended = False
         listen()  # A trial's launcher needs a baseline's files too.
         is_baseline = (role := own_role()) is not None and role.mode != "federated"
         if self.end_check is None and self._is_first_rank and not is_baseline:
             self.end_check = EndCheck(self._weights, self._averaged, checks_files=not self._has_trainer)
+            if self.end_check.has_restarted and (mistake := forgotten_best(self._weights.keep, self.end_check.written)):
+                self._warn(mistake)
         if self._own is not None:  # The script may have loaded weights since it joined.
             self._own = self._samples()
+            if self._is_first_rank and is_torch_model(self._weights.model):
+                from p2pfl.script.mistakes.stale_copy import StaleCopyWatch  # noqa: PLC0415 - imports torch
+
+                self._stale = StaleCopyWatch(self._weights, self._own, initial, terms.initial)
         self._look_at_folder()
 
     def note_request(self, request: Request, *, is_global: bool) -> None:
@@ -193,6 +205,8 @@ class MistakeWatch:
             self._warn_of_replaced_arrays(request, answer)
         is_last = request.round == self._terms.charter.training.rounds - 1
         if self._copies is not None and (mistake := self._copies.end_round(is_last=is_last)):
+            self._warn(mistake)
+        if self._stale is not None and (mistake := self._stale.end_round(is_last=is_last)):
             self._warn(mistake)
         if self._resonance is not None and (mistake := self._resonance.end_round()):
             self._warn(mistake)

@@ -122,6 +122,11 @@ def own_output() -> Path | None:
     return Path(os.environ[OUTPUT]) if ALONE in os.environ else None
 
 
+def trial_output() -> Path | None:
+    """Return the folder of a trial's copy or of `--alone`, whose checkpoints would overwrite others'; else None."""
+    return own_output() if own_role() is not None or ALONE in os.environ else None
+
+
 def own_role() -> Role | None:
     """Return this process's role; None outside a trial."""
     text = os.environ.get(TRIAL)

@@ -135,6 +135,10 @@ class Session:
         )
 
     @property
+    def link(self) -> Link:
+        return self._link
+
+    @property
     def ranks(self) -> Ranks | None:
         return self._ranks
 
@@ -184,6 +188,11 @@ class Session:
         self._statistics.note_result()
         return tensors
 
+    def initial_model(self) -> dict[str, RawTensor]:
+        """Return the job's initial tensors by the model's keys; none at other ranks than the first."""
+        tensors = self._link.initial_model()
+        return {key: tensors[name] for name, key in self._key_of_name.items() if name in tensors}
+
     def at_any_rank(self, own: bool) -> bool:
         """Return whether any rank has passed True."""
         if self._ranks is None:
@@ -215,7 +224,7 @@ class Session:
             if self.terms.base != verified:
                 self._verify_base()
             self._constants.note_loaded(self._key_of_name[name] for name in self.terms.base)
-            self.watch.begin_loop(self.terms)
+            self.watch.begin_loop(self.terms, self.initial_model)
             yield from self._answer_requests()
             self.disconnect()
             self._constants.end()
@@ -243,7 +252,7 @@ class Session:
             return
         self.end_report.note_repeat()
         self.position.begin_last_pass()
-        self.watch.begin_loop(self.terms)
+        self.watch.begin_loop(self.terms, self.initial_model)
         self.evaluation.end(link)
         yield from self._discarded_rounds(self.training.rounds - 1)
         # Not before the step: a schedule that has reached its end may refuse another one.

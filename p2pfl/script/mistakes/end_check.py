@@ -91,6 +91,7 @@ class EndCheck:
         checks_files: False under a trainer, whose periodic checkpoints are local by design.
 
     Attributes:
+        has_restarted: whether the script's log shows a file or a completed round from an earlier start.
         has_saved_result: after `run`, whether a file has the job's result; None if no file has a known model.
     """
 
@@ -116,6 +117,7 @@ class EndCheck:
         self._has_result = False
         self.has_saved_result: bool | None = None
         self._earlier_error = getattr(sys, "last_value", None)
+        self.has_restarted = False
         self._log = SavesLog()
         self._unlogged: dict[Excerpts, _Model] = {}
         if (replaced := _due.get(threading.get_ident())) is not None:  # Nothing else would undo its wrappers.
@@ -125,8 +127,14 @@ class EndCheck:
             for path, line, models in self._log.read():
                 if path is not None:
                     self._files.lines[path] = line
+                self.has_restarted |= path is not None or any(round for _, round in models.values())
                 self._models |= {excerpts: _Model(Kind(kind), round) for excerpts, (kind, round) in models.items()}
         _due[threading.get_ident()] = self
+
+    @property
+    def written(self) -> Mapping[Path, str]:
+        """The script's line for each file that it has written, also before a restart."""
+        return {} if self._files is None else self._files.lines
 
     def note_evaluated(self) -> None:
         """Note a model that `evaluate=` gets, and may save. The next round tells whether it was global."""

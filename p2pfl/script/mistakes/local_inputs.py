@@ -67,7 +67,7 @@ def local_inputs(weights: Weights, charter: Charter, pooled: Sequence[Any]) -> M
 
 def held_objects() -> Iterator[tuple[str, Any]]:
     """Yield the script's variables and then what they hold, each with the name of its variable."""
-    return _held_objects(_scopes())
+    return _held_objects(scopes())
 
 
 def _finding(weights: Weights, pooled: Sequence[Any]) -> Mistake | None:
@@ -98,7 +98,8 @@ def _held_objects(scopes: Iterable[Mapping[str, Any]]) -> Iterator[tuple[str, An
             waiting.extend((name, part, depth + 1) for part in _parts_of(value))
 
 
-def _scopes() -> Iterator[Mapping[str, Any]]:
+def scopes() -> Iterator[Mapping[str, Any]]:
+    """Yield the local and global variables of the script's functions that are under way."""
     for frame, _ in walk_stack(inspect.currentframe()):
         if not is_library(frame.f_code.co_filename):
             yield _variables_of(frame)
