@@ -85,6 +85,7 @@ class Setup:
         self._scenario = scenario
         self.task, self.data = task_and_data(scenario)
         warn_of_other_names(scenario, self.data)
+        _warn_of_gaps(scenario)
         warn_of_assumed_stop(scenario.stopping, self.task.lower_is_better)
         training = scenario.training
         algorithm = _algorithm_of(scenario)
@@ -233,6 +234,19 @@ class Setup:
         elif of_attackers:
             self.pool = poisoned_pool(self.attack, self.pool, np.concatenate(list(of_attackers.values())))
         return Shares(order, clean.starts, clean.counts)
+
+
+def _warn_of_gaps(scenario: Scenario) -> None:
+    """Warn if a column of the table of sites has gaps, and `[cost]` does not say what fills them."""
+    rows = scenario.sites.rows if scenario.sites else ()
+    for column in ("upload", "download", "latency", "step_seconds"):
+        key = "bandwidth" if column.endswith("load") else column
+        lacking = [site.name for site in rows if getattr(site, column) is None]
+        if 0 < len(lacking) < len(rows) and key not in scenario.cost.model_fields_set:
+            logger.warning(
+                "sites: %r has no %s, so it takes the default of cost.%s, which is a guess; fill the gaps in that "
+                "column, or set the key", lacking[0], column, key,
+            )  # fmt: skip
 
 
 def _algorithm_of(scenario: Scenario) -> Algorithm:

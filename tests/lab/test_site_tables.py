@@ -38,6 +38,20 @@ def test_a_german_export_with_chinese_names_and_gaps(tmp_path):
     )
 
 
+def test_what_is_left_out_is_said(tmp_path, caplog):
+    text = "id,upload,hospital,city\n1,1 Mbps,a,x\n2,1 Mbps,b,x\nSource: our own measurements,,,\n"
+    assert [site.name for site in sites_in(tmp_path, text)] == ["a", "b"]
+    unused, remark = caplog.messages
+    assert "the column 'id' is not used" in unused
+    assert "row 3 is left out as a remark" in remark
+
+
+@pytest.mark.parametrize("text", [",upload\na,1 Mbps\nb,2 Mbps\n", ",bank,upload\n0,a,1 Mbps\n1,b,2 Mbps\n"])
+def test_the_index_of_pandas_names_sites_only_if_it_is_text(tmp_path, text, caplog):
+    assert [site.name for site in sites_in(tmp_path, text)] == ["a", "b"]
+    assert not caplog.text
+
+
 def test_a_table_without_names_numbers_its_sites(tmp_path):
     assert sites_in(tmp_path, "step_seconds\n0.5\n20 ms\n0.1\n")[1] == Site("peer-1", step_seconds=0.02)
 
@@ -55,6 +69,9 @@ def test_a_table_without_names_numbers_its_sites(tmp_path):
         ("site,step_seconds\na,1e999\nb,1\n", "finite"),
         ("site,upload\na,fast\nb,5 Mbit/s\n", "'fast' is no number"),
         ("site,uplaod\na,1 Mbit/s\nb,5 Mbit/s\n", "the column 'uplaod' is unknown"),
+        ("bandwidth (Mbps),latency\n1,1 ms\n2,1 ms\n", "is unknown"),
+        ("site,latency (round trip)\na,1 ms\nb,2 ms\n", "ends in 'round trip', which is no clear unit"),
+        ("site,uplod\na,10M\nb,50M\n", "is unknown"),
         ("site,rtt\na,10\nb,50\n", "the column 'rtt' is unknown"),
         ("site,up,upload\na,1 Mbps,1 Mbps\nb,1 Mbps,1 Mbps\n", "both give upload"),
         ("site,latency\nNorth,1 ms\nb,1 ms\nnorth,2 ms\n", "'north' is in rows 1 and 3"),

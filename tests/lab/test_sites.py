@@ -14,6 +14,7 @@ from p2pfl.lab.results.labels import labels_of
 from p2pfl.lab.settings.ineffective import ineffective
 from p2pfl.lab.settings.scenario import Scenario
 from p2pfl.lab.settings.scenario_files import FOLDER, load
+from p2pfl.lab.setup import Setup
 from p2pfl.lab.simulate import simulate
 from p2pfl.lab.sweep import points
 
@@ -127,6 +128,12 @@ def test_a_cost_that_the_table_replaces_is_named(consortium):
     cost = {"latency": 1.0, "step_seconds": 1.0}
     scenario = consortium([Site("a", latency=0.0, step_seconds=2.0), Site("b", latency=0.1)], cost=cost)
     assert list(ineffective([scenario])) == ["cost.latency"]
+
+
+@pytest.mark.parametrize(("cost", "warnings"), [({}, 1), ({"step_seconds": 0.5}, 0)])
+def test_a_gap_that_only_a_default_fills_gets_a_warning(consortium, cost, warnings, caplog):
+    Setup(consortium([Site("a", step_seconds=2.0), Site("b")], ["a", "b"], cost=cost))
+    assert caplog.text.count("takes the default") == caplog.text.count("'b' has no step_seconds") == warnings
 
 
 def test_the_values_are_in_the_hash_and_a_stored_run_needs_no_table(consortium, tmp_path):

@@ -7,6 +7,7 @@
 Every column and every value is optional. A unit stands in the cell, or in the header, as in `upload (Mbit/s)`.
 """
 
+import logging
 import math
 import re
 import unicodedata
@@ -27,6 +28,8 @@ from p2pfl.tables.missing import ALL_MISSING
 from p2pfl.tables.reader import read_columns
 from p2pfl.tables.shape_faults import shape_faults
 
+logger = logging.getLogger(__name__)
+
 MAX_SITES = 10_000
 MAX_BYTES = 10_000_000
 """The largest file: a thousand bytes for each of `MAX_SITES`."""
@@ -41,6 +44,7 @@ _HEADERS = {
     "step_seconds": "step ?seconds",
 }
 """How each column may be named, as a regular expression."""
+_HINTS = ("upload", "download", "latency", "step", "bandwidth", "speed", "delay", "ping", "rtt", "time")
 _KNOWN = "site, upload, download, latency and step_seconds"
 
 
@@ -76,13 +80,18 @@ def read_sites(path: str | Path) -> tuple[Site, ...]:
     file = read_columns(path)
     try:
         _verify_rows(file)
-        headers = _headers(file)
+        headers, unused = _headers(file)
         names = _names(file, headers.pop("site", None))
         numbers = (number_and_unit(cell)[0] for header in headers.values() for cell in file.cell_texts(header))
         mark = decimal_mark_of(numbers)
         values = {key: _values(file, header, mark) for key, header in headers.items()}
     except ValueError as error:
         raise InvalidConfig(f"{path}: {error}") from error
+    for header in unused:
+        logger.warning("%s: the column %s is not used; the known ones are %s", path, quoted(header), _KNOWN)
+    for row, reason in file.left_out.items():
+        if reason == "a remark":  # A last row with only a long name looks the same.
+            logger.warning("%s: row %d is left out as a remark; if it is a site, give it a value", path, row)
     return tuple(Site(name, **{key: each[row] for key, each in values.items()}) for row, name in enumerate(names))
 
 
@@ -124,31 +133,38 @@ def _key_and_unit(header: str) -> tuple[str, str]:
     return "", ""
 
 
-def _headers(file: Columns) -> dict[str, str]:
-    """Return the header of each known column by its key. Columns of plain text, such as a city, are passed over."""
+def _headers(file: Columns) -> tuple[dict[str, str], list[str]]:
+    """Return the header of each known column by its key, and the headers of other columns of numbers.
+
+    Without a column `site`, the first column of text has the names. Others, such as a city, are passed over.
+    """
     headers: dict[str, str] = {}
-    for place, header in enumerate(file.names):
+    texts, numbers = [], []
+    for header in file.names:
         key, _ = _key_and_unit(header)
+        cells = [number_and_unit(cell) for cell in file.cell_texts(header) if cell not in ALL_MISSING]
         if key in headers:
             raise ValueError(f"the columns {quoted(headers[key])} and {quoted(header)} both give {key}; remove one")
         if key:
             headers[key] = header
-        elif header and _is_meant(header, file.cell_texts(header), is_first=place == 0):
+        elif _is_meant(header, cells):
             raise ValueError(f"the column {quoted(header)} is unknown; rename it to one of {_KNOWN}, or remove it")
+        elif any(unit or not number for number, unit in cells):
+            texts.append(header)
+        elif cells and header:  # pandas writes the rows' numbers without a header.
+            numbers.append(header)
     if not headers:
         raise ValueError(f"has none of the columns {_KNOWN}; add a header with these names")
-    if "site" not in headers and file.names[0] not in headers.values():  # such as "hospital"
-        headers["site"] = file.names[0]
-    return headers
+    return ({"site": texts[0]} if texts else {}) | headers, numbers
 
 
-def _is_meant(header: str, cells: Sequence[str], *, is_first: bool) -> bool:
-    """Return whether an unknown column may be meant to set a speed, so that passing over it would change the result."""
-    parts = [number_and_unit(cell) for cell in cells if cell not in ALL_MISSING]
-    if any(number and _is_unit(unit) for number, unit in parts):
+def _is_meant(header: str, cells: Sequence[tuple[str, str]]) -> bool:
+    """Return whether an unknown column seems meant to set a speed, given its cells' numbers and units."""
+    if any(number and _is_unit(unit) for number, unit in cells):
         return True
-    has_numbers = bool(parts) and all(number and not unit for number, unit in parts)
-    return has_numbers and (not is_first or bool(get_close_matches(header.lower(), _UNITS)))
+    words = re.findall(r"[^\W_]+(?:/s)?", header)
+    has_numbers = any(number for number, _ in cells)
+    return has_numbers and any(_is_unit(word) or get_close_matches(word.lower(), _HINTS, cutoff=0.8) for word in words)
 
 
 def _is_unit(text: str) -> bool:
@@ -174,8 +190,16 @@ def _names(file: Columns, header: str | None) -> list[str]:
 def _values(file: Columns, header: str, mark: str) -> list[float | None]:
     """Return a column in bytes a second, or in seconds."""
     key, unit = _key_and_unit(header)
-    if key == "step_seconds":
-        unit = unit or "s"
+    if unit:
+        try:
+            _UNITS[key](unit)
+        except ValueError as error:  # Such as "latency (round trip)", which is twice the latency.
+            raise ValueError(
+                f"the column {quoted(header)} ends in {quoted(unit)}, which is no clear unit; write it as in "
+                "upload (Mbit/s), or latency (ms) for one way"
+            ) from error
+    elif key == "step_seconds":
+        unit = "s"
     if is_numeric(file.cells(header)):
         mark = "."
     values: list[float | None] = []
