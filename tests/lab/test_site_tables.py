@@ -46,7 +46,9 @@ def test_what_is_left_out_is_said(tmp_path, caplog):
     assert "row 3 is left out as a remark" in remark
 
 
-@pytest.mark.parametrize("text", [",upload\na,1 Mbps\nb,2 Mbps\n", ",bank,upload\n0,a,1 Mbps\n1,b,2 Mbps\n"])
+@pytest.mark.parametrize(
+    "text", [",up,down\na,1 Mbps,1 Mbps\nb,2 Mbps,1 Mbps\n", ",bank,upload\n0,a,1 Mbps\n1,b,2 Mbps\n"]
+)
 def test_the_index_of_pandas_names_sites_only_if_it_is_text(tmp_path, text, caplog):
     assert [site.name for site in sites_in(tmp_path, text)] == ["a", "b"]
     assert not caplog.text
