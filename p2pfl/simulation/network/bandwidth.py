@@ -73,6 +73,7 @@ class PeerBandwidth(LinkBandwidth):
     def message_done(self, direction: Direction, message: Message) -> float:
         """See `LinkBandwidth`."""
         size = len(encode_header(message))
+        direction.bytes += size
         self._occupy(self._payloads_until, direction, size)
         return self._occupy(self._messages_until, direction, size)
 
@@ -118,7 +119,9 @@ class FairBandwidth(PeerBandwidth):
 
     def carry(self, direction: Direction, size: int, done: Callable[[], None]) -> None:
         """See `LinkBandwidth`."""
-        self._flows.append(_Flow(direction, done, size))
+        scaled = size * self._conditions.scale
+        direction.bytes += scaled
+        self._flows.append(_Flow(direction, done, scaled))
         self.update()
 
     def update(self) -> None:

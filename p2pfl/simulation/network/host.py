@@ -88,6 +88,8 @@ class Host:
         """Whether its next local training fails."""
         self.worker_free_at = 0.0
         """The virtual time at which its local training ends."""
+        self.core_free_at = 0.0
+        """The virtual time at which its computations end, if they take turns."""
         self.disk = Disk()
         self.writing: deque[Record] = deque()
         """The records that are being written, the oldest first."""
@@ -128,6 +130,7 @@ class Host:
         self.clock.restart(now, self.draw.uniform(0.0, 1e6))
         self.disk_free_at = now
         self.worker_free_at = now
+        self.core_free_at = now
 
     def end_incarnation(self) -> list[Record]:
         """Lose everything but the disk. Return the records that were being written, the oldest first."""
@@ -199,6 +202,7 @@ class Direction:
         queue: messages with payloads that wait for the bulk lane.
         busy: whether a message is on the bulk lane.
         carried: how many messages have left it.
+        bytes: how many have taken time on it, if peers have `Conditions.rates` and share them.
     """
 
     link: "Link"
@@ -217,6 +221,7 @@ class Direction:
     queue: deque[tuple[Message, Payload]] = field(default_factory=lambda: deque(maxlen=MAX_BULK))
     busy: bool = False
     carried: int = 0
+    bytes: float = 0.0
 
     @property
     def receiver_side(self) -> int:

@@ -56,6 +56,21 @@ class PeerSpec:
 
 
 @dataclass(frozen=True, slots=True)
+class WeightCosts:
+    """The seconds that a peer needs for each float32 value of its vector. `benchmarks/trial_replay.py` checks them.
+
+    Attributes:
+        mask: for each computation that reads the value: masking, summing, hashing, checking. They take turns on a core.
+        checkpoint: to write it to the disk.
+        update: once in a round, to pass it to the training and back, with an outer step and the checks of an update.
+    """
+
+    mask: float = 1.5e-9
+    checkpoint: float = 8e-9
+    update: float = 15e-9
+
+
+@dataclass(frozen=True, slots=True)
 class Conditions:
     """What network, disks and processors are like without faults. All defaults are guesses.
 
@@ -72,6 +87,8 @@ class Conditions:
         rates: by place, the bytes a second that a peer sends and receives over all its links, in place of `bandwidth`.
         edges: the pairs of places that can dial each other; None for all. Other pairs connect through forwarders.
         latencies: by place, the seconds that a peer adds to each of its links, in place of `latency`.
+        weight_costs: what a vector's values cost, in place of `compute`; None for nothing beyond that.
+        scale: how many values each value of a vector stands for, in transfers under `rates`, and in `weight_costs`.
     """
 
     latency: float = 0.03
@@ -89,3 +106,5 @@ class Conditions:
     def latency_of(self, first: int, second: int) -> float:
         """Return the median of the seconds that a message takes between two places."""
         return max(self.latencies[first] + self.latencies[second], MIN_LATENCY) if self.latencies else self.latency
+    weight_costs: WeightCosts | None = None
+    scale: float = 1.0

@@ -57,6 +57,8 @@ class Work:
         except P2pflError as error:
             answer = WorkFailed(error)
             peer.fails = False
+        if costs := self._conditions.weight_costs:
+            begins += self._values(effect.vector.nbytes) * costs.update
         peer.worker_free_at = begins + steps * peer.spec.step_seconds * peer.slowness
         self._events.add(peer.worker_free_at, self._machines.deliver, peer, peer.incarnation, answer)
 
@@ -67,17 +69,28 @@ class Work:
             answer = Computed(effect.key, effect.work())
         except P2pflError as error:
             answer = WorkFailed(error)
-        seconds = effect.size / self._conditions.compute * peer.slowness
         begins = max(self._events.now, peer.stalled_until)
+        if costs := self._conditions.weight_costs:
+            begins = max(begins, peer.core_free_at)
+            seconds = self._values(effect.size) * costs.mask * peer.slowness
+            peer.core_free_at = begins + seconds
+        else:
+            seconds = effect.size / self._conditions.compute * peer.slowness
         self._events.add(begins + seconds, self._machines.deliver, peer, peer.incarnation, answer)
 
     def persist(self, peer: Host, effect: Persist) -> None:
         """Begin to write a record. It is on the disk after the earlier writes and a random time for the fsync."""
         begins = max(self._events.now, peer.disk_free_at, peer.stalled_until)
         seconds = peer.draw.lognormvariate(math.log(self._conditions.fsync), self._conditions.spread)
+        if (costs := self._conditions.weight_costs) and isinstance(effect.record, Checkpoint):
+            seconds += self._values(effect.record.base.nbytes) * costs.checkpoint
         peer.disk_free_at = begins + seconds
         peer.writing.append(effect.record)
         self._events.add(peer.disk_free_at, self._end_write, peer, peer.incarnation, effect)
+
+    def _values(self, size: int) -> float:
+        """Return how many values of float32 so many bytes stand for."""
+        return size / 4 * self._conditions.scale
 
     def _end_write(self, peer: Host, incarnation: int, effect: Persist) -> None:
         if peer.incarnation == incarnation:

@@ -1,0 +1,56 @@
+"""A comparison of trials as lines of text."""
+
+from p2pfl.core.text import printable, size_text
+from p2pfl.lab.trials.comparison import Estimate, Target, TrialComparison
+
+
+def comparison_lines(comparison: TrialComparison) -> list[str]:
+    """Return a title, a table with a row for each trial, notes and warnings."""
+    estimates = comparison.estimates
+    columns = {
+        "trial": [printable(each.trial) for each in estimates],
+        "rounds": [str(each.rounds) if each.has_reached else f"not in {each.rounds}" for each in estimates],
+        "time": [_at_least(each) + _time_text(each.seconds) for each in estimates],
+        "in 16 bits": list(map(_in_16_bits, estimates)),
+        "traffic": [_at_least(each) + size_text(each.bytes) for each in estimates],
+        "training": [f"{100 * each.training_share:.0f} %" for each in estimates],
+        "pace set by": list(map(_pace_text, estimates)),
+    }
+    notes = [*comparison.notes, "Traffic is what all sites send. Training is the slowest site's share of the time."]
+    if any(columns["in 16 bits"]):
+        notes.append("Where transfers take most of the time, a job gets 16 bits with --set averaging.bits=16.")
+    else:
+        del columns["in 16 bits"]
+    widths = [max(map(len, (title, *cells))) for title, cells in columns.items()]
+    rows = [list(columns), *zip(*columns.values(), strict=True)]
+    table = ["   ".join(map(str.ljust, row, widths)).rstrip() for row in rows]
+    warnings = [f"warning: {warning}" for warning in comparison.warnings]
+    return [_title(comparison.target), "", *table, "", *notes, *warnings]
+
+
+def _title(target: Target | None) -> str:
+    if target is None:
+        return "modelled time of all rounds, since the trials have no metric in common"
+    over = "over all sites" if target.is_shared else "as the sites' mean"
+    side = "at most" if target.less_is_better else "at least"
+    return f"modelled time until {printable(target.metric)}, {over}, is {side} {target.level:.4g}"
+
+
+def _at_least(estimate: Estimate) -> str:
+    return "" if estimate.has_reached else "> "
+
+
+def _in_16_bits(estimate: Estimate) -> str:
+    seconds = estimate.seconds_in_16_bits
+    return "" if seconds is None else _at_least(estimate) + _time_text(seconds)
+
+
+def _pace_text(estimate: Estimate) -> str:
+    return f"{printable(', '.join(estimate.pace_sites))} ({estimate.pace_cause})" if estimate.pace_sites else "all alike"
+
+
+def _time_text(seconds: float) -> str:
+    for unit, length, most in (("s", 1, 100), ("min", 60, 100), ("h", 3600, 48)):
+        if seconds < most * length:
+            return f"{seconds / length:.1f} {unit}"
+    return f"{seconds / 86_400:,.1f} days"
