@@ -56,6 +56,10 @@ from p2pfl.node.worker_threads import Worker, WorkerThreads, WriteRecord, comput
 
 THREAD_BYTES = 1 << 20
 """Computations over fewer bytes run in the loop, because a thread would cost more time (about 0.2 ms)."""
+UNSENT_BYTES = 32 << 20
+"""So many bytes of payloads may wait to be sent, however small each is. TCP needs several round trips to speed up, so
+short transfers fill a link only side by side. Measured with chunks of 1.3 MB, 50 Mbit/s and a round trip of 60 ms: a
+round takes 4.4 s, and 5.9 s if only one chunk may wait."""
 
 
 @dataclass(frozen=True)
@@ -290,7 +294,7 @@ class Driver:
 
     async def _compute_in_thread(self, effect: Compute) -> None:
         if effect.is_sent:  # its result would only pile up behind the payloads that wait already
-            await self._links.make_room(effect.size)
+            await self._links.make_room(max(effect.size, UNSENT_BYTES))
         await self._threads.compute(effect)
 
     # Events of the links; see `p2pfl.node.network.link.LinkEvents`
