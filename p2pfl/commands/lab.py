@@ -7,9 +7,11 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from p2pfl.commands.common import Changes, ScenarioName, say, show
+from p2pfl.commands.common import Changes, ScenarioName, refuse_options, say, show
 from p2pfl.core.errors import InvalidConfig, RoundFailed
+from p2pfl.core.imports import without_collection
 from p2pfl.core.text import counted, quoted
+from p2pfl.node.disk.trial_files import JOB_FILE
 from p2pfl.report.progress_bar import progress_bar
 
 if TYPE_CHECKING:
@@ -20,6 +22,8 @@ lab_app = typer.Typer()
 scenario_app = typer.Typer(help="List and explain the scenarios that p2pfl simulates.", no_args_is_help=True)
 
 RATES = ("training.learning_rate", "training.learning_rate_factor")
+_OF_TRIALS = ("runs", "sites", "metric", "output", "x", "mode", "target")
+"""The arguments of `compare` that apply to trials."""
 
 RunsFolder = Annotated[Path, typer.Option("--runs", help="The folder in which each run gets a folder.")]
 TensorBoard = Annotated[
@@ -164,6 +168,7 @@ def sweep(
 
 @lab_app.command(epilog="Next: p2pfl report RUN draws one run again.")
 def compare(
+    context: typer.Context,
     runs: Annotated[list[Path], typer.Argument(metavar="RUN...", help="Folders of runs, or folders that hold some.")],
     metric: Annotated[
         str | None, typer.Option(help="The column of rounds.parquet to compare, such as loss or peer_loss.")
@@ -171,7 +176,12 @@ def compare(
     output: Annotated[Path, typer.Option("--output", "-o", help="The folder for the table and the figures.")] = Path(
         "runs/comparison"
     ),
-    x: Annotated[str, typer.Option("--x", help="What curves are drawn over: round, seconds or bytes.")] = "round",
+    x: Annotated[
+        str | None,
+        typer.Option(
+            "--x", help="round, seconds or bytes: what curves are drawn over. Default: round; with --sites, seconds."
+        ),
+    ] = None,
     best: Annotated[
         str | None,
         typer.Option(metavar="KEY", help="Keep each method's best value of a setting, such as training.learning_rate."),
@@ -184,16 +194,44 @@ def compare(
         float | None,
         typer.Option(help="Rank by the rounds, seconds or bytes (--x) to this level. By default stopping.target."),
     ] = None,
+    sites: Annotated[
+        Path | None,
+        typer.Option(
+            metavar="TABLE", help="Compare trials of p2pfl run, by the time that they would take at these sites."
+        ),
+    ] = None,
 ) -> None:
-    """Compare simulated runs: their settings, their final results, and how fast they reach them."""
+    """Compare simulated runs or trials: their settings, their final results, and how fast they reach them."""
+    if sites is not None:
+        refuse_options(
+            context, [name for name in context.params if name not in _OF_TRIALS], "does not apply with --sites"
+        )
+        _compare_trials(runs, sites, metric, output, x=x or "seconds", mode=mode, target=target)
+        return
+    if trial := next((folder for folder in runs if (folder / JOB_FILE).is_file()), None):
+        raise InvalidConfig(f"{trial}: is a trial; add --sites TABLE, with each site's link and step_seconds")
     from p2pfl.lab.results.comparison import compare as compare_runs
     from p2pfl.lab.results.comparison import save_comparison
     from p2pfl.lab.results.runs import open_all
 
-    comparison = compare_runs(open_all(runs), metric, x=x, best=best, mode=mode, target=target)
+    comparison = compare_runs(open_all(runs), metric, x=x or "round", best=best, mode=mode, target=target)
     files = save_comparison(comparison, output)
     show(comparison)
     say(f"in {output}: {', '.join(file.name for file in files)}")
+
+
+def _compare_trials(
+    folders: Sequence[Path], sites: Path, metric: str | None, output: Path, *, x: str, mode: str | None,
+    target: float | None,
+) -> None:  # fmt: skip
+    with without_collection():
+        from p2pfl.lab.trials.comparison import compare_trials
+        from p2pfl.lab.trials.report import comparison_lines, save_comparison
+
+    comparison = compare_trials(folders, sites, metric, x=x, mode=mode, target=target)
+    for line in comparison_lines(comparison):
+        say(line)
+    say(f"in {output}: {save_comparison(comparison, output).name}")
 
 
 @contextmanager

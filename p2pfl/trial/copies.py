@@ -16,7 +16,7 @@ from numpy.typing import NDArray
 
 from p2pfl.core.errors import InvalidConfig, RoundFailed
 from p2pfl.core.text import round_text
-from p2pfl.core.trace import Evaluated, Event, PeerFinished
+from p2pfl.core.trace import Evaluated, Event, PeerFinished, RoundEnded
 from p2pfl.node.disk.mistakes_file import Mistake, has_room
 from p2pfl.script.comparison import Curve
 from p2pfl.script.inputs.uncovered import Uncovered
@@ -91,7 +91,6 @@ class Record:
     """The numbers of steps that `federation.batches` gave its rounds; None for a round that did not use it."""
     unchanged: set[str] = field(default_factory=set)
     """The buffers that a baseline's training has not changed so far."""
-    longest_seconds: float = 0.0
     sketches: dict[int | None, NDArray[np.float32]] = field(default_factory=dict)
     """On a graph, those of its model after each number of rounds; under None, that of a peer's last model."""
     finished: PeerFinished | None = None
@@ -122,6 +121,10 @@ class Record:
     """What `federation.batches` has said of the first round; empty if the script does not use it."""
     steps_by_round: list[int] = field(default_factory=list)
     """Of its busiest optimizer; 0 if its framework does not tell."""
+    training_seconds: list[float] = field(default_factory=list)
+    evaluation_seconds: list[float] = field(default_factory=list)
+    halved_rounds: int = 0
+    """How many of its peer's sums had 16 bits."""
     epoch_steps: int | None = None
     """The steps in an epoch of `federation.epoch`, or of a trainer that plans whole `trainer_epochs`."""
     trainer_epochs: int | None = None
@@ -140,10 +143,17 @@ class Record:
         """The mean steps in a round."""
         return sum(self.steps_by_round) / max(len(self.steps_by_round), 1)
 
+    @property
+    def longest_seconds(self) -> float:
+        """The longest training of a round."""
+        return max(self.training_seconds, default=0.0)
+
     def note_of_peer(self, event: Event) -> None:
         """Take in an event from the trace of the copy's peer."""
         if isinstance(event, Evaluated):
             self.curve[event.rounds] = event.metrics
+        elif isinstance(event, RoundEnded):
+            self.halved_rounds += event.halved
         elif isinstance(event, PeerFinished):
             self.finished = event
             self.last_metrics = self.curve.get(event.round, {})
@@ -237,9 +247,11 @@ class Copy:
                 record.rounds = event["rounds"]
                 record.steps = event["steps"] or record.steps + (event["drawn"] or 0)  # Only torch's are counted.
                 record.drawn_steps.add(event["drawn"])
-                record.longest_seconds = max(record.longest_seconds, event["seconds"])
+                record.training_seconds.append(event["seconds"])
                 if math.isfinite(event["norm"]):
                     record.largest_update = max(record.largest_update, event["norm"])
+            case "timed_evaluation":
+                record.evaluation_seconds.append(event["seconds"])
             case "round_steps":
                 record.steps_by_round.append(event["steps"])
             case "epoch" | "planned_epochs":

@@ -69,6 +69,7 @@ def write_report(folder: Path, result: Result) -> None:
         "notes": [f"{label}: {line}" for label, lines in result.notes.items() for line in lines],
         "warnings": result.warnings,
         "mistakes": [asdict(each) for each in result.mistakes],
+        "workload": None if result.workload is None else asdict(result.workload),
     }
     write_atomic(folder / RESULT_FILE, json.dumps(values, indent=1, allow_nan=False).encode())
     if result.metrics or result.gossip:

@@ -19,6 +19,7 @@ from p2pfl.script.federated_metrics import own_metrics_in
 from p2pfl.trial.copies import Record
 from p2pfl.trial.gossip import Gossip
 from p2pfl.trial.remedies import Advice
+from p2pfl.trial.workload import Workload
 
 CLIP_MARGIN = 2
 """The suggested `clip_norm` over the largest update of the trial. A guess."""
@@ -74,6 +75,7 @@ class Result(Comparison):
     advice: Sequence[Advice] = ()
     gains: Mapping[str, Gain] = field(default_factory=dict)
     own_statistics: Mapping[str, Gain] = field(default_factory=dict)
+    workload: Workload | None = None
 
     @property
     def clip_norm(self) -> float | None:

@@ -82,6 +82,7 @@ from p2pfl.trial.shared_files import Phases, SharedFiles, collision, shared_file
 from p2pfl.trial.sharing import job_terms, sharing_hints, trial_terms
 from p2pfl.trial.signals import interrupted_by_signals
 from p2pfl.trial.starter import Starter
+from p2pfl.trial.workload import workload_of
 
 if TYPE_CHECKING:
     from p2pfl.trial.local_federation import LocalFederation
@@ -551,6 +552,9 @@ class Trial:
             is_clipping_safe=is_clipping_safe(charter, records, curves["federated"]),
             clip_margin=clip_margin(charter.training.traits),
             gossip=gossip,
+            workload=workload_of(
+                read_terms(self._folder / CHARTER_FILE), dict(zip(runs, records, strict=True)), self._settings.labels
+            ),
             mistakes=list(dict.fromkeys(mistake for record in records for mistake in mistakes_of(record))),
             sites={
                 site: site_rows(self._records("local-only")[index], runs[site], charter.training)

@@ -66,7 +66,7 @@ def workload_of(terms: "Terms", records: Mapping[str, "Record"], labels: Mapping
 
 
 def _evaluation_steps(record: "Record") -> float:
-    """Copies share their cores, so their seconds mean little. But that slows steps and evaluations alike."""
+    # Copies share their cores, so their seconds mean little. But that slows steps and evaluations alike.
     if not (record.evaluation_seconds and record.training_seconds):
         return 0.0
     rounds = zip(record.training_seconds, record.steps_by_round, strict=True)

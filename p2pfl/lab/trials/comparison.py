@@ -14,7 +14,7 @@ from p2pfl.core.text import printable
 from p2pfl.gossip.halving import obstacle_to_halving
 from p2pfl.gossip.transfers import MIN_RATE
 from p2pfl.lab.settings.sites import Site, read_sites
-from p2pfl.lab.settings.tables.disturbances import Cost
+from p2pfl.lab.settings.tables.measuring import Cost
 from p2pfl.lab.trials.replay import GOODPUT, Replayed, replay
 from p2pfl.lab.trials.stored import Curves, StoredTrial, open_trials
 
@@ -154,7 +154,11 @@ def _completed(sites: Sequence[Site], table: Path, notes: list[str]) -> list[Sit
         )
     usual = Cost()
     bandwidth = (usual.bandwidth, f"{usual.bandwidth * 8e-6:g} Mbit/s")
-    defaults = {"upload": bandwidth, "download": bandwidth, "latency": (usual.latency / 2, f"{usual.latency * 500:g} ms")}
+    defaults = {
+        "upload": bandwidth,
+        "download": bandwidth,
+        "latency": (usual.latency / 2, f"{usual.latency * 500:g} ms"),
+    }
     completed = list(sites)
     for key, (value, text) in defaults.items():
         if places := [place for place, site in enumerate(sites) if getattr(site, key) is None]:
@@ -175,9 +179,12 @@ def _estimate(
         "download": replayed.received / np.array([site.download for site in sites]) / GOODPUT,
         "latency": rounds * MESSAGES_IN_TURN * np.array([site.latency for site in sites]),
     }
-    transfers = np.maximum(own["upload"], own["download"])
+    in_turn = trial.charter.averaging.is_graph and trial.charter.averaging.masks == "on"  # A star's sum comes back.
+    transfers = own["upload"] + own["download"] if in_turn else np.maximum(own["upload"], own["download"])
     totals = own["steps"] + transfers + own["latency"]
-    slowest = [int(place) for place in np.argsort(-totals, kind="stable") if totals[place] >= (1 - ALIKE) * totals.max()]
+    slowest = [
+        int(place) for place in np.argsort(-totals, kind="stable") if totals[place] >= (1 - ALIKE) * totals.max()
+    ]
     if 2 * len(slowest) > len(sites):
         slowest = []
     cause = max(own, key=lambda part: own[part][slowest[0]] - own[part].min()) if slowest else ""

@@ -36,8 +36,9 @@ FEWEST_ROUNDS = 3
 FEWEST_DRAWN_ROUNDS = 12
 """With stars or several groups, a few rounds can be alike by chance."""
 MOST_ROUNDS = 40
-GOODPUT = 1448 / 1514
-"""The share of an Ethernet frame that is left beside its headers and those of IPv4 and TCP with timestamps."""
+GOODPUT = 0.8
+"""The share of a link's rate that transfers get. Headers take 4 %, and each TCP connection needs time to speed up.
+Fitted to the cases of `benchmarks/trial_replay.py --parts large`."""
 ROUND_SECONDS = 0.01
 """What a round costs a peer at any size: signatures, and messages to and from its script."""
 _CONDITIONS = Conditions(
@@ -88,7 +89,9 @@ def replay(trial: StoredTrial, sites: Sequence[Site], rounds: int) -> Replayed:
         return _replay_alike(trial, charter, sites, range(rounds))
     # A graph's job ends in one group.
     averaging = charter.averaging.model_copy(update={"topology": "groups", "group_size": len(sites), "halved": None})
-    joined = _replay_alike(trial, charter.model_copy(update={"averaging": averaging}), sites, range(first_of_all, rounds))
+    joined = _replay_alike(
+        trial, charter.model_copy(update={"averaging": averaging}), sites, range(first_of_all, rounds)
+    )
     return _replay_alike(trial, charter, sites, range(first_of_all)) + joined if first_of_all else joined
 
 

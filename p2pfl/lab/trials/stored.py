@@ -105,7 +105,9 @@ def _open(folder: Path) -> StoredTrial:
         stored = values["workload"]
         members = {name: MemberWork(**stored["members"][name]) for name in charter.names()}
         workload = Workload(int(stored["values"]), int(stored["halved_values"]), members)
-        return StoredTrial(folder, charter, workload, _curves(values["metrics"]["federated"]), _curves(values["shared"]))
+        return StoredTrial(
+            folder, charter, workload, _curves(values["metrics"]["federated"]), _curves(values["shared"])
+        )
     except (ValueError, KeyError, TypeError, AttributeError) as error:
         raise InvalidConfig(f"{path}: is damaged, or belongs to another charter; run the trial again") from error
 

@@ -106,5 +106,6 @@ class Conditions:
     def latency_of(self, first: int, second: int) -> float:
         """Return the median of the seconds that a message takes between two places."""
         return max(self.latencies[first] + self.latencies[second], MIN_LATENCY) if self.latencies else self.latency
+
     weight_costs: WeightCosts | None = None
     scale: float = 1.0

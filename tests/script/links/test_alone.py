@@ -5,9 +5,11 @@ import os
 import warnings
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
+import torch
 
 from p2pfl import Consortium, join, save_model, secure_sum
 from p2pfl.core.errors import InvalidConfig, RoundFailed
@@ -84,6 +86,27 @@ def test_the_baseline_ends_with_its_best_model_and_leaves_the_job_alone(alone, m
     assert (loss["values"], loss["last"]) == ([2.5, 1.5, 0.5, 0.5, 1.5], 0.5)
     assert " all " not in capsys.readouterr().err, "its own metrics are not shown as those of all members"
     assert {path: path.read_bytes() for path in member.rglob("*") if path.is_file()} == before
+
+
+def test_a_step_s_seconds_lack_evaluations_and_the_first_round(alone, monkeypatch, capsys):
+    clock = SimpleNamespace(now=0.0, monotonic=lambda: clock.now)
+    monkeypatch.setattr("p2pfl.script.links.alone.link.time", clock)
+    alone("--rounds", "2")
+    secure_sum({"count": 7})
+    model = torch.nn.ParameterDict({"w": torch.zeros(1)})
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+
+    def evaluate(_):
+        clock.now += 50
+        return {"loss": 1.0, "examples": 3}
+
+    with join(None, model, evaluate=evaluate, examples=7) as federation:
+        for seconds, _ in zip((9, 0.25), federation, strict=True):
+            for _ in range(3):
+                model["w"].grad = torch.ones(1)
+                optimizer.step()
+                clock.now += seconds
+    assert "step_seconds is 0.25 here" in capsys.readouterr().out
 
 
 def test_a_check_makes_one_of_the_job_s_rounds(alone, p2pfl, member):

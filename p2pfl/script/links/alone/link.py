@@ -3,7 +3,8 @@
 import sys
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
+from importlib import import_module
 from pathlib import Path
 
 from p2pfl.core.errors import InvalidConfig, RoundFailed
@@ -19,13 +20,18 @@ from p2pfl.script.links.alone.report import Measured, report
 from p2pfl.script.links.local_link import LocalLink
 from p2pfl.script.links.peer_link import Link, Load
 from p2pfl.script.links.tensor_keys import is_personal
+from p2pfl.script.optimizers.round_steps import RoundSteps
 
 
 @contextmanager
 def open_alone_link(folder: Path) -> Iterator[Link]:
     """Yield the link for the plan in a folder, and print the report if the script has completed its rounds."""
     link = AloneLink(folder)
-    yield link
+    with ExitStack() as cleanup:
+        if "torch" in sys.modules:
+            hooks = import_module("torch.optim.optimizer")
+            cleanup.enter_context(hooks.register_optimizer_step_post_hook(link.steps.count))
+        yield link
     link.show_report()
 
 
@@ -38,6 +44,7 @@ class AloneLink(LocalLink):
         self._charter = self._plan.terms.charter
         super().__init__(self._plan.terms, self._plan.rounds)
         self._measured = Measured()
+        self.steps = RoundSteps()
         self._asked_at = time.monotonic()
 
     def secure_sum(self, values: Values) -> Values:
@@ -52,11 +59,13 @@ class AloneLink(LocalLink):
                 self._check_hello(answer)
             case TrainAnswer():
                 self._measured.seconds[self._rounds_done + 1] = seconds
+                self._measured.step_seconds.append(seconds / (self.steps.of(answer) or 1))
                 self._check_update(answer)
             case Evaluated():
                 self._measured.note_evaluation(self._rounds_done, answer, seconds)
                 self._check_evaluation(answer)
         request = super().exchange(answer, load)
+        self.steps.clear()
         self._asked_at = time.monotonic()
         return request
 

@@ -3,6 +3,7 @@
 import json
 import math
 import os
+import statistics
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -25,6 +26,7 @@ class Measured:
 
     curve: Curve = field(default_factory=dict)
     seconds: dict[int, float] = field(default_factory=dict)
+    step_seconds: list[float] = field(default_factory=list)
     best_round: int | None = None
     warnings: set[str] = field(default_factory=set)
 
@@ -61,6 +63,8 @@ def report(folder: Path, plan: Plan, measured: Measured) -> list[str]:
     parts = {plan.member: own} if shared is None else {plan.member: own, ALL_SITES: shared}
     warnings = [*sorted(measured.warnings), *_time_warnings(plan, measured)]
     warnings += monitor_doubts(measured.curve, training.monitor)
+    timed = measured.step_seconds[1:] or measured.step_seconds  # The first round also warms up.
+    step_seconds = statistics.median(timed) if timed else None
     values = {
         "format": 1,
         "metrics": own.to_json(),
@@ -68,6 +72,7 @@ def report(folder: Path, plan: Plan, measured: Measured) -> list[str]:
         "shared": None if shared is None else shared.to_json()["federated"],
         "means": [] if shared is None else shared.means,
         "round_seconds": max(measured.seconds.values()),
+        "step_seconds": step_seconds,
         "warnings": warnings,
     }
     write_atomic(folder / RESULT_FILE, json.dumps(values, indent=1, allow_nan=False).encode())
@@ -79,6 +84,7 @@ def report(folder: Path, plan: Plan, measured: Measured) -> list[str]:
         *notes,
         _fit_line(plan),
         f"a round took up to {max(measured.seconds.values()):.1f} s, and the others wait {_awaited(plan):g} s",
+        *([] if step_seconds is None else [f"step_seconds is {step_seconds:.3g} here, for p2pfl compare --sites"]),
         f"nothing was sent; the figures and federation.output are in {os.path.relpath(folder)}",
     ]
 

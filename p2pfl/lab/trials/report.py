@@ -1,7 +1,25 @@
-"""A comparison of trials as lines of text."""
+"""A comparison of trials as lines of text, and as JSON."""
 
+import json
+from dataclasses import asdict
+from pathlib import Path
+
+from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.text import printable, size_text
 from p2pfl.lab.trials.comparison import Estimate, Target, TrialComparison
+from p2pfl.node.disk.store import write_atomic
+
+FILE = "trials.json"
+
+
+def save_comparison(comparison: TrialComparison, folder: Path) -> Path:
+    """Write the figures into a folder, and return the file."""
+    try:
+        folder.mkdir(parents=True, exist_ok=True)
+    except OSError as error:
+        raise InvalidConfig(f"{folder}: cannot be made: {error.strerror}; choose another --output") from error
+    write_atomic(folder / FILE, json.dumps({"format": 1, **asdict(comparison)}, indent=1).encode())
+    return folder / FILE
 
 
 def comparison_lines(comparison: TrialComparison) -> list[str]:
@@ -46,7 +64,9 @@ def _in_16_bits(estimate: Estimate) -> str:
 
 
 def _pace_text(estimate: Estimate) -> str:
-    return f"{printable(', '.join(estimate.pace_sites))} ({estimate.pace_cause})" if estimate.pace_sites else "all alike"
+    return (
+        f"{printable(', '.join(estimate.pace_sites))} ({estimate.pace_cause})" if estimate.pace_sites else "all alike"
+    )
 
 
 def _time_text(seconds: float) -> str:

@@ -1,0 +1,194 @@
+"""`p2pfl compare TRIAL --sites TABLE`. `benchmarks/trial_replay.py` compares its times with real peers."""
+
+import json
+from dataclasses import asdict, replace
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+from p2pfl import save_model
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.settings import merged
+from p2pfl.lab.settings.sites import read_sites
+from p2pfl.lab.trials import replay as replaying
+from p2pfl.lab.trials.comparison import compare_trials
+from p2pfl.lab.trials.replay import GOODPUT, replay
+from p2pfl.lab.trials.stored import open_trials
+from p2pfl.node.charter.word_size import with_exact_words
+from p2pfl.script.links.peer_link import read_terms
+from p2pfl.trial.copies import Record
+from p2pfl.trial.peers import create_peers
+from p2pfl.trial.workload import MemberWork, Workload, workload_of
+
+USUAL = "80 Mbit/s,80 Mbit/s,10 ms,0.02"
+RING = {"averaging": {"topology": "ring"}}
+LARGE = 10_000_000
+
+
+@pytest.fixture(autouse=True)
+def _in_a_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def trial(name="trial", *, values=1000, steps=10, rounds=100, top=1.0, terms=None, sites=(), peers=3, evaluation=0.0):
+    """Write a trial whose accuracy rises evenly from 0 to `top`, and whose loss falls from 1."""
+    folder = Path(name)
+    folder.mkdir()
+    save_model({"w": np.zeros((64, 64), np.float32), "b": np.zeros(4, np.float32)}, folder / "start.safetensors")
+    homes = create_peers(folder, peers, merged({"training": {"rounds": rounds}}, terms or {}), 0, sites=sites).homes
+    names = [home.config.name for home in homes]
+    each_round = steps if isinstance(steps, list) else [steps] * rounds
+    workload = Workload(values, values, {name: MemberWork(name, each_round, evaluation) for name in names})
+    accuracy = [top * each / rounds for each in range(rounds + 1)]
+    curves = {"loss": [1 - each for each in accuracy], "accuracy": accuracy}
+    federated = {metric: {"rounds": list(range(rounds + 1)), "values": each} for metric, each in curves.items()}
+    result = {"metrics": {"federated": federated}, "shared": None, "workload": asdict(workload)}
+    (folder / "comparison.json").write_text(json.dumps(result))
+    (folder / "job.toml").touch()
+    return folder
+
+
+def table(count=3, **rows):
+    rows = dict.fromkeys("abcdef"[:count], USUAL) | rows
+    path = Path("sites.csv")
+    path.write_text("site,upload,download,latency,step_seconds\n" + "".join(f"{n},{r}\n" for n, r in rows.items()))
+    return path
+
+
+def estimate(folder, sites, **options):
+    (only,) = compare_trials([folder], sites, **options).estimates
+    return only
+
+
+def test_the_command_ranks_by_time_and_puts_a_trial_that_misses_the_target_last(p2pfl):
+    trials = [trial("never", top=0.5, steps=1), trial("long", steps=50), trial("short", top=0.95, steps=5)]
+    printed = p2pfl("compare", *trials, "--sites", table(), "--target", "0.9")
+    rows = [line.split() for line in printed.out.splitlines()[3:6]]
+    assert [row[:2] for row in rows] == [["short", "95"], ["long", "90"], ["never", "not"]]
+    assert "accuracy, as the sites' mean, is at least 0.9" in printed.out
+    stored = json.loads(Path("runs/comparison/trials.json").read_text())["estimates"]
+    assert stored[1]["seconds"] - stored[0]["seconds"] == pytest.approx(90 * 1.0 - 95 * 0.1, rel=0.03)
+
+
+def test_the_default_target_is_one_that_all_reach_also_for_a_loss():
+    comparison = compare_trials([trial("good"), trial("poor", top=0.5)], table(), "loss")
+    assert comparison.target.level == 0.5
+    assert [(each.trial, each.rounds) for each in comparison.estimates] == [("good", 50), ("poor", 100)]
+
+
+def test_only_the_steps_and_evaluations_before_the_target_count():
+    folder = trial(steps=[100] * 50 + [900] * 50, evaluation=20.0)
+    figures = estimate(folder, table(b="80 Mbit/s,80 Mbit/s,10 ms,0.1"), target=0.5)
+    assert figures.seconds * figures.training_share == pytest.approx(50 * 120 * 0.1)
+    assert 0.95 < figures.training_share < 1
+    assert (figures.pace_sites, figures.pace_cause, figures.seconds_in_16_bits) == (["b"], "steps", None)
+
+
+@pytest.mark.parametrize(
+    ("values", "row", "sites", "cause"),
+    [
+        (LARGE, "8 Mbit/s,80 Mbit/s,10 ms,0.02", ["c"], "upload"),
+        (LARGE, "80 Mbit/s,8 Mbit/s,10 ms,0.02", ["c"], "download"),
+        (1000, "80 Mbit/s,80 Mbit/s,150 ms,0.025", ["c"], "latency"),
+        (1000, "8 Mbit/s,8 Mbit/s,10 ms,0.02", [], ""),
+    ],
+)
+def test_the_site_that_sets_the_pace_is_named_with_the_cause(values, row, sites, cause):
+    figures = estimate(trial(values=values), table(c=row))
+    assert (figures.pace_sites, figures.pace_cause) == (sites, cause)
+
+
+def test_a_large_model_takes_as_long_as_the_thinnest_link_needs_and_half_that_in_16_bits():
+    figures = estimate(trial(values=LARGE), table(c="2 Mbit/s,80 Mbit/s,10 ms,0.02"))
+    sent = 100 * (2 - 1 / 3) * 4 * LARGE
+    assert figures.bytes == pytest.approx(3 * sent, rel=0.01)
+    assert figures.seconds == pytest.approx(sent / 250e3 / GOODPUT, rel=0.05)
+    assert figures.seconds_in_16_bits == pytest.approx(figures.seconds / 2, rel=0.03)
+
+
+def test_16_bits_are_not_promised_on_a_graph():
+    comparison = compare_trials([trial(values=LARGE, terms=RING, rounds=5)], table())
+    assert comparison.estimates[0].seconds_in_16_bits is None
+    assert "Transfers take most of the time of trial, but 16 bits do not work on a graph." in comparison.notes
+
+
+@pytest.mark.parametrize("terms", [{}, RING, {"averaging": {"topology": "ring", "masks": "off"}}])
+def test_short_stand_ins_take_as_long_as_whole_vectors(terms, monkeypatch):
+    (stored,) = open_trials([trial(values=200_000, terms=terms, rounds=4, peers=4)])
+    sites = read_sites(table(4, c="2 Mbit/s,20 Mbit/s,40 ms,0.05"))
+    short = replay(stored, sites, 4)
+    monkeypatch.setattr(replaying, "STAND_IN_VALUES", 200_000)
+    whole = replay(stored, sites, 4)
+    assert short.seconds == pytest.approx(whole.seconds, rel=0.03)
+    assert short.sent == pytest.approx(whole.sent, rel=0.03)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("terms", [{}, RING, {"averaging": {"group_size": 3}}])
+def test_a_few_rounds_tell_the_time_of_all(terms, monkeypatch):
+    (stored,) = open_trials([trial(values=LARGE, terms=terms, rounds=150, peers=6)])
+    sites = read_sites(table(6, c="20 Mbit/s,40 Mbit/s,40 ms,0.05"))
+    few = replay(stored, sites, 150)
+    for name in ("FEWEST_ROUNDS", "FEWEST_DRAWN_ROUNDS", "MOST_ROUNDS"):
+        monkeypatch.setattr(replaying, name, 150)
+    assert few.seconds == pytest.approx(replay(stored, sites, 150).seconds, rel=0.2)
+
+
+def test_shared_metrics_take_their_own_messages():
+    (stored,) = open_trials([trial()])
+    shared = {"shared": {"metrics": {"loss": {"kind": "mean"}}}}
+    (sharing,) = open_trials([trial("sharing", terms=shared)])
+    sites = read_sites(table())
+    assert replay(sharing, sites, 100).seconds > replay(stored, sites, 100).seconds + 100 * 3 * 0.02
+
+
+def test_members_sit_at_the_sites_of_their_names_or_else_in_the_order_of_these():
+    sites = read_sites(table(0, west=USUAL, east=USUAL, north=USUAL, unused=USUAL))
+    named, unnamed = open_trials([trial("named", sites=["north", "west", "east"]), trial("unnamed")])
+    assert [site.name for site in named.seated(sites, Path())] == ["east", "north", "west"]
+    assert [site.name for site in unnamed.seated(sites[:3], Path())] == ["east", "north", "west"]
+    with pytest.raises(InvalidConfig, match="has no row for west of named"):
+        named.seated(sites[1:], Path())
+    with pytest.raises(InvalidConfig, match="has 3 peers, and .* has 4 sites; run the trial with --peers 4"):
+        unnamed.seated(sites, Path())
+
+
+@pytest.mark.parametrize(
+    ("options", "row", "warning"),
+    [
+        ({}, USUAL, ""),
+        ({"values": LARGE}, "80 Mbit/s,80 Mbit/s,10 ms,1000", "rounds would go on without c"),
+        ({"values": LARGE}, "100 kbit/s,80 Mbit/s,10 ms,0.02", "c has less than 0.52 Mbit/s"),
+        ({"steps": 0}, USUAL, "step_seconds counts for a whole round"),
+    ],
+)
+def test_a_job_that_would_differ_from_its_trial_is_warned_of(options, row, warning):
+    warnings = compare_trials([trial(**options)], table(c=row)).warnings
+    assert len(warnings) == bool(warning)
+    assert warning in "".join(warnings)
+
+
+def test_what_cannot_be_replayed_is_refused_with_a_step(p2pfl):
+    folder = trial()
+    assert "add --sites TABLE" in p2pfl.fault("compare", folder)
+    assert "no step_seconds for c; add the figure" in p2pfl.fault("compare", folder, "--sites", table(c=",,,"))
+    assert "give one of loss, accuracy" in p2pfl.fault("compare", folder, "--sites", table(), "--metric", "auc")
+    assert "--best: does not apply" in p2pfl.fault("compare", folder, "--sites", table(), "--best", "peers")
+    assert "has no finished trial" in p2pfl.fault("compare", folder / "peers", "--sites", table())
+    result = folder / "comparison.json"
+    result.write_text('{"format": 1, "metrics": {}}')
+    assert "up to p2pfl 0.9.0 lack their steps" in p2pfl.fault("compare", folder, "--sites", table())
+    result.write_text("{")
+    assert "is damaged" in p2pfl.fault("compare", folder, "--sites", table())
+
+
+def test_a_workload_has_what_is_averaged_and_the_share_of_rounds_that_were_halved():
+    terms = read_terms(trial(terms={"averaging": with_exact_words({"bits": 16})}) / "charter.toml")
+    record = Record(
+        rounds=5, halved_rounds=2, steps_by_round=[4] * 5, training_seconds=[9, 2, 2, 2, 2], evaluation_seconds=[3]
+    )
+    workload = workload_of(terms, {"peer-0": record}, {"peer-0": "north"})
+    assert (workload.values, workload.halved_values) == (4100, 2048)
+    assert workload.members == {"peer-0": MemberWork("north", [4] * 5, pytest.approx(6 / 5))}
+    assert workload_of(replace(terms, constants=["w"]), {"peer-0": record}, {"peer-0": "north"}).values == 4
