@@ -150,7 +150,7 @@ def test_members_sit_at_the_sites_of_their_names_or_else_in_the_order_of_these()
     assert [site.name for site in unnamed.seated(sites[:3], Path())] == ["east", "north", "west"]
     with pytest.raises(InvalidConfig, match="has no row for west of named"):
         named.seated(sites[1:], Path())
-    with pytest.raises(InvalidConfig, match="has 3 peers, and .* has 4 sites; run the trial with --peers 4"):
+    with pytest.raises(InvalidConfig, match=r"has 3 peers, and .* has 4 sites; run the trial with --peers 4"):
         unnamed.seated(sites, Path())
 
 
