@@ -10,7 +10,6 @@ from typing import Any
 
 from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.core.text import counted
 from p2pfl.node.consortium.dataset_choice import last_approval, lineage
 from p2pfl.node.consortium.job_objects import open_job
 from p2pfl.node.consortium.ledger_file import LedgerFile
@@ -42,8 +41,8 @@ def length_warnings(file: LedgerFile, job: OwnJob[Any]) -> Iterator[str]:
     length = length_in(job.folder) or earlier_length(file, job, job.continues)
     rounds = job.charter.training.rounds
     if length is not None and length.steps is not None and not length.fits(rounds):
-        propose = "propose it" if job.member == job.proposer else f"ask {job.proposer} to propose it"
+        ask = "" if job.member == job.proposer else f"ask {job.proposer} to "
         yield (
-            f"your script last planned {counted(length.steps, 'step')}, and will refuse a job of "
-            f"{counted(rounds, 'round')}; change its length, or {propose} with --rounds {length.rounds_near(rounds)}"
+            f"your script will refuse --rounds {rounds}, since its number of steps was {length.steps} last time; "
+            f"change its length, or {ask}propose the job with --rounds {length.rounds_near(rounds)}"
         )
