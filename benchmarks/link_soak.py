@@ -5,7 +5,13 @@
 3. Without faults, nobody sends over 1.1 times the design's traffic.
 
 Every member must also end `done`, unless an absence of over a minute was in the way, or one has spoiled a join
-that may not be repeated. A forwarder that throttles or tampers counts as an absence only if no path avoids it.
+that may not be repeated. The simulation has no ledger, from which an absent member would learn that the others have
+ended. A forwarder that throttles or tampers counts as an absence only if no path avoids it.
+
+Members have unequal datasets. Jobs that take much CPU time are rarer, so the largest models seldom meet the thinnest
+links. Between two resets there is always time for a whole model. Over half of the jobs have forwarders: groups on a
+sparse network, and graphs that end in one group. In most of those, one forwarder dies, throttles, refuses, holds up or
+corrupts what it carries; for good only if a path avoids it.
 """
 
 import argparse
