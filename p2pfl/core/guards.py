@@ -1,4 +1,27 @@
-"""What each level of `averaging.protection` turns on. Nothing else compares the levels."""
+"""What each level of `averaging.protection` turns on. Nothing else compares the levels.
+
+What a charter below level 4 lacks, and what one liar can then do. Each item also holds for the levels below it:
+
+* Level 3: Members only check that an honest leader could have proposed an enrollment: it leaves out no advert that has
+  been here for a stage, and has T of those that keep step, or comes after `deadlines.round`. As first leader, a liar
+  can leave out a quarter of the group.
+* Level 3: Uploads are not forwarded, so a lot decides between two members that lack each other's. A liar can keep a
+  member out of half of the sums. A broken link costs as much.
+* Level 3: Sums of stars are `unbound`, and sums without masks are not checked. After training, members sum their bases.
+  A liar can falsify those sums, and move the last average without a norm bound.
+* Level 3: Nobody is suspended after a standstill, for not getting ready or for wrong checksums. Waits do not allow for
+  members with longer stages. Beside a silent survivor, only 2c - 1 members compare a sum with the uploads. A liar can
+  delay every round; with `training.patience`, halt training.
+* Level 2: Results do not name their summands, and witnesses convict nobody. A checked sum with words beyond the range
+  counts as missing. A liar can sign false sums in every round, and stay.
+* No level: No proof excludes anybody, and nobody is suspended. A liar can void every round.
+* No level: Results are not compared with the uploads: the deputy requests a missing upload again, and of two results
+  its own is checked. Nobody signs what it adopted. A liar can get a false sum adopted beside one death, or by a peer
+  that catches up.
+* No level: Rounds after training sum the bases without masks and without a check. A liar can falsify the last average.
+* No level: With `training.patience`, a sum may have too few members of one base. Corrections fade only at members that
+  saw a far average. A liar can learn an update, if two members miss the same end and one drops out.
+"""
 
 from functools import cache
 from typing import NamedTuple

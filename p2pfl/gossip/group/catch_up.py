@@ -5,6 +5,11 @@ none comes, it asks once more, and then gives up. It never takes over another pe
 steps of that one peer alone.
 
 Throughout, `wanted` is the first round whose average would be new to this peer. Adopting an average raises it.
+
+It asks c + 2 members for a proof, where c may collude. A transfer below 512 KiB/s gets a second beside it, so the link
+must carry about 128 KiB/s. A liar that offers nothing costs a stage, and one that stalls its transfer the time of one
+vector at 512 KiB/s. It costs the time at 64 KiB/s if a second liar stalls too, or if it alone proves the newest average
+after the others have left.
 """
 
 import math

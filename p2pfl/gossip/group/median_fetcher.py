@@ -5,6 +5,10 @@ late or sends a false chunk, another member sends the rest; without a source in 
 group. Only a few chunks are in memory at a time:
 
     requested (`Transfer.coming`) > received (`Transfer.checking`) > verified (`GroupAverage.parts`) > combined, dropped
+
+A member that is asked too early answers when its round is over. Without an answer within a stage, another is asked too.
+When the source changes, the wait for the group begins anew; the short wait of 2 stages does so once for each member. A
+member gets the time to transfer a chunk once, however often it offers it.
 """
 
 from collections import Counter

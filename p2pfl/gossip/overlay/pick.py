@@ -7,6 +7,11 @@ left could no longer take it.
 A crash makes paths longer, so peers do not count rounds. Each counts its `same_hops`: 0 if a neighbor has another
 model or still averages, and else one more than the lowest count among itself and its neighbors. So all peers that it
 hears over that many links have picked its model.
+
+Only models within the tolerance of the one that a peer has settled on are candidates. It leaves at the end of a window.
+If that was complete, with no spread and a count of at least the diameter, every member has had its model, and it
+reports agreement. Without faults, that takes at most two windows. Otherwise it leaves with a count of n - 1, which
+covers all that are still connected, and without the proof.
 """
 
 import hashlib

@@ -1,6 +1,25 @@
 """Says how large the chunks of one group's sum are, and decodes their sums into the average.
 
 Each session has one `Format`, which all its members derive alike.
+
+With `averaging.bits` = 16 or 8, a session sums the changes since the last average:
+
+* Each advert names the sender's base by its hash. The enrollment repeats the hash if all are equal. Otherwise the
+  session averages whole models in 32 bits, after which all members have a common base. Whole models are also averaged
+  after training, and while members agree on the scaling of tables.
+* The formulas are those of 32 bits, with 2^15 in place of 2^31, and `change_clip` in place of `clip`. With the default
+  of 0.5 and 8 members, a step is 1.2e-4.
+* What a word cannot represent, by rounding or clipping, stays with the member and is in its next change (error
+  feedback: Seide et al., Interspeech 2014; Karimireddy et al., ICML 2019). If members' data differ so much that changes
+  exceed the clip in every round, the rest grows, and the average is off. The trace counts clipped values.
+* Words of 8 bits have room for 63 different values of each of 4 members, 31 of each of 8, and 17 of each of 15. So each
+  256 values have a range of their own, which follows the mean size of the members' changes from round to round
+  (`p2pfl.crypto.masking.scales`). The ranges are a part of the vector: masks hide what each member contributes to them,
+  and members with a common base have the same ranges. The first and the last round with training average whole models.
+* The rest is dropped if the update is not in the sum or nobody knows, after the last training round, and with noise,
+  which it would partly undo.
+* A peer that only wants the average, and has another base, cannot use a sum of changes. It skips the round, and gets
+  the base when it catches up.
 """
 
 from dataclasses import dataclass

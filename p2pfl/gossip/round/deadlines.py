@@ -7,6 +7,42 @@ A stage can be as short as a second, and a busy machine pauses for longer. So a 
 did not run itself (`move_to`), and waits on where giving up would lose the sum (`allow_pause`).
 
 Under `deadlines.reconnect`, the time of a wait for a transfer runs only once no member is busy (`gossip/transfers.py`).
+
+`Wait` gives the reason of each wait. A peer waits at most so long for:
+
+* the advert of a linked member that keeps step: `deadlines.training` after its own advert.
+* adverts otherwise: `deadlines.round`; 4 stages more for members that came late together with their previous group;
+  longer after a failed round.
+* the next leader: 1 stage for each leader before it.
+* any enrollment that counts: 1 stage for each advert, and 1 more; while an advert is missing, also as long as others
+  may wait for it.
+* ready: 3 stages, then the others enroll again without the silent member; under masks 5 if it still has a link. There
+  are 3 attempts.
+* others, when it is alone in a later attempt: 4 stages, and also 5 stages of the slowest member.
+* uploads: the training time that members announced, at most `deadlines.round`, and 2 stages; with noise up to 10 s
+  more, for its tables.
+* a forwarded upload: 4 stages of the slowest member in place of those 2, and as long as three chunks take. Members that
+  were asked wait as long for the acknowledgement.
+* an upload to forward: 1 stage and a chunk's usual time, once it has the uploader's commitments; without them, as long
+  as for its own uploads.
+* votes: min(n, 4) + 3 stages after the last acknowledgement could have come, and at least 5 stages after the wait for a
+  forwarded upload.
+* a result: 2 stages, under masks 4; then the deputy sums the chunk. 1 stage if the aggregator's link is down. A peer
+  takes the deputy's result earlier if more than c members check it.
+* all results: 10 stages; then the missing chunks are lost.
+* the check: 9 stages, and as long as the results took; then the uploads decide. In a group, it ends 1 stage after more
+  than c members have signed what they adopted. It ends at once if only one survivor's checksums are missing, and
+  another member has signed its comparison with the uploads.
+* the comparison with the uploads: 6 stages, and as long as two vectors take. They begin when the time for the check is
+  over, also if a peer has ended it earlier because the silent members are gone.
+* what others adopted: 2 stages; 1 if the silent members are gone.
+* another group's average, for a median: 40 times `deadlines.round` while more than c of its members are linked, in this
+  round, and have not answered. Else `deadlines.round` and 4 stages; 2 stages if too few of them are linked for a sum. 2
+  stages, too, once most members have gone on.
+* an average to catch up with: 1 stage for the proofs, and 1 for each member's offer; then all this once more. In all
+  c + 3 stages, and as long as two vectors take.
+* enough members for a sum: `deadlines.round` after enough others have entered this round or a later one; then the peer
+  skips the round. With a median, 2 stages if it has trained, and has links to most members but to too few of its group.
 """
 
 import math

@@ -13,6 +13,12 @@ In the end, either the aggregator has the upload, or all honest members know fir
 Nobody learns anything by this: a masked upload may be shown to anybody, and one in the clear is no secret in its group.
 
 Small requests cause large transfers here. The comments marked "amplification" say how that is limited.
+
+The aggregator asks when its wait for uploads is over; earlier if the link is down, or if it has held the uploader's
+commitments for a stage. It checks each copy too; a false one casts no doubt on the uploader, and blocks no other. A
+third member gives the uploader a stage and the time for the transfer, from when it has both the request and the
+commitments. So a liar's request casts no doubt on a member that is still training. The aggregator acknowledges once it
+has the upload, or all third members that are here have answered.
 """
 
 from collections import Counter
