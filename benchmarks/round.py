@@ -32,6 +32,8 @@ WARM_UP = 5
 """Rounds at the start that do not count."""
 MAX_INCOMPLETE = 0.1
 """The largest share of rounds in which a member may be missing. With more, their time would be that of waiting."""
+TIMEOUTS = ("deadlines.start=600", "deadlines.round=300", "deadlines.silence=300")
+"""The demo's own are seconds. On a busy machine, a peer that got no CPU for so long would be left out of a round."""
 HERE = Path(__file__).parent.parent
 
 
@@ -80,6 +82,7 @@ def run_demo(folder: Path, *, masked: bool, source: Path = HERE) -> Demo:
     command = [sys.executable, "-m", "p2pfl.cli", "demo", "--peers", str(PEERS), "--rounds", str(ROUNDS)]
     command += ["--topology", "groups", "--group-size", str(GROUP)] if masked else ["--topology", "exponential"]
     command += [] if masked else ["--no-masks"]
+    command += [f"--set={timeout}" for timeout in TIMEOUTS]
     environment = os.environ | {"PYTHONPATH": str(source)}
     subprocess.run([*command, "--run", str(folder)], check=True, stdout=subprocess.DEVNULL, cwd=source, env=environment)
     traces = [read_trace(folder / "peers" / f"peer-{i}" / TRACE_FILE) for i in range(PEERS)]
@@ -97,7 +100,7 @@ def run_demo(folder: Path, *, masked: bool, source: Path = HERE) -> Demo:
     counted = [event for peer in demo.rounds for _, event in peer[WARM_UP:]]
     if len(counted) != PEERS * (ROUNDS - WARM_UP) or any(bool(event.audit) != masked for event in counted):
         sys.exit(f"the demo did not make {ROUNDS} rounds with masks {'on' if masked else 'off'}: see {folder}")
-    incomplete = sum(len(event.heard) != (GROUP - 1 if masked else DEGREE) for event in counted) / len(counted)
+    incomplete = sum(len(event.heard) < (GROUP - 1 if masked else DEGREE) for event in counted) / len(counted)
     if incomplete > MAX_INCOMPLETE:
         sys.exit(f"members were missing in {incomplete:.0%} of the rounds, so their time says nothing; run it again")
     return demo
@@ -134,12 +137,10 @@ def main() -> None:
         kinds["other"] = (True, options.against.resolve())
     demos: dict[str, list[Demo]] = {kind: [] for kind in kinds}
     folder = Path(tempfile.mkdtemp())
-    try:
-        for number in range(options.repeats):
-            for kind, (masked, source) in kinds.items():
-                demos[kind].append(run_demo(folder / f"{kind}-{number}", masked=masked, source=source))
-    finally:
-        shutil.rmtree(folder)
+    for number in range(options.repeats):
+        for kind, (masked, source) in kinds.items():
+            demos[kind].append(run_demo(folder / f"{kind}-{number}", masked=masked, source=source))
+    shutil.rmtree(folder)  # After a refusal, the traces stay.
     local, parameters = local_training()
 
     def median(kind: str) -> float:
