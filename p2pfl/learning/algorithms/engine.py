@@ -35,6 +35,27 @@ class Request:
     scalars: tuple[Tensor, ...] = ()
 
 
+@dataclass(frozen=True)
+class RoundContext:
+    """What an engine knows of a round beyond the vectors.
+
+    Attributes:
+        round: the job's round, from 0.
+        rounds: how many the job has.
+        members: for each peer, how many were in the last round's average; 0 unless it had this peer's update.
+        trained: the names of the shared tensors that an optimizer trains, so no buffers, EMA copies or personal layers.
+        has_average: whether the peers hold the last round's average, even if it lacks their updates.
+        clip_norm: the largest L2 norm of an update; 0 for no limit.
+    """
+
+    round: int
+    rounds: int
+    members: Sequence[int]
+    trained: Container[str]
+    has_average: bool = False
+    clip_norm: float = 0.0
+
+
 class LocalWork(Protocol):
     """The local work that an engine offers to an algorithm in a round."""
 
@@ -45,6 +66,10 @@ class LocalWork(Protocol):
     @property
     def count(self) -> int:
         """The number of steps that `steps` makes."""
+
+    @property
+    def context(self) -> RoundContext:
+        """The round's context: `context.round` counts from 0, up to `context.rounds`. Read it only in `propose`."""
 
     def gradient(self, x: Tensor, *, again: bool = False) -> Tensor:
         """Return the gradient of each peer at `x` over its next minibatch, as a new flat tensor.
@@ -83,32 +108,3 @@ class LocalWork(Protocol):
         Raises:
             ValueError: `prox` has no anchor, or one that would be overwritten.
         """
-
-
-@dataclass(frozen=True)
-class RoundContext:
-    """What an engine knows of a round beyond the vectors.
-
-    Attributes:
-        round: the job's round, from 0.
-        rounds: how many the job has.
-        members: for each peer, how many were in the last round's average; 0 unless it had this peer's update.
-        trained: the names of the shared tensors that an optimizer trains, so no buffers, EMA copies or personal layers.
-        has_average: whether the peers hold the last round's average, even if it lacks their updates.
-        clip_norm: the largest L2 norm of an update; 0 for no limit.
-    """
-
-    round: int
-    rounds: int
-    members: Sequence[int]
-    trained: Container[str]
-    has_average: bool = False
-    clip_norm: float = 0.0
-
-
-class JobWork(LocalWork, Protocol):
-    """The local work that built-in algorithms get."""
-
-    @property
-    def context(self) -> RoundContext:
-        """The round's context. A script says with its steps which tensors it has trained."""

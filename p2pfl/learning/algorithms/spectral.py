@@ -9,7 +9,6 @@ The last fifth of the rounds is not extrapolated, because longer steps raise the
 
 from collections.abc import Iterator
 from dataclasses import dataclass
-from typing import cast
 
 import torch
 from torch import Tensor
@@ -19,7 +18,7 @@ from p2pfl.core.arrays import joined
 from p2pfl.core.terms.averaging import join_round
 from p2pfl.learning.algorithms.algorithm import Algorithm, State, fraction
 from p2pfl.learning.algorithms.diffusion import ExactDiffusion
-from p2pfl.learning.algorithms.engine import JobWork, LocalWork, Request, RoundContext
+from p2pfl.learning.algorithms.engine import LocalWork, Request, RoundContext
 from p2pfl.learning.algorithms.extrapolation import add_momentum, extrapolate
 from p2pfl.learning.space import Space
 
@@ -62,7 +61,7 @@ class Spectral(Algorithm):
 
     def propose(self, state: State, local: LocalWork, space: Space) -> tuple[State, Request]:
         """Make the outer step and the local steps; request the mean of the models."""
-        after = self._started(state, cast(JobWork, local).context, space)
+        after = self._started(state, local.context, space)
         return after, Request((local.steps(after["x"]).x,))
 
     def _started(self, state: State, context: RoundContext, space: Space) -> State:
@@ -117,7 +116,7 @@ class SpectralDiffusion(ExactDiffusion):
     source = Spectral.source
 
     def _sent(self, start: Tensor, trained: Tensor, added: Tensor, local: LocalWork, space: Space) -> Tensor:
-        context = cast(JobWork, local).context
+        context = local.context
         sent = added.add_(trained)
         if _is_early(context):
             for _, (weights, old) in _trained(context, space, sent, start):

@@ -62,7 +62,7 @@ def _compare(algorithm: Algorithm) -> Observed:
     targets, initial = torch.randn(space.n, space.size), torch.randn(space.size)
     steps = [_ToyTask(nn.Linear(7, 3), targets[peer], loss=peer + 1) for peer in range(space.n)]
     peers = [
-        AlgorithmRounds(algorithm, each, 0.0, np.zeros(0, np.int64), has_alarm=False, seed=peer)
+        AlgorithmRounds(algorithm, each, 0.0, np.zeros(0, np.int64), has_alarm=False, seed=peer, rounds=ROUNDS)
         for peer, each in enumerate(steps)
     ]
     vectors = [peer.begin(initial.numpy()) for peer in peers]
@@ -79,6 +79,7 @@ def _compare(algorithm: Algorithm) -> Observed:
             if round == 0:
                 state = algorithm.init(space.from_rows(initial), space)
             proposed, request = algorithm.propose(state, local, space)
+        local.has_proposed = True
 
         replied[0] = round != _MISSED_ROUND
         matrix = _ring(replied)
@@ -215,10 +216,19 @@ class _StackedWork(RoundWork):
 
     def __init__(self, targets: Tensor, terms: RoundTerms) -> None:
         flat = nn.Parameter(torch.zeros_like(targets))
-        outside_job = RoundContext(terms.round, rounds=0, members=[0] * _SPACE.n, trained=())
+        outside_job = RoundContext(terms.round, rounds=ROUNDS, members=[0] * _SPACE.n, trained=())
         super().__init__(
             _ToyTask(nn.ParameterList([flat]), targets), [(flat, slice(None))], terms, _RATE, lambda _: outside_job
         )
+        self.has_proposed = False
+
+    @property
+    def context(self) -> RoundContext:
+        if self.has_proposed:  # A real peer may apply an average in a later round, or after a restart.
+            raise InvalidConfig(
+                "training.algorithm: real peers have local.context only in propose; keep what apply needs in the state"
+            )
+        return super().context
 
     def steps(self, x: Tensor, **options: Any) -> Steps:
         return replace(super().steps(x, **options), loss=torch.arange(1.0, _SPACE.n + 1))
