@@ -21,8 +21,9 @@ CPU = torch.device("cpu")
 ROWS = 256
 """The number of peers copied or multiplied at a time. A guess that keeps temporary tensors at some megabytes."""
 
-CACHED_ROWS = 64
-"""The number of peers whose differences are summed at a time. A guess: they stay in the cache of a processor core."""
+CACHED_ROWS, CACHED_VALUES = 64, 1 << 16
+"""The number of peers whose differences are summed at a time, or of values if that is more. A guess: they stay in the
+cache of a processor core."""
 
 
 @dataclass(frozen=True)
@@ -166,7 +167,7 @@ class Space:
         for view in self.views(flat):
             rows = view[peers].reshape(count, -1)
             sum_of_differences = torch.zeros(rows.shape[1], dtype=torch.float64, device=flat.device)
-            for part in torch.split(rows, CACHED_ROWS):
+            for part in torch.split(rows, max(CACHED_ROWS, CACHED_VALUES // max(1, rows.shape[1]))):
                 differences = part - rows[0]
                 sum_of_differences += differences.sum(0)
                 # Sum row by row first: the order of a single sum would depend on the number of threads.

@@ -16,9 +16,13 @@ PARTS = np.split(np.arange(26), [5, 6, 9, 12, 20])
 """Shares of 5, 1, 3, 3, 8 and 6 examples."""
 
 
+@pytest.mark.parametrize("is_bucketed", [False, True])
 @pytest.mark.parametrize("batch_size", [5, 10**9])
 @pytest.mark.parametrize("tier", TIERS)
-def test_each_tier_descends_as_torch_does_on_the_whole_share(tier, batch_size):
+def test_each_tier_descends_as_torch_does_on_the_whole_share(tier, batch_size, is_bucketed, monkeypatch):
+    if is_bucketed:
+        monkeypatch.setattr("p2pfl.lab.dense.sampling.MAX_PADDED", 0)
+        monkeypatch.setattr("p2pfl.lab.dense.sampling.SMALLEST_BUCKET", 1)
     task, data = task_and_data(scenario())
     kernel = kernel_for(task, data.train, tier)
     space = Space(len(PARTS), kernel.blocks, torch.float32)
@@ -42,6 +46,26 @@ def test_each_tier_descends_as_torch_does_on_the_whole_share(tier, batch_size):
 def test_larger_shares_keep_their_minibatches():
     shares = Shares.of(PARTS)
     assert torch.equal(sampler_of(shares, 5, 7).draw(3, 0, 2)[4:], Uniform(shares, 5, 7).draw(3, 0, 2)[4:])
+
+
+@pytest.mark.parametrize("batch_size", [3000, 10**9])
+def test_one_large_share_does_not_pad_all_others(batch_size):
+    shares = Shares.of([np.arange(5000 if peer in (7, 600) else 40 + peer % 30) for peer in range(1000)])
+    batches = sampler_of(shares, batch_size, 7).draw(3, 0, 2)
+    assert sum(bucket[:, 0].numel() for _, bucket in batches.buckets) < 2 * shares.counts.sum()
+    drawn = Uniform(shares, 3000, 7).draw(3, 0, 2)[600]
+    assert torch.equal(batches[500:700][100], drawn if batch_size == 3000 else torch.arange(5000).expand(2, -1))
+
+
+@pytest.mark.parametrize("tier", ["stacked", "vmap"])
+def test_kept_examples_survive_a_layer_that_works_in_place(tier):
+    task, data = task_and_data(scenario())
+    task.model = lambda: torch.nn.Sequential(torch.nn.SiLU(inplace=True), torch.nn.Linear(64, 10))
+    kernel = kernel_for(task, data.train, tier)
+    kernel.has_fixed_batches = True
+    space = Space(2, kernel.blocks, torch.float32)
+    x, batches = torch.linspace(-1, 1, 2 * space.size), torch.arange(8).view(2, 4)
+    assert torch.equal(kernel.gradient(space, x, batches)[0], kernel.gradient(space, x, batches)[0])
 
 
 def test_the_engines_agree_on_unequal_shares():

@@ -28,7 +28,7 @@ from p2pfl.lab.dense.experiment import Experiment, State, verify_experiment
 from p2pfl.lab.dense.kernels import OPTIMIZER_PREFIX, LoopKernel, dtype_of, kernel_for
 from p2pfl.lab.dense.local_training import RoundLocal
 from p2pfl.lab.dense.plugin_checks import verify_numbers
-from p2pfl.lab.dense.sampling import Shares, derived
+from p2pfl.lab.dense.sampling import Shares, Whole, derived
 from p2pfl.lab.dense.statistics import Statistics
 from p2pfl.lab.dense.suitability import tier_for
 from p2pfl.lab.dense.threads import one_thread_each
@@ -77,6 +77,7 @@ class Engine:
         device = experiment.device
         self.tier = experiment.tier or _fastest_tier(experiment)
         self._kernel = kernel_for(experiment.task, experiment.pool, self.tier, device)
+        self._kernel.has_fixed_batches = isinstance(experiment.sampler, Whole)
         self.space = Space(experiment.peers, self._kernel.blocks, dtype_of(experiment.pool, self.tier), device)
         verify_experiment(experiment, self.space, self.tier)
         self._statistics = Statistics(self.space, self._kernel.buffers, experiment.algorithm)

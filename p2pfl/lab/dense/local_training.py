@@ -12,7 +12,7 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.lab.dense.experiment import Experiment
 from p2pfl.lab.dense.kernels import Kernel, Pulls
 from p2pfl.lab.dense.kernels.base import add_decay
-from p2pfl.lab.dense.sampling import derived
+from p2pfl.lab.dense.sampling import Batches, derived
 from p2pfl.learning.algorithms.engine import RoundContext, Steps
 from p2pfl.learning.space import Space
 
@@ -38,7 +38,7 @@ class RoundLocal:
         self._factor = 1.0 if experiment.own is None else experiment.own.factor(round)
         self._decay = experiment.weight_decay
         self._seeds = experiment.seeds
-        self._last_batches: Tensor | None = None
+        self._last_batches: Batches | None = None
         """The minibatches of the last call of `gradient`, int64 [n, B]."""
         self._step = 0
         self._losses = torch.zeros(space.n, dtype=space.dtype, device=space.device)
@@ -59,7 +59,7 @@ class RoundLocal:
 
     @property
     def context(self) -> RoundContext:
-        """See `JobWork`."""
+        """See `LocalWork`."""
         experiment, peers = self._experiment, self._space.n
         members = [0] * peers
         if self._round:
@@ -76,7 +76,7 @@ class RoundLocal:
         if again and self._last_batches is not None:
             result, _ = self._kernel.gradient(self._space, x, self._last_batches)
         else:
-            self._last_batches = self._draw(steps=1).squeeze(1)
+            self._last_batches = self._draw(steps=1)[:, 0]
             result, losses = self._kernel.gradient(self._space, x, self._last_batches)
             self._losses += losses
         if self._decay:
@@ -103,7 +103,7 @@ class RoundLocal:
         mean = self._losses / self._step if self._step else torch.full_like(self._losses, torch.nan)
         return mean if working is None else torch.where(working, mean, torch.nan)
 
-    def _draw(self, steps: int) -> Tensor:
+    def _draw(self, steps: int) -> Batches:
         """Return the minibatches of the next steps, int64 [n, steps, B], and give the kernel their seeds."""
         chosen = self._sampler.draw(self._round, self._step, steps).to(self._space.device)
         if self._kernel.draws:  # The model draws random numbers, as for dropout. Each simulated run has its seed.

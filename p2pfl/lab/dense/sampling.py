@@ -9,7 +9,8 @@ minibatch uses each of them once, as a real peer does, and so has the exact grad
 import hashlib
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Protocol
+from functools import cached_property
+from typing import Any, Protocol
 
 import numpy as np
 import torch
@@ -23,6 +24,11 @@ Indices = NDArray[np.int64]
 
 PADDING = -1
 """Fills the end of a minibatch that is shorter than those of other peers."""
+
+MAX_PADDED = 3
+"""Minibatches are `Bucketed` if padding would make them more than so many times as large. Buckets take up to 2."""
+SMALLEST_BUCKET = 32
+"""Minibatches up to this size share a bucket, since a further call of a kernel costs more than their padding."""
 
 
 def derived(seed: int, name: str, *numbers: int) -> int:
@@ -61,10 +67,51 @@ class Shares:
         return len(self.counts)
 
 
+@dataclass(frozen=True)
+class Bucketed:
+    """Stands for the minibatches [n, steps, B] or [n, B] if they differ too much in size to be padded to one.
+
+    Attributes:
+        n: the number of peers.
+        buckets: pairs of some peers in rising order, int64 [m], and their padded minibatches of similar size.
+    """
+
+    n: int
+    buckets: tuple[tuple[Indices, Tensor], ...]
+
+    @property
+    def shape(self) -> tuple[int, ...]:
+        """The shape of a tensor with as many examples."""
+        examples = sum(len(peers) * batches.shape[-1] for peers, batches in self.buckets)
+        return self.n, *self.buckets[0][1].shape[1:-1], examples // self.n
+
+    def __len__(self) -> int:
+        """Return the number of peers."""
+        return self.n
+
+    def __getitem__(self, index: int | slice | tuple[slice, int]) -> Any:
+        """Return those of one peer as a tensor, of consecutive peers, or with `[:, step]` of one step."""
+        if isinstance(index, tuple):
+            return Bucketed(self.n, tuple((peers, batches[index]) for peers, batches in self.buckets))
+        if not isinstance(index, slice):
+            return self[index : index + 1].buckets[0][1][0]
+        start, end, _ = index.indices(self.n)
+        parts = [slice(*np.searchsorted(peers, (start, end))) for peers, _ in self.buckets]
+        cut = [(peers[part] - start, batches[part]) for (peers, batches), part in zip(self.buckets, parts, strict=True)]
+        return Bucketed(end - start, tuple(bucket for bucket in cut if len(bucket[0])))
+
+    def to(self, device: torch.device) -> "Bucketed":
+        """Return them on a device."""
+        return Bucketed(self.n, tuple((peers, batches.to(device)) for peers, batches in self.buckets))
+
+
+Batches = Tensor | Bucketed
+
+
 class Sampler(Protocol):
     """Draws minibatches. Equal arguments give equal minibatches; other values of `first` give independent ones."""
 
-    def draw(self, round: int, first: int, steps: int) -> Tensor:
+    def draw(self, round: int, first: int, steps: int) -> Batches:
         """Return the minibatches of `steps` steps of a round, beginning with step `first`: int64 [n, steps, B]."""
 
 
@@ -81,15 +128,29 @@ class Uniform:
 
     def draw(self, round: int, first: int, steps: int) -> Tensor:
         """See `Sampler`."""
-        shape = (len(self.shares), steps, self.batch_size)
         # Only raw random numbers are the same in every version of numpy (NEP 19).
-        bits = np.random.PCG64(derived(self.seed, "minibatches", round, first)).random_raw(shape)
+        bits = self._stream(round, first).random_raw((len(self.shares), steps, self.batch_size))
+        return self._examples(bits, slice(None))
+
+    def draw_for(self, peers: Indices, round: int, first: int, steps: int) -> Tensor:
+        """Return what `draw` gives these few peers, in rising order, without drawing for the others."""
+        stream = self._stream(round, first)
+        bits = []
+        for skipped in (np.diff(peers, prepend=-1) - 1).tolist():
+            stream.advance(skipped * steps * self.batch_size)
+            bits.append(stream.random_raw((steps, self.batch_size)))
+        return self._examples(np.stack(bits), peers)
+
+    def _stream(self, round: int, first: int) -> np.random.PCG64:
+        return np.random.PCG64(derived(self.seed, "minibatches", round, first))
+
+    def _examples(self, bits: NDArray[np.uint64], peers: Indices | slice) -> Tensor:
         # A number of 32 bits, times the count, divided by 2^32, is a position below the count.
         bits >>= np.uint64(32)
-        bits *= self.shares.counts.astype(np.uint64)[:, None, None]
+        bits *= self.shares.counts[peers].astype(np.uint64)[:, None, None]
         bits >>= np.uint64(32)
         places = bits.view(np.int64)
-        places += self.shares.starts[:, None, None]
+        places += self.shares.starts[peers, None, None]
         return torch.from_numpy(self.shares.order[places])
 
 
@@ -113,8 +174,11 @@ class Whole:
     def draw(self, round: int, first: int, steps: int) -> Tensor:
         """See `Sampler`."""
         del round, first
-        places = self.shares.starts[:, None] + np.arange(self.shares.counts[0])
-        return torch.from_numpy(self.shares.order[places])[:, None].expand(-1, steps, -1)
+        return self._all.expand(-1, steps, -1)
+
+    @cached_property
+    def _all(self) -> Tensor:
+        return _whole(self.shares, np.arange(len(self.shares)), int(self.shares.counts[0]))
 
 
 @dataclass(frozen=True)
@@ -125,24 +189,50 @@ class WholeWhereItFits:
     batch_size: int
     seed: int
 
-    def draw(self, round: int, first: int, steps: int) -> Tensor:
-        """See `Sampler`. Minibatches end with `PADDING` where shares are smaller than the others."""
-        fits = self.shares.counts <= self.batch_size
-        counts, starts = self.shares.counts[fits, None], self.shares.starts[fits, None]
-        slots = np.arange(min(self.batch_size, self.shares.counts.max()))
-        examples = self.shares.order[starts + slots % counts]
-        # A single example is repeated instead. That has the same gradient, and batch norm refuses a batch of one.
-        whole = torch.from_numpy(np.where((slots < counts) | (counts == 1), examples, PADDING))[:, None]
-        if fits.all():
-            return whole.expand(-1, steps, -1)
-        batches = Uniform(self.shares, self.batch_size, self.seed).draw(round, first, steps)
-        batches[torch.from_numpy(fits)] = whole
+    def draw(self, round: int, first: int, steps: int) -> Batches:
+        """See `Sampler`. Minibatches end with `PADDING` where shares are smaller than others in their tensor."""
+        uniform = Uniform(self.shares, self.batch_size, self.seed)
+        larger = np.flatnonzero(self.shares.counts > self.batch_size)
+        buckets = [(peers, whole.expand(-1, steps, -1)) for peers, whole in self._wholes]
+        if self._is_bucketed:
+            drawn = [(larger, uniform.draw_for(larger, round, first, steps))] if len(larger) else []
+            return Bucketed(len(self.shares), (*buckets, *drawn))
+        ((peers, whole),) = buckets
+        if not len(larger):
+            return whole
+        batches = uniform.draw(round, first, steps)
+        batches[torch.from_numpy(peers)] = whole
         return batches
+
+    @cached_property
+    def _is_bucketed(self) -> bool:
+        sizes = np.minimum(self.shares.counts, self.batch_size)
+        return bool(sizes.max() > MAX_PADDED * np.maximum(sizes, SMALLEST_BUCKET).mean())
+
+    @cached_property
+    def _wholes(self) -> list[tuple[Indices, Tensor]]:
+        """The buckets of the shares that fit, which are the same in each step."""
+        counts = self.shares.counts
+        fitting = np.flatnonzero(counts <= self.batch_size)
+        if not self._is_bucketed:
+            return [(fitting, _whole(self.shares, fitting, min(self.batch_size, int(counts.max()))))]
+        powers = np.ceil(np.log2(np.maximum(counts[fitting], SMALLEST_BUCKET)))
+        groups = [fitting[powers == power] for power in np.unique(powers)]
+        return [(peers, _whole(self.shares, peers, int(counts[peers].max()))) for peers in groups]
+
+
+def _whole(shares: Shares, peers: Indices, size: int) -> Tensor:
+    """Return all examples of these peers, padded to int64 [m, 1, size]."""
+    counts, starts = shares.counts[peers, None], shares.starts[peers, None]
+    slots = np.arange(size)
+    examples = shares.order[starts + slots % counts]
+    # A single example is repeated instead. That has the same gradient, and batch norm refuses a batch of one.
+    return torch.from_numpy(np.where((slots < counts) | (counts == 1), examples, PADDING))[:, None]
 
 
 def is_padded(batches: Tensor) -> bool:
     """Return whether any of these minibatches, int64 [..., B], ends with `PADDING`."""
-    return bool((batches[..., -1] == PADDING).any())
+    return int(batches[..., -1].min()) == PADDING if batches.numel() else False
 
 
 def unpadded(batches: Tensor) -> Tensor:

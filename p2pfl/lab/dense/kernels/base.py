@@ -17,12 +17,13 @@ from abc import abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from copy import copy
+from functools import cached_property
 
 import torch
 from torch import Tensor, nn
 
 from p2pfl.lab.dense.kernels.kernel import Kernel, Pulls
-from p2pfl.lab.dense.sampling import PADDING, is_padded
+from p2pfl.lab.dense.sampling import PADDING, Batches, Bucketed, is_padded
 from p2pfl.lab.dense.threads import one_thread_each, share
 from p2pfl.learning.algorithms.engine import Steps
 from p2pfl.learning.seeding import seeded
@@ -32,6 +33,13 @@ from p2pfl.learning.task import Examples
 CHUNK = 64
 """Peers in a chunk on a CPU. Measured for a small convolutional network: chunks of 64 take 6 % less time than chunks of
 128, and 15 % less than chunks of 32."""
+
+CHUNK_WORK = 3e7
+"""Chunks of smaller models have so many multiply-adds in a step, as many as 64 peers with a perceptron for digits.
+With less, the calls take longer than the arithmetic."""
+
+MAX_KEPT = 1 << 28
+"""The most bytes of gathered examples that a kernel keeps for the next step. A guess."""
 
 ACCELERATOR_CHUNK = 8192
 """Peers in a chunk on an accelerator, where few large operations are fastest. A guess, not measured."""
@@ -66,6 +74,9 @@ class Stacking(Kernel):
         self._pool = pool
         self._on_cpu = pool.inputs.device.type == "cpu"
         self.chunk = chunk or (self.default_chunk if self._on_cpu else ACCELERATOR_CHUNK)
+        self._least_work = 0.0 if chunk else CHUNK_WORK
+        self._kept: dict[tuple[object, ...], tuple[Tensor, Tensor]] = {}
+        self._kept_bytes = 0
         self._scratch: list[Tensor] | None = None
         self._workers: list[Stacking] = [self]
         """A kernel for each thread, because each needs its own buffers."""
@@ -83,20 +94,42 @@ class Stacking(Kernel):
             The losses, [m].
         """
 
-    def _padded_gradients(self, params: Sequence[Tensor], batches: Tensor, out: Sequence[Tensor]) -> Tensor:
-        """Do as `_gradients` for minibatches that may be padded. Peers with equally long ones are computed together."""
-        if self.takes_padding or not is_padded(batches):
+    def _takes(self, batches: Tensor) -> bool:
+        """Return whether `_gradients` and `_descend` accept these minibatches."""
+        return self.takes_padding or not is_padded(batches)
+
+    def _padded_gradients(self, params: Sequence[Tensor], batches: Batches, out: Sequence[Tensor]) -> Tensor:
+        """Do as `_gradients` for minibatches of any sizes. Peers with equally long ones are computed together."""
+        device = params[0].device
+        if isinstance(batches, Bucketed):
+            groups = [(torch.from_numpy(peers).to(device), bucket) for peers, bucket in batches.buckets]
+        elif self._takes(batches):
             return self._gradients(params, batches, out)
-        sizes = (batches != PADDING).sum(1)
-        losses = torch.empty(len(batches), dtype=params[0].dtype, device=batches.device)
-        for size in sorted(set(sizes.tolist())):
-            peers = (sizes == size).nonzero()[:, 0]
+        else:
+            sizes, order = (batches != PADDING).sum(1).sort(stable=True)
+            distinct, counts = sizes.unique_consecutive(return_counts=True)
+            by_size = zip(distinct.tolist(), order.split(counts.tolist()), strict=True)
+            groups = [(peers, batches[peers, :size]) for size, peers in by_size]
+        losses = torch.empty(len(batches), dtype=params[0].dtype, device=device)
+        for peers, of_group in groups:
             models = [param[peers] for param in params]
             gradients = [torch.empty_like(model) for model in models]
-            losses[peers] = self._gradients(models, batches[peers, :size], gradients).to(losses.dtype)
+            losses[peers] = self._padded_gradients(models, of_group, gradients).to(losses.dtype)
             for block, gradient in zip(out, gradients, strict=True):
                 block[peers] = gradient
         return losses
+
+    def _gathered(self, examples: Tensor, batches: Tensor) -> Tensor:
+        """Return `examples[batches]`. For a linear model that takes as long as the step, so fixed batches keep it."""
+        key = (id(examples), batches.data_ptr(), batches.shape, batches.stride())
+        kept, _ = self._kept.get(key, (None, None))
+        if kept is not None and not kept._version:  # A layer or a loss may have worked in place.
+            return kept
+        gathered = examples.index_select(0, batches.reshape(-1)).view(*batches.shape, *examples.shape[1:])
+        if self.has_fixed_batches and self._on_cpu and self._kept_bytes + gathered.nbytes <= MAX_KEPT:
+            self._kept_bytes += gathered.nbytes
+            self._kept[key] = gathered, batches  # While the batches live, no others get their address.
+        return gathered
 
     def _descend(self, params: Sequence[Tensor], batches: Tensor, lr: float, scratch: Sequence[Tensor]) -> Tensor:
         """Make a plain SGD step on `params`, in place, for each minibatch of `batches`, int64 [m, H, B].
@@ -116,7 +149,7 @@ class Stacking(Kernel):
         twin._scratch = None
         return twin
 
-    def gradient(self, space: Space, x: Tensor, batches: Tensor) -> tuple[Tensor, Tensor]:
+    def gradient(self, space: Space, x: Tensor, batches: Batches) -> tuple[Tensor, Tensor]:
         """See `Kernel`."""
         result = space.zeros()
         losses = torch.empty(space.n, dtype=space.dtype, device=space.device)
@@ -128,7 +161,7 @@ class Stacking(Kernel):
         self._for_each_chunk(space, steps=1, batch=batches.shape[1], run_chunk=run_chunk)
         return result, losses
 
-    def steps(self, space: Space, x: Tensor, batches: Tensor, lr: float, pulls: Pulls, out: Tensor | None) -> Steps:
+    def steps(self, space: Space, x: Tensor, batches: Batches, lr: float, pulls: Pulls, out: Tensor | None) -> Steps:
         """See `Kernel`."""
         pulls.verify(out)
         result = torch.empty_like(x) if out is None else out
@@ -145,11 +178,11 @@ class Stacking(Kernel):
         return Steps(result, losses / max(1, steps), pulls.momentum)
 
     def _train_chunk(
-        self, space: Space, params: list[Tensor], batches: Tensor, lr: float, pulls: Pulls, part: slice
+        self, space: Space, params: list[Tensor], batches: Batches, lr: float, pulls: Pulls, part: slice
     ) -> Tensor:
         """Make all steps of the peers of `part` on `params`, in place; return the sum of their losses, [m]."""
         scratch = self._scratch_for(space, part.stop - part.start)
-        if pulls.plain and (self.takes_padding or not is_padded(batches)):
+        if pulls.plain and isinstance(batches, Tensor) and self._takes(batches):
             return self._descend(params, batches, lr, scratch)
         correction, anchor, momentum = (
             None if flat is None else _cut(space, flat, part)
@@ -176,7 +209,7 @@ class Stacking(Kernel):
     def _variant_by_variant(self, space: Space, batch: int, run_chunk: _RunChunk) -> None:
         """Compute on one worker, and seed the global generator anew for each variant."""
         peers = space.n // len(self.seeds)
-        step_work = peers * batch * work_of(self.blocks, self._pool.inputs)
+        step_work = peers * batch * self._example_work
         for first, seed in zip(range(0, space.n, peers), self.seeds, strict=True):
             with seeded(seed, space.device), threads_for(step_work):
                 for start, end in space.of(peers).parts(self.chunk):
@@ -184,16 +217,22 @@ class Stacking(Kernel):
 
     def _in_parallel(self, space: Space, steps: int, batch: int, run_chunk: _RunChunk) -> None:
         """Share the chunks among as many workers as there are threads, and as the work is worth."""
-        step_work = space.n * batch * work_of(self.blocks, self._pool.inputs)
+        step_work = space.n * batch * self._example_work
         threads = torch.get_num_threads() if self._on_cpu else 1
         useful_threads = int(steps * step_work / THREAD_WORK)
         workers = max(1, min(threads, useful_threads)) if self.threaded else 1
         while len(self._workers) < workers:
             self._workers.append(self._twin())
         peers_per_worker = math.ceil(space.n / workers)
-        parts = [slice(start, end) for start, end in space.parts(min(self.chunk, peers_per_worker))]
+        # Random draws depend on the chunks.
+        chunk = self.chunk if self.draws else max(self.chunk, int(space.n * self._least_work / step_work))
+        parts = [slice(start, end) for start, end in space.parts(min(chunk, peers_per_worker))]
         with threads_for(step_work / len(parts)):
             share(parts, run_chunk, workers)
+
+    @cached_property
+    def _example_work(self) -> float:
+        return work_of(self.blocks, self._pool.inputs)
 
     def _scratch_for(self, space: Space, peers: int) -> list[Tensor]:
         """Return buffers for the gradients of a chunk, [m, *stored] for each block."""

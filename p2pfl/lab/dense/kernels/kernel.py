@@ -12,6 +12,7 @@ from types import MappingProxyType
 from torch import Tensor
 
 from p2pfl.lab.dense.kernels.optimizers import OwnOptimizer
+from p2pfl.lab.dense.sampling import Batches
 from p2pfl.learning.algorithms.engine import Steps
 from p2pfl.learning.space import Block, Space
 
@@ -66,7 +67,7 @@ class Kernel(ABC):
     """Computes the stochastic gradients of all peers, and makes their steps. An implementation is called a *tier*.
 
     Minibatches are indices into one pool with the examples of all peers. A short one ends with `PADDING`. The caller
-    sets the last three attributes.
+    sets the last four attributes.
 
     Attributes:
         tier: the tier's name, to print with every result.
@@ -77,6 +78,7 @@ class Kernel(ABC):
             generator as it is.
         statistics: the values of `buffers` by name, [n, *shape] each, if flat tensors lack them. Calls update them.
         working: which peers take part, bool [n]; None: all. The results of the others mean nothing.
+        has_fixed_batches: whether all calls get views of one tensor of minibatches, which never changes.
     """
 
     tier: str
@@ -86,13 +88,14 @@ class Kernel(ABC):
     seeds: Sequence[int] = ()
     statistics: Mapping[str, Tensor] = MappingProxyType({})
     working: Tensor | None = None
+    has_fixed_batches = False
 
     @abstractmethod
-    def gradient(self, space: Space, x: Tensor, batches: Tensor) -> tuple[Tensor, Tensor]:
+    def gradient(self, space: Space, x: Tensor, batches: Batches) -> tuple[Tensor, Tensor]:
         """Return the flat gradients at the flat models `x` over `batches`, int64 [n, B], and the losses, [n]."""
 
     @abstractmethod
-    def steps(self, space: Space, x: Tensor, batches: Tensor, lr: float, pulls: Pulls, out: Tensor | None) -> Steps:
+    def steps(self, space: Space, x: Tensor, batches: Batches, lr: float, pulls: Pulls, out: Tensor | None) -> Steps:
         """Make H steps from the flat models `x`, one for each minibatch of `batches`, int64 [n, H, B].
 
         The new models are written to `out`, which may be `x` itself, or to a new tensor if it is None.

@@ -19,7 +19,7 @@ from p2pfl.lab.dense.kernels.base import threads_for, work_of
 from p2pfl.lab.dense.kernels.kernel import Kernel, Pulls
 from p2pfl.lab.dense.kernels.loop_peer import LoopPeer, Steering, model_maker
 from p2pfl.lab.dense.kernels.optimizers import OPTIMIZER_PREFIX, OwnOptimizer
-from p2pfl.lab.dense.sampling import Shares, derived, unpadded
+from p2pfl.lab.dense.sampling import Batches, Shares, derived, unpadded
 from p2pfl.learning.algorithms.engine import Steps
 from p2pfl.learning.constants import float_buffers
 from p2pfl.learning.nested import tensors
@@ -63,7 +63,7 @@ class LoopKernel(Kernel):
         """The states from `restore` of the peers that have not been made yet."""
         self._own: OwnOptimizer | None = None
 
-    def gradient(self, space: Space, x: Tensor, batches: Tensor) -> tuple[Tensor, Tensor]:
+    def gradient(self, space: Space, x: Tensor, batches: Batches) -> tuple[Tensor, Tensor]:
         """See `Kernel`."""
         result = space.zeros()
         losses = torch.full((space.n,), math.nan, dtype=space.dtype, device=space.device)
@@ -75,7 +75,7 @@ class LoopKernel(Kernel):
         self._for_each_peer(space, _by_name(space, x), batches.shape[1], turn)
         return result, losses
 
-    def steps(self, space: Space, x: Tensor, batches: Tensor, lr: float, pulls: Pulls, out: Tensor | None) -> Steps:
+    def steps(self, space: Space, x: Tensor, batches: Batches, lr: float, pulls: Pulls, out: Tensor | None) -> Steps:
         """See `Kernel`."""
         pulls.verify(out)
         result = x.clone() if out is None else out.copy_(x)

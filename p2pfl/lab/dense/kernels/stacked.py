@@ -73,12 +73,12 @@ class StackedKernel(Stacking):
             # The parameters are views of one tensor, to which other threads write. With detach() in place of .data,
             # autograd would see these writes, and refuse to differentiate.
             leaves = [param.data.requires_grad_() for param in params]
-            losses = self._losses(self._outputs(leaves, batches), self._pool.targets[batches])
+            losses = self._losses(self._outputs(leaves, batches), self._gathered(self._pool.targets, batches))
             return torch.autograd.grad(losses.sum(), leaves), losses.detach()
 
     def _outputs(self, params: Sequence[Tensor], batches: Tensor) -> Tensor:
         if self._pool.inputs.ndim == 2:
-            values: Tensor = self._pool.inputs[batches]  # [m, B, features]
+            values = self._gathered(self._pool.inputs, batches)  # [m, B, features]
         else:
             images = self._pool.inputs[batches.t()]  # [B, m, channels, height, width]
             values = channels_last(images.flatten(1, 2))  # [B, m * channels, height, width], for grouped convolutions

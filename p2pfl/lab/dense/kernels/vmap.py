@@ -70,8 +70,8 @@ class VmapKernel(Stacking):
         trained = tuple(params[i] for i in self._trained)
         frozen = tuple(params[i] for i in self._frozen)
         with blame(self._task, "model"):  # reports an exception as a fault of the task's model
-            inputs = self._pool.inputs[batches]
-            targets = self._pool.targets[batches]
+            inputs = self._gathered(self._pool.inputs, batches)
+            targets = self._gathered(self._pool.targets, batches)
             gradients, losses = self._gradients_and_losses(trained, frozen, inputs, targets)
         for i, gradient in zip(self._trained, gradients, strict=True):
             out[i].copy_(gradient)

@@ -1,0 +1,166 @@
+"""Measures decentralized gradient descent on least squares against the same in NumPy, and the cost of unequal peers.
+
+    python benchmarks/least_squares.py [--repeats 5]
+
+256 peers on a ring each make one step on all of their rows, and average. The task is `Squares`, which `p2pfl.simulate`
+runs with its default evaluation. NumPy computes all peers at once, in float32 with batched products. It records the
+same: each round's training loss and consensus distance, and 50 times the test loss of the mean model and of 16 peers.
+Both must end with the same model. A round's time is processor time on one thread, the median over the repeats; the time
+that p2pfl takes before the first round and after the last is given apart.
+
+The second table has 1,000 peers with exact gradients and 30,000 rows in all, of which one peer has ever more.
+"""
+
+import argparse
+import statistics
+import time
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+import torch
+from harness.calibration import report
+from numpy.typing import NDArray
+from threadpoolctl import threadpool_limits
+
+import p2pfl
+from p2pfl.lab import Partition
+from p2pfl.learning.vector import flatten, initial
+
+PEERS, ROUNDS, RATE = 256, 1000, 0.05
+SIZES = ((30, 5), (32, 50), (100, 100), (200, 200))
+"""The rows of a peer, and the features."""
+TEST_ROWS, EVALUATIONS, EVALUATED_PEERS = 1000, 50, 16
+MAX_RATIO = 2
+MANY_PEERS, ALL_ROWS, LARGEST = 1000, 30_000, (30, 300, 3000, 20_000)
+
+
+class Squares(p2pfl.Task):
+    """Linear regression on synthetic rows."""
+
+    features = 5
+
+    def model(self) -> torch.nn.Module:
+        return torch.nn.Linear(self.features, 1)
+
+    def data(self, settings: Mapping[str, Any]) -> p2pfl.Data:
+        random = torch.Generator().manual_seed(0)
+        inputs = torch.randn(TEST_ROWS + settings["rows"], self.features, generator=random)
+        targets = inputs.mean(1, keepdim=True) + torch.randn(len(inputs), 1, generator=random)
+        test, train = (slice(TEST_ROWS), slice(TEST_ROWS, None))
+        return p2pfl.Data(p2pfl.Examples(inputs[train], targets[train]), p2pfl.Examples(inputs[test], targets[test]))
+
+    def loss(self, outputs: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
+        return (outputs - targets).square().mean()
+
+    def metrics(self, outputs: torch.Tensor, targets: torch.Tensor) -> dict[str, float]:
+        del outputs, targets
+        return {}
+
+
+class Squares50(Squares):
+    features = 50
+
+
+class Squares100(Squares):
+    features = 100
+
+
+class Squares200(Squares):
+    features = 200
+
+
+TASKS = {task.features: task for task in (Squares, Squares50, Squares100, Squares200)}
+
+
+@dataclass
+class OneLarge(Partition):
+    """The first peer has `largest` rows, and the others share the rest."""
+
+    largest: int
+
+    def divide(self, data: p2pfl.Data, peers: int, random: np.random.Generator) -> list[NDArray[np.int64]]:
+        del random
+        rows = np.arange(len(data.train))
+        return [rows[: self.largest], *np.array_split(rows[self.largest :], peers - 1)]
+
+
+def in_numpy(task: Squares, rows: int) -> tuple[float, NDArray[np.float32]]:
+    """Return the seconds of a round, and the final mean model."""
+    data = task.data({"rows": PEERS * rows})
+    inputs, test = (np.hstack([part.inputs, np.ones((len(part), 1), np.float32)]) for part in (data.train, data.test))
+    inputs = inputs.reshape(PEERS, rows, -1)
+    targets, test_targets = data.train.targets.numpy().reshape(PEERS, rows, 1), data.test.targets.numpy()
+    x = np.tile(initial(task, 0), (PEERS, 1))
+    curve = []
+    began = time.process_time()
+    for round in range(1, ROUNDS + 1):
+        residuals = inputs @ x[:, :, None] - targets
+        x = x - RATE * 2 / rows * (residuals.transpose(0, 2, 1) @ inputs)[:, 0]
+        x = (x + np.roll(x, 1, 0) + np.roll(x, -1, 0)) / 3
+        mean = x.mean(0)
+        curve.append([np.square(residuals).mean(), np.square(x - mean).sum() / PEERS])
+        if round % (ROUNDS // EVALUATIONS) == 0:
+            curve[-1] += np.square(test @ np.vstack([mean, x[:EVALUATED_PEERS]]).T - test_targets).mean(0).tolist()
+    return (time.process_time() - began) / ROUNDS, x.mean(0)
+
+
+def in_p2pfl(data: Mapping[str, Any], peers: int, batch: int, rounds: int) -> tuple[float, float, NDArray[np.float32]]:
+    """Return the seconds of a round, those outside the rounds, and the final mean model."""
+    scenario = p2pfl.Scenario(
+        peers=peers, data=data, averaging={"topology": "ring"},
+        training={"rounds": rounds, "local_steps": 1, "batch_size": batch, "learning_rate": RATE},
+    )  # fmt: skip
+    ends = []
+    began = time.process_time()
+    run = p2pfl.simulate(scenario, watch=lambda *_: ends.append(time.process_time()))
+    whole, each = time.process_time() - began, (ends[-1] - ends[0]) / (rounds - 1)
+    return each, whole - rounds * each, flatten(run.model())
+
+
+def compared(rows: int, features: int, repeats: int) -> dict[str, float]:
+    """Return the microseconds of a round in both, their median and largest ratio, and p2pfl's other seconds."""
+    data = {"task": f"{__file__}:{TASKS[features].__name__}", "partition": "order", "settings": {"rows": PEERS * rows}}
+    times = []
+    for _ in range(repeats):
+        plain, expected = in_numpy(TASKS[features](), rows)
+        ours, outside, model = in_p2pfl(data, PEERS, rows, ROUNDS)
+        np.testing.assert_allclose(model, expected, atol=1e-4)
+        times.append((1e6 * plain, 1e6 * ours, ours / plain, outside))
+    medians = map(statistics.median, zip(*times, strict=True))
+    figures = dict(zip(("numpy", "p2pfl", "ratio", "outside"), medians, strict=True))
+    return figures | {"worst": max(ratio for _, _, ratio, _ in times)}
+
+
+def main() -> None:
+    """Measure, print two tables and a line of JSON."""
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--repeats", type=int, default=5, help="number of turns")
+    repeats = parser.parse_args().repeats
+    torch.set_num_threads(1)
+    figures: dict[str, Any] = {}
+    targets = {}
+    print("rows  features  NumPy µs  p2pfl µs  ratio  worst  outside the rounds")
+    with threadpool_limits(1):
+        for rows, features in SIZES:
+            each = figures[f"{rows}x{features}"] = compared(rows, features, repeats)
+            print(
+                f"{rows:>4} {features:>9} {each['numpy']:>9.0f} {each['p2pfl']:>9.0f} {each['ratio']:>6.2f} "
+                f"{each['worst']:>6.2f} {each['outside']:>17.2f} s"
+            )
+            ratio = round(each["ratio"], 2)
+            targets[f"times_numpy_{rows}x{features}"] = {"value": ratio, "target": MAX_RATIO, "met": ratio <= MAX_RATIO}
+    print("\nrows of the largest peer  ms of a round")
+    for largest in LARGEST:
+        data = {
+            "task": f"{__file__}:Squares50", "settings": {"rows": ALL_ROWS},
+            "partition": f"{__file__}:OneLarge", "options": {"largest": largest},
+        }  # fmt: skip
+        seconds = figures[f"largest_{largest}_seconds"] = in_p2pfl(data, MANY_PEERS, ALL_ROWS, 20)[0]
+        print(f"{largest:>24} {1e3 * seconds:>14.1f}")
+    report("least_squares", figures, targets)
+
+
+if __name__ == "__main__":
+    main()
