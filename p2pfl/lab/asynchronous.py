@@ -26,7 +26,7 @@ from p2pfl.lab.dense.experiment import Experiment
 from p2pfl.lab.dense.kernels import LOOP, dtype_of, kernel_for
 from p2pfl.lab.dense.local_training import RoundLocal
 from p2pfl.lab.dense.mixing import Mixing, Schedule
-from p2pfl.lab.dense.sampling import Sampler, derived, sampler_of
+from p2pfl.lab.dense.sampling import Batches, Sampler, derived, sampler_of
 from p2pfl.lab.dense.statistics import Statistics
 from p2pfl.lab.results.curves import Curve, StoppingRule
 from p2pfl.lab.results.measuring import ModelEvaluator
@@ -54,7 +54,7 @@ class _PeerSampler:
     sampler: Sampler
     peer: int
 
-    def draw(self, round: int, first: int, steps: int) -> Tensor:
+    def draw(self, round: int, first: int, steps: int) -> Batches:
         """Return this peer's part of what `sampler` draws: indices of examples, int64 [1, steps, batch size]."""
         return self.sampler.draw(round, first, steps)[self.peer : self.peer + 1]
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 import math
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -25,7 +25,7 @@ from rich.text import Text
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.metrics import OWN, Mode
 from p2pfl.core.text import size_text
-from p2pfl.lab.results.drawing import AXES, files_of, png
+from p2pfl.lab.results.drawing import AUTOMATIC, AXES, MetricAxis, files_of, png
 from p2pfl.lab.results.ends import (
     at_end,
     diverged_seeds,
@@ -35,8 +35,8 @@ from p2pfl.lab.results.ends import (
     worst_value,
 )
 from p2pfl.lab.results.figures import comparison_figure, grid_figure, run_figure, trend_figure
-from p2pfl.lab.results.grid_table import grid_latex
-from p2pfl.lab.results.labels import labels_of, metric_words, trend_of
+from p2pfl.lab.results.grid_table import FIRST, NEVER, Race, grid_latex
+from p2pfl.lab.results.labels import chosen_labels, labels_of, metric_words, renamed, trend_of
 from p2pfl.lab.results.markup import html_of, latex_text, tabular
 from p2pfl.lab.results.methods import Methods, methods_of
 from p2pfl.lab.results.notes import (
@@ -89,6 +89,8 @@ class Comparison:
         best: the setting that was tuned; None if all runs are shown.
         choices: with `best`, what was chosen for each row.
         target: if it is not None, runs are ranked by the amount of `x` that they need to reach it.
+        axis: the title of the metric and the kind of its axis, if they were chosen.
+        renamed: the user's names for settings in labels.
     """
 
     labels: tuple[str, ...]
@@ -100,14 +102,16 @@ class Comparison:
     best: str | None = None
     choices: tuple[Choice, ...] = ()
     target: float | None = None
+    axis: MetricAxis = AUTOMATIC
+    renamed: Mapping[str, str] = field(default_factory=dict)
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
         """Yield the table. If it is wider than the terminal, yield several tables, each with the names of the runs."""
         columns = self._columns()
-        title = f"{metric_words(self.metric)}, at the end"
+        title = f"{self._title}, at the end"
         if not (self.table["seeds"] > 1).any():
             title += ", one seed"
-        yield Text(title.capitalize())
+        yield Text(title[:1].upper() + title[1:])
         widths = {name: _width(name, cells) + GAP for name, cells in columns.items()}
         name_width = self._name_width(widths, options.max_width)
         room = options.max_width - name_width - GAP if name_width else options.max_width  # A single run has no name.
@@ -141,11 +145,11 @@ class Comparison:
     def to_latex(self) -> str:
         """Return the table for a paper, with the leading runs in bold. It needs the LaTeX package booktabs."""
         columns = {name: [*map(latex_text, cells)] for name, cells in self._columns("[{}, {}]").items()}
-        notes = [f"Median: {metric_words(self.metric)}, at the end.", *self._notes(has_hints=False)]
+        notes = [f"Median: {self._title}, at the end.", *self._notes(has_hints=False)]
         if self.target is None:
             ranked, is_bold, note = "median", leading(self.runs, self.metric), BOLD
         else:
-            ranked, note = self._to_level, "Bold: the first to reach the target."
+            ranked, note = self._to_level, FIRST
             is_bold = list((self.table["rank"] == 1) & self.table[f"{self._unit}_to"].notna())
         if len(self.runs) > 1 and any(is_bold):
             notes.append(note)
@@ -164,16 +168,21 @@ class Comparison:
         for place, choice in enumerate(self.choices):
             names[place] += f" ({choice.text})"
         ranks = [] if self.target is None else self.table["rank"].tolist()
-        return comparison_figure(self.runs, names, self.metric, self.x, self._methods(), self._tuned_words(), ranks)
+        methods, note = self._methods(), self._tuned_words()
+        return comparison_figure(self.runs, names, self.metric, self.x, methods, note, ranks, self.axis)
 
     def _repr_html_(self) -> str:
         figure = run_figure(self.runs[0]) if len(self.runs) == 1 else self.figure()
-        title = f"{self.runs[0].scenario.name}: {metric_words(self.metric)}, at the end"
+        title = f"{self.runs[0].scenario.name}: {self._title}, at the end"
         return html_of(title, self._names, self._columns(), self._notes(), png(figure))
 
     @property
     def _names(self) -> tuple[str, ...]:
         return ("",) if len(self.runs) == 1 else self.labels
+
+    @property
+    def _title(self) -> str:
+        return self.axis.title or metric_words(self.metric, self.runs[0])
 
     @property
     def _unit(self) -> str:
@@ -185,7 +194,16 @@ class Comparison:
         return f"{self._unit} to {self.level:{'.3g' if self.target is None else 'g'}}"
 
     def _methods(self) -> Methods:
-        return methods_of(self.runs, self.labels, self.best)
+        made = methods_of(self.runs, self.labels, self.best)
+        return replace(made, methods=self._renamed(made.methods), conditions=self._renamed(made.conditions))
+
+    def _renamed(self, names: Sequence[str]) -> tuple[str, ...]:
+        return tuple(renamed(name, self.renamed) for name in names)
+
+    def _race(self) -> Race | None:
+        if self.target is None:
+            return None
+        return Race(self._to_level, self._columns()[self._to_level], self.table["rank"].tolist())
 
     def _tuned_words(self) -> str:
         """Return what the values in parentheses are; an empty string if nothing was tuned."""
@@ -249,7 +267,7 @@ class Comparison:
         columns["consensus"] = [_text(value, ".2g") for value in table["consensus"]]
         if not math.isnan(self.level):
             unit = self._unit
-            missed = "-" if self.target is None else "never"
+            missed = "-" if self.target is None else NEVER
             columns[self._to_level] = [
                 missed if math.isnan(each) else _amount(each, unit) for each in table[f"{unit}_to"]
             ]
@@ -272,7 +290,8 @@ class Comparison:
 
 def compare(
     runs: Sequence[Results], metric: str | None = None, *, x: str = "round", best: str | None = None,
-    mode: str | None = None, target: float | None = None,
+    mode: str | None = None, target: float | None = None, labels: Sequence[str] | Mapping[str, str] = (),
+    ylabel: str | None = None, log: bool | None = None,
 ) -> Comparison:  # fmt: skip
     """Compare runs.
 
@@ -288,10 +307,15 @@ def compare(
             `Task.lower_is_better` or the metric's name says. If none does, it is "max", with a warning.
         target: rank the runs by the amount of `x` until the metric first reaches this level, and not by their final
             values. By default the runs' `stopping.target` for this metric, unless they have different ones.
+        labels: a name for each row of the table. Or new names for settings in the default ones, which also hold in the
+            grid and the trend: `{"d-psgd": "D-PSGD"}`, or `["d-psgd=D-PSGD"]`.
+        ylabel: what figures and tables call the metric.
+        log: whether the metric's axis is logarithmic. By default it is if positive values span three decades.
 
     Raises:
         InvalidConfig: there are no runs, one of them does not have the metric, there is no such `x` or `mode`, the runs
-            give the metric opposite directions, they do not differ in `best`, or `target` is not finite.
+            give the metric opposite directions, they do not differ in `best`, `target` is not finite, `labels` do not
+            fit the runs, or `log` is asked of a metric with negative values.
     """
     if not runs:
         raise InvalidConfig("nothing to compare; name runs, or folders of sweeps")
@@ -326,7 +350,10 @@ def compare(
         best = current_key(best)
         choices = best_of(runs, best, ranking)
         runs = [choice.run for choice in choices]
-    labels = labels_of(runs, best)
+    labels, new_names = chosen_labels(labels_of(runs, best), labels)
+    values = pd.concat(run.frame[chosen] for run in runs)
+    if log and not (values.min() >= 0 and values.max() > 0):
+        raise InvalidConfig(f"--log: {chosen} is not positive, which a logarithmic axis needs; leave it out")
     standings = [ranking(run) for run in runs]
     winner = runs[standings.index(min(standings))]
     near_best = math.nan if runs[0].less_is_better(chosen) else NEAR * at_end(winner, chosen).median
@@ -336,7 +363,10 @@ def compare(
     for run, label, own_standing, settings in zip(runs, labels, standings, keys, strict=True):
         rank = 1 + sum(other < own_standing for other in standings)
         rows.append(_row(run, label, chosen, level) | {"rank": rank} | settings)
-    return Comparison(tuple(labels), chosen, pd.DataFrame(rows), level, tuple(runs), x, best, tuple(choices), target)
+    return Comparison(
+        tuple(labels), chosen, pd.DataFrame(rows), level, tuple(runs), x, best, tuple(choices), target,
+        MetricAxis(ylabel, log), new_names,
+    )  # fmt: skip
 
 
 def _with_one_mode(runs: Sequence[Results], metric: str, mode: str | None) -> Sequence[Results]:
@@ -388,17 +418,18 @@ def save_comparison(comparison: Comparison, folder: Path) -> tuple[Path, ...]:
         "comparison.csv": _csv(comparison.table),
         "comparison.tex": comparison.to_latex().encode(),
     }
-    runs, metric = comparison.runs, comparison.metric
+    runs, metric, axis = comparison.runs, comparison.metric, comparison.axis
     figures = {"comparison": comparison.figure()}
     methods = comparison._methods()
     trend = trend_of(runs, comparison.best)
     if trend is not None:
-        figures["trend"] = trend_figure(runs, trend.values, trend.groups, trend.key, metric)
+        groups = comparison._renamed(trend.groups)
+        figures["trend"] = trend_figure(runs, trend.values, groups, trend.key, metric, axis)
     if methods.is_grid:
         tuned = [choice.text for choice in comparison.choices]
         words = comparison._tuned_words()
-        figures["grid"] = grid_figure(runs, methods, metric, comparison.x, tuned, words)
-        contents["grid.tex"] = grid_latex(runs, methods, metric, tuned, words).encode()
+        figures["grid"] = grid_figure(runs, methods, metric, comparison.x, tuned, words, axis)
+        contents["grid.tex"] = grid_latex(runs, methods, metric, tuned, words, comparison._race(), axis.title).encode()
     for name, figure in figures.items():
         contents |= files_of(name, figure)
     for name, content in contents.items():

@@ -6,6 +6,7 @@ The colors are those of Okabe and Ito ("Color Universal Design", 2008).
 import io
 from collections.abc import Sequence
 from dataclasses import dataclass
+from typing import Any
 
 import numpy as np
 from matplotlib import rc_context
@@ -13,7 +14,8 @@ from matplotlib.axes import Axes
 from matplotlib.backends.backend_agg import FigureCanvasAgg
 from matplotlib.colors import to_hex, to_rgb
 from matplotlib.figure import Figure
-from matplotlib.ticker import EngFormatter, LogFormatter, MaxNLocator
+from matplotlib.ticker import EngFormatter, LogFormatter, MaxNLocator, NullLocator
+from numpy.typing import NDArray
 
 from p2pfl.lab.results.ends import Spread, at_end, diverged_seeds, spread
 from p2pfl.lab.results.methods import Methods
@@ -22,7 +24,11 @@ from p2pfl.lab.results.results import Results
 COLORS = ("#0072B2", "#D55E00", "#009E73", "#CC79A7", "#E69F00", "#56B4E9", "#000000")
 STYLES = ("-", "--", ":", "-.")
 MARKERS = "osD^vP*X<>"
-DPI = 200
+DPI = 300
+MARKS = 6
+"""The markers on a curve, which tell it from others in print without colors."""
+LOG_RANGE = 1000
+"""Positive values whose largest is so many times their smallest get a logarithmic axis."""
 MIN_CONSENSUS = 1e-12
 """The smallest consensus distance that is drawn. Smaller ones are rounding errors of float32 models that agree."""
 BLOWN_UP = 10.0
@@ -43,18 +49,40 @@ class Look:
     style: str = "-"
     marker: str = "o"
 
+    @property
+    def line(self) -> dict[str, Any]:
+        """The arguments with which matplotlib draws such a line. Markers on broken lines are hollow."""
+        face = self.color if self.style == "-" else "white"
+        marks = {"marker": self.marker, "markersize": 4, "markerfacecolor": face, "markeredgewidth": 0.9}
+        return {"color": self.color, "linestyle": self.style, "linewidth": 1.2, **marks}
+
 
 def look_of(method: int, condition: int = 0, conditions: int = 1) -> Look:
-    """Return a color for the method, and a line style for the condition. When styles run out, colors get paler."""
+    """Return a color and a marker for the method, and a line style for the condition, or else for the method, too.
+
+    When styles run out, colors get paler.
+    """
     variant = condition + conditions * (method // len(COLORS))
     strength = 0.6 ** (variant // len(STYLES) % 3)
+    style = STYLES[(variant if conditions > 1 else method) % len(STYLES)]
     red, green, blue = (1 - strength * (1 - part) for part in to_rgb(COLORS[method % len(COLORS)]))
-    return Look(to_hex((red, green, blue)), STYLES[variant % len(STYLES)], MARKERS[variant % len(MARKERS)])
+    return Look(to_hex((red, green, blue)), style, MARKERS[method % len(MARKERS)])
 
 
 def looks_of(methods: Methods) -> list[Look]:
     """Return the look of each run in a panel that has all of them."""
     return [look_of(method, condition, len(methods.conditions)) for method, condition in methods.places]
+
+
+@dataclass(frozen=True)
+class MetricAxis:
+    """What a user has chosen for the axis of the metric: its title, and whether it is logarithmic; None if not."""
+
+    title: str | None = None
+    is_log: bool | None = None
+
+
+AUTOMATIC = MetricAxis()
 
 
 @dataclass(frozen=True)
@@ -79,8 +107,10 @@ class Scale:
             return
         axes.set(**{f"{which}lim": self.limits})
         low, high = self.limits
+        axis = axes.xaxis if which == "x" else axes.yaxis
+        if self.is_log and high > 1e5 * low:  # Minor ticks would run into each other.
+            axis.set_minor_locator(NullLocator())
         if self.is_log and high < 30 * low:  # Powers of ten would be too few, and 2 x 10^0 is hard to read.
-            axis = axes.xaxis if which == "x" else axes.yaxis
             steps = [step * 10.0**power for power in range(-14, 39) for step in (1, 2, 5)]
             ticks = [tick for tick in steps if low <= tick <= high]
             if len(ticks) < 3:
@@ -89,28 +119,41 @@ class Scale:
             axis.set_minor_formatter(LogFormatter(labelOnlyBase=True))
 
 
-def scale_of(runs: Sequence[Results], columns: Sequence[str], *, ends_only: bool = False) -> Scale:
+def scale_of(
+    runs: Sequence[Results], columns: Sequence[str], *, ends_only: bool = False, is_log: bool | None = None
+) -> Scale:
     """Return the axis for the curves of runs, or for their final values. Its range ignores runs that diverge.
 
-    Distances and losses, which fall towards 0, get a logarithmic axis.
+    Unless `is_log` says otherwise, it is logarithmic for the consensus distance, and if the curves are positive and
+    span `LOG_RANGE`. A distance may also fall to 0, which such an axis leaves out.
     """
     floor = MIN_CONSENSUS if columns[0] == "consensus" else -np.inf
     sound = [run for run in runs if not _diverges(run)]
-    parts = [np.empty(0)]
-    for run in sound or runs:
-        for column in columns:
-            curve = spread(run, column)
-            shown = slice(-1, None) if ends_only else curve.median > floor
-            parts += [curve.low[shown], curve.median[shown], curve.high[shown]]
-    values = np.concatenate(parts)
-    values = np.maximum(values[np.isfinite(values)], floor)
+    curves = [spread(run, column) for run in sound or runs for column in columns]
+    if is_log is None:
+        medians = _finite([curve.median for curve in curves])
+        positive = medians[medians > 0]
+        has_no_others = (medians >= 0).all() if runs[0].less_is_better(columns[0]) else (medians > 0).all()
+        is_wide = len(positive) and positive.max() >= LOG_RANGE * positive.min()
+        is_log = floor > 0 or bool(has_no_others and is_wide)
+    floor = max(floor, 0.0) if is_log else floor
+    parts = []
+    for curve in curves:
+        shown = slice(-1, None) if ends_only else curve.median > floor
+        parts += [curve.low[shown], curve.median[shown], curve.high[shown]]
+    values = np.maximum(_finite(parts), floor)
+    values = values[values > 0] if is_log else values
     if not len(values):
         return Scale(is_log=False, limits=None, floor=floor)
-    is_log = runs[0].less_is_better(columns[0]) and bool((values > 0).all())
     places = np.log10(values) if is_log else values
     margin = 0.06 * float(np.ptp(places)) or 0.05
     low, high = float(places.min()) - margin, float(places.max()) + margin
     return Scale(is_log, (10**low, 10**high) if is_log else (low, high), floor)
+
+
+def _finite(parts: Sequence[NDArray[np.float64]]) -> NDArray[np.float64]:
+    values = np.concatenate(parts)
+    return values[np.isfinite(values)]
 
 
 def _diverges(run: Results) -> bool:
@@ -125,7 +168,12 @@ def _diverges(run: Results) -> bool:
 def draw_curve(axes: Axes, curve: Spread, look: Look, scale: Scale, label: str = "", *, band: bool = True) -> None:
     """Draw the median as a line, and with `band` the quartiles around it."""
     median = np.where(curve.median > scale.floor, curve.median, np.nan)
-    axes.plot(curve.x, median, color=look.color, linestyle=look.style, linewidth=1.3, label=label or None)
+    # Curves that coincide have their markers at different places.
+    step = max(1, len(median) // MARKS)
+    axes.plot(
+        curve.x, median, **look.line, markevery=(int(step * (0.38 * len(axes.lines) + 0.5)) % step, step),
+        label=label or None,
+    )  # fmt: skip
     if band:
         low, high = np.maximum(curve.low, scale.floor), np.maximum(curve.high, scale.floor)
         axes.fill_between(curve.x, low, high, where=np.isfinite(median), color=look.color, alpha=0.15, linewidth=0)

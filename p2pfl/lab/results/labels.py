@@ -7,13 +7,16 @@ which the compared runs differ, as in "ring, alpha 0.5".
 from __future__ import annotations
 
 import dataclasses
+import re
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, cast
 
+from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.metrics import OWN
+from p2pfl.core.text import counted
 from p2pfl.lab.results.results import Results
 from p2pfl.lab.settings.dotted import flat
 from p2pfl.lab.settings.given_graph import graph_title
@@ -243,8 +246,49 @@ def _is_clear_without_key(key: str, value: Any, values_by_key: Mapping[str, Sequ
     return is_word and not is_value_of_other_key and not is_empty_in_some_run
 
 
-def metric_words(metric: str) -> str:
+def renamed(label: str, names: Mapping[str, str]) -> str:
+    """Return a label in which each setting that is a key of `names`, or the whole label, has that key's value."""
+    if not names:
+        return label
+    known = "|".join(map(re.escape, sorted(names, key=len, reverse=True)))
+    return re.sub(f"(?:^|(?<=[,:] ))(?:{known})(?=[,:] |$)", lambda part: names[part[0]], label)
+
+
+def chosen_labels(made: Sequence[str], given: Sequence[str] | Mapping[str, str]) -> tuple[list[str], dict[str, str]]:
+    """Return the labels that a user has chosen in place of those `made` by `labels_of`, and the renamed settings.
+
+    Raises:
+        InvalidConfig: there is not one label for each run, or no label has a name that is to be replaced.
+    """
+
+    def is_known(name: str) -> bool:
+        return any(renamed(label, {name: f"{name}?"}) != label for label in made)
+
+    known = "; ".join(dict.fromkeys(part for label in made for part in label.split(", ")))
+    if not isinstance(given, Mapping):
+        texts = [given] if isinstance(given, str) else [*map(str, given)]
+        pairs = [text.partition("=") for text in texts]
+        if not any(equals and is_known(old) for old, equals, _ in pairs):
+            if texts and len(texts) != len(made):
+                raise InvalidConfig(
+                    f"{counted(len(texts), 'label')} for {counted(len(made), 'row')}; give one for each row, or "
+                    f"OLD=NEW to rename any of: {known}"
+                )
+            return texts or list(made), {}
+        if plain := [old for old, equals, _ in pairs if not equals]:
+            raise InvalidConfig(f"label {plain[0]!r}: others rename a setting; write OLD=NEW for this one, too")
+        given = {old: new for old, _, new in pairs}
+    names = {str(old): str(new) for old, new in given.items()}
+    if unknown := [name for name in names if not is_known(name)]:
+        raise InvalidConfig(f"label {unknown[0]!r}: no run is called so; rename any of: {known}")
+    return [renamed(label, names) for label in made], names
+
+
+def metric_words(metric: str, run: Results) -> str:
     """Return a metric's name with the models on which it is measured: each peer's own, or the mean of all."""
+    of_task = metric.removeprefix("peer_").removeprefix(OWN) in ("loss", run.summary["metric"], *run.peers)
+    if run.summary.get("observed") and not of_task and metric not in OTHER_WORDS:  # Only the user knows its models.
+        return metric.replace("_", " ")
     if metric.startswith("peer_"):
         return f"{metric.removeprefix('peer_')} of peers' models"
     if metric.startswith(OWN):

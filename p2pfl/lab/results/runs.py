@@ -23,12 +23,15 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, Any
 
+import tomlkit
+
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.metrics import Mode
 from p2pfl.lab.results.ends import diverged_seeds, with_explosions, with_final
 from p2pfl.lab.results.outdated import faults_of
 from p2pfl.lab.settings.direction import mode_of, summary_with_mode
 from p2pfl.lab.settings.dotted import flat
+from p2pfl.lab.settings.named_files import located
 from p2pfl.lab.settings.scenario import Scenario
 from p2pfl.lab.settings.scenario_files import load
 from p2pfl.node.disk.simulated_run import ROUNDS_FILE, SUMMARY_FILE, is_simulated_run
@@ -145,7 +148,8 @@ def save(run: Run, path: Path) -> Run:
     made_folder(path)
     _keep_earlier(run, path)
     (path / SUMMARY_FILE).unlink(missing_ok=True)  # An earlier run's must not vouch for half of the new files.
-    write_atomic(path / SCENARIO_FILE, run.scenario.to_toml().encode())
+    # A scenario from Python has paths from the working directory, and those in a file start at that file's folder.
+    write_atomic(path / SCENARIO_FILE, tomlkit.dumps(located(run.scenario.settings(), Path())).encode())
     write_atomic(path / ROUNDS_FILE, _parquet(run.frame))
     write_atomic(path / PEERS_FILE, _parquet(run.peers))
     for seed in run.scenario.seeds:
