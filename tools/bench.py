@@ -29,6 +29,7 @@ NAMES = (
     "trial",
     "many_rounds",
     "dense",
+    "least_squares",
     "plain_loop",
     "engines",
     "jobs",

@@ -200,6 +200,15 @@ def compare(
             metavar="TABLE", help="Compare trials of p2pfl run, by the time that they would take at these sites."
         ),
     ] = None,
+    label: Annotated[
+        list[str] | None,
+        typer.Option(help="A name for each row in turn, or OLD=NEW for a setting, as in d-psgd=D-PSGD. Repeatable."),
+    ] = None,
+    ylabel: Annotated[str | None, typer.Option(help="What figures and tables call the metric.")] = None,
+    log: Annotated[
+        bool | None,
+        typer.Option("--log/--linear", help="The metric's axis. Default: logarithmic over three decades or more."),
+    ] = None,
 ) -> None:
     """Compare simulated runs or trials: their settings, their final results, and how fast they reach them."""
     if sites is not None:
@@ -214,7 +223,17 @@ def compare(
     from p2pfl.lab.results.comparison import save_comparison
     from p2pfl.lab.results.runs import open_all
 
-    comparison = compare_runs(open_all(runs), metric, x=x or "round", best=best, mode=mode, target=target)
+    comparison = compare_runs(
+        open_all(runs),
+        metric,
+        x=x or "round",
+        best=best,
+        mode=mode,
+        target=target,
+        labels=label or (),
+        ylabel=ylabel,
+        log=log,
+    )
     files = save_comparison(comparison, output)
     show(comparison)
     say(f"in {output}: {', '.join(file.name for file in files)}")

@@ -5,6 +5,7 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
+from matplotlib.collections import LineCollection
 
 from p2pfl.lab.results.comparison import compare
 from p2pfl.lab.results.ends import has_exploded
@@ -47,10 +48,15 @@ def test_tables_name_the_rounds_of_all_and_figures_shade_them():
     methods = methods_of(runs, ["on", "off"])
     for table in (compare(runs).to_latex(), grid_latex(runs, methods, "distance", (), "")):
         assert "rounds 17 to 20 (averaging.join), in 1 of 2 runs" in table
-    figures = [run_figure(runs[0]), grid_figure(runs, methods, "distance", "round"), compare(runs, x="bytes").figure()]
-    for figure, unit in zip(figures, (1, 1, 100), strict=True):
-        (shade,) = figure.axes[0].patches
-        assert (shade.get_x(), shade.get_width()) == (16 * unit, 4 * unit)
+    (shade,) = run_figure(runs[0]).axes[0].patches
+    assert (shade.get_x(), shade.get_width()) == (16, 4)
+    for figure, unit in (
+        (grid_figure(runs, methods, "distance", "round"), 1),
+        (compare(runs, x="bytes").figure(), 100),
+    ):
+        assert not figure.axes[0].patches, "the panel also has a run without such rounds"
+        (shade,) = [each for each in figure.axes[0].collections if isinstance(each, LineCollection)]
+        assert list(shade.get_segments()[0][[0, -1], 0]) == [16 * unit, 20 * unit]
         assert "averaging.join" in figure.get_suptitle()
 
 

@@ -169,6 +169,8 @@ class Comparison:
             names[place] += f" ({choice.text})"
         ranks = [] if self.target is None else self.table["rank"].tolist()
         methods, note = self._methods(), self._tuned_words()
+        if self.target is not None:
+            note = f"ranked by {self._to_level}; {note}".removesuffix("; ")
         return comparison_figure(self.runs, names, self.metric, self.x, methods, note, ranks, self.axis)
 
     def _repr_html_(self) -> str:

@@ -97,3 +97,9 @@ class _NoWork:
         )
 
     steps = gradient
+
+    @property
+    def context(self) -> NoReturn:
+        raise InvalidConfig(
+            f"{self.name}: real peers have local.context only in propose; keep in the state what is needed of it later"
+        )

@@ -79,7 +79,6 @@ def _compare(algorithm: Algorithm) -> Observed:
             if round == 0:
                 state = algorithm.init(space.from_rows(initial), space)
             proposed, request = algorithm.propose(state, local, space)
-        local.has_proposed = True
 
         replied[0] = round != _MISSED_ROUND
         matrix = _ring(replied)
@@ -220,15 +219,6 @@ class _StackedWork(RoundWork):
         super().__init__(
             _ToyTask(nn.ParameterList([flat]), targets), [(flat, slice(None))], terms, _RATE, lambda _: outside_job
         )
-        self.has_proposed = False
-
-    @property
-    def context(self) -> RoundContext:
-        if self.has_proposed:  # A real peer may apply an average in a later round, or after a restart.
-            raise InvalidConfig(
-                "training.algorithm: real peers have local.context only in propose; keep what apply needs in the state"
-            )
-        return super().context
 
     def steps(self, x: Tensor, **options: Any) -> Steps:
         return replace(super().steps(x, **options), loss=torch.arange(1.0, _SPACE.n + 1))
