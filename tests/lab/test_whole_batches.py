@@ -68,6 +68,27 @@ def test_kept_examples_survive_a_layer_that_works_in_place(tier):
     assert torch.equal(kernel.gradient(space, x, batches)[0], kernel.gradient(space, x, batches)[0])
 
 
+@pytest.mark.parametrize(("rows", "has_bias"), [(4, True), (4, False), (200, True)])
+def test_a_layer_with_one_output_has_the_gradient_of_the_loop(rows, has_bias):
+    task, data = task_and_data(scenario())
+
+    class Squares(type(task)):
+        def model(self):
+            return torch.nn.Linear(64, 1, bias=has_bias)
+
+        def loss(self, outputs, targets):
+            return (outputs[:, 0] - targets).square().mean()
+
+    results = []
+    for tier in ("stacked", "loop"):
+        kernel = kernel_for(Squares(), data.train, tier)
+        space = Space(3, kernel.blocks, torch.float32)
+        results.append(
+            kernel.gradient(space, torch.linspace(-1, 1, 3 * space.size), torch.arange(3 * rows).view(3, -1))
+        )
+    torch.testing.assert_close(*results, rtol=1e-4, atol=1e-4)
+
+
 def test_the_engines_agree_on_unequal_shares():
     terms = {"peers": 4, "data": {"partition": "quantity"}, "training": {"rounds": 2, "batch_size": 2000}}
     dense, simnet = (simulate(scenario(**terms, engine=engine)).evaluated for engine in ("dense", "simnet"))

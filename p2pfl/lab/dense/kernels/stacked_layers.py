@@ -9,7 +9,9 @@ Each peer has its own parameters, and a minibatch of B examples. Values pass fro
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from typing import Any
 
+import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.nn import functional
@@ -22,6 +24,10 @@ ELEMENTWISE = (nn.ReLU, nn.Tanh, nn.Sigmoid, nn.GELU, nn.SiLU, nn.ELU, nn.LeakyR
 
 POOLING = (nn.MaxPool2d, nn.AvgPool2d)
 """Modules that process each channel separately."""
+
+NUMPY_VALUES = 8192
+"""From so many input values of a peer, numpy multiplies them by a vector. Measured for 256 peers with 200 by 200:
+forward and backward take 1.9 ms, and 3.7 ms in torch."""
 
 Forward = Callable[[Tensor, Sequence[Tensor], int], Tensor]
 """Computes a layer's outputs from its inputs, its parameters, [m, *shape] each, and m."""
@@ -96,16 +102,36 @@ def _same(values: Tensor, params: Sequence[Tensor], peers: int) -> Tensor:
 
 def _linear(values: Tensor, params: Sequence[Tensor], peers: int) -> Tensor:
     del peers
-    if params[0].shape[1] == 1:  # With the one output as a row, the weights' gradient is up to 17 times as fast.
-        columns = values.transpose(1, 2)
-        row = (
-            torch.bmm(params[0], columns)
-            if len(params) == 1
-            else torch.baddbmm(params[1][..., None], params[0], columns)
-        )
-        return row.view(len(values), -1, 1)
+    if params[0].shape[1] == 1:
+        return _one_output(values, params)
     weight = params[0].transpose(1, 2)  # [m, inputs, outputs]; `params[1]` is the bias, if there is one
     return torch.bmm(values, weight) if len(params) == 1 else torch.baddbmm(params[1].unsqueeze(1), values, weight)
+
+
+def _one_output(values: Tensor, params: Sequence[Tensor]) -> Tensor:
+    """Compute a linear layer with its one output as a row. The weights' gradient is then up to 17 times as fast."""
+    is_for_numpy = values.is_cpu and values.dtype in (torch.float32, torch.float64) and not values.requires_grad
+    if is_for_numpy and values.shape[1] * values.shape[2] >= NUMPY_VALUES:
+        row = _RowProduct.apply(params[0], values)  # type: ignore[no-untyped-call]
+    else:
+        row = torch.bmm(params[0], values.transpose(1, 2))
+    column: Tensor = row.view(len(values), -1, 1)
+    return column if len(params) == 1 else column + params[1].unsqueeze(1)
+
+
+class _RowProduct(torch.autograd.Function):
+    """Multiplies weights [m, 1, inputs] by the transposes of constant inputs [m, B, inputs], in numpy."""
+
+    @staticmethod
+    def forward(context: Any, weights: Tensor, values: Tensor) -> Tensor:
+        context.values = values.numpy()
+        with np.errstate(all="ignore"):  # A run may diverge.
+            return torch.from_numpy(weights.detach().numpy() @ context.values.transpose(0, 2, 1))
+
+    @staticmethod
+    def backward(context: Any, *gradients: Tensor) -> tuple[Tensor, None]:
+        with np.errstate(all="ignore"):
+            return torch.from_numpy(gradients[0].contiguous().numpy() @ context.values), None
 
 
 def _convolution(module: nn.Conv2d) -> Forward:
