@@ -189,9 +189,10 @@ class Setup:
         algorithm = self.algorithm
         topology = topology_of(self._scenario, seed)
         if not algorithm.accepts(topology.kind):
+            fitting = ", such as push-sum," if topology.kind == "column" else ""
             raise InvalidConfig(
                 f"{algorithm.name} needs mixing whose {_SUMS[algorithm.needs]} sum to 1, and {terms.topology} has "
-                f"{_SUMS[topology.kind]} that do; take another algorithm or topology"
+                f"{_SUMS[topology.kind]} that do; take another algorithm{fitting} or topology"
             )
         if algorithm.static and (topology.period != 1 or terms.global_every):
             changing = "averaging.global_every changes it" if terms.global_every else f"{terms.topology} changes"

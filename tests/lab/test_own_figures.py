@@ -72,7 +72,7 @@ def test_an_observed_metric_is_not_called_that_of_the_mean_model():
     run = written([1, 0.1])
     run = replace(run, frame=run.frame.assign(gradient_norm=1.0), summary={**run.summary, "observed": True})
     assert "Median: gradient norm, at the end" in compare([run], "gradient_norm").to_latex()
-    assert "distance of the mean model" in compare([run]).to_latex()
+    assert "distance of the mean model" in compare([run], "distance").to_latex()
 
 
 def test_the_grid_shows_who_reaches_a_target_first():

@@ -106,7 +106,8 @@ def _shade_joint_rounds(axes: Axes, runs: Sequence[Results], x: str, column: str
         curve = spread(run, column, AXES[x][0])
         if span and len(curve.x):
             along = np.unique(np.clip(curve.x, *span))
-            shade = np.column_stack([along, np.maximum(np.interp(along, curve.x, curve.median), scale.floor)])
+            values = np.interp(along, curve.x, curve.median)
+            shade = np.column_stack([along, np.where(values > scale.floor, values, np.nan)])
             lines = LineCollection([shade], color=JOINT_COLOR, linewidth=8, capstyle="round", zorder=0.9)
             axes.add_collection(lines, autolim=False)
 
