@@ -19,7 +19,7 @@ from p2pfl.node.jobs.training.script.messages import (
     TrainAnswer,
 )
 from p2pfl.script import frameworks
-from p2pfl.script.links import peer_link
+from p2pfl.script.links import callback_states, peer_link
 from p2pfl.script.links.ranks import meeting
 
 
@@ -112,6 +112,12 @@ class ResumableStandIn(StandIn):
         super().__init__(*arguments, **options)
         self._run = Path.cwd() / ".run"
         self._run.mkdir(exist_ok=True)
+
+    def store_callbacks(self, states):
+        callback_states.write_states(self._run, states)
+
+    def stored_callbacks(self):
+        return callback_states.read_states(self._run)
 
     def stored_keep(self):
         return bytes(self.answers[-1]["kept"])

@@ -364,7 +364,7 @@ def test_hugging_face_saves_the_result_of_a_job_that_has_ended_without_it(tmp_pa
         hugging_face(tmp_path, False, num_train_epochs=4, save_strategy=when)
 
     result = result_after_missed_end(tmp_path, monkeypatch, classifier(False), train)
-    assert_same(load_file("checkpoint-48/model.safetensors"), result)
+    assert_same(load_file("output/checkpoint-48/model.safetensors"), result)
 
 
 def on_ranks(rank, path, library):

@@ -35,9 +35,18 @@ from transformers import (
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.terms.shared import EXAMPLES
 from p2pfl.script.callbacks.evaluation import default_evaluate, plain_metrics
+from p2pfl.script.callbacks.hugging_face_checkpoints import (
+    LAST_FILE,
+    checkpoint_at,
+    checkpoints_of,
+    stateful_parts,
+    stateless_callbacks,
+)
+from p2pfl.script.callbacks.reference import renew_references
 from p2pfl.script.callbacks.replacing import replacing
 from p2pfl.script.callbacks.rounds import LOCAL_CHECKPOINT, STOPS_ALONE, TrainerRounds
 from p2pfl.script.model.weights import Evaluate
+from p2pfl.script.role import trial_output
 from p2pfl.script.sharing.metric_kinds import CountedExamples, weighted_mean
 from p2pfl.script.sharing.torch_metrics import is_metric
 from p2pfl.script.warning import Mistake, warn
@@ -90,13 +99,22 @@ class HuggingFaceCallback(TrainerCallback):
         options["tokenizer"] = parts.get("processing_class") or getattr(trainer.data_collator, "tokenizer", None)
         in_epoch = _steps_per_epoch(parts["train_dataloader"], args)
         self._rounds = TrainerRounds(
-            self._folder, parts["model"], keep, state.max_steps, options, steps_in_epoch=in_epoch
+            self._folder,
+            parts["model"],
+            keep,
+            state.max_steps,
+            options,
+            steps_in_epoch=in_epoch,
+            before_start=lambda session: renew_references(session, trainer),
         )
         # A new list, because the trainer is iterating over the old one.
         others = [each for each in handler.callbacks if not isinstance(each, _AfterAll)]
         handler.callbacks = [*others, _AfterAll(self._rounds, trainer)]
-        if output := self._rounds.trial_output:
+        if output := trial_output():
             args.output_dir = str(output)
+        self._rounds.restore(stateful_parts(trainer), checkpoints_of(trainer), stateless_callbacks(trainer))
+        if args.save_strategy == "best":
+            self._rounds.note_chosen(checkpoints_of(trainer))
         self._logged_losses = []
         self._steps_since_log = 0
         self._has_restarted = self._rounds.steps.done > 0
@@ -162,6 +180,14 @@ class _AfterAll(TrainerCallback):
         self._local_checkpoints: set[str] = set()
         # No hook can keep a model from becoming the best. If a release lacks this method, `on_train_end` warns.
         trainer._determine_best_metric = self._is_new_best
+        trainer._save_checkpoint = self._save_with_states
+
+    def _save_with_states(self, *arguments: Any, **options: Any) -> Any:
+        trainer = self._trainer
+        folder = checkpoint_at(trainer, trainer.state.global_step).absolute()
+        endangered = checkpoints_of(trainer) if trainer.args.save_total_limit else [folder]
+        with self._rounds.saving(folder / LAST_FILE, endangered):
+            return type(trainer)._save_checkpoint(trainer, *arguments, **options)
 
     def _is_new_best(self, *arguments: Any, **options: Any) -> bool:
         trainer = self._trainer
@@ -169,6 +195,9 @@ class _AfterAll(TrainerCallback):
 
     def on_step_begin(self, *_: Any, **__: Any) -> None:
         self._rounds.begin_batch()
+
+    def on_evaluate(self, *_: Any, **__: Any) -> None:
+        self._rounds.states.store()
 
     def on_save(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any) -> None:
         del args, control
@@ -179,7 +208,7 @@ class _AfterAll(TrainerCallback):
     def on_train_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any) -> None:
         del control
         self._handler.callbacks = [each for each in self._handler.callbacks if each is not self]
-        del self._trainer._determine_best_metric
+        del self._trainer._determine_best_metric, self._trainer._save_checkpoint
         args.output_dir = self._output_dir  # After a trial, too, `save_model` writes where the script expects it.
         self._rounds.finish()
         best = state.best_model_checkpoint

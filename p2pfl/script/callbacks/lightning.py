@@ -15,9 +15,12 @@ from torch import Tensor
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.script.callbacks.evaluation import default_evaluate
-from p2pfl.script.callbacks.lightning_internals import Counters, last_saved_step, overwrite_files, skip_step
+from p2pfl.script.callbacks.lightning_checkpoints import KeptCheckpoint, files_of, skip_step
+from p2pfl.script.callbacks.lightning_internals import Counters
 from p2pfl.script.callbacks.lightning_validation import validate
 from p2pfl.script.callbacks.rounds import LOCAL_CHECKPOINT, STOPS_ALONE, TrainerRounds
+from p2pfl.script.joined import kept_objects
+from p2pfl.script.role import trial_output
 from p2pfl.script.warning import Mistake, warn
 
 # Lightning is published under two names, and a trainer takes only the callbacks of its own package.
@@ -65,8 +68,8 @@ class LightningCallback(Callback):
         """`trainer.global_step` as it was after the previous batch."""
         self._planned_epoch_steps: int | None = None
         """The steps that an epoch has in the plan; None unless the number of epochs ends the training."""
-        self._averaged_steps: set[int] = set()
-        """Each `global_step` at which the module was the global model."""
+        self._has_trained = False
+        """Whether this `fit` has had a batch. One after the job's end may have none, and must then change no file."""
 
     def setup(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
         """Refuse a call of the trainer from within its `fit`, which that would not survive."""
@@ -108,13 +111,12 @@ class LightningCallback(Callback):
             counters.load_state_dict({"epochs": epochs, "global_step": done})
         self._losses = []
         self._global_step = trainer.global_step
-        self._averaged_steps = {trainer.global_step}
-        _set_callbacks(trainer, [*_callbacks_of(trainer), _AfterAll(self._rounds, counters)])
-        if output := self._rounds.trial_output:
+        self._has_trained = False
+        if output := trial_output():
             for checkpoint in _callbacks_of(trainer, callbacks.ModelCheckpoint):
                 checkpoint.dirpath = str(output.resolve() / Path(checkpoint.dirpath).name)
-                if checkpoint.save_top_k in (0, 1) and (self._rounds.steps.done or self._rounds.steps.is_repeat):
-                    overwrite_files(checkpoint)
+        _restore_callbacks(trainer, self._rounds, [*finetuners, *kept_objects(options.get("keep"))])
+        _set_callbacks(trainer, [*_callbacks_of(trainer), _AfterAll(self._rounds, counters)])
         if self._rounds.is_finished:
             _stop(trainer)
 
@@ -132,6 +134,7 @@ class LightningCallback(Callback):
             self._losses.append(outputs["loss"].detach().float().mean() * trainer.accumulate_grad_batches)
         self._rounds.steps.count(self._steps_of_batch(trainer, pl_module))
         self._global_step = trainer.global_step
+        self._has_trained = True
         if self._rounds.steps.is_round_due():
             loss = float(sum(self._losses) / len(self._losses)) if self._losses else math.nan
             self._losses = []
@@ -140,12 +143,9 @@ class LightningCallback(Callback):
                 self._rounds.next_round(loss if math.isfinite(loss) else None)
             if self._rounds.is_finished:
                 _stop(trainer)
-        if self._rounds.is_global:
-            self._averaged_steps.add(trainer.global_step)
-        else:  # On a member's own data, its own weights often beat the global model, and would be kept as the best.
-            for checkpoint in _callbacks_of(trainer, callbacks.ModelCheckpoint):
-                if checkpoint.monitor is not None:
-                    skip_step(checkpoint, trainer.global_step)
+        for checkpoint in _callbacks_of(trainer, callbacks.ModelCheckpoint):
+            if checkpoint.monitor is not None and not _may_be_best(checkpoint, self._rounds):
+                skip_step(checkpoint, trainer.global_step)
 
     def on_train_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Give the module the last average. `_AfterAll` leaves the federation."""
@@ -156,8 +156,9 @@ class LightningCallback(Callback):
                 self._rounds.take_last_average()
             self.metrics = self._rounds.metrics
             for checkpoint in _callbacks_of(trainer, callbacks.ModelCheckpoint):
-                self._warn_unless_global(checkpoint)
-                _renew_last(trainer, checkpoint)
+                if self._has_trained:
+                    _warn_unless_global(checkpoint, self._rounds)
+                    _renew_last(trainer, checkpoint)
 
     def teardown(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
         """Forget the rounds, so that the trainer can be copied again."""
@@ -168,7 +169,7 @@ class LightningCallback(Callback):
         """Leave, and tell the other ranks why."""
         del pl_module
         self._is_fitting = False
-        _remove_callbacks(trainer, _AfterAll)
+        _detach(trainer)
         if self._rounds is not None:
             self._rounds.close(exception)
             self._rounds = None
@@ -190,22 +191,6 @@ class LightningCallback(Callback):
         earlier = trainer.fit_loop.epoch_loop.batch_idx // trainer.accumulate_grad_batches
         return planned * (earlier + 1) // actual - planned * earlier // actual
 
-    def _warn_unless_global(self, checkpoint: callbacks.ModelCheckpoint) -> None:
-        """Warn if `best_model_path` is no global model, because the checkpoint was never due when a round ended."""
-        path = checkpoint.best_model_path
-        if checkpoint.monitor is None:
-            if path and last_saved_step(checkpoint) not in self._averaged_steps:
-                warn(LOCAL_CHECKPOINT.format(path=path))
-        elif checkpoint.save_top_k and not path and len(self._averaged_steps) > 1:
-            warn(
-                Mistake(
-                    "no-best-checkpoint",
-                    f"there is no best checkpoint by {checkpoint.monitor}, because none was due for a global model",
-                    "call trainer.save_checkpoint after fit",
-                    caller="p2pfl",
-                )
-            )
-
 
 class _AfterAll(Callback):
     """The last callback during `fit`, which sees what the others have done to the model."""
@@ -215,6 +200,7 @@ class _AfterAll(Callback):
         self._counters = counters
 
     def on_train_epoch_start(self, *_: Any, **__: Any) -> None:
+        self._rounds.states.store()
         self._counters.begin_epoch()
 
     def on_train_batch_start(self, *_: Any, **__: Any) -> None:
@@ -222,6 +208,10 @@ class _AfterAll(Callback):
 
     def on_train_epoch_end(self, *_: Any, **__: Any) -> None:
         self._rounds.undo_train_mode()  # Lightning writes its checkpoints after this hook.
+        self._rounds.states.store()
+
+    def on_validation_end(self, *_: Any, **__: Any) -> None:
+        self._rounds.states.store()
 
     def on_save_checkpoint(self, trainer: Trainer, pl_module: LightningModule, checkpoint: dict[str, Any]) -> None:
         del trainer, pl_module
@@ -229,8 +219,57 @@ class _AfterAll(Callback):
 
     def teardown(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
         del pl_module, stage
-        _remove_callbacks(trainer, _AfterAll)
+        _detach(trainer)
         self._rounds.finish()
+
+
+def _restore_callbacks(trainer: Any, rounds: TrainerRounds, kept: list[Any]) -> None:
+    """Restore the callbacks that are not `kept` with the optimizers, and store them from now on with each save."""
+    checkpoints = _callbacks_of(trainer, callbacks.ModelCheckpoint)
+    stateful = {
+        each.state_key: KeptCheckpoint(each, trainer) if each in checkpoints else each
+        for each in _callbacks_of(trainer)
+        if each in checkpoints or (type(each).state_dict is not Callback.state_dict and id(each) not in map(id, kept))
+    }
+    rounds.restore(stateful, (path for each in checkpoints for path in files_of(each)), _callbacks_of(trainer))
+    rounds.note_chosen(Path(path) for each in checkpoints for path in each.best_k_models)
+    save = trainer.save_checkpoint
+
+    def save_with_states(filepath: str | Path, *arguments: Any, **options: Any) -> None:
+        with rounds.saving(Path(filepath).absolute(), [Path(filepath).absolute()]):
+            save(filepath, *arguments, **options)
+
+    trainer.save_checkpoint = save_with_states
+
+
+def _detach(trainer: Trainer) -> None:
+    vars(trainer).pop("save_checkpoint", None)
+    _set_callbacks(trainer, [each for each in _callbacks_of(trainer) if not isinstance(each, _AfterAll)])
+
+
+def _may_be_best(checkpoint: callbacks.ModelCheckpoint, rounds: TrainerRounds) -> bool:
+    # On a member's own data, its own weights often beat the global model, and would be kept as the best. And after a
+    # repeated last step, a second copy of the job's result would push another model out of the top k.
+    return rounds.is_global and not (
+        rounds.steps.is_repeat and "result" in map(rounds.states.kind_of, checkpoint.best_k_models)
+    )
+
+
+def _warn_unless_global(checkpoint: callbacks.ModelCheckpoint, rounds: TrainerRounds) -> None:
+    """Warn if `best_model_path` is no global model, because the checkpoint was never due when a round ended."""
+    path = checkpoint.best_model_path
+    if checkpoint.monitor is None:
+        if rounds.states.kind_of(path) == "local":
+            warn(LOCAL_CHECKPOINT.format(path=path))
+    elif checkpoint.save_top_k and not path:
+        warn(
+            Mistake(
+                "no-best-checkpoint",
+                f"there is no best checkpoint by {checkpoint.monitor}, because none was due for a global model",
+                "call trainer.save_checkpoint after fit",
+                caller="p2pfl",
+            )
+        )
 
 
 @contextmanager
@@ -297,10 +336,6 @@ def _callbacks_of(trainer: Any, kind: Any = object) -> list[Any]:
 def _set_callbacks(trainer: Any, listed: list[Any]) -> None:
     """Give the trainer a new list. It is iterating over the old one."""
     trainer.callbacks = listed
-
-
-def _remove_callbacks(trainer: Trainer, kind: type) -> None:
-    _set_callbacks(trainer, [each for each in _callbacks_of(trainer) if not isinstance(each, kind)])
 
 
 def _stop(trainer: Trainer) -> None:

@@ -24,9 +24,24 @@ class Counters:
         self._generators = ""
         """Their states at the epoch's beginning, as JSON."""
 
+        self._skipped: Mapping[str, Any] = {}
+        """After a restart inside an epoch, the stored state, until that epoch has begun."""
+
     def begin_epoch(self) -> None:
-        if self._trainer.world_size == 1:  # Ranks shuffle by the epoch's number, and their states should be equal.
-            self._generators = json.dumps(states_of_generators(self._trainer.train_dataloader))
+        """Run `_begin_pass` in time. Lightning has no hook between the making of an iterator and its first batch."""
+        loop = self._trainer.fit_loop.epoch_loop
+
+        def start_once(fetcher: Any) -> None:
+            del loop.on_run_start
+            skipped, self._skipped = self._skipped, {}
+            if skipped:
+                self._go_on(fetcher, skipped)
+                return
+            if self._trainer.world_size == 1:  # Ranks shuffle by the epoch's number, and their states should be equal.
+                self._generators = json.dumps(states_of_generators(self._trainer.train_dataloader))
+            self._begin_pass(fetcher)
+
+        loop.on_run_start = start_once
 
     def state_dict(self) -> dict[str, Any]:
         """Return the counters at the end of a batch."""
@@ -36,6 +51,8 @@ class Counters:
         state = {"epochs": epochs, "global_step": trainer.global_step}
         if not was_last_batch_of_epoch and math.isfinite(trainer.num_training_batches):
             state |= {"batches": trainer.fit_loop.epoch_loop.batch_idx + 1, "generators": self._generators}
+            if hasattr(fetcher := trainer.fit_loop._data_fetcher, "iterator_wrapper"):  # A step may draw several.
+                state["fetched"] = fetcher.fetched
         if self._finetuners:
             modules = trainer.lightning_module.named_modules()
             state["finetuners"] = [each.state_dict() for each in self._finetuners]
@@ -47,48 +64,44 @@ class Counters:
         if self._trainer.global_step:  # The peer was restarted while this script ran on, so the counters are right.
             return
         loop = self._trainer.fit_loop
-        loop.epoch_progress.increment_by(state["epochs"])
-        loop.epoch_loop.automatic_optimization.optim_progress.optimizer.step.total.increment_by(state["global_step"])
-        loop.epoch_loop.manual_optimization.optim_step_progress.total.increment_by(state["global_step"])
+        _count(state["epochs"], loop.epoch_progress.total, loop.epoch_progress.current)
+        _count(state["global_step"], loop.epoch_loop.automatic_optimization.optim_progress.optimizer.step.total)
+        _count(state["global_step"], loop.epoch_loop.manual_optimization.optim_step_progress.total)
         loop.epoch_loop._batches_that_stepped = state["global_step"]  # the step in logs
         for finetuner, its_state in zip(self._finetuners, state.get("finetuners", ()), strict=False):
             finetuner.load_state_dict(its_state)
         for name in state.get("tracking", ()):  # Freezing a batch norm has switched its statistics off.
             self._trainer.lightning_module.get_submodule(name).track_running_stats = True
-        if "batches" in state:
-            self._skip_in_next_epoch(state["batches"], state["generators"])
+        self._skipped = state if "batches" in state else {}
 
-    def _skip_in_next_epoch(self, batches: int, generators: str) -> None:
-        """Lightning has no hook between the making of an epoch's iterator and its first batch."""
+    def _begin_pass(self, fetcher: Any) -> None:
+        """Give the epoch an iterator whose order follows from `_generators`."""
         trainer = self._trainer
-        loop = trainer.fit_loop.epoch_loop
+        if trainer.current_epoch == 0 and self._generators and math.isfinite(trainer.num_training_batches):
+            # Lightning has made the first one before any hook, and with workers it has shuffled already. The draws of
+            # a second one are taken back, so that a loader without workers shuffles as it does without p2pfl.
+            iter(fetcher)
+            set_generators(trainer.train_dataloader, json.loads(self._generators))
+        trainer.fit_loop.epoch_loop.on_run_start(fetcher)
 
-        def start_once(fetcher: Any) -> None:
-            del loop.on_run_start
-            count = min(batches, trainer.num_training_batches - 1)  # The dataset may have shrunk.
-            self._generators = generators
-            with fresh_draws_afterwards(str(trainer.global_step)):
-                if generators:
-                    set_generators(trainer.train_dataloader, json.loads(generators))
-                loop.on_run_start(fetcher)
-                passes = Passes(iter(fetcher.__next__, None), 0)  # `iter(fetcher)` would shuffle again.
-                passes.begin_pass()
-                passes.skip_to(count)
-            loop.batch_progress.increment_by(count)
-
-        loop.on_run_start = start_once
-
-
-def skip_step(checkpoint: Any, step: int) -> None:
-    """Keep a `ModelCheckpoint` from saving at this `global_step`. It never saves one step twice."""
-    checkpoint._last_global_step_saved = step
-
-
-def overwrite_files(checkpoint: Any) -> None:
-    """Let a `ModelCheckpoint` replace its files from before a restart. It would write `last-v1.ckpt` beside them."""
-    checkpoint._enable_version_counter = False
+    def _go_on(self, fetcher: Any, state: Mapping[str, Any]) -> None:
+        trainer = self._trainer
+        most = trainer.num_training_batches - 1  # The dataset may have shrunk.
+        self._generators = state["generators"]
+        with fresh_draws_afterwards(str(trainer.global_step)):
+            if self._generators:
+                set_generators(trainer.train_dataloader, json.loads(self._generators))
+            self._begin_pass(fetcher)
+            # For `training_step(dataloader_iter)`, the fetcher yields an iterator, and only that draws batches.
+            source = getattr(fetcher, "iterator_wrapper", fetcher)
+            passes = Passes(iter(source.__next__, None), 0)  # `iter(fetcher)` would shuffle again.
+            passes.begin_pass()
+            passes.skip_to(min(state.get("fetched", state["batches"]), most))
+        progress = trainer.fit_loop.epoch_loop.batch_progress
+        _count(min(state["batches"], most), progress.total, progress.current)
 
 
-def last_saved_step(checkpoint: Any) -> int:
-    """Return the `global_step` at which a `ModelCheckpoint` has last saved."""
-    return int(checkpoint._last_global_step_saved)
+def _count(count: int, *trackers: Any) -> None:
+    """Add to each of the counts, from `ready` to `completed`. Only Lightning 2.5 has `increment_by` for that."""
+    for tracker in trackers:
+        vars(tracker).update({name: value + count for name, value in vars(tracker).items()})

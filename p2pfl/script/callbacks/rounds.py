@@ -5,21 +5,24 @@ A trainer owns the loop, and calls back after each step of its optimizer. Its ca
 global model until the trainer ends, so the federation stays open after the last round.
 """
 
-from collections.abc import Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from contextlib import AbstractContextManager, suppress
 from pathlib import Path
 from typing import Any
 
 from p2pfl.core.errors import InvalidConfig, RoundFailed
 from p2pfl.core.text import round_text
 from p2pfl.script.callbacks.overwrite_watch import OverwriteWatch
+from p2pfl.script.callbacks.states import CallbackStates, Kind
 from p2pfl.script.joined import kept_objects, open_session
 from p2pfl.script.loop.lifetime import Lifetime
 from p2pfl.script.loop.steps import Steps
+from p2pfl.script.mistakes.forgotten_best import forgotten_best
 from p2pfl.script.model.modules import unfrozen
 from p2pfl.script.optimizers.held_weights import train_mode_of
 from p2pfl.script.optimizers.state import optimizers_of
-from p2pfl.script.role import own_output, own_role
+from p2pfl.script.role import own_role
+from p2pfl.script.session import Session
 from p2pfl.script.warning import Mistake, warn
 
 STOPS_ALONE = Mistake(
@@ -76,6 +79,7 @@ class TrainerRounds:
         options: the user's further arguments of `p2pfl.join`.
         steps_in_epoch: the planned steps of an epoch, if they are known.
         unfreezes: whether frozen parameters may be trained later. A trial's initial model then has none frozen.
+        before_start: is called after joining, while the model still has the script's own weights.
 
     Raises:
         InvalidConfig: as `p2pfl.join` does, or the trainer plans fewer steps than there are rounds.
@@ -91,6 +95,7 @@ class TrainerRounds:
         *,
         steps_in_epoch: int | None = None,
         unfreezes: bool = False,
+        before_start: Callable[[Session], None] = lambda _: None,
     ) -> None:
         self.has_average = False
         """Whether no batch has begun since the last round ended."""
@@ -104,7 +109,9 @@ class TrainerRounds:
             with unfrozen(model.parameters() if unfreezes else ()):
                 self._session = open_session(self._lifetime, folder, model, None, has_trainer=True, **options)
             self.steps = Steps(self._session, self._lifetime, planned_steps)
+            self.states = CallbackStates(self._session)
             self._note_epochs(steps_in_epoch)
+            before_start(self._session)
             self._watch.note_trained()
             self.steps.start()
             self._note_average()
@@ -124,10 +131,23 @@ class TrainerRounds:
         """See `Joined.metrics`."""
         return self._session.evaluation.metrics
 
-    @property
-    def trial_output(self) -> Path | None:
-        """The folder of a trial's copy or of `--alone`, which would overwrite others' checkpoints; else None."""
-        return own_output()
+    def restore(self, stateful: Mapping[str, Any], checkpoints: Iterable[Path], callbacks: Iterable[Any]) -> None:
+        """Call `CallbackStates.restore`, and warn of a best value in other `callbacks` or anywhere in the script."""
+        session = self._session
+        self.states.restore(stateful, checkpoints)
+        if self.steps.done and not self.is_finished and session.is_first_rank:
+            restored = [*session.weights.keep, *stateful.values()]
+            if mistake := forgotten_best(restored, {}, [session.weights.model, *callbacks]):
+                warn(mistake)
+
+    def note_chosen(self, paths: Iterable[Path]) -> None:
+        """See `EndReport.note_chosen`."""
+        self._session.end_report.note_chosen(paths)
+
+    def saving(self, path: Path, endangered: Collection[Path]) -> AbstractContextManager[None]:
+        """See `CallbackStates.saving`."""
+        kind: Kind = "local" if not self.is_global else "result" if self.is_finished else "global"
+        return self.states.saving(path, kind, endangered)
 
     def _note_epochs(self, steps_in_epoch: int | None) -> None:
         """Tell whole epochs to the peer, which evaluates at their ends, and to a trial, which advises a multiple."""
@@ -143,6 +163,7 @@ class TrainerRounds:
     def begin_batch(self) -> None:
         """Note that the model is trained again. Warn if it has lost the global model since that arrived."""
         if self.has_average:
+            self.states.store()
             self.undo_train_mode()
             self._watch.warn_if_replaced(_REPLACED_IN_ROUND)
             self._session.window.begin()
@@ -163,6 +184,7 @@ class TrainerRounds:
     def next_round(self, loss: float | None) -> None:
         """End the round, given its mean loss. Return when the model has the next average."""
         self._session.loss = loss
+        self.states.store()
         self._load_evaluated_weights()
         self._watch.note_trained()
         self.steps.next_round()
@@ -181,6 +203,7 @@ class TrainerRounds:
             has_loaded_checkpoint: whether the trainer has loaded an earlier model, such as its best one. That model
                 must not be sent as this round's update.
         """
+        self.states.store()
         if self.has_average and not has_loaded_checkpoint:
             self._watch.warn_if_replaced(_REPLACED_AT_END)
         if self.steps.round is not None:
