@@ -13,7 +13,8 @@ Three lengths come from something else than local steps:
 
 * The first update of a table's model brings the *statistics* of its columns, such as their means, which makes it long.
   Its length is *provisional*: the next update that is not empty replaces it, even with a shorter one.
-* After a restart, the earlier updates are unknown. `resume` estimates their length. That is provisional, too.
+* After a restart, the earlier updates are unknown. `resume` estimates their length as the model's distance from the
+  initial one, divided by the root of the round. A liar can have widened that, so it is provisional, too.
 * At the end of training a peer may *return* to its best average, in one long move without steps. That counts like any
   update, so the bound stays wider if a veto lets the training go on. After a restart, when the length may only grow
   slowly, a return also counts at once up to the estimate of `resume`, until the peer makes steps again.

@@ -2,6 +2,17 @@
 
 In most rounds of a large federation, members wait only for their own group. Some groups may then be a few rounds ahead
 of others, although nothing is wrong.
+
+A peer that gives up a round first allows one stage to learn how the round ended, or four if other members of its group
+are still in the round. For other groups the limit is two rounds (six among many members), so that a slower group does
+not lose its round to a faster one. Where each cohort is a group of its own, no group waits for another. There a group
+keeps its round while three quarters of its members are in it, until the others reach a round with all members. This
+does not hold with a median. Afterwards its members catch up, so a cohort that a liar delays has fewer rounds, and takes
+over the averages of faster ones. If a run is over before the cohort has enrolled three times, it has only its first and
+the last sum. A peer that has uploaded stays until its wait for votes is over. It does not if those that are two rounds
+ahead have finished training: they could leave with the last average meanwhile. It leaves a certified sum only then, or
+if more members of its group than may collude are three rounds ahead, and only after a stage in which no payload came
+in.
 """
 
 import math
