@@ -14,6 +14,7 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.terms import TrainingTerms
 from p2pfl.core.text import round_text
 from p2pfl.learning.tensors.raw_tensor import RawTensor
+from p2pfl.node.disk.script_notes import Note
 from p2pfl.node.jobs.training.script.account import NOT_PRIVATE
 from p2pfl.node.jobs.training.script.messages import (
     Answer,
@@ -30,7 +31,7 @@ from p2pfl.script.end_report import EndReport
 from p2pfl.script.frameworks import as_given
 from p2pfl.script.job_parameters import verify_received
 from p2pfl.script.links.base_hashes import verify_base
-from p2pfl.script.links.peer_link import Link, Resumable
+from p2pfl.script.links.peer_link import KeepsNotes, Link, Resumable
 from p2pfl.script.links.tensor_keys import is_personal, match
 from p2pfl.script.loaders.batches import Batches
 from p2pfl.script.mistake_watch import MistakeWatch
@@ -153,6 +154,16 @@ class Session:
     def set_length(self, total: int | None, parts: int) -> None:
         """Complete the `plan`, before the first round."""
         self._length = (total, parts)
+
+    @property
+    def name_of_key(self) -> dict[str, str]:
+        """For each key of the script's model, its name in the job's."""
+        return {key: name for name, key in self._key_of_name.items()}
+
+    def store_note(self, note: Note) -> None:
+        """Leave a note in the member's folder, if the script has one."""
+        if isinstance(self._link, KeepsNotes):
+            self._link.store_note(note)
 
     def start(self) -> None:
         """Let `next_round` connect anew, and send no update. The peer then repeats an unfinished round."""
