@@ -27,6 +27,7 @@ from p2pfl.node.charter.weighting import weighting_terms
 from p2pfl.node.charter.word_size import with_exact_words, word_size_note
 from p2pfl.node.disk.charter_file import CHARTER_FILE, INITIAL_FILE, load_charter
 from p2pfl.node.disk.run_files import MODEL_FILE, PEERS_FOLDER, SOCKET_FILE
+from p2pfl.node.disk.script_notes import Length, read_note
 from p2pfl.node.disk.start_file import add_constants, add_tied_names
 from p2pfl.node.disk.store import link, write_atomic
 from p2pfl.node.disk.trial_files import JOB_FILE, START_FILE
@@ -144,6 +145,8 @@ class Trial:
             federation = self._look_at_script(first)
             self._tell_costs()
             warnings = self._run_sites_alone() if self._settings.sites else self._run_baselines(first)
+            if line := self._settings.advice_on_rounds(read_note(self._folder, Length), first.record.round_steps):
+                self._tell(line)
             baselines = [first.record, *self._records("local-only")]
             unchanged = sorted(set.intersection(*(record.unchanged for record in baselines)))
             constant = self._nameable(unchanged)

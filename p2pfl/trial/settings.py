@@ -14,6 +14,7 @@ from p2pfl.gossip.overlay.topology import overlay
 from p2pfl.node.charter.chosen_topology import are_numbered, for_members, nodes_of
 from p2pfl.node.charter.default_steps import script_steps_max
 from p2pfl.node.charter.noise_terms import ROUNDS_WITH_NOISE, Epsilon, with_script_noise
+from p2pfl.node.disk.script_notes import Length
 from p2pfl.node.jobs.training.job_file import SECTIONS
 from p2pfl.script.arguments import named_in
 from p2pfl.script.runner import Script
@@ -113,6 +114,14 @@ class TrialSettings:
         if rounds > MAX_DEFAULT_ROUNDS:  # The first copy may have the batches of all peers together.
             rounds = min(ROUNDS_FOR_BATCHES, rounds // (self.peers * FEWEST_STEPS))
         return replace(self, terms=merged(self.terms, {"training": {"rounds": rounds}}))
+
+    def advice_on_rounds(self, length: Length | None, steps_in_round: float) -> str:
+        """Return a line if the default gives hundreds of rounds with one optimizer step each, and fewer would work."""
+        fewer = min(ROUNDS_FOR_BATCHES, self.rounds // (self.peers * FEWEST_STEPS))
+        is_slow = self.has_default_rounds and self.rounds > ROUNDS_FOR_BATCHES and 0 < steps_in_round <= 1
+        if not (is_slow and fewer and length is not None and length.fits(fewer)):
+            return ""
+        return f"each of the {self.rounds} rounds has one step; --rounds {fewer} is faster, and reveals less of a batch"
 
     def for_adam(self) -> "TrialSettings":
         """Return the settings for a script that trains with Adam. The user's own `training.share_moments` stays."""

@@ -17,6 +17,7 @@ from torch.optim import lr_scheduler
 import p2pfl
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.learning.starting_point import KINDS
+from p2pfl.node.disk.script_notes import Length
 from p2pfl.script import frameworks, window
 from p2pfl.script.callbacks.rounds import TrainerRounds
 from p2pfl.script.loop import lifetime
@@ -360,6 +361,13 @@ def test_a_trial_has_a_round_for_each_step_by_default():
     assert [default.for_steps(total).rounds for total in (None, 3, 1000)] == [10, 3, 1000]
     assert chosen.for_steps(1001).rounds == 10
     assert [default.for_steps(total).rounds for total in (1001, 3000, 10**6)] == [50, 100, 100]
+
+
+def test_a_trial_advises_fewer_rounds_than_batches_if_the_script_accepts_them():
+    settings = TrialSettings(None, {"training": {"rounds": 10}}, has_default_rounds=True).for_steps(1000)
+    assert "--rounds 50 " in settings.advice_on_rounds(Length(1000, "steps"), steps_in_round=1)
+    assert not settings.advice_on_rounds(Length(1000, "steps"), steps_in_round=8)
+    assert not settings.advice_on_rounds(Length(1000, "rounds"), steps_in_round=1)
 
 
 def test_the_next_join_and_the_exit_close_with_the_uncaught_error(monkeypatch):
