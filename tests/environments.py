@@ -30,6 +30,8 @@ PACKAGES = {
         "dm-tree==0.1.10",
         "wrapt==2.5.2",
     ],
+    # Without its dependencies, which would bring another torch.
+    "trl": ["--no-deps", "trl==1.21.0", "datasets==5.2.0", "dill==0.4.1", "multiprocess==0.70.19", "xxhash==4.1.0"],
 }
 """The arguments of `pip install` for each environment."""
 
