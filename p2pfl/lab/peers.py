@@ -30,7 +30,7 @@ from p2pfl.lab.simnet.peer import CheckpointWatch, SimulatedPeer
 from p2pfl.lab.simnet.recorder import Recorder
 from p2pfl.learning.vector import initial
 from p2pfl.simulation.invariants import InvariantViolated
-from p2pfl.simulation.network.spec import MIN_LATENCY, Conditions
+from p2pfl.simulation.network.spec import MIN_LATENCY, Conditions, Overheads
 from p2pfl.simulation.simnet import Network
 
 TIME_LIMIT = 1e9
@@ -119,6 +119,7 @@ def _conditions(scenario: Scenario) -> Conditions:
     """Return a network in which only that takes time which `[cost]` and the table of sites name."""
     cost, peers = scenario.cost, scenario.peers
     has_own_links = cost.upload or cost.download or scenario.faults.unsteady
+    has_overheads = cost.overheads or (scenario.sites is not None and scenario.sites.has_links)
     up, down = ([*[cost.bandwidth] * peers, *(given or ())][-peers:] for given in (cost.upload, cost.download))
     conditions = Conditions(
         latency=max(cost.latency, MIN_LATENCY),
@@ -130,6 +131,7 @@ def _conditions(scenario: Scenario) -> Conditions:
         start=NO_TIME,
         first_dial=NO_TIME,
         rates=tuple(zip(up, down, strict=True)) if has_own_links else (),
+        overheads=Overheads(**cost.overheads) if has_overheads else None,
     )
     return with_sites(conditions, scenario.sites.rows) if scenario.sites else conditions
 

@@ -89,7 +89,20 @@ def test_a_round_takes_the_steps_the_transfer_and_both_latencies(consortium):
     training = {"rounds": 3, "local_steps": 1, "learning_rate": 1.0}
     seconds = simulate(consortium(sites, ["a", "b"], weights=10_000, training=training)).frame["modelled_seconds"]
     # Site a never waits for b, and b has a's vector one transfer of 40 kB and one latency after a's step.
-    assert seconds[1] == pytest.approx(2.0 + 1.0 + 0.4, rel=0.02)
+    assert seconds[1] == pytest.approx(2.0 + 1.0 / 0.8 + 0.4, rel=0.02)
+
+
+@pytest.mark.parametrize(
+    ("key", "least", "most"), [("update_seconds", 1, 1), ("checkpoint_seconds", 1, 2), ("mask_seconds", 3, 8)]
+)
+def test_a_round_pays_for_each_weight(consortium, key, least, most):
+    def seconds(each):
+        averaging = {"topology": "groups", "masks": "on"}
+        training = {"rounds": 3, "local_steps": 1, "learning_rate": 0.1}
+        scenario = consortium(None, list("abc"), 100, peers=3, averaging=averaging, training=training, cost={key: each})
+        return simulate(scenario).frame["modelled_seconds"].diff()[2]
+
+    assert 0.99 * least <= (seconds(2e-3) - seconds(0.0)) / 0.2 <= 1.01 * most
 
 
 @pytest.mark.parametrize("values", [{}, {"engine": "dense"}])

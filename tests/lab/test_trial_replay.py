@@ -13,7 +13,7 @@ from p2pfl.core.settings import merged
 from p2pfl.lab.settings.sites import read_sites
 from p2pfl.lab.trials import replay as replaying
 from p2pfl.lab.trials.comparison import compare_trials
-from p2pfl.lab.trials.replay import GOODPUT, replay
+from p2pfl.lab.trials.replay import replay
 from p2pfl.lab.trials.stored import open_trials
 from p2pfl.node.charter.word_size import with_exact_words
 from p2pfl.script.links.peer_link import read_terms
@@ -103,7 +103,7 @@ def test_a_large_model_takes_as_long_as_the_thinnest_link_needs_and_half_that_in
     figures = estimate(trial(values=LARGE), table(c="2 Mbit/s,80 Mbit/s,10 ms,0.02"))
     sent = 100 * (2 - 1 / 3) * 4 * LARGE
     assert figures.bytes == pytest.approx(3 * sent, rel=0.01)
-    assert figures.seconds == pytest.approx(sent / 250e3 / GOODPUT, rel=0.05)
+    assert figures.seconds == pytest.approx(sent / 250e3 / 0.8, rel=0.05)
     assert figures.seconds_in_16_bits == pytest.approx(figures.seconds / 2, rel=0.03)
 
 

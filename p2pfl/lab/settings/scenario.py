@@ -31,7 +31,7 @@ from p2pfl.lab.settings.scenario_sites import Sites
 from p2pfl.lab.settings.tables.data import DataTerms
 from p2pfl.lab.settings.tables.defaults import set_default
 from p2pfl.lab.settings.tables.disturbances import AttackerTerms, DefenseTerms, Faults
-from p2pfl.lab.settings.tables.measuring import Cost, EvaluationTerms, Stopping
+from p2pfl.lab.settings.tables.measuring import OVERHEADS, Cost, EvaluationTerms, Stopping
 from p2pfl.lab.settings.tables.names import class_as_name
 from p2pfl.lab.settings.tables.rounds import Averaging, CompressionTerms, PrivacyTerms, Timeouts, Training
 from p2pfl.lab.theory.robust import rule, verify_masks
@@ -44,6 +44,7 @@ OF_REAL_PEERS = (
     *("averaging.regroup", "averaging.weights", "averaging.bounds", "averaging.combine_groups"),
     *("averaging.bits", "averaging.halved", "averaging.change_clip", "averaging.random_parts", "averaging.parts"),
     *("cost.upload", "cost.download", "faults.unsteady"),
+    *(f"cost.{key}" for key in OVERHEADS),
 )
 """Settings that take the code of real peers, and so the engine simnet, unless they have their default."""
 NEWER_SETTINGS = (

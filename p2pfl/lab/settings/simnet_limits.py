@@ -23,6 +23,8 @@ def verify_asynchronous(scenario: Scenario) -> None:
     for table in NEED_ROUNDS:
         if getattr(scenario, table) != getattr(Scenario(), table):
             raise InvalidConfig(f"{table}: {name} has no rounds and does not support it; leave it out")
+    if key := next(iter(scenario.cost.overheads), None):
+        raise InvalidConfig(f"cost.{key}: {name} does not run the code of real peers; leave it out")
     if scenario.averaging.gossip_steps > 1 or scenario.averaging.global_every:
         raise InvalidConfig(f"averaging: {name} averages in pairs; leave out gossip_steps and global_every")
     if scenario.averaging.masks == "on":

@@ -15,10 +15,11 @@ from p2pfl.gossip.halving import obstacle_to_halving
 from p2pfl.gossip.transfers import MIN_RATE
 from p2pfl.lab.settings.sites import Site, read_sites
 from p2pfl.lab.settings.tables.measuring import Cost
-from p2pfl.lab.trials.replay import GOODPUT, Replayed, replay
+from p2pfl.lab.trials.replay import Replayed, replay
 from p2pfl.lab.trials.stored import Curves, StoredTrial, open_trials
+from p2pfl.simulation.network.spec import Overheads
 
-MESSAGES_IN_TURN = 12
+MESSAGES_IN_TURN = 14
 """About how many messages of a masked round follow each other, each of which a site's latency delays."""
 ALIKE = 0.05
 """Sites whose own time is within this share of the longest one set the pace together."""
@@ -175,8 +176,8 @@ def _estimate(
     rounds = reached_after or trial.rounds
     own = {
         "steps": replayed.training,
-        "upload": replayed.sent / np.array([site.upload for site in sites]) / GOODPUT,
-        "download": replayed.received / np.array([site.download for site in sites]) / GOODPUT,
+        "upload": replayed.sent / np.array([site.upload for site in sites]) / Overheads().goodput,
+        "download": replayed.received / np.array([site.download for site in sites]) / Overheads().goodput,
         "latency": rounds * MESSAGES_IN_TURN * np.array([site.latency for site in sites]),
     }
     in_turn = trial.charter.averaging.is_graph and trial.charter.averaging.masks == "on"  # A star's sum comes back.

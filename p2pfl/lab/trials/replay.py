@@ -26,7 +26,7 @@ from p2pfl.lab.trials.stand_in import stand_in
 from p2pfl.lab.trials.stored import StoredTrial
 from p2pfl.simulation.faults import ClockSkew, Schedule
 from p2pfl.simulation.invariants import Check, InvariantViolated, Step
-from p2pfl.simulation.network.spec import Conditions, WeightCosts
+from p2pfl.simulation.network.spec import Conditions, Overheads
 from p2pfl.simulation.simnet import Network
 
 STAND_IN_VALUES = 8192
@@ -36,13 +36,10 @@ FEWEST_ROUNDS = 3
 FEWEST_DRAWN_ROUNDS = 12
 """With stars or several groups, a few rounds can be alike by chance."""
 MOST_ROUNDS = 40
-GOODPUT = 0.8
-"""The share of a link's rate that transfers get. Headers take 4 %, and each TCP connection needs time to speed up.
-Fitted to the cases of `benchmarks/trial_replay.py --parts large`."""
 ROUND_SECONDS = 0.01
 """What a round costs a peer at any size: signatures, and messages to and from its script."""
 _CONDITIONS = Conditions(
-    spread=0.0, fsync=0.003, start=1e-9, first_dial=1e-9, shares_bandwidth=True, weight_costs=WeightCosts()
+    spread=0.0, fsync=0.003, start=1e-9, first_dial=1e-9, shares_bandwidth=True, overheads=Overheads()
 )
 _TIME_LIMIT = 1e12
 
@@ -113,13 +110,12 @@ def _replay_alike(trial: StoredTrial, charter: Charter, sites: Sequence[Site], r
     layout = VectorLayout(size, matrices=((0, halved),) if halved > 1 else ())
     training = training_seconds(trial, sites, rounds)
     peers = [stand_in(charter, place, layout, each + ROUND_SECONDS) for place, each in enumerate(training.tolist())]
-    conditions = with_sites(replace(_CONDITIONS, scale=scale), sites)
     watch = _Watch(len(peers), len(rounds), FEWEST_ROUNDS if _is_one_group(charter) else FEWEST_DRAWN_ROUNDS)
     watch.network = Network(
         peers,
         Schedule(tuple(ClockSkew(0.0, place, 1 / scale) for place in range(len(peers)))),
         charter=charter.hash(),
-        conditions=replace(conditions, rates=tuple((GOODPUT * up, GOODPUT * down) for up, down in conditions.rates)),
+        conditions=with_sites(replace(_CONDITIONS, scale=scale), sites),
         checks=[watch],
     )
     try:

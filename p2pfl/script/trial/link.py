@@ -4,7 +4,6 @@ import math
 import sys
 import time
 import zlib
-from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from dataclasses import asdict
@@ -25,6 +24,7 @@ from p2pfl.node.disk.shared_values import Values
 from p2pfl.node.disk.trial_files import START_FILE
 from p2pfl.node.jobs.training.script.messages import (
     Answer,
+    Evaluated,
     Request,
     Train,
     TrainAnswer,
@@ -36,6 +36,7 @@ from p2pfl.script.mistakes.resonance import uses_momentum
 from p2pfl.script.mistakes.unchanged import is_unchanged
 from p2pfl.script.model.leaves import is_instance, is_torch_model
 from p2pfl.script.model.weights import Weights
+from p2pfl.script.optimizers.round_steps import RoundSteps
 from p2pfl.script.role import Role
 from p2pfl.script.saving import save_model
 from p2pfl.script.trial.baseline import BaselineLink, baseline_sum
@@ -130,8 +131,7 @@ class TrialLink:
         if role.mode != "federated" and not terms.charter.obstacle_to_moments:
             self._probed = sorted(terms.shapes.keys() - {*personal, *terms.buffers, *terms.constants})
         self._steps = 0
-        self._round_steps: Counter[int] = Counter()
-        """This round's steps, by the `id` of each optimizer."""
+        self._round_steps = RoundSteps()
         self._optimizers: set[type] = set()
         self._is_reseeded = False
         self.before_training: Callable[[], None] = lambda: None
@@ -141,7 +141,7 @@ class TrialLink:
     def count_step(self, optimizer: object, *_: object) -> None:
         """Count a step of any of torch's optimizers."""
         self._steps += 1
-        self._round_steps[id(optimizer)] += 1
+        self._round_steps.count(optimizer)
         if self._steps == 1 and self._role.mode == "federated" and (loop := batch_loop()):
             self._role.tell("looped", loop=asdict(loop))
         if type(optimizer) not in self._optimizers:
@@ -164,6 +164,8 @@ class TrialLink:
     def exchange(self, answer: Answer, load: Load) -> Request | None:
         if isinstance(self._request, Train) and isinstance(answer, TrainAnswer):
             self._measure(self._request, answer)  # first, because sending overwrites the request's tensors
+        elif isinstance(answer, Evaluated):
+            self._role.tell("timed_evaluation", seconds=time.monotonic() - self._requested_at)
         request = self._inner.exchange(answer, load)
         if isinstance(request, Train) and self._probed:
             request.moment_names = self._probed
@@ -191,8 +193,7 @@ class TrialLink:
             self._probed = []
             self._role.tell("has_moments")
         rounds = request.round + 1
-        counted = max(self._round_steps.values(), default=0)
-        self._role.tell("round_steps", steps=answer.steps or counted or answer.most_steps or 0)
+        self._role.tell("round_steps", steps=self._round_steps.of(answer))
         self._role.tell("trained", rounds=rounds, steps=self._steps, drawn=answer.steps, norm=norm, seconds=seconds)
         if self._role.mode == "federated":
             self._tell_sketch(request.round, request.tensors)

@@ -83,10 +83,11 @@ class PeerBandwidth(LinkBandwidth):
 
     def _ports(self, direction: Direction) -> dict[_Port, float]:
         rates = self._conditions.rates
+        goodput = self._conditions.overheads.goodput if self._conditions.overheads else 1.0
         ports = _throttles(direction)
         for sender, receiver in direction.hops:
-            ports[sender, _UP] = rates[sender][0] if rates else self._conditions.bandwidth
-            ports[receiver, _DOWN] = rates[receiver][1] if rates else self._conditions.bandwidth
+            ports[sender, _UP] = goodput * (rates[sender][0] if rates else self._conditions.bandwidth)
+            ports[receiver, _DOWN] = goodput * (rates[receiver][1] if rates else self._conditions.bandwidth)
         return ports
 
 

@@ -56,18 +56,20 @@ class PeerSpec:
 
 
 @dataclass(frozen=True, slots=True)
-class WeightCosts:
-    """The seconds that a peer needs for each float32 value of its vector. `benchmarks/trial_replay.py` checks them.
+class Overheads:
+    """What real peers pay beyond their steps and their links' rates. `benchmarks/trial_replay.py` checks the defaults.
 
     Attributes:
-        mask: for each computation that reads the value: masking, summing, hashing, checking. They take turns on a core.
-        checkpoint: to write it to the disk.
-        update: once in a round, to pass it to the training and back, with an outer step and the checks of an update.
+        mask_seconds: for each float32 that a computation reads, to mask, sum, hash or check it. They take turns.
+        checkpoint_seconds: for each value of a checkpoint's vector.
+        update_seconds: for each value once in a round, to pass it to the training and back, with an outer step.
+        goodput: the share of a peer's bandwidth that it gets. Headers take 4 %, and TCP needs time to speed up.
     """
 
-    mask: float = 1.5e-9
-    checkpoint: float = 8e-9
-    update: float = 15e-9
+    mask_seconds: float = 1.5e-9
+    checkpoint_seconds: float = 8e-9
+    update_seconds: float = 15e-9
+    goodput: float = 0.8
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,8 +89,8 @@ class Conditions:
         rates: by place, the bytes a second that a peer sends and receives over all its links, in place of `bandwidth`.
         edges: the pairs of places that can dial each other; None for all. Other pairs connect through forwarders.
         latencies: by place, the seconds that a peer adds to each of its links, in place of `latency`.
-        weight_costs: what a vector's values cost, in place of `compute`; None for nothing beyond that.
-        scale: how many values each value of a vector stands for, in transfers under `rates`, and in `weight_costs`.
+        overheads: these replace `compute`; None for none.
+        scale: how many values each value of a vector stands for, in transfers under `rates`, and in `overheads`.
     """
 
     latency: float = 0.03
@@ -107,5 +109,5 @@ class Conditions:
         """Return the median of the seconds that a message takes between two places."""
         return max(self.latencies[first] + self.latencies[second], MIN_LATENCY) if self.latencies else self.latency
 
-    weight_costs: WeightCosts | None = None
+    overheads: Overheads | None = None
     scale: float = 1.0

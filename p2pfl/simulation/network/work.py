@@ -57,8 +57,8 @@ class Work:
         except P2pflError as error:
             answer = WorkFailed(error)
             peer.fails = False
-        if costs := self._conditions.weight_costs:
-            begins += self._values(effect.vector.nbytes) * costs.update
+        if overheads := self._conditions.overheads:
+            begins += self._values(effect.vector.nbytes) * overheads.update_seconds
         peer.worker_free_at = begins + steps * peer.spec.step_seconds * peer.slowness
         self._events.add(peer.worker_free_at, self._machines.deliver, peer, peer.incarnation, answer)
 
@@ -70,9 +70,9 @@ class Work:
         except P2pflError as error:
             answer = WorkFailed(error)
         begins = max(self._events.now, peer.stalled_until)
-        if costs := self._conditions.weight_costs:
+        if overheads := self._conditions.overheads:
             begins = max(begins, peer.core_free_at)
-            seconds = self._values(effect.size) * costs.mask * peer.slowness
+            seconds = self._values(effect.size) * overheads.mask_seconds * peer.slowness
             peer.core_free_at = begins + seconds
         else:
             seconds = effect.size / self._conditions.compute * peer.slowness
@@ -82,8 +82,8 @@ class Work:
         """Begin to write a record. It is on the disk after the earlier writes and a random time for the fsync."""
         begins = max(self._events.now, peer.disk_free_at, peer.stalled_until)
         seconds = peer.draw.lognormvariate(math.log(self._conditions.fsync), self._conditions.spread)
-        if (costs := self._conditions.weight_costs) and isinstance(effect.record, Checkpoint):
-            seconds += self._values(effect.record.base.nbytes) * costs.checkpoint
+        if (overheads := self._conditions.overheads) and isinstance(effect.record, Checkpoint):
+            seconds += self._values(effect.record.base.nbytes) * overheads.checkpoint_seconds
         peer.disk_free_at = begins + seconds
         peer.writing.append(effect.record)
         self._events.add(peer.disk_free_at, self._end_write, peer, peer.incarnation, effect)

@@ -58,6 +58,8 @@ class Stopping(Settings):
         return self
 
 
+OVERHEADS = ("mask_seconds", "checkpoint_seconds", "update_seconds", "goodput")
+_ForEachWeight = Annotated[float, Field(ge=0, le=1)]
 _Rate = Annotated[float, Field(gt=0, allow_inf_nan=False)]
 _Seconds = Annotated[float, Field(gt=0, allow_inf_nan=False, strict=True)]
 _SecondsOfEach = Annotated[tuple[_Seconds, ...], Field(strict=False, min_length=1)]
@@ -67,9 +69,9 @@ _ONE, _EACH = TypeAdapter(_Seconds), TypeAdapter(_SecondsOfEach)
 class Cost(Settings):
     """What takes time in a run, on both engines. Figures from it are labeled as modelled.
 
-    Only local steps and messages take time, and a peer waits only for those that it averages with. The engine simnet
+    Local steps and messages take time, and a peer waits only for those that it averages with. The engine simnet
     counts the messages of real peers; the engine dense estimates them. The defaults are guesses for offices on the
-    internet.
+    internet. The last four keys, which need simnet, all apply once one of them is set or a table of sites has links.
 
     Attributes:
         step_seconds: the seconds of a local step, or a list with those of each peer.
@@ -80,6 +82,11 @@ class Cost(Settings):
         download: the same for what they can receive.
         slow: the number of slow peers; these are the last ones.
         slowness: how many times as long a slow peer's local steps take.
+        mask_seconds: the seconds for each weight that a computation of a sum reads, as to mask it; by default 1.5e-9.
+        checkpoint_seconds: the seconds for each weight of a round's checkpoint; by default 8e-9.
+        update_seconds: the seconds for each weight that a round needs around its local steps, as for an outer step; by
+            default 1.5e-8.
+        goodput: the share of a bandwidth that TCP delivers; by default 0.8.
     """
 
     step_seconds: _Seconds | _SecondsOfEach = 0.01
@@ -89,6 +96,15 @@ class Cost(Settings):
     download: Annotated[tuple[_Rate, ...], Field(strict=False)] | None = None
     slow: Annotated[int, Field(ge=0)] = 0
     slowness: Annotated[float, Field(ge=1, allow_inf_nan=False)] = 1.0
+    mask_seconds: _ForEachWeight | None = None
+    checkpoint_seconds: _ForEachWeight | None = None
+    update_seconds: _ForEachWeight | None = None
+    goodput: Annotated[float, Field(gt=0, le=1)] | None = None
+
+    @property
+    def overheads(self) -> dict[str, float]:
+        """Those of `OVERHEADS` that are set."""
+        return self.model_dump(include=set(OVERHEADS), exclude_none=True)
 
     @field_validator("step_seconds", mode="before")
     @classmethod
