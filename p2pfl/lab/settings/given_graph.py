@@ -11,6 +11,7 @@ import re
 from collections import Counter
 from collections.abc import Hashable, Mapping
 from functools import lru_cache
+from numbers import Real
 from typing import Any
 
 import networkx as nx
@@ -67,7 +68,7 @@ def _by_value(name: str) -> tuple[list[Any], str]:
 def _has_weights(graph: nx.Graph) -> bool:
     """Return whether links have weights. The ones that `from_numpy_array` takes from an adjacency matrix are none."""
     weights = [weight for _, _, weight in graph.edges(data="weight") if weight is not None]
-    if all(isinstance(weight, int | float) and weight == 1 for weight in weights):
+    if all(isinstance(weight, Real) and weight == 1 for weight in weights):
         senders = graph.pred if graph.is_directed() else graph.adj
         return bool(weights) and max(map(len, senders.values())) == 1  # Peers then pass their whole vectors on.
     return True
