@@ -1,6 +1,6 @@
 """Measures decentralized gradient descent on least squares against the same in NumPy, and the cost of unequal peers.
 
-    python benchmarks/least_squares.py [--repeats 5]
+    python benchmarks/least_squares.py [--repeats 3] [--rounds 1000]
 
 256 peers on a ring each make one step on all of their rows, and average. The task is `Squares`, which `p2pfl.simulate`
 runs with its default evaluation. NumPy computes all peers at once, in float32 with batched products. It records the
@@ -28,7 +28,7 @@ import p2pfl
 from p2pfl.lab import Partition
 from p2pfl.learning.vector import flatten, initial
 
-PEERS, ROUNDS, RATE = 256, 1000, 0.05
+PEERS, RATE = 256, 0.05
 SIZES = ((30, 5), (32, 50), (100, 100), (200, 200))
 """The rows of a peer, and the features."""
 TEST_ROWS, EVALUATIONS, EVALUATED_PEERS = 1000, 50, 16
@@ -86,7 +86,7 @@ class OneLarge(Partition):
         return [rows[: self.largest], *np.array_split(rows[self.largest :], peers - 1)]
 
 
-def in_numpy(task: Squares, rows: int) -> tuple[float, NDArray[np.float32]]:
+def in_numpy(task: Squares, rows: int, rounds: int) -> tuple[float, NDArray[np.float32]]:
     """Return the seconds of a round, and the final mean model."""
     data = task.data({"rows": PEERS * rows})
     inputs, test = (np.hstack([part.inputs, np.ones((len(part), 1), np.float32)]) for part in (data.train, data.test))
@@ -95,15 +95,15 @@ def in_numpy(task: Squares, rows: int) -> tuple[float, NDArray[np.float32]]:
     x = np.tile(initial(task, 0), (PEERS, 1))
     curve = []
     began = time.process_time()
-    for round in range(1, ROUNDS + 1):
+    for round in range(1, rounds + 1):
         residuals = inputs @ x[:, :, None] - targets
         x = x - RATE * 2 / rows * (residuals.transpose(0, 2, 1) @ inputs)[:, 0]
         x = (x + np.roll(x, 1, 0) + np.roll(x, -1, 0)) / 3
         mean = x.mean(0)
         curve.append([np.square(residuals).mean(), np.square(x - mean).sum() / PEERS])
-        if round % (ROUNDS // EVALUATIONS) == 0:
+        if round % max(1, rounds // EVALUATIONS) == 0:
             curve[-1] += np.square(test @ np.vstack([mean, x[:EVALUATED_PEERS]]).T - test_targets).mean(0).tolist()
-    return (time.process_time() - began) / ROUNDS, x.mean(0)
+    return (time.process_time() - began) / rounds, x.mean(0)
 
 
 def in_p2pfl(data: Mapping[str, Any], peers: int, batch: int, rounds: int) -> tuple[float, float, NDArray[np.float32]]:
@@ -119,13 +119,13 @@ def in_p2pfl(data: Mapping[str, Any], peers: int, batch: int, rounds: int) -> tu
     return each, whole - rounds * each, flatten(run.model())
 
 
-def compared(rows: int, features: int, repeats: int) -> dict[str, float]:
+def compared(rows: int, features: int, repeats: int, rounds: int) -> dict[str, float]:
     """Return the microseconds of a round in both, their median and largest ratio, and p2pfl's other seconds."""
     data = {"task": f"{__file__}:{TASKS[features].__name__}", "partition": "order", "settings": {"rows": PEERS * rows}}
     times = []
     for _ in range(repeats):
-        plain, expected = in_numpy(TASKS[features](), rows)
-        ours, outside, model = in_p2pfl(data, PEERS, rows, ROUNDS)
+        plain, expected = in_numpy(TASKS[features](), rows, rounds)
+        ours, outside, model = in_p2pfl(data, PEERS, rows, rounds)
         np.testing.assert_allclose(model, expected, atol=1e-4)
         times.append((1e6 * plain, 1e6 * ours, ours / plain, outside))
     medians = map(statistics.median, zip(*times, strict=True))
@@ -136,15 +136,16 @@ def compared(rows: int, features: int, repeats: int) -> dict[str, float]:
 def main() -> None:
     """Measure, print two tables and a line of JSON."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--repeats", type=int, default=5, help="number of turns")
-    repeats = parser.parse_args().repeats
+    parser.add_argument("--repeats", type=int, default=3, help="number of turns")
+    parser.add_argument("--rounds", type=int, default=1000, help="number of rounds in a turn")
+    arguments = parser.parse_args()
     torch.set_num_threads(1)
     figures: dict[str, Any] = {}
     targets = {}
     print("rows  features  NumPy µs  p2pfl µs  ratio  worst  outside the rounds")
     with threadpool_limits(1):
         for rows, features in SIZES:
-            each = figures[f"{rows}x{features}"] = compared(rows, features, repeats)
+            each = figures[f"{rows}x{features}"] = compared(rows, features, arguments.repeats, arguments.rounds)
             print(
                 f"{rows:>4} {features:>9} {each['numpy']:>9.0f} {each['p2pfl']:>9.0f} {each['ratio']:>6.2f} "
                 f"{each['worst']:>6.2f} {each['outside']:>17.2f} s"
