@@ -127,16 +127,6 @@ class ExampleBudget:
             for order, divergence in of_one_step
         ]
 
-    def job_divergence(self, order: int) -> float:
-        """Return the most that a job can cost at one of `ORDERS`: the Renyi divergence of the count and `max_steps`.
-
-        That can be more than the cost of the job's rounds, because a member that restarts repeats some steps.
-
-        Raises:
-            ValueError: the order is not in `ORDERS`.
-        """
-        return self.divergences(self.max_steps)[ORDERS.index(order)]
-
     def spent(self, steps: int) -> float:
         """Return the epsilon of the count and this many steps; infinity if their sampling errors exceed delta."""
         if steps <= 0 and self.count_deviation is None:

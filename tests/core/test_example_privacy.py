@@ -64,11 +64,11 @@ def test_the_least_noise_is_the_least_and_pays_for_the_count():
 
 def test_a_job_costs_all_steps_that_its_epsilon_allows_and_five_fit_into_a_total_of_8():
     budget = budget_of(terms_for(3.0, 60))
-    assert int((8 - conversion_cost(4, DELTA)) / budget.job_divergence(4)) == 5
+    assert int((8 - conversion_cost(4, DELTA)) / budget.divergences(budget.max_steps)[ORDERS.index(4)]) == 5
     generous = budget_of(terms_for(3.0, 60).model_copy(update={"noise": 9.0}))
     assert generous.allows(generous.max_steps)
     assert not generous.allows(generous.max_steps + 1)
-    assert generous.job_divergence(4) > 4 * generous.divergences(120)[ORDERS.index(4)]
+    assert generous.divergences(generous.max_steps)[ORDERS.index(4)] > 4 * generous.divergences(120)[ORDERS.index(4)]
 
 
 def test_each_version_of_a_charter_pays_for_its_own_count():

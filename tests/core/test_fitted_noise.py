@@ -36,7 +36,7 @@ def test_nothing_is_claimed_above_the_fitted_orders():
     budget = fitted_budget(DEFAULT, 20)
     assert budget.max_order == 8, "running jobs have fitted their noise up to this order"
     assert shares_of_the_price(budget, 0.01, fitted_noise(budget, 0.01, 20), 20)[12] > 100
-    assert math.isinf(budget.job_divergence(9))
+    assert math.isinf(budget.divergences(budget.max_steps)[ORDERS.index(9)])
     assert budget.spent(2) > 2 * DEFAULT.spent(2), "few steps have their best epsilon at a high order"
 
 
@@ -48,4 +48,5 @@ def test_the_job_keeps_its_rounds_and_its_epsilon_and_has_the_order_of_its_accou
     budget = fitted_budget(terms, 20)
     assert budget.max_steps == terms.max_steps > 0
     assert budget.spent(budget.max_steps) == terms.spent(terms.max_steps)
-    assert budget.job_divergence(order_for(epsilon)) == terms.job_divergence(order_for(epsilon))
+    order = ORDERS.index(order_for(epsilon))
+    assert budget.divergences(budget.max_steps)[order] == terms.divergences(terms.max_steps)[order]

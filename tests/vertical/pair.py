@@ -1,5 +1,7 @@
 """Runs circuits on shares between a label holder and one partner, in one process."""
 
+import math
+
 import numpy as np
 
 from p2pfl.crypto.suite import suite as suite_named
@@ -10,6 +12,17 @@ from p2pfl.vertical.shares.session import Session, start_session
 from p2pfl.vertical.terms import VerticalTerms
 
 NAMES = ("bank", "shop")
+_FIXED_VARIANCE = 400
+"""The part of a sum's error variance that does not depend on M. 228 comes from the rounding of the hint, times the N
+entries of s, and 171 from the noise that `ring_lwe.py` adds to hide secrets."""
+
+
+def error_deviation(ones: float) -> float:
+    """Return the standard deviation of the error in `shares/sums.py`, for a row of M with so many ones.
+
+    Each entry of d is uniform within a half of 0, and so has the variance 1/12. The error has the mean 0.
+    """
+    return math.sqrt(ones / 12 + _FIXED_VARIANCE)
 
 
 def sides(suite="aes", seed=0):

@@ -20,11 +20,12 @@ from p2pfl.vertical.shares.openings import open_numbers, open_words
 from p2pfl.vertical.shares.party import HOLDER, PARTNER
 from p2pfl.vertical.shares.quotients import stair
 from p2pfl.vertical.shares.session import start_session
-from p2pfl.vertical.shares.sums import error_deviation, hinted_matrix, one_hot
+from p2pfl.vertical.shares.sums import hinted_matrix, one_hot
 from p2pfl.vertical.shares.tournament import best
 from p2pfl.vertical.shares.words import by_bits, low_bits, reshare, scale, select, shift, times, widen
 from tests.vertical.pair import (
     NAMES,
+    error_deviation,
     joined,
     pair_scripts,
     run_pair,

@@ -16,10 +16,9 @@ from p2pfl.vertical.joint_trees.questions import MAX_CUTS, candidates_of, factor
 from p2pfl.vertical.joint_trees.steps import EDGES, STEP_FRACTION, STEPS
 from p2pfl.vertical.label_limits import BIN_PEOPLE, OWN_BIN_ROWS
 from p2pfl.vertical.shares.party import HOLDER, PARTNER
-from p2pfl.vertical.shares.sums import error_deviation
 from tests.vertical.grown_trees import grow, joined_trees, node_numbers, steps_of
 from tests.vertical.members import made_up
-from tests.vertical.pair import joined
+from tests.vertical.pair import error_deviation, joined
 
 pytestmark = pytest.mark.long
 RATE = 0.5

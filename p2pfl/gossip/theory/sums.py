@@ -20,11 +20,6 @@ class Sum:
     readers: frozenset[int] | None
 
 
-def clear_sums(graph: nx.Graph) -> list[Sum]:
-    """Return what neighbors learn without masks: each single update."""
-    return [_plain([peer], frozenset(graph[peer])) for peer in graph]
-
-
 def neighborhood_sums(graph: nx.Graph) -> list[Sum]:
     """Return the Metropolis-Hastings average of each closed neighborhood, read by the peer in its center.
 

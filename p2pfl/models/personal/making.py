@@ -45,15 +45,6 @@ def personalize_job(folder: Path, job: str) -> Comparison:
     return personalize_model(load_trained(home_of(handle.finished()).path, None), person_of_job(handle))
 
 
-def personalize_run(path: Path, member: str | None = None) -> Comparison:
-    """Do `personalize_model` for the folder of a run, or of a member whose charter has a training.
-
-    Raises:
-        InvalidConfig: there is no such run or model, or the member's table cannot be read.
-    """
-    return personalize_model(load_trained(path, member))
-
-
 def person_of_job(job: JobHandle | None) -> str | None:
     """Return the column of persons that a job's dataset names. Without DP-SGD, the job's folder does not know it."""
     return None if job is None else job.finished().dataset.person_column()

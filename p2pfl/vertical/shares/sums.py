@@ -20,7 +20,6 @@ neither member gets anything that the other has computed from its messages.
 So the exact result would tell it about M: never open such a sum, other than rounded far more coarsely than its error.
 """
 
-import math
 from typing import Any
 
 import numpy as np
@@ -30,18 +29,6 @@ from p2pfl.crypto.draws import Array
 from p2pfl.mpc.shares.gates import Circuit, Send, result_of
 from p2pfl.vertical.crypto.homomorphic.ring_lwe import KEY_WORDS, MatrixHolder, N, VectorHolder
 from p2pfl.vertical.shares.party import Party
-
-_FIXED_VARIANCE = 400
-"""The part of a sum's error variance that does not depend on M. 228 comes from the rounding of the hint, times the N
-entries of s, and 171 from the noise that `ring_lwe.py` adds to hide secrets."""
-
-
-def error_deviation(ones: float) -> float:
-    """Return the standard deviation of a sum's error, for a row of M with so many ones and else zeros.
-
-    Each entry of d is uniform within a half of 0, and so has the variance 1/12. The error has the mean 0.
-    """
-    return math.sqrt(ones / 12 + _FIXED_VARIANCE)
 
 
 def one_hot(bins: Array, sizes: Array) -> Any:

@@ -23,7 +23,7 @@ from p2pfl.gossip.theory.leakage import (
     rounds_until_isolated,
     worst_cosine,
 )
-from p2pfl.gossip.theory.sums import Sum, clear_sums, group_sums, neighborhood_sums
+from p2pfl.gossip.theory.sums import Sum, group_sums, neighborhood_sums
 
 
 def summed(members: Collection[int], *readers: int) -> Sum:
@@ -104,10 +104,11 @@ def test_released_sums_help_somebody_who_reads_no_sum_that_overlaps_with_another
 
 
 def test_in_the_clear_one_neighbor_suffices() -> None:
-    found = isolating_set(clear_sums(draw("ring", 6, 0)))
+    ring = draw("ring", 6, 0)
+    found = isolating_set([Sum(((peer, Fraction(1)),), frozenset(ring[peer])) for peer in ring])
     assert found is not None
     assert (len(found.colluders), found.exact) == (1, True)
-    assert found.victim in draw("ring", 6, 0)[min(found.colluders)]
+    assert found.victim in ring[min(found.colluders)]
 
 
 def test_without_sums_nobody_is_isolated_and_nothing_estimated() -> None:

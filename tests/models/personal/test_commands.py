@@ -23,7 +23,7 @@ from p2pfl.models.personal.comparing import PERSONS_IN_BOTH_FILES
 from p2pfl.models.personal.encoding import encoded
 from p2pfl.models.personal.files import PERSONALIZED_FILE, StoredModel
 from p2pfl.models.personal.learners import fit_correction, fit_trees
-from p2pfl.models.personal.making import personalize_job, personalize_model, personalize_run
+from p2pfl.models.personal.making import personalize_job, personalize_model
 from p2pfl.models.personal.own_rows import global_inputs, read_own_rows
 from p2pfl.node.disk.model_comparison import COMPARISON_FILE, read_comparison
 from p2pfl.node.disk.person_file import task_settings
@@ -91,7 +91,7 @@ def finished(folder, target="price", rows=None, terms=None, **data):
 @pytest.fixture(scope="module")
 def template(tmp_path_factory):
     folder = tmp_path_factory.mktemp("personalized")
-    personalize_run(finished(folder).path)
+    personalize_model(load_trained(finished(folder).path, None))
     return folder
 
 
@@ -189,7 +189,7 @@ def test_alone_needs_no_global_model(member, p2pfl):
 
 def test_no_model_learns_from_a_test_file(tmp_path):
     home = finished(tmp_path, rows=site(30), test_path=str(tmp_path / "new.csv"))
-    assert personalize_run(home.path).rows == 60
+    assert personalize_model(load_trained(home.path, None)).rows == 60
     assert StoredModel.model_validate_json((home.run_path / PERSONALIZED_FILE).read_text()).final.rows == 30
 
 
@@ -212,7 +212,7 @@ def test_the_held_out_rows_are_those_of_the_training_after_the_table_has_changed
     inputs = global_inputs(trained.table, own.rows.cells[own.held_out])
     assert np.array_equal(inputs, trained.data().test.inputs)
     assert sorted(inputs.tolist()) == sorted(before.inputs.tolist())
-    assert "has changed" in personalize_run(home.path).warnings[0]
+    assert "has changed" in personalize_model(load_trained(home.path, None)).warnings[0]
 
 
 def test_a_member_without_a_held_out_row_gets_a_model_and_no_advice(tmp_path, p2pfl):
@@ -238,7 +238,7 @@ def test_a_job_splits_by_the_persons_that_its_dataset_names(living, tmp_path):  
 def test_onnx_gives_the_same_predictions(tmp_path, target):
     onnxruntime = pytest.importorskip("onnxruntime", reason="onnxruntime is not installed")
     home = finished(tmp_path, target, rows=site(38))
-    personalize_run(home.path)
+    personalize_model(load_trained(home.path, None))
     model = open_model(home.path, None, finetuned=True).model
     # Whatever the folds have chosen, all three parts are to count here.
     model = with_all_parts(model, tmp_path / "new.csv")
