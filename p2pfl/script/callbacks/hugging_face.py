@@ -46,6 +46,7 @@ from p2pfl.script.callbacks.reference import renew_references
 from p2pfl.script.callbacks.replacing import replacing
 from p2pfl.script.callbacks.rounds import LOCAL_CHECKPOINT, STOPS_ALONE, TrainerRounds
 from p2pfl.script.model.weights import Evaluate
+from p2pfl.script.optimizers.state import unfreeze_again
 from p2pfl.script.role import trial_output
 from p2pfl.script.sharing.metric_kinds import CountedExamples, weighted_mean
 from p2pfl.script.sharing.torch_metrics import is_metric
@@ -122,6 +123,10 @@ class HuggingFaceCallback(TrainerCallback):
             _go_to_step(self._rounds.steps.done, trainer, parts["train_dataloader"])
         self._has_begun_after_last_round = self._rounds.is_finished
         control.should_training_stop = self._rounds.is_finished
+
+    def on_epoch_begin(self, *_: Any, **parts: Any) -> None:
+        """After a restart, unfreeze what was trained before it."""
+        unfreeze_again([parts["optimizer"]])
 
     def on_step_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **parts: Any) -> None:
         """Count the step. At the end of a round ask for a log, since only that tells a callback the loss."""

@@ -20,6 +20,7 @@ from p2pfl.script.callbacks.lightning_internals import Counters
 from p2pfl.script.callbacks.lightning_validation import validate
 from p2pfl.script.callbacks.rounds import LOCAL_CHECKPOINT, STOPS_ALONE, TrainerRounds
 from p2pfl.script.joined import kept_objects
+from p2pfl.script.optimizers.state import unfreeze_again
 from p2pfl.script.role import trial_output
 from p2pfl.script.warning import Mistake, warn
 
@@ -119,6 +120,11 @@ class LightningCallback(Callback):
         _set_callbacks(trainer, [*_callbacks_of(trainer), _AfterAll(self._rounds, counters)])
         if self._rounds.is_finished:
             _stop(trainer)
+
+    def on_train_epoch_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        """After a restart, unfreeze what was trained before it."""
+        del pl_module
+        unfreeze_again(trainer.optimizers)
 
     def on_train_batch_end(
         self, trainer: Trainer, pl_module: LightningModule, outputs: Any, *_: Any, **__: Any

@@ -23,6 +23,8 @@ _RATES_OF_GROUP = ("lr", "initial_lr", "max_lr", "min_lr")
 _RATES_OF_SCHEDULE = ("base_lrs", "max_lrs", "_last_lr")
 _FIRST_RATES: WeakKeyDictionary[Any, list[float]] = WeakKeyDictionary()
 """By optimizer. One that joins again, as in a notebook, may have had its rates changed by the loop."""
+_TRAINED_BEFORE: WeakKeyDictionary[Any, list[Tensor]] = WeakKeyDictionary()
+"""By optimizer, what it trained before a restart. Empty once the script's loop has begun."""
 
 
 class _Stepped(threading.local):
@@ -106,13 +108,13 @@ def restore_groups(optimizer: Any, groups: Groups, model_state: Mapping[str, Ten
     Raises:
         InvalidConfig: a missing group had a tensor that is not in the model.
     """
+    trained = [model_state[key] for group in groups for key, was_trained in group if was_trained and key in model_state]
+    for each in trained:
+        each.requires_grad_()
+    if trained:
+        _TRAINED_BEFORE.setdefault(optimizer, trained)
     for index, group in enumerate(groups):
-        parameters = []
-        for key, was_trained in group:
-            if key is not None and key in model_state:
-                parameters.append(model_state[key])
-                if was_trained:
-                    model_state[key].requires_grad_()
+        parameters = [model_state[key] for key, _ in group if key in model_state]
         if index < len(optimizer.param_groups):
             continue
         if len(parameters) < len(group):
@@ -121,6 +123,21 @@ def restore_groups(optimizer: Any, groups: Groups, model_state: Mapping[str, Ten
                 "the model; add that group before p2pfl.join"
             )
         optimizer.add_param_group({"params": parameters})
+
+
+def frozen_since_restart(keep: Sequence[Any]) -> list[Tensor]:
+    """Return, once, the parameters that were trained before a restart, and that the script has frozen after `join`."""
+    frozen = []
+    for optimizer in (each for each in keep if isinstance(each, Optimizer)):
+        frozen += [each for each in _TRAINED_BEFORE.get(optimizer, ()) if not each.requires_grad]
+        _TRAINED_BEFORE[optimizer] = []
+    return frozen
+
+
+def unfreeze_again(keep: Sequence[Any]) -> None:
+    """Undo the freezing with which a script begins. Its line that unfreezes may be in an epoch before the restart."""
+    for each in frozen_since_restart(keep):
+        each.requires_grad_()
 
 
 def restore_dtypes(optimizer: Any, stored: Any) -> None:
