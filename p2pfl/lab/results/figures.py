@@ -137,7 +137,7 @@ def comparison_figure(
     # A row also has room for a line of text if a run has diverged.
     below = 0.55 + len(runs) * max(0.04 + 0.13 * lines, 0.28 if any(map(diverged_words, runs)) else 0)
     figure = Figure(figsize=(WIDTH, HEIGHT + below), layout="constrained")
-    top, bottom = figure.subfigures(2, 1, height_ratios=[HEIGHT - 0.2, below])
+    top, bottom = figure.subfigures(2, 1, squeeze=False, height_ratios=[HEIGHT - 0.2, below]).ravel()
     metric_panel, consensus_panel = top.subplots(1, 2)
     final_panel = bottom.subplots()
     title = axis.title or metric_words(metric, runs[0])

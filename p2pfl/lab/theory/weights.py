@@ -122,7 +122,7 @@ def _from_file(graph: nx.Graph) -> tuple[MixingMatrix, Stochastic]:
         senders, receivers = _both_directions(senders, receivers)
         values = np.tile(values, 2)
     row_sums = np.bincount(receivers, values, minlength=n)  # without the diagonal, like `column_sums`
-    column_sums = np.bincount(senders, values, minlength=n)
+    column_sums = np.bincount(senders, values, minlength=n).astype(np.float64)
     own = np.array([loops.get(peer, np.nan) for peer in range(n)])
     rule = "the weights of links must be 0 or more, and at most 1 together for each peer"
     if values.min(initial=0) < 0:

@@ -107,8 +107,8 @@ class Stacking(Kernel):
             return self._gradients(params, batches, out)
         else:
             sizes, order = (batches != PADDING).sum(1).sort(stable=True)
-            distinct, counts = sizes.unique_consecutive(return_counts=True)
-            by_size = zip(distinct.tolist(), order.split(counts.tolist()), strict=True)
+            distinct, counts = torch.unique_consecutive(sizes, return_counts=True)
+            by_size = zip(distinct.tolist(), torch.split(order, counts.tolist()), strict=True)
             groups = [(peers, batches[peers, :size]) for size, peers in by_size]
         losses = torch.empty(len(batches), dtype=params[0].dtype, device=device)
         for peers, of_group in groups:
