@@ -1,6 +1,6 @@
 """Measures `p2pfl run`, beside an earlier release or beside a plain FedAvg loop in one process.
 
-With `--beside`, this source and release 0.8.0 run the README's first trial in turn, timed from the command to the
+With `--beside`, this source and the last release run the README's first trial in turn, timed from the command to the
 table. Then they run `status` and `charter show`, for a consortium and for a single training. Use an idle machine.
 
 Otherwise, it compares the processor time of a trial's federated part with that of the loop.
@@ -32,7 +32,8 @@ import p2pfl
 
 TARGET_SECONDS = 5.0
 TARGET_RATIO = 1.25
-TARGET_BESIDE = 0.6
+TARGET_BESIDE = 1.15
+"""Of the last release's time. A guess at what exceeds the noise of a median of three."""
 COMMANDS = {
     "status of a consortium": "status a",
     "charter show of a consortium": "charter show a/charter.toml",
@@ -152,7 +153,7 @@ def compare_releases(commit: str, repeats: int) -> None:
 
     cases = {"first trial": (seconds_to_table, repeats)}
     cases |= {name: (partial(seconds_to_exit, each), RUNS_OF_COMMAND * repeats) for name, each in COMMANDS.items()}
-    script = re.findall(r"```python\n(.*?)```", (ROOT / "README.md").read_text("utf-8"), re.DOTALL)[0]
+    script = re.findall(r"```python\n(.*?)```", (ROOT / "docs/train.md").read_text("utf-8"), re.DOTALL)[0]
     figures = {}
     targets = {}
     with tempfile.TemporaryDirectory() as source, tempfile.TemporaryDirectory() as work:
@@ -177,7 +178,9 @@ def main() -> None:
     """Measure both, and print one line of JSON."""
     parts = {"plain": plain, "script": script, "trial": trial}
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--beside", nargs="?", const="", metavar="COMMIT", help="compare with 0.8.0, or this commit")
+    parser.add_argument(
+        "--beside", nargs="?", const="", metavar="COMMIT", help="compare with the last release, or this one"
+    )
     parser.add_argument("--repeats", type=int, default=3, help="with --beside: how often each trial runs")
     parser.add_argument("--peers", type=int, default=4)
     parser.add_argument("--rounds", type=int, default=10)

@@ -5,6 +5,7 @@ import json
 import pytest
 
 from tests.docs.handbook import blocks_of
+from tests.docs.readme import script_of
 from tests.docs.session import run_in_one_shell, text_of
 from tests.script_job import verify_script_job
 
@@ -12,10 +13,9 @@ pytestmark = pytest.mark.timeout(900)
 
 
 def test_the_script_of_the_readme_gains_from_gossip_on_a_ring(tmp_path):
-    blocks = list(blocks_of(text_of("../README.md")))
-    (script,) = (block.text for block in blocks if block.language == "python")
+    blocks = blocks_of(text_of("../README.md"))
     (command,) = (line for block in blocks for line in block.text.splitlines() if "--topology ring" in line)
-    (tmp_path / "train.py").write_text(script)
+    (tmp_path / "train.py").write_text(script_of("train.md"))
     (printed,) = run_in_one_shell([command], tmp_path)
     result = json.loads((tmp_path / "ring/comparison.json").read_text())
     accuracy = {mode: metrics["accuracy"]["last"] for mode, metrics in result["metrics"].items()}

@@ -14,14 +14,16 @@ from safetensors.torch import load_file
 from sklearn.base import clone
 from sklearn.metrics import roc_auc_score
 
+from p2pfl.demo.banks import write_banks
 from p2pfl.node.disk.shared_values import final_evaluation
 from tests.docs.handbook import blocks_of
+from tests.docs.readme import follow_readme, script_of
 from tests.docs.session import ROOT, ZSH, follow_page, text_of
 
 PATH = ("index.md", "install.md", "quickstart.md", "how-it-works.md", "train.md", "deploy.md")
 RUN_BY = {
     "../README.md": "docs/test_main_path.py",
-    "index.md": "docs/test_main_path.py",
+    "index.md": None,
     "install.md": "packaging/test_install_page.py",
     "quickstart.md": "docs/test_quickstart.py",
     "how-it-works.md": None,
@@ -33,14 +35,6 @@ TERMS = (
     "federated learning", "peer-to-peer", "secure aggregation", "differential privacy", "gossip", "libp2p", "fedavg",
     "private set intersection",
 )  # fmt: skip
-
-
-def follow_with_script(page: str, folder: Path) -> None:
-    """Save the page's only Python block as train.py, and run its commands."""
-    (script,) = (block.text for block in blocks_of(text_of(page)) if block.language == "python")
-    assert script.startswith("# train.py\n")
-    (folder / "train.py").write_text(script)
-    follow_page(page, folder, zsh=ZSH if page == "../README.md" else None)
 
 
 def accuracies_of(trial: Path) -> dict[str, float]:
@@ -71,13 +65,27 @@ def test_no_block_has_commands_that_nothing_runs(page):
     assert indented <= {"make demo", "make test"}, "the first is in test_install_page.py, and the second runs this test"
 
 
-def test_the_guide_to_training_begins_with_the_script_of_the_readme():
-    assert next(blocks_of(text_of("train.md"))).text == next(blocks_of(text_of("../README.md"))).text
+def test_the_diff_in_the_readme_leads_to_the_script_of_the_guide():
+    (diff,) = (block.text for block in blocks_of(text_of("../README.md")) if block.language == "diff")
+    after = [line[1:] for line in diff.splitlines() if line and line[0] != "-" and line.strip() != "..."]
+    script = script_of("train.md").splitlines()
+    assert [line for line in script if line in after] == after
+    assert {line for line in script if "p2pfl" in line or "federation" in line} <= set(after)
 
 
-def test_the_home_page_has_the_script_and_the_commands_of_the_readme():
-    home, readme = ([block.text for block in blocks_of(text_of(page))] for page in ("index.md", "../README.md"))
-    assert home == readme
+def test_the_chinese_readme_has_the_same_code_and_outputs():
+    english, chinese = (
+        [re.sub(r"  # .*", "", block.text) for block in blocks_of(text_of(page))]
+        for page in ("../README.md", "../README.zh.md")
+    )
+    assert chinese == english
+
+
+def test_the_tables_of_the_readme_replace_no_file(tmp_path):
+    (tmp_path / "south.csv").write_text("mine")
+    with pytest.raises(SystemExit, match=r"south\.csv exists already"):
+        write_banks(tmp_path)
+    assert {path.name: path.read_text() for path in tmp_path.iterdir()} == {"south.csv": "mine"}
 
 
 def test_the_manual_shows_the_script_of_the_hospitals():
@@ -117,8 +125,8 @@ def test_the_lines_for_fedprox_pull_toward_the_start_of_each_round():
 
 @pytest.mark.long
 @pytest.mark.timeout(1800)
-def test_the_script_of_the_readme_gains_from_federating(tmp_path):
-    follow_with_script("../README.md", tmp_path)
+def test_the_scripts_of_the_readme_gain_from_federating(tmp_path):
+    follow_readme(tmp_path, zsh=ZSH)
     for trial in ("runs/trial", "ring"):
         accuracy = accuracies_of(tmp_path / trial)
         assert accuracy["federated"] > accuracy["local-only"] + 0.15, trial
@@ -173,7 +181,8 @@ def test_four_hospitals_run_the_study_of_the_manual(tmp_path):
 @pytest.mark.long
 @pytest.mark.timeout(1800)
 def test_the_guide_to_training_runs_in_a_group_on_a_ring_and_with_dp(tmp_path):
-    follow_with_script("train.md", tmp_path)
+    (tmp_path / "train.py").write_text(script_of("train.md"))
+    follow_page("train.md", tmp_path)
     for trial in ("trial", "ring", "private"):
         accuracy = accuracies_of(tmp_path / trial)
         assert accuracy["local-only"] < accuracy["federated"], trial

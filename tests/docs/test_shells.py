@@ -8,7 +8,7 @@ from tests.docs.handbook import blocks_of, without_blocks
 from tests.docs.session import ROOT, ZSH, run_in_one_shell, text_of
 
 # With these, the first commands only print their arguments.
-STAND_INS = """make() { printf '<%s>' make "$@"; }; p2pfl() { printf '<%s>' p2pfl "$@"; }\n"""
+STAND_INS = "".join(f"""{name}() {{ printf '<%s>' {name} "$@"; }}\n""" for name in ("make", "p2pfl", "python"))
 
 
 def commands_of(text: str) -> list[str]:

@@ -11,6 +11,7 @@ import pytest
 from p2pfl.core.config import PeerConfig
 from p2pfl.node.disk.home import create_home
 from tests.commands.running import COMMANDS
+from tests.docs.readme import follow_readme
 from tests.docs.session import follow_page
 from tests.packaging.sources import copy_source, run
 
@@ -75,6 +76,12 @@ def test_every_file_that_a_page_links_to_is_there(installed: Path) -> None:
 def test_the_tutorial_runs(installed: Path, page: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("PYTHONPATH", raising=False)
     follow_page(page, tmp_path, manual=installed / "share/doc/p2pfl", programs=installed / "bin")
+
+
+@pytest.mark.timeout(1800)
+def test_the_readme_runs(installed: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv("PYTHONPATH", raising=False)
+    follow_readme(tmp_path, manual=installed / "share/doc/p2pfl", programs=installed / "bin")
 
 
 def test_a_service_runs_the_installed_program(installed: Path, tmp_path: Path) -> None:
