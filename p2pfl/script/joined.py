@@ -253,6 +253,9 @@ class Joined:
         At the end of a round it sends the model, blocks until the average arrives, and loads that. The last call loads
         the job's result, which under `training.monitor` is the best model. With several ranks, all call it together.
 
+        An outer step, such as that of `spectral`, is added when training goes on: at the top of the loop over the
+        federation, or else in `epoch`, `batches` or `private`. A loop with none of these gets it here already.
+
         Returns:
             Whether the model is now the global one, which you can validate and save. In one group, that is so after
             each round with an average. On a graph, or with several groups, members hold different averages until all
@@ -302,14 +305,16 @@ class Joined:
 
     @property
     def model(self) -> Any:
-        """The model, in the form in which `join` got it. At the start of a round it has the average.
+        """The model, in the form in which `join` got it. Each round's weights are written into it.
 
         If training returns new arrays, as in JAX, set this to them before the round ends.
         """
+        self._loop.note_model(is_read=True)
         return as_given(self._session.weights.model)
 
     @model.setter
     def model(self, model: Any) -> None:
+        self._loop.note_model(is_read=False)
         self._session.weights.model = as_one_model(model)
 
     @property
@@ -355,7 +360,7 @@ class Joined:
                 if federation.step():
 
         If the job has k times as many rounds as `total_steps`, k - 1 rounds end between batches, evenly spaced, and
-        `step` ends the last. With no more rounds than steps, this is the plain loader. After a restart or missed
+        `step` ends the last. With no more rounds than steps, it ends none. After a restart or missed
         rounds, the pass has only the batches from the job's round on. With several ranks, all call it.
 
         Args:
@@ -387,6 +392,7 @@ class Joined:
         if self._session.terms.charter.is_private_script:
             raise InvalidConfig(NO_BATCHES)
         self._loop.verify_steps_are_rounds("federation.batches")
+        self._loop.begin_training()
         self._session.window.begin()
         return self._session.batches.of(loader, accumulate)
 
@@ -461,7 +467,7 @@ class Joined:
             warn(SAME_STAYS_LOCAL)
         if self._loop.steps.total is not None and not self._session.has_started:
             self._loop.start()
-        return Private(self._session.private)
+        return Private(self._session.private, self._loop.begin_training)
 
     def is_window_over(self) -> bool:
         """Return whether `training.window` ends this round. A loop without `batches` asks after each step.

@@ -159,6 +159,18 @@ class MistakeWatch:
         else:
             self.end_check.note_evaluated()
 
+    def before_outer_step(self) -> None:
+        """Note that the script goes on training. What it has copied until now is the average."""
+        if self._copies is not None and (mistake := self._copies.end_round(is_last=False)):
+            self._warn(mistake)
+
+    def after_outer_step(self, request: Train, *, is_exact: bool) -> None:
+        """Note that the model has moved to the round's start. It `is_exact` if the script had left it alone."""
+        if self._copies is not None:
+            self._copies.begin_round(request.round)
+        if self.end_check is not None and is_exact:
+            self.end_check.begin_round(request.round, is_global=bool(request.is_global))
+
     def round(self) -> AbstractContextManager[None]:
         """Return the context of a round's training."""
         return (
@@ -198,7 +210,8 @@ class MistakeWatch:
         self._open_round = None
         if self.end_check is not None:
             self.end_check.end_round()
-        if is_unchanged(request.tensors, answer.tensors, {*self._terms.buffers, *answer.untrained}):
+        untrained = {*self._terms.buffers, *answer.untrained}
+        if any(is_unchanged(given, answer.tensors, untrained) for given in (request.trained_from, request.tensors)):
             self._warn_of_no_change(request.round)
         else:
             self._rounds_with_change += 1
@@ -210,9 +223,7 @@ class MistakeWatch:
             self._warn(mistake)
         if self._resonance is not None and (mistake := self._resonance.end_round()):
             self._warn(mistake)
-        self._progress.note_round(
-            request.round, request.tensors, answer.tensors, {*self._terms.buffers, *answer.untrained}
-        )
+        self._progress.note_round(request.round, request.trained_from, answer.tensors, untrained)
         # `Weights.watch_round` looks for the same fault during a round, and may have been first.
         if self._progress.trains_alone and not self._weights.has_warned:
             self._warn(TRAINS_ALONE.format(round=round_text(request.round)))
@@ -274,7 +285,8 @@ class MistakeWatch:
         if not isinstance(self._weights, ArrayWeights) or not self._weights.is_trained_in_place:
             return
         sent = [name for name in self._never_changed if name in answer.tensors and answer.tensors[name].data.size]
-        self._never_changed = [name for name in sent if is_unchanged(request.tensors, {name: answer.tensors[name]}, ())]
+        start = request.trained_from
+        self._never_changed = [name for name in sent if is_unchanged(start, {name: answer.tensors[name]}, ())]
         if self._never_changed and self._rounds_with_change >= min(
             _ROUNDS_TO_CHANGE, self._terms.charter.training.rounds
         ):

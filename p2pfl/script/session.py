@@ -38,6 +38,7 @@ from p2pfl.script.mistake_watch import MistakeWatch
 from p2pfl.script.mistakes.constant_watch import ConstantWatch
 from p2pfl.script.model.leaves import is_torch_model
 from p2pfl.script.model.weights import Evaluate, Weights
+from p2pfl.script.outer_step import OuterStep
 from p2pfl.script.own_statistics import OwnStatistics
 from p2pfl.script.partitioning import partitioned_examples, warn_of_several_lengths
 from p2pfl.script.position import Next, Plan, Position, action_after_job, rounds_left_out
@@ -116,6 +117,7 @@ class Session:
         self.watch = MistakeWatch(
             weights, self.terms, self._key_of_name, is_first_rank=self.is_first_rank, has_trainer=has_trainer
         )
+        self.outer_step = OuterStep(link, weights, self.watch)
 
     @property
     def training(self) -> TrainingTerms:
@@ -343,10 +345,13 @@ class Session:
                 self._apply_moments(request)
                 # `watch_round` warns if the script discards the average.
                 with self.weights.watch_round(request.round), self._statistics.round(request.round), self.watch.round():
+                    self.outer_step.expect(request, self._key_of_name)
                     yield request.round
+                    self.outer_step.add()
                 self._warn_if_window_is_ignored(request.round)
                 message = self._trained(request)
                 message.untrained = self._untrained()
+                message.validates = self.outer_step.can_wait
                 self.watch.note_trained(request, message)
                 self._replaced.note_trained(request, message)
                 self.evaluation.forget()
@@ -385,6 +390,7 @@ class Session:
         """End the connection to the peer."""
         if self.private is not None:
             self.private.abandon_round()
+        self.outer_step.forget()
         self._link.disconnect()
 
     def _read_charter(self) -> None:
@@ -436,6 +442,7 @@ class Session:
             total_steps=self.total_steps,
             own_statistics=self._statistics.is_wanted,
             described=self.described,
+            validates=self.outer_step.can_wait,
         )
 
     def _load(self, tensors: Mapping[str, RawTensor]) -> None:

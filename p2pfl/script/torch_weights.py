@@ -129,6 +129,23 @@ class TorchWeights:
                 with torch.inference_mode() if state[key].is_inference() else torch.no_grad():
                     shards.copy_into(state[key], tensor_of(raw))
 
+    def add_outer_step(self, average: Mapping[str, RawTensor], start: Mapping[str, RawTensor]) -> bool:
+        """See `Weights.add_outer_step`. Weights in the optimizers' states move along."""
+        state = self._state_with(start)
+        is_exact = True
+        jumps = self._jump_watch.outer_step() if self.is_first_rank else nullcontext()
+        with jumps, self._held.outer_step({state[key] for key in start}):
+            for key in start:
+                with torch.inference_mode() if state[key].is_inference() else torch.no_grad():
+                    # Through `data`, torch counts no write, which would pass for a step of training.
+                    own = shards.shard_of(state[key]).data
+                    old, new = (shards.part_for(state[key], tensor_of(each[key])).to(own) for each in (average, start))
+                    if not torch.equal(own, old):
+                        is_exact = False
+                        new = torch.where(own == 0, own, own - old + new)
+                    own.copy_(new)
+        return is_exact
+
     def note_result(self) -> None:
         """Give the job's result to the optimizers that hold weights."""
         self._held.take_result()

@@ -76,6 +76,9 @@ class LocalSteps(ABC):
             RoundFailed: the task fails, or its loss is not finite.
         """
 
+    def before_outer_step(self, average: Callable[[], Vector], round: int) -> None:  # noqa: B027 - only for a script
+        """Note that `run` or `reset` comes next. Until `run` returns, `average` gives the model before the step."""
+
     def gradient(self, start: Vector, round: int, *, again: bool) -> Stepped:
         """Leave in `model` the gradients over the next minibatch, or `again` over the last one. Only buffers move."""
         del start, round, again

@@ -326,6 +326,8 @@ class AlgorithmRounds(Rounds):
             self._proposed = _Proposed({**state, "x": model}, trackers=(), lr=math.nan, count=0)
             return replace(measured, vector=self._join((model,)))
         drops_kept = self._steps_when_late and not mixed and not self._starts_from(vector, state)
+        if self._algorithm.outer:
+            self._steps.before_outer_step(lambda: self.model_after(vector, mixed=False), terms.round)
         return replace(self._propose(state, terms), note=note, drops_kept=drops_kept)
 
     def _starts_from(self, vector: Vector, state: State) -> bool:

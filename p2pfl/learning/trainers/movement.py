@@ -39,13 +39,13 @@ class Movement:
         before, self._last_moments = self._last_moments, moments.own
         # Not all models learn by gradients: a loop may set parameters by hand, or keep prototypes in buffers.
         trained = self._trainable - self._steps.untrained or self._trainable or self._shared.keys()
-        if any(_differ(start[span], result[span]) for name, span in self._shared.items() if name in trained):
+        if any(differ(start[span], result[span]) for name, span in self._shared.items() if name in trained):
             return Moved.PARAMETERS
-        if any(_differ(start[span], result[span]) for name, span in self._shared.items() if name not in trained):
+        if any(differ(start[span], result[span]) for name, span in self._shared.items() if name not in trained):
             return Moved.STATISTICS
         # Taking over the average of Adam's moments changes them, too. Then only a loss shows that there were steps.
         may_have_stepped = moments.average is None or not math.isnan(loss)
-        has_new_moments = moments.own is not None and (before is None or _differ(before, moments.own))
+        has_new_moments = moments.own is not None and (before is None or differ(before, moments.own))
         return Moved.STATISTICS if has_new_moments and may_have_stepped else Moved.NOTHING
 
     def of_gradient(self, start: Vector, stepped: Stepped, gradient: Vector) -> Moved:
@@ -56,6 +56,7 @@ class Movement:
         return Moved.STATISTICS if self._steps.rate == 0 else Moved.PARAMETERS
 
 
-def _differ(first: Vector, second: Vector) -> bool:
+def differ(first: Vector, second: Vector) -> bool:
+    """Return whether two flat vectors differ in any value. It ends at the first block that does."""
     blocks = (slice(start, start + _BLOCK) for start in range(0, len(first), _BLOCK))
     return any(not np.array_equal(first[block], second[block]) for block in blocks)

@@ -7,12 +7,15 @@ from contextlib import contextmanager, nullcontext
 from enum import Enum, auto
 from typing import Any
 
+import numpy as np
+
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.text import round_text
 from p2pfl.learning.tensors.raw_tensor import RawTensor
 from p2pfl.script.arrays.holders import KerasModel, Nest, holder_of
 from p2pfl.script.arrays.kept import Kept
 from p2pfl.script.arrays.keras_fit import KerasFit
+from p2pfl.script.mistakes.unchanged import are_equal
 from p2pfl.script.model.leaves import has_fractions, is_instance, shape_of, values_of
 from p2pfl.script.model.weights import Evaluate, Mark, Parts, grid_of
 from p2pfl.script.warning import Mistake, warn
@@ -113,6 +116,18 @@ class ArrayWeights:
         self._verify_shapes()
         self._holder.write(tensors)
         self._integer_keys |= {key for key, values in tensors.items() if not values.is_floating}
+
+    def add_outer_step(self, average: Mapping[str, RawTensor], start: Mapping[str, RawTensor]) -> bool:
+        """See `Weights.add_outer_step`."""
+        changed = {}
+        for key, raw in self.read(start.keys()).items():
+            if not are_equal(average[key], raw):
+                own = raw.numbers()
+                changed[key] = RawTensor.of(
+                    np.where(own == 0, own, own - average[key].numbers() + start[key].numbers())
+                )
+        self._holder.write({**start, **changed})
+        return not changed
 
     def note_result(self) -> None:
         """Do nothing, since only torch's optimizers are searched for weights."""

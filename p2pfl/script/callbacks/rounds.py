@@ -108,6 +108,7 @@ class TrainerRounds:
         with self._lifetime.closing_on_error():
             with unfrozen(model.parameters() if unfreezes else ()):
                 self._session = open_session(self._lifetime, folder, model, None, has_trainer=True, **options)
+            self._session.outer_step.can_wait = True
             self.steps = Steps(self._session, self._lifetime, planned_steps)
             self.states = CallbackStates(self._session)
             self._note_epochs(steps_in_epoch)
@@ -161,11 +162,12 @@ class TrainerRounds:
             role.tell("planned_epochs", epochs=epochs, steps=steps_in_epoch)
 
     def begin_batch(self) -> None:
-        """Note that the model is trained again. Warn if it has lost the global model since that arrived."""
+        """Add the outer step, as the model is trained again. Warn if it has lost the global model since that came."""
         if self.has_average:
             self.states.store()
             self.undo_train_mode()
             self._watch.warn_if_replaced(_REPLACED_IN_ROUND)
+            self.steps.add_outer_step()
             self._session.window.begin()
             for optimizer in self._schedule_free:
                 optimizer.train()

@@ -22,7 +22,7 @@ from p2pfl.node.jobs.training.script.messages import (
     TrainAnswer,
 )
 from p2pfl.node.jobs.training.script.values import Values, metrics_fault
-from p2pfl.script.links.peer_link import Load, Terms
+from p2pfl.script.links.peer_link import Load, Move, Terms
 from p2pfl.script.mistakes.zero_statistics import check_zeros
 from p2pfl.script.privacy.rules import statistics_for
 
@@ -135,6 +135,9 @@ class LocalLink:
             self._kept = Kept(self._rounds_done, deepcopy(evaluation), tensors, cost)
         elif not self._kept.tensors:  # No trained model had a value so far.
             self._kept = Kept(self._rounds_done, evaluation, {})
+
+    def load_start(self, request: Train, move: Move) -> None:
+        """Do nothing: without an average there is no outer step."""
 
     def load_last_average(self, load: Load) -> Mapping[str, RawTensor]:
         if self._kept.tensors:  # Otherwise the script has the model already.

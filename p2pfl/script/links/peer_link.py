@@ -38,6 +38,7 @@ from p2pfl.node.jobs.training.script.messages import (
     Notice,
     Refusal,
     Request,
+    Start,
     Sum,
     Totals,
     Train,
@@ -65,6 +66,8 @@ SILENT_SECONDS = 60
 
 Load = Callable[[Mapping[str, RawTensor]], None]
 """Copies tensors into the script's model, by their names in the charter. A model may come in several calls."""
+Move = Callable[[Mapping[str, RawTensor], Mapping[str, RawTensor]], None]
+"""Like `Load`, but it gets the average, and the tensors that the outer step has moved away from it."""
 
 _awaiting_join: dict[Path, PeerProcess | JobPeer] = {}
 """By run folder, the peers that have summed for this process. One that it has started runs on until it has joined."""
@@ -157,6 +160,9 @@ class Link(Protocol):
 
         The request's tensors are first copied into the script's model with `load`.
         """
+
+    def load_start(self, request: Train, move: Move) -> None:
+        """Wait for the `start` of a request that has one, and pass it to `move`. Call it once, before the answer."""
 
     def load_last_average(self, load: Load) -> Mapping[str, RawTensor]:
         """Load the model with which the peer has ended, and return it. Of several ranks, only the first returns it."""
@@ -326,6 +332,13 @@ class PeerLink:
         request.tensors = {**constants, **request.tensors}
         load(request.tensors)
         return request
+
+    def load_start(self, request: Train, move: Move) -> None:
+        """See `Link.load_start`. If the peer has ended, the next `exchange` tells."""
+        if self._channel is not None:
+            with suppress(OSError):
+                request.start = unpacked(Start, self._receive(self._channel)).tensors
+        move(request.tensors, request.start or {})
 
     def begin_repeat(self) -> bool:
         """See `Resumable.begin_repeat`."""

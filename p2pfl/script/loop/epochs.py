@@ -72,15 +72,15 @@ class _Pass(Enum):
 
 
 class Epoch:
-    """A loader whose passes end rounds. It has the attributes of the loader inside, such as `dataset`."""
+    """A loader whose passes `batches` makes. It has the attributes of the loader inside, such as `dataset`."""
 
-    _epochs: "Epochs"
+    _batches: Callable[[Any], Iterator[Any]]
 
-    def __init__(self, epochs: "Epochs", loader: Any, accumulate: int) -> None:
-        vars(self).update(_epochs=epochs, _loader=loader, _accumulate=accumulate)
+    def __init__(self, batches: Callable[[Any], Iterator[Any]], loader: Any) -> None:
+        vars(self).update(_batches=batches, _loader=loader)
 
     def __iter__(self) -> Iterator[Any]:
-        return self._epochs.batches(self._loader, self._accumulate)
+        return self._batches(self._loader)
 
     def __len__(self) -> int:
         return len(self._loader)
@@ -175,6 +175,7 @@ class Epochs:
                 with self._evaluated_weights():
                     steps.start()
         else:
+            steps.add_outer_step()
             self._passes.begin_pass()
         yield from self._parts(epoch, cuts, accumulate, is_resumed=is_resumed)
 
@@ -329,7 +330,7 @@ class Epochs:
 
     @contextmanager
     def _evaluated_weights(self) -> Iterator[None]:
-        """Put a schedule-free optimizer into the mode whose weights are averaged."""
+        """Go to another round inside a pass, with a schedule-free optimizer in the mode whose weights are averaged."""
         weights = self._session.weights
         training = []
         if is_torch_model(weights.model):
@@ -340,5 +341,7 @@ class Epochs:
         for optimizer in training:
             optimizer.eval()
         yield
+        if self._steps.part is not None:  # Otherwise the pass ends here, and the script validates the average.
+            self._steps.add_outer_step()
         for optimizer in training:
             optimizer.train()

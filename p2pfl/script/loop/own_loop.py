@@ -9,10 +9,13 @@ later state existed.
 
 import sys
 from collections.abc import Hashable, Iterable, Iterator, Sequence
+from functools import partial
+from threading import get_ident
 from typing import Any
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.text import counted
+from p2pfl.script.arrays.weights import ArrayWeights
 from p2pfl.script.loaders.batches import verify_arguments
 from p2pfl.script.loaders.loader_place import length_of
 from p2pfl.script.loaders.sized_zip import with_length
@@ -63,6 +66,10 @@ class Loop:
         """The marks of `keep` when this pass's `step()` had ended a round."""
         self._rates: object = None
         """In a loop without passes, the learning rates at the end of the last round."""
+        self._has_begun_training = False
+        """Whether the script has shown where the training of this step begins."""
+        self._fetches_model: bool | None = None
+        """Whether it has since read `federation.model` before setting it; None if it has done neither."""
 
     @property
     def steps_done(self) -> int:
@@ -80,6 +87,7 @@ class Loop:
         """Load the model, the count and `keep`."""
         session = self._session
         self._position.set_repeating(False)
+        self._decide_on_outer_step()
         self.steps.start()
         self._first_counters = counters_in(self._keep)
         if session.at_any_rank(must_repeat_step(self._position, session.plan)):
@@ -98,7 +106,41 @@ class Loop:
         if (role := own_role()) is not None:
             length = length_of(sized)
             role.tell("epoch", steps=None if length is None else length // accumulate)
-        return loader if self._epochs is None else Epoch(self._epochs, sized, accumulate)
+        if self._epochs is not None:
+            return Epoch(partial(self._epochs.batches, accumulate=accumulate), sized)
+        if self._is_in_pass or self._session.training.traits.outer_step is None:
+            return loader
+        batches = partial(self._training_on, thread=get_ident())
+        return batches(loader) if isinstance(loader, Iterator) else Epoch(batches, loader)
+
+    def _training_on(self, loader: Iterable[Any], thread: int) -> Iterator[Any]:
+        for batch in loader:  # A step may end after any batch.
+            if get_ident() == thread:  # Another one reads ahead, perhaps while the script validates.
+                self.begin_training()
+            yield batch
+
+    def begin_training(self) -> None:
+        """Note that the script trains next. In a pass of the loop over the federation, only its top says so."""
+        if self._is_in_pass or self._has_begun_training:
+            return
+        self._has_begun_training = True
+        self._fetches_model = None
+        if not self._position.repeats_step:  # That training is discarded, and `step()` returns with the average.
+            self.steps.add_outer_step()
+
+    def note_model(self, *, is_read: bool) -> None:
+        """Note that the script reads or sets `federation.model`."""
+        if self._fetches_model is None:
+            self._fetches_model = is_read
+
+    def _decide_on_outer_step(self, *, is_in_step: bool = False) -> None:
+        """Let the next outer step wait if the script will tell when it goes on, as it has in this step."""
+        session = self._session
+        tells = is_in_step and self._has_begun_training
+        if tells and not self._fetches_model and isinstance(session.weights, ArrayWeights):
+            tells = not session.weights.is_immutable  # It trains the arrays that it has fetched after `step()`.
+        session.outer_step.can_wait = tells or self._epochs is not None or session.private is not None
+        self._has_begun_training = False
 
     def passes(self) -> Iterator[int]:
         self.has_iterated = True
@@ -107,6 +149,7 @@ class Loop:
             self.start()
         while not self.steps.is_finished:
             self._verify_open()
+            self.begin_training()
             self._session.window.begin()
             if self._epochs is not None:
                 self._epochs.begin(is_discarded=self._position.repeats_step)
@@ -127,6 +170,7 @@ class Loop:
     def step(self) -> bool:
         if self._is_in_pass and not self._awaits_step:
             raise InvalidConfig(_TWICE)
+        self._decide_on_outer_step(is_in_step=True)
         if self.steps.is_finished:
             has_ended_in_pass = self._epochs is not None and self._epochs.is_overtaken
             return self._count() if has_ended_in_pass else self._step_after_end()
@@ -169,6 +213,7 @@ class Loop:
             self._session.watch.compare_schedules()
         if self._awaits_step:
             self._position.note_pass_without_step()
+            self._decide_on_outer_step()
             self._count()
         elif self._after_round is not None and self._after_round != marks_of(self._keep):
             self._position.note_late_change()

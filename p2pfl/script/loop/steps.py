@@ -102,6 +102,11 @@ class Steps:
         self._advance()
         self.find_place()
 
+    def add_outer_step(self) -> None:
+        """Give the model the round's start, if it still has the average."""
+        with self._lifetime.closing_on_error():
+            self._session.outer_step.add()
+
     def find_place(self) -> None:
         """Set the count to the beginning of the round under way."""
         if self.round is None:

@@ -60,16 +60,26 @@ class JumpWatch:
         self.has_warned = False
         self._gradients = StaleGradients()
         self._samples_before_average = self._samples()
+        self._open_probes: list[_Probe] = []
+
+    @contextmanager
+    def outer_step(self) -> Iterator[None]:
+        """Follow an outer step that is added within a round. It is no step of an optimizer."""
+        samples = [sample_of(probe.parameter) for probe in self._open_probes]
+        yield
+        for probe, old in zip(self._open_probes, samples, strict=True):
+            probe.follow(old)
 
     @contextmanager
     def round(self, number: int) -> Iterator[None]:
         """Watch the training of a round, at whose start the model has the average."""
-        probes = [] if self.has_warned else self._probes()
+        probes = self._open_probes = [] if self.has_warned else self._probes()
         hooks = [probe.hook() for probe in probes]
         try:
             with self._gradients.round(self._watched()):
                 yield
         finally:
+            self._open_probes = []
             for hook in hooks:
                 hook.remove()
         self._samples_before_average = self._samples()
@@ -149,6 +159,17 @@ class _Probe:
             self._stale_copies = [each for each in self._possible_copies if self._has_values(each, self.before)]
         else:
             self.after_step = now
+
+    def follow(self, old: Tensor) -> None:
+        """Note that the outer step has moved the parameter, whose sample was `old`."""
+        if self.after_step is not None:
+            return
+        now = sample_of(self.parameter)
+        if torch.equal(old, self.average):
+            self.average = now
+        elif old.shape == now.shape == self.average.shape:  # The script may have jumped back already.
+            self.average = self.average + now - old
+            self.before = self.before + now - old
 
     def was_overwritten_by_copy(self) -> bool:
         """Return whether the parameter now equals one of its stale copies."""

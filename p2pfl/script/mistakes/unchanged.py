@@ -49,9 +49,9 @@ def is_unchanged(average: Mapping[str, RawTensor], trained: Mapping[str, RawTens
     parameters = [name for name, raw in trained.items() if raw.dtype in _ROUNDING and name not in buffers]
     if not parameters or any(name not in average for name in parameters):
         return False
-    if not all(_are_equal(_beginning(average[name]), _beginning(trained[name])) for name in parameters):
+    if not all(are_equal(_beginning(average[name]), _beginning(trained[name])) for name in parameters):
         return False
-    return all(_are_equal(average[name], trained[name]) for name in parameters)
+    return all(are_equal(average[name], trained[name]) for name in parameters)
 
 
 def _beginning(raw: RawTensor) -> RawTensor:
@@ -61,7 +61,8 @@ def _beginning(raw: RawTensor) -> RawTensor:
     return RawTensor(raw.dtype, (_FIRST_VALUES,), raw.data[: raw.data.size // size * _FIRST_VALUES])
 
 
-def _are_equal(average: RawTensor, trained: RawTensor) -> bool:
+def are_equal(average: RawTensor, trained: RawTensor) -> bool:
+    """Return whether a tensor of the script still has the values that it was given."""
     if average.dtype == trained.dtype:
         return np.array_equal(average.data, trained.data)
     # The script's model has another dtype than the charter's, and so has rounded the average.

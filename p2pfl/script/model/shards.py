@@ -94,6 +94,11 @@ def gathered(model: nn.Module) -> nn.Module:
 
 def copy_into(tensor: Any, values: Tensor) -> None:
     """Overwrite this rank's part of a tensor, given all its values."""
+    shard_of(tensor).copy_(part_for(tensor, values))
+
+
+def part_for(tensor: Any, values: Tensor) -> Tensor:
+    """Return those of a whole tensor's values that belong to this rank's part of `tensor`."""
     if is_sharded(tensor) and _is_divided_by_rows(tensor):  # much faster than the general way below
         rows = math.ceil(len(values) / dist.get_world_size())
         first_row = dist.get_rank() * rows
@@ -103,7 +108,7 @@ def copy_into(tensor: Any, values: Tensor) -> None:
         # From a tensor that every rank has, a rank takes its shard without a message.
         replicated = sys.modules[_MODULE].DTensor.from_local(values, mesh, run_check=False)
         values = replicated.redistribute(mesh, tensor.placements).to_local()
-    shard_of(tensor).copy_(values)
+    return values
 
 
 def with_items(state: Any, convert: Callable[[Any], Any]) -> Any:

@@ -72,6 +72,13 @@ class Weights(Protocol):
     def write(self, tensors: Mapping[str, RawTensor]) -> None:
         """Copy these values into the model, by key. Keep no reference to them, and convert their dtypes."""
 
+    def add_outer_step(self, average: Mapping[str, RawTensor], start: Mapping[str, RawTensor]) -> bool:
+        """Move these tensors from the `average` that they were given to the `start`, by key.
+
+        One that the script has changed meanwhile moves by the difference, except where it is 0, as after pruning.
+        Return whether none was changed.
+        """
+
     def note_result(self) -> None:
         """Note that the model has the job's result."""
 

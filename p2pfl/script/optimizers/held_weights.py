@@ -77,20 +77,17 @@ class HeldWeights:
         self._probed: set[str] = set()
         self._pulls: dict[type, float] = {}
         self._steps_before: dict[int, int] = {}
+        self._before: dict[tuple[str, Tensor], Tensor] = {}
+        """Samples from the round's start: of entries that may be weights, and in `_first` of untrained parameters."""
+        self._first: dict[Tensor, Tensor] = {}
 
     @contextmanager
     def round(self, *, warns: bool) -> Iterator[None]:
         """Watch a round's training."""
-        unknown = {name: pairs for name, pairs in self._possible().items() if name not in self.names}
-        before = {
-            (name, weight): sample_of(held) for name, pairs in unknown.items() for weight, held in _largest(pairs)
-        }
-        begun = {weight for weight, state in self._states() if state}
-        first: dict[Tensor, Tensor] = {
-            each: sample_of(each) for each in self._model.parameters() if each.requires_grad and each not in begun
-        }
+        self._sample()
         self._steps_before = {id(each): steps_of(each) for each in optimizers_of(self._model, self._keep)}
         yield
+        before, first = self._before, self._first
         for name, pairs in self._possible().items():
             if name in self.names:
                 continue
@@ -103,6 +100,23 @@ class HeldWeights:
                 self._has_warned = True
                 line = script_line()
                 warn(TRAIN_MODE.format(place=f" at {line}" if line else "", kind=type(optimizer).__name__))
+
+    @contextmanager
+    def outer_step(self, written: Collection[Tensor]) -> Iterator[None]:
+        """Do `following` within a round, whose training begins only afterwards."""
+        with self.following(written):
+            yield
+        self._sample()
+
+    def _sample(self) -> None:
+        unknown = {name: pairs for name, pairs in self._possible().items() if name not in self.names}
+        self._before = {
+            (name, weight): sample_of(held) for name, pairs in unknown.items() for weight, held in _largest(pairs)
+        }
+        begun = {weight for weight, state in self._states() if state}
+        self._first = {
+            each: sample_of(each) for each in self._model.parameters() if each.requires_grad and each not in begun
+        }
 
     def pulling_optimizer(self) -> str | None:
         """Return the class of an optimizer that by itself takes back most of an average in the last round's steps."""

@@ -198,10 +198,12 @@ def _has_schedule_of(steps: int, keep: Iterable[object]) -> bool:
 class Private:
     """What `Joined.private` returns. Each pass makes one round's steps, and yields their numbers from 0."""
 
-    def __init__(self, rounds: PrivateRounds) -> None:
+    def __init__(self, rounds: PrivateRounds, begin_training: Callable[[], None]) -> None:
         self._rounds = rounds
+        self._begin_training = begin_training
 
     def __iter__(self) -> Iterator[int]:
+        self._begin_training()
         return self._rounds.steps()
 
     def __len__(self) -> int:

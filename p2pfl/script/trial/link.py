@@ -30,7 +30,7 @@ from p2pfl.node.jobs.training.script.messages import (
     TrainAnswer,
 )
 from p2pfl.script.frameworks import has_several_ranks
-from p2pfl.script.links.peer_link import KeepsNotes, KeepsStatistics, Link, Load, Terms, open_link, read_terms
+from p2pfl.script.links.peer_link import KeepsNotes, KeepsStatistics, Link, Load, Move, Terms, open_link, read_terms
 from p2pfl.script.links.tensor_keys import is_personal
 from p2pfl.script.mistakes.resonance import uses_momentum
 from p2pfl.script.mistakes.unchanged import is_unchanged
@@ -179,15 +179,18 @@ class TrialLink:
             self.before_training()
         return request
 
+    def load_start(self, request: Train, move: Move) -> None:
+        self._inner.load_start(request, move)
+
     def _measure(self, request: Train, answer: TrainAnswer) -> None:
         seconds = time.monotonic() - self._requested_at
         floats = {name for name, tensor in answer.tensors.items() if tensor.is_floating}
         self._averaged = sorted(floats - self._outside_norm)
-        norm = self._distance(request.tensors, answer.tensors)
+        norm = self._distance(request.trained_from, answer.tensors)
         if self._buffers.unchanged:
             self._buffers.see(answer.tensors)
             self._role.tell("watched", unchanged=self._buffers.unchanged)
-        if not is_unchanged(request.tensors, answer.tensors, self._statistics):
+        if not is_unchanged(request.trained_from, answer.tensors, self._statistics):
             self._role.tell("changed")
         if self._probed and answer.moments is not None and answer.moments.numbers().any():
             self._probed = []

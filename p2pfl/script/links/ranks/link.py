@@ -29,7 +29,7 @@ from p2pfl.node.jobs.training.script.messages import (
     request_in,
 )
 from p2pfl.node.jobs.training.script.values import Values, decode_values, encode_values
-from p2pfl.script.links.peer_link import KeepsNotes, KeepsStatistics, Link, Load, Resumable, Terms
+from p2pfl.script.links.peer_link import KeepsNotes, KeepsStatistics, Link, Load, Move, Resumable, Terms
 from p2pfl.script.links.ranks.group import Group
 from p2pfl.script.model.weights import Parts
 from p2pfl.script.torch_weights import OF_RANKS, other_number_of_ranks
@@ -123,6 +123,24 @@ class RanksLink:
             return self._receive_request(load)
         request = self._peer.exchange(answer, load)
         return self._send_request(request)
+
+    def load_start(self, request: Train, move: Move) -> None:
+        """Let all ranks `move` to the round's start. Only rank 0 has kept the average, so it sends both."""
+        if self._peer is None:
+            for _ in range(self._receive_json()):
+                average: dict[str, RawTensor] = {}
+                start: dict[str, RawTensor] = {}
+                self._receive_tensors(average.update)
+                self._receive_tensors(start.update)
+                move(average, start)
+            return
+        self._peer.load_start(request, lambda *_: None)
+        batches = _in_batches(request.start or {})
+        self._group.broadcast_json(len(batches))
+        for batch in batches:
+            self._send_tensors({name: request.tensors[name] for name in batch})
+            self._send_tensors(batch)
+            move(request.tensors, batch)
 
     def load_last_average(self, load: Load) -> Mapping[str, RawTensor]:
         """Give all ranks the model with which the peer has ended. Return it at rank 0, and no tensors elsewhere."""
@@ -268,6 +286,19 @@ class RanksLink:
     def _receive_json(self) -> Any:
         """At any other rank, return the value that rank 0 broadcasts."""
         return self._group.broadcast_json(None)  # Only rank 0's argument matters.
+
+
+def _in_batches(tensors: Mapping[str, RawTensor]) -> list[dict[str, RawTensor]]:
+    """Return the tensors in at least one batch, each of about `_BATCH_BYTES`."""
+    batches: list[dict[str, RawTensor]] = [{}]
+    size = 0
+    for name, raw in tensors.items():
+        if size >= _BATCH_BYTES:
+            batches.append({})
+            size = 0
+        batches[-1][name] = raw
+        size += raw.data.size
+    return batches
 
 
 def _kept_states_by_rank(kept: bytes | bytearray | memoryview, ranks: int) -> list[bytes | bytearray | memoryview]:

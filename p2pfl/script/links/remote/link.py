@@ -12,7 +12,7 @@ import threading
 from collections import deque
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, ExitStack, suppress
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from typing import Any, TypeVar
 
 import numpy as np
@@ -30,12 +30,14 @@ from p2pfl.node.jobs.training.script.messages import (
     Hello,
     Pooled,
     Request,
+    Train,
+    TrainAnswer,
     bytes_of,
     json_of,
     request_in,
 )
 from p2pfl.node.jobs.training.script.values import Values, decode_values, encode_values
-from p2pfl.script.links.peer_link import Load, Terms
+from p2pfl.script.links.peer_link import Load, Move, Terms
 from p2pfl.script.links.remote.wire import Message, Wire, allowed_shapes, invalid
 from p2pfl.script.warning import Mistake, record_with, warn_at_script
 
@@ -107,6 +109,10 @@ class RemoteLink:
         if request is not None:
             load(request.tensors)
         return request
+
+    def load_start(self, request: Train, move: Move) -> None:
+        """See `Link.load_start`. The start has come with the request."""
+        move(request.tensors, request.start or {})
 
     def load_last_average(self, load: Load) -> Mapping[str, RawTensor]:
         """See `Link.load_last_average`."""
@@ -192,6 +198,8 @@ class RemoteLink:
 
     def _send(self, answer: Answer) -> None:
         """Send the hello or an answer, and wait for the next request."""
+        if isinstance(answer, TrainAnswer) and self._hello is not None:
+            self._hello = replace(self._hello, validates=answer.validates)  # for a new connection
         reply = self._call("exchange", value=json_of(answer), **bytes_of(answer))
         self._pending = None
         if reply.get("value") is not None:
@@ -289,10 +297,8 @@ def _repeats(request: Request, earlier: Request) -> bool:
         return False
     if isinstance(request, Pooled):
         return bool(bytes_of(request)["kept"] == bytes_of(earlier)["kept"])
-    tensors = request.tensors
-    return all(
-        name in tensors and np.array_equal(tensors[name].data, raw.data) for name, raw in earlier.tensors.items()
-    )
+    tensors, before = (each.trained_from if isinstance(each, Train) else each.tensors for each in (request, earlier))
+    return all(name in tensors and np.array_equal(tensors[name].data, raw.data) for name, raw in before.items())
 
 
 def _terms_in(reply: Message) -> Terms:

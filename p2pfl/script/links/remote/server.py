@@ -26,6 +26,7 @@ from p2pfl.node.jobs.training.script.messages import (
     ANSWER_TO,
     Answer,
     Hello,
+    Train,
     bytes_of,
     json_of,
     unpacked,
@@ -156,6 +157,8 @@ class _Server:
         request = link.exchange(answer, _load_nothing)
         if request is None:
             return {"value": None}
+        if isinstance(request, Train) and request.has_start:  # In one reply, a lost connection cannot part the two.
+            link.load_start(request, _load_nothing)
         self._expected = ANSWER_TO[type(request)]
         return {"value": json_of(request), **bytes_of(request)}
 
@@ -217,5 +220,5 @@ def _values_in(call: Message) -> Values:
         raise invalid("no valid statistics") from error
 
 
-def _load_nothing(_: Any) -> None:
-    """Stand in for `Load`: the model is on the other machine."""
+def _load_nothing(*_: Any) -> None:
+    """Stand in for `Load` and `Move`: the model is on the other machine."""

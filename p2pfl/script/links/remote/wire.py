@@ -28,7 +28,7 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.text import printable, size_text
 from p2pfl.learning.tensors.raw_tensor import DTYPES, RawTensor, item_size
 from p2pfl.node.jobs.training.script.channel import MAX_MESSAGE
-from p2pfl.node.jobs.training.script.messages import MOMENTS, Hello
+from p2pfl.node.jobs.training.script.messages import MOMENTS, START, Hello
 from p2pfl.script.links.peer_link import Terms
 from p2pfl.script.links.tensor_keys import is_personal
 
@@ -62,7 +62,8 @@ def allowed_shapes(terms: Terms, hello: Hello | None = None) -> Shapes:
     """Return the tensors that may travel. The shapes of personal ones are open until a script's hello fixes them."""
     if hello is None:
         return {name: None if is_personal(terms.charter, name) else shape for name, shape in terms.shapes.items()}
-    return {**terms.shapes, MOMENTS: None, **{name: tensor.shape for name, tensor in hello.tensors.items()}}
+    shapes = {**terms.shapes, **{name: tensor.shape for name, tensor in hello.tensors.items()}}
+    return {**shapes, MOMENTS: None, **{START + name: shape for name, shape in shapes.items()}}
 
 
 class Wire:

@@ -7,8 +7,8 @@ The two send in turns. A message of `messages.py` is packed as a dict of JSON va
 * `kept`: the script's kept state. It is sent as a list of parts, which spares a copy, and received in one piece,
   or into a file.
 
-On the socket, a message is one zero byte, `_SIZES`, the JSON with the tensors' layout, and `kept`. The zero byte
-carries the descriptor of any new shared memory.
+On the socket, a message is one byte, `_SIZES`, the JSON with the tensors' layout, and `kept`. That byte says which of
+two shared memories has the tensors, and carries its descriptor if it is new. Up to 0.9.0 it was always 0.
 """
 
 import errno
@@ -62,22 +62,23 @@ class Channel:
         connection.settimeout(None)  # whatever default the script has set
         self._socket = connection
         self._owner = os.getpid()
-        self._shared = _SharedTensors()
+        self._memories = (_SharedTensors(), _SharedTensors())
         weakref.finalize(self, connection.close)
 
-    def send(self, message: Mapping[str, Any]) -> None:
-        """Send a message. Its tensors overwrite those of the last one that was received."""
+    def send(self, message: Mapping[str, Any], *, follows: bool = False) -> None:
+        """Send a message. Its tensors overwrite those of the last one, unless it `follows` that without an answer."""
+        shared = self._memories[follows]
         values = dict(message)
         tensors = values.pop("tensors", {})
         kept_parts = values.pop("kept", [])
         layout, size = _layout_of(tensors)
         head = json.dumps(values | {"tensors": layout}).encode()
-        descriptor = None if self._shared.suits(size) else _new_memory(size)
+        descriptor = None if shared.suits(size) else _new_memory(size)
         try:
             if descriptor is not None:
-                self._shared.map(descriptor)
-            self._shared.write(tensors, layout)
-            self._send_zero_byte(descriptor)
+                shared.map(descriptor)
+            shared.write(tensors, layout)
+            self._send_first_byte(follows, descriptor)
         finally:
             if descriptor is not None:
                 os.close(descriptor)
@@ -97,15 +98,16 @@ class Channel:
 
         With a `folder`, a large `kept` becomes a `KeptFile` there. That can raise `StoreFailed`.
         """
-        _, descriptors, _, _ = socket.recv_fds(self._socket, 1, 1)  # the zero byte, with one descriptor or none
+        first, descriptors, _, _ = socket.recv_fds(self._socket, 1, 1)  # with one descriptor or none
+        shared = self._memories[any(first)]
         for descriptor in descriptors:
-            self._shared.map(descriptor)
+            shared.map(descriptor)
             os.close(descriptor)
         head_size, kept_size = _SIZES.unpack(self._read(_SIZES.size))
         if head_size + kept_size > MAX_MESSAGE:
             raise ConnectionError(f"a message of {head_size + kept_size} bytes")
         message: dict[str, Any] = json.loads(self._read(head_size))
-        message["tensors"] = self._shared.read(message["tensors"])
+        message["tensors"] = shared.read(message["tensors"])
         if folder is None or kept_size <= KEPT_IN_MEMORY:
             message["kept"] = self._read(kept_size)
         else:
@@ -118,14 +120,14 @@ class Channel:
             with suppress(OSError):
                 self._socket.shutdown(socket.SHUT_RDWR)  # A loader's forked workers hold the socket, too.
         self._socket.close()
-        self._shared = _SharedTensors()
+        self._memories = (_SharedTensors(), _SharedTensors())
 
-    def _send_zero_byte(self, descriptor: int | None) -> None:
+    def _send_first_byte(self, memory: int, descriptor: int | None) -> None:
         """Send the first byte of a message, and with it the descriptor of new shared memory, if there is any."""
         rights = []
         if descriptor is not None:
             rights.append((socket.SOL_SOCKET, socket.SCM_RIGHTS, struct.pack("i", descriptor)))
-        self._socket.sendmsg([b"\0"], rights, _NO_SIGNAL)  # `socket.send_fds` drops its flags
+        self._socket.sendmsg([bytes([memory])], rights, _NO_SIGNAL)  # `socket.send_fds` drops its flags
 
     def _read(self, size: int) -> bytearray:
         content = bytearray(size)

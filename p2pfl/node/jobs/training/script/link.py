@@ -4,8 +4,8 @@ import selectors
 import threading
 import weakref
 from collections import deque
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Protocol
@@ -27,6 +27,7 @@ from p2pfl.node.jobs.training.script.messages import (
     Pooled,
     Refusal,
     Request,
+    Start,
     Sum,
     Totals,
     Train,
@@ -65,6 +66,7 @@ class ScriptLink:
         is_awaited: whether `wait` blocks, because no script is connected. Any thread may read it.
         needs_constants: whether this script has not yet been sent the tensors that training never changes.
         needs_kept_state: whether it has not yet been sent the stored states, such as that of the optimizer.
+        validates: what it has last said under that name.
     """
 
     hello: Hello
@@ -92,6 +94,9 @@ class ScriptLink:
         """Those that the script has yet to be sent."""
         self._warned: set[str] = set()
         self._has_greeted = False
+        self._is_announced = False
+        self._unconfirmed: list[str] = []
+        """The warnings in the request that the script has yet to answer."""
         self.checks: Checks | None = None
         self.has_trained = False
         self.wait()
@@ -149,6 +154,7 @@ class ScriptLink:
         self._channel = channel
         self.needs_constants = True
         self.needs_kept_state = True
+        self.validates = hello.validates
 
     def _data_fault(self, hello: Hello) -> str:
         if self.account is not None:
@@ -170,6 +176,20 @@ class ScriptLink:
         except P2pflError as error:
             return Refusal(str(error), of_update=not isinstance(error, InvalidConfig))
 
+    def announce(self, request: Train) -> None:
+        """Send a request whose `start` is not known yet. Then call `ask` with it, or `withdraw`. Raises as `ask`."""
+        if (admitted := self._admitted(request)) is not None:
+            self._turn.acquire()
+            self._is_announced = True
+            self._send_request(admitted)
+
+    def withdraw(self) -> None:
+        """End the connection if the script waits for a start that will not come."""
+        if self._is_announced:
+            self._is_announced = False
+            self._hang_up()
+            self._turn.release()
+
     def ask(self, request: Request, expected: type[Message]) -> Message | None:
         """Return the script's answer; None if it is gone or was refused. Its first request must have the constants.
 
@@ -177,17 +197,11 @@ class ScriptLink:
             BudgetSpent: a request to train cannot be paid, and was not sent.
         """
         shares = isinstance(request, Evaluate) and request.shares
-        if (
-            (shares or isinstance(request, Train))
-            and self.checks is not None
-            and (refusal := self.checks.before_round())
-        ):
-            self._refuse(refusal)
-        if isinstance(request, Train) and self.account is not None:
-            if not self._is_listening():
-                return None
-            request = self.account.paid(request)
-        answer = self._exchange(request, expected)
+        if isinstance(request, Train) and request.has_start:
+            answer = self._exchange_start(Start(request.start or {}), expected)
+            request = replace(request, tensors=request.trained_from, start=None)
+        else:
+            answer = self._exchange(request, expected)
         self._send_warnings()
         if shares and isinstance(answer, Evaluated) and not answer.withheld:
             listed = {} if self._shared is None else self._shared.metrics
@@ -204,6 +218,7 @@ class ScriptLink:
                 self._refuse(refusal)
                 return None
             self.has_trained = True
+            self.validates = answer.validates
         return answer
 
     def warn(self, warning: str) -> None:
@@ -230,23 +245,60 @@ class ScriptLink:
                 self._hang_up()
             return self._channel is not None
 
+    def _admitted(self, request: Request) -> Request | None:
+        """Check the script, and pay for its steps. Return the request to send; None if no script would get it."""
+        is_checked = isinstance(request, Train) or (isinstance(request, Evaluate) and request.shares)
+        if is_checked and self.checks is not None and (refusal := self.checks.before_round()):
+            self._refuse(refusal)
+        if isinstance(request, Train) and self.account is not None:
+            return self.account.paid(request) if self._is_listening() else None
+        return request
+
     def _exchange(self, request: Request, expected: type[Message]) -> Message | None:
+        if (admitted := self._admitted(request)) is None:
+            return None
         with self._turn:
-            if self._channel is None:
-                return None
-            warnings = [self._warnings.popleft() for _ in range(len(self._warnings))]
-            try:
-                self._channel.send(packed(replace(request, warnings=warnings)))
-                if not isinstance(request, Pooled):
-                    self.needs_constants = False
+            self._send_request(admitted)
+            return self._receive(expected)
+
+    def _exchange_start(self, start: Start, expected: type[Message]) -> Message | None:
+        if not self._is_announced:
+            return None
+        self._is_announced = False
+        try:
+            with self._losing_script():
+                if self._channel is not None:
+                    self._channel.send(packed(start), follows=True)
+            return self._receive(expected)
+        finally:
+            self._turn.release()
+
+    def _send_request(self, request: Request) -> None:
+        if self._channel is None:
+            return
+        self._unconfirmed = [self._warnings.popleft() for _ in range(len(self._warnings))]
+        with self._losing_script():
+            self._channel.send(packed(replace(request, warnings=self._unconfirmed)))
+            if not isinstance(request, Pooled):
+                self.needs_constants = False
+
+    def _receive(self, expected: type[Message]) -> Message | None:
+        with self._losing_script():
+            if self._channel is not None:
                 return unpacked(expected, self._channel.receive(self.state_folder if expected is TrainAnswer else None))
-            except StoreFailed:
-                self._hang_up()  # The rest of the answer is still on the socket.
-                raise
-            except OSError:
-                self._warnings.extend(warnings)  # for the next script
-                self._hang_up()
-                return None
+        return None
+
+    @contextmanager
+    def _losing_script(self) -> Iterator[None]:
+        """Hang up if the connection fails between a request and its answer."""
+        try:
+            yield
+        except StoreFailed:
+            self._hang_up()  # The rest of the answer is still on the socket.
+            raise
+        except OSError:
+            self._warnings.extend(self._unconfirmed)  # for the next script
+            self._hang_up()
 
     def _send_warnings(self) -> None:
         if self.hello.takes_notices and self._turn.acquire(blocking=False):

@@ -4,6 +4,9 @@ A script begins with `Hello`. It answers `Train` with `TrainAnswer`, `Evaluate` 
 `Computed`. `Refusal` ends it. While it waits, it may get a `Notice`, which it does not answer. Before all that, on a
 connection of its own, it may send `Sum` and get `Totals`.
 
+If a script has said that it `validates`, and the algorithm has an outer step, `Train` brings the average. A `Start`
+follows it without an answer in between, so that the peer computes the step while the script validates.
+
 The two may run different releases. So a field keeps its name, a new one has a default, and an unknown one is ignored.
 """
 
@@ -25,6 +28,8 @@ MAIN = "__main__"
 MAX_CODE_FILES = 256
 MOMENTS = ".moments"
 """The name under which `moments` travel among the tensors. No name in a model begins with a dot."""
+START = ".start."
+"""Over ssh, `Train.start` travels among the tensors, with this before each name."""
 Unit = Literal["row", "person"]
 
 
@@ -46,6 +51,7 @@ class Hello:
         total_steps: that argument of `p2pfl.join`, or a trainer's epochs. It stays with the peer.
         described: by key, the digests of what the model says of itself; see `described.py`.
         own_statistics: that argument of `p2pfl.join`. It stays with the peer.
+        validates: whether its first round is to bring the average, and then a `Start`. Release 0.9.0 knows none.
     """
 
     examples: int | None
@@ -61,6 +67,7 @@ class Hello:
     total_steps: PositiveInt | None = None
     described: Annotated[Mapping[str, Digest], Field(max_length=MAX_DESCRIBED)] = field(default_factory=dict)
     own_statistics: bool = False
+    validates: bool = False
 
 
 @dataclass
@@ -68,7 +75,7 @@ class Train:
     """Asks for the local steps of a round, counted from 0.
 
     Attributes:
-        tensors: the model to begin with.
+        tensors: the model to begin with, or with `has_start` the average.
         kept: the last `TrainAnswer.kept`, for a script that has just connected.
         warnings: what the script is to show.
         paid_steps: under DP-SGD, how many steps the peer has recorded for this request.
@@ -77,6 +84,8 @@ class Train:
         moment_names: the tensors whose second moments of Adam are shared, in the order of `moments`.
         moments: their average in the last sum; None if it is not to be applied.
         members: how many members were in that sum.
+        has_start: whether a `Start` follows.
+        start: its tensors, once they are known.
     """
 
     round: int
@@ -89,6 +98,20 @@ class Train:
     moment_names: Sequence[str] = ()
     moments: RawTensor | None = None
     members: int = 0
+    has_start: bool = False
+    start: Mapping[str, RawTensor] | None = None
+
+    @property
+    def trained_from(self) -> Mapping[str, RawTensor]:
+        """The model with which the steps begin."""
+        return {**self.tensors, **self.start} if self.start else self.tensors
+
+
+@dataclass
+class Start:
+    """Has the tensors that the outer step has moved away from the average, with their new values."""
+
+    tensors: Mapping[str, RawTensor] = field(default_factory=dict)
 
 
 @dataclass
@@ -103,6 +126,7 @@ class TrainAnswer:
         most_steps: an upper bound on the steps of any loop, if its framework tells. It stays with the peer.
         moments: this member's for `Train.moment_names`; see `p2pfl.learning.adam_moments`. None stands for zeros.
         untrained: the names of the parameters that no optimizer trains, if the algorithm extrapolates.
+        validates: like `Hello.validates`, for the next round.
     """
 
     loss: float | None
@@ -112,6 +136,7 @@ class TrainAnswer:
     most_steps: PositiveInt | None = None
     moments: RawTensor | None = None
     untrained: Sequence[str] = ()
+    validates: bool = False
 
 
 @dataclass
@@ -196,9 +221,9 @@ class Notice:
 
 Request = Train | Evaluate | Pooled
 Answer = Hello | TrainAnswer | Evaluated | Computed
-AnyMessage = Request | Answer | Refusal | Notice | Sum | Totals
+AnyMessage = Request | Answer | Start | Refusal | Notice | Sum | Totals
 Message = TypeVar("Message", bound=AnyMessage)
-_NOT_JSON = ("tensors", "kept", "values", "moments")
+_NOT_JSON = ("tensors", "kept", "values", "moments", "start")
 _WITH_VALUES = (Evaluated, Pooled, Computed, Sum, Totals)
 """Their `values` travel in place of `kept`. Their JSON names their class as `kind`."""
 ANSWER_TO: Mapping[type[Request], type[Answer]] = {Train: TrainAnswer, Evaluate: Evaluated, Pooled: Computed}
@@ -224,11 +249,12 @@ def json_of(message: AnyMessage) -> dict[str, Any]:
 
 
 def bytes_of(message: AnyMessage) -> dict[str, Any]:
-    """Return the fields that travel as bytes: `tensors` with the `moments`, and `kept` in parts."""
+    """Return the fields that travel as bytes: `tensors` with the `moments` and the `start`, and `kept` in parts."""
     kept = [message.kept] if isinstance(message, Train) else getattr(message, "kept", [])
     if isinstance(message, _WITH_VALUES):
         kept = [encode_values(message.values)]
-    return {"tensors": {**getattr(message, "tensors", {}), **moments_of(message)}, "kept": kept}
+    start = {START + name: raw for name, raw in (getattr(message, "start", None) or {}).items()}
+    return {"tensors": {**getattr(message, "tensors", {}), **moments_of(message), **start}, "kept": kept}
 
 
 def moments_of(message: AnyMessage) -> dict[str, RawTensor]:
@@ -248,6 +274,8 @@ def unpacked(kind: type[Message], received: Mapping[str, Any]) -> Message:
     if kind in (Train, TrainAnswer):
         values["tensors"] = dict(values.get("tensors", {}))
         values["moments"] = values["tensors"].pop(MOMENTS, None)
+    if kind is Train and (moved := [name for name in values["tensors"] if name.startswith(START)]):
+        values["start"] = {name.removeprefix(START): values["tensors"].pop(name) for name in moved}
     if kind is TrainAnswer:
         values["kept"] = [received["kept"]]
     if kind in _WITH_VALUES:

@@ -26,6 +26,7 @@ from p2pfl.learning.tensors.pieces import checksum
 from p2pfl.learning.tensors.raw_tensor import RawTensor
 from p2pfl.learning.tensors.raw_torch import raw_of, tensor_of
 from p2pfl.learning.tensors.tensor_codec import encode
+from p2pfl.learning.trainers.movement import differ
 from p2pfl.learning.trainers.script_stopping import OWN_LOSS
 from p2pfl.learning.trainers.trainer import Trainer
 from p2pfl.learning.vector import Vector, layout
@@ -56,7 +57,7 @@ def metrics_after(rounds: int, trainer: Trainer, model: Vector) -> dict[str, flo
 def note_start(
     trainer: Trainer, round: int, *, is_global: bool, mixed: bool, traits: Traits, join_round: int | None = None
 ) -> None:
-    """Let a script know whether a round begins with a global model. `is_global` says that of the last average.
+    """Let a script know whether it gets a global model. `is_global` says that of the last average.
 
     An outer optimizer moves that average by a momentum of all earlier ones. So a member that has missed one of them
     trains from another model than the others, until a graph's join resets all momenta, or the job ends. With a
@@ -65,6 +66,7 @@ def note_start(
     """
     if isinstance(trainer.steps, ScriptSteps):
         steps = trainer.steps
+        steps.has_global_average = is_global
         steps.global_averages += is_global and mixed
         if round - 1 == join_round:
             steps.global_averages = round if is_global else 0
@@ -113,8 +115,12 @@ class ScriptSteps(LocalSteps):
         """The states of what the script gave as `keep`, such as its optimizer, after its last round."""
         self._is_spent = False
         self._has_noted_spent = False
+        self.has_global_average = True
         self.starts_global = True
-        """For `Train.is_global`."""
+        """For `Train.is_global`, if the request has the round's start in place of the average."""
+        self._average: Callable[[], Vector] | None = None
+        """Returns the model before this round's outer step, also for a script that connects later in the round."""
+        self._announced: tuple[Train, Vector] | None = None
         self.global_averages = 0
         """How many global averages have had this member's update. Rounds that no longer matter count, too."""
         self.after_rounds: int | None = None
@@ -124,6 +130,22 @@ class ScriptSteps(LocalSteps):
         self._evaluated: tuple[bytes, dict[str, float]] | None = None
         """The hash and the local metrics of the model in `shared_values`, until the next training."""
 
+    def before_outer_step(self, average: Callable[[], Vector], round: int) -> None:
+        """Let a script that validates the average begin with that."""
+        self._average = average
+        link = self._link
+        if link is not None and not self._is_spent and link.has_script() and link.validates:
+            try:
+                self._announced = self._announce(average(), round, link)
+            except BudgetSpent:
+                self._is_spent = True
+
+    def reset(self) -> None:
+        """See `LocalSteps.reset`."""
+        self._average = self._announced = None
+        if self._link is not None:
+            self._link.withdraw()
+
     def run(self, start: Vector, round: int, goes_on: Callable[[int], bool], steer: Callable[[], None]) -> Stepped:
         """Let the script train. If it dies or is refused, wait for a new one to repeat the round."""
         del goes_on, steer
@@ -131,20 +153,13 @@ class ScriptSteps(LocalSteps):
         link = self._link
         if link is None:
             raise InvalidConfig(ONLY_THERE)
+        average, self._average = self._average, None
         answer = None
         while answer is None:
             if self._is_spent:
                 return Stepped(start.copy(), math.nan, steps=0)
-            link.wait()
-            kept = self.kept if link.needs_kept_state else b""  # Only a newly connected script gets the states.
-            link.needs_kept_state = False
-            states = kept.content() if isinstance(kept, KeptFile) else kept
-            request = Train(round, self._tensors(start, link), states, is_global=self.starts_global)
-            request.moment_names = self.moments.names
-            if self.moments.average is not None:
-                request.moments = RawTensor.of(self.moments.average)
-                request.members = self.moments.members
             try:
+                request = self._request_for(start, average, round, link)
                 answer = link.ask(request, TrainAnswer)
             except BudgetSpent:
                 self._is_spent = True
@@ -158,10 +173,44 @@ class ScriptSteps(LocalSteps):
         self._halves = {name: _HALVES[raw.dtype] for name, raw in answer.tensors.items() if raw.dtype in _HALVES}
         self.untrained = frozenset(answer.untrained).intersection(self._layout.names)
         self.moments.own = None if answer.moments is None else answer.moments.numbers().astype(np.float32)
-        trained = self._vector(start, request.tensors, answer.tensors)
+        trained = self._vector(start, request.trained_from, _without_average(request, answer.tensors))
         self.moments.lacking = self._lacking_moments(start, trained)
         counted = answer.steps if link.account is None else None  # Under DP-SGD, the true number stays here.
         return Stepped(trained, math.nan if answer.loss is None else answer.loss, counted or self._local_steps)
+
+    def _request_for(self, start: Vector, average: Callable[[], Vector] | None, round: int, link: ScriptLink) -> Train:
+        """Return the request for `link.ask`. Raises `BudgetSpent`."""
+        announced, self._announced = self._announced, None
+        if announced is None:
+            link.wait()
+            if average is None or not link.validates:
+                return self._request(start, round, link, is_global=self.starts_global)
+            announced = self._announce(average(), round, link)
+        request, shown = announced
+        before = self._views(shown)
+        request.start = {
+            name: self._raw(name, values)
+            for name, values in self._views(start).items()
+            if differ(values.ravel(), before[name].ravel())
+        }
+        return request
+
+    def _announce(self, average: Vector, round: int, link: ScriptLink) -> tuple[Train, Vector]:
+        request = self._request(average, round, link, is_global=self.has_global_average)
+        request.has_start = True
+        link.announce(request)
+        return request, average
+
+    def _request(self, model: Vector, round: int, link: ScriptLink, *, is_global: bool) -> Train:
+        kept = self.kept if link.needs_kept_state else b""  # Only a newly connected script gets the states.
+        link.needs_kept_state = False
+        states = kept.content() if isinstance(kept, KeptFile) else kept
+        request = Train(round, self._tensors(model, link), states, is_global=is_global)
+        request.moment_names = self.moments.names
+        if self.moments.average is not None:
+            request.moments = RawTensor.of(self.moments.average)
+            request.members = self.moments.members
+        return request
 
     def take_note(self) -> str:
         """Say once that the budget is spent."""
@@ -242,12 +291,14 @@ class ScriptSteps(LocalSteps):
     def _tensors(self, vector: Vector, link: ScriptLink) -> dict[str, RawTensor]:
         """Return the tensors to send. A script gets the constants once, unless it reads them itself."""
         tensors = {name: raw_of(tensor) for name, tensor in self._held.items()}
-        for name, values in self._views(vector).items():
-            half = self._halves.get(name)
-            tensors[name] = RawTensor.of(values) if half is None else raw_of(torch.tensor(values, dtype=half))
+        tensors |= {name: self._raw(name, values) for name, values in self._views(vector).items()}
         if link.needs_constants:
             tensors |= {name: raw_of(self._constants[name]) for name in self._constants.keys() - link.hello.constants}
         return tensors
+
+    def _raw(self, name: str, values: Vector) -> RawTensor:
+        half = self._halves.get(name)
+        return RawTensor.of(values) if half is None else raw_of(torch.tensor(values, dtype=half))
 
     def _vector(self, start: Vector, sent: Mapping[str, RawTensor], answered: Mapping[str, RawTensor]) -> Vector:
         """Return the trained vector. What half precision has rounded off `start` is added back."""
@@ -291,6 +342,19 @@ class ScriptSteps(LocalSteps):
             if name in self._saved or not torch.equal(tensor, value.to(tensor.dtype)):
                 self._saved.add(name)
                 tensor.data = value.to(tensor.dtype, copy=True)
+
+
+def _without_average(request: Train, answered: Mapping[str, RawTensor]) -> dict[str, RawTensor]:
+    """Return the answered tensors, without those that are still the average. `_vector` then takes the start.
+
+    A script may have put a copy of the average back into its model. To undo the outer step is no training.
+    """
+    untouched = set()
+    for name in answered.keys() & (request.start or {}).keys():
+        answer = tensor_of(answered[name])
+        if torch.equal(answer, tensor_of(request.tensors[name]).to(answer.dtype)):
+            untouched.add(name)
+    return {name: raw for name, raw in answered.items() if name not in untouched}
 
 
 def _for_trainer(answer: Evaluated) -> dict[str, float]:
