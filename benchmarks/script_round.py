@@ -12,6 +12,8 @@ weights, and a round's time is the median over all members and all rounds but th
 * `release`: four members, in turn with release 0.8.0, whose source comes from git's history. FedAvg runs with a `plain`
   model, and with a `real` one that has AdamW, shared moments and batch norm. The default outer step runs once, with
   the latter. Its rounds differ, so this part takes the mean of rounds 2 to 7, and then the median of the repeats.
+* `outer`: as `release` with the `plain` model, `spectral` against FedAvg. After each `step()` the script validates,
+  which here is a pause, as it would be for a CPU beside a GPU.
 """
 
 import argparse
@@ -63,8 +65,9 @@ TARGETS = {
     "real_over_release": 0.75,
     "plain_memory_over_release": 1,
     "real_memory_over_release": 1,
+    "spectral_over_fedavg": 1.4,
 }
-PARTS = ("weights", "base", "peak", "hash", "auc", "release")
+PARTS = ("weights", "base", "peak", "hash", "auc", "release", "outer")
 
 
 def make_model(weights: int, base_bytes: int = 0) -> nn.Module:
@@ -116,8 +119,8 @@ def member_cpu_seconds(output: Path) -> float:
     return time.process_time() + sum(map(int, ticks)) / os.sysconf("SC_CLK_TCK")
 
 
-def compared_member(weights: int, is_real: int) -> None:
-    """Be the script of the part `release`. Its updates have full rank, or the outer step would have little to do."""
+def compared_member(weights: int, is_real: int, validation_ms: int) -> None:
+    """Be the script of `release` and `outer`. Its updates have full rank, or the outer step would have little to do."""
     model = make_model(weights)
     width = math.isqrt(weights // LAYERS)
     update = torch.randn(width, width) / 1000
@@ -140,6 +143,8 @@ def compared_member(weights: int, is_real: int) -> None:
                 model["norms"](torch.randn(8, width))
             for state in states:
                 state["step"] += 10  # as if the round had ten steps
+            if validation_ms and federation.step():
+                time.sleep(validation_ms / 1000)
     (federation.output / STARTS_FILE).write_text(json.dumps(starts))
     (federation.output / CPU_FILE).write_text(json.dumps(cpu))
 
@@ -256,7 +261,9 @@ def trial(
     }
 
 
-def compared_trial(weights: int, model: str, algorithm: str, environment: dict[str, str]) -> dict[str, float]:
+def compared_trial(
+    weights: int, model: str, algorithm: str, environment: dict[str, str] | None = None, validation_ms: int = 0
+) -> dict[str, float]:
     """Run a trial; return a round's time, a member's CPU time in it, and the peak of a peer's memory."""
     is_real = model == "real"
     with tempfile.TemporaryDirectory() as name:
@@ -264,7 +271,7 @@ def compared_trial(weights: int, model: str, algorithm: str, environment: dict[s
         options = ["--peers", 4, "--rounds", COMPARED_ROUNDS, "--run", folder]
         options += ["--set", f"training.algorithm={algorithm}"]
         options += ["--set", f"training.share_moments={json.dumps(is_real)}"]
-        options += ["--", "--compared-member", weights, int(is_real)]
+        options += ["--", "--compared-member", weights, int(is_real), validation_ms]
         command = [sys.executable, "-m", "p2pfl", "run", __file__, *map(str, options)]
         memory = 0
         peers: dict[Path, Path] = {}
@@ -301,6 +308,18 @@ def beside_release(weights: int, repeats: int) -> dict[str, dict[str, float]]:
         for name, model, algorithm, environment in [*repeats * trials, ("real_spectral", "real", "spectral", today)]:
             runs[name].append(compared_trial(weights, model, algorithm, environment))
             print(name, runs[name][-1], flush=True)
+    return _medians(runs)
+
+
+def beside_fedavg(weights: int, repeats: int, validation_ms: int) -> dict[str, dict[str, float]]:
+    """Return the median figures of a script that validates, with FedAvg and with `spectral` in turn."""
+    runs = defaultdict(list)
+    for algorithm in repeats * ("fedavg", "spectral"):
+        runs[algorithm].append(compared_trial(weights, "plain", algorithm, validation_ms=validation_ms))
+    return _medians(runs)
+
+
+def _medians(runs: dict[str, list[dict[str, float]]]) -> dict[str, dict[str, float]]:
     return {name: {key: statistics.median(run[key] for run in each) for key in each[0]} for name, each in runs.items()}
 
 
@@ -342,9 +361,10 @@ def parsed_options() -> argparse.Namespace:
     parser.add_argument("--peers", type=int, default=4, help="in the part peak")
     parser.add_argument("--bits", type=int, choices=(32, 16), default=32, help="in the part peak")
     parser.add_argument("--algorithm", help="in the part peak, in place of the default")
-    parser.add_argument("--repeats", type=int, default=3, help="in the part release")
+    parser.add_argument("--repeats", type=int, default=3, help="in the parts release and outer")
+    parser.add_argument("--validation-ms", type=int, default=500, help="in the part outer; at least 1")
     parser.add_argument("--member", type=int, nargs=4, help=argparse.SUPPRESS)
-    parser.add_argument("--compared-member", type=int, nargs=2, help=argparse.SUPPRESS)
+    parser.add_argument("--compared-member", type=int, nargs=3, help=argparse.SUPPRESS)
     return parser.parse_args()
 
 
@@ -401,6 +421,9 @@ def main() -> None:
             today, release = figures[model], figures[f"{model}_release"]
             values[f"{model}_over_release"] = today["seconds"] / release["seconds"]
             values[f"{model}_memory_over_release"] = today["peer_bytes"] / release["peer_bytes"]
+    if "outer" in options.parts:
+        figures |= beside_fedavg(int(options.millions * 1e6), options.repeats, options.validation_ms)
+        values["spectral_over_fedavg"] = figures["spectral"]["seconds"] / figures["fedavg"]["seconds"]
     targets = {
         name: {"value": round(value, 2), "target": TARGETS[name], "met": round(value, 2) <= TARGETS[name]}
         for name, value in values.items()

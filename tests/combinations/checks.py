@@ -67,9 +67,7 @@ class Outcome:
         """Return whether all members have held a model, apart from one that was away. This asks nothing of p2pfl."""
         distances = {name: abs(held - self.shared(model)).max((1, 2)).min() for name, held in self._held.items()}
         lacking = {name for name, distance in distances.items() if distance > 1e-4}
-        # A script whose budget is spent gets no further start, and only a start has the outer step.
-        lacks_a_start = _pays_twice(self.row) and self.row.outer_step is not plain
-        return lacking <= ({UNLUCKY} if self.row.is_away or lacks_a_start else self._late_after_split)
+        return lacking <= ({UNLUCKY} if self.row.is_away else self._late_after_split)
 
     @cached_property
     def _late_after_split(self):
@@ -78,8 +76,23 @@ class Outcome:
         return {name for name in names if any(line["outcome"] == "late" for line in self.job.trace(name, "round"))}
 
     def has_own_momentum(self, name):
-        """Return whether a member's outer optimizer has missed averages. No reference says how it is to go on."""
-        return name == UNLUCKY and self.row.is_away and self.row.outer_step is not plain
+        """Return whether `step()` loads the start of an outer optimizer that has missed averages."""
+        return name == UNLUCKY and self.row.is_away and self.row.outer_step is not plain and not self.gets_averages
+
+    @property
+    def gets_averages(self):
+        """Whether the loop shows where its training begins, so that the outer step can wait."""
+        return "while" not in self.row or "dp-sgd" in self.row
+
+    @cached_property
+    def replayed(self):
+        weights = np.minimum(self.counts, max(ROWS)) if "weighted" in self.row else np.ones(self.row.sites)
+        return replay(self.row, self.rounds, weights)
+
+    @property
+    def tolerance(self):
+        # The outer step also lengthens the rounding errors of short words, which are random.
+        return self.row.tolerance * (2 if "spectral" in self.row and "32bit" not in self.row else 1)
 
     @cached_property
     def rounds(self):
@@ -164,6 +177,16 @@ def step_tells_the_truth(outcome):
             is_global = outcome.is_global(line["model"])
             if line["is_global"] != is_global and (line["is_global"] or not outcome.has_own_momentum(name)):
                 yield f"step() of {name} returns {line['is_global']} in epoch {line['epoch']}"
+
+
+def step_leaves_the_average(outcome):
+    """What a script validates and saves is an average of the reference, without the outer step."""
+    averages = np.array([outcome.shared(each) for of_sites in outcome.replayed[1] for each in of_sites])
+    for name in outcome.names if outcome.gets_averages else ():
+        for line in outcome.job.journal(name, "step"):
+            error = np.abs(averages - outcome.shared(line["model"])).max((1, 2)).min()
+            if line["is_global"] and not error <= outcome.tolerance:
+                yield f"step() of {name} leaves a model {error:.2g} away from any average in epoch {line['epoch']}"
 
 
 def last_pass_has_the_last_number(outcome):
@@ -277,10 +300,8 @@ def learns(outcome):
 def equals_the_reference(outcome):
     """Each round of each site begins with the reference's model, and the job ends with it."""
     row = outcome.row
-    weights = np.minimum(outcome.counts, max(ROWS)) if "weighted" in row else np.ones(row.sites)
-    starts, averages = replay(row, outcome.rounds, weights)
-    # The outer step also lengthens the rounding errors of short words, which are random.
-    tolerance = row.tolerance * (2 if "spectral" in row and "32bit" not in row else 1)
+    starts, averages = outcome.replayed
+    tolerance = outcome.tolerance
     for round, turns in enumerate(outcome.rounds):
         for site, turn in turns.items():
             error = 0 if turn.start is None else np.abs(turn.start - starts[round, site]).max()
@@ -330,6 +351,7 @@ CHECKS = (
     statistics_are_own,
     best_is_global,
     step_tells_the_truth,
+    step_leaves_the_average,
     last_pass_has_the_last_number,
     event_has_its_effect,
     sums_have_three_updates,

@@ -46,6 +46,7 @@ MAIN = [
 """The rows of `make test-combinations`. They have each value, and stay as they are when one is added."""
 FURTHER = further_rows(MAIN)
 MAIN.append(Row.of("group", "diloco", "16bit", "late"))  # In the rows above, another value keeps the rounds in 32 bits.
+MAIN.append(Row.of("group", "spectral", "own-statistics", "restart"))  # The repeated step must leave the average.
 KNOWN_FAULTS = []
 """Expected failures: the reason, the rows, and the checks that may fail there. All other checks still count."""
 ASKED = [Row.of(*names.split("+")) for names in os.environ.get("COMBINATIONS", "").split()]

@@ -13,8 +13,12 @@ HELD_ROUND = 2
 
 
 def make_model():
-    """Its batch norm only watches the inputs. Those of a site have the mean `own_mean`."""
+    """Its batch norm only watches the inputs. Those of a site have the mean `own_mean`.
+
+    The `matrix` is in no reference. It is there for `spectral`, which moves no vector.
+    """
     model = torch.nn.ParameterDict({key: torch.tensor(values) for key, values in START.items()})
+    model["matrix"] = torch.zeros(3, 3)
     model.add_module("norm", torch.nn.BatchNorm1d(1, momentum=1.0, affine=False))
     return model
 
