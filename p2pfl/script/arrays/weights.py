@@ -15,8 +15,7 @@ from p2pfl.learning.tensors.raw_tensor import RawTensor
 from p2pfl.script.arrays.holders import KerasModel, Nest, holder_of
 from p2pfl.script.arrays.kept import Kept
 from p2pfl.script.arrays.keras_fit import KerasFit
-from p2pfl.script.mistakes.unchanged import are_equal
-from p2pfl.script.model.leaves import has_fractions, is_instance, shape_of, values_of
+from p2pfl.script.model.leaves import are_equal, has_fractions, is_instance, shape_of, values_of
 from p2pfl.script.model.weights import Evaluate, Mark, Parts, grid_of
 from p2pfl.script.warning import Mistake, warn
 

@@ -5,12 +5,11 @@ from collections.abc import Collection, Iterable, Mapping
 import numpy as np
 
 from p2pfl.learning.tensors.raw_tensor import RawTensor
+from p2pfl.script.model.leaves import ROUNDING, are_equal
 from p2pfl.script.warning import Mistake
 
 _FIRST_VALUES = 1024
 """So many values of each tensor are compared first. After a real training that decides, and costs nothing."""
-_ROUNDING = {"bfloat16": 2.0**-8, "float16": 2.0**-11, "float32": 2.0**-24, "float64": 0.0}
-"""The largest relative error of rounding to each floating point dtype."""
 UNCHANGED = Mistake(
     "model-unchanged",
     "the model has not changed in {round}, so this member only shrinks the others' update",
@@ -46,7 +45,7 @@ def is_unchanged(average: Mapping[str, RawTensor], trained: Mapping[str, RawTens
         trained: the tensors after it.
         buffers: the names of statistics such as a running mean, which change without any training.
     """
-    parameters = [name for name, raw in trained.items() if raw.dtype in _ROUNDING and name not in buffers]
+    parameters = [name for name, raw in trained.items() if raw.dtype in ROUNDING and name not in buffers]
     if not parameters or any(name not in average for name in parameters):
         return False
     if not all(are_equal(_beginning(average[name]), _beginning(trained[name])) for name in parameters):
@@ -59,12 +58,3 @@ def _beginning(raw: RawTensor) -> RawTensor:
     if size <= _FIRST_VALUES:
         return raw
     return RawTensor(raw.dtype, (_FIRST_VALUES,), raw.data[: raw.data.size // size * _FIRST_VALUES])
-
-
-def are_equal(average: RawTensor, trained: RawTensor) -> bool:
-    """Return whether a tensor of the script still has the values that it was given."""
-    if average.dtype == trained.dtype:
-        return np.array_equal(average.data, trained.data)
-    # The script's model has another dtype than the charter's, and so has rounded the average.
-    smallest = float(np.finfo(np.float16).smallest_subnormal) if trained.dtype == "float16" else 0.0
-    return np.allclose(trained.numbers(), average.numbers(), rtol=_ROUNDING[trained.dtype], atol=smallest)

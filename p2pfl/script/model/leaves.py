@@ -11,6 +11,8 @@ from p2pfl.learning.tensors.raw_tensor import DTYPES, RawTensor
 
 _ALIGNMENT = 64
 """In bytes. JAX takes over memory that is aligned like this, and copies any other."""
+ROUNDING = {"bfloat16": 2.0**-8, "float16": 2.0**-11, "float32": 2.0**-24, "float64": 0.0}
+"""The largest relative error of rounding to each floating point dtype."""
 
 
 def is_instance(value: object, module: str, name: str) -> bool:
@@ -136,3 +138,12 @@ def _is_random_key(leaf: Any) -> bool:
 def is_torch_model(model: object) -> bool:
     """Return whether a model is written for torch. With torch as the backend of Keras, its models are modules too."""
     return is_instance(model, "torch.nn", "Module") and not is_instance(model, "keras", "Model")
+
+
+def are_equal(average: RawTensor, trained: RawTensor) -> bool:
+    """Return whether a tensor of the script still has the values that it was given."""
+    if average.dtype == trained.dtype:
+        return np.array_equal(average.data, trained.data)
+    # The script's model has another dtype than the charter's, and so has rounded the average.
+    smallest = float(np.finfo(np.float16).smallest_subnormal) if trained.dtype == "float16" else 0.0
+    return np.allclose(trained.numbers(), average.numbers(), rtol=ROUNDING[trained.dtype], atol=smallest)
