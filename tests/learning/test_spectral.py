@@ -193,8 +193,8 @@ def test_the_outer_step_does_not_hide_a_long_update():
     trained = member.train(average, 1)
     watch = UpdateWatch(member.rounds.layout)
     watch.note_update(1, average, trained.vector, 1, trained.start)
-    of_others = member.start + (trained.vector - member.start) / 50
-    assert "50 times as long" in watch.warning_for(1, (trained.vector + 3 * of_others) / 4, 0.25, 3)
+    of_others = member.start + (trained.vector - member.start) / 200
+    assert "200 times as long" in watch.warning_for(1, (trained.vector + 3 * of_others) / 4, 0.25, 3)
 
 
 @pytest.mark.parametrize(("algorithm", "stays"), [(ExactDiffusion(), False), (SpectralDiffusion(), True)])
