@@ -3,9 +3,11 @@
 All ranks must make the same number of steps, or their collective operations would hang. So rank 0's clock decides.
 """
 
+from collections.abc import Callable, Mapping
 from time import monotonic
 from typing import Protocol, runtime_checkable
 
+from p2pfl.learning.tensors.raw_tensor import RawTensor
 from p2pfl.node.jobs.training.script.values import Values
 from p2pfl.script.warning import Mistake
 
@@ -33,6 +35,9 @@ class Ranks(Protocol):
 
     def gather(self, own: Values) -> list[Values]:
         """Return the values of each rank. All ranks call it together."""
+
+    def share(self, tensors: Mapping[str, RawTensor], load: Callable[[Mapping[str, RawTensor]], None]) -> None:
+        """Let each rank `load` rank 0's tensors. All ranks call it together."""
 
 
 class Window:

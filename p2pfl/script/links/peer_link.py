@@ -49,6 +49,7 @@ from p2pfl.node.jobs.training.script.messages import (
 from p2pfl.node.jobs.training.script.values import Values
 from p2pfl.node.monitoring.shared_metrics import monitor_lines
 from p2pfl.node.monitoring.status_file import progress_in
+from p2pfl.script.links.callback_states import read_states, write_states
 from p2pfl.script.links.job_peer import JobPeer
 from p2pfl.script.links.peer_process import PeerProcess
 from p2pfl.script.links.stored_keep import stored_keep
@@ -354,6 +355,14 @@ class PeerLink:
     def note_end(self) -> None:
         """See `Resumable.note_end`."""
         write_stage(self._run, Stage.ENDED)
+
+    def store_callbacks(self, states: bytes) -> None:
+        """See `KeepsCallbacks.store_callbacks`."""
+        write_states(self._run, states)
+
+    def stored_callbacks(self) -> bytes:
+        """See `KeepsCallbacks.stored_callbacks`."""
+        return read_states(self._run)
 
     def store_note(self, note: Note) -> None:
         """See `KeepsNotes.store_note`."""

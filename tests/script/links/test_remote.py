@@ -467,3 +467,14 @@ def test_a_cut_inside_an_epoch_loses_no_batch(peer, pipes, model):
                 if batch == 3 and pipes.connections == 1:
                     pipes.cut()
     assert (uploads(peer), model.bias.item(), pipes.connections) == ([3, 13, 37], 74, 2)
+
+
+def test_the_states_of_a_remote_trainers_callbacks_outlast_it(peer, model):
+    stored = [b""]
+    peer.store_callbacks, peer.stored_callbacks = stored.append, lambda: stored[-1]
+    first, restarted = nn.Linear(1, 1), nn.Linear(1, 1)
+    for callback in (first, restarted):
+        rounds = TrainerRounds("no-such-folder", model, [], 3, {})
+        rounds.restore({"callback": callback}, [], [])
+        rounds.close(None)
+    assert restarted.weight == first.weight

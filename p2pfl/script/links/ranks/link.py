@@ -29,6 +29,7 @@ from p2pfl.node.jobs.training.script.messages import (
     request_in,
 )
 from p2pfl.node.jobs.training.script.values import Values, decode_values, encode_values
+from p2pfl.script.links.callback_states import KeepsCallbacks
 from p2pfl.script.links.peer_link import KeepsNotes, KeepsStatistics, Link, Load, Move, Resumable, Terms
 from p2pfl.script.links.ranks.group import Group
 from p2pfl.script.model.weights import Parts
@@ -100,7 +101,7 @@ class RanksLink:
 
     def _of_first_rank(self, own: Values) -> Values:
         values = self.gather(own)[0]
-        self._group.all_gather(b"\0")  # A rank may leave next; see `load_last_average`.
+        self._group.all_gather(b"\0")  # A rank may leave next; see `share`.
         return values
 
     def terms(self) -> Terms:
@@ -145,15 +146,20 @@ class RanksLink:
     def load_last_average(self, load: Load) -> Mapping[str, RawTensor]:
         """Give all ranks the model with which the peer has ended. Return it at rank 0, and no tensors elsewhere."""
         tensors: dict[str, RawTensor] = {}
+        if self._peer is not None:
+            self._peer.load_last_average(tensors.update)
+        self.share(tensors, load)
+        return tensors
+
+    def share(self, tensors: Mapping[str, RawTensor], load: Load) -> None:
+        """Let each rank `load` rank 0's tensors."""
         if self._peer is None:
             self._receive_tensors(load)
         else:
-            self._peer.load_last_average(tensors.update)
             self._send_tensors(tensors)
             load(tensors)
         # Wait for all: a rank that leaves closes its connections, and what it has sent may still be on the way.
         self._group.all_gather(b"\0")
-        return tensors
 
     def begin_repeat(self) -> bool:
         """See `Resumable.begin_repeat`."""
@@ -180,6 +186,19 @@ class RanksLink:
         if isinstance(self._peer, KeepsNotes):
             self._peer.store_note(note)
 
+    def store_callbacks(self, states: bytes) -> None:
+        """See `KeepsCallbacks.store_callbacks`."""
+        if isinstance(self._peer, KeepsCallbacks):
+            self._peer.store_callbacks(states)
+
+    def stored_callbacks(self) -> bytes:
+        """Give all ranks the states that rank 0 has stored."""
+        own = self._peer.stored_callbacks() if isinstance(self._peer, KeepsCallbacks) else b""
+        states = np.frombuffer(bytearray(own.ljust(self._group.broadcast_json(len(own)))), np.uint8)
+        if states.size:
+            self._group.broadcast(states)
+        return states.tobytes()
+
     def store_statistics(self, own: Statistics, rounds: int) -> None:
         """Keep rank 0's statistics, as the update has its tensors."""
         if isinstance(self._peer, KeepsStatistics):
@@ -190,11 +209,7 @@ class RanksLink:
         own: dict[str, RawTensor] = {}
         if isinstance(self._peer, KeepsStatistics):
             own.update(self._peer.own_statistics(sample, rounds))
-        if self._peer is None:
-            self._receive_tensors(own.update)
-        else:
-            self._send_tensors(own)
-        self._group.all_gather(b"\0")  # A rank may leave next; see `load_last_average`.
+        self.share(own, own.update)
         return own
 
     def initial_model(self) -> Mapping[str, RawTensor]:

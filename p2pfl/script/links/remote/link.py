@@ -148,6 +148,14 @@ class RemoteLink:
         """See `Resumable.stored_keep`."""
         return bytes(self._for_script(lambda: self._call("stored_keep"))["kept"])
 
+    def store_callbacks(self, states: bytes) -> None:
+        """See `KeepsCallbacks.store_callbacks`."""
+        self._for_script(lambda: self._call("store_callbacks", kept=[states]))
+
+    def stored_callbacks(self) -> bytes:
+        """See `KeepsCallbacks.stored_callbacks`."""
+        return bytes(self._for_script(lambda: self._call("stored_callbacks"))["kept"])
+
     def note_end(self) -> None:
         """Connect once more for `Resumable.note_end`. If that fails, a later script only repeats a step."""
         try:

@@ -33,6 +33,7 @@ from p2pfl.node.jobs.training.script.messages import (
     verify_types,
 )
 from p2pfl.node.jobs.training.script.values import Values, decode_values, encode_values
+from p2pfl.script.links.callback_states import KeepsCallbacks
 from p2pfl.script.links.peer_link import AnotherScript, KeepsNotes, KeepsStatistics, Link, Resumable, open_link
 from p2pfl.script.links.remote.wire import SILENCE_SECONDS, Message, Wire, allowed_shapes, invalid
 from p2pfl.script.warning import record
@@ -137,6 +138,12 @@ class _Server:
                 if isinstance(link, KeepsNotes):
                     link.store_note(_note_in(call))
                 return {}
+            case "store_callbacks":
+                if isinstance(link, KeepsCallbacks):
+                    link.store_callbacks(bytes(call["kept"]))
+                return {}
+            case "stored_callbacks":
+                return {"kept": [link.stored_callbacks() if isinstance(link, KeepsCallbacks) else b""]}
             case "begin_repeat":
                 return {"value": isinstance(link, Resumable) and link.begin_repeat()}
             case "stored_keep" if isinstance(link, Resumable):
