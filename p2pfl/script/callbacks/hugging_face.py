@@ -30,6 +30,7 @@ from transformers import (
     TrainerControl,
     TrainerState,
     TrainingArguments,
+    __version__,
 )
 
 from p2pfl.core.errors import InvalidConfig
@@ -45,6 +46,7 @@ from p2pfl.script.callbacks.hugging_face_checkpoints import (
 from p2pfl.script.callbacks.reference import renew_references
 from p2pfl.script.callbacks.replacing import replacing
 from p2pfl.script.callbacks.rounds import LOCAL_CHECKPOINT, STOPS_ALONE, TrainerRounds
+from p2pfl.script.callbacks.versions import verify_version
 from p2pfl.script.model.weights import Evaluate
 from p2pfl.script.optimizers.state import unfreeze_again
 from p2pfl.script.role import trial_output
@@ -52,6 +54,7 @@ from p2pfl.script.sharing.metric_kinds import CountedExamples, weighted_mean
 from p2pfl.script.sharing.torch_metrics import is_metric
 from p2pfl.script.warning import Mistake, warn
 
+OLDEST = "4.51.0"
 _NO_METRICS = ("_runtime", "_per_second", "_preparation_time", "epoch", "num_input_tokens_seen")
 """The endings of what `Trainer.evaluate` returns beside metrics."""
 
@@ -73,6 +76,7 @@ class HuggingFaceCallback(TrainerCallback):
     """
 
     def __init__(self, folder: str | Path | None = None, **options: Any) -> None:
+        verify_version("transformers", __version__, OLDEST)
         self._folder = folder
         self._options = options
         self.metrics: dict[str, Any] = {}

@@ -19,6 +19,7 @@ from p2pfl.script.callbacks.lightning_checkpoints import KeptCheckpoint, files_o
 from p2pfl.script.callbacks.lightning_internals import Counters
 from p2pfl.script.callbacks.lightning_validation import validate
 from p2pfl.script.callbacks.rounds import LOCAL_CHECKPOINT, STOPS_ALONE, TrainerRounds
+from p2pfl.script.callbacks.versions import verify_version
 from p2pfl.script.joined import kept_objects
 from p2pfl.script.optimizers.state import unfreeze_again
 from p2pfl.script.role import trial_output
@@ -26,12 +27,14 @@ from p2pfl.script.warning import Mistake, warn
 
 # Lightning is published under two names, and a trainer takes only the callbacks of its own package.
 if not TYPE_CHECKING and "pytorch_lightning" in sys.modules and "lightning.pytorch" not in sys.modules:
-    from pytorch_lightning import Callback, LightningModule, Trainer, callbacks
+    from pytorch_lightning import Callback, LightningModule, Trainer, __version__, callbacks
     from pytorch_lightning.utilities.seed import isolate_rng
 else:
+    from lightning import __version__
     from lightning.pytorch import Callback, LightningModule, Trainer, callbacks
     from lightning.pytorch.utilities.seed import isolate_rng
 
+OLDEST = "2.2.0"
 _NO_LIMIT = -1
 """Lightning's `max_steps` if there is none."""
 _DEFAULT_EPOCHS = 1000
@@ -57,6 +60,7 @@ class LightningCallback(Callback):
     """
 
     def __init__(self, folder: str | Path | None = None, **options: Any) -> None:
+        verify_version("Lightning", __version__, OLDEST)
         self._folder = folder
         self._options = options
         self.metrics: dict[str, Any] = {}

@@ -22,7 +22,7 @@ from p2pfl.script.warning import Mistake, warn
 STALE_REFERENCE = Mistake(
     "stale-reference",
     "the trainer's reference is {what}, but the job starts from other weights",
-    "load {initial} into the model before you make the trainer",
+    "{step}",
     caller="p2pfl",
 )
 _RANDOM_HALVES = ("lora_A", "lora_embedding_B")
@@ -62,9 +62,11 @@ def _warn_if_fixed(session: Session, trainer: Any, own: Samples, *, has_copy: bo
     keys = [key for key in own if not any(half in key for half in _RANDOM_HALVES)]
     if getattr(trainer.args, "precompute_ref_log_probs", False) and (has_none or has_copy):
         what = "precomputed with the script's own weights"
+        step = f"load {session.terms.initial} into the model before you make the trainer"
     elif has_none and not any(".ref." in key for key in own):  # The initial model would also fill the adapter `ref`.
         what, keys = "the model without its adapters", [key for key in keys if "lora_" in key]
+        step = "merge the earlier adapters into the base with merge_and_unload, and propose a job with new adapters"
     else:
         return
     if keys and differing_keys(own, samples_of_initial(session.weights.model, session.initial_model(), keys)):
-        warn(STALE_REFERENCE.format(what=what, initial=session.terms.initial))
+        warn(STALE_REFERENCE.format(what=what, step=step))
