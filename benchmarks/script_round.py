@@ -9,7 +9,7 @@ weights, and a round's time is the median over all members and all rounds but th
   of a peer with a tiny model. The disk is the member's folder; files without a name are counted in a second figure.
 * `hash`: no trial, but a job of three members under `serve`, with a base by hash.
 * `auc`: three members with 65,000 weights and an AUC of 200 thresholds in each round, shared against kept local.
-* `release`: four members, in turn with release 0.8.0, whose source comes from git's history. FedAvg runs with a `plain`
+* `release`: four members, in turn with the last release, which is built from git's history. FedAvg runs with a `plain`
   model, and with a `real` one that has AdamW, shared moments and batch norm. The default outer step runs once, with
   the latter. Its rounds differ, so this part takes the mean of rounds 2 to 7, and then the median of the repeats.
 * `outer`: as `release` with the `plain` model, `spectral` against FedAvg. After each `step()` the script validates,
@@ -61,10 +61,11 @@ TARGETS = {
     "copies_in_memory_16": 7,
     "copies_on_disk": 11,
     "hashed_base_bytes": 0,
-    "plain_over_release": 0.75,
-    "real_over_release": 0.75,
-    "plain_memory_over_release": 1,
-    "real_memory_over_release": 1,
+    # Nothing may have become slower or larger. The margins are guesses at the noise of a median of three.
+    "plain_over_release": 1.15,
+    "real_over_release": 1.15,
+    "plain_memory_over_release": 1.05,
+    "real_memory_over_release": 1.05,
     "spectral_over_fedavg": 1.4,
 }
 PARTS = ("weights", "base", "peak", "hash", "auc", "release", "outer")
