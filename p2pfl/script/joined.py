@@ -25,6 +25,7 @@ from p2pfl.script.loop.own_loop import Loop
 from p2pfl.script.mistakes.end_check import check_last_join
 from p2pfl.script.mistakes.local_inputs import local_inputs
 from p2pfl.script.model.description import description_of
+from p2pfl.script.model.pretrained import pretrained_of
 from p2pfl.script.model.weights import Evaluate, Weights
 from p2pfl.script.partitioning import partitioned_examples
 from p2pfl.script.privacy.rules import BOTH_PERSONS, NO_BATCHES, NO_DP, ONLY_ONCE, SAME_STAYS_LOCAL, warn_of_data
@@ -190,6 +191,8 @@ def open_session(
     lifetime.contexts.enter_context(session)
     if same is None or same:
         session.described = digests_of(description_of(weights, session.personal_keys, tokenizer))
+    if pretrained := pretrained_of(weights.model, session.name_of_key, tokenizer):
+        session.store_note(pretrained)
     charter = session.terms.charter
     if same is None and session.is_first_rank and (mistake := local_inputs(weights, charter, fitted_for(member))):
         tell = warn if charter.privacy is None else warn_of_data

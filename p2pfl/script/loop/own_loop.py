@@ -22,10 +22,12 @@ from p2pfl.script.loaders.sized_zip import with_length
 from p2pfl.script.loop.epochs import Epoch, Epochs
 from p2pfl.script.loop.lifetime import Lifetime
 from p2pfl.script.loop.steps import Steps
+from p2pfl.script.model.leaves import is_torch_model
 from p2pfl.script.optimizers.schedules import counters_in, is_schedule, marks_of, rates_in
 from p2pfl.script.position import Next, must_repeat_step, next_action, step_number
 from p2pfl.script.role import own_role
 from p2pfl.script.session import Session
+from p2pfl.script.warning import Mistake, warn
 
 _TWICE = (
     "federation.step() is called twice in one pass of the loop over federation; call it once, or count batches in "
@@ -42,6 +44,11 @@ _CLOSED = "p2pfl.join: the federation is closed; call p2pfl.join again to go on"
 _REPEATS = (
     "p2pfl.join: step {step} comes again, since the script may change keep after federation.step(); that call discards "
     "the repeated training, so a range of your own must begin at federation.steps_done\n"
+)
+FROZEN_AGAIN = Mistake(
+    "frozen-again",
+    "layers that were trained before the restart are frozen now, so this member no longer trains them",
+    "unfreeze them in each later epoch too, as with `if epoch >= 2`, or loop over federation",
 )
 
 
@@ -76,6 +83,7 @@ class Loop:
         return step_number(self._position)
 
     def verify_steps_are_rounds(self, caller: str) -> None:
+        self.steps.note_loop("rounds")
         rounds = self._session.training.rounds
         if rounds and not self._session.plan.steps_are_rounds:
             raise InvalidConfig(
@@ -102,6 +110,7 @@ class Loop:
 
     def epoch(self, loader: Iterable[Any], accumulate: int) -> Iterable[Any]:
         verify_arguments("federation.epoch", loader, accumulate)
+        self.steps.note_loop("epochs")
         sized = with_length(loader)
         if (role := own_role()) is not None:
             length = length_of(sized)
@@ -142,11 +151,20 @@ class Loop:
         session.outer_step.can_wait = tells or self._epochs is not None or session.private is not None
         self._has_begun_training = False
 
+    def _frozen_since_restart(self) -> list[Any]:
+        if not is_torch_model(self._session.weights.model):
+            return []
+        from p2pfl.script.optimizers.state import frozen_since_restart  # noqa: PLC0415 - imports torch
+
+        return frozen_since_restart(self._keep)
+
     def passes(self) -> Iterator[int]:
         self.has_iterated = True
         has_left_round = self._awaits_step and (self._session.plan.steps_are_rounds or self._epochs is not None)
         if (self.steps.round is None or has_left_round) and not self._lifetime.is_closed:
             self.start()
+        for each in self._frozen_since_restart():  # The pass that unfroze them may not come again.
+            each.requires_grad_()
         while not self.steps.is_finished:
             self._verify_open()
             self.begin_training()
@@ -168,6 +186,9 @@ class Loop:
             self._end_pass()
 
     def step(self) -> bool:
+        self.steps.note_loop("steps")
+        if self._frozen_since_restart():
+            warn(FROZEN_AGAIN)
         if self._is_in_pass and not self._awaits_step:
             raise InvalidConfig(_TWICE)
         self._decide_on_outer_step(is_in_step=True)

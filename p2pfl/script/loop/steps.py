@@ -4,6 +4,7 @@ import sys
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.text import counted, round_text
+from p2pfl.node.disk.script_notes import Length, LoopKind
 from p2pfl.script.arrays.weights import ArrayWeights
 from p2pfl.script.loop.lifetime import Lifetime
 from p2pfl.script.position import Next, is_in_epoch, next_action, part_of_step
@@ -37,6 +38,8 @@ class Steps:
         self._position = session.position
         self._last_timed = 0
         self.total = total
+        self._loop: LoopKind = "unknown"
+        self.note_loop("steps" if session.plan.has_trainer or _obstacle_to_parts(session) else "unknown")
         self.parts = 1 if total is None else _parts_of_step(session, total)
         session.set_length(total, self.parts)
         if total is not None and (role := own_role()) is not None:
@@ -66,6 +69,13 @@ class Steps:
     @property
     def part(self) -> int | None:
         return part_of_step(self._position, self._session.plan)
+
+    def note_loop(self, loop: LoopKind) -> None:
+        """Note how the steps can become rounds, for the advice on later jobs. The first sign counts, or `rounds`."""
+        is_news = self._loop == "unknown" or self._loop != loop == "rounds"
+        if is_news and self._session.training.rounds:
+            self._loop = loop
+            self._session.store_note(Length(self.total, loop))
 
     def start(self) -> None:
         """Connect, and wait for a round's model. The peer asks for an unfinished round again."""

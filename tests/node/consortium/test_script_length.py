@@ -1,0 +1,104 @@
+"""Advised rounds fit this member's script, and other rounds get a warning before the approval."""
+
+import shlex
+from contextlib import suppress
+
+import pytest
+import torch
+
+import p2pfl
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.node.consortium import retry_command
+from p2pfl.node.consortium.job_folder import JobFolder
+from p2pfl.node.disk.script_notes import Length, read_note, write_note
+from p2pfl.script.callbacks.rounds import TrainerRounds
+from tests.node.consortium.sharing import finish, trial_in
+from tests.script.stand_in import StandIn
+
+
+def run(form, steps, rounds):
+    """Return whether a script finishes a job, and the length that it has noted."""
+    model = torch.nn.Linear(1, 1)
+    peer, notes, loader = StandIn(model, rounds), [], [0] * 6
+    peer.store_note = notes.append
+    with peer.as_peer(local_steps=1), suppress(InvalidConfig):
+        if form == "trainer":
+            TrainerRounds("bank", model, [], steps, {}).close(None)
+            return True, notes[-1]
+        with p2pfl.join("bank", model, total_steps=steps) as federation:
+            for _ in federation:
+                for _ in loader if form == "plain" else getattr(federation, form)(loader):
+                    model.bias.data += 1
+                federation.step()
+        return True, notes[-1]
+    return False, notes[-1]
+
+
+@pytest.mark.parametrize("form", ["plain", "epoch", "batches", "trainer"])
+def test_a_length_knows_which_rounds_the_script_accepts(form):
+    _, length = run(form, 3, 3)
+    for rounds in (2, 3, 4, 6, 7):
+        has_finished, noted = run(form, 3, rounds)
+        assert length.fits(rounds) == has_finished == noted.fits(rounds), rounds
+        assert run(form, 3, length.rounds_near(rounds))[0]
+        assert run(form, 3, noted.rounds_near(rounds))[0]
+
+
+def test_the_advice_does_not_show_a_trainers_steps():
+    assert Length(137, "steps").rounds_near(500) == 100
+
+
+def ended_job(banks, tmp_path, length, outcome):
+    job = banks["bank-a"].propose(like=trial_in(tmp_path, training={"rounds": 20}))
+    finish(banks, job, outcome)
+    for name in job.invited:
+        write_note(JobFolder.of(banks[name].file.home, job.id).path / "run", length)
+    return job
+
+
+@pytest.mark.parametrize(
+    ("length", "done", "options"),
+    [
+        (Length(5, "epochs"), 7, "--continue JOB --unfinished --rounds 20"),
+        (Length(20, "rounds"), 7, "--continue JOB --unfinished --rounds 20"),
+        (Length(300, "steps"), 7, "--continue JOB --unfinished --rounds 20"),
+        (Length(None, "steps"), 7, "--continue JOB --unfinished --rounds 13"),
+        (Length(5, "epochs"), 0, "--like JOB"),
+        (Length(3, "unknown"), 0, "--like JOB --rounds 3"),
+    ],
+)
+def test_the_advice_after_a_failure_fits_the_script(banks, tmp_path, monkeypatch, length, done, options):
+    job = ended_job(banks, tmp_path, length, "failed")
+    monkeypatch.setattr(retry_command, "trained_rounds", lambda *_: done)
+    words = shlex.split(retry_command.command_to_go_on(banks["bank-a"].file, job.view()))
+    assert " ".join(words[3:]).replace(job.id[:8], "JOB").partition(" --member")[0] == options
+
+
+def warnings_of(call, **arguments):
+    lines = []
+    result = call(tell=lines.append, **arguments)
+    return result, [line.partition("; ")[2] for line in lines if "will refuse" in line]
+
+
+@pytest.mark.parametrize("way", ["like", "continues"])
+def test_other_rounds_of_a_later_job_get_a_warning(banks, tmp_path, way):
+    earlier = ended_job(banks, tmp_path, Length(4, "epochs"), "done")
+    propose = banks["bank-a"].propose
+    assert not warnings_of(propose, training={"rounds": 8}, **{way: earlier})[1]
+    assert not warnings_of(propose, training={"rounds": 13}, parameters={"epochs": 13}, **{way: earlier})[1]
+    job, warnings = warnings_of(propose, training={"rounds": 13}, **{way: earlier})
+    assert warnings == ["change its length, or propose the job with --rounds 12"]
+    if way == "continues":
+        banks.carry()
+        (warning,) = warnings_of(banks["bank-b"].job(job.id).approve)[1]
+        assert warning.endswith("ask bank-a to propose the job with --rounds 12")
+
+
+def test_a_trials_length_stays_with_the_proposer(banks, tmp_path):
+    trial = trial_in(tmp_path, training={"rounds": 10})
+    write_note(trial, Length(7919, "steps"))
+    job, warnings = warnings_of(banks["bank-a"].propose, like=trial, training={"rounds": 8000})
+    assert warnings == ["change its length, or propose the job with --rounds 7000"]
+    folder = JobFolder.of(banks["bank-a"].file.home, job.id)
+    assert read_note(folder.path, Length).steps == 7919
+    assert not any(b": 7919" in file.read_bytes() for file in folder.files.iterdir())

@@ -1,0 +1,148 @@
+"""`export` writes a folder from which `from_pretrained` loads the model that the script has."""
+
+import json
+import os
+import re
+import subprocess
+from contextlib import ExitStack
+from pathlib import Path
+from types import SimpleNamespace
+
+import peft
+import pytest
+import torch
+import transformers
+from safetensors.torch import load_file
+
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.learning.tasks.script import Tensors
+from p2pfl.models import training_export
+from p2pfl.node.disk.script_notes import decoded, encoded, write_note
+from p2pfl.script.model.pretrained import pretrained_of
+from tests.docs.handbook import blocks_of
+from tests.environments import python_with
+from tests.living import Living, make_consortium
+from tests.released.answers import output
+
+TOKENS = torch.tensor([[3, 1, 4, 1, 5]])
+CAUSAL, CLASSIFIER = transformers.AutoModelForCausalLM, transformers.AutoModelForSequenceClassification
+
+
+@pytest.fixture
+def base(tmp_path):
+    config = transformers.GPT2Config(vocab_size=12, n_embd=8, n_layer=1, n_head=1, bos_token_id=0, eos_token_id=0)
+    transformers.GPT2LMHeadModel(config).save_pretrained(tmp_path / "base")
+    return str(tmp_path / "base")
+
+
+def note_of(model):
+    return pretrained_of(model, {key: f"job.{key}" for key in model.state_dict()}, None)
+
+
+@pytest.fixture
+def export(tmp_path, monkeypatch):
+    """Note a model as `join` does, train it, and export its tensors without those in `hashed`."""
+    monkeypatch.setattr(training_export, "metadata_of", lambda _: {})
+
+    def run(model, hashed=""):
+        write_note(tmp_path, decoded(encoded(note_of(model))))
+        for parameter in model.eval().parameters():
+            parameter.data += parameter.requires_grad * torch.randn_like(parameter)
+        tensors = Tensors()
+        tensors._buffers.update({f"job.{key}": each for key, each in model.state_dict().items() if key != hashed})
+        peer = SimpleNamespace(home=SimpleNamespace(run_path=tmp_path))
+        training_export.save_for_torch(tmp_path / "exported", SimpleNamespace(peer=peer, model=tensors))
+        return tmp_path / "exported"
+
+    return run
+
+
+def lora(model, **options):
+    return peft.get_peft_model(model, peft.LoraConfig(r=2, fan_in_fan_out=True, **options))
+
+
+@pytest.mark.parametrize("is_tied", [True, False])
+def test_a_full_model(base, export, is_tied):
+    model = CAUSAL.from_pretrained(base, tie_word_embeddings=is_tied)
+    model.resize_token_embeddings(14, mean_resizing=False)
+    folder = export(model)
+    assert CAUSAL.from_pretrained(folder)(TOKENS).logits.equal(model(TOKENS).logits)
+    assert ("lm_head.weight" in load_file(folder / "model.safetensors")) != is_tied
+
+
+@pytest.mark.parametrize("options", [{}, {"use_dora": True, "bias": "all"}, {"modules_to_save": ["ln_f"]}], ids=str)
+def test_adapters(base, export, options):
+    model = lora(CAUSAL.from_pretrained(base), task_type="CAUSAL_LM", **options)
+    folder = export(model)
+    assert peft.AutoPeftModelForCausalLM.from_pretrained(folder)(TOKENS).logits.equal(model(TOKENS).logits)
+    assert load_file(folder / "adapter_model.safetensors").keys() == peft.get_peft_model_state_dict(model).keys()
+
+
+def test_adapters_with_a_new_head_new_tokens_and_an_unfrozen_layer(base, export):
+    def build():
+        model = CLASSIFIER.from_pretrained(base, num_labels=3)
+        model.resize_token_embeddings(14, mean_resizing=False)
+        return model
+
+    model = lora(build(), task_type="SEQ_CLS")
+    model.transformer.ln_f.requires_grad_(True)
+    loaded = peft.PeftModel.from_pretrained(build(), export(model))
+    assert loaded(TOKENS + 8).logits.equal(model(TOKENS + 8).logits)
+
+
+def test_a_model_that_would_load_wrongly_gets_no_folder(base):
+    injected = CAUSAL.from_pretrained(base)
+    injected.add_adapter(peft.LoraConfig(fan_in_fan_out=True))
+    prompt = peft.PromptTuningConfig(task_type="CAUSAL_LM", num_virtual_tokens=2)
+    wrapped = torch.nn.Sequential(CAUSAL.from_pretrained(base))
+    assert not any(map(note_of, (injected, wrapped, peft.get_peft_model(CAUSAL.from_pretrained(base), prompt))))
+
+
+def test_a_folder_gets_neither_half_a_model_nor_two(base, export):
+    with pytest.raises(InvalidConfig, match=r"needs job\.transformer\.wpe\.weight, which the job has by hash"):
+        export(CAUSAL.from_pretrained(base), hashed="transformer.wpe.weight")
+    export(lora(CAUSAL.from_pretrained(base)))
+    with pytest.raises(InvalidConfig, match="would mix two models"):
+        export(CAUSAL.from_pretrained(base))
+
+
+@pytest.mark.long
+@pytest.mark.timeout(1800)
+def test_the_manuals_recipe_for_trl(tmp_path, monkeypatch):
+    try:
+        before = CAUSAL.from_pretrained("distilbert/distilgpt2")
+    except OSError as error:
+        pytest.skip(f"the hub cannot be read: {error}")
+    monkeypatch.setattr("tests.living.PATIENCE", 900)
+    monkeypatch.setenv("HF_DATASETS_CACHE", str(tmp_path / "cache"))
+    page = (Path(__file__).parents[2] / "docs/frameworks.md").read_text()
+    (recipe,) = (block.text for block in blocks_of(page) if "SFTTrainer" in block.text)
+    (script := tmp_path / "train.py").write_text(re.sub(r"max_steps=\d+", "max_steps=6", recipe))
+    homes = make_consortium(tmp_path, ("bank-a", "bank-b", "bank-c"))
+    for name, home in homes.items():
+        rows = (json.dumps({"text": f"The loan {number} of {name} was repaid."}) for number in range(9))
+        (home / "texts.jsonl").write_text("\n".join(rows))
+    run = [python_with("trl"), "-m", "p2pfl", "run", script]
+    subprocess.run([*run, "--run", tmp_path / "trial", "--peers=3", "--rounds=2"], cwd=homes["bank-a"], check=True)
+    with Living(homes) as living, ExitStack() as cleanup:
+        proposer = living.start()["bank-a"]
+        living.until(lambda: len(proposer.peer.releases) == 2, "the releases are known")
+        output("propose", os.fspath(homes["bank-a"]), "--like", os.fspath(tmp_path / "trial"), "--base-by-hash")
+        (job,) = proposer.jobs()
+        for name in ("bank-b", "bank-c"):
+            output("approve", os.fspath(homes[name]), living.job(name, job).id, "--yes")
+        scripts = [cleanup.enter_context(subprocess.Popen([*run, "--config=."], cwd=home)) for home in homes.values()]
+        for each in scripts:
+            cleanup.callback(each.terminate)
+        living.until(lambda: any(codes := [each.poll() for each in scripts]) or None not in codes, "the scripts end")
+        assert [each.poll() for each in scripts] == [0, 0, 0]
+        assert living.finish(job).state == "done"
+        output("export", os.fspath(homes["bank-b"]), os.fspath(tmp_path / "adapters"))
+    text = transformers.AutoTokenizer.from_pretrained(tmp_path / "adapters")("The loan 3 of bank-c was repaid.")
+    tokens = torch.tensor([text.input_ids])
+    exported, own = (
+        peft.AutoPeftModelForCausalLM.from_pretrained(folder)(tokens, labels=tokens)
+        for folder in (tmp_path / "adapters", homes["bank-a"] / "out/checkpoint-6")
+    )
+    assert exported.logits.equal(own.logits)
+    assert exported.loss < before(tokens, labels=tokens).loss
