@@ -5,7 +5,6 @@ Their texts are help texts and docstrings, so correct them there. A page keeps w
 
 import inspect
 import json
-import math
 import re
 from collections import Counter
 from collections.abc import Collection, Iterator, Mapping
@@ -34,8 +33,11 @@ from tests.docs.python_reference import python
 
 FOLDER = Path(__file__).resolve().parents[2] / "docs" / "reference"
 MARK = "<!-- python -m tests.docs.reference writes the rest of this page. -->\n"
-SHARED_BY = {"study": 12, "vertical": 3}
+SHARED_BY = {"study": 8, "vertical": 2}
 """An option that so many commands of a group have alike is printed once, for the group."""
+COMMON_FROM = 3
+"""An argument or option that so many of the other commands have alike is printed once, for the page."""
+OWN_MEANING = "Where a command lists one itself, that meaning applies."
 OBJECTS = {
     "`terms` and `signatures` of `charter diff`, each": Difference,
     "`findings` of `doctor`, each": Finding,
@@ -87,39 +89,55 @@ def commands() -> Iterator[str]:
     for heading, names in sections.items():
         yield f"| {heading} | {', '.join(f'[`{name}`](#p2pfl-{name})' for name in names)} |"
     yield ""
+    others = [each for name, command in root.commands.items() if name not in SHARED_BY for each in _leaves(command)]
+    common = _alike(others, COMMON_FROM)
+    yield from ("## Common options", "", "These mean the same in several commands. " + OWN_MEANING, "")
+    yield from _table([common[spelling] for spelling in sorted(common)])
     for heading, names in sections.items():
         yield from (f"## {heading}", "")
         for name in names:
             command = root.commands[name]
-            yield from _group(command, name) if hasattr(command, "commands") else _command(command, f"### p2pfl {name}")
+            if name in SHARED_BY:
+                yield from _group_with_shared_options(command, name)
+            elif hasattr(command, "commands"):
+                yield from (f"### p2pfl {name}", "", line(command.help), "")
+                for word, each in command.commands.items():
+                    yield from _command_with_common_options(each, f"#### p2pfl {name} {word}", common)
+            else:
+                yield from _command_with_common_options(command, f"### p2pfl {name}", common)
 
 
-def _group(group: Any, name: str) -> Iterator[str]:
-    """Yield a group's commands, after the options that many of them share."""
+def _leaves(command: Any) -> list[Any]:
+    return list(command.commands.values()) if hasattr(command, "commands") else [command]
+
+
+def _alike(commands: Collection[Any], fewest: int) -> dict[str, str]:
+    """Return the most frequent row of each argument and option, if at least `fewest` commands have it."""
+    counts = Counter(item for each in commands for item in _rows_of(each).items())
+    rows: dict[str, str] = {}
+    for (spelling, row), count in counts.most_common():
+        if count >= fewest:
+            rows.setdefault(spelling, row)
+    return rows
+
+
+def _command_with_common_options(command: Any, heading: str, common: Mapping[str, str]) -> Iterator[str]:
+    yield from _command(command, heading, common)
+    if taken := _taken(command, common):
+        yield from (f"[Common options](#common-options): {_listed(taken)}.", "")
+
+
+def _group_with_shared_options(group: Any, name: str) -> Iterator[str]:
+    shared = _alike(_leaves(group), SHARED_BY[name])
     yield from (f"### p2pfl {name}", "", line(group.help), "")
-    counts = Counter(item for each in group.commands.values() for item in _rows_of(each).items())
-    shared: dict[str, str] = {}
-    for (option, row), count in counts.items():
-        if option.startswith("-") and count >= SHARED_BY.get(name, math.inf) and option not in shared:
-            shared[option] = row
-    if shared:
-        yield "These commands share the following options. Where a command lists one itself, that meaning applies."
-        yield from ("", *_table(shared.values()))
+    yield from ("These commands share the following options. " + OWN_MEANING, "", *_table(shared.values()))
+    link = f"[shared options](#p2pfl-{name})"
     for word, command in group.commands.items():
         yield from _command(command, f"#### p2pfl {name} {word}", shared)
-
-
-def _command(command: Any, heading: str, shared: Mapping[str, str] | None = None) -> Iterator[str]:
-    name = heading.lstrip("# ")
-    arguments = [_spelled(each) for each in command.params if each.param_type_name == "argument"]
-    yield from (heading, "", f"    {' '.join([name, *arguments])}", "")
-    yield from ("\n\n".join(map(line, (command.help or "").split("\n\n"))), "")
-    rows = _rows_of(command)
-    taken = [option for option, row in (shared or {}).items() if rows.get(option) == row]
-    yield from _table([row for option, row in rows.items() if option not in taken])
-    if shared and taken:
-        link = f"[shared options](#{'-'.join(name.split()[:2])})"
-        lacking = [option for option in shared if option not in rows]
+        taken = _taken(command, shared)
+        lacking = [option for option in shared if option.startswith("-") and option not in _rows_of(command)]
+        if not taken:
+            continue
         if not lacking:
             yield f"It also takes all {link}."
         elif len(lacking) < len(taken):
@@ -127,6 +145,19 @@ def _command(command: Any, heading: str, shared: Mapping[str, str] | None = None
         else:
             yield f"Of the {link}, it takes {_listed(taken)}."
         yield ""
+
+
+def _command(command: Any, heading: str, elsewhere: Mapping[str, str]) -> Iterator[str]:
+    """Yield a command's section, without the rows that stand `elsewhere`."""
+    arguments = [_spelled(each) for each in command.params if each.param_type_name == "argument"]
+    yield from (heading, "", f"    {' '.join([heading.lstrip('# '), *arguments])}", "")
+    yield from ("\n\n".join(map(line, (command.help or "").split("\n\n"))), "")
+    yield from _table([row for spelling, row in _rows_of(command).items() if elsewhere.get(spelling) != row])
+
+
+def _taken(command: Any, elsewhere: Mapping[str, str]) -> list[str]:
+    """Return the options of a command that stand `elsewhere`. Its usage names the arguments already."""
+    return [option for option, row in _rows_of(command).items() if option[0] == "-" and elsewhere.get(option) == row]
 
 
 def _rows_of(command: Any) -> dict[str, str]:
@@ -152,7 +183,7 @@ def _table(rows: Collection[str]) -> tuple[str, ...]:
 
 
 def _listed(options: list[str]) -> str:
-    return ", ".join(f"`{option}`" for option in options)
+    return ", ".join(f"`{option.partition(' / ')[0]}`" for option in options)
 
 
 def settings() -> Iterator[str]:

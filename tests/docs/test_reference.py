@@ -4,14 +4,16 @@ import ast
 import importlib
 import inspect
 import re
+from functools import reduce
 from operator import attrgetter
 
 import pytest
 import typer.main
 
 from p2pfl.cli import app
+from p2pfl.studies.catalog import STUDIES
 from tests.docs.python_reference import NOT_IMPORTED, STABLE, definition, entry
-from tests.docs.reference import FOLDER, PAGES, SHARED_BY, page, settings
+from tests.docs.reference import FOLDER, PAGES, SHARED_BY, line, page, settings
 
 
 @pytest.mark.parametrize("name", PAGES)
@@ -38,6 +40,26 @@ def test_a_reader_finds_exactly_the_options_of_each_command_though_shared_ones_a
         options = {each.opts[0] for each in command.params if each.param_type_name == "option" and not each.hidden}
         assert taken | options_of_table(before) == options, name
         assert "--note" not in options_of_table(before)
+
+
+def test_a_reader_finds_the_meaning_of_each_option_though_common_ones_are_printed_once():
+    _, common, *sections = re.split(r"\n#+ (?=p2pfl |Common options)", page("commands.md"))
+    root = typer.main.get_command(app)
+    for section in sections:
+        words = section.partition("\n")[0].split()[1:]
+        command = reduce(lambda group, word: group.commands[word], words, root)
+        if words[0] in SHARED_BY or hasattr(command, "commands"):
+            continue
+        own, _, named = section.partition("[Common options]")
+        for each in (each for each in command.params if not each.hidden):
+            is_named = each.param_type_name == "argument" or f"`{each.opts[0]}`" in named
+            assert line(each.help) in (own + common if is_named else own), (words, each.name)
+
+
+def test_the_commands_explain_each_field_of_a_study():
+    commands = page("commands.md")
+    fields = [field for study in STUDIES.values() for field in study.model_fields.values() if field.description]
+    assert [field.description for field in fields if line(field.description) not in commands] == []
 
 
 def test_every_setting_has_a_meaning():
