@@ -3,6 +3,21 @@
 The norm bound does not protect them. Masked sums have a small range, so each statistic is spread over several places of
 the vector, like digits, with factors of up to 2^36 (`p2pfl.learning.trainers.sum_encoding`). A step that is tiny as an
 L2 norm could thus move a statistic by millions.
+
+Wherever a bound clips the weights, running statistics have one of their own. In a round, each may move by 16 times its
+size: the largest of 1, its magnitudes in earlier averages, and the root of the largest statistic. One that moves
+farther keeps its last value, and its bound widens sixteenfold. So a single false value is dropped, and a late member
+with other data is followed after a few rounds, as is a liar that persists. Honest members' data can differ by any
+factor, so the bound begins only when everybody's statistics can have arrived: after one round for each group, or for
+each hop of the graph's diameter (two with masks). It ends with the training, and leaves out tasks with their own
+`measure`, and the first move of a layer that has just been unfrozen.
+
+
+
+Under masks and without `averaging.bounds`, running statistics count neither in an average's distance nor in the length
+of a peer's own updates. After k rounds with the norm bound L, each moves by at most k L plus 4 k times its size, which
+is the larger of its last value and the peer's own, rounded up to a power of two. One that jumps farther stays as it
+was, and for as long as its distance halves in each round.
 """
 
 from dataclasses import dataclass

@@ -10,6 +10,14 @@ timeout that suits both would make every crash expensive. So timeouts stay short
 
 A malicious member can be busy forever. So each wait has a hard limit, which is fixed when it begins, from the model's
 size. Nothing that is recorded here moves such a limit.
+
+After a new link, the members of a sum ask for what they lack. Without masks, and in settling, a ping says whether its
+sender has the receiver's update, and the receiver sends those of its last two rounds that are missing.
+
+A member that has missed rounds is awaited by its group while it is busy fetching an average, and gets no results of
+later rounds meanwhile. If it holds up a round for over `deadlines.round` and then takes no part, it meets the back-off
+of a member that hangs. If a link breaks, it asks again; for a member without a newer average, only once. A running sum
+does not wait for the vote or the result of a member that has restarted into the next round.
 """
 
 import math

@@ -4,6 +4,14 @@ A star is *complete* if its center and enough leaves are present. Before a peer 
 while neighbors are in earlier rounds, and then for one more timeout. After a round, it waits until its neighbors have
 entered that round, or until a deadline. Without an overlay nothing waits here. Under `deadlines.training`,
 `patient_pace.py` replaces these deadlines.
+
+* Without `deadlines.training`, a peer trains in all rounds, and each wait lasts at most `deadlines.round`. A neighbor
+  that stands still is then awaited when it is 2 rounds behind, then 4, 8 and so on.
+* A center passes its round at once if too many leaves are past it. Peers also remember a neighbor that did not get
+  ready in two attempts of one round. While it is left out, they do not wait for it to enter rounds, and pass a star at
+  once that has no sum without it.
+* A center can make any leaf look silent to the others. So a leaf counts attempts only against its center. If that was
+  ready, and the star never began, the leaf passes only this star for a while.
 """
 
 from collections.abc import Iterable

@@ -15,6 +15,11 @@ because a projection can look shorter than the update is.
 
 The random numbers follow from the seeds of all survivors' self masks. Each seed was committed to before the uploads,
 and revealed after them, so nobody can fit an update to these numbers.
+
+A member that finds a mismatch shows the others its projections, so two different ones convict their signer. Members can
+differ about who is suspended, as after a restart. So they join a session that more members have joined than may
+collude, whoever is suspended in their own view. A mismatch does not count for a member that has adopted the round's
+average.
 """
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence

@@ -7,6 +7,9 @@
 
 A lying leader may choose the lists so that an honest member is left out. So each peer compares a proposal that lacks
 somebody with the `best` survivors, those that it would propose itself.
+
+For two stages after the last awaited acknowledgement, it votes for no worse proposal. By then the next leader has
+proposed too. If no leader has made a better proposal, a member proposes out of turn.
 """
 
 from collections import Counter

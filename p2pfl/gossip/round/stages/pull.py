@@ -4,6 +4,14 @@ At regular intervals a peer sends its group a `Have`, with a bit mask for each k
 that of the group's i-th member, or the `Result` of chunk i. Each member answers with the statements that the peer
 lacks, no matter who signed them, so these get around a broken link. A payload is requested by a `Want`, and only if it
 is not under way.
+
+A peer does not wait for its interval if a member says twice that it holds a `Ready` that the peer lacks: that member
+may have begun the session, and would not wait so long for the uploads. The same holds for a `Deal`, which a liar could
+hide from one member to make it seem unready.
+
+Under `deadlines.training`, a peer asks only one interval after its own last statement. While adverts are missing and
+nothing new has come for two stages, it asks every 5 s. Under `deadlines.reconnect` it does the same while the payloads
+of a large model move.
 """
 
 from collections.abc import Iterable
