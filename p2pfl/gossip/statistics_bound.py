@@ -12,8 +12,6 @@ factor, so the bound begins only when everybody's statistics can have arrived: a
 each hop of the graph's diameter (two with masks). It ends with the training, and leaves out tasks with their own
 `measure`, and the first move of a layer that has just been unfrozen.
 
-
-
 Under masks and without `averaging.bounds`, running statistics count neither in an average's distance nor in the length
 of a peer's own updates. After k rounds with the norm bound L, each moves by at most k L plus 4 k times its size, which
 is the larger of its last value and the peer's own, rounded up to a power of two. One that jumps farther stays as it
