@@ -157,7 +157,15 @@ class Network:
         self._connections = Connections(
             self._events, self._machines, self._bandwidth, self._routes, charter, conditions.first_dial
         )
-        lanes = Lanes(self._events, self._machines, self._connections, self._bandwidth, strict=strict, log=self.log)
+        lanes = Lanes(
+            self._events,
+            self._machines,
+            self._connections,
+            self._bandwidth,
+            strict=strict,
+            log=self.log,
+            tick=conditions.tick,
+        )
         work = Work(self._events, self._machines, conditions)
         self._processes = Processes(
             self.peers, self._new_machine, self._events, self._machines, self._timers, work, self._connections

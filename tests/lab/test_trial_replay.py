@@ -130,9 +130,21 @@ def test_a_few_rounds_tell_the_time_of_all(terms, monkeypatch):
     (stored,) = open_trials([trial(values=LARGE, terms=terms, rounds=150, peers=6)])
     sites = read_sites(table(6, c="20 Mbit/s,40 Mbit/s,40 ms,0.05"))
     few = replay(stored, sites, 150)
-    for name in ("FEWEST_ROUNDS", "FEWEST_DRAWN_ROUNDS", "MOST_ROUNDS"):
-        monkeypatch.setattr(replaying, name, 150)
-    assert few.seconds == pytest.approx(replay(stored, sites, 150).seconds, rel=0.2)
+    monkeypatch.setattr(replaying, "covering", lambda _: ())
+    monkeypatch.setattr(replaying, "_knows_mean", lambda _charter, _sites, rounds, ends: len(ends) >= rounds)
+    assert few.seconds == pytest.approx(replay(stored, sites, 150).seconds, rel=0.06)
+
+
+@pytest.mark.parametrize("terms", [{}, RING])
+def test_each_kind_of_sum_is_replayed_once_and_tells_the_time_of_all(terms, monkeypatch):
+    (stored,) = open_trials([trial(values=LARGE, terms=terms, rounds=15, peers=4)])
+    sites = read_sites(table(4, b="80 Mbit/s,80 Mbit/s,10 ms,1", c="40 Mbit/s,20 Mbit/s,40 ms,0.05"))
+    few = replay(stored, sites, 12)
+    monkeypatch.setattr(replaying, "covering", lambda _: ())
+    monkeypatch.setattr(replaying, "_knows_mean", lambda _charter, _sites, rounds, ends: len(ends) >= rounds)
+    every = replay(stored, sites, 12)
+    assert few.seconds == pytest.approx(every.seconds, rel=0.04)
+    assert few.received == pytest.approx(every.received, rel=0.01)
 
 
 def test_shared_metrics_take_their_own_messages():

@@ -4,38 +4,45 @@ Two things keep that quick:
 
 * A vector has at most `STAND_IN_VALUES`, each of which stands for several. The protocol's timeouts grow with the
   vector's length, so the peers' clocks run slower by the same factor.
-* Rounds of one kind differ only by the draw of groups, stars and leaders. They are replayed until their mean is known.
+* Rounds of one kind differ only by their draws. They are replayed until each star has occurred, or the mean is known.
 """
 
 import math
 import statistics
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 
 import numpy as np
-from numpy.typing import NDArray
 
 from p2pfl.core.charter import Charter
 from p2pfl.core.errors import RoundFailed
-from p2pfl.core.machine import Emit
-from p2pfl.core.trace import RoundEnded
+from p2pfl.core.ids import Round
 from p2pfl.core.vector_layout import VectorLayout
-from p2pfl.gossip.group.grouping import group_count, is_one_sum
+from p2pfl.gossip.group.grouping import Stars, group_count, is_one_sum
+from p2pfl.gossip.group.plan import GroupPlan
 from p2pfl.lab.settings.sites import Site, with_sites
 from p2pfl.lab.trials.stand_in import stand_in
+from p2pfl.lab.trials.stars import covering, totals_of
 from p2pfl.lab.trials.stored import StoredTrial
+from p2pfl.lab.trials.watch import Numbers, Watch
 from p2pfl.simulation.faults import ClockSkew, Schedule
-from p2pfl.simulation.invariants import Check, InvariantViolated, Step
+from p2pfl.simulation.invariants import InvariantViolated
 from p2pfl.simulation.network.spec import Conditions, Overheads
 from p2pfl.simulation.simnet import Network
 
 STAND_IN_VALUES = 8192
 PRECISION = 0.03
 """The standard error of a round's mean time, over that mean, at which a replay ends."""
-FEWEST_ROUNDS = 3
-FEWEST_DRAWN_ROUNDS = 12
-"""With stars or several groups, a few rounds can be alike by chance."""
+FEWEST_ROUNDS = 12
+"""With several groups, fewer rounds can be alike by chance."""
 MOST_ROUNDS = 40
+MOST_DRAWS = 2000
+"""Further rounds with stars count as the mean of so many."""
+_TICKS = (0.002, 0.03)
+"""The shortest and the longest `Conditions.tick`. The first also stands for the time to sign and check messages."""
+_LEADER_MESSAGES = 4
+"""Twice in a round, all wait for a leader to hear them and to answer."""
 ROUND_SECONDS = 0.01
 """What a round costs a peer at any size: signatures, and messages to and from its script."""
 _CONDITIONS = Conditions(
@@ -43,7 +50,7 @@ _CONDITIONS = Conditions(
 )
 _TIME_LIMIT = 1e12
 
-BySite = NDArray[np.float64]
+BySite = Numbers
 """A number for each member, in the order of the roster."""
 
 
@@ -103,19 +110,42 @@ def training_seconds(trial: StoredTrial, sites: Sequence[Site], rounds: range) -
 
 def _replay_alike(trial: StoredTrial, charter: Charter, sites: Sequence[Site], rounds: range) -> Replayed:
     """Return what these rounds of a trial take, if all are like the first ones of a charter."""
+    training = training_seconds(trial, sites, rounds)
+    run = partial(_run, trial, charter, sites, training)
+    count = len(rounds)
+    draws: list[Stars] = []
+    if charter.averaging.is_graph and charter.averaging.masks == "on":
+        plan = GroupPlan.for_peer(charter, charter.roster()[0])
+        draws = [plan.stars(Round(round)) for round in range(min(count, MOST_DRAWS))]
+    if 0 < len(chosen := covering(draws)) <= MOST_ROUNDS:
+        watch = run(lambda ends: len(ends) >= len(chosen), chosen)
+        seconds, traffic = totals_of(draws, chosen, watch, plan)
+        seconds *= count / len(draws)
+        traffic *= count / len(draws)
+    else:
+        watch = run(partial(_knows_mean, charter, sites, count))
+        seconds, traffic = _extended(watch, count)
+    return Replayed(seconds, training * count, traffic[0], traffic[1], frozenset(watch.left_out))
+
+
+def _run(
+    trial: StoredTrial, charter: Charter, sites: Sequence[Site], training: BySite,
+    knows_enough: Callable[[list[float]], bool], stars: tuple[Stars, ...] = (),
+) -> Watch:  # fmt: skip
     workload = trial.workload
     size = min(workload.values, STAND_IN_VALUES)
     scale = workload.values / size
     halved = round(workload.halved_values / scale)
     layout = VectorLayout(size, matrices=((0, halved),) if halved > 1 else ())
-    training = training_seconds(trial, sites, rounds)
-    peers = [stand_in(charter, place, layout, each + ROUND_SECONDS) for place, each in enumerate(training.tolist())]
-    watch = _Watch(len(peers), len(rounds), FEWEST_ROUNDS if _is_one_group(charter) else FEWEST_DRAWN_ROUNDS)
+    shortest_round = training.max() + 4 * workload.values / max(site.upload or math.inf for site in sites)
+    tick = float(np.clip(shortest_round / 250, *_TICKS))  # Waiting for ticks adds at most 3 % to a long round.
+    places = range(len(sites))
+    watch = Watch(len(sites), scale, knows_enough)
     watch.network = Network(
-        peers,
-        Schedule(tuple(ClockSkew(0.0, place, 1 / scale) for place in range(len(peers)))),
+        [stand_in(charter, place, layout, float(training[place]) + ROUND_SECONDS, stars) for place in places],
+        Schedule(tuple(ClockSkew(0.0, place, 1 / scale) for place in places)),
         charter=charter.hash(),
-        conditions=with_sites(replace(_CONDITIONS, scale=scale), sites),
+        conditions=with_sites(replace(_CONDITIONS, scale=scale, tick=tick), sites),
         checks=[watch],
     )
     try:
@@ -125,65 +155,37 @@ def _replay_alike(trial: StoredTrial, charter: Charter, sites: Sequence[Site], r
     if not watch.is_done:
         reason = next((peer.error for peer in watch.network.peers if peer.error), "its members end early")
         raise RoundFailed(f"{trial.folder}: would fail at these sites: {reason}")
-    sent, received = np.transpose(_extended(watch.traffic, len(rounds)))
-    seconds = float(_extended(watch.ends, len(rounds)))
-    return Replayed(seconds, training * len(rounds), sent, received, frozenset(watch.left_out))
+    return watch
 
 
-def _is_one_group(charter: Charter) -> bool:
+def _knows_mean(charter: Charter, sites: Sequence[Site], rounds: int, ends: list[float]) -> bool:
+    """Return whether the rounds that have ended at these times tell those of all."""
     averaging = charter.averaging
-    return not averaging.is_graph and (is_one_sum(charter) or group_count(charter.size, averaging) == 1)
+    if len(ends) >= min(rounds, MOST_ROUNDS):
+        return True
+    seconds = np.diff([0.0, *ends])
+    if averaging.halved or charter.shared_metrics:  # The first round has 32 bits, and an evaluation before it.
+        seconds = seconds[1:]
+    is_one_group = not averaging.is_graph and (is_one_sum(charter) or group_count(charter.size, averaging) == 1)
+    has_rare_evaluations = charter.shared is not None and charter.shared_metrics and charter.shared.every > 1
+    if is_one_group and not has_rare_evaluations and len(seconds):  # Its rounds differ only by their leaders.
+        deviation = _LEADER_MESSAGES * np.ptp([site.latency or 0.0 for site in sites]) / 2
+    elif len(ends) >= FEWEST_ROUNDS:
+        deviation = seconds.std(ddof=1)
+    else:
+        return False
+    return bool(deviation / math.sqrt(len(seconds)) <= PRECISION * seconds.mean())
 
 
-def _extended(totals: Sequence[float] | Sequence[BySite], rounds: int) -> BySite:
-    """Return a total after so many rounds, from those after the first ones. The very first also exchanges keys."""
-    known = np.array(totals)
-    total: BySite = known[-1] + (rounds - len(known)) * (known[-1] - known[0]) / max(1, len(known) - 1)
-    return total
-
-
-class _Watch(Check):
-    """Notes when all members have ended each round, and halts the network once further rounds would tell nothing new.
-
-    Attributes:
-        ends: for each round, the seconds until the last member has ended it.
-        traffic: for each round, the bytes that each member had sent and received when it ended it, [members, 2].
-    """
-
-    network: Network
-
-    def __init__(self, members: int, rounds: int, fewest: int) -> None:
-        self._rounds = rounds
-        self._fewest = fewest
-        self._totals: list[list[tuple[float, float]]] = [[] for _ in range(members)]
-        self.ends: list[float] = []
-        self.traffic: list[BySite] = []
-        self.left_out: set[str] = set()
-        self.is_done = False
-
-    def step(self, step: Step) -> None:
-        for effect in step.effects:
-            if type(effect) is Emit and isinstance(effect.event, RoundEnded) and not self.is_done:
-                self.left_out.update(effect.event.absent)
-                self._end_round(step.peer.place, effect.event.round)
-
-    def _end_round(self, place: int, round: int) -> None:
-        outgoing = self.network.peers[place].outgoing.values()
-        sent = sum(direction.bytes for direction in outgoing)
-        received = sum(direction.link.directions[direction.receiver_side].bytes for direction in outgoing)
-        own = self._totals[place]
-        own += [(sent, received)] * (round + 1 - len(own))
-        while min(map(len, self._totals)) > len(self.ends):
-            self.traffic.append(np.array([totals[len(self.ends)] for totals in self._totals]))
-            self.ends.append(self.network.now)
-        if self._knows_enough():
-            self.is_done = True
-            self.network.halt()
-
-    def _knows_enough(self) -> bool:
-        if len(self.ends) >= min(self._rounds, MOST_ROUNDS):
-            return True
-        if len(self.ends) < self._fewest:
-            return False
-        seconds = np.diff(self.ends)
-        return bool(seconds.std(ddof=1) / math.sqrt(len(seconds)) <= PRECISION * seconds.mean())
+def _extended(watch: Watch, rounds: int) -> tuple[float, Numbers]:
+    """Return the seconds and the traffic of so many rounds, if the rest are like those after the first."""
+    known = len(watch.ends)
+    traffic = np.array([watch.traffic[round] for round in range(known)])
+    if known > 1:
+        usual_seconds = (watch.ends[-1] - watch.ends[0]) / (known - 1)
+    else:  # From the moment at which all have trained, to the next one.
+        usual_seconds = (watch.ended[0] + watch.trained[0] - watch.began[0]).max() - watch.trained[0].max()
+    usual_traffic = traffic[min(1, known - 1) :].mean(axis=0)
+    return watch.ends[-1] + (rounds - known) * float(usual_seconds), traffic.sum(axis=0) + (
+        rounds - known
+    ) * usual_traffic

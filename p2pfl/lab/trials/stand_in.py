@@ -11,6 +11,7 @@ from p2pfl.core.machine import Machine, Vector
 from p2pfl.core.vector_layout import VectorLayout
 from p2pfl.crypto.suite import suite
 from p2pfl.gossip.exact_sum.party import Party
+from p2pfl.gossip.group.grouping import Stars
 from p2pfl.gossip.group.machine import GroupMachine
 from p2pfl.gossip.group.plan import GroupPlan
 from p2pfl.gossip.group.star_machine import StarMachine
@@ -19,6 +20,7 @@ from p2pfl.gossip.round.secure_sum import MaskTerms
 from p2pfl.gossip.sharing.history import Evaluation, History
 from p2pfl.gossip.sharing.machine import EvaluatingMachine, Sharing
 from p2pfl.gossip.sharing.named_sum import Summing, Values
+from p2pfl.lab.trials.stars import ChosenStars
 from p2pfl.simulation.keyring import SimulatedKeyring
 from p2pfl.simulation.network.spec import PeerSpec
 
@@ -40,8 +42,10 @@ class _Evaluator:
         return evaluation
 
 
-def stand_in(charter: Charter, place: int, layout: VectorLayout, training_seconds: float) -> PeerSpec:
-    """Return the member at a place of the roster, whose local steps take so many seconds in each round."""
+def stand_in(
+    charter: Charter, place: int, layout: VectorLayout, training_seconds: float, stars: tuple[Stars, ...]
+) -> PeerSpec:
+    """Return the member at a place of the roster. Any `stars` replace the charter's draws, one for each round."""
     roster = charter.roster()
     update = np.random.default_rng(place).normal(0, _UPDATE, layout.size).astype(np.float32)
     if bound := charter.training.clip_norm:
@@ -51,11 +55,13 @@ def stand_in(charter: Charter, place: int, layout: VectorLayout, training_second
         del peer, round, seconds, mixed
         return vector + update, 1.0, 1
 
-    machine, neighbors = _machine(charter, place, layout)
+    machine, neighbors = _machine(charter, place, layout, stars)
     return PeerSpec(roster[place], charter.names()[place], lambda _: machine, train, neighbors, training_seconds)
 
 
-def _machine(charter: Charter, place: int, layout: VectorLayout) -> tuple[Machine, tuple[PeerId, ...]]:
+def _machine(
+    charter: Charter, place: int, layout: VectorLayout, stars: tuple[Stars, ...]
+) -> tuple[Machine, tuple[PeerId, ...]]:
     """Return the machine that `p2pfl.node.jobs.training.setup` gives a real peer, and the members it has links to."""
     roster = charter.roster()
     me = roster[place]
@@ -70,6 +76,8 @@ def _machine(charter: Charter, place: int, layout: VectorLayout) -> tuple[Machin
             return PeerMachine(gossip, initial), tuple(gossip.weights)
 
     plan = replace(GroupPlan.for_peer(charter, me), parameters=layout.size, max_step=charter.training.clip_norm)
+    if stars:
+        plan = ChosenStars(**vars(plan), chosen=stars)
     neighbors = tuple(roster[other] for other in plan.neighbors)
     keyring = SimulatedKeyring(b"stand-in", place, len(roster))
     entropy = random.Random(place).randbytes  # noqa: S311 - it must be repeatable, and hides nothing

@@ -73,7 +73,7 @@ class PeerBandwidth(LinkBandwidth):
     def message_done(self, direction: Direction, message: Message) -> float:
         """See `LinkBandwidth`."""
         size = len(encode_header(message))
-        direction.bytes += size
+        direction.message_bytes += size
         self._occupy(self._payloads_until, direction, size)
         return self._occupy(self._messages_until, direction, size)
 
@@ -120,9 +120,7 @@ class FairBandwidth(PeerBandwidth):
 
     def carry(self, direction: Direction, size: int, done: Callable[[], None]) -> None:
         """See `LinkBandwidth`."""
-        scaled = size * self._conditions.scale
-        direction.bytes += scaled
-        self._flows.append(_Flow(direction, done, scaled))
+        self._flows.append(_Flow(direction, done, size * self._conditions.scale))
         self.update()
 
     def update(self) -> None:

@@ -202,7 +202,7 @@ class Direction:
         queue: messages with payloads that wait for the bulk lane.
         busy: whether a message is on the bulk lane.
         carried: how many messages have left it.
-        bytes: how many have taken time on it, if peers have `Conditions.rates` and share them.
+        message_bytes: the size of all messages without a payload, if these take time.
     """
 
     link: "Link"
@@ -221,7 +221,7 @@ class Direction:
     queue: deque[tuple[Message, Payload]] = field(default_factory=lambda: deque(maxlen=MAX_BULK))
     busy: bool = False
     carried: int = 0
-    bytes: float = 0.0
+    message_bytes: int = 0
 
     @property
     def receiver_side(self) -> int:

@@ -8,6 +8,7 @@ An event carries the `epoch` of its connection, and is ignored if there is a new
 peer goes to its `backlog`, and runs when the peer goes on.
 """
 
+import math
 from collections.abc import Callable
 from functools import partial
 
@@ -52,6 +53,7 @@ class Lanes:
         bandwidth: says how long bytes take.
         strict: whether each message is encoded and decoded on its way.
         log: gets an entry for each message that is lost; None for no log.
+        tick: see `Conditions.tick`.
     """
 
     def __init__(
@@ -63,6 +65,7 @@ class Lanes:
         *,
         strict: bool,
         log: list[LogEntry] | None,
+        tick: float = 0.0,
     ) -> None:
         self._events = events
         self._machines = machines
@@ -70,6 +73,8 @@ class Lanes:
         self._bandwidth = bandwidth
         self._strict = strict
         self._log = log
+        self._tick = tick
+        self._batches: dict[tuple[Host, float], list[tuple[Direction, Message]]] = {}
 
     # Control messages
 
@@ -89,10 +94,30 @@ class Lanes:
             at = max(at, direction.control_at)
             direction.control_at = at
         direction.control += 1
+        if self._tick:
+            self._add_to_batch(direction, message, math.ceil(at / self._tick) * self._tick)
+            return
         self._events.add(at, self._arrive, direction, direction.link.epoch, message)
         if direction.duplicate and direction.draw.random() < direction.duplicate:
             later = at + direction.draw.uniform(0.0, DUPLICATE_DELAY)
             self._events.add(later, self._arrive_again, direction, message)
+
+    def _add_to_batch(self, direction: Direction, message: Message, at: float) -> None:
+        if (direction.receiver, at) not in self._batches:
+            self._events.add(at, self._read_batch, direction.receiver, at)
+        self._batches.setdefault((direction.receiver, at), []).append((direction, message))
+
+    def _read_batch(self, receiver: Host, at: float) -> None:
+        batch = self._batches.pop((receiver, at))
+        for direction, _ in batch:
+            direction.control -= 1
+        heard = [
+            (direction.sender.peer, message)
+            for direction, message in batch
+            if direction.link.up[direction.receiver_side]
+        ]
+        for number, (sender, message) in enumerate(heard, start=1):
+            self._machines.feed(receiver, Received(sender, message, has_more=number < len(heard)))
 
     def _arrive(self, direction: Direction, epoch: int, message: Message) -> None:
         receiver = direction.receiver

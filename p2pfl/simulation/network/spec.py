@@ -91,6 +91,8 @@ class Conditions:
         latencies: by place, the seconds that a peer adds to each of its links, in place of `latency`.
         overheads: these replace `compute`; None for none.
         scale: how many values each value of a vector stands for, in transfers under `rates`, and in `overheads`.
+        tick: if not 0, a peer reads small messages every so many seconds, in batches as real peers do. That is quicker
+            to simulate, and only for links without faults.
     """
 
     latency: float = 0.03
@@ -111,3 +113,4 @@ class Conditions:
 
     overheads: Overheads | None = None
     scale: float = 1.0
+    tick: float = 0.0
