@@ -126,7 +126,7 @@ def test_short_stand_ins_take_as_long_as_whole_vectors(terms, monkeypatch):
 
 @pytest.mark.long
 @pytest.mark.parametrize("terms", [{}, RING, {"averaging": {"group_size": 3}}])
-def test_a_few_rounds_tell_the_time_of_all(terms, monkeypatch):
+def test_a_short_replay_tells_the_time_of_many_rounds(terms, monkeypatch):
     (stored,) = open_trials([trial(values=LARGE, terms=terms, rounds=150, peers=6)])
     sites = read_sites(table(6, c="20 Mbit/s,40 Mbit/s,40 ms,0.05"))
     few = replay(stored, sites, 150)
@@ -135,16 +135,16 @@ def test_a_few_rounds_tell_the_time_of_all(terms, monkeypatch):
     assert few.seconds == pytest.approx(replay(stored, sites, 150).seconds, rel=0.06)
 
 
-@pytest.mark.parametrize("terms", [{}, RING])
-def test_each_kind_of_sum_is_replayed_once_and_tells_the_time_of_all(terms, monkeypatch):
+@pytest.mark.parametrize(("terms", "rates"), [({}, "40 Mbit/s,20"), (RING, "20 Mbit/s,20"), (RING, "80 Mbit/s,8")])
+def test_a_short_replay_tells_the_time_of_all_rounds(terms, rates, monkeypatch):
     (stored,) = open_trials([trial(values=LARGE, terms=terms, rounds=15, peers=4)])
-    sites = read_sites(table(4, b="80 Mbit/s,80 Mbit/s,10 ms,1", c="40 Mbit/s,20 Mbit/s,40 ms,0.05"))
+    sites = read_sites(table(4, b="80 Mbit/s,80 Mbit/s,10 ms,1", c=f"{rates} Mbit/s,40 ms,0.05"))
     few = replay(stored, sites, 12)
     monkeypatch.setattr(replaying, "covering", lambda _: ())
     monkeypatch.setattr(replaying, "_knows_mean", lambda _charter, _sites, rounds, ends: len(ends) >= rounds)
     every = replay(stored, sites, 12)
     assert few.seconds == pytest.approx(every.seconds, rel=0.04)
-    assert few.received == pytest.approx(every.received, rel=0.01)
+    assert few.sent == pytest.approx(every.sent, rel=0.01)
 
 
 def test_shared_metrics_take_their_own_messages():
