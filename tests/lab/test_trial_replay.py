@@ -144,7 +144,7 @@ def test_a_short_replay_tells_the_time_of_all_rounds(terms, rates, monkeypatch):
     monkeypatch.setattr(replaying, "_knows_mean", lambda _charter, _sites, rounds, ends: len(ends) >= rounds)
     every = replay(stored, sites, 12)
     assert few.seconds == pytest.approx(every.seconds, rel=0.04)
-    assert few.sent == pytest.approx(every.sent, rel=0.01)
+    assert few.received == pytest.approx(every.received, rel=0.01)
 
 
 def test_shared_metrics_take_their_own_messages():

@@ -114,14 +114,12 @@ def _replay_alike(trial: StoredTrial, charter: Charter, sites: Sequence[Site], r
     run = partial(_run, trial, charter, sites, training)
     count = len(rounds)
     draws: list[Stars] = []
-    # A star's leaves take turns to get the center's vector while they send their own. That can take longer.
-    are_turns_alike = all((site.download or math.inf) >= (site.upload or 0.0) for site in sites)
-    if charter.averaging.is_graph and charter.averaging.masks == "on" and are_turns_alike:
+    if charter.averaging.is_graph and charter.averaging.masks == "on":
         plan = GroupPlan.for_peer(charter, charter.roster()[0])
         draws = [plan.stars(Round(round)) for round in range(min(count, MOST_DRAWS))]
     if 0 < len(chosen := covering(draws)) <= MOST_ROUNDS:
         watch = run(lambda ends: len(ends) >= len(chosen), chosen)
-        seconds, traffic = totals_of(draws, chosen, watch, plan)
+        seconds, traffic = totals_of(draws, chosen, watch, plan, sites, 4 * trial.workload.values)
         seconds *= count / len(draws)
         traffic *= count / len(draws)
     else:
