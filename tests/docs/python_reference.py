@@ -90,6 +90,7 @@ def class_entry(lineage: list[ast.ClassDef], kind: Any = None) -> list[str]:
         signature += "\n" + call(node.name, [ast.unparse(declared[name]) for name in names])
 
     types = {name: ast.unparse(each.annotation) for name, each in declared.items()}
+    types = {name: each for name, each in types.items() if f"{name}: {each}" not in signature}
     docstring = ast.get_docstring(node) or ""
     if kind is not None and issubclass(kind, BaseModel):
         prose, _, attributes = docstring.partition("\n\nAttributes:\n")
@@ -197,19 +198,33 @@ def class_attributes(node: ast.ClassDef) -> list[str]:
 
 
 def table_of_fields(kind: type[BaseModel], meanings: Mapping[str, str]) -> str:
-    """Return a model's fields, but for those that all studies have. `meanings` is for those without a description."""
-    rows = rows_of_fields(kind, meanings)
-    inherited = rows_of_fields(Study, {}) if Study in kind.__mro__[1:] else []
-    own = [row for row in rows if row not in inherited]
-    lines = ["| field | type | default | meaning |", "|---|---|---|---|", *own] if own else []
-    if inherited:
-        lines += ["", "It also has the [common fields](#common-fields-of-studies)."]
-    return "\n".join(lines).strip()
+    """Return a model's fields. `meanings` is for those without a description.
+
+    A study's fields are the options of its command, so the reference of commands explains them.
+    """
+    rows = cells_of_fields(kind, meanings)
+    if not issubclass(kind, Study):
+        return table(("field", "type", "default", "meaning"), rows)
+    columns = ("field", "type", "default")
+    if kind is Study:
+        return table(columns, rows) + "\n\nThey mean what the [shared options](commands.md#p2pfl-study) do."
+    inherited = [row[:3] for row in cells_of_fields(Study, {})]
+    own = [row for row in rows if row[:3] not in inherited]
+    command = f"[`study {kind.kind}`](commands.md#p2pfl-study-{kind.kind})"
+    ending = f"{command} explains these, beside the [common fields](#common-fields-of-studies)."
+    return f"{table(columns, own)}\n\n{ending}"
 
 
-def rows_of_fields(kind: type[BaseModel], meanings: Mapping[str, str]) -> list[str]:
+def table(columns: tuple[str, ...], rows: list[tuple[str, ...]]) -> str:
+    """Return a table with as many cells of each row as there are columns."""
+    cells = [[cell.replace("|", "\\|") for cell in row[: len(columns)]] for row in rows]
+    heading, *lines = (f"| {' | '.join(each)} |" for each in (columns, *cells))
+    return "\n".join([heading, "|---" * len(columns) + "|", *lines])
+
+
+def cells_of_fields(kind: type[BaseModel], meanings: Mapping[str, str]) -> list[tuple[str, ...]]:
     names = dict.fromkeys(name for each in kind.__mro__ for name in inspect.get_annotations(each))
-    rows = []
+    rows: list[tuple[str, ...]] = []
     for name in filter(kind.model_fields.__contains__, names):
         field = kind.model_fields[name]
         default = field.get_default(call_default_factory=True)
@@ -223,8 +238,7 @@ def rows_of_fields(kind: type[BaseModel], meanings: Mapping[str, str]) -> list[s
             meaning = meaning or inspect.getdoc(default).partition("\n")[0]
         else:
             shown = f"`{default!r}`"
-        cells = (f"`{name}`", f"`{type_name(field.annotation)}`", shown, meaning)
-        rows.append("| " + " | ".join(cell.replace("|", "\\|") for cell in cells) + " |")
+        rows.append((f"`{name}`", f"`{type_name(field.annotation)}`", shown, meaning))
     return rows
 
 

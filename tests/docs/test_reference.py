@@ -97,5 +97,5 @@ def test_the_python_reference_has_every_word_of_each_docstring(module):
 def test_the_python_reference_has_the_types_of_parameters_results_and_fields():
     assert "def job(self, prefix: str, patience: float = 0.0) -> JobHandle" in entry("p2pfl", "Consortium.job")[0]
     assert "Consortium.name: str" in entry("p2pfl", "Consortium.name")[0]
-    assert "| `epsilon` | `float \\| None` | `None` | The budget of" in page("python.md")
+    assert "| `epsilon` | `float \\| None` | `None` |" in page("python.md")
     assert "[common fields]" in entry("p2pfl.studies", "Regression")[-1]
