@@ -152,7 +152,8 @@ def sweep(
     if tensorboard:
         _write_events(swept.runs, swept.folder)
     if swept.runs:
-        comparison = compare_runs(swept.runs)
+        has_sites = all(run.scenario.sites for run in swept.runs)
+        comparison = compare_runs(swept.runs, x="seconds" if has_sites else "round")
         files = save_comparison(comparison, swept.folder)
         show(comparison)
         say(f"{counted(len(swept.runs), 'run')} in {swept.folder}, {swept.found} of them from earlier sweeps")
