@@ -54,6 +54,7 @@ TINY = {
     "tables": "--rows 10000 --columns 50",
     "transfers": "--trees 2",
     "trial": "--peers 3 --rounds 1 --seconds 0.1",
+    "trial_replay": "--parts speed",
     "vertical": "match tenfold openmined cores tree --ids 2000 --scale 20",
     "vertical_limits": "--only wage",
     "vertical_rows": "--people 3000 --rows 6000",

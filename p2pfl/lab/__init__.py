@@ -17,6 +17,7 @@
 | `scenario_draft.py` | drafts a real charter from a scenario |
 | `sweep.py`, `backends.py` | many runs, on all cores or a cluster |
 | `results/` | a run's curves and its folder; tables and figures of several runs |
+| `trials/` | replays the trials of scripts at real sites |
 | `topology/` | what `p2pfl topology` computes, prints and draws |
 
 This package exports what programs and users' own classes need; docs/simulation.md describes it.
