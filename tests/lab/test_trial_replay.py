@@ -23,6 +23,7 @@ from p2pfl.trial.workload import MemberWork, Workload, workload_of
 
 USUAL = "80 Mbit/s,80 Mbit/s,10 ms,0.02"
 RING = {"averaging": {"topology": "ring"}}
+MEMBER_DP = {"training": {"clip_norm": 0.5}, "privacy": {"epsilon": 80.0, "noise": 1.0}}
 LARGE = 10_000_000
 
 
@@ -99,6 +100,12 @@ def test_the_site_that_sets_the_pace_is_named_with_the_cause(values, row, sites,
     assert (figures.pace_sites, figures.pace_cause) == (sites, cause)
 
 
+def test_latency_matters_less_to_neighbors_that_send_one_message_a_round():
+    folder = trial(terms={"averaging": {"topology": "ring", "masks": "off"}})
+    figures = estimate(folder, table(a="80 Mbit/s,80 Mbit/s,10 ms,0.05", c="80 Mbit/s,80 Mbit/s,100 ms,0.02"))
+    assert (figures.pace_sites, figures.pace_cause) == (["a"], "steps")
+
+
 def test_a_large_model_takes_as_long_as_the_thinnest_link_needs_and_half_that_in_16_bits():
     figures = estimate(trial(values=LARGE), table(c="2 Mbit/s,80 Mbit/s,10 ms,0.02"))
     sent = 100 * (2 - 1 / 3) * 4 * LARGE
@@ -172,6 +179,7 @@ def test_members_sit_at_the_sites_of_their_names_or_else_in_the_order_of_these()
         ({}, USUAL, ""),
         ({"values": LARGE}, "80 Mbit/s,80 Mbit/s,10 ms,1000", "rounds would go on without c"),
         ({"values": LARGE}, "100 kbit/s,80 Mbit/s,10 ms,0.02", "c has less than 0.52 Mbit/s"),
+        ({"values": LARGE, "terms": MEMBER_DP, "rounds": 10}, USUAL, "noise of member-level DP"),
         ({"steps": 0}, USUAL, "step_seconds counts for a whole round"),
     ],
 )

@@ -20,9 +20,10 @@ from p2pfl.lab.trials.stored import Curves, StoredTrial, open_trials
 from p2pfl.simulation.network.spec import Overheads
 
 MESSAGES_IN_TURN = 14
-"""About how many messages of a masked round follow each other, each of which a site's latency delays."""
+"""About how many messages of a sum follow each other, each of which a site's latency delays."""
 ALIKE = 0.05
 """Sites whose own time is within this share of the longest one set the pace together."""
+_MANY_VALUES = 1_000_000
 
 
 @dataclass(frozen=True)
@@ -174,14 +175,17 @@ def _estimate(
     trial: StoredTrial, sites: Sequence[Site], reached_after: int | None, replayed: Replayed, notes: list[str]
 ) -> Estimate:
     rounds = reached_after or trial.rounds
+    averaging = trial.charter.averaging
+    has_stars = averaging.is_graph and averaging.masks == "on"
+    messages = MESSAGES_IN_TURN if has_stars or not averaging.is_graph else 1
     own = {
         "steps": replayed.training,
         "upload": replayed.sent / np.array([site.upload for site in sites]) / Overheads().goodput,
         "download": replayed.received / np.array([site.download for site in sites]) / Overheads().goodput,
-        "latency": rounds * MESSAGES_IN_TURN * np.array([site.latency for site in sites]),
+        "latency": rounds * messages * np.array([site.latency for site in sites]),
     }
-    in_turn = trial.charter.averaging.is_graph and trial.charter.averaging.masks == "on"  # A star's sum comes back.
-    transfers = own["upload"] + own["download"] if in_turn else np.maximum(own["upload"], own["download"])
+    # A star's members send and receive in turn.
+    transfers = own["upload"] + own["download"] if has_stars else np.maximum(own["upload"], own["download"])
     totals = own["steps"] + transfers + own["latency"]
     slowest = [
         int(place) for place in np.argsort(-totals, kind="stable") if totals[place] >= (1 - ALIKE) * totals.max()
@@ -233,6 +237,8 @@ def _doubts(trial: StoredTrial, sites: Sequence[Site], rounds: int, replayed: Re
             f"{printable(', '.join(thin))} has less than {MIN_RATE * 8e-6:.2f} Mbit/s, below which peers give up "
             "transfers; check the table's units"
         )
+    if charter.budget is not None and trial.workload.values >= _MANY_VALUES:
+        doubts.append("the time lacks that for drawing the noise of member-level DP, so real rounds take longer")
     if charter.training.window:
         doubts.append("training.window would end rounds after other numbers of steps; run the trial without it")
     if not all(any(member.steps) for member in trial.members):
