@@ -47,6 +47,27 @@ def test_a_copy_of_the_jobs_weights_is_not_named(recwarn, seed, refreshes):
     assert not recwarn.list
 
 
+def test_a_copy_for_the_best_model_may_wait_for_an_epoch_of_several_rounds(recwarn):
+    model = network(1)
+    best = copy.deepcopy(model)
+    with StandIn(network(0), 9).as_peer(), p2pfl.join("bank", model, total_steps=3) as federation:
+        for _ in federation:
+            for _ in federation.epoch(range(3)):
+                model.bias.data += 0.01
+            if federation.step():
+                best.load_state_dict(model.state_dict())
+    assert not recwarn.list
+
+
+def test_a_frozen_copy_is_named_after_two_rounds(recwarn):
+    model = network(1)
+    teacher = copy.deepcopy(model).requires_grad_(False)
+    with StandIn(network(0), 4).as_peer():
+        for round in p2pfl.join("bank", model):
+            model.bias.data += 0.01 * teacher.bias
+            assert len(recwarn) == (round >= 2)
+
+
 def start_trainer(model, reference, **settings):
     trainer = SimpleNamespace(model=model, ref_model=reference, args=SimpleNamespace(**settings))
     return TrainerRounds("bank", model, [], 4, {}, before_start=lambda session: renew_references(session, trainer))

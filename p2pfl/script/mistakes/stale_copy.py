@@ -1,7 +1,8 @@
 """Notices a copy of a torch model that was made before the job's initial weights replaced the original's.
 
 A reference for preference training, a teacher or an EMA then has weights from which the training never started. A copy
-that the script only holds ready, as for FedProx or its best model, has got new values after two rounds.
+that the script only holds ready, as for FedProx or its best model, has got new values after two rounds. If an
+epoch has many rounds, that takes longer, so a copy that is neither frozen nor in the mode `eval` gets the whole job.
 """
 
 from collections.abc import Callable, Iterable, Mapping
@@ -74,13 +75,17 @@ class StaleCopyWatch:
         self._rounds += 1
         if self._rounds < _ROUNDS and not is_last:
             return None
-        copies, self._copies = self._copies, []
-        for name, reference in copies:
-            if (copy := reference()) is not None:
+        for name, reference in list(self._copies):
+            if (copy := reference()) is not None and (is_last or _is_fixed(copy)):
+                self._copies.remove((name, reference))
                 now = samples_of(copy, self._own, SAMPLE_SIZE)
                 if 2 * _distance(now, self._own) < _distance(now, self._initial):
                     return STALE_COPY.format(name=name, initial=self._path)
         return None
+
+
+def _is_fixed(copy: nn.Module) -> bool:
+    return not (copy.training and any(each.requires_grad for each in copy.parameters()))
 
 
 def _distance(one: Samples, other: Samples) -> float:
