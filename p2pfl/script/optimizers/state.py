@@ -108,13 +108,14 @@ def restore_groups(optimizer: Any, groups: Groups, model_state: Mapping[str, Ten
     Raises:
         InvalidConfig: a missing group had a tensor that is not in the model.
     """
-    trained = [model_state[key] for group in groups for key, was_trained in group if was_trained and key in model_state]
+    keys = [key for group in groups for key, was_trained in group if key and was_trained]
+    trained = [model_state[key] for key in keys if key in model_state]
     for each in trained:
         each.requires_grad_()
     if trained:
         _TRAINED_BEFORE.setdefault(optimizer, trained)
     for index, group in enumerate(groups):
-        parameters = [model_state[key] for key, _ in group if key in model_state]
+        parameters = [model_state[key] for key, _ in group if key and key in model_state]
         if index < len(optimizer.param_groups):
             continue
         if len(parameters) < len(group):
