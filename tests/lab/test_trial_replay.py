@@ -72,6 +72,12 @@ def test_the_command_ranks_by_time_and_puts_a_trial_that_misses_the_target_last(
     assert stored[1]["seconds"] - stored[0]["seconds"] == pytest.approx(90 * 1.0 - 95 * 0.1, rel=0.03)
 
 
+@pytest.mark.parametrize(("steps", "is_close"), [(51, True), (60, False)])
+def test_a_near_tie_is_named(steps, is_close):
+    notes = compare_trials([trial("a", steps=50), trial("b", steps=steps)], table()).notes
+    assert any("too close" in note for note in notes) == is_close
+
+
 def test_the_default_target_is_one_that_all_reach_also_for_a_loss():
     comparison = compare_trials([trial("good"), trial("poor", top=0.5)], table(), "loss")
     assert comparison.target.level == 0.5

@@ -22,7 +22,7 @@ from p2pfl.simulation.network.spec import Overheads
 MESSAGES_IN_TURN = 14
 """About how many messages of a sum follow each other, each of which a site's latency delays."""
 ALIKE = 0.05
-"""Sites whose own time is within this share of the longest one set the pace together."""
+"""Times of sites or of trials that differ by less than this share count as equal."""
 _MANY_VALUES = 1_000_000
 
 
@@ -110,6 +110,9 @@ def compare_trials(
         estimates.append(_estimate(trial, seated, rounds, replayed, notes))
         warnings += [f"{trial.folder}: {doubt}" for doubt in _doubts(trial, seated, rounds or trial.rounds, replayed)]
     estimates.sort(key=lambda each: (not each.has_reached, getattr(each, ranked_by)))
+    times = [each.seconds for each in estimates if each.has_reached]
+    if x == "seconds" and len(times) > 1 and times[1] <= (1 + ALIKE) * times[0]:
+        notes.append("The first two are too close for this model to tell which is faster.")
     return TrialComparison(goal, estimates, list(dict.fromkeys(notes)), warnings)
 
 
