@@ -367,11 +367,12 @@ class Joined:
         rounds, the pass has only the batches from the job's round on. With several ranks, all call it.
 
         Args:
-            loader: an iterable of batches with a `len`. The result has that length, and attributes such as `dataset`.
+            loader: an iterable of batches with a `len`, which may be an estimate. The result has that length, and
+                attributes such as `dataset`.
             accumulate: the batches in one step of the optimizer. Rounds end only at multiples of it.
 
         Raises:
-            InvalidConfig: `accumulate` is below 1. With k over 1: the loader has no `len`, a wrong one, another at
+            InvalidConfig: `accumulate` is below 1. With k over 1: the loader has no `len`, no batch, another `len` at
                 each rank, or fewer than k steps; or the pass is left early, read ahead, or made twice in an epoch.
             RoundFailed: as for `join`.
         """

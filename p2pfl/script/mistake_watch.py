@@ -7,6 +7,10 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from pathlib import Path
 from typing import TYPE_CHECKING
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from pathlib import Path
+from typing import Any
 
 from p2pfl.core.text import round_text
 from p2pfl.learning.tensors.raw_tensor import RawTensor
@@ -19,10 +23,12 @@ from p2pfl.script.mistakes.end_check import EndCheck
 from p2pfl.script.mistakes.forgotten_best import forgotten_best
 from p2pfl.script.mistakes.overwritten import SAMPLE_SIZE, differing_keys, overwrite_warning
 from p2pfl.script.mistakes.progress_watch import FALLEN_BACK, TRAINS_ALONE, ProgressWatch, Samples
+from p2pfl.script.mistakes.read_ahead import ReadAheadWatch
 from p2pfl.script.mistakes.resonance import ResonanceWatch, without_outer_momentum
 from p2pfl.script.mistakes.samples import frozen_keys, samples_of, step_counter
 from p2pfl.script.mistakes.schedule_length import ScheduleLengths
 from p2pfl.script.mistakes.shared_folder import SHARED_OUTPUT, WorkingFolder
+from p2pfl.script.mistakes.skipped_batches import NO_BATCH_LEFT, OTHER_ORDER, SHIFTED_END, SkipWatch, order_of
 from p2pfl.script.mistakes.unchanged import NO_LONGER_CHANGED, UNCHANGED, ZERO_RATE, has_zero_rate, is_unchanged
 from p2pfl.script.mistakes.written_files import listen
 from p2pfl.script.model.leaves import is_torch_model
@@ -108,6 +114,8 @@ class MistakeWatch:
         self._schedules: ScheduleLengths | None = None
         self._resonance: ResonanceWatch | None = None
         self._stale: StaleCopyWatch | None = None
+        self._read_ahead: ReadAheadWatch | None = None
+        self._skip: SkipWatch | None = None
         self._copies = None
         self._outside = None
         if is_first_rank and is_torch_model(weights.model):
@@ -197,6 +205,38 @@ class MistakeWatch:
         if self.end_check is not None:
             self.end_check.note_step()
 
+    def note_order(self, loader: Iterable[Any], earlier: int | None) -> int:
+        """Return a checksum of an epoch's order of rows, and warn if it was another before a restart."""
+        order = order_of(loader)
+        # To put a list back into its order could part it from another one, such as that of its labels.
+        if earlier not in (None, order):
+            warn(OTHER_ORDER)
+        return order
+
+    def begin_part(self, skipping: object | None, *, has_short_step: bool) -> None:
+        """Note a round of `federation.epoch`. `skipping` is its iterator, if that has skipped batches uncounted."""
+        self._read_ahead = self._read_ahead or ReadAheadWatch(self._weights)
+        self._skip = SkipWatch(skipping, self._weights.keep) if skipping is not None and self._is_first_rank else None
+        if self._skip is not None and has_short_step:
+            warn(SHIFTED_END)
+
+    def note_batches_of_step(self) -> None:
+        """Note that `federation.epoch` has given the batches of one step of the optimizer, and is asked for more."""
+        for watch in (self._read_ahead, self._skip):
+            if watch is not None:
+                watch.note_step()
+
+    def end_part(self) -> None:
+        """Note that `federation.epoch` ends a round with batches. Raise `InvalidConfig` if they were only read."""
+        if self._read_ahead is not None:
+            self._read_ahead.end_round()
+
+    def note_empty_part(self, round: int, length: int | None) -> None:
+        """Note a round for which a loader of that `len` had no batch left."""
+        self.expect_no_training()
+        if self._is_first_rank:
+            self._warn(NO_BATCH_LEFT.format(length=length, round=round_text(round)))
+
     def compare_schedules(self) -> None:
         """Note the end of a pass in a loop without `total_steps`."""
         rounds = self._terms.charter.training.rounds
@@ -241,7 +281,7 @@ class MistakeWatch:
             self._warn(FALLEN_BACK)
 
     def expect_no_training(self) -> None:
-        """Note that the script only follows the remaining rounds, and has been told so."""
+        """Note that the script makes rounds without training, and has been told so."""
         self._given |= {UNCHANGED.kind, ZERO_RATE.kind}
 
     def note_output(self) -> None:

@@ -17,6 +17,7 @@ import numpy as np
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.learning.tensors.state_types import with_types, without_types
 from p2pfl.script.loaders.sized_zip import OnePass
+from p2pfl.script.loaders.split_batches import SplitBatches
 from p2pfl.script.model.leaves import is_instance
 from p2pfl.script.optimizers.schedules import is_loader
 from p2pfl.script.warning import Mistake, warn
@@ -40,6 +41,7 @@ class Place(TypedDict):
     drawn: int
     generators: dict[str, Any]
     had_workers: NotRequired[bool]
+    is_over: NotRequired[bool]
 
 
 class Passes:
@@ -50,6 +52,7 @@ class Passes:
 
     Attributes:
         has_finished_pass: whether each batch was drawn at least once.
+        is_over: whether this pass has shown its end. A loader's `len` may be only an estimate.
         is_counter: whether it only counts steps, for a script that draws its batches itself.
         is_lasting: False for a generator until a second round uses it, since the script may make one for each round.
     """
@@ -64,8 +67,24 @@ class Passes:
         self._generators: dict[str, Any] = {}
         self.length = length_of(loader)
         self.has_finished_pass = False
+        self.is_over = False
+        self._split = SplitBatches(parts_of(loader))
         self.is_counter = isinstance(loader, range | itertools.count | itertools.repeat)
         self.is_lasting = not isinstance(loader, Iterator)
+
+    @property
+    def drawn(self) -> int:
+        """The batches of this pass so far, also the skipped ones."""
+        return self._drawn
+
+    @property
+    def is_amid_step(self) -> bool:
+        return self._split.is_amid_step and not self.is_over
+
+    @property
+    def workers_pass(self) -> object:
+        """What persistent workers draw from. It is replaced whenever anybody begins a pass over their loader."""
+        return getattr(getattr(_bare(self._loader), "_iterator", None), "_sampler_iter", None)
 
     def draw(self) -> Any:
         """Return the next batch, if necessary from a new pass."""
@@ -78,9 +97,14 @@ class Passes:
 
     def draw_in_pass(self) -> Any:
         """Return the next batch of this pass, or `END`."""
-        batch = next(self._iterator, END)
-        if batch is not END:
-            self._drawn += 1
+        batch = self._next()
+        self._split.note_drawn()
+        return batch
+
+    def _next(self) -> Any:
+        batch = END if self.is_over else next(self._iterator, END)
+        self.is_over = batch is END
+        self._drawn += not self.is_over
         return batch
 
     def begin_pass(self) -> None:
@@ -90,6 +114,7 @@ class Passes:
         self._had_workers = _has_workers(_bare(self._loader))
         self._iterator = iter(self._loader)
         self._drawn = 0
+        self.is_over = False
 
     def place(self) -> Place:
         drawn = self._drawn if self.is_lasting else 0
@@ -99,6 +124,7 @@ class Passes:
             drawn=drawn,
             generators=self._generators,
             had_workers=self._had_workers,
+            is_over=self.is_over,
         )
 
     def go_to(self, place: Place, keep: Sequence[Any]) -> None:
@@ -108,6 +134,8 @@ class Passes:
             return
         self._epoch = place["epoch"]
         self._iterator = iter(())
+        self.is_over = False
+        self._split.abandon_pass()
         if not isinstance(self._loader, Iterator):
             self._drawn = 0
         with fresh_draws_afterwards(f"{place['epoch']} {place['drawn']}"):
@@ -117,6 +145,9 @@ class Passes:
             self._generators = place["generators"]
             self._had_workers = place.get("had_workers", False)  # 0.8.0 has not stored it.
             self._tell_epoch()
+            if place.get("is_over"):  # A kept loader would begin its next pass.
+                self._drawn, self.is_over = place["drawn"], True
+                return
             if self._is_restored_by(keep):
                 self._drawn = place["drawn"]
             else:
@@ -132,13 +163,14 @@ class Passes:
         return any(id(part) in kept for part in parts_of(self._loader))
 
     def skip_to(self, count: int) -> None:
+        before = self._drawn
         self._drawn += _skip_indices(self._loader, self._iterator, count - self._drawn)
         deadline = monotonic() + MAX_SKIP_SECONDS
-        while self._drawn < count and next(self._iterator, END) is not END:
-            self._drawn += 1
+        while self._drawn < count and self._next() is not END:
             if monotonic() > deadline and self._drawn < count:
                 warn(PLACE_LOST.format(seconds=MAX_SKIP_SECONDS, count=count - self._drawn))
-                return
+                break
+        self._split.note_skipped(self._drawn - before)
 
     def _tell_epoch(self) -> None:
         if self._sets_epoch:
@@ -161,6 +193,12 @@ class Passes:
             "federation.batches: the loader has no batch; check its dataset, and turn drop_last off if that is smaller "
             "than a batch"
         )
+
+
+def first_batches(loader: Iterable[Any], count: int) -> Iterator[Any]:
+    """Yield the beginning of a pass that is then left."""
+    yield from itertools.islice(loader, count)
+    SplitBatches(parts_of(loader)).abandon_pass()
 
 
 def _bare(loader: Any) -> Any:

@@ -6,6 +6,9 @@ part. Each round stores the place in the loader and the states of the random gen
 A script that was killed inside an epoch runs the code before its pass a second time, which may step a scheduler. So
 `keep` is restored once more when the pass begins. If the job has left that epoch meanwhile, the pass is a short one,
 whose training is discarded: the code after it must still run once, and often fails after a pass without batches.
+
+A loader's `len` may be an estimate, so it only says where rounds end. The last part has all further batches, parts
+after the loader's end have none, and the next epoch is divided by the batches that were counted.
 """
 
 import threading
@@ -13,7 +16,6 @@ import weakref
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, nullcontext
 from enum import Enum, auto
-from itertools import islice
 from typing import Any, NotRequired, TypedDict
 
 from p2pfl.core.errors import InvalidConfig
@@ -24,6 +26,7 @@ from p2pfl.script.loaders.loader_place import (
     END,
     Passes,
     Place,
+    first_batches,
     fresh_draws_afterwards,
     has_own_generator,
     length_of,
@@ -34,15 +37,23 @@ from p2pfl.script.loaders.loader_place import (
 )
 from p2pfl.script.loaders.sized_zip import OnePass
 from p2pfl.script.loop.steps import Steps, with_rounds
-from p2pfl.script.mistakes.read_ahead import OTHER_THREAD, ReadAheadWatch
-from p2pfl.script.mistakes.skipped_batches import OTHER_ORDER, SHIFTED_END, SkipWatch, order_of
 from p2pfl.script.model.leaves import is_torch_model
 from p2pfl.script.model.weights import Mark
 from p2pfl.script.optimizers.schedules import allow_another_step
 from p2pfl.script.position import cuts_of_epoch
 from p2pfl.script.session import Session
-from p2pfl.script.warning import warn
 
+_OTHER_THREAD = (
+    "federation.epoch is read by another thread, so rounds would end amid the training; put federation.epoch outside "
+    "any prefetcher or list(), as in federation.epoch(prefetch(loader))"
+)
+_NO_BATCH = (
+    "federation.epoch: the loader has a len of {length}, but gave no batch; give one that can be iterated in each epoch"
+)
+_WORKERS_RESET = (
+    "federation.epoch: the loader was read between two rounds, which resets the pass of its persistent workers; give "
+    "evaluate= a loader of its own"
+)
 _TWICE = (
     "federation.epoch has a second pass in one epoch; wrap only the training's pass, read the plain loader elsewhere, "
     "and call federation.step() after each epoch"
@@ -50,13 +61,17 @@ _TWICE = (
 
 
 class _Stored(TypedDict):
-    """The end of a round. `before` has the generators' states at the top of the script's loop, and `now` at the end."""
+    """The end of a round. `before` has the generators' states at the top of the script's loop, and `now` at the end.
+
+    `counted` has the `len` of the last finished pass, and the batches that it really had.
+    """
 
     round: int
     place: Place
     before: dict[str, Any]
     now: dict[str, Any]
     order: NotRequired[int]
+    counted: NotRequired[list[int]]
 
 
 class _Pass(Enum):
@@ -106,7 +121,8 @@ class Epochs:
         self._passes = Passes((), 0)
         self._before: dict[str, Any] = {}
         self._marks: dict[str, Mark] = {}
-        self._read_ahead: ReadAheadWatch | None = None
+        self._has_had_part = False
+        self._counted: list[int] = []
         self._iterator: Callable[[], CountedPass | None] = lambda: None
         self._order = 0
 
@@ -149,29 +165,28 @@ class Epochs:
             yield from loader
             return
         if threading.get_ident() != self._thread:
-            raise InvalidConfig(OTHER_THREAD)
+            raise InvalidConfig(_OTHER_THREAD)
         if self._state is not _Pass.AWAITED:
             raise InvalidConfig(_TWICE)
         cuts = self._cuts(loader, accumulate)
         self._loader = loader
         if self._is_discarded or self._position.is_in_last_pass:
             self._state = _Pass.DISCARDED if self._is_discarded else _Pass.OVERTAKEN
-            yield from islice(loader, cuts[1])
+            yield from first_batches(loader, cuts[1])
             return
         self._state = _Pass.OPEN
         self._position.note_open_epoch()
         epoch = steps.done
         is_resumed = steps.is_in_epoch
         self._passes = Passes(loader, epoch, sets_epoch=False)
-        self._order = order_of(loader)
+        self._passes.is_lasting = True
+        earlier = self._stored().get("order") if is_resumed and steps.part is not None else None
+        self._order = self._session.watch.note_order(loader, earlier)
         if is_resumed:
-            # To put a list back into its order could part it from another one, such as that of its labels.
-            if steps.part is not None and self._stored().get("order", self._order) != self._order:
-                warn(OTHER_ORDER)
             with self._evaluated_weights():
                 steps.start()
             if steps.part is None:
-                yield from islice(loader, cuts[1])
+                yield from first_batches(loader, cuts[1])
                 with self._evaluated_weights():
                     steps.start()
         else:
@@ -224,6 +239,7 @@ class Epochs:
         now = states_of_generators(self._loader)
         own = _Stored(round=self._steps.round or 0, place=self._passes.place(), before=self._before, now=now)
         own["order"] = self._order
+        own["counted"] = self._counted
         self._position.note_epoch(of_each_rank(own, self._session.ranks), is_inside=is_in_epoch)
 
     def _restore_generators(self) -> None:
@@ -237,61 +253,98 @@ class Epochs:
                 set_generators(self._loader, stored["now"])
 
     def _parts(self, epoch: int, cuts: list[int], accumulate: int, *, is_resumed: bool) -> Iterator[Any]:
-        steps = self._steps
+        steps, passes, watch = self._steps, self._passes, self._session.watch
+        next_part = None
+        has_given_batch = False
         while not is_resumed or (steps.is_in_epoch and steps.done == epoch) or self._has_job_ended():
             if (part := steps.part) is None:
                 self._state = _Pass.OVERTAKEN
                 self._marks = self._session.weights.marks(self._session.weights.shapes())
                 return
-            skip = self._watch_of_skip(cuts[part])
-            if skip is not None and cuts[-1] % accumulate:
-                warn(SHIFTED_END)
-            self._go_to(cuts[part], is_resumed=is_resumed)
-            self._read_ahead = watch = self._read_ahead or ReadAheadWatch(self._session.weights)
-            for count in range(cuts[part] + 1, cuts[part + 1] + 1):
-                if (batch := self._passes.draw_in_pass()) is END:
-                    raise self._wrong_length(f"only {count - 1}")
-                if count == cuts[-1]:  # A script that counts its batches need not ask for another.
-                    self._state = _Pass.COMPLETE
-                yield batch
-                if count % accumulate == 0:
-                    watch.note_step()
-                    if skip is not None:
-                        skip.note_step()
-            if part == steps.parts - 1:
-                if self._passes.place()["drawn"] == cuts[-1] and self._passes.draw_in_pass() is not END:
-                    raise self._wrong_length("more")
+            # The last round may have gone past its cut, to finish a step.
+            self._begin_part(passes.drawn if part == next_part else cuts[part], cuts, accumulate, is_resumed=is_resumed)
+            is_last = part == steps.parts - 1
+            first = passes.drawn
+            yield from self._batches_up_to(None if is_last else cuts[part + 1], accumulate)
+            has_batches = passes.drawn > first
+            if not passes.drawn:
+                raise InvalidConfig(_NO_BATCH.format(length=passes.length))
+            has_given_batch |= has_batches
+            if passes.is_over and not has_given_batch and not isinstance(self._loader, OnePass):
+                # The script has come back behind the loader's end, and may fail after a pass without batches.
+                yield from first_batches(self._loader, min(cuts[1], passes.drawn))
+                has_batches = has_given_batch = True
+                if is_resumed:  # It may have had these batches before.
+                    with self._evaluated_weights():
+                        steps.start()
+                    continue
+            if not has_batches:
+                watch.note_empty_part(steps.round or 0, passes.length)
+            if is_last:
+                self._state = _Pass.COMPLETE
+                self._note_count(cuts)
                 return
-            watch.end_round()
-            self._store(is_in_epoch=True)
-            with self._evaluated_weights():
-                steps.next_round()
+            if has_batches:
+                watch.end_part()
+            self._end_part()
             is_resumed = True
+            next_part = part + 1
         self._state = _Pass.DISCARDED  # A restarted peer has gone back to an earlier epoch's state.
 
-    def _watch_of_skip(self, count: int) -> SkipWatch | None:
-        """Return a watch if the pass is not at that batch, unless the script can be told its place."""
-        if self._passes.place()["drawn"] == count or isinstance(self._loader, OnePass | range):
-            return None
-        if (iterator := self._iterator()) is None or iterator.advance_enumerate(count):
-            return None
-        return SkipWatch(iterator, self._session.weights.keep) if self._session.is_first_rank else None
+    def _begin_part(self, count: int, cuts: list[int], accumulate: int, *, is_resumed: bool) -> None:
+        """Go to the first whole step from so many batches on, and tell the script's `enumerate` if there is one."""
+        passes = self._passes
+        before = passes.drawn
+        self._go_to(count, is_resumed=is_resumed)
+        self._has_had_part = True
+        has_moved = before != passes.drawn and not passes.is_over and not isinstance(self._loader, OnePass | range)
+        skipping = self._iterator() if has_moved else None
+        if skipping is not None and skipping.advance_enumerate(passes.drawn):
+            skipping = None
+        self._session.watch.begin_part(skipping, has_short_step=bool(cuts[-1] % accumulate))
+
+    def _batches_up_to(self, cut: int | None, accumulate: int) -> Iterator[Any]:
+        """Yield batches to the end of the step at that count; with None, to the loader's end."""
+        passes = self._passes
+        while cut is None or passes.drawn < cut or passes.is_amid_step:
+            if (batch := passes.draw_in_pass()) is END:
+                return
+            if cut is None and passes.drawn >= (passes.length or 0):
+                self._state = _Pass.COMPLETE  # A script that counts its batches need not ask for another.
+            yield batch
+            if passes.drawn % accumulate == 0:
+                self._session.watch.note_batches_of_step()
+
+    def _end_part(self) -> None:
+        workers_pass = self._passes.workers_pass
+        self._store(is_in_epoch=True)
+        with self._evaluated_weights():
+            self._steps.next_round()
+        if self._passes.workers_pass is not workers_pass and not self._passes.is_over:
+            raise InvalidConfig(_WORKERS_RESET)
+
+    def _note_count(self, cuts: list[int]) -> None:
+        # A loader that ends just after an evaluation may share its workers with that, behind a wrapper of the script's.
+        if not (self._passes.drawn in cuts[:-1] and self._session.evaluation.is_on):
+            self._counted = [self._passes.length or 0, self._passes.drawn]
 
     def _has_job_ended(self) -> bool:
         return self._steps.is_finished or self._position.is_in_last_pass
 
     def _go_to(self, count: int, *, is_resumed: bool) -> None:
         """Go to the place after so many batches, with this epoch's shuffle."""
-        drawn = self._passes.place()["drawn"]
-        if is_resumed and not 0 < drawn <= count:
+        if is_resumed and not 0 < self._passes.drawn <= count:
             place = self._stored()["place"]
             if count and place["length"] == self._passes.length:
-                place["drawn"] = min(place["drawn"], count)
+                if place["drawn"] > count:
+                    place.update({"drawn": count, "is_over": False})
                 # A kept loader gets its state only before the script's first round.
-                self._passes.go_to(place, self._session.weights.keep if self._read_ahead is None else ())
+                self._passes.go_to(place, () if self._has_had_part else self._session.weights.keep)
             else:
                 self._passes.begin_pass()
         self._passes.skip_to(count)
+        while self._passes.is_amid_step:
+            self._passes.skip_to(self._passes.drawn + 1)
         if is_resumed:
             self._restore_generators()
 
@@ -315,14 +368,10 @@ class Epochs:
                 f"federation.epoch: an epoch has {counted(whole_steps, 'step')} here, too few for {parts} rounds; "
                 f"use smaller batches, or {with_rounds(total * max(whole_steps, 1))}"
             )
+        self._counted = [] if self._position.epoch_places is None else self._stored().get("counted", [])
+        if self._counted[:1] == [length]:
+            length = max(self._counted[1], parts * accumulate)
         return cuts_of_epoch(length, accumulate, self._session.plan)
-
-    def _wrong_length(self, given: str) -> InvalidConfig:
-        self._state = _Pass.OPEN
-        return InvalidConfig(
-            f"federation.epoch: the loader has a len of {self._passes.length}, but gave {given} batches; correct its "
-            "len, or give evaluate= a loader of its own, since reading one with persistent workers resets its pass"
-        )
 
     def _stored(self) -> _Stored:
         stored: _Stored = of_own_rank(self._position.epoch_places, self._session.ranks)

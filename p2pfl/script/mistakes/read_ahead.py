@@ -8,7 +8,6 @@ from p2pfl.script.model.weights import Weights
 from p2pfl.script.warning import Mistake, warn
 
 _OUTSIDE = "put federation.epoch outside any prefetcher or list(), as in federation.epoch(prefetch(loader))"
-OTHER_THREAD = f"federation.epoch is read by another thread, so rounds would end amid the training; {_OUTSIDE}"
 _UNTRAINED = (
     f"federation.epoch has given a round's batches, and the model was not trained; {_OUTSIDE}, and train in place"
 )

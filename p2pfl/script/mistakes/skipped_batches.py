@@ -39,6 +39,12 @@ OTHER_ORDER = Mistake(
     "shuffle a fresh copy in each epoch, as with random.sample(rows, len(rows)), and put your own generator into keep",
     caller="federation.epoch",
 )
+NO_BATCH_LEFT = Mistake(
+    "no-batch-left",
+    "the loader has a len of {length}, but no batch was left for {round}, so this member has not trained in it",
+    "correct its len, or use fewer rounds; later epochs are divided by the batches that were counted",
+    caller="federation.epoch",
+)
 _SHUFFLE = re.compile(r"\bshuffle\((\w+)")
 _ORDER_SAMPLES = 16
 

@@ -68,6 +68,7 @@ def is_unchanged_by_restart(make, wrap, by_hand=False):
 LOOPS = {
     "bar outside": (seeded, lambda epoch, loader: bar(epoch(loader))),
     "bar inside": (seeded, lambda epoch, loader: epoch(bar(loader))),
+    "iterator": (shuffled, lambda epoch, loader: epoch(iter(loader))),
     "accelerate": (prepared, lambda epoch, loader: epoch(loader)),
     "zip": (seeded, lambda epoch, loader: epoch(zip(range(12), loader, shuffled(), strict=False))),
     "enumerate outside": (seeded, lambda epoch, loader: enumerate(epoch(bar(loader)), 1), True),

@@ -258,8 +258,7 @@ def loop_over(batches_of):
         (lambda epoch: in_thread(epoch(range(6))), "another thread", 0),
         (lambda epoch: islice(epoch(range(6)), 2), "remove the break", 0),
         (lambda epoch: chain(epoch(range(6)), epoch(range(6))), "second pass", 2),
-        (lambda epoch: epoch(Misjudged(range(3))), "len of 6, but gave only 3", 1),
-        (lambda epoch: epoch(Misjudged(range(7))), "len of 6, but gave more", 2),
+        (lambda epoch: epoch(Misjudged()), "len of 6, but gave no batch", 0),
     ],
 )
 def test_misuse_is_refused_and_sends_no_wrong_round(batches_of, error, sent):
